@@ -78,6 +78,37 @@ version!(old,);
 // The new field comes first, so every other one has another place.
 version!(new, #[serde(default)] pub urgent: Option<bool>,);
 
+macro_rules! laundry {
+    ($module:ident, $grams:ty, $($variant:tt)*) => {
+        mod $module {
+            use super::*;
+
+            #[derive(Clone, Serialize, Deserialize)]
+            #[serde(tag = "kind")]
+            pub enum Fabric {
+                $($variant)*
+                Cotton,
+            }
+
+            #[derive(Clone, Default, Serialize, Deserialize)]
+            pub struct Laundry {
+                washed: Vec<(Fabric, $grams)>,
+            }
+
+            #[replicated]
+            impl Laundry {
+                pub fn wash(&mut self, fabric: Fabric, grams: $grams) -> usize {
+                    self.washed.push((fabric, grams));
+                    self.washed.len()
+                }
+            }
+        }
+    };
+}
+
+laundry!(cotton, u16,);
+laundry!(wool, Option<u32>, Wool,);
+
 /// A state that takes forever to load.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Endless;
@@ -101,6 +132,8 @@ fn node() {
     let arguments: Vec<String> = arguments.split(' ').map(str::to_string).collect();
     let result = match env::var("NODE_VERSION").as_deref() {
         Ok("old") => serve_with::<old::Orders>(&arguments),
+        Ok("cotton") => serve_with::<cotton::Laundry>(&arguments),
+        Ok("wool") => serve_with::<wool::Laundry>(&arguments),
         Ok("endless") => serve_with::<Endless>(&arguments),
         Ok("two seats") => serve_with::<two::Seats>(&arguments),
         Ok("three seats") => serve_with::<three::Seats>(&arguments),
@@ -242,6 +275,48 @@ fn a_new_field_loses_nothing_and_the_way_back_is_open() {
         stop.store(true, Ordering::Relaxed);
         assert!(old.join().unwrap() > 0 && new.join().unwrap() > 0);
     });
+}
+
+#[test]
+fn a_call_that_old_nodes_cannot_read_is_refused_until_all_are_new() {
+    use wool::Fabric::{Cotton, Wool};
+    let mut servers = Servers::new("cotton");
+    let laundry = wool::LaundryClient::with(servers.client.clone());
+    let new_arguments = [(Wool, Some(1)), (Cotton, None), (Cotton, Some(100_000))];
+    let mut washed = 1;
+    assert_eq!(result(&laundry.wash(Cotton, Some(1))), Ok(washed));
+    for id in 1..=2 {
+        servers.upgrade(id, "wool");
+        for leader in [3, 1] {
+            servers.wait_until_complete();
+            servers.client.make_leader(leader).wait().unwrap();
+            for (fabric, grams) in new_arguments.clone() {
+                // The calls around it are done, in their order.
+                let before = laundry.wash(Cotton, Some(1));
+                let new = laundry.wash(fabric, grams);
+                let after = laundry.wash(Cotton, Some(1));
+                let Err(CallError::NotDone(reason)) = new.wait() else { panic!("{new:?}") };
+                assert!(reason.contains("cannot read the arguments of `wash`"), "{reason}");
+                assert_eq!(result(&before), Ok(washed + 1));
+                assert_eq!(result(&after), Ok(washed + 2));
+                washed += 2;
+            }
+        }
+    }
+    // An old node that does not answer holds nothing up.
+    let frozen = Pid::from_child(&servers.processes[&3]);
+    kill_process(frozen, Signal::STOP).unwrap();
+    washed += 1;
+    assert_eq!(laundry.wash(Cotton, Some(1)).wait(), Ok(washed));
+    kill_process(frozen, Signal::CONT).unwrap();
+    servers.wait_until_complete();
+
+    servers.upgrade(3, "wool");
+    servers.wait_until_complete();
+    for (fabric, grams) in new_arguments {
+        washed += 1;
+        assert_eq!(result(&laundry.wash(fabric, grams)), Ok(washed));
+    }
 }
 
 /// Customers come one after the other, and each wants three seats. Returns how many each has got.

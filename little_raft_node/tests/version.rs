@@ -76,6 +76,23 @@ fn the_rules_change_at_one_place_in_the_log() {
 }
 
 #[test]
+fn a_call_that_is_sent_twice_during_an_upgrade_ends_as_it_did_first() {
+    let mut node = NodeState::<old::Seats>::new();
+    node.apply(0, &Item::Enable { abilities: vec!["hold"] }).unwrap();
+    let session = session(result(&node.apply(0, &Item::Open).unwrap())).unwrap();
+    let arguments = &arguments(&());
+    let call = |number| SessionCall { session, number, answered: 1, method: "hold", arguments };
+    let refusal = |number| Item::RefusedCall { call: call(number), reason: "too new" };
+
+    let done = node.apply(0, &Item::Call(call(1))).unwrap();
+    assert_eq!(node.apply(0, &refusal(1)), Ok(done));
+
+    let refused = node.apply(0, &refusal(2)).unwrap();
+    assert_eq!(Ending::read(&refused), Some((Ending::Refused, &b"too new"[..])));
+    assert_eq!(node.apply(0, &Item::Call(call(2))), Ok(refused));
+}
+
+#[test]
 fn outside_of_a_node_the_latest_rules_count() {
     assert_eq!(new::Seats.hold(), 15);
     assert_eq!(at_version(1, || new::Seats.hold()), 10);

@@ -827,6 +827,7 @@ mod tests {
             your_start: None,
             uses_keys: true,
             loading: None,
+            program: None,
         };
         Hello { version: 1, cluster: String::new(), wants_no_answer: true, node: Some(node) }
     }

@@ -6,7 +6,6 @@ use crate::server::members::Step;
 use crate::state::tasks::Origin;
 use crate::state::transition::Item;
 use crate::wire::frames::{AdminCommand, AdminRequest, Ending};
-use crate::wire::status::MemberState;
 use little_raft::{Index, ReplicaID};
 use std::collections::BTreeMap;
 use std::mem::take;
@@ -144,7 +143,7 @@ impl Server {
             let is_complete = *votes
                 && members.voters.contains(id)
                 && self.memory.directory.addresses.get(id) == Some(address);
-            let is_silent = matches!(self.member_state(*id), MemberState::Unreachable { .. });
+            let is_silent = !self.is_reachable(*id);
             let problem = format!(
                 "node {id} is a member, but does not answer at {address}: start it, or remove it if its data \
                  is lost"

@@ -12,22 +12,19 @@
 //!
 //! Then the thread of the state does the call, and the reply goes back through the same nodes.
 
+use super::checks::refusal;
 use super::{MAX_ENTRY, Server};
 use crate::state::keys::check_key;
 use crate::state::limits::Underway;
-use crate::state::machine::{not_yet_callable, other_arguments};
-use crate::state::service::NoResult;
 use crate::state::tasks::{Origin, PendingQuery, Task};
-use crate::state::transition::{CallKey, Item, KEYS, Transition, write_item};
+use crate::state::transition::{CHECKS, CallKey, Item, KEYS, Transition, write_item};
 use crate::wire::encoding::encoded;
 use crate::wire::frames::{Ending, Frame, Kind, write_frame, write_reply};
-use crate::wire::values::mark_postcard;
 use bytes::Bytes;
 use little_raft::{LogId, Read, ReadState};
 use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::mem::take;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -49,10 +46,10 @@ pub(super) struct Calls {
 
 /// What this node, if it leads, writes into the log next.
 #[derive(Default)]
-struct NextEntry {
-    items: Vec<u8>,
+pub(super) struct NextEntry {
+    pub(super) items: Vec<u8>,
     /// Who waits for each of them.
-    origins: Vec<Origin>,
+    pub(super) origins: Vec<Origin>,
     /// It is written even if it is empty.
     is_due: bool,
 }
@@ -93,42 +90,32 @@ impl Server {
         if is_too_early {
             return self.reply(origin, Ending::Retry, b"");
         }
-        // Every node has to stop at a call that it cannot read. So such a call must not enter the log.
-        let checked = match &item {
-            Item::Call(call) => self.check_call(call.method, call.arguments),
-            Item::PostcardCall(call) => {
-                self.check_call(call.method, &mark_postcard(call.arguments))
-            }
-            Item::KeyedCall { key, call } => check_key(key.text, Duration::from_micros(key.keep))
-                .and_then(|()| self.check_call(call.method, call.arguments)),
-            _ => Ok(()),
-        };
-        if let Err(problem) = checked {
+        if let Item::KeyedCall { key, .. } = &item
+            && let Err(problem) = check_key(key.text, Duration::from_micros(key.keep))
+        {
             return self.reply(origin, Ending::Refused, problem.as_bytes());
+        }
+        let mut refused = None;
+        if let Some(reason) = self.why_unreadable(&item) {
+            // Older versions of this library cannot read a refusal in the log.
+            if !abilities.contains(CHECKS) {
+                return self.reply(origin, Ending::Refused, reason.as_bytes());
+            }
+            refused = refusal(bytes, &reason);
         }
         if self.memory.calls.next_entry.items.len() + bytes.len() > MAX_ENTRY {
             self.propose();
         }
         let next_entry = &mut self.memory.calls.next_entry;
-        if let Item::KeyedCall { key, call } = item {
+        if let Some(refused) = refused {
+            next_entry.add(origin, &refused);
+        } else if let Item::KeyedCall { key, call } = item {
             // Only the state knows which keys are new, and all nodes must refuse the same ones.
             let key = CallKey { max_bytes: self.settings.max_keys as u64, ..key };
             let item = Item::KeyedCall { key, call };
             next_entry.add(origin, &encoded(&(item, previous.unwrap_or_default())));
         } else {
             next_entry.add(origin, bytes);
-        }
-    }
-
-    fn check_call(&self, method: &str, arguments: &[u8]) -> Result<(), String> {
-        // The types of users may panic at what they cannot read.
-        let check = AssertUnwindSafe(|| (self.settings.check)(method, arguments));
-        match catch_unwind(check) {
-            Ok(Ok(())) => Ok(()),
-            Ok(Err(NoResult::Method)) => Err(not_yet_callable(method)),
-            Ok(Err(NoResult::Arguments(problem))) => Err(other_arguments(method, &problem)),
-            Ok(Err(NoResult::NotYet)) => Err(other_arguments(method, "it waits")),
-            Err(_) => Err(other_arguments(method, "their type panicked")),
         }
     }
 
@@ -147,10 +134,19 @@ impl Server {
 
     /// Proposes together all commands that have arrived since the latest save began.
     pub(super) fn propose(&mut self) {
-        let NextEntry { items, origins, is_due } = take(&mut self.memory.calls.next_entry);
-        if items.is_empty() && !is_due {
+        let entry = take(&mut self.memory.calls.next_entry);
+        if entry.items.is_empty() && !entry.is_due {
             return;
         }
+        if self.needs_check() {
+            self.begin_check(entry);
+        } else {
+            self.propose_entry(entry);
+        }
+    }
+
+    pub(super) fn propose_entry(&mut self, entry: NextEntry) {
+        let NextEntry { items, origins, .. } = entry;
         let underway = self.backlog.add(origins.len(), items.len());
         let time = self.time();
         let transition = Transition { id: rand::random(), time, items: items.into() };
@@ -269,6 +265,9 @@ impl Server {
         }
         for proposed in take(&mut self.memory.calls.proposed).into_values() {
             self.retry(proposed.origins);
+        }
+        for check in take(&mut self.memory.checks) {
+            self.retry(check.entry.origins);
         }
         // These have arrived during a save.
         let next_entry = take(&mut self.memory.calls.next_entry);

@@ -72,16 +72,9 @@ impl Server {
         self.memory.comparison.digest_bytes = digest_bytes;
         self.memory.comparison.own = Some(opinion);
         if let Some(leader) = self.raft.leader
-            && let Some(connection) = self.memory.known.connection(leader)
-            && let Some(output) = self.network.output(connection)
+            && let Some(output) = self.output_to(leader)
         {
             write_value(output, Kind::Opinion, 0, &opinion);
-        }
-    }
-
-    pub(super) fn take_opinion(&mut self, connection: u64, opinion: Opinion) {
-        if let Some(node) = self.memory.node_of.get(&connection) {
-            self.memory.known.get_mut(*node).opinion = Some(opinion);
         }
     }
 
@@ -198,11 +191,10 @@ impl Server {
         }
     }
 
-    pub(super) fn take_farewell(&mut self, connection: u64, problem: &[u8]) {
-        let Some(node) = self.memory.node_of.get(&connection) else { return };
+    pub(super) fn take_farewell(&mut self, node: ReplicaID, problem: &[u8]) {
         let problem = String::from_utf8_lossy(problem).into_owned();
         log::error!("node {node} has stopped: {problem}");
-        self.metrics.set_stopped(*node, &problem, true);
-        self.memory.known.get_mut(*node).stopped = Some(problem);
+        self.metrics.set_stopped(node, &problem, true);
+        self.memory.known.get_mut(node).stopped = Some(problem);
     }
 }

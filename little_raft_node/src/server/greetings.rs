@@ -5,7 +5,6 @@ use super::incoming::{FrameError, malformed};
 use crate::state::transition::KEYS;
 use crate::wire::frames::{Frame, Hello, Kind, NodeHello, VERSION, write_value};
 use crate::wire::reminder::REMIND_AFTER;
-use crate::wire::status::MemberState;
 use little_raft::ReplicaID;
 use std::collections::BTreeMap;
 use std::io;
@@ -62,6 +61,7 @@ impl Server {
             your_start: your_disk.and_then(|disk| self.starts.get(disk)),
             uses_keys: self.memory.directory.abilities.contains(KEYS),
             loading,
+            program: Some(self.settings.program),
         };
         let cluster = self.identity.cluster.clone();
         let hello = Hello { version: VERSION, cluster, wants_no_answer, node: Some(node) };
@@ -307,7 +307,7 @@ impl Server {
                 connection
             });
             // A node that was restarted may have forgotten the greeting.
-            let is_silent = matches!(self.member_state(*id), MemberState::Unreachable { .. });
+            let is_silent = !self.is_reachable(*id);
             if is_silent || !self.network.is_known(connection) {
                 self.greet(connection, Some(*id));
             }

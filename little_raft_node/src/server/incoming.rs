@@ -107,27 +107,27 @@ impl Server {
                 self.reply(origin, Ending::Done, &status);
             }
             Kind::Backup => self.begin_backup(origin),
-            Kind::Reply | Kind::Opinion | Kind::Farewell | Kind::Time | Kind::Refusal => {
-                if !self.memory.node_of.contains_key(&connection) {
-                    return malformed("something that only nodes may send");
-                }
-                self.take_from_node(connection, frame)?;
-            }
+            _ => self.take_from_node(connection, frame)?,
         }
         Ok(())
     }
 
     fn take_from_node(&mut self, connection: u64, frame: Frame<'_>) -> Result<(), FrameError> {
+        let Some(&from) = self.memory.node_of.get(&connection) else {
+            return malformed("something that only nodes may send");
+        };
         match frame.kind {
             Kind::Reply if frame.tag & DOWNLOAD != 0 => {
                 let result = self.take_part(frame);
                 self.warn_if_lost(result);
             }
             Kind::Reply => self.take_reply(frame),
-            Kind::Opinion => self.take_opinion(connection, frame.decode()?),
-            Kind::Farewell => self.take_farewell(connection, frame.body),
-            Kind::Time => self.take_times(connection, frame.decode()?),
+            Kind::Opinion => self.memory.known.get_mut(from).opinion = Some(frame.decode()?),
+            Kind::Farewell => self.take_farewell(from, frame.body),
+            Kind::Time => self.take_times(from, frame.decode()?),
             Kind::Refusal => self.take_refusal(connection, frame)?,
+            Kind::Check => self.answer_check(connection, frame),
+            Kind::Checked => self.take_checked(from, frame.tag, frame.decode()?),
             _ => {}
         }
         Ok(())

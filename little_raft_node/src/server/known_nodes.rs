@@ -79,6 +79,11 @@ impl KnownNode {
         self.hello.is_some() && !self.can(ability)
     }
 
+    /// Whether it has greeted, and its program has this checksum.
+    pub(super) fn runs(&self, program: u32) -> bool {
+        self.hello.as_ref().is_some_and(|hello| hello.program == Some(program))
+    }
+
     /// While it loads its state: how much of it it has, from 0 to 99.
     pub(super) fn loading(&self) -> Option<u8> {
         self.hello.as_ref()?.loading

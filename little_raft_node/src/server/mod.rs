@@ -7,6 +7,7 @@
 mod admin;
 mod backups;
 mod calls;
+mod checks;
 mod comparison;
 mod downloads;
 mod greetings;
@@ -43,11 +44,12 @@ use crate::wire::transport::Arrival;
 use admin::PendingCommand;
 use backups::BackupFile;
 use calls::Calls;
+use checks::Check;
 use comparison::Comparison;
 use greetings::Problem;
 use known_nodes::KnownNodes;
 use little_raft::{Index, Message, Outbox, ReplicaID, Term};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::io;
 use std::mem::replace;
 use std::net::TcpStream;
@@ -105,6 +107,8 @@ pub(crate) struct Server {
 #[derive(Default)]
 pub(crate) struct Memory {
     calls: Calls,
+    /// Entries that other nodes must read before they are proposed.
+    checks: VecDeque<Check>,
     known: KnownNodes,
     /// The nodes at the other end of connections.
     node_of: HashMap<u64, ReplicaID>,
@@ -237,6 +241,7 @@ impl Server {
         }
         if saving_since.is_none_or(|began| began.elapsed() > LONG_SAVE) {
             self.propose();
+            self.end_checks();
             self.begin_reads();
         }
         if saving_since.is_none() {
@@ -301,6 +306,11 @@ impl Server {
 
     fn leads(&self) -> bool {
         self.raft.leader == Some(self.raft.id)
+    }
+
+    /// The buffer for frames to another node, if there is a connection.
+    fn output_to(&mut self, id: ReplicaID) -> Option<&mut Vec<u8>> {
+        self.network.output(self.memory.known.connection(id)?)
     }
 
     fn take_input(&mut self, input: Input) -> io::Result<()> {

@@ -87,6 +87,10 @@ impl Server {
         }
     }
 
+    pub(super) fn is_reachable(&self, id: ReplicaID) -> bool {
+        !matches!(self.state_in_protocol(id), MemberState::Unreachable { .. })
+    }
+
     fn state_in_protocol(&self, id: ReplicaID) -> MemberState {
         if self.raft.leader == Some(id) {
             return MemberState::Leader;

@@ -88,10 +88,9 @@ impl Server {
         }
     }
 
-    pub(super) fn take_times(&mut self, connection: u64, times: Times) {
-        let Some(node) = self.memory.node_of.get(&connection) else { return };
+    pub(super) fn take_times(&mut self, from: ReplicaID, times: Times) {
         let now = Instant::now();
-        self.memory.known.get_mut(*node).clock = Some(Reading { clock: times.clock, at: now });
+        self.memory.known.get_mut(from).clock = Some(Reading { clock: times.clock, at: now });
         self.memory.time.advance(times.latest, now);
     }
 

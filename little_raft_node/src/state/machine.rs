@@ -179,6 +179,9 @@ impl<S: Service> Machine<S> {
                         .map(for_older_client)
                 });
             }
+            Item::RefusedCall { call, reason } => {
+                return self.call_once(&call, previous, |_| Ok(refused(reason)));
+            }
             Item::Compare { .. } => return Ok(done(&())),
             Item::Address { id, address } => {
                 directory.addresses.insert(id, address.to_string());

@@ -77,6 +77,27 @@ pub enum Item<'a> {
         #[serde(borrow)]
         call: SessionCall<'a>,
     },
+    /// Refuses a call that a node cannot read, unless it was done already. Older versions of this library cannot read
+    /// this either.
+    RefusedCall {
+        /// The call, without its arguments.
+        #[serde(borrow)]
+        call: SessionCall<'a>,
+        /// What the client is told.
+        reason: &'a str,
+    },
+}
+
+impl<'a> Item<'a> {
+    /// The call, if this item calls a method.
+    pub(crate) fn call(&self) -> Option<SessionCall<'a>> {
+        match self {
+            Item::Call(call) | Item::PostcardCall(call) | Item::KeyedCall { call, .. } => {
+                Some(*call)
+            }
+            _ => None,
+        }
+    }
 }
 
 /// A call in the session of a client, so that it is done once.
@@ -131,9 +152,11 @@ pub(crate) const ORDER: &str = "(order)";
 pub(crate) const TIMERS: &str = "(timers)";
 /// It knows calls with a key.
 pub(crate) const KEYS: &str = "(keys)";
+/// It says whether it can read a call, and knows refused calls in the log.
+pub(crate) const CHECKS: &str = "(checks)";
 
 /// What this version of the library can do.
-pub(crate) const ABILITIES: [&str; 6] = [NAMES, RESULTS, TIME, ORDER, KEYS, TIMERS];
+pub(crate) const ABILITIES: [&str; 7] = [NAMES, RESULTS, TIME, ORDER, KEYS, TIMERS, CHECKS];
 
 /// The ability of a program that has this version of its rules.
 fn version_ability(version: u32) -> String {

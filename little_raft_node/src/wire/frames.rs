@@ -62,6 +62,10 @@ pub(crate) enum Kind {
     /// A node has a copy of the data of another one, and must stop. The tag is the random part of its start,
     /// and the reason follows as text. Only nodes that send [`NodeHello::start`] know this.
     Refusal = 14,
+    /// Asks a node with another program whether it can read the items that follow.
+    Check = 15,
+    /// The answer to that: the places of those that it cannot read, each with the reason.
+    Checked = 16,
 }
 
 /// How a request ended.
@@ -125,6 +129,8 @@ pub(crate) struct NodeHello {
     pub(crate) uses_keys: bool,
     /// While it loads its state: how much of it it has, from 0 to 99.
     pub(crate) loading: Option<u8>,
+    /// The checksum of its program.
+    pub(crate) program: Option<u32>,
 }
 
 /// How a cluster began. Nodes whose clusters began differently do not talk to each other.
@@ -222,15 +228,17 @@ impl Kind {
             Farewell,
             Time,
             Refusal,
+            Check,
+            Checked,
         ];
         kinds.into_iter().find(|kind| *kind as u8 == byte)
     }
 }
 
 impl Hello {
-    /// Reads a greeting. An older version does not send the last six fields of [`NodeHello`].
+    /// Reads a greeting. An older version does not send the last seven fields of [`NodeHello`].
     pub(crate) fn read(body: &[u8]) -> Result<Hello, Malformed> {
-        let frame = Frame { kind: Kind::Hello, tag: 0, body: &[body, &[0; 6]].concat() };
+        let frame = Frame { kind: Kind::Hello, tag: 0, body: &[body, &[0; 7]].concat() };
         frame.decode()
     }
 }
