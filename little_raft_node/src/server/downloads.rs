@@ -1,12 +1,19 @@
-//! Snapshots that come from the leader.
+//! Snapshots that come from another node.
+//!
+//! A follower that is far behind fetches one from the leader (§7). And a leader with a large state fetches one from a
+//! follower: to write its own, it would have to clone the state, and all calls would wait for that.
 
+use super::incoming::{FrameError, malformed};
 use super::{DOWNLOAD, RaftMessage, Server};
-use crate::server::inputs::Input;
+use crate::server::inputs::{Announcement, Input};
 use crate::state::files::spawn;
-use crate::state::snapshots::{Download, Fetch};
+use crate::state::snapshots::{Download, Fetch, index_in_name};
+use crate::state::tasks::Task;
+use crate::state::transition::SnapshotFile;
 use crate::wire::frames::{Ending, Frame, Kind, write_value};
-use little_raft::Body;
+use little_raft::{Body, ReplicaID, Snapshot};
 use std::io;
+use std::mem::replace;
 use std::time::{Duration, Instant};
 
 /// A part that has not arrived after this time is asked for again.
@@ -21,23 +28,74 @@ impl Server {
         // The leader may have written a newer snapshot meanwhile. It still has this one, and the log after it. With a
         // slow connection, a node that began again each time would never have any. A new leader that has the same
         // snapshot sends the rest of it.
-        let is_underway = self.memory.download.as_ref().is_some_and(|(_, announced)| {
-            announced.from_id == message.from_id && announced.term == message.term
-        });
+        let is_underway = match &self.memory.download {
+            Some((_, Announcement::OfLeader(first))) => first.term == message.term,
+            _ => false,
+        };
         // The leader repeats the announcement until it gets an answer.
-        if !is_underway && !self.memory.is_checking_snapshot {
-            let download = Download::open(&self.snapshots, snapshot.data.clone())?;
-            self.memory.download = Some((download, message));
+        if is_underway {
+            return Ok(());
+        }
+        self.fetch(snapshot.data.clone(), Announcement::OfLeader(message))
+    }
+
+    /// Whether this node leads, and can use the snapshots of another one. Another program might leave fields out.
+    fn can_fetch_from(&self, id: ReplicaID) -> bool {
+        self.leads()
+            && self.memory.known.get(id).runs(self.settings.program)
+            && self.is_reachable(id)
+    }
+
+    /// Tells the thread of the state whether followers can write its snapshots, whenever that has changed.
+    pub(super) fn tell_who_writes_snapshots(&mut self) {
+        let members = self.raft.log.membership().members();
+        let can_fetch = members.into_iter().any(|id| self.can_fetch_from(id));
+        if replace(&mut self.memory.can_fetch_snapshots, can_fetch) != can_fetch {
+            let _ = self.applier.send(Task::CanFetchSnapshots(can_fetch));
+        }
+    }
+
+    /// Tells the leader of a snapshot that this node has written.
+    pub(super) fn offer_snapshot(&mut self, snapshot: &Snapshot<SnapshotFile>) {
+        if let Some(leader) = self.raft.leader
+            && self.memory.known.get(leader).runs(self.settings.program)
+            && let Some(output) = self.output_to(leader)
+        {
+            write_value(output, Kind::Offer, 0, snapshot);
+        }
+    }
+
+    pub(super) fn take_offer(
+        &mut self, from: ReplicaID, snapshot: Snapshot<SnapshotFile>,
+    ) -> Result<(), FrameError> {
+        check_name(&snapshot)?;
+        let is_underway = match &self.memory.download {
+            Some((_, Announcement::OfFollower { id, .. })) => self.can_fetch_from(*id),
+            _ => false,
+        };
+        let is_wanted = self.memory.wants_snapshot && self.can_fetch_from(from);
+        if is_wanted && !is_underway && snapshot.last() > self.raft.log.snapshot_last() {
+            let file = snapshot.data.clone();
+            let result = self.fetch(file, Announcement::OfFollower { id: from, snapshot });
+            self.warn_if_lost(result);
+        }
+        Ok(())
+    }
+
+    fn fetch(&mut self, file: SnapshotFile, announcement: Announcement) -> io::Result<()> {
+        if !self.memory.is_checking_snapshot {
+            let download = Download::open(&self.snapshots, file)?;
+            self.memory.download = Some((download, announcement));
             self.fetch_part();
         }
         Ok(())
     }
 
-    /// Asks the leader for the next part.
+    /// Asks for the next part.
     fn fetch_part(&mut self) {
-        let Some((download, message)) = &mut self.memory.download else { return };
+        let Some((download, announcement)) = &mut self.memory.download else { return };
         let fetch = Fetch { name: &download.file.name, offset: download.offset };
-        if let Some(connection) = self.memory.known.connection(message.from_id)
+        if let Some(connection) = self.memory.known.connection(announcement.sender())
             && let Some(output) = self.network.output(connection)
         {
             write_value(output, Kind::Fetch, DOWNLOAD | download.offset, &fetch);
@@ -48,8 +106,8 @@ impl Server {
     /// Asks again if the connection was lost, or if nothing comes for a long time. Asking more often would fill
     /// a slow connection with the same part.
     pub(super) fn fetch_part_if_lost(&mut self) {
-        let Some((download, message)) = &self.memory.download else { return };
-        let connection = self.memory.known.connection(message.from_id);
+        let Some((download, announcement)) = &self.memory.download else { return };
+        let connection = self.memory.known.connection(announcement.sender());
         let may_be_lost = self.network.transport.is_some();
         let patience = if may_be_lost { LONGEST_TRANSPORTED_PART } else { LONGEST_PART };
         let is_underway = download.asked.is_some_and(|(asked_at, through)| {
@@ -62,14 +120,14 @@ impl Server {
 
     pub(super) fn take_part(&mut self, frame: Frame<'_>) -> io::Result<()> {
         let is_next = |(download, _): &mut (Download, _)| download.offset == frame.tag & !DOWNLOAD;
-        let Some((mut download, message)) = self.memory.download.take_if(is_next) else {
+        let Some((mut download, announcement)) = self.memory.download.take_if(is_next) else {
             return Ok(());
         };
-        // If the leader has deleted this snapshot, it will soon announce a newer one.
+        // If the other node has deleted this snapshot, it will soon announce a newer one.
         let Some((Ending::Done, part)) = Ending::read(frame.body) else { return Ok(()) };
         let is_complete = download.add(part)?;
         if !is_complete {
-            self.memory.download = Some((download, message));
+            self.memory.download = Some((download, announcement));
             self.fetch_part();
             return Ok(());
         }
@@ -78,16 +136,35 @@ impl Server {
         let try_load = self.settings.try_load;
         spawn("snapshot", move || {
             let result = download.finish(&snapshots, try_load);
-            inputs.send(Input::Downloaded { message, result });
+            inputs.send(Input::Downloaded { announcement, result });
         })?;
         self.memory.is_checking_snapshot = true;
         Ok(())
     }
 
-    /// The leader will announce a snapshot again.
+    /// A snapshot has arrived, is durable, and can be loaded.
+    pub(super) fn end_download(&mut self, announcement: Announcement) {
+        match announcement {
+            Announcement::OfLeader(message) => self.raft.step(self.began.elapsed(), message),
+            Announcement::OfFollower { snapshot, .. } => {
+                let _ = self.applier.send(Task::FetchedSnapshot { size: snapshot.data.size });
+                self.cut_log(snapshot);
+            }
+        }
+    }
+
+    /// Another snapshot will be announced.
     pub(super) fn warn_if_lost(&mut self, result: io::Result<()>) {
         if let Err(error) = result {
             self.memory.warnings.lost_snapshots.warn(&format!("cannot store a snapshot: {error}"));
         }
     }
+}
+
+/// The name of a snapshot comes from the network, and becomes that of a file.
+pub(super) fn check_name(snapshot: &Snapshot<SnapshotFile>) -> Result<(), FrameError> {
+    if index_in_name(&snapshot.data.name) != Some(snapshot.last_included_index) {
+        return malformed(format!("a snapshot with the name {:?}", snapshot.data.name));
+    }
+    Ok(())
 }

@@ -128,6 +128,7 @@ impl Server {
             Kind::Refusal => self.take_refusal(connection, frame)?,
             Kind::Check => self.answer_check(connection, frame),
             Kind::Checked => self.take_checked(from, frame.tag, frame.decode()?),
+            Kind::Offer => self.take_offer(from, frame.decode()?)?,
             _ => {}
         }
         Ok(())

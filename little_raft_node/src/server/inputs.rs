@@ -3,7 +3,7 @@
 use crate::state::tasks::{Origin, Report};
 use crate::state::transition::{SnapshotFile, Transition};
 use crate::wire::transport::Arrival;
-use little_raft::{Message, ReplicaID};
+use little_raft::{Message, ReplicaID, Snapshot};
 use mio::Waker;
 use std::io;
 use std::net::TcpStream;
@@ -23,12 +23,30 @@ pub(crate) enum Input {
     Dialed { to: ReplicaID, address: String, stream: io::Result<TcpStream> },
     /// A [`Transport`](crate::Transport) has something for this node.
     Transported(Arrival),
-    /// A snapshot has arrived and can be loaded, or not. The message that announced it can be taken in now.
-    Downloaded { message: Message<Transition, SnapshotFile>, result: io::Result<()> },
+    /// A snapshot has arrived and can be loaded, or not.
+    Downloaded { announcement: Announcement, result: io::Result<()> },
     /// The node must stop. If it leads, it hands the leadership over first.
     Stop,
     /// The node must stop at once.
     Halt,
+}
+
+/// How this node has learned of a snapshot that it fetches.
+#[derive(Debug)]
+pub(crate) enum Announcement {
+    /// The leader has sent this message. The snapshot replaces the log and the state.
+    OfLeader(Message<Transition, SnapshotFile>),
+    /// A follower has offered it. It only replaces the beginning of the log.
+    OfFollower { id: ReplicaID, snapshot: Snapshot<SnapshotFile> },
+}
+
+impl Announcement {
+    pub(crate) fn sender(&self) -> ReplicaID {
+        match self {
+            Announcement::OfLeader(message) => message.from_id,
+            Announcement::OfFollower { id, .. } => *id,
+        }
+    }
 }
 
 /// Sends messages to the loop.

@@ -1,8 +1,8 @@
 //! The messages of the protocol, as they leave and arrive.
 
+use super::downloads::check_name;
 use super::incoming::{FrameError, malformed};
 use super::{MAX_ENTRY, RaftMessage, Server};
-use crate::state::snapshots::index_in_name;
 use crate::state::transition::{SnapshotFile, Transition};
 use crate::wire::frames::{Frame, Kind, MAX_FRAME, write_value};
 use little_raft::{Body, LogId, Message, Outbox};
@@ -46,10 +46,8 @@ impl Server {
         if self.may_have_lost_disk {
             return Ok(());
         }
-        if let Body::InstallSnapshot { snapshot, .. } = &message.body
-            && index_in_name(&snapshot.data.name) != Some(snapshot.last_included_index)
-        {
-            return malformed(format!("a snapshot with the name {:?}", snapshot.data.name));
+        if let Body::InstallSnapshot { snapshot, .. } = &message.body {
+            check_name(snapshot)?;
         }
         if let Some(problem) = self.contradiction(&message) {
             self.starts.set_problem(&problem)?;

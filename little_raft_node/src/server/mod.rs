@@ -27,7 +27,7 @@ mod time;
 mod upkeep;
 
 use crate::server::identity::{Disks, Identity};
-use crate::server::inputs::{Input, Inputs};
+use crate::server::inputs::{Announcement, Input, Inputs};
 use crate::server::loading::Loading;
 use crate::server::log_writer::LogWriter;
 use crate::server::settings::Settings;
@@ -48,7 +48,7 @@ use checks::Check;
 use comparison::Comparison;
 use greetings::Problem;
 use known_nodes::KnownNodes;
-use little_raft::{Index, Message, Outbox, ReplicaID, Term};
+use little_raft::{Index, Message, Outbox, ReplicaID, Snapshot, Term};
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::io;
 use std::mem::replace;
@@ -143,8 +143,12 @@ pub(crate) struct Memory {
     has_led: bool,
     /// Changes of the cluster that are not complete.
     admin_commands: Vec<PendingCommand>,
-    /// The snapshot that is being fetched, and the message that announced it.
-    download: Option<(Download, RaftMessage)>,
+    /// The snapshot that is being fetched.
+    download: Option<(Download, Announcement)>,
+    /// The latest [`Task::CanFetchSnapshots`].
+    can_fetch_snapshots: bool,
+    /// The next snapshot that a follower offers is fetched.
+    wants_snapshot: bool,
     /// A snapshot has arrived, and is being checked.
     is_checking_snapshot: bool,
     /// A node whose latest greeting says that this one is not a member.
@@ -174,7 +178,7 @@ struct Warnings {
     malformed: Reminder,
     /// Methods that wait for a node with an old version of the program.
     old_program: Reminder,
-    /// Snapshots of the leader that could not be stored.
+    /// Snapshots of other nodes that could not be stored.
     lost_snapshots: Reminder,
     /// This node was removed from the cluster.
     removed: Reminder,
@@ -286,9 +290,9 @@ impl Server {
         self.raft.saved();
         self.send(saving.messages);
         if let Some(index) = saving.snapshot {
-            // Other nodes may still be fetching the previous snapshot.
+            // Other nodes may still be fetching the previous snapshot. And the state may have yet to load older ones.
             let previous = replace(&mut self.memory.saved_snapshot, index);
-            self.snapshots.delete_before(previous);
+            self.snapshots.delete_before(previous.min(self.loading.loaded()));
         }
         Ok(())
     }
@@ -336,10 +340,10 @@ impl Server {
                     self.retry_relayed(|through| through == connection);
                 }
             }
-            Input::Downloaded { message, result } => {
+            Input::Downloaded { announcement, result } => {
                 self.memory.is_checking_snapshot = false;
                 match result {
-                    Ok(()) => self.raft.step(self.began.elapsed(), message),
+                    Ok(()) => self.end_download(announcement),
                     Err(error) => self.memory.warnings.lost_snapshots.warn(&error.to_string()),
                 }
             }
@@ -379,9 +383,10 @@ impl Server {
             Report::Timer(timer) => self.memory.timer = timer,
             Report::Opinion(opinion, digest_bytes) => self.tell_opinion(opinion, digest_bytes),
             Report::Snapshot(snapshot) => {
-                self.memory.snapshot_problem = None;
-                self.raft.compact(snapshot);
+                self.offer_snapshot(&snapshot);
+                self.cut_log(snapshot);
             }
+            Report::WantsSnapshot => self.memory.wants_snapshot = true,
             Report::NoSnapshot(problem) => {
                 log::error!(
                     "the state cannot be saved and loaded again, so the log stays and grows: {problem}"
@@ -391,6 +396,13 @@ impl Server {
             Report::Failed(problem) => return Err(io::Error::other(problem)),
         }
         Ok(())
+    }
+
+    /// Cuts the log, because there is a new snapshot that can be loaded.
+    fn cut_log(&mut self, snapshot: Snapshot<SnapshotFile>) {
+        self.memory.snapshot_problem = None;
+        self.memory.wants_snapshot = false;
+        self.raft.compact(snapshot);
     }
 
     /// An attempt to reach a node has ended.

@@ -30,6 +30,7 @@ impl Server {
         self.connect_to(&others);
         self.retry_if_leader_is_gone();
         self.fetch_part_if_lost();
+        self.tell_who_writes_snapshots();
         self.tell_loading();
         if self.leads() {
             self.look_after_cluster();

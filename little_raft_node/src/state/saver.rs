@@ -15,6 +15,11 @@ use std::time::{Duration, Instant};
 /// the next snapshot is written. So snapshots cost no more than the log does.
 const LEAST_GROWTH: u64 = 16 << 20;
 
+/// Calls wait while the state is captured. If that takes longer than this, a leader leaves it to its followers.
+const SLOW_CAPTURE: Duration = Duration::from_millis(20);
+/// After a start, a state counts as that slow if its snapshot has more bytes than this.
+const LARGE_STATE: u64 = 8 << 20;
+
 /// This long after the latest call without names, a snapshot is written.
 const POSTCARD_CALLS_STAY: Duration = Duration::from_secs(5);
 
@@ -44,6 +49,11 @@ pub(crate) struct Saver {
     ended_sender: Sender<Ended>,
     /// The latest snapshot could only be written as text.
     needs_text: bool,
+    /// This node leads, and can fetch snapshots from a follower.
+    pub(crate) can_fetch: bool,
+    capture_is_slow: bool,
+    /// [`Report::WantsSnapshot`] was sent since the latest snapshot.
+    has_asked: bool,
     /// The latest entry that was applied.
     last: LogId,
     /// The bytes that were applied since the latest snapshot began.
@@ -69,6 +79,9 @@ impl Saver {
             ended,
             ended_sender,
             needs_text: false,
+            can_fetch: false,
+            capture_is_slow: false,
+            has_asked: false,
             last: LogId::default(),
             growth: 0,
             next_snapshot: 0,
@@ -84,6 +97,13 @@ impl Saver {
     /// The state is now that of this snapshot, which has this size.
     pub(crate) fn restored(&mut self, last: LogId, size: u64) {
         self.last = last;
+        self.capture_is_slow = size > LARGE_STATE;
+        self.fetched(size);
+    }
+
+    /// There is a snapshot of this size that was not written here.
+    pub(crate) fn fetched(&mut self, size: u64) {
+        self.metrics.snapshot_bytes.set(size as f64);
         self.latest_size = size;
         self.start_counting();
     }
@@ -93,7 +113,17 @@ impl Saver {
         self.look_after_threads(machine);
         self.last = last;
         self.growth += size as u64;
-        if self.growth >= self.next_snapshot {
+        let mut limit = self.next_snapshot;
+        if self.can_fetch && self.capture_is_slow {
+            // The followers write theirs at other times, so one that comes early is good as well.
+            if self.growth >= limit / 2 && !self.has_asked && !self.is_writing {
+                self.has_asked = true;
+                (self.report)(Report::WantsSnapshot);
+            }
+            // If none arrives, the log must not grow for ever.
+            limit *= 3;
+        }
+        if self.growth >= limit {
             self.write_snapshot(machine);
         }
     }
@@ -109,7 +139,7 @@ impl Saver {
 
     /// Writes a backup into a file with this name.
     pub(crate) fn write_backup<S: Service>(
-        &self, name: String, done: BackupDone, machine: &Machine<S>,
+        &mut self, name: String, done: BackupDone, machine: &Machine<S>,
     ) {
         self.write(Purpose::Backup { name, done }, self.needs_text, machine);
     }
@@ -119,6 +149,7 @@ impl Saver {
         let growth = LEAST_GROWTH.max(self.latest_size);
         self.next_snapshot = growth + rand::random_range(0..=growth / 2);
         self.growth = 0;
+        self.has_asked = false;
     }
 
     /// Is called often: takes in what the threads have told.
@@ -157,16 +188,17 @@ impl Saver {
     }
 
     /// Captures the state, and has a thread write it.
-    fn write<S: Service>(&self, purpose: Purpose, needs_text: bool, machine: &Machine<S>) {
+    fn write<S: Service>(&mut self, purpose: Purpose, needs_text: bool, machine: &Machine<S>) {
         // Nodes with an older version of this library know nothing else.
         let as_text = needs_text || !machine.uses_names();
-        let is_snapshot = matches!(purpose, Purpose::Snapshot { .. });
+        let began = Instant::now();
         let capture = machine.capture(as_text);
+        self.capture_is_slow = began.elapsed() > SLOW_CAPTURE;
         let snapshots = self.snapshots.clone();
         let snapshot_bytes = self.metrics.snapshot_bytes.clone();
         let report = self.report.clone();
         let ended = self.ended_sender.clone();
-        let run = move || match purpose {
+        let run = move |purpose| match purpose {
             Purpose::Snapshot { last } => {
                 match snapshots.write(last, capture, Machine::<S>::try_load) {
                     Ok(snapshot) => {
@@ -191,9 +223,13 @@ impl Saver {
                 }
             }
         };
-        if let Err(problem) = spawn("saver", run) {
-            log::error!("cannot start a thread that saves the state: {problem}");
-            if is_snapshot {
+        // The thread gets the purpose when it runs. If it cannot be started, whoever waits must learn that.
+        let (sender, receiver) = channel();
+        match (spawn("saver", move || receiver.recv().map(run)), purpose) {
+            (Ok(_), purpose) => _ = sender.send(purpose),
+            (Err(error), Purpose::Backup { done, .. }) => done(Err(error)),
+            (Err(error), Purpose::Snapshot { .. }) => {
+                (self.report)(Report::NoSnapshot(format!("cannot start a thread: {error}")));
                 let _ = self.ended_sender.send(Ended::Snapshot(None));
             }
         }

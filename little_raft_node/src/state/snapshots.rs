@@ -4,6 +4,7 @@ use crate::state::backup::{Backup, write_backup};
 use crate::state::files::{Summing, explained, invalid, write_file};
 use crate::state::service::Capture;
 use crate::state::transition::SnapshotFile;
+use crate::wire::values::Changed;
 use little_raft::{Index, LogId, Snapshot, Term};
 use little_raft_disk::sync_folder;
 use serde::{Deserialize, Serialize};
@@ -200,9 +201,16 @@ impl Download {
             return Err(io::Error::other("a snapshot arrived damaged; it is fetched again"));
         }
         let mut from = BufReader::with_capacity(1 << 20, File::open(&self.path)?);
-        try_load(&mut from).map_err(|error| {
-            explained(&error, "this program cannot load the state of the leader".to_string())
-        })?;
+        // Its writer has seen it come back the same. If it changes here, this is another version of the program, with a
+        // new field for example.
+        if let Err(error) = try_load(&mut from)
+            && !error.get_ref().is_some_and(|cause| cause.is::<Changed>())
+        {
+            return Err(explained(
+                &error,
+                "this program cannot load the state of another node".into(),
+            ));
+        }
         snapshots.publish(&self.path, &self.file.name)
     }
 }

@@ -50,6 +50,10 @@ pub(crate) enum Task {
     Watch(Watch),
     /// Tell the node, which leads in this term, that all earlier tasks are done.
     Confirm { term: usize },
+    /// Whether this node leads, and can fetch snapshots from a follower.
+    CanFetchSnapshots(bool),
+    /// It has fetched one with this many bytes.
+    FetchedSnapshot { size: u64 },
     /// Write a backup into a file with this name.
     Backup { name: String, done: BackupDone },
 }
@@ -79,6 +83,8 @@ pub(crate) enum Report {
     Opinion(Opinion, Vec<u8>),
     /// A snapshot is complete and durable, and can be loaded.
     Snapshot(Snapshot<SnapshotFile>),
+    /// A snapshot is due soon, and should be fetched from a follower.
+    WantsSnapshot,
     /// The state cannot be saved and loaded again, for this reason. So the log must stay.
     NoSnapshot(String),
     /// The node cannot go on.

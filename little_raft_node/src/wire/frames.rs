@@ -66,6 +66,8 @@ pub(crate) enum Kind {
     Check = 15,
     /// The answer to that: the places of those that it cannot read, each with the reason.
     Checked = 16,
+    /// A follower has written this snapshot. Only a leader with the same program gets this.
+    Offer = 17,
 }
 
 /// How a request ended.
@@ -230,6 +232,7 @@ impl Kind {
             Refusal,
             Check,
             Checked,
+            Offer,
         ];
         kinds.into_iter().find(|kind| *kind as u8 == byte)
     }

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use rmp_serde::config::BytesMode;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use std::fmt;
 use std::io::{self, BufReader, BufWriter, Read, Write};
 
 /// Arguments and results may be nested this deep. A type that contains itself could otherwise fill the stack.
@@ -248,6 +249,18 @@ fn text_format() -> ron::Options {
     ron::Options::default().without_recursion_limit()
 }
 
+/// The error of a state that can be loaded, but is not the same then.
+#[derive(Debug)]
+pub(crate) struct Changed;
+
+impl fmt::Display for Changed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("it comes back changed")
+    }
+}
+
+impl std::error::Error for Changed {}
+
 /// Loads a state.
 ///
 /// # Errors
@@ -276,7 +289,7 @@ pub(crate) fn read_state<S: Serialize + DeserializeOwned>(
     // States of older versions have no seal.
     if let Some(seal) = seal {
         if must_be_same && survey(&state, MAX_STATE_DEPTH).map_err(invalid)?.digest != seal.digest {
-            return Err(invalid("it comes back changed".to_string()));
+            return Err(io::Error::new(io::ErrorKind::InvalidData, Changed));
         }
         warn_of_lost_fields(&state, &seal).map_err(invalid)?;
     }
