@@ -362,6 +362,13 @@ impl State {
         }
     }
 
+    /// The node sends no more.
+    pub(super) fn mark_closing(&mut self) {
+        if let Some(connection) = &mut self.connection {
+            connection.is_closing = true;
+        }
+    }
+
     fn unsent(&self) -> usize {
         self.connection.as_ref().map_or(0, Connection::unsent)
     }

@@ -93,6 +93,11 @@ fn run(mut poll: Poll, arrivals: &Receiver<Arc<Shared>>) {
                 clients.insert(client.number, client);
             }
         }
+        for event in events.iter().filter(|event| event.is_read_closed()) {
+            if let Some(client) = clients.get(&event.token().0) {
+                client.lock().mark_closing();
+            }
+        }
         let later = timers.split_off(&(Instant::now(), 0));
         ready.extend(replace(&mut timers, later).into_iter().map(|(_, client)| client));
         for number in &ready {

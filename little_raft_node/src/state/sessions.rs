@@ -52,7 +52,11 @@ impl Sessions {
         session.used_at = now;
         if call.answered > session.answered {
             session.answered = call.answered;
-            session.results = session.results.split_off(&call.answered);
+            while let Some(oldest) = session.results.first_entry()
+                && *oldest.key() < call.answered
+            {
+                oldest.remove();
+            }
         }
         if call.number < session.answered {
             return Some(refused("the result has been received already"));

@@ -14,6 +14,8 @@ const MAX_OUTPUT: usize = 512 << 20;
 
 /// At most this much is read from one connection before the others have their turn.
 pub(crate) const READ_AT_ONCE: usize = 1 << 20;
+/// Most requests and replies that arrive together have fewer bytes.
+const FIRST_READ: usize = 8 << 10;
 /// An address that does not answer for this long is given up.
 const CONNECT_PATIENCE: Duration = Duration::from_secs(2);
 
@@ -31,6 +33,8 @@ pub(crate) struct Connection {
     pub(crate) is_known: bool,
     /// The other side is a node of the cluster.
     pub(crate) is_node: bool,
+    /// An event has said that the other side sends no more.
+    pub(crate) is_closing: bool,
     /// When something last arrived. Before the other side has said who it is, this is when it connected.
     pub(crate) heard_at: Instant,
     /// How many bytes have arrived since the other side has said who it is.
@@ -67,6 +71,7 @@ impl Connection {
             output: Vec::new(),
             sent: 0,
             is_known: false,
+            is_closing: false,
             heard_at: Instant::now(),
             received: 0,
         }
@@ -110,7 +115,10 @@ impl Connection {
     pub(crate) fn read(&mut self, limit: usize) -> io::Result<usize> {
         let Stream::Tcp(stream) = &self.stream else { return Err(ErrorKind::WouldBlock.into()) };
         match &mut self.session {
-            None => stream.take(limit as u64).read_to_end(&mut self.input),
+            None if self.is_closing || !cfg!(target_os = "linux") => {
+                stream.take(limit as u64).read_to_end(&mut self.input)
+            }
+            None => read_what_is_there(stream, limit, &mut self.input),
             Some(session) => {
                 let encrypted = Encrypted { session, stream };
                 encrypted.take(limit as u64).read_to_end(&mut self.input)
@@ -165,6 +173,22 @@ impl Connection {
         }
         Ok(())
     }
+}
+
+/// Like `read_to_end`, but with one call of the system if little has arrived. On Linux, a read that does not fill its
+/// buffer has taken everything, see epoll(7).
+fn read_what_is_there(
+    mut stream: &TcpStream, limit: usize, input: &mut Vec<u8>,
+) -> io::Result<usize> {
+    let mut buffer = [0; FIRST_READ];
+    let wanted = limit.min(FIRST_READ);
+    let read = stream.read(&mut buffer[..wanted])?;
+    input.extend(&buffer[..read]);
+    if read > 0 && read < wanted {
+        return Err(ErrorKind::WouldBlock.into());
+    }
+    let more = stream.take((limit - read) as u64).read_to_end(input)?;
+    Ok(read + more)
 }
 
 /// Connects to the first address of a name that answers.

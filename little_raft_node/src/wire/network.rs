@@ -266,7 +266,11 @@ impl Network {
                 if event.is_readable() || event.is_read_closed() || event.is_error() {
                     self.readable.insert(id);
                 }
-                if event.is_writable() {
+                let Some(connection) = self.connections.get_mut(&id) else { return };
+                connection.is_closing |= event.is_read_closed();
+                // An encrypted connection has output of its own.
+                let has_output = connection.unsent() > 0 || connection.session.is_some();
+                if event.is_writable() && has_output {
                     self.to_flush.insert(id);
                 }
             }
@@ -435,6 +439,18 @@ mod tests {
     fn pause(network: &mut Network, id: u64) {
         let connection = network.connections.get_mut(&id).expect("an open connection");
         connection.heard_at = Instant::now().checked_sub(2 * PATIENCE).expect("a time before");
+    }
+
+    #[test]
+    fn the_end_of_a_connection_is_noticed_if_it_arrives_with_the_last_bytes() -> io::Result<()> {
+        let mut network = Network::listen(([127, 0, 0, 1], 0).into(), None)?;
+        std::net::TcpStream::connect(network.local_address()?)?.write_all(b"last")?;
+        while network.wait(PATIENCE)?.is_empty() {}
+        network.set_known(FIRST_CONNECTION, false);
+        assert_eq!(network.take_input(FIRST_CONNECTION), b"last");
+        network.wait(PATIENCE)?;
+        assert!(!network.is_open(FIRST_CONNECTION));
+        Ok(())
     }
 
     #[test]

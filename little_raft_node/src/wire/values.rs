@@ -273,11 +273,11 @@ pub(crate) fn read_state<S: Serialize + DeserializeOwned>(
     from.read_exact(&mut first)?;
     let invalid = |problem: String| io::Error::new(io::ErrorKind::InvalidData, problem);
     let (state, seal) = if first == [NAMED_STATE] {
-        let mut named = rmp_serde::Deserializer::new(&mut from).with_human_readable();
+        let mut named = rmp_serde::Deserializer::new(from).with_human_readable();
         named.set_max_depth(usize::MAX);
         let state = S::deserialize(&mut named).map_err(|error| invalid(error.to_string()))?;
         let mut seal = Vec::new();
-        from.read_to_end(&mut seal)?;
+        named.into_inner().read_to_end(&mut seal)?;
         (state, postcard::from_bytes::<Seal>(&seal).ok())
     } else {
         let mut text = String::from_utf8_lossy(&first).into_owned();
