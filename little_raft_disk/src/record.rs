@@ -34,6 +34,11 @@ struct Sector<'a> {
     content: &'a [u8],
 }
 
+/// How many bytes the record with this content has.
+pub(crate) fn record_length(content: &[u8]) -> usize {
+    content.len().div_ceil(CAPACITY) * SECTOR
+}
+
 /// Writes the record of a save.
 pub(crate) fn write_record(out: &mut impl Write, save: u64, content: &[u8]) -> io::Result<()> {
     let mut remaining = content.len();

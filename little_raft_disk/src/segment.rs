@@ -1,7 +1,7 @@
 //! One file of the log: records, one after the other. Its name is the number of its first save.
 
 use crate::files::{damaged, explain, sync_folder};
-use crate::record::{DamagedAt, has_later_save, read_record, write_record};
+use crate::record::{DamagedAt, has_later_save, read_record, record_length, write_record};
 use little_raft::Index;
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -48,7 +48,7 @@ impl Segment {
     /// Appends a record and makes it durable. If the file is full, it becomes longer by `growth` bytes
     /// more than necessary, because a sync is slower when the length of the file changes.
     pub(crate) fn append(&mut self, save: u64, content: &[u8], growth: u64) -> io::Result<()> {
-        let mut bytes = Vec::new();
+        let mut bytes = Vec::with_capacity(record_length(content));
         write_record(&mut bytes, save, content)?;
         let end = self.end + bytes.len() as u64;
         if end > self.length {

@@ -44,6 +44,13 @@ pub(super) struct Calls {
     pub(super) latest_tag: u64,
 }
 
+impl Calls {
+    /// How many commands the next entry has.
+    pub(super) fn unproposed(&self) -> usize {
+        self.next_entry.origins.len()
+    }
+}
+
 /// What this node, if it leads, writes into the log next.
 #[derive(Default)]
 pub(super) struct NextEntry {

@@ -51,7 +51,7 @@ use known_nodes::KnownNodes;
 use little_raft::{Index, Message, Outbox, ReplicaID, Snapshot, Term};
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::io;
-use std::mem::replace;
+use std::mem::{replace, take};
 use std::net::TcpStream;
 use std::sync::mpsc::{Receiver, Sender};
 use std::sync::{Arc, Mutex};
@@ -62,6 +62,8 @@ type RaftMessage = Message<Transition, SnapshotFile>;
 
 /// One entry of the log holds no more bytes than this, unless a single call is larger.
 const MAX_ENTRY: usize = 4 << 20;
+/// An entry with this many commands is proposed even if more keep arriving.
+const ENOUGH_COMMANDS: usize = 200;
 /// At most this many entries are on their way to a node.
 pub(crate) const ENTRIES_UNDERWAY: usize = 64;
 /// What arrives during a save waits for the next one. But when a save takes longer than this, it goes to the other
@@ -107,6 +109,8 @@ pub(crate) struct Server {
 #[derive(Default)]
 pub(crate) struct Memory {
     calls: Calls,
+    /// The next entry stays open for one more turn, which must begin at once.
+    expects_commands: bool,
     /// Entries that other nodes must read before they are proposed.
     checks: VecDeque<Check>,
     known: KnownNodes,
@@ -216,7 +220,10 @@ impl Server {
         self.memory.calls.latest_tag = rand::random::<u32>().into();
         while !self.memory.is_stopped {
             self.network.room = self.settings.max_backlog.saturating_sub(self.backlog.bytes());
-            for connection in self.network.wait(TICK)? {
+            let timeout =
+                if take(&mut self.memory.expects_commands) { Duration::ZERO } else { TICK };
+            let earlier_commands = self.memory.calls.unproposed();
+            for connection in self.network.wait(timeout)? {
                 self.take_frames(connection)?;
             }
             for input in self.inputs.try_iter().collect::<Vec<_>>() {
@@ -226,15 +233,15 @@ impl Server {
                 self.tick()?;
             }
             if !self.may_have_lost_disk {
-                self.end_turn();
+                self.end_turn(earlier_commands);
             }
             self.network.flush();
         }
         Ok(())
     }
 
-    /// Sends, saves and applies the results of this turn.
-    fn end_turn(&mut self) {
+    /// Sends, saves and applies the results of this turn. `earlier_commands` waited to be proposed before it.
+    fn end_turn(&mut self, earlier_commands: usize) {
         if self.raft.commit <= self.raft.log.saved {
             self.memory.kept_up_at = Some(Instant::now());
         }
@@ -244,7 +251,13 @@ impl Server {
             self.restore_snapshot();
         }
         if saving_since.is_none_or(|began| began.elapsed() > LONG_SAVE) {
-            self.propose();
+            // An entry costs each node a save, however small it is. So it stays open while commands keep arriving.
+            let commands = self.memory.calls.unproposed();
+            self.memory.expects_commands =
+                commands > earlier_commands + 1 && commands < ENOUGH_COMMANDS;
+            if !self.memory.expects_commands {
+                self.propose();
+            }
             self.end_checks();
             self.begin_reads();
         }
@@ -361,8 +374,8 @@ impl Server {
                     if let Some(output) = self.network.output(connection) {
                         output.extend(frames);
                     }
-                    let is_client = !self.memory.node_of.contains_key(&connection);
-                    if is_client && self.network.unsent(connection) > MAX_UNREAD {
+                    let has_many = self.network.unsent(connection) > MAX_UNREAD;
+                    if has_many && !self.memory.node_of.contains_key(&connection) {
                         self.unread.insert(connection);
                     }
                 }

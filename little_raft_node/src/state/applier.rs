@@ -15,9 +15,9 @@ use crate::state::transition::Transition;
 use crate::wire::frames::{Ending, Kind, Query, refused, write_frame};
 use crate::wire::reminder::Routine;
 use crate::wire::values::{for_older_client, mark_postcard};
+use foldhash::HashMap;
 use little_raft::Index;
 use std::any::Any;
-use std::collections::HashMap;
 use std::io;
 use std::mem::{replace, take};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -84,7 +84,7 @@ impl<S: Service> Applier<S> {
                 snapshots,
                 tasks,
                 report,
-                replies: HashMap::new(),
+                replies: HashMap::default(),
                 replies_size: 0,
                 saver,
                 timer: None,

@@ -5,11 +5,11 @@ use crate::wire::frames::{Frame, Malformed};
 use crate::wire::reminder::Reminder;
 use crate::wire::tls::{Tls, TlsSession};
 use crate::wire::transport::Transport;
+use foldhash::{HashMap, HashSet};
 use little_raft::ReplicaID;
 use mio::event::Event;
 use mio::net::{TcpListener, TcpStream};
 use mio::{Events, Interest, Poll, Token, Waker};
-use std::collections::{HashMap, HashSet};
 use std::io::{self, ErrorKind};
 use std::mem::take;
 use std::net::SocketAddr;
@@ -96,13 +96,13 @@ impl Network {
             poll,
             events: Events::with_capacity(1024),
             listener,
-            connections: HashMap::new(),
+            connections: HashMap::default(),
             next_connection: FIRST_CONNECTION,
             max_connections: max_connections(),
-            readable: HashSet::new(),
-            held: HashSet::new(),
+            readable: HashSet::default(),
+            held: HashSet::default(),
             room: usize::MAX,
-            to_flush: HashSet::new(),
+            to_flush: HashSet::default(),
             last_check: Instant::now(),
             tls,
             refused: Reminder::default(),
@@ -398,7 +398,10 @@ impl Network {
 
     /// Sends all output, as far as the connections take it.
     pub(crate) fn flush(&mut self) {
-        for id in take(&mut self.to_flush) {
+        let mut ids: Vec<u64> = self.to_flush.drain().collect();
+        // Nodes come first. They can save while hundreds of clients get their replies.
+        ids.sort_by_cached_key(|id| self.connections.get(id).is_none_or(|other| !other.is_node));
+        for id in ids {
             let Some(connection) = self.connections.get_mut(&id) else { continue };
             if let Stream::Transport(to, address) = &connection.stream {
                 let output = take(&mut connection.output);

@@ -18,6 +18,9 @@ pub(crate) const MAX_DEPTH: usize = 128;
 /// The same for states, whose threads have more stack, see [`spawn`](crate::state::files::spawn).
 const MAX_STATE_DEPTH: usize = 50_000;
 
+/// Most arguments and results have fewer bytes.
+const USUAL_SIZE: usize = 64;
+
 /// How a value is written. This is the first byte of arguments and results.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Format {
@@ -71,7 +74,8 @@ fn pack_surveyed<V: Serialize + ?Sized>(
         if format == Format::Named && original.has_nested_none {
             continue;
         }
-        let mut bytes = vec![format as u8];
+        let mut bytes = Vec::with_capacity(USUAL_SIZE);
+        bytes.push(format as u8);
         let written = match format {
             Format::Text => {
                 ron::Options::default().to_io_writer(&mut bytes, value).map_err(message)
