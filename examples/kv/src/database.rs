@@ -28,6 +28,8 @@ use tokio::time::timeout;
 /// A call gets no further writes when it has this many bytes. With the last one, it must have less than the 4 MB that a
 /// node takes in.
 const MAX_BATCH: usize = 1 << 20;
+/// So many writes are sent even if more keep arriving.
+const ENOUGH_WRITES: usize = 200;
 /// How many reads can share one question to the leader.
 const MAX_READS: usize = 10_000;
 /// How often this node looks for a new leader.
@@ -370,6 +372,7 @@ fn answer_bytes(command: &Command, store: &Store) -> usize {
 /// Sends the writes that have arrived together as one call.
 async fn carry_out_writes(mut new: mpsc::UnboundedReceiver<Write>, client: StoreClient) {
     while let Some(first) = new.recv().await {
+        gather(&new).await;
         let mut size = first.size;
         let mut commands = vec![first.command];
         let mut waiting = vec![first.outcome];
@@ -399,6 +402,17 @@ async fn carry_out_writes(mut new: mpsc::UnboundedReceiver<Write>, client: Store
                 }
             }
         });
+    }
+}
+
+/// Lets the connections be served for as long as that brings more writes. Each call costs all nodes a save.
+async fn gather(new: &mpsc::UnboundedReceiver<Write>) {
+    loop {
+        let before = new.len();
+        tokio::task::yield_now().await;
+        if new.len() == before || new.len() >= ENOUGH_WRITES {
+            return;
+        }
     }
 }
 
