@@ -19,12 +19,12 @@ Usage: cargo run --release -p states -- formats [COUNT …]
 
 formats  saves and loads states with so many jobs, by default 100,000, a million and ten million. `text` is the
          format for states that MessagePack cannot hold.
-pauses   writes to three nodes whose state has so many jobs, by default 1.5 million, for a minute, and shows
-         how long calls wait at most.
+pauses   writes to three nodes while their state grows to so many jobs, by default 1.5 million, and for a minute
+         after that. Shows how long calls wait at most.
 ";
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-struct Job {
+pub struct Job {
     name: String,
     owner: String,
     created: u64,
@@ -38,16 +38,18 @@ struct Jobs {
     latest: Vec<u8>,
 }
 
+fn job(id: u64) -> Job {
+    let name = format!("job number {id}");
+    let owner = format!("owner {}", id % 1000);
+    let created = 1_700_000_000_000_000 + id;
+    Job { name, owner, created, priority: id as u32 % 10, is_done: false }
+}
+
 #[replicated]
 impl Jobs {
-    /// Adds jobs until there are so many.
-    pub fn fill(&mut self, count: u64) {
-        for id in self.jobs.len() as u64..count {
-            let name = format!("job number {id}");
-            let owner = format!("owner {}", id % 1000);
-            let created = 1_700_000_000_000_000 + id;
-            self.jobs
-                .insert(id, Job { name, owner, created, priority: id as u32 % 10, is_done: false });
+    pub fn add(&mut self, jobs: Vec<Job>) {
+        for job in jobs {
+            self.jobs.insert(self.jobs.len() as u64, job);
         }
     }
 
@@ -91,10 +93,10 @@ fn seconds(run: impl FnOnce() -> io::Result<()>) -> io::Result<f64> {
 }
 
 fn formats(counts: &[u64]) -> Result<()> {
-    println!("      jobs  format       clone    save  trial    load    size  memory to load");
+    println!("      jobs  format       clone    save  trial    size    load  memory to load");
     for count in counts {
         let mut jobs = Jobs::default();
-        jobs.fill(*count);
+        jobs.add((0..*count).map(job).collect());
         let folder = tempfile::tempdir()?;
         for format in ["names", "text"] {
             let path = folder.path().join(format);
@@ -155,7 +157,7 @@ fn pauses(jobs: u64, seconds: u64) -> Result<()> {
     }
     let client = Client::connect(addresses).with_timeout(Duration::from_secs(120));
     let client = JobsClient::with(client);
-    client.fill(jobs).wait()?;
+    client.add(Vec::new()).wait()?;
     let stop = AtomicBool::new(false);
     let times = thread::scope(|scope| {
         let mut threads = Vec::new();
@@ -164,8 +166,10 @@ fn pauses(jobs: u64, seconds: u64) -> Result<()> {
             let stop = &stop;
             threads.push(scope.spawn(move || write(&client, number, jobs, stop)));
         }
+        let filled = fill(&client, jobs);
         thread::sleep(Duration::from_secs(seconds));
         stop.store(true, Ordering::Relaxed);
+        filled?;
         threads
             .into_iter()
             .map(|thread| thread.join().map_err(|_| "a client panicked")?.map_err(Box::from))
@@ -176,13 +180,21 @@ fn pauses(jobs: u64, seconds: u64) -> Result<()> {
     let at = |part: f64| times[((times.len() - 1) as f64 * part) as usize];
     let snapshots = fs::read_dir(folder.path().join("1/snapshots"))?.count();
     println!(
-        "{jobs} jobs, {} calls of 1 kB in {seconds} s: median {:?}, 99.9 % {:?}, longest {:?}; {snapshots} snapshots kept",
+        "{jobs} jobs, {} calls of 1 kB: median {:?}, 99.9 % {:?}, longest {:?}; {snapshots} snapshots kept",
         times.len(),
         at(0.5),
         at(0.999),
         at(1.0),
     );
     io::stdout().flush()?;
+    Ok(())
+}
+
+/// Adds so many jobs, a thousand with each call.
+fn fill(client: &JobsClient, count: u64) -> Result<()> {
+    for first in (0..count).step_by(1000) {
+        client.add((first..count.min(first + 1000)).map(job).collect()).wait()?;
+    }
     Ok(())
 }
 
