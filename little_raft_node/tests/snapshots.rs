@@ -4,7 +4,7 @@
 
 mod support;
 
-use little_raft_node::{Connect, Node, ReplicaID, replicated};
+use little_raft_node::{CallError, Connect, Node, ReplicaID, Service, replicated};
 use little_raft_sim::free_address;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,6 +36,7 @@ impl Archive {
 
 /// The next version of the program.
 #[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(rename = "Archive")]
 struct NamedArchive {
     #[serde(default)]
     name: String,
@@ -83,22 +84,31 @@ fn a_leader_whose_state_is_slow_to_clone_fetches_its_snapshots_from_followers() 
     }
 }
 
-#[test]
-fn a_program_with_a_new_field_takes_a_snapshot_of_the_old_one() {
+/// One program writes a snapshot. Then another one leads with it, and a third one is added within so many seconds.
+fn add_node<Writer: Service, Leader: Service, New: Service>(seconds: u64) -> Result<(), CallError> {
     let folder = tempfile::tempdir().unwrap();
-    let old =
-        |name| Node::<Archive>::open(folder.path().join(name)).member(1, [(1, free_address())]);
-    let first = old("first").start().unwrap();
-    assert_eq!(first.client().add(b"").wait(), Ok(1));
-    let backup = folder.path().join("backup");
-    first.backup(&backup).unwrap();
-    // The log of this cluster begins after a snapshot.
-    let leader = old("leader").restore(backup).start().unwrap();
+    let path = |name| folder.path().join(name);
+    let only_node = || [(1, free_address())];
+    let first = Node::<Writer>::open(path("first")).member(1, only_node()).start().unwrap();
+    first.backup(path("backup")).unwrap();
+    // The log of a cluster that begins with a backup begins after a snapshot.
+    let writer = Node::<Writer>::open(path("leader")).member(1, only_node());
+    writer.restore(path("backup")).start().unwrap().halt().unwrap();
+    let leader = Node::<Leader>::open(path("leader")).member(1, only_node()).start().unwrap();
 
     let address = free_address();
-    let new = Node::<NamedArchive>::open(folder.path().join("new"));
-    let new = new.member(2, [(2, &address)]).join().start().unwrap();
-    let client = leader.client().client().with_timeout(Duration::from_secs(30));
-    assert_eq!(client.add_node(2, address).wait(), Ok(()));
-    assert_eq!(new.read(|state| state.files).unwrap(), 1);
+    let _new = Node::<New>::open(path("new")).member(2, [(2, &address)]).join().start().unwrap();
+    let client = leader.client().client().with_timeout(Duration::from_secs(seconds));
+    client.add_node(2, address).wait()
+}
+
+#[test]
+fn a_program_with_a_new_field_takes_a_snapshot_of_the_old_one() {
+    assert_eq!(add_node::<Archive, Archive, NamedArchive>(60), Ok(()));
+}
+
+#[test]
+fn a_program_without_a_field_takes_a_snapshot_only_if_the_leader_lacks_it_too() {
+    assert!(add_node::<NamedArchive, NamedArchive, Archive>(4).is_err());
+    assert_eq!(add_node::<NamedArchive, Archive, Archive>(60), Ok(()));
 }

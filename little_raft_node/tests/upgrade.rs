@@ -6,9 +6,7 @@
 #[path = "support/seats.rs"]
 mod seats;
 
-use little_raft_node::{
-    Call, CallError, Client, Connect, MemberState, ReplicaID, replicated, serve_with,
-};
+use little_raft_node::{Call, CallError, Client, Connect, ReplicaID, replicated, serve_with};
 use little_raft_sim::free_address;
 use rustix::process::{Pid, Signal, kill_process};
 use seats::{three, three_by_mistake, two};
@@ -195,24 +193,16 @@ impl Servers {
     }
 
     /// Waits until all nodes are there and have nearly everything, as `docs/upgrading.md` says.
-    fn wait_until_complete(&mut self) {
-        let deadline = Instant::now() + Duration::from_secs(60);
-        loop {
-            let status = self.client.status().wait().unwrap();
-            let is_there = |state| matches!(state, MemberState::Leader | MemberState::Follower);
-            if let Some(best) = status.best()
-                && status.leader().is_some()
-                && status.nodes.len() == 3
-                && best.members.values().all(|member| is_there(member.state))
-            {
-                return;
-            }
-            for (id, process) in &mut self.processes {
-                assert!(process.try_wait().unwrap().is_none(), "node {id} has stopped");
-            }
-            assert!(Instant::now() < deadline, "{status}");
-            thread::sleep(Duration::from_millis(20));
+    fn wait_until_complete(&self) {
+        if let Err(problem) = self.wait("60") {
+            panic!("{problem}{}", fs::read_to_string(self.errors()).unwrap());
         }
+    }
+
+    /// Runs the command `wait`.
+    fn wait(&self, seconds: &str) -> Result<(), String> {
+        let arguments = ["wait", seconds, "--nodes", &self.addresses[&1]].map(str::to_string);
+        serve_with::<old::Orders>(&arguments).map_err(|error| error.to_string())
     }
 
     /// Waits until the status names this node, which runs an older program than the others.
@@ -308,6 +298,7 @@ fn a_call_that_old_nodes_cannot_read_is_refused_until_all_are_new() {
     kill_process(frozen, Signal::STOP).unwrap();
     washed += 1;
     assert_eq!(laundry.wash(Cotton, Some(1)).wait(), Ok(washed));
+    assert!(servers.wait("0").unwrap_err().contains("not reachable"));
     kill_process(frozen, Signal::CONT).unwrap();
     servers.wait_until_complete();
 

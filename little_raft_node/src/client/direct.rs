@@ -103,6 +103,7 @@ impl DirectConnection {
                 Err(error) if error.kind() != ErrorKind::Interrupted => return Err(error),
                 _ => {}
             }
+            self.connection.is_closing |= events.iter().any(|event| event.is_read_closed());
             if self.connection.heard_at.elapsed() > PATIENCE {
                 return Err(io::Error::other("it accepts connections, but does not answer"));
             }

@@ -8,6 +8,7 @@
 //! | another node | [`relay`](Server::relay) | [`relay`](Server::relay) |
 //! | the leader | [`take_command`](Server::take_command) | [`take_query`](Server::take_query) |
 //! | after the latest save | [`propose`](Server::propose) | [`begin_reads`](Server::begin_reads) |
+//! | only during an upgrade | [`begin_check`](Server::begin_check) | |
 //! | when a majority has answered | [`apply`](Server::apply) | [`end_reads`](Server::end_reads) |
 //!
 //! Then the thread of the state does the call, and the reply goes back through the same nodes.
@@ -17,7 +18,7 @@ use super::{MAX_ENTRY, Server};
 use crate::state::keys::check_key;
 use crate::state::limits::Underway;
 use crate::state::tasks::{Origin, PendingQuery, Task};
-use crate::state::transition::{CHECKS, CallKey, Item, KEYS, Transition, write_item};
+use crate::state::transition::{CHECKS, CallKey, Item, KEYS, Transition, encoded_call, write_item};
 use crate::wire::encoding::encoded;
 use crate::wire::frames::{Ending, Frame, Kind, write_frame, write_reply};
 use bytes::Bytes;
@@ -48,6 +49,10 @@ impl Calls {
     /// How many commands the next entry has.
     pub(super) fn unproposed(&self) -> usize {
         self.next_entry.origins.len()
+    }
+
+    pub(super) fn unproposed_bytes(&self) -> usize {
+        self.next_entry.items.len()
     }
 }
 
@@ -91,8 +96,12 @@ impl Server {
         &mut self, origin: Origin, bytes: &[u8], item: Item<'_>, previous: Option<u64>,
     ) {
         let abilities = &self.memory.directory.abilities;
+        // A leader that still repeats its log may not know yet that the other nodes can check calls.
+        let may_miss_checks =
+            !abilities.contains(CHECKS) && self.memory.directory_known_in < self.raft.term;
         // The first entries of a new cluster say which methods there are.
         let is_too_early = abilities.is_empty()
+            || may_miss_checks
             || matches!(item, Item::KeyedCall { .. }) && !abilities.contains(KEYS);
         if is_too_early {
             return self.reply(origin, Ending::Retry, b"");
@@ -104,8 +113,8 @@ impl Server {
         }
         let mut refused = None;
         if let Some(reason) = self.why_unreadable(&item) {
-            // Older versions of this library cannot read a refusal in the log.
-            if !abilities.contains(CHECKS) {
+            // If all nodes run this program, no earlier leader has accepted the call either.
+            if !self.needs_check() {
                 return self.reply(origin, Ending::Refused, reason.as_bytes());
             }
             refused = refusal(bytes, &reason);
@@ -120,7 +129,7 @@ impl Server {
             // Only the state knows which keys are new, and all nodes must refuse the same ones.
             let key = CallKey { max_bytes: self.settings.max_keys as u64, ..key };
             let item = Item::KeyedCall { key, call };
-            next_entry.add(origin, &encoded(&(item, previous.unwrap_or_default())));
+            next_entry.add(origin, &encoded_call(&item, previous));
         } else {
             next_entry.add(origin, bytes);
         }
@@ -139,7 +148,7 @@ impl Server {
         self.memory.calls.next_entry.is_due = true;
     }
 
-    /// Proposes together all commands that have arrived since the latest save began.
+    /// Proposes together all commands that have arrived since the latest save began: now, or after their check.
     pub(super) fn propose(&mut self) {
         let entry = take(&mut self.memory.calls.next_entry);
         if entry.items.is_empty() && !entry.is_due {

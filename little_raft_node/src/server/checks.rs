@@ -9,8 +9,9 @@ use super::calls::NextEntry;
 use crate::state::limits::Underway;
 use crate::state::machine::{not_yet_callable, other_arguments};
 use crate::state::service::NoResult;
-use crate::state::transition::{CHECKS, Item, SessionCall, items, read_item, write_item};
-use crate::wire::encoding::encoded;
+use crate::state::transition::{
+    CHECKS, Item, SessionCall, encoded_call, items, read_item, write_item,
+};
 use crate::wire::frames::{Frame, Kind, write_frame, write_value};
 use crate::wire::reminder::Routine;
 use crate::wire::values::mark_postcard;
@@ -32,7 +33,8 @@ type Reasons = BTreeMap<usize, String>;
 pub(super) struct Check {
     pub(super) entry: NextEntry,
     tag: u64,
-    questions: Routine,
+    /// When to ask each node again.
+    questions: BTreeMap<ReplicaID, Routine>,
     answered: BTreeSet<ReplicaID>,
     reasons: Reasons,
     _underway: Underway,
@@ -66,7 +68,8 @@ impl Server {
     /// Whether this is a member with another program, and its version of this library can be asked.
     fn must_be_asked(&self, id: ReplicaID) -> bool {
         let node = self.memory.known.get(id);
-        !node.runs(self.settings.program)
+        id != self.identity.id
+            && !node.runs(self.settings.program)
             && node.can(CHECKS)
             && self.memory.directory.abilities.contains(CHECKS)
             && self.raft.log.membership().members().contains(&id)
@@ -77,7 +80,7 @@ impl Server {
             _underway: self.backlog.add(entry.origins.len(), entry.items.len()),
             entry,
             tag: rand::random(),
-            questions: Routine::default(),
+            questions: BTreeMap::new(),
             answered: BTreeSet::new(),
             reasons: Reasons::new(),
         };
@@ -86,11 +89,10 @@ impl Server {
     }
 
     fn ask_if_due(&mut self, check: &mut Check) {
-        if !check.questions.is_due(ASK_AGAIN) {
-            return;
-        }
         for id in self.missing_answers(check) {
-            if let Some(output) = self.output_to(id) {
+            if let Some(output) = self.output_to(id)
+                && check.questions.entry(id).or_default().is_due(ASK_AGAIN)
+            {
                 write_frame(output, Kind::Check, check.tag, |to| to.extend(&check.entry.items));
             }
         }
@@ -148,7 +150,7 @@ impl Server {
         }
     }
 
-    /// A node that is down may stop at the entry when it is back. So those that are not down must be a majority.
+    /// A node that is down, or silent, may stop at the entry when it is back. So the others must be a majority.
     fn is_complete(&self, check: &Check) -> bool {
         self.missing_answers(check).is_empty()
             && self.raft.log.membership().reached_by_majority(|id| self.is_reachable(id))
@@ -160,5 +162,6 @@ impl Server {
 pub(super) fn refusal(bytes: &[u8], reason: &str) -> Option<Vec<u8>> {
     let (item, previous) = read_item(bytes).ok()?;
     let call = SessionCall { arguments: &[], ..item.call()? };
-    Some(encoded(&(Item::RefusedCall { call, reason }, previous.unwrap_or_default())))
+    let key = if let Item::KeyedCall { key, .. } = item { Some(key) } else { None };
+    Some(encoded_call(&Item::RefusedCall { key, call, reason }, previous))
 }

@@ -118,8 +118,10 @@ impl Server {
         }
     }
 
-    pub(super) fn take_part(&mut self, frame: Frame<'_>) -> io::Result<()> {
-        let is_next = |(download, _): &mut (Download, _)| download.offset == frame.tag & !DOWNLOAD;
+    pub(super) fn take_part(&mut self, from: ReplicaID, frame: Frame<'_>) -> io::Result<()> {
+        let is_next = |(download, announcement): &mut (Download, Announcement)| {
+            announcement.sender() == from && download.offset == frame.tag & !DOWNLOAD
+        };
         let Some((mut download, announcement)) = self.memory.download.take_if(is_next) else {
             return Ok(());
         };
@@ -134,8 +136,9 @@ impl Server {
         let snapshots = self.snapshots.clone();
         let inputs = self.input_sender.clone();
         let try_load = self.settings.try_load;
+        let sender_is_same = self.memory.known.get(from).runs(self.settings.program);
         spawn("snapshot", move || {
-            let result = download.finish(&snapshots, try_load);
+            let result = download.finish(&snapshots, try_load, sender_is_same);
             inputs.send(Input::Downloaded { announcement, result });
         })?;
         self.memory.is_checking_snapshot = true;
@@ -147,6 +150,10 @@ impl Server {
         match announcement {
             Announcement::OfLeader(message) => self.raft.step(self.began.elapsed(), message),
             Announcement::OfFollower { snapshot, .. } => {
+                // This node may have written a newer one meanwhile.
+                if snapshot.last() <= self.raft.log.snapshot_last() {
+                    return;
+                }
                 let _ = self.applier.send(Task::FetchedSnapshot { size: snapshot.data.size });
                 self.cut_log(snapshot);
             }

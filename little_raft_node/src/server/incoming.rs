@@ -118,7 +118,7 @@ impl Server {
         };
         match frame.kind {
             Kind::Reply if frame.tag & DOWNLOAD != 0 => {
-                let result = self.take_part(frame);
+                let result = self.take_part(from, frame);
                 self.warn_if_lost(result);
             }
             Kind::Reply => self.take_reply(frame),

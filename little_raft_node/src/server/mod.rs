@@ -219,7 +219,8 @@ impl Server {
         // Late replies to requests from before a restart must not answer new ones.
         self.memory.calls.latest_tag = rand::random::<u32>().into();
         while !self.memory.is_stopped {
-            self.network.room = self.settings.max_backlog.saturating_sub(self.backlog.bytes());
+            let backlog = self.backlog.bytes() + self.memory.calls.unproposed_bytes();
+            self.network.room = self.settings.max_backlog.saturating_sub(backlog);
             let timeout =
                 if take(&mut self.memory.expects_commands) { Duration::ZERO } else { TICK };
             let earlier_commands = self.memory.calls.unproposed();
@@ -253,8 +254,8 @@ impl Server {
         if saving_since.is_none_or(|began| began.elapsed() > LONG_SAVE) {
             // An entry costs each node a save, however small it is. So it stays open while commands keep arriving.
             let commands = self.memory.calls.unproposed();
-            self.memory.expects_commands =
-                commands > earlier_commands + 1 && commands < ENOUGH_COMMANDS;
+            let several_are_new = commands >= earlier_commands + 2;
+            self.memory.expects_commands = several_are_new && commands < ENOUGH_COMMANDS;
             if !self.memory.expects_commands {
                 self.propose();
             }

@@ -20,6 +20,8 @@ use std::time::{Duration, Instant, SystemTime};
 
 /// How often a program looks whether it is to stop.
 const LOOK_AGAIN: Duration = Duration::from_millis(20);
+/// How often the command `wait` asks the nodes.
+const ASK_AGAIN: Duration = Duration::from_millis(100);
 /// What runs beside a node may need this long to end.
 const LONGEST_FAREWELL: Duration = Duration::from_secs(10);
 
@@ -50,6 +52,7 @@ Looks after a running cluster. Name at least one of its nodes, and add --tls if 
   PROGRAM status --nodes 10.0.0.1:7000
 
   status                shows the state of each node
+  wait SECONDS          waits until all nodes run and have their data; fails after this time
   add ID=ADDRESS        adds a node that was started with --join, or changes the address of one
   add-learner ID=ADDRESS  adds a node that never votes, as a copy to read from
   remove ID             removes a node for good
@@ -260,6 +263,7 @@ fn look_after_cluster<S>(options: &Options<S>) -> Result<(), String> {
             }
             text
         }
+        ["wait", seconds] => wait_until_ready(&client()?, seconds)?,
         ["add", node] => {
             let (id, address) = parse_node(node)?;
             wait(client()?.add_node(id, address))?;
@@ -288,6 +292,23 @@ fn look_after_cluster<S>(options: &Options<S>) -> Result<(), String> {
     };
     println!("{outcome}");
     Ok(())
+}
+
+fn wait_until_ready(client: &Client, seconds: &str) -> Result<String, String> {
+    let Ok(seconds) = seconds.parse() else {
+        return Err(format!("{seconds:?} is not a number of seconds, such as 60"));
+    };
+    let began = Instant::now();
+    loop {
+        let status = wait(client.status())?;
+        if status.is_ready() {
+            return Ok("all nodes run and have their data".into());
+        }
+        if began.elapsed() >= Duration::from_secs(seconds) {
+            return Err(format!("not all nodes are ready after {seconds} s:\n{status}"));
+        }
+        thread::sleep(ASK_AGAIN);
+    }
 }
 
 fn wait<R: DeserializeOwned>(call: Call<R>) -> Result<R, String> {

@@ -180,7 +180,7 @@ impl<S: Service> Applier<S> {
                 (self.report)(Report::Confirmed { term, time: self.machine.time() });
             }
             Task::CanFetchSnapshots(can_fetch) => self.saver.can_fetch = can_fetch,
-            Task::FetchedSnapshot { size } => self.saver.fetched(size),
+            Task::FetchedSnapshot { size } => self.saver.count_from(size),
             Task::Backup { name, done } => {
                 self.saver.write_backup(name, done, &self.machine);
             }

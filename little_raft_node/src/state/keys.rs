@@ -58,17 +58,23 @@ impl Keys {
         }
     }
 
+    /// The reply to a call whose key is known.
+    pub(crate) fn known_reply(&self, method: &str, key: &CallKey<'_>) -> Option<Bytes> {
+        let first = self.first_calls.get(&name(method, key))?;
+        if first.arguments == key.arguments {
+            return Some(first.reply.clone());
+        }
+        Some(refused(&format!(
+            "`{method}` was done with the key {:?} {OTHER_ARGUMENTS}: give each call that is to be done a key of its \
+             own, and send the same arguments again with the same key",
+            key.text
+        )))
+    }
+
     /// The reply to a call that must not be done: its key is known, or there is no room for another one.
     pub(crate) fn reply(&self, method: &str, key: &CallKey<'_>) -> Option<Bytes> {
-        if let Some(first) = self.first_calls.get(&name(method, key)) {
-            if first.arguments == key.arguments {
-                return Some(first.reply.clone());
-            }
-            return Some(refused(&format!(
-                "`{method}` was done with the key {:?} {OTHER_ARGUMENTS}: give each call that is to be done a key \
-                 of its own, and send the same arguments again with the same key",
-                key.text
-            )));
+        if let Some(reply) = self.known_reply(method, key) {
+            return Some(reply);
         }
         if !self.are_full(key) {
             return None;

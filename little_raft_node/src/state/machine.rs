@@ -179,8 +179,10 @@ impl<S: Service> Machine<S> {
                         .map(for_older_client)
                 });
             }
-            Item::RefusedCall { call, reason } => {
-                return self.call_once(&call, previous, |_| Ok(refused(reason)));
+            Item::RefusedCall { key, call, reason } => {
+                let first = key.and_then(|key| self.shared.keys.known_reply(call.method, &key));
+                let reply = first.unwrap_or_else(|| refused(reason));
+                return self.call_once(&call, previous, |_| Ok(reply));
             }
             Item::Compare { .. } => return Ok(done(&())),
             Item::Address { id, address } => {

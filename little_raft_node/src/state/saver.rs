@@ -98,11 +98,11 @@ impl Saver {
     pub(crate) fn restored(&mut self, last: LogId, size: u64) {
         self.last = last;
         self.capture_is_slow = size > LARGE_STATE;
-        self.fetched(size);
+        self.count_from(size);
     }
 
-    /// There is a snapshot of this size that was not written here.
-    pub(crate) fn fetched(&mut self, size: u64) {
+    /// There is a snapshot of this size that this did not write: the next one is due after it.
+    pub(crate) fn count_from(&mut self, size: u64) {
         self.metrics.snapshot_bytes.set(size as f64);
         self.latest_size = size;
         self.start_counting();
@@ -113,17 +113,23 @@ impl Saver {
         self.look_after_threads(machine);
         self.last = last;
         self.growth += size as u64;
-        let mut limit = self.next_snapshot;
         if self.can_fetch && self.capture_is_slow {
-            // The followers write theirs at other times, so one that comes early is good as well.
-            if self.growth >= limit / 2 && !self.has_asked && !self.is_writing {
-                self.has_asked = true;
-                (self.report)(Report::WantsSnapshot);
-            }
-            // If none arrives, the log must not grow for ever.
-            limit *= 3;
+            self.wait_for_follower(machine);
+        } else if self.growth >= self.next_snapshot {
+            self.write_snapshot(machine);
         }
-        if self.growth >= limit {
+    }
+
+    fn wait_for_follower<S: Service>(&mut self, machine: &Machine<S>) {
+        // The followers write their snapshots at other times, so one that comes early is good as well.
+        let is_due_soon = self.growth >= self.next_snapshot / 2;
+        if is_due_soon && !self.has_asked && !self.is_writing {
+            self.has_asked = true;
+            (self.report)(Report::WantsSnapshot);
+        }
+        // If none arrives, the log must not grow for ever.
+        let is_overdue = self.growth >= 3 * self.next_snapshot;
+        if is_overdue {
             self.write_snapshot(machine);
         }
     }
@@ -263,6 +269,21 @@ mod tests {
 
         fn query(&self, _: &str, _: &[u8], _: &mut Vec<u8>) -> Result<(), NoResult> {
             Err(NoResult::Method)
+        }
+    }
+
+    #[test]
+    fn a_leader_writes_a_snapshot_itself_if_none_comes_from_a_follower() {
+        let machine = Machine::<Empty>::new();
+        let folder = tempfile::tempdir().unwrap();
+        let snapshots = Snapshots::open(folder.path().into()).unwrap();
+        let mut saver = Saver::new(snapshots, Metrics::new(1), Arc::new(drop));
+        saver.can_fetch = true;
+        saver.restored(LogId::default(), LARGE_STATE + 1);
+        let usual_growth = saver.next_snapshot as usize;
+        for is_overdue in [false, false, true] {
+            saver.applied(LogId::default(), usual_growth, &machine);
+            assert_eq!(saver.is_writing, is_overdue);
         }
     }
 

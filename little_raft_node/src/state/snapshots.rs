@@ -1,7 +1,7 @@
 //! Snapshots: files that are written, checked, sent in parts, and deleted.
 
 use crate::state::backup::{Backup, write_backup};
-use crate::state::files::{Summing, explained, invalid, write_file};
+use crate::state::files::{Summing, invalid, write_file};
 use crate::state::service::Capture;
 use crate::state::transition::SnapshotFile;
 use crate::wire::values::Changed;
@@ -188,7 +188,10 @@ impl Download {
 
     /// Checks the whole, looks whether it can be loaded, and publishes it under its name. This may take long. Until
     /// then, the leader does not count this node as one that has the data, and a new node gets no vote.
-    pub(crate) fn finish(self, snapshots: &Snapshots, try_load: TryLoad) -> io::Result<()> {
+    /// `sender_is_same` says that the other node runs the same program.
+    pub(crate) fn finish(
+        self, snapshots: &Snapshots, try_load: TryLoad, sender_is_same: bool,
+    ) -> io::Result<()> {
         if let Err(error) = self.to.sync_all() {
             // Another sync would succeed, although the disk may lack something.
             fs::remove_file(&self.path)?;
@@ -201,16 +204,20 @@ impl Download {
             return Err(io::Error::other("a snapshot arrived damaged; it is fetched again"));
         }
         let mut from = BufReader::with_capacity(1 << 20, File::open(&self.path)?);
-        // Its writer has seen it come back the same. If it changes here, this is another version of the program, with a
-        // new field for example.
         if let Err(error) = try_load(&mut from)
-            && !error.get_ref().is_some_and(|cause| cause.is::<Changed>())
+            && !is_harmless(&error, sender_is_same)
         {
-            return Err(explained(
-                &error,
-                "this program cannot load the state of another node".into(),
-            ));
+            return Err(invalid(format!(
+                "this program cannot load the state of another node: {error}. Run the same version on both"
+            )));
         }
         snapshots.publish(&self.path, &self.file.name)
     }
+}
+
+/// A snapshot that another version of the program has written comes back changed, with a new field for example. That is
+/// harmless, unless this node loses a field that the sender may still have.
+fn is_harmless(error: &io::Error, sender_is_same: bool) -> bool {
+    let changed = error.get_ref().and_then(|cause| cause.downcast_ref::<Changed>());
+    changed.is_some_and(|changed| sender_is_same || changed.lost_field.is_none())
 }

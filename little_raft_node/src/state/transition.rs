@@ -2,6 +2,7 @@
 
 use crate::state::results::Agreed;
 use crate::state::service::Service;
+use crate::wire::encoding::encoded;
 use bytes::Bytes;
 use little_raft::{Index, Raft, ReplicaID, StateMachineTransition};
 use serde::{Deserialize, Serialize};
@@ -80,6 +81,9 @@ pub enum Item<'a> {
     /// Refuses a call that a node cannot read, unless it was done already. Older versions of this library cannot read
     /// this either.
     RefusedCall {
+        /// The key of the call, if it has one.
+        #[serde(borrow)]
+        key: Option<CallKey<'a>>,
         /// The call, without its arguments.
         #[serde(borrow)]
         call: SessionCall<'a>,
@@ -181,6 +185,11 @@ pub(crate) fn version_of(abilities: &BTreeSet<String>) -> u32 {
 pub(crate) fn read_item(bytes: &[u8]) -> postcard::Result<(Item<'_>, Option<u64>)> {
     let (item, rest) = postcard::take_from_bytes(bytes)?;
     Ok((item, postcard::from_bytes(rest).ok()))
+}
+
+/// Writes a call as [`read_item`] reads it. No call has the number 0, so that stands for none.
+pub(crate) fn encoded_call(item: &Item<'_>, previous: Option<u64>) -> Vec<u8> {
+    encoded(&(item, previous.unwrap_or(0)))
 }
 
 /// Appends an item with its length in front.

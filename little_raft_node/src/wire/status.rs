@@ -151,9 +151,16 @@ impl ClusterStatus {
     pub fn leader(&self) -> Option<ReplicaID> {
         self.best().filter(|status| status.leader == Some(status.id)).map(|status| status.id)
     }
-}
 
-impl ClusterStatus {
+    /// Whether a node leads, and all members answer and have their data. Then one of them may be restarted.
+    pub fn is_ready(&self) -> bool {
+        let Some(leader) = self.leader().and_then(|id| self.nodes.get(&id)) else { return false };
+        leader.members.iter().all(|(id, member)| {
+            let follows = self.nodes.get(id).is_some_and(|node| node.leader == leader.leader);
+            follows && matches!(member.state, MemberState::Leader | MemberState::Follower)
+        })
+    }
+
     /// Lets all nodes say which ones load their state. Those with an older version do not know it, and an operator must
     /// not take such a node for one that is ready.
     pub(crate) fn spread_loading(&mut self) {

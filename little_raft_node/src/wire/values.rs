@@ -255,11 +255,17 @@ fn text_format() -> ron::Options {
 
 /// The error of a state that can be loaded, but is not the same then.
 #[derive(Debug)]
-pub(crate) struct Changed;
+pub(crate) struct Changed {
+    /// A field that was saved, and that this program lacks.
+    pub(crate) lost_field: Option<String>,
+}
 
 impl fmt::Display for Changed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("it comes back changed")
+        match &self.lost_field {
+            Some(field) => write!(f, "it comes back changed, without the field {field}"),
+            None => f.write_str("it comes back changed"),
+        }
     }
 }
 
@@ -291,31 +297,30 @@ pub(crate) fn read_state<S: Serialize + DeserializeOwned>(
         (state, seal)
     };
     // States of older versions have no seal.
-    if let Some(seal) = seal {
-        if must_be_same && survey(&state, MAX_STATE_DEPTH).map_err(invalid)?.digest != seal.digest {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, Changed));
-        }
-        warn_of_lost_fields(&state, &seal).map_err(invalid)?;
+    let Some(seal) = seal else { return Ok(state) };
+    let mut lost = lost_fields(&state, &seal).map_err(invalid)?;
+    if must_be_same && survey(&state, MAX_STATE_DEPTH).map_err(invalid)?.digest != seal.digest {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, Changed { lost_field: lost.pop() }));
+    }
+    for field in lost {
+        log::warn!(
+            "the saved state has a field {field} that this version of the program lacks, so this node loses its \
+             content. If a newer version has saved it, stop the node, and start the newer version"
+        );
     }
     Ok(state)
 }
 
-/// Warns of fields that a newer version of the program has written, and this one lacks.
-fn warn_of_lost_fields<S: Serialize>(state: &S, written: &Seal) -> Result<(), String> {
+/// The fields that another version of the program has written, and this one lacks.
+fn lost_fields<S: Serialize>(state: &S, written: &Seal) -> Result<Vec<String>, String> {
     let mut lost: Vec<_> = written.fields.iter().collect();
     // Usually the first entries of each list show that nothing is lost.
     for entries in [100, usize::MAX] {
         let (_, fields) = survey_fields(state, MAX_STATE_DEPTH, entries)?;
         lost.retain(|(name, field)| !fields.contains(&(name.as_str(), field.as_str())));
         if lost.is_empty() {
-            return Ok(());
+            break;
         }
     }
-    for (name, field) in lost {
-        log::warn!(
-            "the saved state has a field `{field}` in `{name}` that this version of the program lacks, so this \
-             node loses its content. If a newer version has saved it, stop the node, and start the newer version"
-        );
-    }
-    Ok(())
+    Ok(lost.into_iter().map(|(name, field)| format!("`{field}` in `{name}`")).collect())
 }
