@@ -542,3 +542,30 @@ fn a_call_that_a_transport_has_lost_is_made_again() {
     is_broken.store(false, Ordering::Relaxed);
     assert_eq!(call.wait(), Ok(2));
 }
+
+#[test]
+fn a_follower_whose_state_is_slow_falls_behind_instead_of_filling_its_memory() {
+    let mut cluster = Cluster::new(3, None);
+    let tickets = cluster.client();
+    assert_eq!(tickets.draw("first").wait(), Ok(1));
+    cluster.halt(3);
+    assert_eq!(tickets.draw("second").wait(), Ok(2));
+    let slow = cluster.builder(3).max_backlog(10_000).start().unwrap();
+    let has = |count| (slow.read(|state| state.latest).unwrap() == count).then_some(());
+    wait_for("the node has its state", || has(2));
+    // Its state does nothing until the gate is dropped.
+    let (gate, closed) = std::sync::mpsc::channel::<()>();
+    slow.watch(move |_| {
+        let _ = closed.recv();
+        std::ops::ControlFlow::Break(())
+    });
+    let tickets = cluster.nodes[&1].client();
+    for _ in 0..300 {
+        tickets.draw(&"x".repeat(1000)).wait().unwrap();
+    }
+    let status = tickets.client().status().wait().unwrap();
+    assert!(status.nodes[&3].committed < 200, "{status}");
+    assert!(status.nodes[&3].leader.is_some(), "{status}");
+    drop(gate);
+    wait_for("the node has all calls", || has(302));
+}

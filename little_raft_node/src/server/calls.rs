@@ -182,18 +182,17 @@ impl Server {
             // An entry has one transition, or changes the members. The thread counts them all.
             let transition = entry.transitions.first().cloned().unwrap_or_default();
             let id = self.raft.entry_applied();
+            // While the state is loaded, the cluster may need this node to save calls, and to pass them on.
+            let size = if is_loading { 0 } else { transition.items.len() };
             let (origins, underway) = match self.memory.calls.proposed.remove(&id) {
                 Some(proposed) => {
                     self.metrics.commit_seconds.record(proposed.at.elapsed());
                     (proposed.origins, proposed.underway)
                 }
-                None => {
-                    // Another node has taken these calls in, but they wait for the state of this one as well. While it
-                    // is loaded, they must not keep clients away, whose calls this node can pass on to the leader.
-                    let size = if is_loading { 0 } else { transition.items.len() };
-                    (Vec::new(), self.backlog.add(0, size))
-                }
+                // Another node has taken these calls in, but they wait for the state of this one as well.
+                None => (Vec::new(), self.backlog.add(0, size)),
             };
+            let underway = [underway, self.memory.unapplied.add(0, size)];
             let _ = self.applier.send(Task::Apply { id, transition, origins, underway });
             self.retry_replaced(id);
         }

@@ -34,7 +34,7 @@ impl Server {
     pub(super) fn take_message(
         &mut self, connection: u64, frame: Frame<'_>,
     ) -> Result<(), FrameError> {
-        let message: RaftMessage = frame.decode()?;
+        let mut message: RaftMessage = frame.decode()?;
         let Some(sender) = self.memory.node_of.get(&connection) else {
             // This node does not work with the other one, see `problem_with`.
             return Ok(());
@@ -60,8 +60,30 @@ impl Server {
             self.warn_if_lost(result);
             return Ok(());
         }
+        self.drop_entries_if_full(&mut message);
         self.raft.step(self.began.elapsed(), message);
         Ok(())
+    }
+
+    /// The state of this node may be slower than that of the leader. While too many entries wait for it, further ones
+    /// count only as heartbeats. Later, the leader finds that they are missing, and sends them again.
+    fn drop_entries_if_full(&mut self, message: &mut RaftMessage) {
+        // As many as `max_backlog` wait at the leader, too.
+        let waiting = self.memory.unapplied.bytes();
+        if waiting / 2 > self.settings.max_backlog {
+            self.memory.is_full = true;
+        } else if waiting <= self.settings.max_backlog {
+            self.memory.is_full = false;
+        }
+        // A leader has all entries of its own term (§5.3), so it could have sent this heartbeat.
+        let last = self.raft.log.last();
+        if self.memory.is_full
+            && last.term == message.term
+            && let Body::Append { prev, entries, .. } = &mut message.body
+        {
+            *prev = last;
+            entries.clear();
+        }
     }
 
     /// What is wrong if the present leader has another entry where this node has a committed one. A leader has all

@@ -113,6 +113,10 @@ pub(crate) struct Memory {
     expects_commands: bool,
     /// Entries that other nodes must read before they are proposed.
     checks: VecDeque<Check>,
+    /// Counts the entries that wait for the state. Unlike the backlog, this shrinks without the help of other nodes.
+    unapplied: Backlog,
+    /// They are so many that this node takes in no more from the leader.
+    is_full: bool,
     known: KnownNodes,
     /// The nodes at the other end of connections.
     node_of: HashMap<u64, ReplicaID>,

@@ -34,8 +34,8 @@ pub(crate) struct PendingQuery {
 /// A task for the thread. Tasks are done in the order of their arrival.
 pub(crate) enum Task {
     /// Apply an entry of the log. If it was proposed here, `origins` wait for the results, in the
-    /// order of its items.
-    Apply { id: LogId, transition: Transition, origins: Vec<Origin>, underway: Underway },
+    /// order of its items. Until then, it counts in the backlog, and among the entries that wait.
+    Apply { id: LogId, transition: Transition, origins: Vec<Origin>, underway: [Underway; 2] },
     /// Answer a query.
     Query { query: PendingQuery, underway: Underway },
     /// Go on with the queries of a client that had not read its earlier answers, or forget them.
