@@ -10,6 +10,7 @@ use little_raft_node::{
 use little_raft_sim::free_address;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
 use std::thread;
@@ -554,10 +555,10 @@ fn a_follower_whose_state_is_slow_falls_behind_instead_of_filling_its_memory() {
     let has = |count| (slow.read(|state| state.latest).unwrap() == count).then_some(());
     wait_for("the node has its state", || has(2));
     // Its state does nothing until the gate is dropped.
-    let (gate, closed) = std::sync::mpsc::channel::<()>();
+    let (gate, closed) = mpsc::channel::<()>();
     slow.watch(move |_| {
         let _ = closed.recv();
-        std::ops::ControlFlow::Break(())
+        ControlFlow::Break(())
     });
     let tickets = cluster.nodes[&1].client();
     for _ in 0..300 {

@@ -280,6 +280,8 @@ fn a_call_that_old_nodes_cannot_read_is_refused_until_all_are_new() {
         for leader in [3, 1] {
             servers.wait_until_complete();
             servers.client.make_leader(leader).wait().unwrap();
+            let status = servers.client.status().wait().unwrap().to_string();
+            assert!(status.contains("runs another program than the leader"), "{status}");
             for (fabric, grams) in new_arguments.clone() {
                 // The calls around it are done, in their order.
                 let before = laundry.wash(Cotton, Some(1));

@@ -117,7 +117,7 @@ fn a_new_field_that_is_written_too_early_is_found() {
     finds::<without_field::Customers, with_field_too_early::Customers>(&[
         "`Customers` is not the same on all nodes after the upgrade.",
         "\n    (node 2 restarts with the new program)\n    visit(\"",
-        "\n    (both nodes have the new program)\n",
+        "\n    (both nodes have the new program, and still follow the old rules)\n",
         "visits:0",
         "visits:1",
     ]);
@@ -326,4 +326,45 @@ fn a_test_that_does_not_reach_the_new_rule_says_so() {
     ]);
     let check = Check::<twenty::Codes>::new().example("redeem", ("summer-28",));
     check.run_upgrade::<ten::Codes>(0..100);
+}
+
+/// The fee for each kind of vehicle.
+macro_rules! garage {
+    ($module:ident, $version:literal, $($vehicle:ident => $fee:expr),*) => {
+        mod $module {
+            use super::*;
+
+            #[derive(Serialize, Deserialize)]
+            pub enum Vehicle {
+                $($vehicle),*
+            }
+
+            #[derive(Clone, Default, Serialize, Deserialize)]
+            pub struct Garage {
+                income: u32,
+            }
+
+            #[replicated(version = $version)]
+            impl Garage {
+                pub fn park(&mut self, vehicle: Vehicle) {
+                    self.income += match vehicle {
+                        $(Vehicle::$vehicle => $fee),*
+                    };
+                }
+            }
+        }
+    };
+}
+
+garage!(cars, 1, Car => 2);
+garage!(vans, 2, Car => 2, Van => if version() >= 2 { 5 } else { 2 });
+garage!(vans_too_late, 2, Car => 2, Van => if version() >= 2 { 5 } else { unreachable!() });
+
+#[test]
+fn a_new_variant_may_arrive_before_the_new_rules_count() {
+    check_upgrade::<cars::Garage, vans::Garage>(0..100);
+    finds::<cars::Garage, vans_too_late::Garage>(&[
+        "`Garage::park` panics",
+        "still follow the old rules",
+    ]);
 }

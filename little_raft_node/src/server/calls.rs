@@ -13,7 +13,7 @@
 //!
 //! Then the thread of the state does the call, and the reply goes back through the same nodes.
 
-use super::checks::refusal;
+use super::checks::{during_upgrade, refusal};
 use super::{MAX_ENTRY, Server};
 use crate::state::keys::check_key;
 use crate::state::limits::Underway;
@@ -117,7 +117,7 @@ impl Server {
             if !self.needs_check() {
                 return self.reply(origin, Ending::Refused, reason.as_bytes());
             }
-            refused = refusal(bytes, &reason);
+            refused = refusal(bytes, &during_upgrade(&reason, self.identity.id));
         }
         if self.memory.calls.next_entry.items.len() + bytes.len() > MAX_ENTRY {
             self.propose();

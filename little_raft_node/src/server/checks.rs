@@ -66,7 +66,7 @@ impl Server {
     }
 
     /// Whether this is a member with another program, and its version of this library can be asked.
-    fn must_be_asked(&self, id: ReplicaID) -> bool {
+    pub(super) fn must_be_asked(&self, id: ReplicaID) -> bool {
         let node = self.memory.known.get(id);
         id != self.identity.id
             && !node.runs(self.settings.program)
@@ -126,11 +126,7 @@ impl Server {
         };
         check.answered.insert(from);
         for (place, reason) in reasons {
-            let reason = format!(
-                "{reason}. Node {from} runs another version of the program than the leader: try again when all \
-                 nodes have the new one"
-            );
-            check.reasons.insert(place, reason);
+            check.reasons.insert(place, during_upgrade(&reason, from));
         }
     }
 
@@ -155,6 +151,13 @@ impl Server {
         self.missing_answers(check).is_empty()
             && self.raft.log.membership().reached_by_majority(|id| self.is_reachable(id))
     }
+}
+
+/// Adds what to do to the reason why a node cannot read a call.
+pub(super) fn during_upgrade(reason: &str, node: ReplicaID) -> String {
+    format!(
+        "{reason}. Node {node} says so, and the nodes run different programs: try again when all have the new one"
+    )
 }
 
 /// What enters the log instead of this call. The client may have sent the call before, and only the log knows whether

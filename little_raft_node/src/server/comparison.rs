@@ -193,6 +193,10 @@ impl Server {
 
     pub(super) fn take_farewell(&mut self, node: ReplicaID, problem: &[u8]) {
         let problem = String::from_utf8_lossy(problem).into_owned();
+        // It arrives through each connection.
+        if self.memory.known.get(node).stopped.as_ref() == Some(&problem) {
+            return;
+        }
         log::error!("node {node} has stopped: {problem}");
         self.metrics.set_stopped(node, &problem, true);
         self.memory.known.get_mut(node).stopped = Some(problem);

@@ -29,8 +29,8 @@ pub struct NodeStatus {
     pub stopped: BTreeMap<ReplicaID, String>,
     /// For the network, instead of [`MemberState::LoadingState`], which older versions cannot read.
     pub(crate) loading: BTreeMap<ReplicaID, u8>,
-    /// At the leader: nodes that run an older version of the program, and what it lacks. New methods and rules wait for
-    /// them.
+    /// At the leader: nodes that run another version of the program, and what it lacks if it is older. New methods and
+    /// rules wait for them.
     pub old_programs: BTreeMap<ReplicaID, String>,
 }
 

@@ -291,7 +291,10 @@ impl AllMethods {
             if let Err(refusal) = method.draw(&mut random, &mut self.seen.clone()) {
                 let advice = method.example_advice();
                 let name = method.name;
-                return Some(format!("No random arguments fit `{name}`: {refusal}.\n\n{advice}"));
+                return Some(format!(
+                    "No random arguments fit `{name}`: {refusal}.\n\n{advice}\n\n\
+                     A method may have several examples. For an enum with `tag` or `untagged`, give one for each variant."
+                ));
             }
         }
         None

@@ -17,6 +17,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 /// How many calls and restarts there are with one seed.
 const EVENTS: usize = 60;
 
+/// So many of them come when no old node runs, and the old rules still count.
+const EVENTS_WITH_OLD_RULES: usize = 5;
+
 const LOADING_ADVICE: &str = "\
 Each program must be able to load what the other one has saved:
 - a new field needs `#[serde(default)]`;
@@ -32,14 +35,25 @@ pub(crate) struct Upgrade<'s> {
     pub(crate) has_reached_rules: AtomicBool,
 }
 
+/// How far an upgrade is.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Stage {
+    /// Some nodes have the old program. Calls that they cannot read are refused.
+    Mixed,
+    /// The last old node has stopped. Calls may have new variants, but the old rules still count.
+    OldRules,
+    /// All nodes follow the new rules.
+    Complete,
+}
+
 #[derive(Clone)]
 enum Event {
-    /// A client makes a call, at a time in microseconds since 1970.
-    Call { call: Call, time: u64, needs_new: bool },
+    /// A client makes a call, at a time in microseconds since 1970. Before the stage that it `needs`, it is refused.
+    Call { call: Call, time: u64, needs: Stage },
     /// One of the nodes restarts with the other program.
     Restart,
-    /// All nodes have the new program, and follow its rules from now on.
-    Complete,
+    /// Both nodes restart with the new program, for this stage.
+    Enter(Stage),
 }
 
 /// Two nodes of a cluster.
@@ -49,7 +63,7 @@ struct Nodes<'s> {
     /// Node 2. It changes its program now and then.
     changing: Instance<'s>,
     has_new: bool,
-    is_complete: bool,
+    stage: Stage,
 }
 
 impl Upgrade<'_> {
@@ -110,14 +124,15 @@ impl Upgrade<'_> {
         let mut events = Vec::new();
         let complete_at = random.random_range(EVENTS / 2..EVENTS);
         let mut time = BEGIN;
+        let mut stage = Stage::Mixed;
         for place in 0..EVENTS {
-            let needs_new = place > complete_at;
-            if place == complete_at {
-                events.push(Event::Complete);
-                let _ = learning.restart(0, self.new, self.new);
-            } else if !needs_new && random.random_ratio(1, 4) {
+            if place + EVENTS_WITH_OLD_RULES == complete_at || place == complete_at {
+                stage = if place == complete_at { Stage::Complete } else { Stage::OldRules };
+                events.push(Event::Enter(stage));
+                let _ = learning.restart(0, self.new, self.rules(stage));
+            } else if stage == Stage::Mixed && random.random_ratio(1, 4) {
                 events.push(Event::Restart);
-            } else if let Some(call) = self.draw_call(needs_new, &mut random, &mut seen) {
+            } else if let Some(call) = self.draw_call(stage, &mut random, &mut seen) {
                 let longest = if random.random_ratio(1, 20) { 600_000_000 } else { 50_000 };
                 time += random.random_range(0..longest);
                 let steps = [Step::Timers { time }, Step::Call { call: call.clone(), time }];
@@ -127,23 +142,34 @@ impl Upgrade<'_> {
                 {
                     call.remember(reply, &mut seen);
                 }
-                events.push(Event::Call { call, time, needs_new });
+                let is_old_call = stage == Stage::OldRules && self.old.accepts(&call);
+                let needs = if is_old_call { Stage::Mixed } else { stage };
+                events.push(Event::Call { call, time, needs });
             }
         }
         events
     }
 
-    fn draw_call(&self, needs_new: bool, random: &mut Random, seen: &mut Seen) -> Option<Call> {
+    fn draw_call(&self, stage: Stage, random: &mut Random, seen: &mut Seen) -> Option<Call> {
         // During the upgrade, some clients have the new program already, and fill new fields of the arguments.
-        let is_new = needs_new || random.random_ratio(1, 4);
+        let is_new = stage > Stage::Mixed || random.random_ratio(1, 4);
         let service = if is_new { self.new } else { self.old };
         let methods = service.methods();
         let query = if random.random_ratio(1, 4) { methods.draw_query(random, seen) } else { None };
         let call = query.or_else(|| methods.draw_command(random, seen))?;
         // A method may go when no client calls it any more.
         self.new.methods().get(call.method.name)?;
-        // Clients must not send what old nodes cannot read: those would stop.
-        (needs_new || self.old.accepts(&call)).then_some(call)
+        let is_done = match stage {
+            Stage::Mixed => !is_new || self.old.accepts(&call),
+            Stage::OldRules => self.old.methods().get(call.method.name).is_some(),
+            Stage::Complete => true,
+        };
+        is_done.then_some(call)
+    }
+
+    /// The program whose rules count.
+    fn rules(&self, stage: Stage) -> &dyn AnyService {
+        if stage == Stage::Complete { self.new } else { self.old }
     }
 
     /// Returns how the two nodes differ.
@@ -152,7 +178,7 @@ impl Upgrade<'_> {
             old: Instance::new(self.old),
             changing: Instance::new(self.old),
             has_new: false,
-            is_complete: false,
+            stage: Stage::Mixed,
         };
         let mut is_empty = true;
         for (place, event) in events.iter().enumerate() {
@@ -167,10 +193,10 @@ impl Upgrade<'_> {
                         return Some(failure);
                     }
                 }
-                Event::Complete => {
-                    nodes.is_complete = true;
+                Event::Enter(stage) => {
+                    nodes.stage = *stage;
                     for node in [&mut nodes.old, &mut nodes.changing] {
-                        if let Err(failure) = node.restart(place, self.new, self.new) {
+                        if let Err(failure) = node.restart(place, self.new, self.rules(*stage)) {
                             return Some(failure);
                         }
                     }
@@ -179,8 +205,7 @@ impl Upgrade<'_> {
                         return failure;
                     }
                 }
-                // Old nodes do not know what it needs.
-                Event::Call { needs_new: true, .. } if !nodes.is_complete => {}
+                Event::Call { needs, .. } if nodes.stage < *needs => {}
                 Event::Call { call, time, .. } => {
                     is_empty = false;
                     if let Some(failure) = self.compare(&mut nodes, place, call, *time) {
@@ -204,7 +229,8 @@ impl Upgrade<'_> {
         let what = nodes.old.call(place, call, time);
         let other = nodes.changing.call(place, call, time);
         if let Some(failure) = same_failure(&what, &other) {
-            return nodes.is_complete.then_some(failure);
+            let has_new_arguments = call.method.changes_state && !self.old.accepts(call);
+            return (nodes.stage == Stage::Complete || has_new_arguments).then_some(failure);
         }
         // Only one node answers a question, so the programs may have different answers.
         let is_question = !call.method.changes_state;
@@ -230,7 +256,10 @@ impl Upgrade<'_> {
         for event in events {
             let text = match event {
                 Event::Call { call, .. } => call.to_string(),
-                Event::Complete => "(both nodes have the new program)".into(),
+                Event::Enter(Stage::OldRules) => {
+                    "(both nodes have the new program, and still follow the old rules)".into()
+                }
+                Event::Enter(_) => "(both nodes have the new program)".into(),
                 Event::Restart => {
                     has_new = !has_new;
                     let program = if has_new { "new" } else { "old" };
@@ -282,7 +311,7 @@ fn compare_timers(nodes: &mut Nodes<'_>, place: usize, time: u64) -> Option<Fail
     let what = nodes.old.call_timers(place, time);
     let other = nodes.changing.call_timers(place, time);
     if let Some(failure) = same_failure(&what, &other) {
-        return nodes.is_complete.then_some(failure);
+        return (nodes.stage == Stage::Complete).then_some(failure);
     }
     let [what, other] = [what, other].map(|called| match called {
         Ok(names) if names.is_empty() => "first calls nothing by itself".to_string(),
@@ -295,7 +324,7 @@ fn compare_timers(nodes: &mut Nodes<'_>, place: usize, time: u64) -> Option<Fail
     Some(Failure { defect: Defect::DifferentResults, at: place, what, other })
 }
 
-/// If both nodes fail in the same way: how. That matters only when both have the new program. Before that, the old one
+/// If both nodes fail in the same way: how. That matters only with new rules or new arguments. Otherwise, the old program
 /// had the same defect.
 fn same_failure(
     reply: &Result<Vec<u8>, Failure>, other: &Result<Vec<u8>, Failure>,
