@@ -91,7 +91,7 @@ impl<T: Clone, D> Log<T, D> {
 
     /// The configuration in force: the latest one in the log, committed or not (§6).
     pub fn membership(&self) -> &Arc<Membership> {
-        self.membership_at(Index::MAX)
+        self.memberships.values().next_back().expect("that of the base is never removed")
     }
 
     /// The index from which the latest configuration is in force.

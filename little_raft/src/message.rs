@@ -68,14 +68,13 @@ impl Membership {
     /// to 9, 7 and 4, a majority has reached 7. If the values are votes (true: granted), the result says whether
     /// the election is won. During a change, a majority of the former voters must have reached it as well.
     pub fn reached_by_majority<V: Ord + Copy + Default>(&self, each: impl Fn(ReplicaID) -> V) -> V {
-        let mut reached = Vec::new();
-        for voters in [&self.voters, &self.outgoing] {
+        let reached = [&self.voters, &self.outgoing].map(|voters| {
             let mut values: Vec<V> = voters.iter().map(|id| each(*id)).collect();
             values.sort_unstable_by(|a, b| b.cmp(a));
             // A group without voters has no value here, and decides nothing.
-            reached.extend(values.get(values.len() / 2));
-        }
-        reached.into_iter().min().unwrap_or_default()
+            values.get(values.len() / 2).copied()
+        });
+        reached.into_iter().flatten().min().unwrap_or_default()
     }
 }
 

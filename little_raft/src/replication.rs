@@ -22,7 +22,8 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     /// entry is committed. Returns nothing if this replica does not lead, or will soon stop leading.
     pub fn propose(&mut self, transitions: Arc<Vec<T>>) -> Option<LogId> {
         let Role::Leader { next_leader: None, .. } = self.role else { return None };
-        if !self.log.membership().all_voters().contains(&self.id) {
+        let members = self.log.membership();
+        if !members.voters.contains(&self.id) && !members.outgoing.contains(&self.id) {
             return None;
         }
         self.log.append(Entry { term: self.term, transitions, membership: None });
