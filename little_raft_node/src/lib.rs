@@ -18,10 +18,10 @@
 //! [monitoring](guide::monitoring), [upgrades](guide::upgrading), [tests](guide::testing) and
 //! [security](guide::security).
 
-// To read the code, follow a call: `wire/frames` says what travels, `wire/values` in which formats, and `wire/network`
-// how. `state/transition` is what the log holds. `server/mod` has the loop of a node, `server/calls` takes the call in,
-// and `state/tasks`, `state/applier`, `state/machine` and `state/sessions` do it. Then come the rest of `server` and
-// `state`, `client`, and `start`, which puts all of it together.
+// To read the code, follow a call: `wire/frames` says what travels, `wire/survey` and `wire/values` in which formats,
+// and `wire/network` how. `state/transition` is what the log holds. `server/mod` has the loop of a node, `server/calls`
+// takes the call in, and `state/tasks`, `state/applier`, `state/machine` and `state/sessions` do it. Then come the rest
+// of `wire`, `server` and `state`, `client`, and `start`, which puts all of it together.
 mod client;
 mod server;
 mod start;

@@ -477,6 +477,10 @@ fn two_of_three_nodes_without_data_begin_no_new_cluster() {
         std::fs::remove_dir_all(cluster.folder(id)).unwrap();
         cluster.start(id);
     }
+    // A node that waits to join knows nothing about their disks.
+    cluster.addresses.insert(4, free_address());
+    let _joining = cluster.builder(4).join().start().unwrap();
+    cluster.addresses.remove(&4);
     let client = cluster.nodes[&2].client().client().with_timeout(Duration::from_secs(2));
     let lost = TicketsClient::with(client).draw("b").wait();
     assert!(matches!(lost, Err(CallError::NotDone(_))), "{lost:?}");
@@ -485,6 +489,26 @@ fn two_of_three_nodes_without_data_begin_no_new_cluster() {
     wait_for("nodes 2 and 3 stop", || {
         (!cluster.nodes[&2].is_running() && !cluster.nodes[&3].is_running()).then_some(())
     });
+}
+
+#[test]
+fn two_of_three_nodes_do_not_go_back_to_a_backup_when_they_are_restarted() {
+    let old = Cluster::new(1, None);
+    old.client().draw("a").wait().unwrap();
+    let backup = old.folder.path().join("backup");
+    old.nodes[&1].backup(&backup).unwrap();
+    // Node 1 is down, and may be the only one that has not lost its disk.
+    let mut cluster = Cluster::new(0, None);
+    cluster.addresses = (1..=3).map(|id| (id, free_address())).collect();
+    let start = |id| cluster.builder(id).restore(&backup).start().unwrap();
+    let _nodes = [2, 3].map(|id| {
+        start(id).halt().unwrap();
+        start(id)
+    });
+    let lost = cluster.client().with_timeout(Duration::from_secs(3)).draw("b").wait();
+    assert!(matches!(lost, Err(CallError::NotDone(_))), "{lost:?}");
+    let _first = start(1);
+    assert_eq!(cluster.client().draw("b").wait(), Ok(2));
 }
 
 #[test]
@@ -516,6 +540,8 @@ fn copy(from: &Path, to: &Path) {
 /// Waits until a node stops because of a problem.
 fn problem_of(node: Node<Tickets>) -> String {
     wait_for("the node stops", || (!node.is_running()).then_some(()));
+    assert!(node.read(|_| ()).is_err(), "its state may be wrong");
+    assert!(node.write_backup(&mut io::sink()).is_err(), "its state may be wrong");
     node.stop().unwrap_err().to_string()
 }
 
@@ -566,7 +592,16 @@ fn a_second_copy_of_a_node_is_refused() {
 
 #[test]
 fn an_image_of_a_running_node_is_refused_later() {
-    let mut cluster = Cluster::new(0, None);
+    an_image_is_refused(None);
+}
+
+#[test]
+fn an_image_is_refused_when_the_nodes_use_a_transport() {
+    an_image_is_refused(Some(MemoryNetwork::default()));
+}
+
+fn an_image_is_refused(network: Option<MemoryNetwork>) {
+    let mut cluster = Cluster::new(0, network);
     cluster.addresses = (1..=3).map(|id| (id, free_address())).collect();
     // A node gets a new number after 100 of these timeouts.
     let heartbeat = Duration::from_millis(10);
@@ -702,6 +737,46 @@ fn a_state_that_cannot_be_written_does_not_stop_the_node() {
     client.work().wait().unwrap();
 }
 
+/// A state that only its second format can hold.
+struct OnlyText;
+
+impl State for OnlyText {
+    fn create() -> OnlyText {
+        OnlyText
+    }
+
+    fn capture(&self) -> Capture {
+        Box::new(|to| to.write_all(b"bytes"))
+    }
+
+    fn capture_as_text(&self) -> Capture {
+        Box::new(|to| to.write_all(b"text"))
+    }
+
+    fn load(from: &mut dyn Read) -> io::Result<OnlyText> {
+        let is_text = io::read_to_string(from)? == "text";
+        is_text.then_some(OnlyText).ok_or(io::Error::other("this is no text"))
+    }
+}
+
+#[replicated]
+impl OnlyText {
+    pub fn work(&mut self) {}
+}
+
+#[test]
+fn a_backup_that_needs_the_second_format_can_be_restored() {
+    let folder = tempfile::tempdir().unwrap();
+    let backup = folder.path().join("backup");
+    let open =
+        |name| Node::<OnlyText>::open(folder.path().join(name)).member(1, [(1, free_address())]);
+    let old = open("old").start().unwrap();
+    old.client().work().wait().unwrap();
+    old.backup(&backup).unwrap();
+    let new = open("new").restore(&backup).start().unwrap();
+    new.client().work().wait().unwrap();
+}
+
 /// One large text, which each call replaces.
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Page {
@@ -740,13 +815,24 @@ fn a_call_that_is_too_large_is_not_sent() {
 }
 
 /// Sends a frame: its length, kind and tag, and the body.
-fn send_frame(to: &mut TcpStream, kind: u8, body: &[u8]) {
+fn send_frame(to: &mut impl Write, kind: u8, body: &[u8]) {
     let tag = 5_u64;
     let length = (1 + 8 + body.len()) as u32;
     to.write_all(&length.to_le_bytes()).unwrap();
     to.write_all(&[kind]).unwrap();
     to.write_all(&tag.to_le_bytes()).unwrap();
     to.write_all(body).unwrap();
+}
+
+fn read_until(stream: &mut TcpStream, text: &str) {
+    let mut replies = Vec::new();
+    wait_for(text, || {
+        let mut buffer = [0; 1000];
+        let length = stream.read(&mut buffer).unwrap();
+        assert!(length > 0, "the connection was closed before {text:?}");
+        replies.extend(&buffer[..length]);
+        String::from_utf8_lossy(&replies).contains(text).then_some(())
+    });
 }
 
 #[test]
@@ -760,14 +846,52 @@ fn a_call_of_an_older_client_that_is_too_large_is_refused() {
     let arguments = &vec![0; 5 << 20];
     let call = SessionCall { session: 1, number: 1, answered: 1, method: "set", arguments };
     send_frame(&mut stream, 3, &postcard::to_stdvec(&Item::Call(call)).unwrap());
-    let mut replies = Vec::new();
-    wait_for("the reason", || {
-        let mut buffer = [0; 1000];
-        let length = stream.read(&mut buffer).unwrap();
-        replies.extend(&buffer[..length]);
-        String::from_utf8_lossy(&replies).contains("4 MB are allowed").then_some(())
-    });
+    read_until(&mut stream, "4 MB are allowed");
     assert!(node.read(|page| page.text == "small").unwrap());
+}
+
+#[test]
+fn a_frame_that_is_too_large_is_refused_before_it_has_arrived() {
+    let cluster = Cluster::new(1, None);
+    cluster.client().draw("a").wait().unwrap();
+    let mut stream = TcpStream::connect(&cluster.addresses[&1]).unwrap();
+    send_frame(&mut stream, 1, &[1, 0, 0, 0]);
+    let mut frame = Vec::new();
+    send_frame(&mut frame, 3, &vec![0; 5 << 20]);
+    stream.write_all(&frame[..100]).unwrap();
+    read_until(&mut stream, "4 MB are allowed");
+    // The connection goes on after it, here with an empty query.
+    stream.write_all(&frame[100..]).unwrap();
+    send_frame(&mut stream, 10, &[]);
+    read_until(&mut stream, "the query cannot be read");
+}
+
+#[test]
+fn a_reply_does_not_wait_until_the_state_has_nothing_to_do() {
+    let cluster = Cluster::new(1, None);
+    let node = &cluster.nodes[&1];
+    // These functions run in the thread of the state. Each holds it up until the test lets it go on.
+    let hold = || {
+        let (tell_held, is_held) = mpsc::channel();
+        let (go_on, may_go_on) = mpsc::channel::<()>();
+        node.watch(move |tickets| {
+            if tickets.latest == 0 {
+                return ControlFlow::Continue(());
+            }
+            let _ = tell_held.send(());
+            // Like a slow method.
+            thread::sleep(Duration::from_millis(20));
+            let _ = may_go_on.recv();
+            ControlFlow::Break(())
+        });
+        (is_held, go_on)
+    };
+    let (is_held, go_on) = hold();
+    let mut call = cluster.client().draw("a");
+    is_held.recv().unwrap();
+    let _next_task = hold();
+    drop(go_on);
+    assert_eq!(await_call(&mut call), Ok(1));
 }
 
 /// The names of the snapshots in the folder of a node.

@@ -28,8 +28,8 @@ use tokio::time::timeout;
 /// A call gets no further writes when it has this many bytes. With the last one, it must have less than the 4 MB that a
 /// node takes in.
 const MAX_BATCH: usize = 1 << 20;
-/// So many writes are sent even if more keep arriving.
-const ENOUGH_WRITES: usize = 200;
+/// So many requests are sent even if more keep arriving.
+const ENOUGH_REQUESTS: usize = 200;
 /// How many reads can share one question to the leader.
 const MAX_READS: usize = 10_000;
 /// How often this node looks for a new leader.
@@ -405,12 +405,12 @@ async fn carry_out_writes(mut new: mpsc::UnboundedReceiver<Write>, client: Store
     }
 }
 
-/// Lets the connections be served for as long as that brings more writes. Each call costs all nodes a save.
-async fn gather(new: &mpsc::UnboundedReceiver<Write>) {
+/// Lets the connections be served for as long as that brings more requests. Each call is work for all nodes.
+async fn gather<R>(new: &mpsc::UnboundedReceiver<R>) {
     loop {
         let before = new.len();
         tokio::task::yield_now().await;
-        if new.len() == before || new.len() >= ENOUGH_WRITES {
+        if new.len() == before || new.len() >= ENOUGH_REQUESTS {
             return;
         }
     }
@@ -423,7 +423,10 @@ async fn answer_reads(
     client: StoreClient, mut store: watch::Receiver<Arc<Store>>, patience: Duration,
 ) {
     let mut waiting = Vec::new();
-    while new.recv_many(&mut waiting, MAX_READS).await > 0 {
+    while let Some(first) = new.recv().await {
+        gather(&new).await;
+        waiting.push(first);
+        waiting.extend(std::iter::from_fn(|| new.try_recv().ok()).take(MAX_READS));
         let result = timeout(patience, latest_store(&client, &mut store)).await;
         let is_behind = || {
             Failure::NotDone(

@@ -15,6 +15,8 @@ use rand::{RngExt, SeedableRng};
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::env;
+use std::path::Path;
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -378,4 +380,71 @@ async fn a_full_disk_ends_one_process_and_loses_nothing() {
         let read = common::send(&processes.http[0], "GET", &path, &[], "").await.ok();
         assert_eq!(read.body.len(), value.len());
     }
+}
+
+/// Copies the data of the third node while it is paused, as for the image of a machine.
+fn copy_third_node(processes: &Processes, to: &Path) {
+    processes.signal(2, "-STOP");
+    let from = processes.folder.path().join("data/node3");
+    assert!(Command::new("cp").arg("-R").arg(from).arg(to).status().unwrap().success());
+    processes.signal(2, "-CONT");
+}
+
+#[tokio::test]
+async fn a_node_that_was_put_back_from_a_copy_stops() {
+    let mut processes = Processes::start(3, SETTINGS).await;
+    processes.wait_until_writable(2).await;
+    let image = processes.folder.path().join("image");
+    copy_third_node(&processes, &image);
+    processes.kill(2);
+    processes.spawn(2);
+    processes.wait_until_writable(2).await;
+    processes.kill(2);
+
+    let folder = processes.folder.path().join("data/node3");
+    std::fs::remove_dir_all(&folder).unwrap();
+    std::fs::rename(image, folder).unwrap();
+    processes.spawn(2);
+    assert_eq!(processes.wait(2), Some(5), "{}", processes.logs());
+    assert!(processes.logs().contains("Delete this copy"), "{}", processes.logs());
+    processes.wait_until_writable(0).await;
+}
+
+#[tokio::test]
+async fn a_cloned_machine_does_not_take_the_place_of_the_original() {
+    let mut processes = Processes::start(3, SETTINGS).await;
+    processes.wait_until_writable(2).await;
+    // The clone has addresses of its own.
+    let mut clone = Processes::prepare(3, SETTINGS);
+    clone.raft[..2].clone_from_slice(&processes.raft[..2]);
+    clone.write_config(2, 3);
+    let data = clone.folder.path().join("data");
+    std::fs::create_dir(&data).unwrap();
+    copy_third_node(&processes, &data);
+    clone.spawn(2);
+    eventually("a warning", async || processes.logs().contains("refused a second node 3")).await;
+
+    // Only the first node and the original have this write. Then only the original and the second one run.
+    processes.kill(1);
+    processes.wait_until_writable(0).await;
+    common::send(&processes.http[0], "PUT", "/kv/fruit", &[], "apple").await.ok();
+    drop(clone);
+    processes.kill(0);
+    processes.spawn(1);
+    processes.wait_until_writable(1).await;
+    let read = common::send(&processes.http[1], "GET", "/kv/fruit", &[], "").await.ok();
+    assert_eq!(read.text(), "apple");
+}
+
+#[tokio::test]
+async fn a_node_can_move_to_another_address() {
+    let mut processes = Processes::start(3, SETTINGS).await;
+    processes.wait_until_writable(2).await;
+    processes.kill(2);
+    processes.raft[2] = free_address();
+    processes.write_config(2, 3);
+    processes.spawn(2);
+    // The cluster needs it now.
+    processes.kill(1);
+    processes.wait_until_writable(2).await;
 }

@@ -1,7 +1,7 @@
 //! A short connection to one node, for questions that each node answers for itself.
 
 use crate::state::backup::Backup;
-use crate::state::files::write_file;
+use crate::state::files::write_checked_file;
 use crate::state::snapshots::Fetch;
 use crate::wire::connection::Connection;
 use crate::wire::frames::{Ending, Frame, Hello, Kind, write_client_hello, write_value};
@@ -164,7 +164,7 @@ impl Cluster {
     pub(crate) fn fetch_backup(&self, address: &str, path: &Path) -> io::Result<()> {
         let mut connection = DirectConnection::begin(address, self)?;
         let (name, size): (String, u64) = decode(&connection.ask(Kind::Backup, &())?)?;
-        write_file(path, |to| {
+        let fetch = |to: &mut dyn io::Write| {
             let mut offset = 0;
             while offset < size {
                 let part = connection.ask(Kind::Fetch, &Fetch { name: &name, offset })?;
@@ -175,8 +175,8 @@ impl Cluster {
                 offset += part.len() as u64;
             }
             Ok(())
-        })?;
-        Backup::open(path).map(drop)
+        };
+        write_checked_file(path, fetch, |new| Backup::open(new).map(drop))
     }
 }
 

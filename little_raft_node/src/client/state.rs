@@ -67,7 +67,7 @@ pub(super) struct State {
     tried_leader: Option<String>,
     /// Why the latest connection was given up.
     problem: Option<String>,
-    /// It is known when the node has greeted and gets the calls.
+    /// Its `is_known` is set when the node has greeted. From then on, the node gets the calls.
     connection: Option<Connection>,
     /// A thread connects to the address.
     is_dialing: bool,
@@ -154,10 +154,10 @@ impl MethodCall {
 
     /// Decides what to send. Returns false if the nodes could not read it.
     fn choose_format(&mut self, uses_names: bool) -> bool {
-        let is_postcard = self.is_postcard();
+        let has_names = !self.is_postcard();
         match &mut self.other_format {
             Some(Err(_)) if !uses_names => return false,
-            Some(Ok(arguments)) if is_postcard == uses_names => {
+            Some(Ok(arguments)) if has_names != uses_names => {
                 swap(&mut self.arguments, arguments);
             }
             _ => {}
@@ -572,6 +572,7 @@ impl State {
         let Some(call) = self.calls.get_mut(&tag) else { return };
         call.deadline = None;
         let mut error = CallError::Unknown;
+        // Nobody sees the error of a call that was dropped.
         if !call.was_sent || call.is_dropped {
             let is_served = self.has_leader
                 && self.connection.as_ref().is_some_and(|connection| connection.is_known);

@@ -110,7 +110,9 @@ impl Server {
                 _ => "the change is not complete",
             };
             if Instant::now() >= pending.deadline {
-                let reason = format!("it took too long: {reason}");
+                let reason = format!(
+                    "it took too long: {reason}. A step that has begun is not taken back, so look at the status"
+                );
                 self.reply(origin, Ending::Refused, reason.as_bytes());
                 continue;
             }

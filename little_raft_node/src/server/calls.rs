@@ -77,6 +77,7 @@ impl NextEntry {
 struct Proposed {
     at: Instant,
     origins: Vec<Origin>,
+    /// They count in the backlog until this is dropped.
     underway: Underway,
 }
 
@@ -182,7 +183,7 @@ impl Server {
             // An entry has one transition, or changes the members. The thread counts them all.
             let transition = entry.transitions.first().cloned().unwrap_or_default();
             let id = self.raft.entry_applied();
-            // While the state is loaded, the cluster may need this node to save calls, and to pass them on.
+            // While the state is being loaded, entries count as 0 bytes: the cluster may need this node to save more.
             let size = if is_loading { 0 } else { transition.items.len() };
             let (origins, underway) = match self.memory.calls.proposed.remove(&id) {
                 Some(proposed) => {

@@ -159,6 +159,7 @@ impl Server {
     /// know the first ones.
     fn results_known_since(&self, own: &Opinion) -> Index {
         let membership = self.raft.log.membership();
+        // This finds the greatest value that a majority has reached. Here an earlier place is better, hence `Reverse`.
         let known_since = |id| Some(Reverse(self.opinion_of(id)?.known_since));
         let known_since =
             membership.reached_by_majority(known_since).map_or(0, |Reverse(index)| index);

@@ -123,7 +123,9 @@ impl Server {
             }
             return Ok(());
         }
-        if self.accepts_start(connection, &node)? {
+        // Until a node has heard a greeting through a connection, all its own ones want an answer.
+        let has_heard_us = hello.wants_no_answer;
+        if self.accepts_start(connection, &node, has_heard_us)? {
             self.work_with(connection, node);
         }
         Ok(())
@@ -182,6 +184,7 @@ impl Server {
         let own_beginning = self.identity.beginning.as_ref();
         let beginnings = own_beginning.zip(node.beginning.as_ref());
         let different_beginnings = beginnings.filter(|(own, other)| own != other);
+        // A node of another cluster remembers other disks, of course. But an empty disk here is the likelier cause.
         if has_other_disk && (different_beginnings.is_none() || self.may_have_lost_disk) {
             return self.reject_other_data(node).map(Some);
         }
@@ -292,8 +295,10 @@ impl Server {
     /// one of them was in every majority to which an earlier disk could have belonged.
     fn end_lost_disk_check(&mut self) {
         if self.may_have_lost_disk {
-            let others = self.addresses().len().saturating_sub(1);
-            let greeted = self.memory.known.count(|node| node.hello.is_some());
+            let members = self.addresses();
+            let others = members.len().saturating_sub(1);
+            let has_greeted = |id: &&ReplicaID| self.memory.known.get(**id).hello.is_some();
+            let greeted = members.keys().filter(has_greeted).count();
             self.may_have_lost_disk = 2 * greeted <= others;
         }
     }
@@ -308,10 +313,17 @@ impl Server {
             });
             // A node that was restarted may have forgotten the greeting.
             let is_silent = !self.is_reachable(*id);
-            if is_silent || !self.network.is_known(connection) {
+            if is_silent || self.waits_for_greeting(connection) {
                 self.greet(connection, Some(*id));
             }
         }
+    }
+
+    /// Whether no greeting counts yet that has come through this connection of the transport. Other frames may arrive
+    /// before one does, because the other node does not notice that this one was restarted.
+    pub(super) fn waits_for_greeting(&self, connection: u64) -> bool {
+        self.network.transport_address(connection).is_some()
+            && !self.memory.node_of.contains_key(&connection)
     }
 
     /// The transport has brought something from a node to which there is no connection. Returns a new one, if

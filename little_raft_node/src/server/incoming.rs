@@ -4,12 +4,12 @@ use super::{DOWNLOAD, Server};
 use crate::state::tasks::Origin;
 use crate::state::transition::{Item, read_item};
 use crate::wire::frames::{
-    AdminRequest, Ending, Frame, Hello, Kind, Malformed, check_length, is_tls,
+    AdminRequest, Ending, Frame, HEADER, Hello, Kind, Malformed, check_length, is_tls,
 };
 use crate::wire::network::frames;
 use std::io;
 
-/// The name of the method, the key and the numbers of a call have no more bytes together.
+/// The name of the method, the key and the numbers of a call have at most so many bytes together.
 const MAX_METHOD: usize = 1 << 10;
 
 /// Why a frame was not taken in.
@@ -67,7 +67,16 @@ impl Server {
                 Err(FrameError::Fatal(error)) => return Err(error),
             }
         }
+        let next = Frame::announced(&input[used..]);
         self.network.put_back(connection, input, used);
+        // Only nodes may send large frames. Those of others would fill the memory before they are complete.
+        if let Some((tag, length)) = next
+            && let Err(problem) = check_length(length.saturating_sub(MAX_METHOD))
+            && !self.memory.node_of.contains_key(&connection)
+        {
+            self.network.skip(connection, HEADER + length);
+            self.reply(Origin { connection, tag }, Ending::Refused, problem.as_bytes());
+        }
         Ok(())
     }
 
@@ -80,14 +89,17 @@ impl Server {
     }
 
     fn take_frame(&mut self, connection: u64, frame: Frame<'_>) -> Result<(), FrameError> {
-        if frame.kind != Kind::Hello && !self.network.is_known(connection) {
-            // A transport may deliver messages that were on their way before this node was started.
-            if self.network.transport.is_some() && frame.kind == Kind::Raft {
-                return Ok(());
+        let origin = Origin { connection, tag: frame.tag };
+        if frame.kind != Kind::Hello && self.waits_for_greeting(connection) {
+            if matches!(frame.kind, Kind::Command | Kind::Query | Kind::PostcardQuery | Kind::Admin)
+            {
+                self.reply(origin, Ending::Retry, b"");
             }
+            return Ok(());
+        }
+        if frame.kind != Kind::Hello && !self.network.is_known(connection) {
             return malformed("something before its greeting");
         }
-        let origin = Origin { connection, tag: frame.tag };
         match frame.kind {
             Kind::Hello => self.take_hello(connection, Hello::read(frame.body)?)?,
             Kind::Raft => self.take_message(connection, frame)?,

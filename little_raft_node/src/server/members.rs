@@ -3,6 +3,7 @@
 //! Each command takes several steps, and the leader may change meanwhile. So a command only says what must be
 //! true at the end, and each leader takes the next step that is missing.
 
+use super::ENTRIES_UNDERWAY;
 use super::known_nodes::KnownNodes;
 use crate::state::transition::{Directory, NodeRaft};
 use crate::wire::frames::AdminCommand;
@@ -149,7 +150,7 @@ fn change_members(
         ));
     }
     let recently = raft.now.saturating_sub(*raft.election_timeout.end());
-    let least = raft.term_start.max(raft.commit.saturating_sub(raft.limit));
+    let least = raft.term_start.max(raft.commit.saturating_sub(ENTRIES_UNDERWAY));
     let is_ready = |id| match peers.get(&id) {
         Some(peer) => peer.matched >= least && peer.followed_at >= recently,
         None => id == raft.id,

@@ -25,7 +25,7 @@ impl Server {
                 if self.network.unsent(connection) < MAX_UNSENT
                     && let Some(output) = self.network.output(connection)
                 {
-                    write_value(output, Kind::Raft, 0, &part);
+                    write_value(output, Kind::Raft, self.starts.own.random, &part);
                 }
             }
         }
@@ -41,6 +41,11 @@ impl Server {
         };
         if *sender != message.from_id {
             return malformed(format!("a message in the name of node {}", message.from_id));
+        }
+        if self.is_from_other_start(connection, message.from_id, frame.tag) {
+            // Perhaps the greeting of a new start has got lost.
+            self.greet(connection, Some(message.from_id));
+            return Ok(());
         }
         self.memory.known.get_mut(message.from_id).heard_at = Some(Instant::now());
         if self.may_have_lost_disk {
@@ -68,7 +73,7 @@ impl Server {
     /// The state of this node may be slower than that of the leader. While too many entries wait for it, further ones
     /// count only as heartbeats. Later, the leader finds that they are missing, and sends them again.
     fn drop_entries_if_full(&mut self, message: &mut RaftMessage) {
-        // As many as `max_backlog` wait at the leader, too.
+        // As many as `max_backlog` wait at the leader, too. So this stops at twice as many, and goes on at that number.
         let waiting = self.memory.unapplied.bytes();
         if waiting / 2 > self.settings.max_backlog {
             self.memory.is_full = true;

@@ -69,7 +69,7 @@ pub(crate) const ENTRIES_UNDERWAY: usize = 64;
 /// What arrives during a save waits for the next one. But when a save takes longer than this, it goes to the other
 /// nodes at once: their disks may be faster.
 const LONG_SAVE: Duration = Duration::from_millis(100);
-/// A node is silent when its disk has been this far behind those of a majority. If it leads, another one takes over.
+/// A node stops sending when its disk has been behind those of a majority for this long. So another one can lead.
 const LONGEST_LAG: Duration = Duration::from_millis(1500);
 /// A disk that needs longer for a save is taken for one that hangs.
 const SLOWEST_SAVE: Duration = Duration::from_secs(3);
@@ -95,6 +95,7 @@ pub(crate) struct Server {
     pub(crate) input_sender: Inputs,
     pub(crate) status: Arc<Mutex<NodeStatus>>,
     pub(crate) metrics: Metrics,
+    /// The bytes of all calls that were taken in, and are not done yet.
     pub(crate) backlog: Backlog,
     pub(crate) unread: Unread,
     /// How much of its state this node has loaded.
@@ -113,7 +114,7 @@ pub(crate) struct Memory {
     expects_commands: bool,
     /// Entries that other nodes must read before they are proposed.
     checks: VecDeque<Check>,
-    /// Counts the entries that wait for the state. Unlike the backlog, this shrinks without the help of other nodes.
+    /// The bytes of entries that are committed, but not applied. This shrinks without the help of other nodes.
     unapplied: Backlog,
     /// They are so many that this node takes in no more from the leader.
     is_full: bool,
@@ -163,7 +164,7 @@ pub(crate) struct Memory {
     removed_by: Option<ReplicaID>,
     /// What the nodes say about the results of the latest calls.
     comparison: Comparison,
-    /// When this node last got a new number, see `starts`.
+    /// When this node last gave its start a new number, see `starts`.
     start_renewed_at: Option<Instant>,
     /// Backups that are being written or fetched.
     backups: Vec<BackupFile>,
@@ -188,6 +189,8 @@ struct Warnings {
     old_program: Reminder,
     /// Snapshots of other nodes that could not be stored.
     lost_snapshots: Reminder,
+    /// A second copy of another node was refused.
+    copies: Reminder,
     /// This node was removed from the cluster.
     removed: Reminder,
     /// A new node does nothing yet.
@@ -269,7 +272,7 @@ impl Server {
         if saving_since.is_none() {
             self.save();
         } else if !is_behind {
-            // During a save, `outputs` has only these.
+            // During a save, `outputs` has only `before_save`.
             let outputs = self.raft.outputs(self.began.elapsed());
             self.send(outputs.before_save);
         }

@@ -7,11 +7,15 @@
 //!
 //! A node that runs gets a new number about each minute, as if it had been started again. So a machine that is put
 //! back to an image from before that is recognized as well.
+//!
+//! With a transport, two copies share one connection, and what is sent to them reaches only the one at the node's
+//! address. So a new start counts when it answers there, and each message of the protocol names its start.
 
 use super::{LONG_SAVE, Server};
 use crate::state::files::{damaged, invalid, read_file, write_file};
 use crate::wire::encoding::encoded;
 use crate::wire::frames::{Frame, Kind, NodeHello, Start, write_frame};
+use crate::wire::reminder::REMIND_AFTER;
 use little_raft::ReplicaID;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -39,6 +43,7 @@ pub(crate) struct Starts {
 
 /// This node has asked a node that it knows whether it still runs, because another one has come with its id.
 pub(super) struct RivalCheck {
+    rival: Option<Start>,
     asked_at: Instant,
     is_answered: bool,
 }
@@ -47,6 +52,10 @@ pub(super) struct RivalCheck {
 const RENEW_AFTER: u32 = 100;
 /// An older question says nothing about the present.
 const CHECK_IS_VALID: Duration = Duration::from_secs(10);
+/// With a transport, whoever is at the address of a node has answered after this time.
+const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+
+const ORIGINAL_RUNS: &str = "works with the original, which still runs";
 
 impl Starts {
     /// Begins the next start. `has_log` says whether there is a log in the folder.
@@ -110,13 +119,11 @@ impl Starts {
 }
 
 impl Server {
-    /// Whether this node can work with this start of another one. If not, that one is told why, or has to connect
-    /// again.
-    pub(super) fn accepts_start(&mut self, connection: u64, node: &NodeHello) -> io::Result<bool> {
-        // A transport does not say which of two copies has sent something.
-        if self.network.transport.is_some() {
-            return Ok(true);
-        }
+    /// Whether this node can work with this start of another one. If not, that one is told why, or has to greet
+    /// again. `has_heard_us` says that a greeting of this node has reached it.
+    pub(super) fn accepts_start(
+        &mut self, connection: u64, node: &NodeHello, has_heard_us: bool,
+    ) -> io::Result<bool> {
         if node.your_start == Some(self.starts.own) && !self.starts.is_known {
             self.starts.is_known = true;
             self.starts.save()?;
@@ -124,6 +131,12 @@ impl Server {
         // Older versions of this library have no starts.
         let Some(start) = node.start else { return Ok(true) };
         let id = node.id;
+        let is_transported = self.network.transport_address(connection).is_some();
+        // Only the copy at the address of the node can have heard this one.
+        if is_transported && !has_heard_us && !self.is_same_or_has_moved(connection, node) {
+            self.ask_at_address(connection, node);
+            return Ok(false);
+        }
         if let Some(known) = self.starts.get(node.disk) {
             if known == start {
                 if let Some(check) = &mut self.memory.known.get_mut(id).rival_check {
@@ -131,7 +144,8 @@ impl Server {
                 }
                 return Ok(true);
             }
-            let is_same_process = self.memory.node_of.get(&connection) == Some(&id);
+            let is_same_process =
+                !is_transported && self.memory.node_of.get(&connection) == Some(&id);
             if is_same_process && start.number < known.number {
                 // Its greeting with the new number has arrived first, through another connection.
                 return Ok(true);
@@ -184,15 +198,13 @@ impl Server {
     /// A later start of a node has come, but its earlier connections are open. If that start still answers, there
     /// are two copies. If the machine has failed, its connections are closed soon.
     fn check_rival(&mut self, connection: u64, node: &NodeHello, other_connections: Vec<u64>) {
-        let check = self.memory.known.get(node.id).rival_check.as_ref();
-        let check = check.filter(|check| check.asked_at.elapsed() < CHECK_IS_VALID);
+        let check = self.rival_check(node);
         if check.is_some_and(|check| check.is_answered) {
             self.memory.known.get_mut(node.id).rival_check = None;
-            return self.refuse(connection, node, "works with the original, which still runs");
+            return self.refuse(connection, node, ORIGINAL_RUNS);
         }
         if check.is_none() {
-            let new = RivalCheck { asked_at: Instant::now(), is_answered: false };
-            self.memory.known.get_mut(node.id).rival_check = Some(new);
+            self.begin_rival_check(node);
             for other in other_connections {
                 self.greet(other, Some(node.id));
             }
@@ -201,18 +213,69 @@ impl Server {
         self.network.close(connection);
     }
 
+    /// The check that a recent greeting of this start has caused.
+    fn rival_check(&self, node: &NodeHello) -> Option<&RivalCheck> {
+        let check = self.memory.known.get(node.id).rival_check.as_ref();
+        check.filter(|check| check.rival == node.start && check.asked_at.elapsed() < CHECK_IS_VALID)
+    }
+
+    fn begin_rival_check(&mut self, node: &NodeHello) {
+        let check = RivalCheck { rival: node.start, asked_at: Instant::now(), is_answered: false };
+        self.memory.known.get_mut(node.id).rival_check = Some(check);
+    }
+
+    /// Another start of a node has come through the transport. Greets whoever is at the address of that node. If the
+    /// known start answers, the other one is a copy. It is only ignored, because no refusal could reach it.
+    fn ask_at_address(&mut self, connection: u64, node: &NodeHello) {
+        match self.rival_check(node) {
+            None => self.begin_rival_check(node),
+            Some(check) if check.is_answered && check.asked_at.elapsed() > ANSWER_WITHIN => {
+                self.warn_of_copy(node, ORIGINAL_RUNS);
+            }
+            Some(_) => {}
+        }
+        self.greet(connection, Some(node.id));
+    }
+
+    /// Whether this node already works with that start, or it names a new address and nobody answers at the old one.
+    fn is_same_or_has_moved(&self, connection: u64, node: &NodeHello) -> bool {
+        let earlier = self.memory.known.get(node.id).hello.as_ref();
+        if earlier.is_some_and(|hello| hello.start == node.start && hello.address == node.address) {
+            return true;
+        }
+        let has_left =
+            |check: &RivalCheck| !check.is_answered && check.asked_at.elapsed() > ANSWER_WITHIN;
+        self.network.transport_address(connection) != Some(&node.address)
+            && self.rival_check(node).is_some_and(has_left)
+    }
+
+    /// Whether the tag of a message shows that the transport has brought it from another start of a node than the one
+    /// with which this node works.
+    pub(super) fn is_from_other_start(&self, connection: u64, id: ReplicaID, tag: u64) -> bool {
+        let start = self.memory.known.get(id).hello.as_ref().and_then(|hello| hello.start);
+        // Older versions of this library send 0.
+        let is_other = tag != 0 && start.is_none_or(|start| start.random != tag);
+        is_other && self.network.transport_address(connection).is_some()
+    }
+
     /// Tells another node that it has a copy of a folder that must not be used.
     fn refuse(&mut self, connection: u64, node: &NodeHello, reason: &str) {
-        let NodeHello { id, address, .. } = node;
         let own_id = self.identity.id;
         if let Some(output) = self.network.output(connection) {
             let reason = format!("node {own_id} {reason}");
             let random = node.start.map_or(0, |start| start.random);
             write_frame(output, Kind::Refusal, random, |to| to.extend(reason.as_bytes()));
         }
-        log::warn!(
-            "refused a second node {id} at {address}: it has a copy of the data of node {id}, and this node {reason}"
+        self.warn_of_copy(node, reason);
+    }
+
+    fn warn_of_copy(&mut self, node: &NodeHello, reason: &str) {
+        let NodeHello { id, address, .. } = node;
+        let problem = format!(
+            "refused a second node {id}, which names the address {address}: it has a copy of the data of node {id}, \
+             and this node {reason}. Stop the copy if it still runs, and delete it"
         );
+        self.memory.warnings.copies.remind(REMIND_AFTER, &problem);
     }
 
     /// Another node has refused this one, because it has a copy of a folder.
@@ -221,7 +284,7 @@ impl Server {
     /// This is why this node stops.
     pub(super) fn take_refusal(&mut self, connection: u64, frame: Frame<'_>) -> io::Result<()> {
         if frame.tag != self.starts.own.random {
-            // The other node already knew the present number of this one, and then got an older greeting.
+            // It is meant for a copy of this node, or for a greeting with an older number that has arrived late.
             let node = self.memory.node_of.get(&connection).copied();
             self.greet(connection, node);
             return Ok(());

@@ -24,7 +24,7 @@ use crate::wire::network::Network;
 use crate::wire::status::NodeStatus;
 use crate::wire::tls::Tls;
 use crate::wire::transport::{Arrivals, Transport};
-use little_raft::{Change, LogId, Membership, ReplicaID};
+use little_raft::{Change, LogId, Membership, ReplicaID, Term};
 use little_raft_disk::DiskStorage;
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
@@ -291,6 +291,9 @@ impl<S: Service> NodeBuilder<S> {
     }
 }
 
+/// The term of a node that has just restored a backup. Elections begin with the next one.
+const RESTORED_TERM: Term = 1;
+
 /// What a node has in its folder.
 struct Folder {
     identity: Identity,
@@ -299,7 +302,7 @@ struct Folder {
     snapshots: Snapshots,
     storage: NodeStorage,
     saved: Option<Change<Transition, SnapshotFile>>,
-    /// There was no log.
+    /// The node has never taken part in a cluster with this folder.
     is_new: bool,
 }
 
@@ -309,19 +312,20 @@ impl Folder {
         std::fs::create_dir_all(path)
             .map_err(|error| explained(&error, format!("cannot create {}", path.display())))?;
         let mut identity = Identity::open(path, settings.id, &settings.cluster)?;
-        // This fails if the node runs already. So it comes before anything that changes the folder.
+        // This fails if the node runs already. So it comes before anything that changes existing files.
         let mut storage: NodeStorage = Box::new(DiskStorage::open(path.join("log"))?);
         let disks = Disks::open(path)?;
         let snapshots = Snapshots::open(path.join("snapshots"))?;
         let mut saved = storage.load()?;
-        let is_new = saved.is_none();
-        let starts = Starts::open(path, !is_new)?;
-        if is_new {
+        let starts = Starts::open(path, saved.is_some())?;
+        if saved.is_none() {
             let backup = backup.map(Backup::open).transpose()?;
             saved = begin::<S>(settings, &mut identity, &snapshots, &mut storage, backup)?;
         } else {
             check_beginning(settings, &identity, backup)?;
         }
+        let has_restored = identity.beginning.as_ref().is_some_and(|first| first.backup.is_some());
+        let is_new = saved.as_ref().is_none_or(|saved| has_restored && saved.term == RESTORED_TERM);
         Ok(Folder { identity, disks, starts, snapshots, storage, saved, is_new })
     }
 }
@@ -402,8 +406,10 @@ fn restore<S: Service>(
         explained(&error, format!("this program cannot read the state in {name}"))
     })?;
     machine.restored();
-    let last = LogId { term: 1, index: 1 };
-    let snapshot = snapshots.write(last, machine.capture(false), Machine::<S>::try_load)?;
+    let last = LogId { term: RESTORED_TERM, index: 1 };
+    let write = |as_text| snapshots.write(last, machine.capture(as_text), Machine::<S>::try_load);
+    // Some states can be loaded only from text.
+    let snapshot = write(false).or_else(|_| write(true))?;
     Ok(Change {
         term: last.term,
         voted_for: None,

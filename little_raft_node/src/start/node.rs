@@ -59,6 +59,7 @@ impl<S: Service> Node<S> {
     pub fn read<R: Send + 'static>(
         &self, look: impl FnOnce(&S) -> R + Send + 'static,
     ) -> io::Result<R> {
+        self.check_running()?;
         let (sender, receiver) = channel();
         let look = move |state: &dyn Any| {
             if let Some(state) = state.downcast_ref::<S>() {
@@ -119,6 +120,7 @@ impl<S: Service> Node<S> {
     /// # Errors
     /// If the node has stopped, or something cannot be written.
     pub fn write_backup(&self, to: &mut dyn Write) -> io::Result<()> {
+        self.check_running()?;
         let (sender, receiver) = channel();
         let name = format!("{:016x}.backup", rand::random::<u64>());
         let done = Box::new(move |result| drop(sender.send(result)));
@@ -127,6 +129,14 @@ impl<S: Service> Node<S> {
         let copied = self.snapshots.copy_backup(&name, to);
         self.snapshots.delete_backup(&name);
         copied
+    }
+
+    /// The state of a node that has stopped is old, and may be wrong.
+    fn check_running(&self) -> io::Result<()> {
+        if self.is_running() {
+            return Ok(());
+        }
+        Err(io::Error::other("the node has stopped: `Node::wait` says why"))
     }
 
     /// Where the node listens.

@@ -22,10 +22,12 @@ use std::io;
 use std::mem::{replace, take};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Replies are handed over when they are this long together, or when there is nothing else to do.
 const REPLIES: usize = 64 << 10;
+/// After this time, replies and timers have their turn, even if more tasks wait.
+const LONGEST_ROUND: Duration = Duration::from_millis(10);
 /// After replies that are this long together, the thread waits until the node has taken them.
 const LARGE_REPLIES: usize = 1 << 20;
 /// Queries that wait for a change of the state must be asked again after this time.
@@ -109,11 +111,13 @@ impl<S: Service> Applier<S> {
                 Err(RecvTimeoutError::Timeout) => None,
                 Err(RecvTimeoutError::Disconnected) => return,
             };
+            let began = Instant::now();
             while let Some(task) = next {
                 if let Err(problem) = self.perform(task) {
                     return (self.report)(Report::Failed(problem));
                 }
-                next = self.tasks.try_recv().ok();
+                next =
+                    if began.elapsed() < LONGEST_ROUND { self.tasks.try_recv().ok() } else { None };
                 if next.is_none() || self.replies_size > REPLIES {
                     self.answer_waiting();
                     self.send_replies();

@@ -10,6 +10,14 @@ use std::thread::{self, JoinHandle};
 pub(crate) fn write_file(
     path: &Path, write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
 ) -> io::Result<()> {
+    write_checked_file(path, write, |_| Ok(()))
+}
+
+/// The same, but an older file with this name stays unless the new one passes a check.
+pub(crate) fn write_checked_file(
+    path: &Path, write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+    check: impl FnOnce(&Path) -> io::Result<()>,
+) -> io::Result<()> {
     let mut name = path.as_os_str().to_os_string();
     name.push(".new");
     let new = PathBuf::from(name);
@@ -18,6 +26,7 @@ pub(crate) fn write_file(
         let mut file = BufWriter::with_capacity(1 << 20, file);
         write(&mut file)?;
         file.into_inner().map_err(io::IntoInnerError::into_error)?.file.sync_all()?;
+        check(&new)?;
         fs::rename(&new, path)?;
         // Otherwise the name of the file could be lost with the power.
         sync_folder(path.parent().unwrap_or(path))

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// A key has no more bytes.
+/// A key has at most so many bytes.
 const LONGEST_KEY: usize = 256;
 /// No key is remembered for longer.
 const LONGEST_KEEP: Duration = Duration::from_secs(30 * 24 * 3600);

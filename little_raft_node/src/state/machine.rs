@@ -131,7 +131,7 @@ impl<S: Service> Machine<S> {
             }
             reply(self.apply_item(index, item, previous)?);
         }
-        // All calls in this transition belong to the place.
+        // Only now, because the calls after that item have the same place in the log.
         if let Some((since, agreed)) = comparison {
             self.compare(agreed)?;
             self.opinion = Some(self.results.opinion(since, index));

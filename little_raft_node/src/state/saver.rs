@@ -101,7 +101,7 @@ impl Saver {
         self.count_from(size);
     }
 
-    /// There is a snapshot of this size that this did not write: the next one is due after it.
+    /// A snapshot of `size` bytes was loaded or fetched. The log that counts for the next one begins here.
     pub(crate) fn count_from(&mut self, size: u64) {
         self.metrics.snapshot_bytes.set(size as f64);
         self.latest_size = size;

@@ -53,7 +53,7 @@ pub enum Item<'a> {
     },
     /// Every node can do this, so it may be used from now on.
     Enable {
-        /// Names of methods, versions of the program's rules, and, in brackets, abilities of this library.
+        /// Names of methods, each [`version`](crate::version) of the program, and, in brackets, abilities of this library.
         abilities: Vec<&'a str>,
     },
     /// Calls a method. Older versions of this library cannot read this, so every node must have the ability.

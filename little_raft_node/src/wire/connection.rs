@@ -26,6 +26,8 @@ pub(crate) struct Connection {
     /// The encryption, if there is one.
     pub(crate) session: Option<Box<TlsSession>>,
     pub(crate) input: Vec<u8>,
+    /// So many of the next bytes of the input are thrown away.
+    pub(crate) to_skip: usize,
     pub(crate) output: Vec<u8>,
     /// How much of the output has been sent.
     sent: usize,
@@ -68,6 +70,7 @@ impl Connection {
             stream,
             session: session.map(Box::new),
             input: Vec::new(),
+            to_skip: 0,
             output: Vec::new(),
             sent: 0,
             is_known: false,

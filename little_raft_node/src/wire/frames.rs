@@ -20,19 +20,19 @@ pub(crate) const VERSION: u16 = 1;
 /// No frame is longer. A greater length is damage, or an attack.
 pub(crate) const MAX_FRAME: usize = 256 << 20;
 
-/// The arguments of a call have no more bytes. While a larger call travels, heartbeats and the calls of others would
-/// have to wait.
+/// The arguments of a call have at most so many bytes. While a larger call travels, heartbeats and the calls of others
+/// would have to wait.
 const MAX_ARGUMENTS: usize = 4 << 20;
 
 /// The length, the kind and the tag.
-const HEADER: usize = 4 + 1 + 8;
+pub(crate) const HEADER: usize = 4 + 1 + 8;
 
 /// The kind of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     /// The first frame in each direction: a [`Hello`].
     Hello = 1,
-    /// A message from one replica to another.
+    /// A message from one replica to another. The tag is the random part of the sender's [`Start`].
     Raft = 2,
     /// A call that changes the state, or opens a session: an [`Item`](crate::state::transition::Item) for the
     /// log, and the number of the client's call that must be done first, if there is one.
@@ -95,7 +95,7 @@ pub(crate) struct Hello {
     pub(crate) version: u16,
     /// A node sends the name of its cluster here, and a client its password, if it has one.
     pub(crate) cluster: String,
-    /// Otherwise, the receiver greets as well.
+    /// If this is false, the receiver greets back.
     pub(crate) wants_no_answer: bool,
     /// The sender, if it is a node.
     pub(crate) node: Option<NodeHello>,
@@ -159,8 +159,9 @@ impl fmt::Display for Beginning {
 /// One start of a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Start {
+    /// Grows with each start.
     pub(crate) number: u64,
-    /// Two copies of a folder have the same next number, but not this.
+    /// Tells two nodes apart that were started with copies of the same data.
     pub(crate) random: u64,
 }
 
@@ -239,7 +240,8 @@ impl Kind {
 }
 
 impl Hello {
-    /// Reads a greeting. An older version does not send the last seven fields of [`NodeHello`].
+    /// Reads a greeting. An older version does not send the last seven fields of [`NodeHello`]. Each of them is read
+    /// from a zero byte then, as 0, false or nothing.
     pub(crate) fn read(body: &[u8]) -> Result<Hello, Malformed> {
         let frame = Frame { kind: Kind::Hello, tag: 0, body: &[body, &[0; 7]].concat() };
         frame.decode()
@@ -283,6 +285,13 @@ impl<'a> Frame<'a> {
         Ok(Some((frame, 4 + length)))
     }
 
+    /// The tag of the first frame in a buffer, and the length of its body, which need not have arrived.
+    pub(crate) fn announced(buffer: &[u8]) -> Option<(u64, usize)> {
+        let header = buffer.get(..HEADER)?;
+        let length = u32::from_le_bytes(*header.first_chunk()?) as usize;
+        Some((u64::from_le_bytes(*header.last_chunk()?), length.checked_sub(HEADER - 4)?))
+    }
+
     /// What the frame holds.
     pub(crate) fn decode<V: Deserialize<'a>>(&self) -> Result<V, Malformed> {
         postcard::from_bytes(self.body)
@@ -318,7 +327,7 @@ pub(crate) fn write_frame(to: &mut Vec<u8>, kind: Kind, tag: u64, body: impl FnO
 }
 
 /// Writes the greeting of a client. A node always answers it, so it also shows whether the node is still
-/// there. The password is empty, except for clients that only one process may have.
+/// there. The password is empty, unless the node accepts only its own clients.
 pub(crate) fn write_client_hello(to: &mut Vec<u8>, password: &str) {
     let cluster = password.to_string();
     let hello = Hello { version: VERSION, cluster, wants_no_answer: false, node: None };

@@ -125,6 +125,14 @@ impl Network {
         self.insert(Stream::Transport(to, address), None)
     }
 
+    /// The address to which the transport sends the output of a connection. Nothing if it is one by TCP.
+    pub(crate) fn transport_address(&self, id: u64) -> Option<&String> {
+        match &self.connections.get(&id)?.stream {
+            Stream::Transport(_, address) => Some(address),
+            Stream::Tcp(_) => None,
+        }
+    }
+
     /// Takes in what the transport has brought for a connection.
     pub(crate) fn arrive(&mut self, id: u64, bytes: &[u8]) {
         if let Some(connection) = self.connections.get_mut(&id) {
@@ -383,9 +391,17 @@ impl Network {
     /// What has arrived, to be looked through for [`frames`]. Give the buffer back with
     /// [`put_back`](Self::put_back).
     pub(crate) fn take_input(&mut self, id: u64) -> Vec<u8> {
-        match self.connections.get_mut(&id) {
-            Some(connection) => take(&mut connection.input),
-            None => Vec::new(),
+        let Some(connection) = self.connections.get_mut(&id) else { return Vec::new() };
+        let skipped = connection.to_skip.min(connection.input.len());
+        connection.input.drain(..skipped);
+        connection.to_skip -= skipped;
+        take(&mut connection.input)
+    }
+
+    /// Throws away so many bytes of the input, including those that have yet to arrive.
+    pub(crate) fn skip(&mut self, id: u64, length: usize) {
+        if let Some(connection) = self.connections.get_mut(&id) {
+            connection.to_skip = length;
         }
     }
 

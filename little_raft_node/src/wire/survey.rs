@@ -8,6 +8,9 @@ use std::cell::RefCell;
 /// A struct or a variant, and one of its fields.
 pub(crate) type Field = (&'static str, &'static str);
 
+/// The digest of each kind of value begins with a number of its own. This is that of maps.
+const MAP: u64 = 12;
+
 /// What there is in a value.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Survey {
@@ -279,12 +282,12 @@ impl<'a> ser::Serializer for Look<'a> {
     }
 
     fn serialize_map(self, _: Option<usize>) -> Result<Parts<'a>, Error> {
-        self.parts(12, "")
+        self.parts(MAP, "")
     }
 
     fn serialize_struct(self, name: &'static str, _: usize) -> Result<Parts<'a>, Error> {
         // With `#[serde(flatten)]`, another version may write a map.
-        self.parts(if self.is_loose { 12 } else { 13 }, name)
+        self.parts(if self.is_loose { MAP } else { 13 }, name)
     }
 
     fn serialize_struct_variant(

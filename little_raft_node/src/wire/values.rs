@@ -124,7 +124,7 @@ pub(crate) fn as_postcard(bytes: &[u8]) -> Option<&[u8]> {
     bytes.strip_prefix(&[Format::Postcard as u8])
 }
 
-/// The reply to such a client: how the call has ended, and the result without its format.
+/// The reply to a client with an older version: how the call has ended, and the result without its format.
 pub(crate) fn for_older_client(reply: Bytes) -> Bytes {
     match reply[..] {
         [ending, format, ..] if ending == Ending::Done as u8 => {
@@ -170,7 +170,10 @@ pub(crate) fn as_text(bytes: &[u8]) -> String {
     match value {
         // The arguments of a call. Its brackets are there already.
         ron::Value::Unit => String::new(),
-        ron::Value::Seq(_) => text.trim_start_matches('[').trim_end_matches(']').to_string(),
+        ron::Value::Seq(_) => {
+            let inside = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
+            inside.unwrap_or(&text).to_string()
+        }
         _ => text,
     }
 }

@@ -150,8 +150,10 @@ impl Server {
     fn header(&self, revision: i64) -> Option<ResponseHeader> {
         let config = self.database.config();
         // Any number will do that is the same at all nodes, and not 0.
-        let cluster_id =
-            config.cluster.bytes().fold(1, |id: u64, byte| id.wrapping_mul(31) + u64::from(byte));
+        let cluster_id = config
+            .cluster
+            .bytes()
+            .fold(1, |id: u64, byte| id.wrapping_mul(31).wrapping_add(byte.into()));
         Some(ResponseHeader {
             cluster_id,
             member_id: self.database.own().id as u64,
