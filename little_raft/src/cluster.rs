@@ -19,7 +19,7 @@ pub trait Cluster<T, D = Vec<u8>> {
     fn send_message(&mut self, to_id: ReplicaID, message: Message<T, D>);
 
     /// The messages that have arrived; each is returned once. Called after a notification on
-    /// the first channel of [`Replica::start`](crate::Replica::start).
+    /// the channel `recv_msg` of [`Replica::start`](crate::Replica::start).
     fn receive_messages(&mut self) -> Vec<Message<T, D>>;
 
     /// Whether the replica should stop. Called at least once per heartbeat timeout.

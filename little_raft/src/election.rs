@@ -42,11 +42,12 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         self.ask_for_votes(false, leader_agrees);
     }
 
-    /// Asks all voters, unless this replica is only a learner.
+    /// Asks all other voters, unless this replica is only a learner. The candidate's own vote is counted
+    /// in `outputs`, when it is saved.
     fn ask_for_votes(&mut self, pre_vote: bool, leader_agrees: bool) {
         self.role = Role::Candidate { pre_vote, votes: Default::default() };
         self.leader = None;
-        // Until its removal is committed, a removed voter may still be needed as the leader (thesis §4.2.2).
+        // Only voters go on. A removed one counts until that is committed: it may have to lead (thesis §4.2.2).
         if !self.log.memberships_from(self.commit).any(|one| one.all_voters().contains(&self.id)) {
             return;
         }
@@ -80,6 +81,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         votes.insert(from);
         let is_won = self.log.membership().reached_by_majority(|id| votes.contains(&id));
         if is_won && *pre_vote {
+            // No leader has asked for this election.
             self.become_candidate(false);
         } else if is_won {
             self.become_leader();

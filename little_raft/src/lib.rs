@@ -43,9 +43,11 @@
 //! 3. The leader's [`Status`] shows how far the new replica is: `matched` among its peers. When that reaches
 //!    `commit`, make it a voter with another request.
 //!
-//! To remove a replica, name only the others. When the status shows no `outgoing` voters any more, the last step of
-//! the change may still not be committed. So propose a transition, which comes after that step in the log. When one of
-//! the others has applied it, stop the removed replica.
+//! To remove a replica:
+//!
+//! 1. Make a request that names only the others.
+//! 2. Wait until the status shows the new `voters`, and no `outgoing` ones. The change may not be committed yet.
+//! 3. Propose any transition. When one of the others has applied it, the change is committed: stop the replica.
 //!
 //! Never use the id of a replica again whose data was lost, not even after its removal.
 //!

@@ -7,8 +7,8 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     /// Fulfils a request, or refuses it with a warning.
     pub fn request(&mut self, request: Request) {
         let current = self.log.membership();
-        // A leader's first entry repeats the configuration. So this also means that an entry of this leader
-        // is committed. Before that, it does not know whether an earlier change is (§5.4.2).
+        // No change is in progress. A new leader's first entry repeats the configuration, so it also waits until
+        // that is committed. Before, it cannot know what has become of earlier changes (§5.4.2).
         let is_settled = self.log.membership_index() <= self.commit && current.outgoing.is_empty();
         let Role::Leader { peers, next_leader } = &mut self.role else {
             return log::warn!("refused {request:?}: this replica does not lead");
@@ -25,12 +25,12 @@ impl<T: Clone, D: Clone> Raft<T, D> {
                 let mut next = Membership { voters, learners, ..Membership::default() };
                 // Without a majority the cluster could commit nothing any more, not even a way back.
                 let recently = self.now.saturating_sub(*self.election_timeout.end());
-                // The peer has nearly all of the log, and an entry of this leader. So it has answered: `followed_at` is
-                // not just the time when it was added.
-                let least = self.term_start.max(self.commit.saturating_sub(self.limit));
-                let is_ready = |peer: &Peer| peer.matched >= least && peer.followed_at >= recently;
-                let answers = |id| peers.get(&id).map_or(id == self.id, is_ready);
-                if next.reached_by_majority(answers) {
+                // A peer is ready if it has an entry of this leader and nearly all of the log, and still answers.
+                let needed = self.term_start.max(self.commit.saturating_sub(self.limit));
+                let is_ready = |peer: &Peer| peer.matched >= needed && peer.followed_at >= recently;
+                // This leader is ready, and a replica that it does not know is not.
+                let can_vote = |id| peers.get(&id).map_or(id == self.id, is_ready);
+                if next.reached_by_majority(can_vote) {
                     next.outgoing = current.voters.clone();
                     return self.append_members(next);
                 }
@@ -72,9 +72,11 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         let Role::Leader { peers, .. } = &mut self.role else { return };
         peers.retain(|id, _| members.contains(id));
         for id in members {
-            // `followed_at` begins with now, so that a new peer has time to answer. Reads stay safe: a new leader must
-            // first commit an entry. During a change, a majority of the former voters must answer too, and after it, a
-            // majority of the new ones has answered.
+            // `followed_at` begins with now, so that a new peer has time to answer. That is no real answer, but a
+            // read always waits for a majority of real ones:
+            // * A new leader answers no read before a majority has saved its first entry.
+            // * During a change, a read needs a majority of the former voters too.
+            // * After a change, a majority of the new voters has really answered.
             let new = Peer { next: self.term_start, followed_at: self.now, ..Peer::default() };
             peers.entry(id).or_insert(new);
         }

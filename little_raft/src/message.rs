@@ -120,8 +120,8 @@ pub enum Body<T, D = Vec<u8>> {
     /// whether it would get the vote (thesis §9.6). With `leader_agrees`, the present leader
     /// itself has asked for this election (thesis §3.10).
     RequestVote { last: LogId, pre_vote: bool, leader_agrees: bool },
-    /// Grants that vote. No answer means no. The pre-vote comes in the term before the election, so its votes cannot
-    /// be taken for those of the election.
+    /// Grants that vote. No answer means no. A pre-vote and its answers carry the old term, and the election carries
+    /// the next one. So a pre-vote never counts as a real vote.
     Vote,
     /// The leader's entries after `prev`, and the index up to which the log is committed (§5.3).
     /// Without entries this is a heartbeat.
@@ -129,15 +129,14 @@ pub enum Body<T, D = Vec<u8>> {
     /// A snapshot for a follower that needs entries which the leader has removed from its log (§7),
     /// and the configuration at its end.
     InstallSnapshot { snapshot: Snapshot<D>, membership: Arc<Membership>, sent_at: Duration },
-    /// Answers `Append` and `InstallSnapshot`.
+    /// Answers `Append` and `InstallSnapshot`. The follower's log is committed up to `commit`, and `last` is an entry
+    /// that the follower has saved:
     ///
-    /// * If the follower `accepts` the entries, `last` is the last one of them.
-    /// * If it accepts a heartbeat, `last` is `prev`, or the last entry that it has saved. It names that one only if it
-    ///   is of this term, because then the leader has it too.
-    /// * If its log lacks `prev`, it refuses, and `last` is the last entry of its log.
-    ///
-    /// Its log is committed up to `commit`. After a refusal, the leader goes on after `last` if it has that entry too,
-    /// and otherwise after `commit`.
+    /// | the follower | `last` |
+    /// |---|---|
+    /// | accepts entries | the last one of them |
+    /// | accepts a heartbeat | its last saved entry of this term, or `prev` if there is none |
+    /// | refuses, because it lacks `prev` | the last entry of its log |
     Answer { accepts: bool, last: LogId, commit: Index, sent_at: Duration },
     /// The leader asks the receiver to start an election at once (thesis §3.10).
     TimeoutNow,

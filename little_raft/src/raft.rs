@@ -32,10 +32,10 @@ pub struct Peer {
     /// When this leader sent the latest message that the peer has answered. The peer still followed it
     /// then. Before the first answer, this is the time when this leader began to send to the peer.
     pub followed_at: Duration,
-    /// When the latest answer that counted has arrived. A refusal counts only if the refused message was sent after
-    /// that: an earlier one may only have overtaken another message, which the peer has accepted since.
+    /// When this leader last acted on an answer of the peer. If the peer refuses a message that was sent before
+    /// that, the refusal is out of date.
     pub answered_at: Duration,
-    /// A snapshot is on its way. The peer gets no entries until it has answered, or until this time. Sending the
+    /// A snapshot is on its way. The peer gets no entries until it has caught up, or until this time. Sending the
     /// snapshot twice would only make it later.
     pub snapshot_until: Duration,
 }
@@ -96,7 +96,7 @@ pub struct Outputs<T, D = Vec<u8>> {
 /// let voters = BTreeSet::from([1]);
 /// let heartbeat = Duration::from_millis(100);
 /// let election = Duration::from_millis(500)..=Duration::from_millis(1000);
-/// let mut raft: Raft<&str> = Raft::new(1, voters, "no-op", heartbeat, election, 7);
+/// let mut raft: Raft<&str> = Raft::new(1, voters, "no-op", heartbeat, election, rand::random());
 /// let mut applied = Vec::new();
 /// for turn in 1..=20 {
 ///     // First take in what has arrived.
@@ -113,7 +113,7 @@ pub struct Outputs<T, D = Vec<u8>> {
 /// assert_eq!(applied[..3], ["no-op", "hello", "hello"]);
 /// ```
 ///
-/// You can read all fields. Do not change them: the protocol would break.
+/// You can read all fields. Change only `election_timeout`: otherwise the protocol would break.
 #[derive(Clone, Debug)]
 pub struct Raft<T, D = Vec<u8>> {
     /// The id of this replica.
@@ -125,8 +125,10 @@ pub struct Raft<T, D = Vec<u8>> {
     /// How long a replica waits for a leader before it starts an election. It draws a new time from
     /// this range again and again. A program may change it at any time, for example while a disk is slow.
     pub election_timeout: RangeInclusive<Duration>,
-    /// A message gets no further entry when it holds this many transitions. And when this many entries are on
-    /// their way to a replica, it gets no more until it answers.
+    /// How much a leader sends at once. One number serves for two limits:
+    ///
+    /// * A message is full when its entries hold this many transitions.
+    /// * A replica gets nothing more while this many entries wait for its answer.
     pub limit: usize,
     /// The source of random numbers.
     pub random: Xoshiro256PlusPlus,
@@ -170,6 +172,9 @@ pub struct Raft<T, D = Vec<u8>> {
 impl<T: Clone, D: Clone> Raft<T, D> {
     /// A replica of a new cluster with these voters. `seed` must differ between replicas, and from one
     /// start to the next.
+    ///
+    /// # Panics
+    /// Here or in a later call, if `election_timeout` is an empty range.
     pub fn new(
         id: ReplicaID, voters: BTreeSet<ReplicaID>, noop: T, heartbeat_timeout: Duration,
         election_timeout: RangeInclusive<Duration>, seed: u64,
@@ -284,15 +289,15 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         }
     }
 
-    /// Ends a turn. Call this several times per heartbeat timeout, also while a save is in progress: a leader's
-    /// entries and heartbeats do not wait for it (thesis §10.2.1), nor do most answers to heartbeats. Answers to entries
-    /// do. But if a disk hangs, stop calling this, so that the others elect another leader. [`Replica`](crate::Replica)
-    /// waits for each save, so a save in progress matters only to programs with a loop of their own.
+    /// Ends a turn. Call this several times per heartbeat timeout.
+    ///
+    /// If your own loop saves in the background, also call this during a save: heartbeats and a leader's entries do
+    /// not wait for the disk (thesis §10.2.1). Stop calling it if the disk hangs, so that another replica can lead.
     pub fn outputs(&mut self, now: Duration) -> Outputs<T, D> {
         self.now = now.max(self.now);
         if self.saving.is_none() {
-            // A candidate's own vote counts when it is saved, and its requests to the others leave only then. So a
-            // leader's term is always saved. For other roles, `on_vote` does nothing.
+            // No save is in progress, so `saved_vote` is durable. Only now does a candidate's own vote count, so
+            // a leader's term is always saved. For other roles, `on_vote` does nothing.
             if self.saved_vote == (self.term, self.voted_for) {
                 self.on_vote(self.id);
             }

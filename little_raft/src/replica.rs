@@ -145,6 +145,7 @@ impl<S: StateMachine<T, D>, T: StateMachineTransition, C: Cluster<T, D>, D: Clon
             return Err(io::Error::other("the timeouts must be: 0 < heartbeat < election"));
         }
         self.load()?;
+        // Ticks wake the loop below, and tell `apply` when to pause.
         let (send_tick, mut tick) = bounded(1);
         let timer = timer::Timer::new();
         let interval = chrono::Duration::from_std(heartbeat / 4).map_err(io::Error::other)?;
@@ -167,7 +168,6 @@ impl<S: StateMachine<T, D>, T: StateMachineTransition, C: Cluster<T, D>, D: Clon
                 status_at = self.raft.now + heartbeat / 4;
                 lock(&self.cluster)?.register_status(self.raft.status());
             }
-            // Applying stops at the next tick.
             self.end_turn(&mut tick)?;
         }
         Ok(())
@@ -185,8 +185,7 @@ impl<S: StateMachine<T, D>, T: StateMachineTransition, C: Cluster<T, D>, D: Clon
         let membership = self.raft.log.membership().clone();
         let is_new_cluster = self.raft.log.last().index == 0 && !membership.voters.is_empty();
         if is_new_cluster && let Some(mut snapshot) = state_machine.get_snapshot() {
-            // It stands for a first entry that is older than the first term. Without an index, it would not be
-            // loaded here, nor sent to replicas that join later.
+            // The initial state counts as an entry of term 0. At index 0, it would never be loaded or sent.
             snapshot.last_included_term = 0;
             snapshot.last_included_index = snapshot.last_included_index.max(1);
             self.raft.install(snapshot, membership);
@@ -260,15 +259,15 @@ impl<S: StateMachine<T, D>, T: StateMachineTransition, C: Cluster<T, D>, D: Clon
         let heartbeat = self.raft.heartbeat_timeout;
         if let Some(snapshot) = self.raft.take_restore() {
             self.applied_in_entry = 0;
-            self.end(..=snapshot.last(), Abandoned(OutcomeUnknown), &mut state_machine);
+            self.abandon(..=snapshot.last(), Abandoned(OutcomeUnknown), &mut state_machine);
             timed("StateMachine::set_snapshot", heartbeat, || state_machine.set_snapshot(snapshot));
         }
-        timed("StateMachine::apply_transition", heartbeat, || self.apply(&mut state_machine, tick));
+        timed("applying committed entries", heartbeat, || self.apply(&mut state_machine, tick));
         if self.raft.next_to_apply().is_none() && matches!(self.raft.role, Role::Candidate { .. }) {
             // Only a leader can decide what becomes of the other proposals, and there is none.
-            self.end(.., Abandoned(OutcomeUnknown), &mut state_machine);
+            self.abandon(.., Abandoned(OutcomeUnknown), &mut state_machine);
         }
-        // No read is ready before the first one is.
+        // Reads become ready in their order, so stop at the first one that must wait.
         while let Some(reads) = self.reads.first_entry()
             && let Some(state) = self.raft.read_state(*reads.key())
         {
@@ -278,13 +277,6 @@ impl<S: StateMachine<T, D>, T: StateMachineTransition, C: Cluster<T, D>, D: Clon
         }
         if let Some(snapshot) = state_machine.get_finished_snapshot() {
             self.raft.compact(snapshot);
-        }
-        // The state must not contain half an entry.
-        let is_due = self.since_snapshot >= self.snapshot_delta && self.applied_in_entry == 0;
-        if is_due && let Some(last) = self.raft.log.id(self.raft.applied) {
-            self.since_snapshot = 0;
-            let create = || state_machine.create_snapshot(last.index, last.term);
-            self.raft.compact(timed("StateMachine::create_snapshot", heartbeat, create));
         }
         Ok(())
     }
@@ -307,14 +299,21 @@ impl<S: StateMachine<T, D>, T: StateMachineTransition, C: Cluster<T, D>, D: Clon
             let last = self.raft.entry_applied();
             state_machine.register_applied_index(last.index, last.term);
             self.proposals.remove(&last);
-            // Terms never fall along a log: entry 12 of term 5 cannot follow entry 10 of term 6. So a proposal that is
-            // left here, with a smaller id, was not in this log: another leader has replaced it.
-            self.end(..=last, Abandoned(ConflictWithLeader), state_machine);
+            // Ids are ordered by term, then by index, and they only grow along a log. So a proposal with a smaller id
+            // can never be applied any more: another leader has replaced it.
+            self.abandon(..last, Abandoned(ConflictWithLeader), state_machine);
+            // A snapshot must not contain half an entry, so this is the place for it.
+            if self.since_snapshot >= self.snapshot_delta {
+                self.since_snapshot = 0;
+                let heartbeat = self.raft.heartbeat_timeout;
+                let create = || state_machine.create_snapshot(last.index, last.term);
+                self.raft.compact(timed("StateMachine::create_snapshot", heartbeat, create));
+            }
         }
     }
 
-    /// Ends all proposals in this range.
-    fn end(&mut self, range: impl RangeBounds<LogId>, state: TransitionState, machine: &mut S) {
+    /// Gives up all proposals in this range.
+    fn abandon(&mut self, range: impl RangeBounds<LogId>, state: TransitionState, machine: &mut S) {
         let ended: Vec<LogId> = self.proposals.range(range).map(|(id, _)| *id).collect();
         for id in ended {
             let transitions = self.proposals.remove(&id).unwrap_or_default();

@@ -30,7 +30,8 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         Some(self.log.last())
     }
 
-    /// Begins a linearizable read, which writes nothing to the log (thesis §6.4).
+    /// Begins a linearizable read, which writes nothing to the log (thesis §6.4). Only messages with a later time can
+    /// confirm it, so read the clock again before you call [`outputs`](Self::outputs).
     pub fn read(&mut self) -> Read {
         // The read waits for answers to messages that are sent from now on. So send some in this turn.
         self.heartbeat_at = self.now;
@@ -60,8 +61,8 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     /// What a leader does at the end of each turn.
     pub(crate) fn lead(&mut self) {
         let Role::Leader { next_leader, .. } = &mut self.role else { return };
+        // For a leader, the election timer is the deadline of a handover.
         if self.now - self.timer_started_at >= self.timer_length {
-            // The next leader, if there was to be one, has not taken over in time.
             *next_leader = None;
             self.reset_election_timer();
         }
@@ -104,12 +105,11 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     fn send_entries(&mut self, is_heartbeat: bool) {
         let Role::Leader { peers, .. } = &mut self.role else { return };
         for (id, peer) in peers {
-            // If the entry before the next one has been removed, the peer is likely to refuse the base, and
-            // then gets a snapshot.
+            // If `prev` has been removed from the log, use the base. A peer that lacks it refuses, and gets a snapshot.
             let prev = self.log.id(peer.next - 1).unwrap_or(self.log.base);
             let mut entries = Vec::new();
             // The entries between `matched` and `prev` have not been answered. If there are too many, wait for
-            // an answer. A new leader whose log is long waits for the answer to its first heartbeat.
+            // an answer. `matched` begins at 0, so a new leader may wait for the answer to its first heartbeat.
             if prev.index - peer.matched < self.limit && self.now >= peer.snapshot_until {
                 entries = self.log.entries_from(prev.index + 1, self.limit);
             }
@@ -129,9 +129,10 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     ) {
         // What is before the base is committed, so the leader has the same there.
         let accepts = prev.index < self.log.base.index || self.log.holds(prev);
-        let mut last = self.log.last();
+        let is_heartbeat = entries.is_empty();
+        // The entry that the answer names, see `Body::Answer`.
+        let mut last = if accepts { prev } else { self.log.last() };
         if accepts {
-            last = prev;
             for (index, entry) in (prev.index + 1..).zip(entries) {
                 last = LogId { term: entry.term, index };
                 // This may be an old message. So an entry that is here already stays, and so do those
@@ -148,15 +149,17 @@ impl<T: Clone, D: Clone> Raft<T, D> {
             // What comes after `last` may differ from the leader's log.
             self.commit = self.commit.max(commit.min(last.index));
         }
-        // During a save, the leader must still hear this follower. So an accepted heartbeat (`last == prev`) is answered
+        // During a save, the leader must still hear this follower. So an accepted heartbeat is answered
         // at once, if the last saved entry is of this term: then the term is saved too, and the leader has the entry.
         let saved = self.log.entry(self.log.saved);
-        if last == prev && saved.is_some_and(|entry| entry.term == self.term) {
-            let last = LogId { term: self.term, index: self.log.saved };
+        if accepts && is_heartbeat && saved.is_some_and(|entry| entry.term == self.term) {
+            // This answer names nothing that is not durable yet.
+            last = LogId { term: self.term, index: self.log.saved };
             let body = Body::Answer { accepts, last, commit: self.commit.min(last.index), sent_at };
             let message = Message { from_id: self.id, term: self.term, body };
             return self.before_save.push((from, message));
         }
+        // All other answers leave after the save.
         self.send(from, Body::Answer { accepts, last, commit: self.commit, sent_at });
     }
 
@@ -171,7 +174,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         if is_possible && last.index > self.commit && !self.log.holds(last) {
             self.install(snapshot, membership);
         }
-        // Now this log has the last entry of the snapshot. Answers like to a heartbeat whose `prev` is that entry.
+        // Now this log has the last entry of the snapshot. The rest is the same as for a heartbeat.
         self.on_append(from, last, Vec::new(), last.index, sent_at);
     }
 
@@ -184,7 +187,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         let Some(peer) = peers.get_mut(&from) else { return };
         peer.followed_at = peer.followed_at.max(sent_at);
         if !accepts {
-            // The peer has accepted something since, or will soon answer a snapshot.
+            // This refusal is out of date, or a snapshot is on its way.
             if sent_at <= peer.answered_at || self.now < peer.snapshot_until {
                 return;
             }
@@ -192,13 +195,13 @@ impl<T: Clone, D: Clone> Raft<T, D> {
                 log::warn!("replica {from} has lost its data: add it again with a new id");
                 peer.matched = 0;
             }
-            // Instead of going back one by one (§5.3), this goes on after the peer's last entry if that is here too (see
-            // below), and otherwise after what the peer has committed. `min` is for damaged answers.
+            // Instead of going back one by one (§5.3), go back to what the peer has committed. Below, `next` moves on
+            // again if this log holds `last`. `min` is for damaged answers.
             peer.next = peer.matched.max(commit.min(self.log.last().index)) + 1;
         }
         peer.answered_at = self.now;
         if self.log.holds(last) {
-            // Both logs are the same up to an entry that both have (§5.3).
+            // Accepted or refused: both logs are the same up to an entry that both have (§5.3).
             peer.snapshot_until = Duration::ZERO;
             peer.matched = peer.matched.max(last.index);
             peer.next = peer.next.max(peer.matched + 1);

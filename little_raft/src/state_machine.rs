@@ -31,9 +31,11 @@ pub trait StateMachineTransition: Clone + std::fmt::Debug {
 /// * `Queued`, `Committed`, `Applied`: all went well.
 /// * `Queued`, `Abandoned`: the leader changed meanwhile.
 /// * `Abandoned`: this replica is not the leader.
-/// * `Queued`, `Committed`, `Applied`, `Abandoned(OutcomeUnknown)`: a snapshot has arrived when only
-///   some of the transitions that were proposed together had been applied, because a replica pauses to send heartbeats.
-///   This one was applied, so ignore `Abandoned`.
+///
+/// Ignore an `Abandoned` that follows `Applied`. That is rare: if a snapshot arrives when only some transitions of an
+/// entry have been applied, all of them are reported as abandoned.
+///
+/// When the replica stops, it reports nothing more, and the outcome of queued transitions is unknown.
 ///
 /// Every replica reports `Committed` and `Applied` when it applies a transition. After
 /// `Abandoned(OutcomeUnknown)` this can still happen.
@@ -90,8 +92,8 @@ pub trait StateMachine<T: StateMachineTransition, D: Clone = Vec<u8>> {
     /// no-op, which arrives here as well.
     fn apply_transition(&mut self, transition: T);
 
-    /// The transitions to propose; each is returned once. Called after a notification on the second
-    /// channel of [`Replica::start`](crate::Replica::start).
+    /// The transitions to propose; each is returned once. Called after a notification on the channel
+    /// `recv_transition` of [`Replica::start`](crate::Replica::start).
     fn get_pending_transitions(&mut self) -> Vec<T>;
 
     /// For a state machine that keeps its state on disk: the index of the last entry that is
@@ -101,7 +103,7 @@ pub trait StateMachine<T: StateMachineTransition, D: Clone = Vec<u8>> {
     }
 
     /// All transitions up to this index have been applied. The log consists of entries, each with
-    /// one or more transitions; this is called after each complete entry. A state machine that keeps
+    /// any number of transitions; this is called after each complete entry. A state machine that keeps
     /// its state on disk saves the index together with the state, in one atomic write.
     fn register_applied_index(&mut self, _last_index: usize, _last_term: usize) {}
 
@@ -147,6 +149,7 @@ pub trait StateMachine<T: StateMachineTransition, D: Clone = Vec<u8>> {
         Vec::new()
     }
 
-    /// Answers a read that [`get_pending_reads`](Self::get_pending_reads) returned, exactly once.
+    /// Answers a read that [`get_pending_reads`](Self::get_pending_reads) returned, exactly once, unless the replica
+    /// stops before.
     fn register_read_state(&mut self, _read_id: T::TransitionID, _state: ReadState) {}
 }

@@ -4,6 +4,27 @@
 use crate::message::*;
 use std::{io, sync::Arc};
 
+/// What must be saved together.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+pub struct Change<T, D = Vec<u8>> {
+    /// The current term.
+    pub term: Term,
+    /// The replica that got this replica's vote in that term.
+    pub voted_for: Option<ReplicaID>,
+    /// The last entry that is not needed any more. Remove it and all entries before it, but remember
+    /// its term and index.
+    pub base: LogId,
+    /// The configuration of the cluster at `base`.
+    pub membership: Arc<Membership>,
+    /// The index of the first one of `entries`. They replace all saved entries from here on.
+    pub first: Index,
+    /// New entries.
+    pub entries: Vec<Entry<T>>,
+    /// If there is a snapshot here, it replaces the previous one.
+    pub snapshot: Option<Snapshot<D>>,
+}
+
 /// Keeps what a replica must remember after a crash.
 ///
 /// Both methods are called by the thread that runs [`Replica::start`](crate::Replica::start), with
@@ -61,25 +82,4 @@ pub trait Storage<T, D = Vec<u8>>: Send {
     /// # Errors
     /// If it is not certain that the change is durable.
     fn save(&mut self, change: Change<T, D>) -> io::Result<()>;
-}
-
-/// What must be saved together.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
-pub struct Change<T, D = Vec<u8>> {
-    /// The current term.
-    pub term: Term,
-    /// The replica that got this replica's vote in that term.
-    pub voted_for: Option<ReplicaID>,
-    /// The last entry that is not needed any more. Remove it and all entries before it, but remember
-    /// its term and index.
-    pub base: LogId,
-    /// The configuration of the cluster at `base`.
-    pub membership: Arc<Membership>,
-    /// The index of the first one of `entries`. They replace all saved entries from here on.
-    pub first: Index,
-    /// New entries.
-    pub entries: Vec<Entry<T>>,
-    /// If there is a snapshot here, it replaces the previous one.
-    pub snapshot: Option<Snapshot<D>>,
 }

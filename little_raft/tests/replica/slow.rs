@@ -43,7 +43,7 @@ fn a_slow_method_is_named_in_a_warning() {
     log::set_logger(&LOGGER).unwrap();
     log::set_max_level(LevelFilter::Warn);
     for (method, name) in [
-        ("apply_transition", "StateMachine::apply_transition"),
+        ("apply_transition", "applying committed entries"),
         ("create_snapshot", "StateMachine::create_snapshot"),
         ("set_snapshot", "StateMachine::set_snapshot"),
         ("save", "Storage::save"),
