@@ -286,12 +286,14 @@ fn service(state: &Type, client: &Ident, methods: &[Method], version: u32) -> To
         let time = called_at.as_ref()?;
         // The compiler reports a wrong type at the name of the method that returns it.
         let timer = quote_spanned!(time.span()=> ::little_raft_node::macros::timer);
-        Some(quote!(#timer(self.#time(), #text)))
+        Some(quote!(if is_enabled(#text) { #timer(self.#time(), #text) } else { ::std::option::Option::None }))
     });
     let timers: Vec<_> = timers.collect();
     let next_timer = (!timers.is_empty()).then(|| {
         quote! {
-            fn next_timer(&self) -> ::std::option::Option<(::std::time::SystemTime, &'static str)> {
+            fn next_timer(
+                &self, is_enabled: &dyn ::std::ops::Fn(&str) -> bool,
+            ) -> ::std::option::Option<(::std::time::SystemTime, &'static str)> {
                 ::std::iter::Iterator::min(::std::iter::Iterator::flatten([#(#timers),*].into_iter()))
             }
         }

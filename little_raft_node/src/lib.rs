@@ -18,7 +18,7 @@
 //! [monitoring](guide::monitoring), [upgrades](guide::upgrading), [tests](guide::testing) and
 //! [security](guide::security).
 
-// To read the code, follow a call: `wire/frames` says what travels, `wire/survey` and `wire/values` in which formats,
+// To read the code, follow a call: `wire/frames` says what travels, `wire/values` and `wire/survey` in which formats,
 // and `wire/network` how. `state/transition` is what the log holds. `server/mod` has the loop of a node, `server/calls`
 // takes the call in, and `state/tasks`, `state/applier`, `state/machine` and `state/sessions` do it. Then come the rest
 // of `wire`, `server` and `state`, `client`, and `start`, which puts all of it together.

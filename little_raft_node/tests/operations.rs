@@ -981,6 +981,50 @@ fn a_client_that_reads_no_answers_gets_no_more_of_them() {
     drop(calls);
 }
 
+#[test]
+fn a_follower_keeps_only_few_answers_for_a_client_that_reads_none() {
+    let cluster = Cluster::new(3, None);
+    cluster.client().draw(&"a".repeat(2 << 20)).wait().unwrap();
+    let follower = &cluster.nodes[&(cluster.leader() % 3 + 1)];
+    wait_for("it knows the leader", || follower.status().leader);
+    let query = postcard::to_stdvec(&("owner", &[1_u8][..])).unwrap();
+    let ask = |count| {
+        let mut stream = TcpStream::connect(follower.address()).unwrap();
+        let mut frames = Vec::new();
+        send_frame(&mut frames, 1, &[1, 0, 0, 0]);
+        (0..count).for_each(|_| send_frame(&mut frames, 4, &query));
+        stream.write_all(&frames).unwrap();
+        // The greeting shows that the node has taken all this in.
+        read_frame(&mut stream);
+        stream
+    };
+    let mut slow = ask(40);
+    // This answer comes after the others.
+    read_frame(&mut ask(1));
+    let kept = (0..40).filter(|_| read_frame(&mut slow).len() > 1 << 20).count();
+    assert!((1..30).contains(&kept), "{kept} answers of 2 MB have waited for the client");
+}
+
+fn read_frame(from: &mut TcpStream) -> Vec<u8> {
+    let mut length = [0; 4];
+    from.read_exact(&mut length).unwrap();
+    let mut frame = vec![0; u32::from_le_bytes(length) as usize];
+    from.read_exact(&mut frame).unwrap();
+    frame
+}
+
+#[test]
+fn a_backup_is_fetched_where_the_client_reaches_the_node() {
+    let folder = tempfile::tempdir().unwrap();
+    // As in a container, whose port has another number outside.
+    let outside = free_address();
+    let node = Node::<Tickets>::open(folder.path().join("data")).member(1, [(1, free_address())]);
+    let _node = node.listen(&outside).start().unwrap();
+    let tickets = TicketsClient::connect([outside]);
+    tickets.draw("a").wait().unwrap();
+    tickets.client().backup(folder.path().join("backup")).wait().unwrap();
+}
+
 /// Passes connections on to a node. What follows the greeting of a client waits for the gate.
 fn pass_on(listener: &TcpListener, node: &str, gate: &Arc<Mutex<()>>, held: &mpsc::Sender<()>) {
     for from_client in listener.incoming() {

@@ -292,6 +292,57 @@ fn a_timer_that_changes_too_early_is_found() {
     ]);
 }
 
+/// Holds that end after a minute, perhaps with a second timer that is due earlier.
+macro_rules! holds {
+    ($module:ident, $($more:tt)*) => {
+        mod $module {
+            use super::*;
+
+            #[derive(Clone, Default, Serialize, Deserialize)]
+            pub struct Hold {
+                since: Option<SystemTime>,
+                is_reminded: bool,
+            }
+
+            #[replicated]
+            impl Hold {
+                pub fn begin(&mut self) -> SystemTime {
+                    *self.since.get_or_insert_with(now)
+                }
+
+                fn ends_at(&self) -> Option<SystemTime> {
+                    Some(self.since? + Duration::from_secs(60))
+                }
+
+                #[call_at(ends_at)]
+                fn end(&mut self) {
+                    *self = Hold::default();
+                }
+
+                $($more)*
+            }
+        }
+    };
+}
+
+holds!(one_timer,);
+holds! {
+    two_timers,
+    fn reminds_at(&self) -> Option<SystemTime> {
+        self.since.filter(|_| !self.is_reminded)
+    }
+
+    #[call_at(reminds_at)]
+    fn remind(&mut self) {
+        self.is_reminded = true;
+    }
+}
+
+#[test]
+fn a_new_timer_does_not_hold_up_an_old_one_during_the_upgrade() {
+    check_upgrade::<one_timer::Hold, two_timers::Hold>(0..300);
+}
+
 /// The rule depends on a text that nobody guesses.
 macro_rules! codes {
     ($module:ident, $version:literal, $value:expr) => {

@@ -18,7 +18,7 @@ use std::task::{Context, Poll, Waker};
 /// Call [`wait`](Self::wait) in a thread, or `.await` it in any async runtime.
 ///
 /// If you drop it without an answer, for example because a browser has gone away, the call is still done, unless the
-/// client and all its clones are dropped as well: then it may be done or not.
+/// client and all its clones are dropped as well, or its time runs out: then it may be done or not.
 #[must_use = "a call may fail: `wait` for its result, or `.await` it"]
 pub struct Call<R> {
     slot: Arc<Slot>,

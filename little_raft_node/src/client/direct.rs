@@ -7,10 +7,11 @@ use crate::wire::connection::Connection;
 use crate::wire::frames::{Ending, Frame, Hello, Kind, write_client_hello, write_value};
 use crate::wire::status::{ClusterStatus, NodeStatus};
 use crate::wire::tls::Tls;
+use little_raft::ReplicaID;
 use mio::{Events, Poll, Token};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::sync::mpsc;
@@ -115,8 +116,9 @@ impl DirectConnection {
 }
 
 impl Cluster {
-    /// Asks all nodes how they are.
-    pub(crate) fn status(&self) -> ClusterStatus {
+    /// Asks all nodes how they are. Also returns where each has answered, which need not be where the others reach it.
+    pub(crate) fn status(&self) -> (ClusterStatus, BTreeMap<ReplicaID, String>) {
+        let mut reached_at = BTreeMap::new();
         let mut result = ClusterStatus::default();
         let mut asked = BTreeSet::new();
         let mut underway = 0;
@@ -135,10 +137,9 @@ impl Cluster {
                 }
             }
             if underway == 0 {
-                result.spread_loading();
-                return result;
+                break;
             }
-            let Ok((address, status)) = answers.recv() else { return result };
+            let Ok((address, status)) = answers.recv() else { break };
             underway -= 1;
             match status {
                 Ok(status) => {
@@ -146,6 +147,7 @@ impl Cluster {
                     if self.password.is_empty() {
                         next.extend(status.members.values().map(|member| member.address.clone()));
                     }
+                    reached_at.insert(status.id, address);
                     result.nodes.insert(status.id, status);
                 }
                 Err(error) => {
@@ -153,6 +155,8 @@ impl Cluster {
                 }
             }
         }
+        result.spread_loading();
+        (result, reached_at)
     }
 
     fn node_status(&self, address: &str) -> io::Result<NodeStatus> {

@@ -250,7 +250,7 @@ impl Client {
     pub fn status(&self) -> Call<ClusterStatus> {
         let shared = self.handle.shared.clone();
         self.work(move |cluster| {
-            let status = cluster.status();
+            let (status, _) = cluster.status();
             // The nodes whose addresses the client has may be gone the next time.
             if cluster.password.is_empty()
                 && let Some(best) = status.best()
@@ -268,22 +268,15 @@ impl Client {
     pub fn backup(&self, path: impl Into<PathBuf>) -> Call<()> {
         let path = path.into();
         self.work(move |cluster| {
-            let status = cluster.status();
+            let (status, reached_at) = cluster.status();
             let Some(best) = status.best() else { return Err(status.to_string()) };
-            let Some(member) = best.members.get(&best.id) else {
+            if !best.members.contains_key(&best.id) {
                 return Err(format!("node {} has no data yet", best.id));
-            };
+            }
             if status.leader().is_none() {
                 log::warn!("no node leads, so the backup may lack the latest changes");
             }
-            // The only node that accepts a password may have another address for clients than for nodes.
-            let mut address = &member.address;
-            if !cluster.password.is_empty()
-                && let Some(only) = cluster.addresses.first()
-            {
-                address = only;
-            }
-            cluster.fetch_backup(address, &path).map_err(|error| error.to_string())
+            cluster.fetch_backup(&reached_at[&best.id], &path).map_err(|error| error.to_string())
         })
     }
 

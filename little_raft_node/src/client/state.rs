@@ -54,7 +54,7 @@ pub(crate) struct Shared {
 /// What a client knows.
 #[derive(Debug, Default)]
 pub(super) struct State {
-    /// Its addresses are where the nodes are reached, and then the other addresses of the user.
+    /// Its addresses are those that the nodes report, and then `given_addresses`.
     pub(super) cluster: Cluster,
     /// The addresses that the user has given.
     given_addresses: Vec<String>,
@@ -350,7 +350,8 @@ impl State {
             // Much that is encrypted takes a while. The node is not silent meanwhile.
             connection.heard_at += began.elapsed();
             // A node that takes in a lot, piece by piece, can only answer later.
-            if (1..before).contains(&connection.unsent()) {
+            let is_partly_sent = (1..before).contains(&connection.unsent());
+            if is_partly_sent {
                 connection.heard_at = Instant::now();
             }
         }
@@ -572,8 +573,7 @@ impl State {
         let Some(call) = self.calls.get_mut(&tag) else { return };
         call.deadline = None;
         let mut error = CallError::Unknown;
-        // Nobody sees the error of a call that was dropped.
-        if !call.was_sent || call.is_dropped {
+        if !call.was_sent {
             let is_served = self.has_leader
                 && self.connection.as_ref().is_some_and(|connection| connection.is_known);
             error = CallError::NotDone(match &call.request {

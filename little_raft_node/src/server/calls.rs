@@ -16,7 +16,7 @@
 use super::checks::{during_upgrade, refusal};
 use super::{MAX_ENTRY, Server};
 use crate::state::keys::check_key;
-use crate::state::limits::Underway;
+use crate::state::limits::{MAX_UNREAD, Underway};
 use crate::state::tasks::{Origin, PendingQuery, Task};
 use crate::state::transition::{CHECKS, CallKey, Item, KEYS, Transition, encoded_call, write_item};
 use crate::wire::encoding::encoded;
@@ -86,8 +86,9 @@ struct Relayed {
     origin: Origin,
     /// The connection to the leader.
     through: u64,
-    /// Only for a command. A query may wait for a command, so it must not keep commands away.
+    /// Only for a command. A query may wait for a command, so it must not fill the backlog.
     _underway: Option<Underway>,
+    is_query: bool,
 }
 
 impl Server {
@@ -180,7 +181,7 @@ impl Server {
     pub(super) fn apply(&mut self) {
         let is_loading = self.percent_loaded(self.identity.id).is_some();
         while let Some(entry) = self.raft.next_to_apply() {
-            // An entry has one transition, or changes the members. The thread counts them all.
+            // An entry has one transition, or changes the members. Then the state gets an empty one, and counts it.
             let transition = entry.transitions.first().cloned().unwrap_or_default();
             let id = self.raft.entry_applied();
             // While the state is being loaded, entries count as 0 bytes: the cluster may need this node to save more.
@@ -310,7 +311,8 @@ impl Server {
         calls.latest_tag += 1;
         let is_command = frame.kind == Kind::Command;
         let _underway = is_command.then(|| self.backlog.add(1, frame.body.len()));
-        calls.relayed.insert(calls.latest_tag, Relayed { origin, through, _underway });
+        let is_query = matches!(frame.kind, Kind::Query | Kind::PostcardQuery);
+        calls.relayed.insert(calls.latest_tag, Relayed { origin, through, _underway, is_query });
         if let Some(output) = self.network.output(through) {
             write_frame(output, frame.kind, calls.latest_tag, |to| to.extend(frame.body));
         }
@@ -319,11 +321,14 @@ impl Server {
     /// Passes the leader's reply back.
     pub(super) fn take_reply(&mut self, frame: Frame<'_>) {
         let relayed = &mut self.memory.calls.relayed;
-        let Some(Relayed { origin, .. }) = relayed.get(&frame.tag) else { return };
-        let origin = *origin;
+        let Some(&Relayed { origin, is_query, .. }) = relayed.get(&frame.tag) else { return };
         // Another reply follows one that only says what the request waits for.
         if !matches!(Ending::read(frame.body), Some((Ending::Underway, _))) {
             relayed.remove(&frame.tag);
+        }
+        // The leader does not know that this client reads slowly. Its answers must not fill the memory here.
+        if is_query && self.network.unsent(origin.connection) > MAX_UNREAD {
+            return self.reply(origin, Ending::Retry, b"");
         }
         if let Some(output) = self.network.output(origin.connection) {
             write_frame(output, Kind::Reply, origin.tag, |to| to.extend(frame.body));

@@ -103,8 +103,8 @@ impl Server {
                         digest_bytes: &digest_bytes,
                     });
                     self.ask_for_results(at, agreed);
-                // There were no calls, or the majority's results are in the log already.
                 } else if self.raft.commit > own.at {
+                    // There were no calls, or an earlier turn has taken their results and written them into the log.
                     self.ask_for_results(self.results_known_since(&own), None);
                 }
             }

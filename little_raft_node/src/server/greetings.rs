@@ -123,7 +123,7 @@ impl Server {
             }
             return Ok(());
         }
-        // Until a node has heard a greeting through a connection, all its own ones want an answer.
+        // A node asks for an answer until it has heard this one.
         let has_heard_us = hello.wants_no_answer;
         if self.accepts_start(connection, &node, has_heard_us)? {
             self.work_with(connection, node);
@@ -184,7 +184,7 @@ impl Server {
         let own_beginning = self.identity.beginning.as_ref();
         let beginnings = own_beginning.zip(node.beginning.as_ref());
         let different_beginnings = beginnings.filter(|(own, other)| own != other);
-        // A node of another cluster remembers other disks, of course. But an empty disk here is the likelier cause.
+        // Different beginnings explain the other disk, unless this one is empty: then it was probably lost.
         if has_other_disk && (different_beginnings.is_none() || self.may_have_lost_disk) {
             return self.reject_other_data(node).map(Some);
         }

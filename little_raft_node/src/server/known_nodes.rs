@@ -33,7 +33,7 @@ pub(super) struct KnownNode {
     pub(super) opinion: Option<Opinion>,
     /// How much of the latest snapshot it has fetched, in bytes.
     pub(super) fetched: u64,
-    /// The place in the log up to which this node had loaded its own state when it last told that one.
+    /// The latest [`NodeHello::loaded`] that was sent to it.
     pub(super) told_loaded: Option<Index>,
     /// It has the data of another cluster, or remembers that this node had.
     pub(super) is_stranger: bool,

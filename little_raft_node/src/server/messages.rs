@@ -73,7 +73,8 @@ impl Server {
     /// The state of this node may be slower than that of the leader. While too many entries wait for it, further ones
     /// count only as heartbeats. Later, the leader finds that they are missing, and sends them again.
     fn drop_entries_if_full(&mut self, message: &mut RaftMessage) {
-        // As many as `max_backlog` wait at the leader, too. So this stops at twice as many, and goes on at that number.
+        // As many as `max_backlog` wait at the leader, too. So this stops at twice as many, and goes on at
+        // `max_backlog`.
         let waiting = self.memory.unapplied.bytes();
         if waiting / 2 > self.settings.max_backlog {
             self.memory.is_full = true;

@@ -116,7 +116,7 @@ pub(crate) struct Memory {
     checks: VecDeque<Check>,
     /// The bytes of entries that are committed, but not applied. This shrinks without the help of other nodes.
     unapplied: Backlog,
-    /// They are so many that this node takes in no more from the leader.
+    /// `unapplied` is so large that this node takes in no more from the leader.
     is_full: bool,
     known: KnownNodes,
     /// The nodes at the other end of connections.
@@ -126,7 +126,8 @@ pub(crate) struct Memory {
     /// Since when this node has been loading its state.
     loading_since: Option<Instant>,
     directory: Directory,
-    /// The latest term in which this node was the leader and has sent [`Task::Confirm`].
+    /// The latest term in which this node was the leader and has asked its state to say when it has applied
+    /// all earlier terms.
     directory_asked_in: Term,
     /// The latest term for which that was answered. Since then, `directory` has all that earlier leaders have
     /// written.
@@ -272,6 +273,7 @@ impl Server {
         if saving_since.is_none() {
             self.save();
         } else if !is_behind {
+            // A leader whose disk is behind sends nothing, so that another one is elected.
             // During a save, `outputs` has only `before_save`.
             let outputs = self.raft.outputs(self.began.elapsed());
             self.send(outputs.before_save);
@@ -382,8 +384,7 @@ impl Server {
                     if let Some(output) = self.network.output(connection) {
                         output.extend(frames);
                     }
-                    let has_many = self.network.unsent(connection) > MAX_UNREAD;
-                    if has_many && !self.memory.node_of.contains_key(&connection) {
+                    if self.network.unsent(connection) > MAX_UNREAD {
                         self.unread.insert(connection);
                     }
                 }

@@ -133,7 +133,8 @@ impl Server {
         let id = node.id;
         let is_transported = self.network.transport_address(connection).is_some();
         // Only the copy at the address of the node can have heard this one.
-        if is_transported && !has_heard_us && !self.is_same_or_has_moved(connection, node) {
+        let is_at_address = has_heard_us || self.is_same_or_has_moved(connection, node);
+        if is_transported && !is_at_address {
             self.ask_at_address(connection, node);
             return Ok(false);
         }

@@ -14,7 +14,7 @@ use crate::state::tasks::{Origin, PendingQuery, Report, Reporter, Task, Watch};
 use crate::state::transition::Transition;
 use crate::wire::frames::{Ending, Kind, Query, refused, write_frame};
 use crate::wire::reminder::Routine;
-use crate::wire::values::{for_older_client, mark_postcard};
+use crate::wire::values::{for_older_client, mark_postcard, within_frame};
 use foldhash::HashMap;
 use little_raft::Index;
 use std::any::Any;
@@ -279,6 +279,7 @@ impl<S: Service> Applier<S> {
     }
 
     fn reply(&mut self, origin: Origin, result: &[u8]) {
+        let result = &*within_frame(result);
         let frames = self.replies.entry(origin.connection).or_default();
         write_frame(frames, Kind::Reply, origin.tag, |to| to.extend(result));
         self.replies_size += result.len();

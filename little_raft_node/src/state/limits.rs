@@ -43,7 +43,7 @@ impl Drop for Underway {
     }
 }
 
-/// The connections of clients that have not read [`MAX_UNREAD`]. The loop of the node changes this, and the thread of
+/// The connections of clients whose unread answers exceed [`MAX_UNREAD`]. The loop of the node changes this, and the thread of
 /// the state looks at it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Unread {

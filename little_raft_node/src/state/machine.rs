@@ -94,7 +94,7 @@ impl<S: Service> Machine<S> {
         take(&mut self.state_is_new)
     }
 
-    /// What this node says about the latest results, if it was asked since the last call.
+    /// What this node says about the latest results, if an entry has asked for it since it was last taken.
     pub(crate) fn take_opinion(&mut self) -> Option<(Opinion, Vec<u8>)> {
         self.opinion.take()
     }
@@ -145,7 +145,7 @@ impl<S: Service> Machine<S> {
         else {
             return Ok(());
         };
-        let method = S::COMMANDS.get(method).unwrap_or(&"a method");
+        let method = method.and_then(|method| S::COMMANDS.get(method)).unwrap_or(&"a method");
         Err(format!(
             "`{method}` has returned something else on this node than on the others, at place {index} of the log. \
              So this node has stopped; no data is lost. If its program is a new version, start the previous one \
@@ -241,18 +241,19 @@ impl<S: Service> Machine<S> {
         Ok(())
     }
 
-    /// The next time at which the cluster calls a method by itself, in microseconds since 1970, and its name. There is
-    /// none while a node has an older version of this library, or of the program. The log says when that ends.
+    /// The next time at which the cluster calls a method by itself, in microseconds since 1970, and its name. A timer
+    /// counts when the log says that all nodes have it.
     pub(crate) fn next_timer(&self) -> Option<(u64, &'static str)> {
         let enabled = &self.shared.directory.abilities;
         if !enabled.contains(TIMERS) {
             return None;
         }
-        let ask = || catch_unwind(AssertUnwindSafe(|| self.state.next_timer()));
+        let is_enabled = |method: &str| enabled.contains(method);
+        let ask = || catch_unwind(AssertUnwindSafe(|| self.state.next_timer(&is_enabled)));
         let next = at(time(self.shared.now), || at_version(self.version, ask));
         // A panic happens on all nodes alike.
         let (time, method) = next.unwrap_or_default()?;
-        enabled.contains(method).then(|| (microseconds(time), method))
+        Some((microseconds(time), method))
     }
 
     /// Does a call, unless it is known what the first one with its key has returned.

@@ -61,7 +61,7 @@ pub struct Agreed<'a> {
 pub(crate) struct Difference {
     pub(crate) index: Index,
     /// The place of the method's name in `Service::COMMANDS`.
-    pub(crate) method: usize,
+    pub(crate) method: Option<usize>,
 }
 
 impl Results {
@@ -109,7 +109,11 @@ impl Results {
                 differing = differing.or(own.last());
             }
             if let Some(call) = differing {
-                return Err(Difference { index: call.index, method: call.method.into() });
+                return Err(Difference { index: call.index, method: Some(call.method.into()) });
+            }
+            if has_all {
+                // The others have made calls, such as those of a timer, and this node has made none.
+                return Err(Difference { index: agreed.at, method: None });
             }
         }
         self.forget(agreed.at);
@@ -160,8 +164,9 @@ mod tests {
         let mut same = node(0, &[1, 2, 3, 9]);
         assert_eq!(same.compare(&agreed), Ok(()));
         assert!(same.are_agreed(3) && !same.are_agreed(4));
-        let second = Difference { index: 2, method: 1 };
+        let second = Difference { index: 2, method: Some(1) };
         assert_eq!(node(0, &[1, 9, 9, 4]).compare(&agreed), Err(second));
+        assert_eq!(node(0, &[]).compare(&agreed), Err(Difference { index: 3, method: None }));
     }
 
     #[test]
@@ -170,7 +175,10 @@ mod tests {
         let agreed = agreed(&node(0, &[1, 2, 3]), 0, 3, &mut calls);
         assert_eq!(node(1, &[2, 3]).opinion(0, 3).0.digest, None);
         assert_eq!(node(1, &[2, 3]).compare(&agreed), Ok(()));
-        assert_eq!(node(1, &[2, 9]).compare(&agreed), Err(Difference { index: 3, method: 1 }));
+        assert_eq!(
+            node(1, &[2, 9]).compare(&agreed),
+            Err(Difference { index: 3, method: Some(1) })
+        );
         // It has loaded a later state.
         assert_eq!(node(7, &[9]).compare(&agreed), Ok(()));
     }
@@ -179,6 +187,9 @@ mod tests {
     fn a_difference_is_found_even_if_the_last_bytes_are_the_same() {
         let mut calls = Vec::new();
         let agreed = agreed(&node(0, &[1, 2]), 0, 2, &mut calls);
-        assert_eq!(node(0, &[257, 2]).compare(&agreed), Err(Difference { index: 2, method: 1 }));
+        assert_eq!(
+            node(0, &[257, 2]).compare(&agreed),
+            Err(Difference { index: 2, method: Some(1) })
+        );
     }
 }

@@ -56,7 +56,9 @@ pub trait Service: State {
     /// The next time at which the cluster calls a method by itself, and the name of that method, which is one of
     /// [`COMMANDS`](Self::COMMANDS) and takes no arguments. Every node asks for this at each entry of the log, so it
     /// should be fast.
-    fn next_timer(&self) -> Option<(SystemTime, &'static str)> {
+    ///
+    /// Leave out the methods for which `is_enabled` is false: some nodes do not have them yet.
+    fn next_timer(&self, _is_enabled: &dyn Fn(&str) -> bool) -> Option<(SystemTime, &'static str)> {
         None
     }
 

@@ -53,8 +53,8 @@ pub fn try_timers<S: Service>(
 ) -> Result<Vec<&'static str>, String> {
     let mut called = Vec::new();
     let due = |state: &S| {
-        let (time, method) = state.next_timer()?;
-        (time <= now() && known.contains(&method)).then_some(method)
+        let (time, method) = state.next_timer(&|method| known.contains(&method))?;
+        (time <= now()).then_some(method)
     };
     let call = |state: &mut S, method| {
         called.push(method);

@@ -14,7 +14,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
-/// The version of this format. Nodes and clients with different versions do not work together.
+/// The version of this format. Nodes and clients with different versions do not work together. All
+/// versions of this library so far have the same one.
 pub(crate) const VERSION: u16 = 1;
 
 /// No frame is longer. A greater length is damage, or an attack.
@@ -32,13 +33,13 @@ pub(crate) const HEADER: usize = 4 + 1 + 8;
 pub(crate) enum Kind {
     /// The first frame in each direction: a [`Hello`].
     Hello = 1,
-    /// A message from one replica to another. The tag is the random part of the sender's [`Start`].
+    /// A message from one replica to another. The tag is a random number that names this start of the sender.
     Raft = 2,
     /// A call that changes the state, or opens a session: an [`Item`](crate::state::transition::Item) for the
     /// log, and the number of the client's call that must be done first, if there is one.
     Command = 3,
     /// A [`Query`](Kind::Query) of a client with an older version of this library, which writes arguments and
-    /// results without names.
+    /// results without the names of fields.
     PostcardQuery = 4,
     /// A request to change the cluster: an [`AdminRequest`].
     Admin = 5,
@@ -64,7 +65,7 @@ pub(crate) enum Kind {
     Refusal = 14,
     /// Asks a node with another program whether it can read the items that follow.
     Check = 15,
-    /// The answer to that: the places of those that it cannot read, each with the reason.
+    /// The answer to that: which of these items it cannot read, and why.
     Checked = 16,
     /// A follower has written this snapshot. Only a leader with the same program gets this.
     Offer = 17,

@@ -20,7 +20,7 @@ const LISTENER: Token = Token(0);
 const WAKER: Token = Token(1);
 const FIRST_CONNECTION: u64 = 2;
 
-/// This much is read from each client even when there is no room: it may only ask for the status.
+/// This much is read from a new client even when the node is overloaded, so that it can ask for the status.
 const ALWAYS_READ: usize = 64;
 /// A connection must say who it is within this time, and not pause for longer in the middle of a frame.
 const PATIENCE: Duration = Duration::from_secs(10);

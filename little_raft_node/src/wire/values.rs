@@ -4,12 +4,13 @@
 //! what an old one has written. Each is read again on trial by the one who writes it, because serde cannot
 //! promise that a type can read what it has written.
 
-use crate::wire::frames::Ending;
+use crate::wire::frames::{Ending, HEADER, MAX_FRAME};
 use crate::wire::survey::{Field, Survey, survey, survey_fields};
 use bytes::Bytes;
 use rmp_serde::config::BytesMode;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use std::borrow::Cow;
 use std::fmt;
 use std::io::{self, BufReader, BufWriter, Read, Write};
 
@@ -114,6 +115,15 @@ pub(crate) fn or_failed(packed: Result<Vec<u8>, String>) -> Vec<u8> {
     packed.unwrap_or_else(|problem| [&[Format::Failed as u8], problem.as_bytes()].concat())
 }
 
+/// A reply, or one that says that its result is too large to travel.
+pub(crate) fn within_frame(reply: &[u8]) -> Cow<'_, [u8]> {
+    if HEADER + reply.len() <= MAX_FRAME {
+        return reply.into();
+    }
+    let problem = format!("it has {} MB or more: return it in parts", MAX_FRAME >> 20);
+    [vec![Ending::Done as u8], or_failed(Err(problem))].concat().into()
+}
+
 /// Marks values that are written as older versions of this library do it, such as arguments of old clients.
 pub(crate) fn mark_postcard(bytes: &[u8]) -> Vec<u8> {
     [&[Format::Postcard as u8], bytes].concat()
@@ -167,8 +177,8 @@ pub(crate) fn unpack<'a, V: Deserialize<'a>>(bytes: &'a [u8]) -> Result<V, Strin
 pub(crate) fn as_text(bytes: &[u8]) -> String {
     let Ok(value) = unpack::<ron::Value>(bytes) else { return "…".to_string() };
     let text = ron::to_string(&value).unwrap_or_default();
+    // The caller writes `method(…)` around arguments, so they need no brackets of their own.
     match value {
-        // The arguments of a call. Its brackets are there already.
         ron::Value::Unit => String::new(),
         ron::Value::Seq(_) => {
             let inside = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
@@ -326,4 +336,20 @@ fn lost_fields<S: Serialize>(state: &S, written: &Seal) -> Result<Vec<String>, S
         }
     }
     Ok(lost.into_iter().map(|(name, field)| format!("`{field}` in `{name}`")).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_caller_learns_that_a_result_is_too_large() {
+        let large = vec![0; MAX_FRAME];
+        let reply = within_frame(&large);
+        let Some((Ending::Done, result)) = Ending::read(&reply) else { panic!("it was done") };
+        assert_eq!(
+            unpack::<String>(result),
+            Err("it has 256 MB or more: return it in parts".into())
+        );
+    }
 }
