@@ -14,6 +14,8 @@ use kv::proto::etcdserverpb::{
     Empty, LeaseGrantRequest, LeaseId, LeaseTimeToLiveRequest, PutRequest, RangeRequest,
     WatchCreateRequest, WatchRequest, WatchResponse,
 };
+use kv::proto::v3electionpb::election_client::ElectionClient;
+use kv::proto::v3electionpb::{CampaignRequest, LeaderChange, LeaderRequest};
 use kv::proto::v3lockpb::lock_client::LockClient;
 use kv::proto::v3lockpb::{LockRequest, UnlockRequest};
 use serde_json::json;
@@ -38,6 +40,49 @@ async fn watch(node: Channel, requests: Vec<RequestUnion>) -> Streaming<WatchRes
 
 async fn next<T>(stream: &mut Streaming<T>) -> T {
     timeout(PATIENCE, stream.message()).await.expect("an answer in time").unwrap().unwrap()
+}
+
+async fn end_of<T>(mut stream: Streaming<T>) -> Code {
+    let end = timeout(PATIENCE, stream.message()).await.expect("it ends in time");
+    end.err().map_or(Code::Ok, |status| status.code())
+}
+
+#[tokio::test]
+async fn a_header_names_no_revision_whose_events_have_yet_to_come() {
+    let cluster = Cluster::start(1).await;
+    for _ in 2..=6 {
+        cluster.put(0, "/kv/a", &"x".repeat(600_000)).await.ok();
+    }
+    let create = WatchCreateRequest { key: "a".into(), start_revision: 2, ..Default::default() };
+    let mut answers =
+        watch(connect(&cluster, 0).await, vec![RequestUnion::CreateRequest(create)]).await;
+    assert!(next(&mut answers).await.created);
+    for expected in [3, 5, 6] {
+        let mut answer = next(&mut answers).await;
+        assert_eq!(answer.events.pop().unwrap().kv.unwrap().mod_revision, expected);
+        assert_eq!(answer.header.unwrap().revision, expected);
+    }
+    cluster.end().await;
+}
+
+#[tokio::test]
+async fn an_observer_sees_all_that_a_leader_proclaims() {
+    let cluster = Cluster::start(1).await;
+    let mut client = ElectionClient::new(connect(&cluster, 0).await);
+    let campaign = CampaignRequest { name: "e".into(), ..Default::default() };
+    let mut leader = client.campaign(campaign).await.unwrap().into_inner().leader.unwrap();
+    let mut values = client.observe(LeaderRequest { name: "e".into() }).await.unwrap().into_inner();
+    next(&mut values).await;
+    // The key keeps its lease, although these requests do not name it.
+    let lease = std::mem::take(&mut leader.lease);
+    let change = LeaderChange { leader: Some(leader), value: "news".into() };
+    let proclaim = async |_| client.clone().proclaim(change.clone()).await.unwrap();
+    futures_util::future::join_all((2..=20).map(proclaim)).await;
+    for version in 2..=20 {
+        let kv = next(&mut values).await.kv.unwrap();
+        assert_eq!((kv.version, kv.lease), (version, lease));
+    }
+    cluster.end().await;
 }
 
 #[tokio::test]
@@ -121,7 +166,12 @@ async fn a_lock_without_a_lease_is_held_while_its_client_is_connected() {
     let cluster = Cluster::start(1).await;
     let holder = connect(&cluster, 0).await;
     let lock = LockRequest { name: "deploy".into(), lease: 0 };
-    let key = LockClient::new(holder.clone()).lock(lock.clone()).await.unwrap().into_inner().key;
+    let mut locks = LockClient::new(holder.clone());
+    let key = locks.lock(lock.clone()).await.unwrap().into_inner().key;
+    locks.unlock(UnlockRequest { key }).await.unwrap();
+    let mut leases = LeaseClient::new(holder.clone());
+    let unused = leases.lease_leases(Empty {}).await.unwrap().into_inner().leases[0].id;
+    let key = locks.lock(lock.clone()).await.unwrap().into_inner().key;
     let other = connect(&cluster, 0).await;
     let read = RangeRequest { key: key.clone(), ..RangeRequest::default() };
     let found = KvClient::new(other.clone()).range(read.clone()).await.unwrap().into_inner();
@@ -135,6 +185,9 @@ async fn a_lock_without_a_lease_is_held_while_its_client_is_connected() {
         left > least
     })
     .await;
+    let question = LeaseTimeToLiveRequest { id: unused, keys: false };
+    let left = leases.lease_time_to_live(question).await.unwrap().into_inner().ttl;
+    assert!(left <= least + 1, "the lease of a lock that was given back was renewed: {left} s");
 
     // A client that does not wait any more leaves the queue.
     let waiting = connect(&cluster, 0).await;
@@ -167,9 +220,13 @@ async fn streams_end_when_a_node_stops_and_when_it_has_lost_the_others() {
     let mut client = LeaseClient::new(connect(&cluster, leader).await);
     let mut renewing = client.lease_keep_alive(ids).await.unwrap().into_inner();
     assert_eq!(next(&mut renewing).await.ttl, 0, "there is no such lease");
+    let mut client = ElectionClient::new(connect(&cluster, leader).await);
+    let observing = client.observe(LeaderRequest { name: "e".into() }).await.unwrap().into_inner();
     cluster.stop(leader).await;
-    assert!(timeout(PATIENCE, watching.message()).await.unwrap().is_ok_and(|end| end.is_none()));
-    assert!(timeout(PATIENCE, renewing.message()).await.unwrap().is_ok_and(|end| end.is_none()));
+    // Only after this code do the clients of etcd go on at another node.
+    assert_eq!(end_of(watching).await, Code::Unavailable);
+    assert_eq!(end_of(renewing).await, Code::Unavailable);
+    assert_eq!(end_of(observing).await, Code::Unavailable);
 
     // There is hardly a moment without a leader.
     let other = (leader + 1) % 3;

@@ -223,3 +223,20 @@ async fn invalid_requests_do_no_harm() {
     cluster.get(0, "/kv/a").await.is(404, "no such key");
     cluster.end().await;
 }
+
+#[tokio::test]
+async fn json_may_have_unknown_fields_but_no_unknown_words() {
+    let cluster = Cluster::start(1).await;
+    let put = json!({ "key": "YQ==\n", "value": "MQ==", "colour": "red" });
+    cluster.post(0, "/v3/kv/put", &put.to_string()).await.ok();
+    let compare =
+        json!({ "key": "YQ==", "target": "VALUE", "result": "NOTEQUAL", "value": "MQ==" });
+    let delete = json!({ "request_delete_range": { "key": "YQ==" } });
+    let txn = json!({ "compare": [compare], "success": [delete] });
+    cluster.post(0, "/v3/kv/txn", &txn.to_string()).await.is(400, "NOTEQUAL");
+    assert_eq!(cluster.get(0, "/kv/a").await.ok().text(), "1");
+
+    let renewed = cluster.post(0, "/v3/lease/keepalive", r#"{"ID": 1} {"ID": 2}"#).await.ok();
+    assert_eq!(renewed.text().lines().count(), 2, "a stream may have several messages");
+    cluster.end().await;
+}

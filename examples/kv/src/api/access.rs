@@ -13,6 +13,7 @@ use crate::store::{ROOT, Store};
 use aws_lc_rs::{digest, hmac, pbkdf2};
 use hyper::HeaderMap;
 use hyper::header::{AUTHORIZATION, HeaderName};
+use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 use std::num::NonZeroU32;
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
@@ -24,6 +25,8 @@ const NOT_ENABLED: &str = "etcdserver: authentication is not enabled";
 /// How often a password is hashed, so that guessing takes long.
 const ROUNDS: NonZeroU32 = NonZeroU32::new(100_000).unwrap();
 const SALT_BYTES: usize = 16;
+/// What is escaped in the name in a token, beside all that is not ASCII.
+const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
 
 fn hexadecimal(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
@@ -67,7 +70,9 @@ async fn with_hash(mut user: User) -> Result<User, Status> {
 /// the password changes.
 fn token_of(user: &UserRecord) -> String {
     let key = hmac::Key::new(hmac::HMAC_SHA256, user.password.as_bytes());
-    format!("{}.{}", user.name, hexadecimal(hmac::sign(&key, user.name.as_bytes()).as_ref()))
+    // A header holds only ASCII.
+    let name = utf8_percent_encode(&user.name, ESCAPED);
+    format!("{name}.{}", hexadecimal(hmac::sign(&key, user.name.as_bytes()).as_ref()))
 }
 
 /// Whether two secrets are equal. The time does not tell how much of them is.
@@ -78,7 +83,8 @@ fn is_equal(one: &str, other: &str) -> bool {
 /// The user whose token this is.
 fn user_of(store: &Store, token: &str) -> Option<Caller> {
     let (name, _) = token.rsplit_once('.')?;
-    let user = store.access().users.get(name)?;
+    let name = percent_decode_str(name).decode_utf8().ok()?;
+    let user = store.access().users.get(name.as_ref())?;
     let is_right = !user.password.is_empty() && is_equal(&token_of(user), token);
     is_right.then(|| Caller::User(name.to_string()))
 }
@@ -101,13 +107,16 @@ impl Server {
             return Ok(Some(Caller::Root(true)));
         }
         let store = self.database.store();
-        if let Some(caller) = user_of(&store, token) {
+        let users_count = |store: &Store| is_protected || store.access().is_enabled;
+        if users_count(&store)
+            && let Some(caller) = user_of(&store, token)
+        {
             return Ok(Some(caller));
         }
         // The user may be so new that this node does not know it yet.
         let store = self.database.read().await?;
         match user_of(&store, token) {
-            None if !is_protected && !store.access().is_enabled => Ok(None),
+            _ if !users_count(&store) => Ok(None),
             None => Err(Status::unauthenticated("etcdserver: invalid auth token")),
             caller => Ok(caller),
         }
@@ -223,8 +232,14 @@ impl Auth for Arc<Server> {
     }
 
     async fn role_get(&self, request: Request<RoleName>) -> Answer<RoleGetResponse> {
-        let store = self.store_for_root(&request).await?;
-        let Some(perm) = store.access().permissions(&request.get_ref().role) else {
+        let caller = self.caller(request.metadata().as_ref()).await?;
+        let role = &request.get_ref().role;
+        let store = self.database.read().await?;
+        // Users may see what their own roles permit.
+        if !matches!(&caller, Some(Caller::User(name)) if store.access().has_role(name, role)) {
+            store.access().check_root(caller.as_ref())?;
+        }
+        let Some(perm) = store.access().permissions(role) else {
             return Err(Status::failed_precondition("etcdserver: role name not found"));
         };
         Ok(Response::new(RoleGetResponse { header: self.header(store.revision()), perm }))

@@ -56,7 +56,7 @@ impl Renewals {
                 Ok(None) => None,
                 Err(status) => Some(Err(status)),
             },
-            () = self.server.stopping() => None,
+            status = self.server.stopped() => Some(Err(status)),
         }
     }
 }
@@ -78,7 +78,11 @@ impl Lease for Arc<Server> {
     async fn lease_keep_alive(
         &self, request: Request<Streaming<LeaseId>>,
     ) -> Answer<Self::LeaseKeepAliveStream> {
-        let caller = self.caller(request.metadata().as_ref()).await?;
+        let caller = match self.caller(request.metadata().as_ref()).await {
+            // This needs no token, so one that has ended must not cost the lease.
+            Err(_) if self.database.config().root_token_sha256.is_none() => None,
+            caller => caller?,
+        };
         let renewals = Renewals { server: self.clone(), caller, requests: request.into_inner() };
         let answers = stream::unfold(Some(renewals), |renewals| async {
             let mut renewals = renewals?;

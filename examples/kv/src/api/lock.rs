@@ -1,6 +1,7 @@
 //! Locks and elections. They are keys with leases: who has created the oldest one with a prefix holds the lock, or leads.
 
 use crate::api::{Answer, Answers, Server, wrong_answer};
+use crate::database::Failure;
 use crate::http::ClientConnection;
 use crate::proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use crate::proto::etcdserverpb::request_op::Request as Op;
@@ -22,6 +23,7 @@ use futures_util::stream::{self, StreamExt};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::watch;
 use tokio::time::sleep;
 use tonic::{Request, Response, Status};
 
@@ -127,7 +129,7 @@ impl Server {
         let is_own = |entry: &&Entry| entry.created == created;
         let (start, end) = range(name);
         let mut changes = self.database.follow();
-        let mut stopping = pin!(self.stopping());
+        let mut stopped = pin!(self.stopped());
         // The youngest of the older keys. As long as it exists, nothing else needs to be looked at.
         let mut before: Option<(Key, i64)> = None;
         loop {
@@ -150,10 +152,8 @@ impl Server {
                 }
             }
             tokio::select! {
-                changed = changes.changed() => changed.map_err(|_| Status::unavailable(super::STOPPED))?,
-                () = &mut stopping => {
-                    return Err(Status::unavailable(super::STOPPED));
-                }
+                changed = changes.changed() => changed.map_err(|_| Failure::Stopped)?,
+                status = &mut stopped => return Err(status),
             }
         }
         // This node may be behind, and the lease may have ended meanwhile.
@@ -163,8 +163,8 @@ impl Server {
         }
     }
 
-    /// The lease that the caller has brought. Or one that this node renews while the connection of the caller is open,
-    /// because the caller is not told of it.
+    /// The lease that the caller has brought. Or one that this node renews while it has its key and the connection of
+    /// the caller is open, because the caller is not told of it.
     async fn lease_for(
         self: &Arc<Self>, caller: &Option<Caller>, lease: i64, connection: Option<ClientConnection>,
     ) -> Result<i64, Status> {
@@ -176,12 +176,17 @@ impl Server {
         let server = self.clone();
         let caller = caller.clone();
         tokio::spawn(async move {
-            while connection.as_ref().is_some_and(ClientConnection::is_open) {
-                let answer = server.keep_alive(caller.clone(), LeaseId { id }).await;
-                if answer.is_ok_and(|answer| answer.ttl == 0) || !server.database.is_running() {
+            loop {
+                sleep(Duration::from_secs(OWN_TTL as u64 / 4)).await;
+                let is_unlocked = server.database.read().await.is_ok_and(|store| {
+                    store.lease(id).is_none_or(|(lease, _)| lease.keys.is_empty())
+                });
+                let is_connected = connection.as_ref().is_some_and(ClientConnection::is_open);
+                if is_unlocked || !is_connected || !server.database.is_running() {
                     return;
                 }
-                sleep(Duration::from_secs(OWN_TTL as u64 / 4)).await;
+                // If this fails, the lease has time for two more attempts.
+                let _ = server.keep_alive(caller.clone(), LeaseId { id }).await;
             }
         });
         Ok(id)
@@ -241,7 +246,10 @@ impl Election for Arc<Server> {
         let LeaderChange { leader, value } = request.into_inner();
         let leader = leader.ok_or_else(|| Status::unknown("\"leader\" field must be provided"))?;
         let key = leader.key.clone();
-        let put = PutRequest { key, value, lease: leader.lease, ..PutRequest::default() };
+        // Without its lease, the key would lead for ever.
+        let ignore_lease = leader.lease == 0;
+        let put =
+            PutRequest { key, value, lease: leader.lease, ignore_lease, ..PutRequest::default() };
         self.change_leader(caller, &leader, Op::RequestPut(put)).await
     }
 
@@ -268,27 +276,51 @@ impl Election for Arc<Server> {
         let caller = self.caller(request.metadata().as_ref()).await?;
         let name = request.into_inner().name;
         self.readable_election(caller.as_ref(), &name).await?;
-        let server = self.clone();
-        let mut changes = self.database.follow();
-        changes.mark_changed();
-        let leaders = stream::unfold((server, changes, name, 0), |state| async move {
-            let (server, mut changes, name, latest) = state;
-            let mut stopping = pin!(server.stopping());
-            loop {
-                tokio::select! {
-                    changed = changes.changed() => changed.ok()?,
-                    () = &mut stopping => return None,
-                }
-                let store = changes.borrow_and_update().clone();
-                let Some(kv) = leader(&store, &name) else { continue };
-                let revision = kv.mod_revision;
-                if revision != latest {
-                    let answer = LeaderResponse { header: server.header(revision), kv: Some(kv) };
-                    return Some((Ok(answer), (server, changes, name, revision)));
-                }
-            }
+        let changes = self.database.follow();
+        let observer = Observer { server: self.clone(), changes, name, latest: None };
+        let leaders = stream::try_unfold(observer, |mut observer| async {
+            Ok(Some((observer.next().await?, observer)))
         });
         Ok(Response::new(leaders.boxed()))
+    }
+}
+
+/// A client that observes an election.
+struct Observer {
+    server: Arc<Server>,
+    changes: watch::Receiver<Arc<Store>>,
+    name: Bytes,
+    /// The key that it was last told.
+    latest: Option<KeyValue>,
+}
+
+impl Observer {
+    async fn next(&mut self) -> Result<LeaderResponse, Status> {
+        loop {
+            let store = self.changes.borrow_and_update().clone();
+            let present = leader(&store, &self.name);
+            if present != self.latest {
+                let proclaimed = self.next_value(&store);
+                let revision = proclaimed.as_ref().map_or(store.revision(), |kv| kv.mod_revision);
+                self.latest = proclaimed.or(present);
+                if self.latest.is_some() {
+                    let header = self.server.header(revision);
+                    return Ok(LeaderResponse { header, kv: self.latest.clone() });
+                }
+            }
+            tokio::select! {
+                changed = self.changes.changed() => changed.map_err(|_| Failure::Stopped)?,
+                status = self.server.stopped() => return Err(status),
+            }
+        }
+    }
+
+    /// What the same leader has proclaimed next, even if it has been replaced since.
+    fn next_value(&self, store: &Store) -> Option<KeyValue> {
+        let latest = self.latest.as_ref()?;
+        let mut changes = store.changes(latest.mod_revision + 1);
+        let entry = changes.find(|change| *change.key == *latest.key)?.new.as_ref()?;
+        (entry.created == latest.create_revision).then(|| key_value(&latest.key, entry))
     }
 }
 

@@ -31,6 +31,7 @@ use crate::proto::v3electionpb::election_server::ElectionServer;
 use crate::proto::v3lockpb::lock_server::LockServer;
 use crate::status::Status as NodeStatus;
 use crate::store::{Span, Store, check_transaction};
+use futures_util::FutureExt;
 use futures_util::stream::BoxStream;
 use prost::Message;
 use std::sync::Arc;
@@ -125,6 +126,12 @@ impl Server {
     pub(crate) fn stopping(&self) -> impl Future<Output = ()> + Send + use<> {
         let mut is_stopping = self.is_stopping.subscribe();
         async move { drop(is_stopping.wait_for(|is_stopping| *is_stopping).await) }
+    }
+
+    /// Returns the error with which a stream ends when the node is being stopped. After this error, clients go on at
+    /// another node. After a plain end, they give up.
+    fn stopped(&self) -> impl Future<Output = Status> + Send + use<> {
+        self.stopping().map(|()| Failure::Stopped.into())
     }
 
     /// The services for gRPC.

@@ -1,6 +1,7 @@
 //! Watches: the changes of keys, as they happen and from the past. One stream can have many of them.
 
 use crate::api::{Answer, Answers, Server};
+use crate::database::Failure;
 use crate::proto::etcdserverpb::event::EventType;
 use crate::proto::etcdserverpb::permission::Type;
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
@@ -14,11 +15,11 @@ use crate::store::{Change, Span, Store, key_value};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use prost::Message;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
@@ -33,14 +34,13 @@ const DENIED: &str = "etcdserver: permission denied";
 /// The id in answers that belong to no watch.
 const NO_WATCH: i64 = -1;
 
-/// The client is gone.
-struct Gone;
-
 /// The watches of one stream.
 struct Watches {
     server: Arc<Server>,
     caller: Option<Caller>,
     watches: BTreeMap<i64, Watched>,
+    /// Watches that this node has ended. Clients cancel them as well, and wait for the answer.
+    ended: BTreeSet<i64>,
     next_id: i64,
     answers: mpsc::Sender<Result<WatchResponse, Status>>,
 }
@@ -51,6 +51,15 @@ struct Watched {
     /// The first revision that was not sent yet.
     next: i64,
     latest_answer: Instant,
+}
+
+/// The events of one message.
+struct Part {
+    events: Vec<Event>,
+    /// The revision in its header. Some clients go on after it when they have lost their connection.
+    complete_until: i64,
+    /// The next part continues the same revision. Clients put such parts together first.
+    fragment: bool,
 }
 
 #[tonic::async_trait]
@@ -65,30 +74,27 @@ impl Watch for Arc<Server> {
             server: self.clone(),
             caller,
             watches: BTreeMap::new(),
+            ended: BTreeSet::new(),
             next_id: 0,
             answers: answers.clone(),
         };
         let requests = request.into_inner();
         let server = self.clone();
         tokio::spawn(async move {
-            let ended = tokio::select! {
-                _ = watches.run(requests) => None,
-                () = answers.closed() => None,
-                () = server.stopping() => None,
-                () = server.database.lost_leader(), if needs_leader => {
-                    Some(Status::unavailable(super::NO_LEADER))
-                }
+            let status = tokio::select! {
+                Err(status) = watches.run(requests) => status,
+                () = answers.closed() => return,
+                status = server.stopped() => status,
+                () = server.database.lost_leader(), if needs_leader => Failure::NoLeader.into(),
             };
-            if let Some(status) = ended {
-                let _ = answers.send(Err(status)).await;
-            }
+            let _ = answers.send(Err(status)).await;
         });
         Ok(Response::new(ReceiverStream::new(receiver).boxed()))
     }
 }
 
 impl Watches {
-    async fn run(mut self, mut requests: Streaming<WatchRequest>) -> Result<(), Gone> {
+    async fn run(mut self, mut requests: Streaming<WatchRequest>) -> Result<(), Status> {
         let mut store = self.server.database.follow();
         let mut has_requests = true;
         loop {
@@ -97,20 +103,20 @@ impl Watches {
                 request = requests.message(), if has_requests => match request {
                     Ok(Some(request)) => self.take(request).await?,
                     Ok(None) => has_requests = false,
-                    Err(_) => return Err(Gone),
+                    Err(status) => return Err(status),
                 },
                 changed = store.changed() => {
-                    changed.map_err(|_| Gone)?;
+                    changed.map_err(|_| Failure::Stopped)?;
                     let latest = store.borrow_and_update().clone();
                     self.send_events(&latest).await?;
                 }
-                () = sleep_until(progress_at) => self.send_progress(&mut store).await?,
+                () = sleep_until(progress_at) => self.send_progress().await?,
             }
         }
     }
 
-    async fn send(&self, answer: WatchResponse) -> Result<(), Gone> {
-        self.answers.send(Ok(answer)).await.map_err(|_| Gone)
+    async fn send(&self, answer: WatchResponse) -> Result<(), Status> {
+        self.answers.send(Ok(answer)).await.map_err(|_| Status::cancelled("the client is gone"))
     }
 
     /// When a watch must get a message although nothing has changed.
@@ -122,9 +128,12 @@ impl Watches {
 
     /// Tells watches that there was nothing for them up to the present revision. This node knows that it is the present
     /// one, and has sent everything before it.
-    async fn send_progress(&mut self, store: &mut watch::Receiver<Arc<Store>>) -> Result<(), Gone> {
-        let Ok(latest) = self.server.database.read().await else { return Ok(()) };
-        store.mark_unchanged();
+    async fn send_progress(&mut self) -> Result<(), Status> {
+        let Ok(latest) = self.server.database.read().await else {
+            // Nothing can be promised now. The next attempt comes after the usual time.
+            self.watches.values_mut().for_each(|watched| watched.latest_answer = Instant::now());
+            return Ok(());
+        };
         self.send_events(&latest).await?;
         let now = Instant::now();
         let mut answers = Vec::new();
@@ -141,15 +150,9 @@ impl Watches {
         Ok(())
     }
 
-    async fn take(&mut self, request: WatchRequest) -> Result<(), Gone> {
+    async fn take(&mut self, request: WatchRequest) -> Result<(), Status> {
         // A node that has lost the others would answer with an old revision.
-        let store = match self.server.database.read().await {
-            Ok(store) => store,
-            Err(failure) => {
-                let _ = self.answers.send(Err(failure.into())).await;
-                return Err(Gone);
-            }
-        };
+        let store = self.server.database.read().await?;
         let header = self.server.header(store.revision());
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => {
@@ -157,7 +160,7 @@ impl Watches {
             }
             Some(RequestUnion::CancelRequest(cancel)) => {
                 let watch_id = cancel.watch_id;
-                if self.watches.remove(&watch_id).is_some() {
+                if self.watches.remove(&watch_id).is_some() || self.ended.remove(&watch_id) {
                     let canceled = true;
                     self.send(WatchResponse { header, watch_id, canceled, ..Default::default() })
                         .await?;
@@ -174,16 +177,17 @@ impl Watches {
         Ok(())
     }
 
-    async fn create(&mut self, mut request: WatchCreateRequest, store: &Store) -> Result<(), Gone> {
+    async fn create(
+        &mut self, mut request: WatchCreateRequest, store: &Store,
+    ) -> Result<(), Status> {
         let header = self.server.header(store.revision());
         if request.key.is_empty() {
             request.key = Bytes::from_static(&[0]);
         }
         let span = Span::new(&request.key, &request.range_end);
-        let is_permitted =
-            store.access().check_keys(self.caller.as_ref(), span, Type::Read).is_ok();
-        let reason = if !is_permitted {
-            DENIED
+        let permitted = store.access().check_keys(self.caller.as_ref(), span, Type::Read);
+        let reason = if let Err(status) = permitted.map_err(Status::from) {
+            &format!("rpc error: code = {:?} desc = {}", status.code(), status.message())
         } else if !matches!(&request.range_end[..], [] | [0]) && request.key >= request.range_end {
             "mvcc: watcher range is empty"
         } else if self.watches.contains_key(&request.watch_id) && request.watch_id != 0 {
@@ -217,7 +221,7 @@ impl Watches {
     }
 
     /// Sends to all watches what they have not got yet.
-    async fn send_events(&mut self, store: &Store) -> Result<(), Gone> {
+    async fn send_events(&mut self, store: &Store) -> Result<(), Status> {
         let mut answers = Vec::new();
         let mut ended = Vec::new();
         for (id, watched) in &mut self.watches {
@@ -241,9 +245,9 @@ impl Watches {
                 answers.push(answer);
                 continue;
             }
-            let header = self.server.header(store.revision());
             let before = answers.len();
-            for (events, fragment) in watched.events(store) {
+            for Part { events, complete_until, fragment } in watched.events(store) {
+                let header = self.server.header(complete_until);
                 let watch_id = *id;
                 answers.push(WatchResponse {
                     header,
@@ -260,6 +264,7 @@ impl Watches {
         }
         for id in ended {
             self.watches.remove(&id);
+            self.ended.insert(id);
         }
         for answer in answers {
             self.send(answer).await?;
@@ -291,9 +296,9 @@ impl Watched {
         Event { r#type: kind as i32, kv: Some(kv), prev_kv }
     }
 
-    /// The events for this watch, in lists for one message each, and whether the next list continues the same revision.
-    fn events(&self, store: &Store) -> Vec<(Vec<Event>, bool)> {
-        let mut lists = Vec::new();
+    /// The events for this watch.
+    fn events(&self, store: &Store) -> Vec<Part> {
+        let mut parts = Vec::new();
         let mut list = Vec::new();
         let mut bytes = 0;
         let mut latest = 0;
@@ -301,7 +306,8 @@ impl Watched {
             let is_same_write = change.revision == latest;
             // Only clients that have asked for it can put the parts of one write together.
             if bytes > MAX_EVENTS && (!is_same_write || self.request.fragment) {
-                lists.push((take(&mut list), is_same_write));
+                let events = take(&mut list);
+                parts.push(Part { events, complete_until: latest, fragment: is_same_write });
                 bytes = 0;
             }
             let event = self.event(change, store);
@@ -310,8 +316,8 @@ impl Watched {
             list.push(event);
         }
         if !list.is_empty() {
-            lists.push((list, false));
+            parts.push(Part { events: list, complete_until: store.revision(), fragment: false });
         }
-        lists
+        parts
     }
 }

@@ -9,9 +9,7 @@ use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderValue, TE};
 use hyper::http::request::Parts;
 use hyper::{Request, StatusCode};
 use prost_reflect::prost::Message;
-use prost_reflect::{
-    DescriptorPool, DeserializeOptions, DynamicMessage, MethodDescriptor, SerializeOptions,
-};
+use prost_reflect::{DescriptorPool, DynamicMessage, Kind, MethodDescriptor, SerializeOptions};
 use serde_json::{Value, json};
 use std::collections::{HashMap, HashSet};
 use std::convert::Infallible;
@@ -118,8 +116,9 @@ impl Gateway {
         let Some(method) = self.methods.get(path) else {
             return Err(Status::not_found(format!("there is no method at {path:?}")));
         };
-        let message = read_message(method, if body.is_empty() { b"{}" } else { body })?;
-        let request = grpc_request(method, parts, &message)?;
+        let frames = read_messages(method, body);
+        let frames = frames.map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let request = grpc_request(method, parts, frames)?;
         let answer: Result<Response, Infallible> = self.grpc.clone().call(request).await;
         let answer = match answer {
             Ok(answer) => answer,
@@ -151,27 +150,44 @@ impl Gateway {
     }
 }
 
-fn read_message(method: &MethodDescriptor, json: &[u8]) -> Result<Vec<u8>, Status> {
-    let mut reader = serde_json::Deserializer::from_slice(json);
-    let options = DeserializeOptions::new().deny_unknown_fields(false);
-    match DynamicMessage::deserialize_with_options(method.input(), &mut reader, &options) {
-        Ok(message) => Ok(message.encode_to_vec()),
-        Err(error) => Err(Status::invalid_argument(error.to_string())),
+/// The body of a gRPC request. Only a stream has several messages.
+fn read_messages(method: &MethodDescriptor, json: &[u8]) -> serde_json::Result<Bytes> {
+    let json = if matches!(json.trim_ascii(), b"" | b"null") { b"{}" } else { json };
+    let most = if method.is_client_streaming() { usize::MAX } else { 1 };
+    let mut frames = BytesMut::new();
+    for value in serde_json::Deserializer::from_slice(json).into_iter().take(most) {
+        let mut value: Value = value?;
+        remove_ignored(&mut value, &Kind::Message(method.input()));
+        let message = DynamicMessage::deserialize(method.input(), value)?.encode_to_vec();
+        frames.put_u8(0);
+        frames.put_u32(message.len() as u32);
+        frames.put_slice(&message);
+    }
+    Ok(frames.freeze())
+}
+
+/// Removes what etcd ignores: unknown fields, and line breaks in base 64. The option of `prost_reflect` for unknown
+/// fields would also read a misspelled `NOT_EQUAL` as `EQUAL`.
+fn remove_ignored(value: &mut Value, kind: &Kind) {
+    match (value, kind) {
+        (Value::Array(list), _) => list.iter_mut().for_each(|entry| remove_ignored(entry, kind)),
+        (Value::String(text), Kind::Bytes) => text.retain(|letter| !matches!(letter, '\r' | '\n')),
+        (Value::Object(fields), Kind::Message(message)) => fields.retain(|name, value| {
+            let field = message.get_field_by_json_name(name).or(message.get_field_by_name(name));
+            field.inspect(|field| remove_ignored(value, &field.kind())).is_some()
+        }),
+        _ => {}
     }
 }
 
 fn grpc_request(
-    method: &MethodDescriptor, parts: &Parts, message: &[u8],
+    method: &MethodDescriptor, parts: &Parts, frames: Bytes,
 ) -> Result<Request<Body>, Status> {
-    let mut frame = BytesMut::with_capacity(message.len() + 5);
-    frame.put_u8(0);
-    frame.put_u32(message.len() as u32);
-    frame.put_slice(message);
     let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
     let mut request = Request::post(path)
         .header(CONTENT_TYPE, "application/grpc")
         .header(TE, "trailers")
-        .body(Body::new(Full::new(frame.freeze())))
+        .body(Body::new(Full::new(frames)))
         .map_err(|error| Status::internal(error.to_string()))?;
     if let Some(token) = parts.headers.get(AUTHORIZATION) {
         request.headers_mut().insert(AUTHORIZATION, token.clone());

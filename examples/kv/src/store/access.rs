@@ -9,9 +9,10 @@ use crate::store::keys::Span;
 use crate::store::refuse;
 use bytes::Bytes;
 use imbl::OrdMap;
+use little_raft_node::version;
 use tonic::Code;
 
-/// The user, and the role, that may do everything. The role always exists.
+/// The user, and the role, that may do everything. The role can be granted without having been added.
 pub(crate) const ROOT: &str = "root";
 
 /// All users and roles.
@@ -57,14 +58,16 @@ fn denied() -> Result<(), Refusal> {
 }
 
 impl Access {
+    pub(crate) fn has_role(&self, user: &str, role: &str) -> bool {
+        self.users.get(user).is_some_and(|user| user.roles.iter().any(|own| own == role))
+    }
+
     /// Checks that the caller may do everything.
     pub(crate) fn check_root(&self, caller: Option<&Caller>) -> Result<(), Refusal> {
         match caller {
             Some(Caller::Root(_)) => Ok(()),
-            Some(Caller::User(name)) => match self.users.get(name) {
-                Some(user) if user.roles.iter().any(|role| role == ROOT) => Ok(()),
-                _ => denied(),
-            },
+            Some(Caller::User(name)) if self.has_role(name, ROOT) => Ok(()),
+            Some(Caller::User(_)) => denied(),
             None if !self.is_enabled => Ok(()),
             None => refuse(Code::InvalidArgument, "etcdserver: user name is empty"),
         }
@@ -162,7 +165,7 @@ impl Access {
                 }
             }
             Action::AddRole(name) => {
-                if name == ROOT || self.roles.contains_key(&name) {
+                if (name == ROOT && version() < 2) || self.roles.contains_key(&name) {
                     return refuse(
                         Code::FailedPrecondition,
                         "etcdserver: role name already exists",
@@ -174,6 +177,9 @@ impl Access {
                 self.roles.insert(name, Permissions::default());
             }
             Action::DeleteRole(name) => {
+                if self.is_enabled && name == ROOT && version() >= 2 {
+                    return refuse(Code::InvalidArgument, "etcdserver: invalid auth management");
+                }
                 if self.roles.remove(&name).is_none() {
                     return missing_role();
                 }

@@ -21,9 +21,10 @@ pub use leases::Lease;
 pub use transaction::check_transaction;
 
 use crate::proto::etcdserverpb::permission::Type;
+use crate::proto::etcdserverpb::request_op::Request as Op;
 use crate::proto::etcdserverpb::{
     Done, LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveResponse, RangeRequest,
-    RangeResponse, ResponseHeader,
+    RangeResponse, ResponseHeader, TxnRequest,
 };
 use crate::proto::kv::command::{Action, Caller};
 use crate::proto::kv::outcome::Result as Answer;
@@ -33,7 +34,7 @@ use history::History;
 use imbl::OrdMap;
 use keys::{Keys, read_range};
 use leases::Leases;
-use little_raft_node::replicated;
+use little_raft_node::{replicated, version};
 use prost::Message;
 use std::mem::take;
 use std::sync::Arc;
@@ -80,7 +81,7 @@ pub(crate) fn refuse<T>(code: Code, message: impl Into<String>) -> Result<T, Ref
     Err(Refusal { code: code as i32, message: message.into() })
 }
 
-#[replicated]
+#[replicated(version = 2)]
 impl Store {
     /// Carries out commands, one after the other. Each is a `Command`, and each result an `Outcome`. Before that, it
     /// ends the leases whose time is over.
@@ -142,6 +143,9 @@ impl Store {
         match action {
             Action::Txn(txn) => {
                 self.access.check_transaction(caller, &txn)?;
+                if version() >= 2 && self.access.check_root(caller).is_err() {
+                    self.check_leases(caller, &txn)?;
+                }
                 return Ok(Answer::Txn(self.transact(txn)?));
             }
             Action::Compact(request) => {
@@ -199,12 +203,28 @@ impl Store {
     }
 
     fn revoke(&mut self, caller: Option<&Caller>, id: i64) -> Result<(), Refusal> {
-        let Some(lease) = self.leases.get(id) else { return refuse(Code::NotFound, NO_LEASE) };
-        for key in &lease.keys {
+        self.check_lease(caller, id)?;
+        let Some(lease) = self.leases.remove(id) else { return refuse(Code::NotFound, NO_LEASE) };
+        self.delete_all(&lease);
+        Ok(())
+    }
+
+    /// Checks that the caller may write all keys that a lease has.
+    fn check_lease(&self, caller: Option<&Caller>, id: i64) -> Result<(), Refusal> {
+        for key in self.leases.get(id).into_iter().flat_map(|lease| &lease.keys) {
             self.access.check_keys(caller, Span::new(key, &[]), Type::Write)?;
         }
-        if let Some(lease) = self.leases.remove(id) {
-            self.delete_all(&lease);
+        Ok(())
+    }
+
+    /// The same for each lease to which a transaction adds a key. Its owner might not be able to revoke it afterwards.
+    fn check_leases(&self, caller: Option<&Caller>, txn: &TxnRequest) -> Result<(), Refusal> {
+        for operation in txn.success.iter().chain(&txn.failure) {
+            match &operation.request {
+                Some(Op::RequestPut(put)) => self.check_lease(caller, put.lease)?,
+                Some(Op::RequestTxn(inner)) => self.check_leases(caller, inner)?,
+                _ => {}
+            }
         }
         Ok(())
     }
