@@ -987,20 +987,20 @@ fn a_follower_keeps_only_few_answers_for_a_client_that_reads_none() {
     cluster.client().draw(&"a".repeat(2 << 20)).wait().unwrap();
     let follower = &cluster.nodes[&(cluster.leader() % 3 + 1)];
     wait_for("it knows the leader", || follower.status().leader);
-    let query = postcard::to_stdvec(&("owner", &[1_u8][..])).unwrap();
-    let ask = |count| {
+    let [mut slow, mut quick] = [(); 2].map(|()| {
         let mut stream = TcpStream::connect(follower.address()).unwrap();
-        let mut frames = Vec::new();
-        send_frame(&mut frames, 1, &[1, 0, 0, 0]);
-        (0..count).for_each(|_| send_frame(&mut frames, 4, &query));
-        stream.write_all(&frames).unwrap();
-        // The greeting shows that the node has taken all this in.
+        stream.set_nodelay(true).unwrap();
+        send_frame(&mut stream, 1, &[1, 0, 0, 0]);
         read_frame(&mut stream);
         stream
-    };
-    let mut slow = ask(40);
-    // This answer comes after the others.
-    read_frame(&mut ask(1));
+    });
+    let owner_of = |ticket: u8| postcard::to_stdvec(&("owner", &[ticket][..])).unwrap();
+    for _ in 0..40 {
+        send_frame(&mut slow, 4, &owner_of(1));
+        // When this is answered, the answers of the earlier rounds have reached the follower.
+        send_frame(&mut quick, 4, &owner_of(2));
+        read_frame(&mut quick);
+    }
     let kept = (0..40).filter(|_| read_frame(&mut slow).len() > 1 << 20).count();
     assert!((1..30).contains(&kept), "{kept} answers of 2 MB have waited for the client");
 }

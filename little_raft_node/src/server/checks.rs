@@ -13,12 +13,12 @@ use crate::state::transition::{
     CHECKS, Item, SessionCall, encoded_call, items, read_item, write_item,
 };
 use crate::wire::frames::{Frame, Kind, write_frame, write_value};
+use crate::wire::nesting::with_new_arguments;
 use crate::wire::reminder::Routine;
 use crate::wire::values::mark_postcard;
 use little_raft::ReplicaID;
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 /// A node that has not answered after this time is asked again.
@@ -49,7 +49,7 @@ impl Server {
             _ => (self.settings.check)(method, arguments),
         };
         // The types of users may panic at what they cannot read.
-        let reason = match catch_unwind(AssertUnwindSafe(check)) {
+        let reason = match with_new_arguments(check) {
             Ok(Ok(())) => return None,
             Ok(Err(NoResult::Method)) => not_yet_callable(method),
             Ok(Err(NoResult::Arguments(problem))) => other_arguments(method, &problem),

@@ -13,6 +13,7 @@ use crate::state::transition::{
 };
 use crate::wire::encoding::encode;
 use crate::wire::frames::{Ending, Query, refused};
+use crate::wire::nesting::with_new_arguments;
 use crate::wire::reminder::{REMIND_AFTER, Reminder};
 use crate::wire::survey::mix_bytes;
 use crate::wire::values::{for_older_client, mark_postcard};
@@ -347,7 +348,7 @@ impl<S: Service> Machine<S> {
         let query = || self.state.query(method, arguments, &mut result);
         // A previous leader may have been an older version, whose clock was ahead.
         let now = time(now.max(self.shared.now));
-        let called = at(now, || at_version(self.version, || catch_unwind(AssertUnwindSafe(query))));
+        let called = at(now, || at_version(self.version, || with_new_arguments(query)));
         let Ok(called) = called else { return refused(&format!("`{method}` panicked")) };
         match called {
             Ok(()) => result.into(),

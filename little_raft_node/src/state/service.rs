@@ -215,6 +215,7 @@ pub fn answer_bytes(arguments: &[u8], result: &[u8], reply: &mut Vec<u8>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::wire::values::pack;
     use std::collections::BTreeMap;
 
     /// Saves a state and loads it again.
@@ -252,6 +253,90 @@ mod tests {
     fn options_in_options_stay_apart() {
         let options = vec![None, Some(None), Some(Some(1))];
         assert_eq!(reload(&options, false), options);
+    }
+
+    /// Whether a value comes back the same: in a state, and as an argument.
+    fn travels<V: State + Serialize + DeserializeOwned>(value: V) -> [bool; 2] {
+        let mut saved = Vec::new();
+        value.capture()(&mut saved).unwrap();
+        let argument = pack(&value, |bytes| read_back::<V>(bytes));
+        [V::try_load(&mut saved.as_slice()).is_ok(), argument.is_ok()]
+    }
+
+    #[test]
+    fn a_field_may_tell_null_from_missing_as_in_json() {
+        #[derive(Clone, Default, Serialize, Deserialize)]
+        struct Patch {
+            #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "given")]
+            note: Option<Note>,
+        }
+        type Note = Option<String>;
+        fn given<'a, D: serde::Deserializer<'a>>(from: D) -> Result<Option<Note>, D::Error> {
+            Note::deserialize(from).map(Some)
+        }
+        for note in [None, Some(None), Some(Some("a".into()))] {
+            assert_eq!(travels(Patch { note }), [true; 2]);
+        }
+    }
+
+    #[test]
+    fn an_untagged_enum_that_comes_back_as_another_variant_is_noticed() {
+        #[derive(Clone, Serialize, Deserialize)]
+        struct Created {
+            id: u32,
+        }
+        #[derive(Clone, Serialize, Deserialize)]
+        struct Deleted {
+            id: u32,
+        }
+        #[derive(Clone, Serialize, Deserialize)]
+        struct Cents(u32);
+        #[derive(Clone, Serialize, Deserialize)]
+        #[serde(untagged)]
+        enum Event {
+            Created(Created),
+            Deleted(Deleted),
+            Small(u32),
+            Large(u64),
+            Price(Cents),
+        }
+        let same = vec![Event::Created(Created { id: 1 }), Event::Small(5), Event::Large(1 << 40)];
+        assert_eq!(travels(same), [true; 2]);
+        for changed in [Event::Deleted(Deleted { id: 1 }), Event::Large(5)] {
+            assert_eq!(travels(vec![changed]), [false; 2]);
+        }
+        // Text keeps this apart. A call uses it by itself, and a node uses it when the trial has failed.
+        assert_eq!(travels(vec![Event::Price(Cents(5))]), [false, true]);
+    }
+
+    #[test]
+    fn a_value_that_was_written_as_text_may_become_an_option() {
+        type Old = (u32, Option<Option<u8>>);
+        type New = (Option<u32>, Option<Option<u8>>);
+        let old: Old = (1, Some(None));
+        let mut saved = Vec::new();
+        old.capture()(&mut saved).unwrap();
+        assert_eq!(New::load(&mut saved.as_slice()).unwrap(), (Some(1), Some(None)));
+        let argument = pack(&old, |bytes| read_back::<Old>(bytes)).unwrap();
+        assert_eq!(decode::<New>(&argument), Ok((Some(1), Some(None))));
+    }
+
+    #[test]
+    fn a_struct_with_a_new_name_has_lost_no_field() {
+        #[derive(Clone, Default, Serialize, Deserialize)]
+        struct Job {
+            owner: u32,
+        }
+        #[derive(Clone, Default, Serialize, Deserialize)]
+        struct Task {
+            owner: u32,
+            #[serde(default)]
+            is_done: bool,
+        }
+        let mut saved = Vec::new();
+        Job::default().capture()(&mut saved).unwrap();
+        let problem = Task::try_load(&mut saved.as_slice()).unwrap_err();
+        assert_eq!(problem.to_string(), "it comes back changed");
     }
 
     #[test]

@@ -3,6 +3,7 @@
 pub(crate) mod connection;
 pub(crate) mod encoding;
 pub(crate) mod frames;
+pub(crate) mod nesting;
 pub(crate) mod network;
 pub(crate) mod reminder;
 pub(crate) mod status;

@@ -80,6 +80,7 @@ pub(crate) fn mix(a: u64, b: u64) -> u64 {
     (product as u64) ^ ((product >> 64) as u64)
 }
 
+#[inline]
 pub(crate) fn mix_bytes(bytes: &[u8]) -> u64 {
     let (words, rest) = bytes.as_chunks::<8>();
     let digest = words
@@ -105,6 +106,15 @@ impl<'a> Look<'a> {
         Ok(Look { depth, ..self })
     }
 
+    /// Lets the name of the type count. Nothing else may tell two variants of an `untagged` enum apart.
+    #[inline]
+    fn of_type(self, name: &str, survey: Survey) -> Survey {
+        if self.is_loose {
+            return survey;
+        }
+        Survey { digest: mix(survey.digest, mix_bytes(name.as_bytes())), ..survey }
+    }
+
     /// A variant holds something, even if its fields do not.
     fn variant(self, kind: u64, name: &'static str) -> Result<Parts<'a>, Error> {
         let parts = self.parts(kind, name)?;
@@ -115,7 +125,7 @@ impl<'a> Look<'a> {
         Ok(Parts {
             look: self.inside()?,
             entries: self.entries,
-            survey: Survey::new(kind).blank_if(true),
+            survey: self.of_type(name, Survey::new(kind).blank_if(true)),
             key: 0,
             name,
         })
@@ -170,7 +180,8 @@ impl Parts<'_> {
 macro_rules! numbers {
     ($($name:ident: $type:ty),*) => {$(
         fn $name(self, value: $type) -> Result<Survey, Error> {
-            Ok(Survey::new(mix(value as u64, 3)).blank_if(value as u64 == 0))
+            let survey = Survey::new(mix(value as u64, 3)).blank_if(value as u64 == 0);
+            Ok(self.of_type(stringify!($type), survey))
         }
     )*};
 }
@@ -209,11 +220,11 @@ impl<'a> ser::Serializer for Look<'a> {
 
     // So -0.0 and 0.0 are different, and NaN is equal to itself.
     fn serialize_f32(self, value: f32) -> Result<Survey, Error> {
-        self.serialize_u32(value.to_bits())
+        Ok(self.of_type("f32", self.serialize_u32(value.to_bits())?))
     }
 
     fn serialize_f64(self, value: f64) -> Result<Survey, Error> {
-        self.serialize_u64(value.to_bits())
+        Ok(self.of_type("f64", self.serialize_u64(value.to_bits())?))
     }
 
     fn serialize_str(self, value: &str) -> Result<Survey, Error> {
@@ -239,8 +250,8 @@ impl<'a> ser::Serializer for Look<'a> {
         Ok(Survey { is_none: true, is_blank: true, ..Survey::new(6) })
     }
 
-    fn serialize_unit_struct(self, _: &'static str) -> Result<Survey, Error> {
-        Ok(Survey::new(7).blank_if(true))
+    fn serialize_unit_struct(self, name: &'static str) -> Result<Survey, Error> {
+        Ok(self.of_type(name, Survey::new(7).blank_if(true)))
     }
 
     fn serialize_unit_variant(
@@ -250,9 +261,9 @@ impl<'a> ser::Serializer for Look<'a> {
     }
 
     fn serialize_newtype_struct<V: Serialize + ?Sized>(
-        self, _: &'static str, value: &V,
+        self, name: &'static str, value: &V,
     ) -> Result<Survey, Error> {
-        value.serialize(self.inside()?)
+        Ok(self.of_type(name, value.serialize(self.inside()?)?))
     }
 
     fn serialize_newtype_variant<V: Serialize + ?Sized>(
@@ -271,8 +282,8 @@ impl<'a> ser::Serializer for Look<'a> {
         self.parts(10, "")
     }
 
-    fn serialize_tuple_struct(self, _: &'static str, _: usize) -> Result<Parts<'a>, Error> {
-        self.parts(10, "")
+    fn serialize_tuple_struct(self, name: &'static str, _: usize) -> Result<Parts<'a>, Error> {
+        self.parts(10, name)
     }
 
     fn serialize_tuple_variant(

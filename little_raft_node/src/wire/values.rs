@@ -5,14 +5,16 @@
 //! promise that a type can read what it has written.
 
 use crate::wire::frames::{Ending, HEADER, MAX_FRAME};
+use crate::wire::nesting::{check_named, read_postcard};
 use crate::wire::survey::{Field, Survey, survey, survey_fields};
 use bytes::Bytes;
 use rmp_serde::config::BytesMode;
+use ron::extensions::Extensions;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 use std::fmt;
-use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 
 /// Arguments and results may be nested this deep. A type that contains itself could otherwise fill the stack.
 pub(crate) const MAX_DEPTH: usize = 128;
@@ -36,6 +38,14 @@ pub(crate) enum Format {
     Failed = 3,
 }
 
+/// The ways to write arguments and results, in the order in which they are tried. The first one writes bytes in one
+/// piece, which is fast. Some types cannot read that.
+const ATTEMPTS: [(Format, BytesMode); 3] = [
+    (Format::Named, BytesMode::ForceIterables),
+    (Format::Named, BytesMode::Normal),
+    (Format::Text, BytesMode::Normal),
+];
+
 fn message(error: impl ToString) -> String {
     error.to_string()
 }
@@ -56,40 +66,44 @@ fn write_named<V: Serialize + ?Sized>(
 pub(crate) fn pack<V: Serialize + ?Sized>(
     value: &V, read_back: impl Fn(&[u8]) -> Result<u64, String>,
 ) -> Result<Vec<u8>, String> {
-    pack_surveyed(value, survey(value, MAX_DEPTH)?, read_back)
-}
-
-/// Writes arguments whose types at the receiver are not known.
-pub(crate) fn pack_untyped<V: Serialize + ?Sized>(value: &V) -> Result<Vec<u8>, String> {
     let original = survey(value, MAX_DEPTH)?;
-    pack_surveyed(value, original, |_| Ok(original.digest))
-}
-
-fn pack_surveyed<V: Serialize + ?Sized>(
-    value: &V, original: Survey, read_back: impl Fn(&[u8]) -> Result<u64, String>,
-) -> Result<Vec<u8>, String> {
     let mut problem = None;
-    // The first mode writes bytes in one piece, which is fast. Some types cannot read that.
-    let named = [BytesMode::ForceIterables, BytesMode::Normal].map(|mode| (Format::Named, mode));
-    for (format, mode) in named.into_iter().chain([(Format::Text, BytesMode::Normal)]) {
-        if format == Format::Named && original.has_nested_none {
-            continue;
-        }
-        let mut bytes = Vec::with_capacity(USUAL_SIZE);
-        bytes.push(format as u8);
-        let written = match format {
-            Format::Text => {
-                ron::Options::default().to_io_writer(&mut bytes, value).map_err(message)
-            }
-            _ => write_named(value, mode, &mut bytes),
-        };
-        match written.and_then(|()| read_back(&bytes)) {
-            Ok(copy) if copy == original.digest => return Ok(bytes),
+    for (format, mode) in ATTEMPTS {
+        let written = write_value(value, format, mode);
+        match written.and_then(|bytes| Ok((read_back(&bytes)?, bytes))) {
+            Ok((copy, bytes)) if copy == original.digest => return Ok(bytes),
             Ok(_) => problem = problem.or(Some("it would arrive changed".to_string())),
             Err(error) => problem = problem.or(Some(error)),
         }
     }
     Err(problem.unwrap_or_default())
+}
+
+/// Writes arguments whose types at the receiver are not known.
+pub(crate) fn pack_untyped<V: Serialize + ?Sized>(value: &V) -> Result<Vec<u8>, String> {
+    let original = survey(value, MAX_DEPTH)?;
+    if original.has_nested_none {
+        return write_value(value, Format::Text, BytesMode::Normal);
+    }
+    pack(value, |_| Ok(original.digest))
+}
+
+fn write_value<V: Serialize + ?Sized>(
+    value: &V, format: Format, mode: BytesMode,
+) -> Result<Vec<u8>, String> {
+    let mut bytes = Vec::with_capacity(USUAL_SIZE);
+    bytes.push(format as u8);
+    match format {
+        Format::Text => ron::Options::default().to_io_writer(&mut bytes, value).map_err(message)?,
+        _ => write_named(value, mode, &mut bytes)?,
+    }
+    Ok(bytes)
+}
+
+/// Reads text. If that fails, a field may have become an `Option` since it was written.
+fn read_text<'a, V: Deserialize<'a>>(format: ron::Options, text: &'a [u8]) -> Result<V, String> {
+    let with_options = format.clone().with_default_extension(Extensions::IMPLICIT_SOME);
+    format.from_bytes(text).or_else(|_| with_options.from_bytes(text)).map_err(message)
 }
 
 /// Writes arguments as older versions of this library do.
@@ -153,18 +167,19 @@ pub(crate) fn for_older_client(reply: Bytes) -> Bytes {
 pub(crate) fn unpack<'a, V: Deserialize<'a>>(bytes: &'a [u8]) -> Result<V, String> {
     match bytes.split_first() {
         Some((&format, bytes)) if format == Format::Postcard as u8 => {
-            match postcard::take_from_bytes(bytes).map_err(message)? {
+            match read_postcard(bytes).map_err(message)? {
                 (value, []) => Ok(value),
                 _ => Err("something follows it".to_string()),
             }
         }
         Some((&format, bytes)) if format == Format::Named as u8 => {
+            check_named(bytes, MAX_DEPTH).map_err(message)?;
             let mut from = rmp_serde::Deserializer::from_read_ref(bytes).with_human_readable();
             from.set_max_depth(MAX_DEPTH);
             V::deserialize(&mut from).map_err(message)
         }
         Some((&format, bytes)) if format == Format::Text as u8 => {
-            ron::Options::default().from_bytes(bytes).map_err(message)
+            read_text(ron::Options::default(), bytes)
         }
         Some((&format, problem)) if format == Format::Failed as u8 => {
             Err(String::from_utf8_lossy(problem).into_owned())
@@ -225,7 +240,7 @@ impl Seal {
 
 /// Writes a state. `as_text` is for nodes with older versions of this library, and for states that cannot be
 /// loaded otherwise.
-pub(crate) fn write_state<S: Serialize>(
+pub(crate) fn write_state<S: Serialize + DeserializeOwned>(
     state: &S, as_text: bool, to: &mut dyn Write,
 ) -> io::Result<()> {
     let (survey, fields) =
@@ -233,17 +248,28 @@ pub(crate) fn write_state<S: Serialize>(
     let seal = Seal::new(survey, fields);
     // Most writes and reads are small.
     let mut to = BufWriter::with_capacity(1 << 16, to);
-    if as_text || survey.has_nested_none {
+    if as_text || (survey.has_nested_none && !is_same_as_named(state, &seal)) {
         text_format().to_io_writer(&mut to, state).map_err(io::Error::other)?;
         // Older versions take this for a comment.
         let seal = ron::to_string(&seal).map_err(io::Error::other)?;
         writeln!(to, "{SEAL_IN_TEXT}{seal}")?;
         return to.flush();
     }
-    to.write_all(&[NAMED_STATE])?;
-    write_named(state, BytesMode::Normal, &mut to).map_err(io::Error::other)?;
-    to.write_all(&postcard::to_stdvec(&seal).map_err(io::Error::other)?)?;
+    write_named_state(state, &seal, &mut to)?;
     to.flush()
+}
+
+fn write_named_state<S: Serialize>(state: &S, seal: &Seal, to: &mut impl Write) -> io::Result<()> {
+    to.write_all(&[NAMED_STATE])?;
+    write_named(state, BytesMode::Normal, to).map_err(io::Error::other)?;
+    to.write_all(&postcard::to_stdvec(seal).map_err(io::Error::other)?)
+}
+
+/// Types that are made for JSON keep `Some(None)` and `None` apart by themselves, and cannot be read from text.
+fn is_same_as_named<S: Serialize + DeserializeOwned>(state: &S, seal: &Seal) -> bool {
+    let mut saved = Vec::new();
+    write_named_state(state, seal, &mut saved).is_ok()
+        && read_state::<S>(&mut saved.as_slice(), true).is_ok()
 }
 
 /// The seal of a text is in its last line, after this.
@@ -284,6 +310,24 @@ impl fmt::Display for Changed {
 
 impl std::error::Error for Changed {}
 
+/// MessagePack is read a few bytes at a time. `BufReader` needs two function calls for each read, and this needs none.
+struct SmallReads<'a>(BufReader<&'a mut dyn Read>);
+
+impl Read for SmallReads<'_> {
+    #[inline(always)]
+    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
+        self.0.read(to)
+    }
+
+    #[inline(always)]
+    fn read_exact(&mut self, to: &mut [u8]) -> io::Result<()> {
+        let Some(bytes) = self.0.buffer().get(..to.len()) else { return self.0.read_exact(to) };
+        to.copy_from_slice(bytes);
+        self.0.consume(to.len());
+        Ok(())
+    }
+}
+
 /// Loads a state.
 ///
 /// # Errors
@@ -291,7 +335,7 @@ impl std::error::Error for Changed {}
 pub(crate) fn read_state<S: Serialize + DeserializeOwned>(
     from: &mut dyn Read, must_be_same: bool,
 ) -> io::Result<S> {
-    let mut from = BufReader::with_capacity(1 << 16, from);
+    let mut from = SmallReads(BufReader::with_capacity(1 << 16, from));
     let mut first = [0];
     from.read_exact(&mut first)?;
     let invalid = |problem: String| io::Error::new(io::ErrorKind::InvalidData, problem);
@@ -305,7 +349,7 @@ pub(crate) fn read_state<S: Serialize + DeserializeOwned>(
     } else {
         let mut text = String::from_utf8_lossy(&first).into_owned();
         from.read_to_string(&mut text)?;
-        let state = text_format().from_str(&text).map_err(|error| invalid(error.to_string()))?;
+        let state = read_text(text_format(), text.as_bytes()).map_err(invalid)?;
         let seal = text.rsplit_once(SEAL_IN_TEXT).and_then(|(_, seal)| ron::from_str(seal).ok());
         (state, seal)
     };
@@ -330,7 +374,13 @@ fn lost_fields<S: Serialize>(state: &S, written: &Seal) -> Result<Vec<String>, S
     // Usually the first entries of each list show that nothing is lost.
     for entries in [100, usize::MAX] {
         let (_, fields) = survey_fields(state, MAX_STATE_DEPTH, entries)?;
-        lost.retain(|(name, field)| !fields.contains(&(name.as_str(), field.as_str())));
+        for (name, field) in &fields {
+            // A struct with a new name may be one that has gone.
+            let is_new = written.fields.iter().all(|(old, _)| old != name);
+            let has_gone = |old: &str| fields.iter().all(|(present, _)| *present != old);
+            let is_same = |old: &str| old == *name || (is_new && has_gone(old));
+            lost.retain(|(old, old_field)| !(old_field == field && is_same(old)));
+        }
         if lost.is_empty() {
             break;
         }
