@@ -13,7 +13,7 @@ use crate::store::{ROOT, Store};
 use aws_lc_rs::{digest, hmac, pbkdf2};
 use hyper::HeaderMap;
 use hyper::header::{AUTHORIZATION, HeaderName};
-use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
+use percent_encoding::{CONTROLS, percent_decode_str, utf8_percent_encode};
 use std::num::NonZeroU32;
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
@@ -25,8 +25,6 @@ const NOT_ENABLED: &str = "etcdserver: authentication is not enabled";
 /// How often a password is hashed, so that guessing takes long.
 const ROUNDS: NonZeroU32 = NonZeroU32::new(100_000).unwrap();
 const SALT_BYTES: usize = 16;
-/// What is escaped in the name in a token, beside all that is not ASCII.
-const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
 
 fn hexadecimal(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
@@ -71,7 +69,7 @@ async fn with_hash(mut user: User) -> Result<User, Status> {
 fn token_of(user: &UserRecord) -> String {
     let key = hmac::Key::new(hmac::HMAC_SHA256, user.password.as_bytes());
     // A header holds only ASCII.
-    let name = utf8_percent_encode(&user.name, ESCAPED);
+    let name = utf8_percent_encode(&user.name, CONTROLS);
     format!("{name}.{}", hexadecimal(hmac::sign(&key, user.name.as_bytes()).as_ref()))
 }
 
@@ -83,10 +81,11 @@ fn is_equal(one: &str, other: &str) -> bool {
 /// The user whose token this is.
 fn user_of(store: &Store, token: &str) -> Option<Caller> {
     let (name, _) = token.rsplit_once('.')?;
-    let name = percent_decode_str(name).decode_utf8().ok()?;
-    let user = store.access().users.get(name.as_ref())?;
+    let users = &store.access().users;
+    let user =
+        users.get(name).or_else(|| users.get(&*percent_decode_str(name).decode_utf8_lossy()))?;
     let is_right = !user.password.is_empty() && is_equal(&token_of(user), token);
-    is_right.then(|| Caller::User(name.to_string()))
+    is_right.then(|| Caller::User(user.name.clone()))
 }
 
 impl Server {

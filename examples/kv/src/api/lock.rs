@@ -178,15 +178,16 @@ impl Server {
         tokio::spawn(async move {
             loop {
                 sleep(Duration::from_secs(OWN_TTL as u64 / 4)).await;
-                let is_unlocked = server.database.read().await.is_ok_and(|store| {
-                    store.lease(id).is_none_or(|(lease, _)| lease.keys.is_empty())
-                });
                 let is_connected = connection.as_ref().is_some_and(ClientConnection::is_open);
-                if is_unlocked || !is_connected || !server.database.is_running() {
+                if !is_connected || !server.database.is_running() {
                     return;
                 }
-                // If this fails, the lease has time for two more attempts.
-                let _ = server.keep_alive(caller.clone(), LeaseId { id }).await;
+                // If something fails, the lease has time for two more attempts.
+                let Ok(store) = server.database.read().await else { continue };
+                let Some((lease, _)) = store.lease(id) else { return };
+                if !lease.keys.is_empty() {
+                    let _ = server.keep_alive(caller.clone(), LeaseId { id }).await;
+                }
             }
         });
         Ok(id)

@@ -211,7 +211,15 @@ impl Store {
 
     /// Checks that the caller may write all keys that a lease has.
     fn check_lease(&self, caller: Option<&Caller>, id: i64) -> Result<(), Refusal> {
-        for key in self.leases.get(id).into_iter().flat_map(|lease| &lease.keys) {
+        let Some(Lease { keys, .. }) = self.leases.get(id) else { return Ok(()) };
+        // Usually one permission covers all of them.
+        if let Some((first, last)) = keys.get_min().zip(keys.get_max()) {
+            let end = [&last[..], &[0]].concat();
+            if self.access.check_keys(caller, Span::new(first, &end), Type::Write).is_ok() {
+                return Ok(());
+            }
+        }
+        for key in keys {
             self.access.check_keys(caller, Span::new(key, &[]), Type::Write)?;
         }
         Ok(())
