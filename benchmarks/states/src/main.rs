@@ -17,8 +17,7 @@ const USAGE: &str = "\
 Usage: cargo run --release -p states -- formats [COUNT …]
        cargo run --release -p states -- pauses [--jobs N] [--seconds N]
 
-formats  saves and loads states with so many jobs, by default 100,000, a million and ten million. `text` is the
-         format for states that MessagePack cannot hold.
+formats  saves and loads a list and a map with so many jobs, by default 100,000, a million and ten million.
 pauses   writes to three nodes while their state grows to so many jobs, by default 1.5 million, and for a minute
          after that. Shows how long calls wait at most.
 ";
@@ -66,7 +65,8 @@ fn main() -> Result<()> {
     let texts: Vec<&str> = arguments.iter().map(String::as_str).collect();
     match texts.as_slice() {
         ["node", ..] => serve_with::<Jobs>(&arguments[1..])?,
-        ["load", path] => load(Path::new(path))?,
+        ["load", "list", path] => load::<Vec<Job>>(Path::new(path))?,
+        ["load", "map", path] => load::<Jobs>(Path::new(path))?,
         ["formats"] => formats(&[100_000, 1_000_000, 10_000_000])?,
         ["formats", counts @ ..] => {
             let counts: std::result::Result<Vec<u64>, _> =
@@ -93,45 +93,53 @@ fn seconds(run: impl FnOnce() -> io::Result<()>) -> io::Result<f64> {
 }
 
 fn formats(counts: &[u64]) -> Result<()> {
-    println!("      jobs  format       clone    save  trial    size    load  memory to load");
+    println!("      jobs         clone     save    trial     size      load   memory");
     for count in counts {
-        let mut jobs = Jobs::default();
-        jobs.add((0..*count).map(job).collect());
-        let folder = tempfile::tempdir()?;
-        for format in ["names", "text"] {
-            let path = folder.path().join(format);
-            let began = Instant::now();
-            let capture = if format == "text" { jobs.capture_as_text() } else { jobs.capture() };
-            let clone = began.elapsed().as_secs_f64();
-            let save = seconds(|| {
-                let mut to = BufWriter::with_capacity(1 << 20, File::create(&path)?);
-                capture(&mut to)?;
-                to.into_inner()?.sync_all()
-            })?;
-            let open = || io::Result::Ok(BufReader::with_capacity(1 << 20, File::open(&path)?));
-            let trial = seconds(|| Jobs::try_load(&mut open()?))?;
-            let loaded = Command::new(env::current_exe()?).arg("load").arg(&path).output()?;
-            let loaded = String::from_utf8(loaded.stdout)?;
-            let size = fs::metadata(&path)?.len() / 1_000_000;
-            println!(
-                "{count:10}  {format:8} {clone:7.2} s {save:5.2} s {trial:4.2} s {size:4} MB  {loaded}"
-            );
-        }
+        let list: Vec<Job> = (0..*count).map(job).collect();
+        println!("{count:10} list {}", measure("list", &list)?);
+        let mut map = Jobs::default();
+        map.add(list);
+        println!("{count:10} map  {}", measure("map", &map)?);
     }
     Ok(())
 }
 
+/// Saves a state, tries the file, and has another process load it. Returns the figures.
+fn measure<S: State>(kind: &str, state: &S) -> Result<String> {
+    let folder = tempfile::tempdir()?;
+    let path = folder.path().join(kind);
+    let began = Instant::now();
+    let capture = state.capture();
+    let clone = began.elapsed().as_secs_f64();
+    let save = seconds(|| {
+        let mut to = BufWriter::with_capacity(1 << 20, File::create(&path)?);
+        capture(&mut to)?;
+        to.into_inner()?.sync_all()
+    })?;
+    #[cfg(not(feature = "earlier"))]
+    let trial = seconds(|| S::try_load(&mut open(&path)?))?;
+    #[cfg(feature = "earlier")]
+    let trial = 0.0;
+    let loaded = Command::new(env::current_exe()?).args(["load", kind]).arg(&path).output()?;
+    let loaded = String::from_utf8(loaded.stdout)?;
+    let size = fs::metadata(&path)?.len() / 1_000_000;
+    Ok(format!("{clone:6.3} s {save:6.3} s {trial:6.3} s {size:5} MB  {loaded}"))
+}
+
+fn open(path: &Path) -> io::Result<BufReader<File>> {
+    Ok(BufReader::with_capacity(1 << 20, File::open(path)?))
+}
+
 /// Loads a state in a process of its own, and shows how much memory that took at most.
-fn load(path: &Path) -> Result<()> {
+fn load<S: State>(path: &Path) -> Result<()> {
     let took = seconds(|| {
-        let jobs = Jobs::load(&mut BufReader::with_capacity(1 << 20, File::open(path)?))?;
-        std::mem::forget(jobs);
+        std::mem::forget(S::load(&mut open(path)?)?);
         Ok(())
     })?;
     let status = fs::read_to_string("/proc/self/status")?;
     let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap_or_default();
     let peak: u64 = peak.trim().trim_end_matches(" kB").parse()?;
-    print!("{took:.2} s {:5} MB", peak / 1000);
+    print!("{took:6.3} s {:5} MB", peak / 1000);
     Ok(())
 }
 
