@@ -14,7 +14,6 @@ use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::path::Path;
-use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -122,7 +121,7 @@ impl Cluster {
         let mut result = ClusterStatus::default();
         let mut asked = BTreeSet::new();
         let mut underway = 0;
-        let (sender, answers) = mpsc::channel();
+        let (sender, answers) = crossbeam_channel::unbounded();
         let mut next = self.addresses.clone();
         loop {
             for address in next.drain(..) {

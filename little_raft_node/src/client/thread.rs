@@ -4,11 +4,11 @@ use super::call::{CallError, Slot};
 use super::state::Shared;
 use crate::wire::connection::Connection;
 use crate::wire::tls::Tls;
+use crossbeam_channel::{Receiver, Sender, unbounded};
 use mio::{Events, Poll, Registry, Token, Waker};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io::{self, ErrorKind};
 use std::mem::replace;
-use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -65,7 +65,7 @@ fn start() -> io::Result<ClientThread> {
     let poll = Poll::new()?;
     let registry = poll.registry().try_clone()?;
     let waker = Waker::new(&registry, WAKER)?;
-    let (sender, clients) = channel();
+    let (sender, clients) = unbounded();
     thread::Builder::new().spawn(move || run(poll, &clients))?;
     Ok(ClientThread { registry, waker, clients: sender })
 }

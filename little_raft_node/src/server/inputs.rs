@@ -3,12 +3,12 @@
 use crate::state::tasks::{Origin, Report};
 use crate::state::transition::{SnapshotFile, Transition};
 use crate::wire::transport::Arrival;
+use crossbeam_channel::Sender;
 use little_raft::{Message, ReplicaID, Snapshot};
 use mio::Waker;
 use std::io;
 use std::net::TcpStream;
 use std::sync::Arc;
-use std::sync::mpsc::Sender;
 
 /// A message to the loop.
 #[derive(Debug)]

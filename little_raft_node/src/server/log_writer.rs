@@ -3,10 +3,10 @@
 use crate::server::inputs::{Input, Inputs};
 use crate::state::metrics::Metrics;
 use crate::state::transition::{SnapshotFile, Transition};
+use crossbeam_channel::{Sender, unbounded};
 use little_raft::{Change, Storage};
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::mpsc::{Sender, channel};
 use std::thread::{self, JoinHandle};
 use std::time::Instant;
 
@@ -25,7 +25,7 @@ impl LogWriter {
     pub(crate) fn start(
         mut storage: NodeStorage, metrics: Metrics, inputs: Inputs,
     ) -> io::Result<LogWriter> {
-        let (sender, changes) = channel();
+        let (sender, changes) = unbounded();
         let run = move || {
             for change in changes {
                 let started = Instant::now();

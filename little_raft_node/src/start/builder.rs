@@ -24,6 +24,7 @@ use crate::wire::network::Network;
 use crate::wire::status::NodeStatus;
 use crate::wire::tls::Tls;
 use crate::wire::transport::{Arrivals, Transport};
+use crossbeam_channel::unbounded;
 use little_raft::{Change, LogId, Membership, ReplicaID, Term};
 use little_raft_disk::DiskStorage;
 use std::any::Any;
@@ -32,7 +33,6 @@ use std::io::{self, ErrorKind};
 use std::marker::PhantomData;
 use std::net::ToSocketAddrs;
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::channel;
 use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant, SystemTime};
@@ -206,7 +206,7 @@ impl<S: Service> NodeBuilder<S> {
         }
         let folder = Folder::open::<S>(&settings, self.backup.as_deref())?;
         let mut network = listen(&settings, address)?;
-        let (sender, receiver) = channel();
+        let (sender, receiver) = unbounded();
         let inputs = Inputs::new(sender, network.waker()?);
         if let Some(mut transport) = self.transport {
             let arrivals = inputs.clone();
@@ -234,7 +234,7 @@ impl<S: Service> NodeBuilder<S> {
             progress,
             report,
         )?;
-        let (sender, first_event) = channel();
+        let (sender, first_event) = unbounded();
         let ended = sender.clone();
         if let Some(snapshot) = raft.take_restore() {
             let _ = applier.send(Task::Restore(snapshot));

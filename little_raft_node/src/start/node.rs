@@ -8,12 +8,12 @@ use crate::state::service::Service;
 use crate::state::snapshots::Snapshots;
 use crate::state::tasks::Task;
 use crate::wire::status::NodeStatus;
+use crossbeam_channel::{Sender, unbounded};
 use std::any::Any;
 use std::io::{self, Write};
 use std::marker::PhantomData;
 use std::ops::ControlFlow;
 use std::path::Path;
-use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 
@@ -60,7 +60,7 @@ impl<S: Service> Node<S> {
         &self, look: impl FnOnce(&S) -> R + Send + 'static,
     ) -> io::Result<R> {
         self.check_running()?;
-        let (sender, receiver) = channel();
+        let (sender, receiver) = unbounded();
         let look = move |state: &dyn Any| {
             if let Some(state) = state.downcast_ref::<S>() {
                 let _ = sender.send(look(state));
@@ -121,7 +121,7 @@ impl<S: Service> Node<S> {
     /// If the node has stopped, or something cannot be written.
     pub fn write_backup(&self, to: &mut dyn Write) -> io::Result<()> {
         self.check_running()?;
-        let (sender, receiver) = channel();
+        let (sender, receiver) = unbounded();
         let name = format!("{:016x}.backup", rand::random::<u64>());
         let done = Box::new(move |result| drop(sender.send(result)));
         let _ = self.applier.send(Task::Backup { name: name.clone(), done });

@@ -15,13 +15,13 @@ use crate::state::transition::Transition;
 use crate::wire::frames::{Ending, Kind, Query, refused, write_frame};
 use crate::wire::reminder::Routine;
 use crate::wire::values::{for_older_client, mark_postcard, within_frame};
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
 use foldhash::HashMap;
 use little_raft::Index;
 use std::any::Any;
 use std::io;
 use std::mem::{replace, take};
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::{Duration, Instant};
 
 /// Replies are handed over when they are this long together, or when there is nothing else to do.
@@ -66,7 +66,7 @@ impl<S: Service> Applier<S> {
         snapshots: Snapshots, has_second_copy: bool, metrics: Metrics, unread: Unread,
         progress: Progress, report: Reporter,
     ) -> io::Result<Sender<Task>> {
-        let (sender, tasks) = channel();
+        let (sender, tasks) = unbounded();
         let saver = Saver::new(snapshots.clone(), metrics.clone(), report.clone());
         let run = move || {
             let Ok(mut machine) = catch_unwind(Machine::<S>::new) else {
@@ -289,7 +289,7 @@ impl<S: Service> Applier<S> {
         if !self.replies.is_empty() {
             let replies = take(&mut self.replies);
             if self.replies_size > LARGE_REPLIES {
-                let (sender, is_taken) = channel();
+                let (sender, is_taken) = unbounded();
                 (self.report)(Report::Replies { replies, taken: Some(sender) });
                 // Nothing is ever sent: this ends when the node drops the sender. Then it is known which clients do
                 // not read their answers.

@@ -196,7 +196,9 @@ impl<S: Service> Machine<S> {
                 directory.abilities.extend(abilities.into_iter().map(str::to_string));
                 let version = usable_version::<S>(directory)?;
                 if replace(&mut self.version, version) != version {
-                    log::info!("the cluster follows version {version} of the rules from now on");
+                    log::info!(
+                        "the cluster follows version {version} of the rules since place {index} of the log"
+                    );
                 }
             }
         }

@@ -7,8 +7,8 @@ use crate::state::service::Service;
 use crate::state::snapshots::Snapshots;
 use crate::state::tasks::{BackupDone, Report, Reporter};
 use crate::state::transition::SnapshotFile;
+use crossbeam_channel::{Receiver, Sender, unbounded};
 use little_raft::{LogId, Snapshot};
-use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
 /// The log may grow by this many bytes, or by the size of the latest snapshot if that is more, before
@@ -71,7 +71,7 @@ pub(crate) struct Saver {
 
 impl Saver {
     pub(crate) fn new(snapshots: Snapshots, metrics: Metrics, report: Reporter) -> Saver {
-        let (ended_sender, ended) = channel();
+        let (ended_sender, ended) = unbounded();
         let mut saver = Saver {
             snapshots,
             metrics,
@@ -230,7 +230,7 @@ impl Saver {
             }
         };
         // The thread gets the purpose when it runs. If it cannot be started, whoever waits must learn that.
-        let (sender, receiver) = channel();
+        let (sender, receiver) = unbounded();
         match (spawn("saver", move || receiver.recv().map(run)), purpose) {
             (Ok(_), purpose) => _ = sender.send(purpose),
             (Err(error), Purpose::Backup { done, .. }) => done(Err(error)),
@@ -296,7 +296,7 @@ mod tests {
 
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("snapshots");
-        let (reports, reported) = channel();
+        let (reports, reported) = unbounded();
         let report: Reporter = Arc::new(move |report| reports.send(report).unwrap());
         let mut saver = Saver::new(Snapshots::open(path.clone()).unwrap(), Metrics::new(1), report);
         let write = |saver: &mut Saver| {

@@ -302,11 +302,10 @@ mod tests {
         }
         let same = vec![Event::Created(Created { id: 1 }), Event::Small(5), Event::Large(1 << 40)];
         assert_eq!(travels(same), [true; 2]);
-        for changed in [Event::Deleted(Deleted { id: 1 }), Event::Large(5)] {
+        for changed in [Event::Deleted(Deleted { id: 1 }), Event::Large(5), Event::Price(Cents(5))]
+        {
             assert_eq!(travels(vec![changed]), [false; 2]);
         }
-        // Text keeps this apart. A call uses it by itself, and a node uses it when the trial has failed.
-        assert_eq!(travels(vec![Event::Price(Cents(5))]), [false, true]);
     }
 
     #[test]

@@ -4,13 +4,13 @@ use crate::state::limits::Underway;
 use crate::state::results::Opinion;
 use crate::state::transition::{Directory, SnapshotFile, Transition};
 use bytes::Bytes;
+use crossbeam_channel::Sender;
 use foldhash::HashMap;
 use little_raft::{LogId, Snapshot};
 use std::any::Any;
 use std::io;
 use std::ops::ControlFlow;
 use std::sync::Arc;
-use std::sync::mpsc::Sender;
 use std::time::Instant;
 
 /// Where a request came from: a connection, and the tag that the reply must carry.
