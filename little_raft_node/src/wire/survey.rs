@@ -2,7 +2,7 @@
 //! have, and whether MessagePack would change something.
 
 use serde::de::value::Error;
-use serde::ser::{self, Serialize};
+use serde::ser::{self, Serialize, SerializeMap, SerializeSeq};
 use std::cell::RefCell;
 
 /// A struct or a variant, and one of its fields.
@@ -42,7 +42,8 @@ pub(crate) fn meaning<V: Serialize + ?Sized>(value: &V, depth: usize) -> u64 {
     value.serialize(look).map_or(0, |survey| survey.digest)
 }
 
-/// The same as [`survey`], with the fields of all structs. Looks at no more than `entries` of each list and map.
+/// The same as [`survey`], with the fields of all structs. Of most lists and maps, it looks only at the first
+/// `entries`.
 pub(crate) fn survey_fields<V: Serialize + ?Sized>(
     value: &V, depth: usize, entries: usize,
 ) -> Result<(Survey, Vec<Field>), String> {
@@ -66,8 +67,6 @@ struct Look<'a> {
 /// A value that has others in it.
 struct Parts<'a> {
     look: Look<'a>,
-    /// How many more entries to look at.
-    entries: usize,
     survey: Survey,
     /// The digest of the latest key of a map.
     key: u64,
@@ -124,7 +123,6 @@ impl<'a> Look<'a> {
     fn parts(self, kind: u64, name: &'static str) -> Result<Parts<'a>, Error> {
         Ok(Parts {
             look: self.inside()?,
-            entries: self.entries,
             survey: self.of_type(name, Survey::new(kind).blank_if(true)),
             key: 0,
             name,
@@ -296,6 +294,24 @@ impl<'a> ser::Serializer for Look<'a> {
         self.parts(MAP, "")
     }
 
+    fn collect_seq<I: IntoIterator<Item: Serialize>>(self, list: I) -> Result<Survey, Error> {
+        let mut parts = self.serialize_seq(None)?;
+        for entry in list.into_iter().take(self.entries) {
+            parts.serialize_element(&entry)?;
+        }
+        Ok(parts.survey)
+    }
+
+    fn collect_map<K: Serialize, V: Serialize, I: IntoIterator<Item = (K, V)>>(
+        self, map: I,
+    ) -> Result<Survey, Error> {
+        let mut parts = self.serialize_map(None)?;
+        for (key, value) in map.into_iter().take(self.entries) {
+            parts.serialize_entry(&key, &value)?;
+        }
+        Ok(parts.survey)
+    }
+
     fn serialize_struct(self, name: &'static str, _: usize) -> Result<Parts<'a>, Error> {
         // With `#[serde(flatten)]`, another version may write a map.
         self.parts(if self.is_loose { MAP } else { 13 }, name)
@@ -308,15 +324,11 @@ impl<'a> ser::Serializer for Look<'a> {
     }
 }
 
-impl ser::SerializeSeq for Parts<'_> {
+impl SerializeSeq for Parts<'_> {
     type Ok = Survey;
     type Error = Error;
 
     fn serialize_element<V: Serialize + ?Sized>(&mut self, value: &V) -> Result<(), Error> {
-        if self.entries == 0 {
-            return Ok(());
-        }
-        self.entries -= 1;
         let entry = self.look_at(value)?;
         self.survey.digest = self.survey.digest.wrapping_add(mix(entry.digest, 2));
         self.survey.is_blank = false;
@@ -328,23 +340,16 @@ impl ser::SerializeSeq for Parts<'_> {
     }
 }
 
-impl ser::SerializeMap for Parts<'_> {
+impl SerializeMap for Parts<'_> {
     type Ok = Survey;
     type Error = Error;
 
     fn serialize_key<V: Serialize + ?Sized>(&mut self, key: &V) -> Result<(), Error> {
-        if self.entries == 0 {
-            return Ok(());
-        }
         self.key = self.look_at(key)?.digest;
         Ok(())
     }
 
     fn serialize_value<V: Serialize + ?Sized>(&mut self, value: &V) -> Result<(), Error> {
-        if self.entries == 0 {
-            return Ok(());
-        }
-        self.entries -= 1;
         let value = self.look_at(value)?;
         self.in_any_order(self.key, value);
         Ok(())

@@ -6,6 +6,7 @@
 
 use crate::wire::frames::{Ending, HEADER, MAX_FRAME};
 use crate::wire::nesting::{check_named, read_postcard};
+use crate::wire::shortcut::read_named;
 use crate::wire::survey::{Field, Survey, survey, survey_fields};
 use bytes::Bytes;
 use rmp_serde::config::BytesMode;
@@ -14,7 +15,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 use std::fmt;
-use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
+use std::io::{self, BufReader, BufWriter, Read, Write};
 
 /// Arguments and results may be nested this deep. A type that contains itself could otherwise fill the stack.
 pub(crate) const MAX_DEPTH: usize = 128;
@@ -310,24 +311,6 @@ impl fmt::Display for Changed {
 
 impl std::error::Error for Changed {}
 
-/// MessagePack is read a few bytes at a time. `BufReader` needs two function calls for each read, and this needs none.
-struct SmallReads<'a>(BufReader<&'a mut dyn Read>);
-
-impl Read for SmallReads<'_> {
-    #[inline(always)]
-    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
-        self.0.read(to)
-    }
-
-    #[inline(always)]
-    fn read_exact(&mut self, to: &mut [u8]) -> io::Result<()> {
-        let Some(bytes) = self.0.buffer().get(..to.len()) else { return self.0.read_exact(to) };
-        to.copy_from_slice(bytes);
-        self.0.consume(to.len());
-        Ok(())
-    }
-}
-
 /// Loads a state.
 ///
 /// # Errors
@@ -335,16 +318,14 @@ impl Read for SmallReads<'_> {
 pub(crate) fn read_state<S: Serialize + DeserializeOwned>(
     from: &mut dyn Read, must_be_same: bool,
 ) -> io::Result<S> {
-    let mut from = SmallReads(BufReader::with_capacity(1 << 16, from));
+    let mut from = BufReader::with_capacity(1 << 16, from);
     let mut first = [0];
     from.read_exact(&mut first)?;
     let invalid = |problem: String| io::Error::new(io::ErrorKind::InvalidData, problem);
     let (state, seal) = if first == [NAMED_STATE] {
-        let mut named = rmp_serde::Deserializer::new(from).with_human_readable();
-        named.set_max_depth(usize::MAX);
-        let state = S::deserialize(&mut named).map_err(|error| invalid(error.to_string()))?;
+        let (state, mut rest) = read_named(from).map_err(|error| invalid(error.to_string()))?;
         let mut seal = Vec::new();
-        named.into_inner().read_to_end(&mut seal)?;
+        rest.read_to_end(&mut seal)?;
         (state, postcard::from_bytes::<Seal>(&seal).ok())
     } else {
         let mut text = String::from_utf8_lossy(&first).into_owned();
