@@ -23,6 +23,7 @@ use rand::{RngExt, SeedableRng};
 use reached::Reached;
 use serde::Serialize;
 use std::fmt;
+use std::io::{self, Write};
 use std::marker::PhantomData;
 use std::mem::take;
 use std::num::NonZero;
@@ -300,6 +301,8 @@ fn run_seeds(
     let total = total.into_inner().unwrap_or_else(PoisonError::into_inner);
     // Tests show this with `--nocapture`, or if they fail.
     println!("{}", total.table(service));
+    // They always show this. `eprintln` would be hidden as well.
+    let _ = io::stderr().write_all(total.warnings(service).as_bytes());
     Ok(total)
 }
 

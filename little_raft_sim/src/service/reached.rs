@@ -10,6 +10,8 @@ use std::mem::{replace, take};
 /// A method that has not changed the state in so many calls probably never will. With fewer, the right
 /// arguments may only not have come yet.
 const ENOUGH_CALLS: u64 = 2_000;
+/// A method needs examples if no more than one in so many of its calls changes the state.
+const SELDOM: u64 = 50;
 /// How many calls are shown that have changed nothing.
 const SHOWN_CALLS: usize = 3;
 
@@ -122,6 +124,24 @@ impl Reached {
         table
     }
 
+    /// A warning for each method without examples that has seldom changed the state.
+    pub(crate) fn warnings(&self, service: &dyn AnyService) -> String {
+        let mut warnings = String::new();
+        for method in service.methods().all() {
+            let name = method.name;
+            let Some(Uses { calls, changes, .. }) = self.methods.get(name) else { continue };
+            let is_seldom = *calls >= ENOUGH_CALLS && (1..=calls / SELDOM).contains(changes);
+            if is_seldom && method.needs_example() {
+                let service = service.name();
+                warnings += &format!(
+                    "warning: `{service}::{name}` has changed the state in only {changes} of {calls} calls, so this \
+                     test may miss some of its rules. Give it arguments that work: `.example(\"{name}\", …)`\n"
+                );
+            }
+        }
+        warnings
+    }
+
     /// Says so if a method was never able to change the state.
     pub(crate) fn problem(&self, service: &dyn AnyService) -> Option<String> {
         if !self.is_visible {
@@ -174,4 +194,38 @@ fn preparation_advice(method: &Method, methods: &AllMethods) -> String {
         "`{name}` {reason}, so other calls must prepare the state that it needs. Give examples for those\n\
          methods too, with values that fit together. {hint}"
     )
+}
+
+#[cfg(test)]
+#[allow(unreachable_pub)] // Only public methods can be called over the network.
+mod tests {
+    use super::*;
+    use crate::service::Check;
+    use little_raft_node::replicated;
+    use serde::{Deserialize, Serialize};
+
+    #[derive(Clone, Default, Serialize, Deserialize)]
+    struct Auction {
+        price: u64,
+    }
+
+    #[replicated]
+    impl Auction {
+        pub fn bid(&mut self, price: u64) {
+            self.price = self.price.max(price);
+        }
+    }
+
+    #[test]
+    fn a_method_that_seldom_changes_the_state_needs_an_example() {
+        let warnings = |changes, check: Check<Auction>| {
+            let mut reached = Reached::default();
+            reached.methods.insert("bid", Uses { calls: 10_000, changes, ..Uses::default() });
+            reached.warnings(&check)
+        };
+        let warning = warnings(100, Check::new());
+        assert!(warning.contains("`Auction::bid` has changed the state in only 100 of 10000"));
+        assert_eq!(warnings(1_000, Check::new()), "");
+        assert_eq!(warnings(100, Check::new().example("bid", (7_u64,))), "");
+    }
 }
