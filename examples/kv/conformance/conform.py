@@ -88,6 +88,8 @@ class Names:
         if isinstance(value, list):
             value = sorted(value) if field == "keys" else value
             shown = [self.readable(v, field, message, over_http) for v in value]
+            if field == "members":  # A cluster has any number of them, and each must look like etcd's.
+                return [member for place, member in enumerate(shown) if member not in shown[:place]]
             return [f"{len(shown)} times", shown[0]] if len(shown) > 9 and shown.count(shown[0]) == len(shown) else shown
         if isinstance(value, bytes):
             return self.from_bytes(value)

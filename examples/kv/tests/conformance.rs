@@ -7,11 +7,11 @@ use common::processes::Processes;
 use std::path::PathBuf;
 use tokio::process::Command;
 
-/// Plays these scenarios at a node. None if that is not possible here.
-async fn play(address: &str, scenarios: &[&str]) -> Option<(bool, String)> {
+/// Plays all scenarios at a node. None if that is not possible here.
+async fn play(address: &str) -> Option<(bool, String)> {
     let script = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("conformance/run.sh");
     let mut command = Command::new("bash");
-    command.arg(script).args(["check", "--endpoint", address]).args(scenarios);
+    command.arg(script).args(["check", "--endpoint", address]);
     let output = command.output().await.ok()?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     if !text.contains(" passed, ") {
@@ -23,30 +23,12 @@ async fn play(address: &str, scenarios: &[&str]) -> Option<(bool, String)> {
 
 #[tokio::test]
 async fn the_answers_are_those_of_etcd() {
-    // The list of members has been recorded from a single node.
-    let single = Processes::start(1, "").await;
-    let Some((is_same, text)) = play(&single.http[0], &["09-cluster"]).await else { return };
-    assert!(is_same, "{text}");
-
     let mut cluster = Processes::start(3, "").await;
-    let asked = cluster.http[0].clone();
-    const OTHERS: [&str; 10] = [
-        "01-revisions",
-        "02-range",
-        "03-put-delete",
-        "04-txn",
-        "05-lease",
-        "06-watch",
-        "07-compaction",
-        "08-lock-election",
-        "10-gateway",
-        "11-auth",
-    ];
-    let (is_same, text) = play(&asked, &OTHERS).await.expect("it was possible before");
+    let Some((is_same, text)) = play(&cluster.http[0]).await else { return };
     assert!(is_same, "{text}");
     // The same with one node less. The first writes may find no leader, so they are not compared.
     cluster.kill(2);
     cluster.wait_until_writable(0).await;
-    let (is_same, text) = play(&asked, &OTHERS).await.expect("it was possible before");
+    let (is_same, text) = play(&cluster.http[0]).await.expect("it was possible before");
     assert!(is_same, "{text}");
 }
