@@ -4,7 +4,7 @@
 
 mod support;
 
-use little_raft_node::{CallError, Node, replicated};
+use little_raft_node::{CallError, Connect, Node, replicated};
 use little_raft_sim::free_address;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -282,4 +282,48 @@ fn a_node_that_cannot_load_the_state_gets_no_vote() {
     assert!(refused.contains("node 2 is getting the data"), "{refused}");
     assert_eq!(node.status().voters(), [1]);
     drop(new);
+}
+
+/// A list in which each link contains the next one.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Chain(Option<Box<Chain>>);
+
+#[replicated]
+impl Chain {
+    pub fn add_links(&mut self, count: u32) {
+        for _ in 0..count {
+            self.0 = Some(Box::new(Chain(self.0.take())));
+        }
+    }
+
+    pub fn fill_log(&mut self, _bytes: &[u8]) {}
+}
+
+impl Drop for Chain {
+    fn drop(&mut self) {
+        while let Some(mut next) = self.0.take() {
+            self.0 = next.0.take();
+        }
+    }
+}
+
+#[test]
+fn a_state_that_grows_deeper_and_deeper_does_not_end_the_process() {
+    let folder = tempfile::tempdir().unwrap();
+    let node = Node::<Chain>::open(folder.path()).member(1, [(1, free_address())]).start().unwrap();
+    let chain = node.client().with_timeout(Duration::from_secs(60));
+    let fill_log = || {
+        for _ in 0..30 {
+            chain.fill_log(&vec![0; 1 << 20]).wait().unwrap();
+        }
+    };
+    chain.add_links(30_000).wait().unwrap();
+    fill_log();
+    let problem = wait_for("a problem", || node.status().snapshot_problem);
+    assert!(problem.contains("nested too deeply"), "{problem}");
+    // A clone of this would fill the stack.
+    chain.add_links(5_000_000).wait().unwrap();
+    fill_log();
+    let problem = node.backup(folder.path().join("backup")).unwrap_err().to_string();
+    assert!(problem.contains("nested too deeply"), "{problem}");
 }

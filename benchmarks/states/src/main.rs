@@ -19,7 +19,7 @@ Usage: cargo run --release -p states -- formats [COUNT …]
 
 formats  saves and loads a list and a map with so many jobs, by default 100,000, a million and ten million.
 pauses   writes to three nodes while their state grows to so many jobs, by default 1.5 million, and for a minute
-         after that. Shows how long calls wait at most.
+         after that. Then a fourth node joins, and gets a snapshot. Shows how long calls wait at most.
 ";
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -154,15 +154,15 @@ impl Drop for Process {
 
 fn pauses(jobs: u64, seconds: u64) -> Result<()> {
     let folder = tempfile::tempdir()?;
-    let addresses: Vec<String> = (1..=3).map(|id| format!("127.0.0.1:{}", 7_640 + id)).collect();
-    let nodes: Vec<String> = (1..=3).map(|id| format!("{id}={}", addresses[id - 1])).collect();
-    let mut processes = Vec::new();
-    for id in 1..=3 {
-        let data = folder.path().join(id.to_string());
+    let address = |id: usize| format!("127.0.0.1:{}", 7_640 + id);
+    let start = |id: usize, options: &[&str]| {
+        let nodes: Vec<_> = (1..=id.max(3)).map(|id| format!("{id}={}", address(id))).collect();
         let mut command = Command::new(env::current_exe()?);
-        command.args(["node", "--id", &id.to_string(), "--nodes", &nodes.join(",")]);
-        processes.push(Process(command.arg("--data").arg(data).spawn()?));
-    }
+        command.args(["node", "--id", &id.to_string(), "--nodes", &nodes.join(",")]).args(options);
+        command.arg("--data").arg(folder.path().join(id.to_string())).spawn().map(Process)
+    };
+    let _processes = [start(1, &[])?, start(2, &[])?, start(3, &[])?, start(4, &["--join"])?];
+    let addresses = [1, 2, 3].map(address);
     let client = Client::connect(addresses).with_timeout(Duration::from_secs(120));
     let client = JobsClient::with(client);
     client.add(Vec::new()).wait()?;
@@ -176,8 +176,10 @@ fn pauses(jobs: u64, seconds: u64) -> Result<()> {
         }
         let filled = fill(&client, jobs);
         thread::sleep(Duration::from_secs(seconds));
+        let added = client.client().add_node(4, address(4)).wait();
         stop.store(true, Ordering::Relaxed);
         filled?;
+        added?;
         threads
             .into_iter()
             .map(|thread| thread.join().map_err(|_| "a client panicked")?.map_err(Box::from))

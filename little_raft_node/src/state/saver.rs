@@ -7,6 +7,7 @@ use crate::state::service::Service;
 use crate::state::snapshots::Snapshots;
 use crate::state::tasks::{BackupDone, Report, Reporter};
 use crate::state::transition::SnapshotFile;
+use crate::wire::survey::TOO_DEEP;
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use little_raft::{LogId, Snapshot};
 use std::time::{Duration, Instant};
@@ -33,8 +34,10 @@ enum Purpose {
 
 /// What a thread tells when it ends.
 enum Ended {
-    /// A snapshot was written, or none.
-    Snapshot(Option<Snapshot<SnapshotFile>>),
+    /// A snapshot was written.
+    Snapshot(Snapshot<SnapshotFile>),
+    /// None could be written, for this reason.
+    NoSnapshot(String),
     /// What was written cannot be loaded. It must be written again, as text.
     NeedsText(Purpose),
 }
@@ -162,14 +165,16 @@ impl Saver {
     pub(crate) fn look_after_threads<S: Service>(&mut self, machine: &Machine<S>) {
         while let Ok(ended) = self.ended.try_recv() {
             match ended {
-                Ended::Snapshot(Some(snapshot)) => {
+                Ended::Snapshot(snapshot) => {
                     self.latest_size = snapshot.data.size;
                     self.written = Some(snapshot);
                 }
-                Ended::Snapshot(None) => {
+                Ended::NoSnapshot(problem) => {
                     self.is_writing = false;
-                    // If text does not help either, perhaps the disk was full.
-                    self.needs_text = false;
+                    // If text does not help either, perhaps the disk was full. But a state that is too deep must not be
+                    // cloned any more, and only `capture_as_text` looks at that first.
+                    self.needs_text = problem.contains(TOO_DEEP);
+                    (self.report)(Report::NoSnapshot(problem));
                 }
                 Ended::NeedsText(Purpose::Snapshot { .. }) => {
                     self.needs_text = true;
@@ -202,21 +207,19 @@ impl Saver {
         self.capture_is_slow = began.elapsed() > SLOW_CAPTURE;
         let snapshots = self.snapshots.clone();
         let snapshot_bytes = self.metrics.snapshot_bytes.clone();
-        let report = self.report.clone();
         let ended = self.ended_sender.clone();
         let run = move |purpose| match purpose {
             Purpose::Snapshot { last } => {
                 match snapshots.write(last, capture, Machine::<S>::try_load) {
                     Ok(snapshot) => {
                         snapshot_bytes.set(snapshot.data.size as f64);
-                        let _ = ended.send(Ended::Snapshot(Some(snapshot)));
+                        let _ = ended.send(Ended::Snapshot(snapshot));
                     }
                     Err(_) if !as_text => {
                         let _ = ended.send(Ended::NeedsText(purpose));
                     }
                     Err(problem) => {
-                        report(Report::NoSnapshot(problem.to_string()));
-                        let _ = ended.send(Ended::Snapshot(None));
+                        let _ = ended.send(Ended::NoSnapshot(problem.to_string()));
                     }
                 }
             }
@@ -235,8 +238,8 @@ impl Saver {
             (Ok(_), purpose) => _ = sender.send(purpose),
             (Err(error), Purpose::Backup { done, .. }) => done(Err(error)),
             (Err(error), Purpose::Snapshot { .. }) => {
-                (self.report)(Report::NoSnapshot(format!("cannot start a thread: {error}")));
-                let _ = self.ended_sender.send(Ended::Snapshot(None));
+                let problem = format!("cannot start a thread: {error}");
+                let _ = self.ended_sender.send(Ended::NoSnapshot(problem));
             }
         }
     }

@@ -9,6 +9,7 @@ use crate::wire::values::{
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::io::{self, Read, Write};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::SystemTime;
 
 /// A state with methods that can be called from anywhere. `#[replicated]` writes this.
@@ -167,6 +168,10 @@ impl<S: Clone + Default + Serialize + DeserializeOwned + Send + 'static> State f
     }
 
     fn capture_as_text(&self) -> Capture {
+        // To clone a state that is nested far too deeply would fill the stack.
+        if let Ok(Err(problem)) = catch_unwind(AssertUnwindSafe(|| state_digest(self))) {
+            return Box::new(|_| Err(io::Error::other(problem)));
+        }
         let state = self.clone();
         Box::new(move |to| write_state(&state, true, to))
     }
@@ -186,7 +191,7 @@ impl<S: Clone + Default + Serialize + DeserializeOwned + Send + 'static> State f
     }
 
     fn digest(&self) -> Option<u64> {
-        state_digest(self)
+        state_digest(self).ok()
     }
 }
 

@@ -9,7 +9,6 @@ use rmp::decode::{read_array_len, read_map_len};
 use rmp_serde::MSGPACK_EXT_STRUCT_NAME;
 use rmp_serde::config::{DefaultConfig, HumanReadableConfig};
 use rmp_serde::decode::{Error, ReadReader};
-use serde::de::value::StrDeserializer;
 use serde::de::{DeserializeOwned, DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 use std::io::{BufRead, BufReader, Read};
 
@@ -24,7 +23,7 @@ const MAX_DEPTH: usize = 100;
 pub(crate) fn read_named<V: DeserializeOwned>(from: Buffer<'_>) -> Result<(V, Buffer<'_>), Error> {
     let mut library = rmp_serde::Deserializer::new(from).with_human_readable();
     library.set_max_depth(usize::MAX);
-    let value = V::deserialize(Shortcut { library: &mut library, depth: 0 })?;
+    let value = V::deserialize(Shortcut { library: &mut library, depth: 0, expected: "" })?;
     Ok((value, library.into_inner()))
 }
 
@@ -33,6 +32,8 @@ struct Shortcut<'a, 'b> {
     library: &'a mut Library<'b>,
     /// How many lists and maps are around it.
     depth: usize,
+    /// If the value is this text, it needs no check whether it is UTF-8.
+    expected: &'static str,
 }
 
 /// The entries of a list or a map.
@@ -61,9 +62,11 @@ impl<'a, 'b> Shortcut<'a, 'b> {
             _ if self.depth >= MAX_DEPTH => otherwise(self.library, visitor),
             Some(Marker::FixStr(length)) => {
                 let end = 1 + usize::from(length);
-                let Some(Ok(text)) = from.buffer().get(1..end).map(str::from_utf8) else {
-                    return otherwise(self.library, visitor);
+                let text = match from.buffer().get(1..end) {
+                    Some(bytes) if bytes == self.expected.as_bytes() => Some(self.expected),
+                    bytes => bytes.and_then(|bytes| str::from_utf8(bytes).ok()),
                 };
+                let Some(text) = text else { return otherwise(self.library, visitor) };
                 let value = visitor.visit_str(text);
                 from.consume(end);
                 value
@@ -93,19 +96,9 @@ impl<'a, 'b> Shortcut<'a, 'b> {
     }
 }
 
-impl Entries<'_, '_> {
-    /// Reads the name of a field if it is the expected one. That needs no check whether it is UTF-8.
-    fn read_expected_field(&mut self) -> Option<&'static str> {
-        let name = *self.fields.split_off_first()?;
-        let Marker::FixStr(length) = self.outer.marker()? else { return None };
-        let end = 1 + usize::from(length);
-        let from = self.outer.library.get_mut();
-        if self.left == 0 || from.buffer().get(1..end) != Some(name.as_bytes()) {
-            return None;
-        }
-        from.consume(end);
-        self.left -= 1;
-        Some(name)
+impl<'b> Entries<'_, 'b> {
+    fn inner(&mut self, expected: &'static str) -> Shortcut<'_, 'b> {
+        Shortcut { library: self.outer.library, depth: self.outer.depth + 1, expected }
     }
 }
 
@@ -180,7 +173,8 @@ impl<'de> SeqAccess<'de> for Entries<'_, '_> {
             return Ok(None);
         }
         self.left -= 1;
-        self.next_value_seed(seed).map(Some)
+        let field = self.fields.split_off_first().copied().unwrap_or_default();
+        seed.deserialize(self.inner(field)).map(Some)
     }
 
     fn size_hint(&self) -> Option<usize> {
@@ -194,14 +188,11 @@ impl<'de> MapAccess<'de> for Entries<'_, '_> {
     fn next_key_seed<S: DeserializeSeed<'de>>(
         &mut self, seed: S,
     ) -> Result<Option<S::Value>, Error> {
-        if let Some(name) = self.read_expected_field() {
-            return seed.deserialize(StrDeserializer::new(name)).map(Some);
-        }
         self.next_element_seed(seed)
     }
 
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Error> {
-        seed.deserialize(Shortcut { library: self.outer.library, depth: self.outer.depth + 1 })
+        seed.deserialize(self.inner(""))
     }
 
     fn size_hint(&self) -> Option<usize> {

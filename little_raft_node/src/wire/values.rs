@@ -284,9 +284,12 @@ pub(crate) fn without_seal(text: &mut Vec<u8>) {
     }
 }
 
-/// The same for equal states. Nothing if this one cannot be saved.
-pub(crate) fn state_digest<S: Serialize>(state: &S) -> Option<u64> {
-    survey(state, MAX_STATE_DEPTH).ok().map(|survey| survey.digest)
+/// A number that is the same for equal states.
+///
+/// # Errors
+/// If this state cannot be saved.
+pub(crate) fn state_digest<S: Serialize>(state: &S) -> Result<u64, String> {
+    Ok(survey(state, MAX_STATE_DEPTH)?.digest)
 }
 
 fn text_format() -> ron::Options {
@@ -337,7 +340,7 @@ pub(crate) fn read_state<S: Serialize + DeserializeOwned>(
     // States of older versions have no seal.
     let Some(seal) = seal else { return Ok(state) };
     let mut lost = lost_fields(&state, &seal).map_err(invalid)?;
-    if must_be_same && survey(&state, MAX_STATE_DEPTH).map_err(invalid)?.digest != seal.digest {
+    if must_be_same && state_digest(&state).map_err(invalid)? != seal.digest {
         return Err(io::Error::new(io::ErrorKind::InvalidData, Changed { lost_field: lost.pop() }));
     }
     for field in lost {
