@@ -47,7 +47,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     fn ask_for_votes(&mut self, pre_vote: bool, leader_agrees: bool) {
         self.role = Role::Candidate { pre_vote, votes: Default::default() };
         self.leader = None;
-        // Only voters go on. A removed one counts until that is committed: it may have to lead (thesis §4.2.2).
+        // A removed voter still asks until its removal is committed, because it may have to lead (thesis §4.2.2).
         if !self.log.memberships_from(self.commit).any(|one| one.all_voters().contains(&self.id)) {
             return;
         }

@@ -46,7 +46,8 @@
 //! To remove a replica:
 //!
 //! 1. Make a request that names only the others.
-//! 2. Wait until the status shows the new `voters`, and no `outgoing` ones. The change may not be committed yet.
+//! 2. Wait until the status shows the new `voters`, and `outgoing` (the former voters) is empty. The change may not be
+//!    committed yet.
 //! 3. Propose any transition. When one of the others has applied it, the change is committed: stop the replica.
 //!
 //! Never use the id of a replica again whose data was lost, not even after its removal.

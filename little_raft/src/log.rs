@@ -101,7 +101,7 @@ impl<T: Clone, D> Log<T, D> {
 
     /// The configuration that was in force at an index, which must not be before the base.
     pub fn membership_at(&self, index: Index) -> &Arc<Membership> {
-        self.memberships_from(index).next().expect("the first one is not after the base")
+        self.memberships_from(index).next().expect("there is always a configuration")
     }
 
     /// The configuration that was in force at an index, and all later ones.

@@ -7,8 +7,8 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     /// Fulfils a request, or refuses it with a warning.
     pub fn request(&mut self, request: Request) {
         let current = self.log.membership();
-        // No change is in progress. A new leader's first entry repeats the configuration, so it also waits until
-        // that is committed. Before, it cannot know what has become of earlier changes (§5.4.2).
+        // No change is in progress. A new leader's first entry repeats the configuration, so the leader also
+        // waits until that entry is committed. Until then, the outcome of earlier changes is unknown (§5.4.2).
         let is_settled = self.log.membership_index() <= self.commit && current.outgoing.is_empty();
         let Role::Leader { peers, next_leader } = &mut self.role else {
             return log::warn!("refused {request:?}: this replica does not lead");
@@ -41,7 +41,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     }
 
     /// Completes a change that is committed, even if an earlier leader began it.
-    pub(crate) fn complete_change(&mut self) {
+    pub(crate) fn complete_membership_change(&mut self) {
         let is_committed = self.log.membership_index() <= self.commit;
         let current = self.log.membership();
         if is_committed && !current.outgoing.is_empty() {
@@ -72,8 +72,8 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         let Role::Leader { peers, .. } = &mut self.role else { return };
         peers.retain(|id, _| members.contains(id));
         for id in members {
-            // `followed_at` begins with now, so that a new peer has time to answer. That is no real answer, but a
-            // read always waits for a majority of real ones:
+            // `followed_at` begins with now, so that a new peer has time to answer. `confirmed_at` takes that for
+            // an answer, but it cannot confirm a read too early:
             // * A new leader answers no read before a majority has saved its first entry.
             // * During a change, a read needs a majority of the former voters too.
             // * After a change, a majority of the new voters has really answered.

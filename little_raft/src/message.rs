@@ -120,8 +120,8 @@ pub enum Body<T, D = Vec<u8>> {
     /// whether it would get the vote (thesis §9.6). With `leader_agrees`, the present leader
     /// itself has asked for this election (thesis §3.10).
     RequestVote { last: LogId, pre_vote: bool, leader_agrees: bool },
-    /// Grants that vote. No answer means no. A pre-vote and its answers carry the old term, and the election carries
-    /// the next one. So a pre-vote never counts as a real vote.
+    /// Grants that vote. No answer means no. A pre-vote and its answers carry the current term, and the election
+    /// carries the next one. So a pre-vote never counts as a real vote.
     Vote,
     /// The leader's entries after `prev`, and the index up to which the log is committed (§5.3).
     /// Without entries this is a heartbeat.

@@ -34,9 +34,9 @@ pub struct Peer {
     pub followed_at: Duration,
     /// When this leader last acted on an answer of the peer. If the peer refuses a message that was sent before
     /// that, the refusal is out of date.
-    pub answered_at: Duration,
-    /// A snapshot is on its way. The peer gets no entries until it has caught up, or until this time. Sending the
-    /// snapshot twice would only make it later.
+    pub answer_handled_at: Duration,
+    /// A snapshot is on its way. The peer gets no entries until it has caught up, or until this time. A second
+    /// copy would only slow the first one down.
     pub snapshot_until: Duration,
 }
 
@@ -70,7 +70,7 @@ pub struct Read {
 /// Messages, each with the replica that must receive it.
 pub type Outbox<T, D> = Vec<(ReplicaID, Message<T, D>)>;
 
-/// What to do at the end of a turn, in the order of the fields.
+/// What to do after each turn of the loop around [`Raft`], in the order of the fields.
 #[derive(Clone, Debug)]
 pub struct Outputs<T, D = Vec<u8>> {
     /// Messages to send at once. They promise nothing.
@@ -161,7 +161,7 @@ pub struct Raft<T, D = Vec<u8>> {
     /// The index up to which the log has been applied.
     pub applied: Index,
     /// The index of the first entry of this replica's latest leadership. Until that is committed, a leader
-    /// does not know what else is (§5.4.2).
+    /// does not know what else is committed (§5.4.2).
     pub term_start: Index,
     /// Messages for the next [`Outputs::before_save`].
     pub before_save: Outbox<T, D>,

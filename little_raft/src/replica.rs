@@ -156,7 +156,7 @@ impl<S: StateMachine<T, D>, T: StateMachineTransition, C: Cluster<T, D>, D: Clon
             for channel in [&recv_msg, &recv_transition, &tick] {
                 select.recv(channel);
             }
-            // If the clock of the machine is set back, the timer stops for a while. This wait does not.
+            // If the clock of the machine is set back, the ticks pause for a while. This timeout still wakes the loop.
             let _ = select.ready_timeout(heartbeat);
             if take_notifications(&mut recv_msg) {
                 self.receive()?;

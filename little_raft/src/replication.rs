@@ -43,7 +43,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         if self.leader != Some(self.id) {
             return Some(ReadState::Abandoned);
         }
-        // Until the first entry of its term is committed, a leader does not know what else is.
+        // Until the first entry of its term is committed, a leader does not know what else is committed.
         let is_current = self.applied >= read.commit.max(self.term_start);
         // Not `<=`: a message of the same time may have left before the read was asked for.
         let is_ready = is_current && read.asked_at < self.confirmed_at();
@@ -76,7 +76,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         self.send_entries(is_heartbeat);
         if is_heartbeat {
             self.heartbeat_at = self.now.saturating_add(self.heartbeat_timeout);
-            self.complete_change();
+            self.complete_membership_change();
         }
     }
 
@@ -188,7 +188,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         peer.followed_at = peer.followed_at.max(sent_at);
         if !accepts {
             // This refusal is out of date, or a snapshot is on its way.
-            if sent_at <= peer.answered_at || self.now < peer.snapshot_until {
+            if sent_at <= peer.answer_handled_at || self.now < peer.snapshot_until {
                 return;
             }
             if last.index < peer.matched {
@@ -199,7 +199,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
             // again if this log holds `last`. `min` is for damaged answers.
             peer.next = peer.matched.max(commit.min(self.log.last().index)) + 1;
         }
-        peer.answered_at = self.now;
+        peer.answer_handled_at = self.now;
         if self.log.holds(last) {
             // Accepted or refused: both logs are the same up to an entry that both have (§5.3).
             peer.snapshot_until = Duration::ZERO;

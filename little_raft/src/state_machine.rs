@@ -32,8 +32,8 @@ pub trait StateMachineTransition: Clone + std::fmt::Debug {
 /// * `Queued`, `Abandoned`: the leader changed meanwhile.
 /// * `Abandoned`: this replica is not the leader.
 ///
-/// Ignore an `Abandoned` that follows `Applied`. That is rare: if a snapshot arrives when only some transitions of an
-/// entry have been applied, all of them are reported as abandoned.
+/// Ignore an `Abandoned` that follows `Applied`. That is rare: applying can pause in the middle of an entry. If a
+/// snapshot arrives then, all transitions of that entry are reported as abandoned.
 ///
 /// When the replica stops, it reports nothing more, and the outcome of queued transitions is unknown.
 ///

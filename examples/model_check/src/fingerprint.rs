@@ -15,7 +15,7 @@
 //!    was. After two, it is too long ago.
 //! 3. *Is an answer the latest one?* The time of an older one decides nothing any more. What counts is whether
 //!    the peer has already answered a later message, and if not, the order of the messages between the two.
-//! 4. *Is a refusal news?* It is if the message was sent after the time [`Peer::answered_at`]. What
+//! 4. *Is a refusal news?* It is if the message was sent after the time [`Peer::answer_handled_at`]. What
 //!    counts is whether that is so for the messages on their way, and how many heartbeats are left
 //!    until that time, if it is in the future.
 //!
@@ -148,7 +148,7 @@ fn describe_time(state: &State, packet: &Packet) -> Option<(usize, bool, u128)> 
             place += 1;
         }
     }
-    let is_news = exchange.sent_at > peer.answered_at;
+    let is_news = exchange.sent_at > peer.answer_handled_at;
     Some((place, is_news, heartbeats_since(exchange.sent_at, raft.now)))
 }
 
@@ -296,7 +296,7 @@ fn describe_log(log: &Log) -> u64 {
 }
 
 fn describe_peer(peer: &Peer, now: Duration) -> impl Hash {
-    let Peer { matched, next, followed_at, answered_at: _, snapshot_until } = *peer;
+    let Peer { matched, next, followed_at, answer_handled_at: _, snapshot_until } = *peer;
     (
         "peer",
         matched,
