@@ -1,6 +1,6 @@
 //! Loads a large state faster than `rmp_serde` alone.
 //!
-//! `rmp_serde` copies each text that it reads from a file, also the name of each field. That is a third of its time.
+//! `rmp_serde` copies each text that it reads from a file, also the name of each field. That takes a third of its time.
 //! [`Shortcut`] reads short texts in the buffer of the file. To reach them, it also reads the lists, maps and options
 //! around them. It leaves everything else to `rmp_serde`.
 
