@@ -286,13 +286,16 @@ fn a_node_that_cannot_load_the_state_gets_no_vote() {
 
 /// A list in which each link contains the next one.
 #[derive(Clone, Default, Serialize, Deserialize)]
-struct Chain(Option<Box<Chain>>);
+struct Chain {
+    next: Option<Box<Chain>>,
+}
 
 #[replicated]
 impl Chain {
     pub fn add_links(&mut self, count: u32) {
         for _ in 0..count {
-            self.0 = Some(Box::new(Chain(self.0.take())));
+            let link = Chain { next: self.next.take() };
+            self.next = Some(Box::new(link));
         }
     }
 
@@ -301,8 +304,8 @@ impl Chain {
 
 impl Drop for Chain {
     fn drop(&mut self) {
-        while let Some(mut next) = self.0.take() {
-            self.0 = next.0.take();
+        while let Some(mut link) = self.next.take() {
+            self.next = link.next.take();
         }
     }
 }

@@ -67,7 +67,12 @@ fn write_named<V: Serialize + ?Sized>(
 pub(crate) fn pack<V: Serialize + ?Sized>(
     value: &V, read_back: impl Fn(&[u8]) -> Result<u64, String>,
 ) -> Result<Vec<u8>, String> {
-    let original = survey(value, MAX_DEPTH)?;
+    pack_surveyed(value, survey(value, MAX_DEPTH)?, read_back)
+}
+
+fn pack_surveyed<V: Serialize + ?Sized>(
+    value: &V, original: Survey, read_back: impl Fn(&[u8]) -> Result<u64, String>,
+) -> Result<Vec<u8>, String> {
     let mut problem = None;
     for (format, mode) in ATTEMPTS {
         let written = write_value(value, format, mode);
@@ -86,7 +91,7 @@ pub(crate) fn pack_untyped<V: Serialize + ?Sized>(value: &V) -> Result<Vec<u8>, 
     if original.has_nested_none {
         return write_value(value, Format::Text, BytesMode::Normal);
     }
-    pack(value, |_| Ok(original.digest))
+    pack_surveyed(value, original, |_| Ok(original.digest))
 }
 
 fn write_value<V: Serialize + ?Sized>(

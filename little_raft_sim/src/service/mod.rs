@@ -301,7 +301,7 @@ fn run_seeds(
     let total = total.into_inner().unwrap_or_else(PoisonError::into_inner);
     // Tests show this with `--nocapture`, or if they fail.
     println!("{}", total.table(service));
-    // They always show this. `eprintln` would be hidden as well.
+    // Tests hide what `eprintln` writes, but not this.
     let _ = io::stderr().write_all(total.warnings(service).as_bytes());
     Ok(total)
 }
