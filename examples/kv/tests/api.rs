@@ -129,6 +129,7 @@ async fn only_etcdctl_gets_addresses_without_http() {
         let endpoint = Endpoint::from_shared(address.clone()).unwrap().user_agent(agent).unwrap();
         let mut client = ClusterClient::new(endpoint.connect().await.unwrap());
         let members = client.member_list(Empty {}).await.unwrap().into_inner().members;
+        assert_eq!(members.len(), 1);
         assert_eq!(members[0].client_ur_ls, [expected]);
     }
     cluster.end().await;
