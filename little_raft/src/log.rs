@@ -28,13 +28,8 @@ pub struct Log<T, D> {
 impl<T: Clone, D> Log<T, D> {
     /// A log without entries.
     pub fn new(base: LogId, membership: Arc<Membership>, snapshot: Option<Snapshot<D>>) -> Self {
-        Log {
-            base,
-            entries: VecDeque::new(),
-            memberships: BTreeMap::from([(base.index, membership)]),
-            snapshot,
-            saved: 0,
-        }
+        let memberships = BTreeMap::from([(base.index, membership)]);
+        Log { base, entries: VecDeque::new(), memberships, snapshot, saved: 0 }
     }
 
     /// The last entry, or the base if there is no entry.

@@ -35,9 +35,19 @@ pub struct Peer {
     /// When this leader last acted on an answer of the peer. If the peer refuses a message that was sent before
     /// that, the refusal is out of date.
     pub answer_handled_at: Duration,
-    /// A snapshot is on its way. The peer gets no entries until it has caught up, or until this time. A second
-    /// copy would only slow the first one down.
-    pub snapshot_until: Duration,
+    /// What the peer is doing.
+    pub state: PeerState,
+}
+
+/// What a peer is doing, as far as its leader knows.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum PeerState {
+    /// It gets the entries that it lacks (§5.3).
+    #[default]
+    GetsEntries,
+    /// It lacks entries that the leader has removed, so a snapshot is on its way (§7). It gets only heartbeats until it
+    /// has caught up.
+    GetsSnapshot,
 }
 
 /// What a replica knows about itself and its cluster.
@@ -222,9 +232,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
             self.term = saved.term;
             self.voted_for = saved.voted_for;
             self.log = Log::new(saved.base, saved.membership, saved.snapshot);
-            for entry in saved.entries {
-                self.log.append(entry);
-            }
+            saved.entries.into_iter().for_each(|entry| self.log.append(entry));
             self.log.saved = self.log.last().index;
         }
         self.commit = applied.max(self.log.snapshot_last().index);

@@ -1,7 +1,7 @@
 //! How a leader replicates its log (§5.3), what it may commit (§5.4), and how it knows that it still
 //! leads.
 
-use crate::{log::Log, message::*, raft::*, state_machine::ReadState};
+use crate::{log::Log, message::*, raft::PeerState::*, raft::*, state_machine::ReadState};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 impl<T: Clone, D: Clone> Raft<T, D> {
@@ -110,7 +110,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
             let mut entries = Vec::new();
             // The entries between `matched` and `prev` have not been answered. If there are too many, wait for
             // an answer. `matched` begins at 0, so a new leader may wait for the answer to its first heartbeat.
-            if prev.index - peer.matched < self.limit && self.now >= peer.snapshot_until {
+            if peer.state == GetsEntries && prev.index - peer.matched < self.limit {
                 entries = self.log.entries_from(prev.index + 1, self.limit);
             }
             if is_heartbeat || !entries.is_empty() {
@@ -187,8 +187,10 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         let Some(peer) = peers.get_mut(&from) else { return };
         peer.followed_at = peer.followed_at.max(sent_at);
         if !accepts {
-            // This refusal is out of date, or a snapshot is on its way.
-            if sent_at <= peer.answer_handled_at || self.now < peer.snapshot_until {
+            // A peer refuses heartbeats until its snapshot has arrived. A second copy would slow the first one down, so
+            // the leader waits long before it takes the first one for lost. Other refusals may be out of date.
+            let is_early = (self.now - peer.answer_handled_at) / 100 < self.heartbeat_timeout;
+            if (peer.state == GetsSnapshot && is_early) || sent_at <= peer.answer_handled_at {
                 return;
             }
             if last.index < peer.matched {
@@ -202,13 +204,13 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         peer.answer_handled_at = self.now;
         if self.log.holds(last) {
             // Accepted or refused: both logs are the same up to an entry that both have (§5.3).
-            peer.snapshot_until = Duration::ZERO;
+            peer.state = GetsEntries;
             peer.matched = peer.matched.max(last.index);
             peer.next = peer.next.max(peer.matched + 1);
         }
         let needs_snapshot = !accepts && peer.next <= self.log.base.index;
         if needs_snapshot && let Some(snapshot) = self.log.snapshot.clone() {
-            peer.snapshot_until = self.now.saturating_add(100 * self.heartbeat_timeout);
+            peer.state = GetsSnapshot;
             let membership = self.log.membership_at(snapshot.last_included_index).clone();
             self.send(from, Body::InstallSnapshot { snapshot, membership, sent_at: self.now });
         } else if *next_leader == Some(from) && last == self.log.last() {

@@ -36,7 +36,7 @@ use crate::bounds::{Bounds, Network};
 use crate::model::State;
 use crate::replica::{Applied, HEARTBEAT, Log, Message, Packet, Replica, Running};
 use foldhash::quality::FixedState;
-use little_raft::{Body, LogId, Peer, ReplicaID, Role, Snapshot};
+use little_raft::{Body, LogId, Peer, PeerState, ReplicaID, Role, Snapshot};
 use std::hash::{BuildHasher, Hash};
 use std::time::Duration;
 
@@ -296,14 +296,15 @@ fn describe_log(log: &Log) -> u64 {
 }
 
 fn describe_peer(peer: &Peer, now: Duration) -> impl Hash {
-    let Peer { matched, next, followed_at, answer_handled_at: _, snapshot_until } = *peer;
-    (
-        "peer",
-        matched,
-        next,
-        heartbeats_since(followed_at, now),
-        heartbeats_until(snapshot_until, now),
-    )
+    let Peer { matched, next, followed_at, answer_handled_at, state } = *peer;
+    // After many heartbeats, a snapshot is sent again.
+    let waited = match state {
+        PeerState::GetsEntries => None,
+        PeerState::GetsSnapshot => {
+            Some((now - answer_handled_at).as_nanos() / HEARTBEAT.as_nanos())
+        }
+    };
+    ("peer", matched, next, heartbeats_since(followed_at, now), waited)
 }
 
 /// How many heartbeats ago something was. More than two are as good as two.
