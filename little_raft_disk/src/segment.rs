@@ -7,6 +7,10 @@ use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 
+/// A file grows by writes of this size. Linux keeps what one write brings in one block of its cache, and each later
+/// sync has to look through the whole block.
+static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
+
 #[derive(Debug)]
 pub(crate) struct Segment {
     pub(crate) path: PathBuf,
@@ -51,11 +55,9 @@ impl Segment {
         let mut bytes = Vec::with_capacity(record_length(content));
         write_record(&mut bytes, save, content)?;
         let end = self.end + bytes.len() as u64;
-        if end > self.length {
-            bytes.resize(bytes.len() + growth as usize, 0);
-            self.length = end + growth;
-        }
-        self.write(self.end, &bytes).map_err(|error| explain(error, "write", &self.path))?;
+        let zeros = if end > self.length { growth } else { 0 };
+        self.write(self.end, &bytes, zeros).map_err(|error| explain(error, "write", &self.path))?;
+        self.length = self.length.max(end + zeros);
         self.last_record = self.end;
         self.end = end;
         Ok(())
@@ -93,13 +95,17 @@ impl Segment {
         let mut record = vec![0; (self.end - self.last_record) as usize];
         self.file.seek(SeekFrom::Start(self.last_record))?;
         self.file.read_exact(&mut record)?;
-        self.write(self.last_record, &record)?;
+        self.write(self.last_record, &record, 0)?;
         self.file.sync_all()
     }
 
-    fn write(&mut self, place: u64, bytes: &[u8]) -> io::Result<()> {
+    /// Writes bytes, and so many zeros after them, and makes both durable.
+    fn write(&mut self, place: u64, bytes: &[u8], zeros: u64) -> io::Result<()> {
         self.file.seek(SeekFrom::Start(place))?;
         self.file.write_all(bytes)?;
+        for written in (0..zeros as usize).step_by(ZEROS.len()) {
+            self.file.write_all(&ZEROS[..ZEROS.len().min(zeros as usize - written)])?;
+        }
         self.file.sync_data()
     }
 
