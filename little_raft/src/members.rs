@@ -18,14 +18,14 @@ impl<T: Clone, D: Clone> Raft<T, D> {
                 *next_leader = Some(to);
                 // A leader needs no election timer, so this one now says when to give up.
                 self.reset_election_timer();
-                // The next leader takes over when it answers that it has the whole log. So ask all at once.
+                // The next leader takes over when it answers that it has the whole log. So send heartbeats now.
                 self.heartbeat_at = self.now;
             }
             Request::ChangeMembers { voters, learners } if is_settled && next_leader.is_none() => {
                 let mut next = Membership { voters, learners, ..Membership::default() };
                 // Without a majority the cluster could commit nothing any more, not even a way back.
                 let recently = self.now.saturating_sub(*self.election_timeout.end());
-                // A peer is ready if it has an entry of this leader and nearly all of the log, and still answers.
+                // A peer is ready if it has an entry of this leader, lacks at most `limit` entries, and still answers.
                 let needed = self.term_start.max(self.commit.saturating_sub(self.limit));
                 let is_ready = |peer: &Peer| peer.matched >= needed && peer.followed_at >= recently;
                 // This leader is ready, and a replica that it does not know is not.
@@ -73,7 +73,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         peers.retain(|id, _| members.contains(id));
         for id in members {
             // `followed_at` begins with now, so that a new peer has time to answer. `confirmed_at` takes that for
-            // an answer, but it cannot confirm a read too early:
+            // an answer, which could confirm a read from before now. But such a read waits for real answers as well:
             // * A new leader answers no read before a majority has saved its first entry.
             // * During a change, a read needs a majority of the former voters too.
             // * After a change, a majority of the new voters has really answered.

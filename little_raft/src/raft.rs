@@ -46,7 +46,7 @@ pub enum PeerState {
     #[default]
     GetsEntries,
     /// It lacks entries that the leader has removed, so a snapshot is on its way (§7). It gets only heartbeats until it
-    /// has caught up.
+    /// answers with an entry that the leader's log holds.
     GetsSnapshot,
 }
 
@@ -139,6 +139,8 @@ pub struct Raft<T, D = Vec<u8>> {
     ///
     /// * A message is full when its entries hold this many transitions.
     /// * A replica gets nothing more while this many entries wait for its answer.
+    ///
+    /// A replica that lacks more committed entries than this is not ready to become a voter.
     pub limit: usize,
     /// The source of random numbers.
     pub random: Xoshiro256PlusPlus,
@@ -254,6 +256,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         // A leader, and a replica that has heard one within the least election timeout, do not help to replace
         // it, unless the leader agrees (thesis §4.2.3).
         let is_disruptive = matches!(message.body, Body::RequestVote { leader_agrees: false, .. });
+        // The timer starts whenever the leader is heard.
         let is_silent = self.now - self.timer_started_at >= *self.election_timeout.start();
         let is_led = self.leader == Some(self.id) || (self.leader.is_some() && !is_silent);
         // A term that is very far ahead comes from a damaged message, and would use up all terms.

@@ -150,7 +150,8 @@ impl<T: Clone, D: Clone> Raft<T, D> {
             self.commit = self.commit.max(commit.min(last.index));
         }
         // During a save, the leader must still hear this follower. So an accepted heartbeat is answered
-        // at once, if the last saved entry is of this term: then the term is saved too, and the leader has the entry.
+        // at once, if the last saved entry is of this term. The term was saved with that entry. And only this leader can
+        // have created it, so the answer may name it even if it comes after `prev`.
         let saved = self.log.entry(self.log.saved);
         if accepts && is_heartbeat && saved.is_some_and(|entry| entry.term == self.term) {
             // This answer names nothing that is not durable yet.
@@ -187,8 +188,8 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         let Some(peer) = peers.get_mut(&from) else { return };
         peer.followed_at = peer.followed_at.max(sent_at);
         if !accepts {
-            // A peer refuses heartbeats until its snapshot has arrived. A second copy would slow the first one down, so
-            // the leader waits long before it takes the first one for lost. Other refusals may be out of date.
+            // A peer refuses heartbeats until its snapshot has arrived, which was sent at `answer_handled_at`. A second
+            // copy would slow the first one down, so the leader waits long. Other refusals may be out of date.
             let is_early = (self.now - peer.answer_handled_at) / 100 < self.heartbeat_timeout;
             if (peer.state == GetsSnapshot && is_early) || sent_at <= peer.answer_handled_at {
                 return;
@@ -197,8 +198,8 @@ impl<T: Clone, D: Clone> Raft<T, D> {
                 log::warn!("replica {from} has lost its data: add it again with a new id");
                 peer.matched = 0;
             }
-            // Instead of going back one by one (§5.3), go back to what the peer has committed. Below, `next` moves on
-            // again if this log holds `last`. `min` is for damaged answers.
+            // Instead of going back one by one (§5.3), go back to what both logs certainly share: `matched`, or the
+            // peer's `commit`. If this log holds `last`, the next `if` skips forward to that. `min` is for damaged answers.
             peer.next = peer.matched.max(commit.min(self.log.last().index)) + 1;
         }
         peer.answer_handled_at = self.now;
