@@ -41,7 +41,7 @@ const SMALL_VALUE: [u8; 100] = [b'7'; 100];
 pub fn start_kv(folder: &Path) -> Result<Vec<Process>> {
     let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let mut build = Command::new("cargo");
-    build.args(["build", "--release", "--package", "kv"]).current_dir(&repository);
+    build.args(["build", "--profile", "production", "--package", "kv"]).current_dir(&repository);
     if !build.status()?.success() {
         return Err("kv could not be built".into());
     }
@@ -56,7 +56,7 @@ pub fn start_kv(folder: &Path) -> Result<Vec<Process>> {
     fs::write(&path, config)?;
     let mut commands = Vec::new();
     for id in 1..=3 {
-        let mut command = Command::new(repository.join("target/release/kv"));
+        let mut command = Command::new(repository.join("target/production/kv"));
         command.args(["serve", "--name", &format!("node{id}"), "--config"]).arg(&path);
         commands.push(command);
     }
@@ -129,6 +129,9 @@ pub fn read(load: &Load) -> Result<Run> {
 
 fn run(load: &Load, call: Call) -> Result<Run> {
     let times = runtime()?.block_on(async {
+        if load.clients == 1 && load.underway == 1 {
+            return visit_each_server(call, load.time).await;
+        }
         let channels = connect(load.clients).await?;
         let end = Instant::now() + load.time;
         let mut tasks = JoinSet::new();
@@ -144,6 +147,17 @@ fn run(load: &Load, call: Call) -> Result<Run> {
         Result::Ok(times)
     })?;
     Run::new(load, times)
+}
+
+/// The leader answers much sooner than the others, and any server may lead. So a single client spends the same time
+/// at each.
+async fn visit_each_server(call: Call, time: Duration) -> Result<Vec<Duration>> {
+    let mut times = Vec::new();
+    for channel in connect(CLIENT_ADDRESSES.len()).await? {
+        let end = Instant::now() + time / CLIENT_ADDRESSES.len() as u32;
+        times.extend(keep_busy(KvClient::new(channel), call, end).await?);
+    }
+    Ok(times)
 }
 
 async fn keep_busy(

@@ -1,8 +1,9 @@
 //! A running node with its store.
 //!
 //! Writes that arrive together are sent as one call. Reads that arrive together share one question to the
-//! leader, and are then answered from the store of this node.
+//! leader, and are then answered from the store of this node. `batches` decides what "together" means.
 
+use crate::batches::{Batches, ENOUGH, LONGEST_WAIT, MANY};
 use crate::config::{Config, NodeConfig};
 use crate::proto::etcdserverpb::request_op::Request as Op;
 use crate::proto::etcdserverpb::{RequestOp, TxnRequest};
@@ -10,28 +11,25 @@ use crate::proto::kv::command::{Action, Caller};
 use crate::proto::kv::outcome::Result as Answer;
 use crate::proto::kv::{Command, NodeRecord, Outcome};
 use crate::store::{Store, StoreClient};
-use crate::transport::{Grpc, ReportStatus};
+use crate::transport::{Grpc, GrpcTransport, ReportStatus};
 use aws_lc_rs::digest;
 use bytes::Bytes;
 use little_raft_node::{
-    CallError, Client, Connect, MemoryNetwork, Node, NodeBuilder, NodeStatus, ReplicaID, State,
+    Call, CallError, Client, Connect, MemoryNetwork, Node, NodeBuilder, NodeStatus, ReplicaID,
+    State,
 };
 use prost::Message;
 use std::io;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 /// A call gets no further writes when it has this many bytes. With the last one, it must have less than the 4 MB that a
 /// node takes in.
 const MAX_BATCH: usize = 1 << 20;
-/// So many requests are sent even if more keep arriving.
-const ENOUGH_REQUESTS: usize = 200;
-/// How many reads can share one question to the leader.
-const MAX_READS: usize = 10_000;
 /// How often this node looks for a new leader.
 const TICK: Duration = Duration::from_millis(50);
 /// While leases exist, the leader lets no more time pass without a call. The store counts a second at most.
@@ -57,8 +55,11 @@ pub struct Database {
     store: watch::Receiver<Arc<Store>>,
     leader: watch::Sender<Leader>,
     writes: mpsc::UnboundedSender<Write>,
-    reads: mpsc::UnboundedSender<oneshot::Sender<Result<Arc<Store>, Failure>>>,
+    reads: mpsc::UnboundedSender<Reply<Arc<Store>>>,
 }
+
+/// Where a request waits for its answer.
+type Reply<T> = oneshot::Sender<Result<T, Failure>>;
 
 /// Who leads.
 #[derive(Clone, Copy, Debug)]
@@ -74,7 +75,7 @@ struct Write {
     command: Bytes,
     /// The bytes of the command and its answer.
     size: usize,
-    outcome: oneshot::Sender<Result<Bytes, Failure>>,
+    outcome: Reply<Bytes>,
 }
 
 /// Why a request has no answer.
@@ -108,8 +109,9 @@ impl Database {
     /// If an address is in use, or a file cannot be read.
     pub async fn start(config: Config, name: &str) -> io::Result<Arc<Database>> {
         let own = config.node(name).map_err(io::Error::other)?.clone();
-        let grpc = Grpc::start(&config, &own)?;
-        let builder = open(&config, &own).transport(grpc.clone());
+        let transport = GrpcTransport::listen(&config, &own)?;
+        let grpc = transport.grpc();
+        let builder = open(&config, &own).transport(transport);
         let starting = tokio::task::spawn_blocking(move || builder.start());
         let node = starting.await.map_err(io::Error::other)??;
 
@@ -122,9 +124,14 @@ impl Database {
         let client = StoreClient::with(cluster.with_timeout(config.request_timeout));
         let (writes, new_writes) = mpsc::unbounded_channel();
         let (reads, new_reads) = mpsc::unbounded_channel();
-        tokio::spawn(carry_out_writes(new_writes, client.clone()));
+        tokio::spawn(carry_out_writes(Batches::new(new_writes), client.clone()));
         let patience = config.request_timeout;
-        tokio::spawn(answer_reads(new_reads, client.clone(), store.clone(), patience));
+        tokio::spawn(answer_reads(
+            Batches::new(new_reads),
+            client.clone(),
+            store.clone(),
+            patience,
+        ));
         let database = Arc::new(Database {
             config,
             own,
@@ -280,7 +287,6 @@ impl Database {
         let node = self.node.write().unwrap_or_else(PoisonError::into_inner).take();
         let Some(node) = node else { return Ok(()) };
         let stopped = tokio::task::spawn_blocking(move || stop(node)).await;
-        self.grpc.stop();
         stopped.map_err(io::Error::other)?.map_err(|error| match error.to_string() {
             reason if reason.contains(EARLIER_METHOD) => io::Error::other(EARLIER_DATA),
             _ => error,
@@ -370,48 +376,46 @@ fn answer_bytes(command: &Command, store: &Store) -> usize {
 }
 
 /// Sends the writes that have arrived together as one call.
-async fn carry_out_writes(mut new: mpsc::UnboundedReceiver<Write>, client: StoreClient) {
-    while let Some(first) = new.recv().await {
-        gather(&new).await;
-        let mut size = first.size;
-        let mut commands = vec![first.command];
-        let mut waiting = vec![first.outcome];
+async fn carry_out_writes(mut writes: Batches<Write>, client: StoreClient) {
+    while writes.gather().await {
+        let mut size = 0;
+        let mut commands = Vec::new();
+        let mut waiting = Vec::new();
         while size < MAX_BATCH
-            && let Ok(next) = new.try_recv()
+            && let Some(next) = writes.gathered.pop_front()
         {
             size += next.size;
             commands.push(next.command);
             waiting.push(next.outcome);
         }
-        let call = client.apply(commands);
-        tokio::spawn(async move {
-            match call.await {
-                Ok(outcomes) => {
-                    for (waiting, outcome) in waiting.into_iter().zip(outcomes) {
-                        let _ = waiting.send(Ok(outcome));
-                    }
-                }
-                Err(error) => {
-                    let failure = match error {
-                        CallError::NotDone(reason) => Failure::NotDone(reason),
-                        error => Failure::from(error),
-                    };
-                    for waiting in waiting {
-                        let _ = waiting.send(Err(failure.clone()));
-                    }
-                }
-            }
-        });
+        let requests = commands.len();
+        let began = Instant::now();
+        let answering = tokio::spawn(answer_writes(client.apply(commands), waiting));
+        // With many clients, what arrives meanwhile goes into the next call. Few clients are faster if their calls
+        // overlap, and so are full calls.
+        if (MANY..ENOUGH).contains(&requests) && size < MAX_BATCH {
+            let _ = timeout(LONGEST_WAIT, answering).await;
+        }
+        writes.count_call(began, requests);
     }
 }
 
-/// Lets the connections be served for as long as that brings more requests. Each call is work for all nodes.
-async fn gather<R>(new: &mpsc::UnboundedReceiver<R>) {
-    loop {
-        let before = new.len();
-        tokio::task::yield_now().await;
-        if new.len() == before || new.len() >= ENOUGH_REQUESTS {
-            return;
+/// Gives each write of a call its outcome.
+async fn answer_writes(call: Call<Vec<Bytes>>, waiting: Vec<Reply<Bytes>>) {
+    match call.await {
+        Ok(outcomes) => {
+            for (writer, outcome) in waiting.into_iter().zip(outcomes) {
+                let _ = writer.send(Ok(outcome));
+            }
+        }
+        Err(error) => {
+            let failure = match error {
+                CallError::NotDone(reason) => Failure::NotDone(reason),
+                error => Failure::from(error),
+            };
+            for writer in waiting {
+                let _ = writer.send(Err(failure.clone()));
+            }
         }
     }
 }
@@ -419,40 +423,40 @@ async fn gather<R>(new: &mpsc::UnboundedReceiver<R>) {
 /// Asks the leader how far it is, waits until this node is there, and gives its store to all reads that had
 /// arrived before the question.
 async fn answer_reads(
-    mut new: mpsc::UnboundedReceiver<oneshot::Sender<Result<Arc<Store>, Failure>>>,
-    client: StoreClient, mut store: watch::Receiver<Arc<Store>>, patience: Duration,
+    mut reads: Batches<Reply<Arc<Store>>>, client: StoreClient,
+    mut store: watch::Receiver<Arc<Store>>, patience: Duration,
 ) {
-    let mut waiting = Vec::new();
-    while let Some(first) = new.recv().await {
-        gather(&new).await;
-        waiting.push(first);
-        waiting.extend(std::iter::from_fn(|| new.try_recv().ok()).take(MAX_READS));
-        let result = timeout(patience, latest_store(&client, &mut store)).await;
+    while reads.gather().await {
+        let began = Instant::now();
+        let result = timeout(patience, latest_store(|| client.position(), &mut store)).await;
         let is_behind = || {
             Failure::NotDone(
                 "this node is far behind the others, or does not reach the leader".into(),
             )
         };
         let result = result.unwrap_or_else(|_| Err(is_behind()));
-        for reader in waiting.drain(..) {
+        reads.count_call(began, reads.gathered.len());
+        for reader in reads.gathered.drain(..) {
             let _ = reader.send(result.clone());
         }
     }
 }
 
-async fn latest_store(
-    client: &StoreClient, store: &mut watch::Receiver<Arc<Store>>,
+/// Waits until the store of this node has the position that the leader tells.
+async fn latest_store<F: Future<Output = Result<u64, CallError>>>(
+    ask_leader: impl Fn() -> F, store: &mut watch::Receiver<Arc<Store>>,
 ) -> Result<Arc<Store>, Failure> {
-    let position = client.position().await.map_err(|_| Failure::NoLeader)?;
+    let position = ask_leader().await.map_err(|_| Failure::NoLeader)?;
     loop {
+        // This node learns what is committed from the next message of the leader. Another question makes the leader send
+        // one. A call leaves as soon as it is made, so it is made only when this is awaited.
+        let ask_again = async { ask_leader().await };
         tokio::select! {
             biased;
             store = store.wait_for(|store| store.position() >= position) => {
                 return store.map(|store| store.clone()).map_err(|_| Failure::Stopped);
             }
-            // This node learns what is committed from the next message of the leader. Another question makes
-            // the leader send one.
-            result = client.position() => result.map_err(|_| Failure::NoLeader)?,
+            result = ask_again => result.map_err(|_| Failure::NoLeader)?,
         };
     }
 }
@@ -505,5 +509,23 @@ async fn make_own_calls(database: Arc<Database>) {
         if is_call_due || !commands.is_empty() {
             let _ = database.client.apply(commands).await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::cell::Cell;
+
+    #[tokio::test]
+    async fn a_node_that_is_up_to_date_asks_the_leader_once() {
+        let (_publish, mut store) = watch::channel(Arc::new(Store::new()));
+        let questions = Cell::new(0);
+        let ask_leader = || {
+            questions.set(questions.get() + 1);
+            std::future::ready(Ok(0))
+        };
+        assert!(latest_store(ask_leader, &mut store).await.is_ok());
+        assert_eq!(questions.get(), 1);
     }
 }

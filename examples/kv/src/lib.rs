@@ -9,6 +9,7 @@
 //! 5. [`http`]: the port for clients, JSON and the page.
 
 pub mod api;
+mod batches;
 pub mod config;
 pub mod database;
 pub mod http;

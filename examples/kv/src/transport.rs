@@ -8,12 +8,14 @@ use crate::proto::kv::{Closed, Envelope, StatusRequest, StatusResponse};
 use little_raft_node::{Arrivals, ReplicaID, Transport};
 use std::collections::HashMap;
 use std::io;
+use std::os::fd::{BorrowedFd, OwnedFd};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
-use std::thread;
 use std::time::{Duration, Instant};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
 use tokio::net::TcpListener;
-use tokio::runtime;
-use tokio::sync::{mpsc, watch};
+use tokio::runtime::{self, Runtime};
+use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::ServerTlsConfig;
 use tonic::transport::server::TcpIncoming;
@@ -37,16 +39,23 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Returns the status of this node as JSON, with the history from the given second on.
 pub(crate) type ReportStatus = Arc<dyn Fn(Option<u64>) -> String + Send + Sync>;
 
-/// The connections to the other nodes. A thread of its own serves them, so that heartbeats do not wait for
-/// clients.
-#[derive(Clone)]
-pub(crate) struct Grpc {
+/// The connections to the other nodes. The thread of the node serves them between its turns, so that heartbeats do not
+/// wait for clients, and no message waits for another thread.
+pub(crate) struct GrpcTransport {
     own_id: ReplicaID,
     tls: Option<ClientTlsConfig>,
+    grpc: Grpc,
+    /// Becomes readable when the node has something to do.
+    node: Option<AsyncFd<OwnedFd>>,
+    /// None only while this is dropped.
+    runtime: Option<Runtime>,
+}
+
+/// How other threads use the connections: the nodes ask each other for their status.
+#[derive(Clone, Default)]
+pub(crate) struct Grpc {
     peers: Arc<Mutex<HashMap<ReplicaID, Peer>>>,
-    runtime: runtime::Handle,
     service: Service,
-    is_stopped: Arc<watch::Sender<bool>>,
 }
 
 /// The connection to one node.
@@ -56,9 +65,9 @@ struct Peer {
     channel: Channel,
 }
 
-impl Grpc {
-    /// Reads the certificates, and serves the other nodes.
-    pub(crate) fn start(config: &Config, own: &NodeConfig) -> io::Result<Grpc> {
+impl GrpcTransport {
+    /// Reads the certificates, and listens for the other nodes.
+    pub(crate) fn listen(config: &Config, own: &NodeConfig) -> io::Result<GrpcTransport> {
         let address = config.listen_address(&own.raft);
         let listener = std::net::TcpListener::bind(&address).map_err(|error| {
             let problem = format!(
@@ -80,57 +89,26 @@ impl Grpc {
             server = server.tls_config(server_tls).map_err(io::Error::other)?;
         }
         let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
-        let grpc = Grpc {
-            own_id: own.id,
-            tls: client_tls,
-            peers: Arc::default(),
-            runtime: runtime.handle().clone(),
-            service: Service::default(),
-            is_stopped: Arc::default(),
-        };
+        let grpc = Grpc::default();
         let service = NodeServer::new(grpc.service.clone()).max_decoding_message_size(usize::MAX);
-        let mut stopped = grpc.is_stopped.subscribe();
         let serve = async move {
             let incoming = TcpIncoming::from(TcpListener::from_std(listener)?);
             let incoming = incoming.with_nodelay(Some(true));
-            tokio::select! {
-                result = server.add_service(service).serve_with_incoming(incoming) => {
-                    result.map_err(io::Error::other)
-                }
-                _ = stopped.wait_for(|stopped| *stopped) => Ok(()),
-            }
+            let served = server.add_service(service).serve_with_incoming(incoming).await;
+            served.map_err(io::Error::other)
         };
-        thread::Builder::new().name("grpc".into()).spawn(move || {
-            if let Err(error) = runtime.block_on(serve) {
+        runtime.spawn(async {
+            if let Err(error) = serve.await {
                 let cause = cause(&error);
                 log::error!("stopped serving the other nodes: {cause}; restart this node");
             }
-        })?;
-        Ok(grpc)
+        });
+        let runtime = Some(runtime);
+        Ok(GrpcTransport { own_id: own.id, tls: client_tls, grpc, node: None, runtime })
     }
 
-    /// Sets the function that answers when another node asks for the status.
-    pub(crate) fn report_status(&self, report: ReportStatus) {
-        let _ = self.service.status.set(report);
-    }
-
-    /// Closes all connections.
-    pub(crate) fn stop(&self) {
-        self.is_stopped.send_replace(true);
-        lock(&self.peers).clear();
-    }
-
-    /// Asks another node for its status.
-    pub(crate) async fn status(&self, id: ReplicaID, since: Option<u64>) -> Result<String, String> {
-        let channel = lock(&self.peers).get(&id).map(|peer| peer.channel.clone());
-        let channel = channel.ok_or("There is no connection to it yet.")?;
-        let mut client = NodeClient::new(channel);
-        let asking = client.status(StatusRequest { since });
-        match tokio::time::timeout(STATUS_TIMEOUT, asking).await {
-            Ok(Ok(response)) => Ok(response.into_inner().json),
-            Ok(Err(_)) => Err("There is no connection to it.".to_string()),
-            Err(_) => Err(format!("It did not answer in {} s.", STATUS_TIMEOUT.as_secs())),
-        }
+    pub(crate) fn grpc(&self) -> Grpc {
+        self.grpc.clone()
     }
 
     /// Prepares the connection to a node, which is opened in the background.
@@ -148,23 +126,44 @@ impl Grpc {
         if let Some(tls) = &self.tls {
             endpoint = endpoint.tls_config(tls.clone()).map_err(|error| cause(&error))?;
         }
-        let _entered = self.runtime.enter();
+        let runtime = self.runtime.as_ref().ok_or("this node is being stopped")?;
+        let _entered = runtime.enter();
         let channel = endpoint.connect_lazy();
         let client = NodeClient::new(channel.clone()).max_encoding_message_size(usize::MAX);
         let queue = Arc::new(Mutex::new(mpsc::channel(1).0));
-        let service = self.service.clone();
-        self.runtime.spawn(exchange(client, Arc::downgrade(&queue), service, self.own_id, to));
+        let service = self.grpc.service.clone();
+        runtime.spawn(exchange(client, Arc::downgrade(&queue), service, self.own_id, to));
         Ok(Peer { address: address.to_string(), queue, channel })
     }
 }
 
-impl Transport for Grpc {
+impl Grpc {
+    /// Sets the function that answers when another node asks for the status.
+    pub(crate) fn report_status(&self, report: ReportStatus) {
+        let _ = self.service.status.set(report);
+    }
+
+    /// Asks another node for its status.
+    pub(crate) async fn status(&self, id: ReplicaID, since: Option<u64>) -> Result<String, String> {
+        let channel = lock(&self.peers).get(&id).map(|peer| peer.channel.clone());
+        let channel = channel.ok_or("There is no connection to it yet.")?;
+        let mut client = NodeClient::new(channel);
+        let asking = client.status(StatusRequest { since });
+        match tokio::time::timeout(STATUS_TIMEOUT, asking).await {
+            Ok(Ok(response)) => Ok(response.into_inner().json),
+            Ok(Err(_)) => Err("There is no connection to it.".to_string()),
+            Err(_) => Err(format!("It did not answer in {} s.", STATUS_TIMEOUT.as_secs())),
+        }
+    }
+}
+
+impl Transport for GrpcTransport {
     fn start(&mut self, arrivals: Arrivals) {
-        let _ = self.service.arrivals.set(arrivals);
+        let _ = self.grpc.service.arrivals.set(arrivals);
     }
 
     fn send(&mut self, to: ReplicaID, address: &str, bytes: Vec<u8>) {
-        let mut peers = lock(&self.peers);
+        let mut peers = lock(&self.grpc.peers);
         if peers.get(&to).is_none_or(|peer| peer.address != address) {
             match self.connect(to, address) {
                 Ok(peer) => drop(peers.insert(to, peer)),
@@ -174,9 +173,49 @@ impl Transport for Grpc {
         if let Some(peer) = peers.get(&to)
             && lock(&peer.queue).try_send(Envelope { messages: bytes.into() }).is_err()
         {
-            self.service.tell_loss(to);
+            self.grpc.service.tell_loss(to);
         }
     }
+
+    fn wait(&mut self, node: BorrowedFd<'_>, timeout: Duration) -> bool {
+        let Some(runtime) = &self.runtime else { return false };
+        runtime.block_on(async {
+            if self.node.is_none() {
+                // If too many files are open, the node waits by itself, and the next turn tries again.
+                self.node = watch(node).ok();
+            }
+            match &self.node {
+                Some(node) if !timeout.is_zero() => {
+                    let ready = tokio::time::timeout(timeout, node.readable()).await;
+                    if let Ok(Ok(mut ready)) = ready {
+                        ready.clear_ready();
+                    }
+                    true
+                }
+                // A timer would take a millisecond. This only runs the tasks that are ready.
+                _ => {
+                    tokio::task::yield_now().await;
+                    false
+                }
+            }
+        })
+    }
+}
+
+impl Drop for GrpcTransport {
+    fn drop(&mut self) {
+        lock(&self.grpc.peers).clear();
+        // A name that is being looked up must not keep the node from stopping.
+        if let Some(runtime) = self.runtime.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
+/// Lets the present runtime notice when a file becomes readable.
+#[allow(deprecated)] // `with_interest` is unsound for a file that others can close. This one is a copy of its own.
+fn watch(file: BorrowedFd<'_>) -> io::Result<AsyncFd<OwnedFd>> {
+    AsyncFd::with_interest(file.try_clone_to_owned()?, Interest::READABLE)
 }
 
 /// Where messages to a node enter its stream. The sender is replaced when the stream breaks.
@@ -264,7 +303,11 @@ impl Node for Service {
         &self, request: Request<StatusRequest>,
     ) -> Result<Response<StatusResponse>, Status> {
         let report = self.status.get().ok_or(Status::unavailable("the node is starting"))?;
-        Ok(Response::new(StatusResponse { json: report(request.into_inner().since) }))
+        let report = report.clone();
+        // This reads files and takes locks, for which the node must not wait.
+        let json = tokio::task::spawn_blocking(move || report(request.into_inner().since)).await;
+        let json = json.map_err(|_| Status::unavailable("the node is being stopped"))?;
+        Ok(Response::new(StatusResponse { json }))
     }
 }
 
@@ -290,4 +333,37 @@ pub(crate) fn read_pem(path: &std::path::Path) -> io::Result<Vec<u8>> {
         let path = path.display();
         io::Error::other(format!("{path}: {error}; check the paths under `tls`, or run `kv init`"))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::Write;
+    use std::os::fd::AsFd;
+    use std::os::unix::net::UnixStream;
+
+    #[test]
+    fn waiting_runs_the_tasks_and_ends_when_the_node_has_work() -> io::Result<()> {
+        let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
+        let tasks = runtime.handle().clone();
+        let grpc = Grpc::default();
+        let runtime = Some(runtime);
+        let mut transport = GrpcTransport { own_id: 1, tls: None, grpc, node: None, runtime };
+        let (node, arrivals) = UnixStream::pair()?;
+
+        let task = tasks.spawn(async {});
+        transport.wait(node.as_fd(), Duration::ZERO);
+        assert!(task.is_finished(), "a busy node must still send");
+
+        let patience = Duration::from_secs(60);
+        let began = Instant::now();
+        for _ in 0..3 {
+            let mut arrivals = arrivals.try_clone()?;
+            let task = tasks.spawn(async move { arrivals.write_all(b"news") });
+            assert!(transport.wait(node.as_fd(), patience));
+            assert!(task.is_finished(), "earlier news must not end the wait");
+        }
+        assert!(began.elapsed() < patience, "news must end the wait");
+        Ok(())
+    }
 }

@@ -241,6 +241,8 @@ impl Network {
             self.readable.extend(take(&mut self.held));
         }
         let timeout = if self.readable.is_empty() { timeout } else { Duration::ZERO };
+        #[cfg(unix)]
+        let timeout = self.lend_thread(timeout);
         if let Err(error) = self.poll.poll(&mut self.events, Some(timeout))
             && error.kind() != ErrorKind::Interrupted
         {
@@ -263,6 +265,14 @@ impl Network {
             }
         }
         Ok(arrived)
+    }
+
+    /// Lets the transport wait instead of this node, if it wants to. Returns how long there is still to wait.
+    #[cfg(unix)]
+    fn lend_thread(&mut self, timeout: Duration) -> Duration {
+        let Some(transport) = &mut self.transport else { return timeout };
+        let has_waited = transport.wait(std::os::fd::AsFd::as_fd(self.poll.registry()), timeout);
+        if has_waited { Duration::ZERO } else { timeout }
     }
 
     fn take_event(&mut self, event: &Event) {

@@ -4,6 +4,8 @@ use little_raft::ReplicaID;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard};
+#[cfg(unix)]
+use std::{os::fd::BorrowedFd, time::Duration};
 
 /// Carries the messages between nodes, instead of the TCP connections that they open themselves.
 ///
@@ -16,6 +18,18 @@ pub trait Transport: Send + 'static {
     /// and those of several calls must arrive in order. If you know that something got lost, say so with
     /// [`Arrivals::lost`].
     fn send(&mut self, to: ReplicaID, address: &str, bytes: Vec<u8>);
+
+    /// Lends the thread of the node to a transport that has an event loop of its own. Then no message has to wait for
+    /// another thread to wake up. A transport that has threads, or needs none, leaves this out.
+    ///
+    /// The node calls this once in each turn, instead of waiting. Do the work that is ready, even if `timeout` is zero.
+    /// Then go on until `node` becomes readable, which it also does with each of the [`Arrivals`], or until `timeout`
+    /// is over. Never read from `node`; it is the same in all calls. Returns whether it has waited.
+    #[cfg(unix)]
+    fn wait(&mut self, node: BorrowedFd<'_>, timeout: Duration) -> bool {
+        let _ = (node, timeout);
+        false
+    }
 }
 
 /// What a transport tells a node.

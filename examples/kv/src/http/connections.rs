@@ -3,6 +3,7 @@
 use crate::api::Server;
 use crate::database::Database;
 use crate::http::Port;
+use crate::http::one_write::OneWrite;
 use crate::transport::read_pem;
 use bytes::Bytes;
 use hyper::Version;
@@ -195,12 +196,14 @@ async fn serve_connection(
     builder
         .http2()
         .timer(TokioTimer::new())
+        .auto_date_header(false)
         .keep_alive_interval(KEEP_ALIVE)
         .initial_stream_window_size(REQUEST_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
         // One client may have thousands of watches.
         .max_concurrent_streams(u32::MAX);
-    let mut serving = pin!(builder.serve_connection(TokioIo::new(stream), service_fn(answer)));
+    let stream = TokioIo::new(OneWrite(stream));
+    let mut serving = pin!(builder.serve_connection(stream, service_fn(answer)));
     let served = tokio::select! {
         served = &mut serving => served,
         () = stopping => {

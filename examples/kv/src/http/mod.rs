@@ -4,6 +4,7 @@ mod connections;
 mod gateway;
 mod keys;
 mod metrics;
+mod one_write;
 mod origin;
 
 pub(crate) use connections::ClientConnection;
