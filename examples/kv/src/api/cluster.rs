@@ -22,6 +22,7 @@ use prost::Message;
 use std::io;
 use std::mem::take;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 use tempfile::TempDir;
 use tokio::fs::File;
 use tokio::io::AsyncReadExt;
@@ -69,14 +70,19 @@ impl Server {
     async fn set_member(&self, id: u64, urls: &[String], is_learner: bool) -> Result<(), Status> {
         let address = address(urls)?;
         let client = self.database.cluster().clone();
-        let id = id as usize;
+        let raft = format!("://{address}");
         let change = async move {
             match is_learner {
-                true => client.add_learner(id, address).await,
-                false => client.add_node(id, address).await,
+                true => client.add_learner(id as usize, address).await,
+                false => client.add_node(id as usize, address).await,
             }
         };
-        finish(tokio::spawn(change)).await
+        finish(tokio::spawn(change)).await?;
+        let has_address =
+            |member: &Member| member.peer_ur_ls.iter().any(|url| url.ends_with(&raft));
+        let is_set = |member: Member| member.is_learner == is_learner && has_address(&member);
+        wait_for_status(|| self.member(id).is_ok_and(is_set)).await;
+        Ok(())
     }
 
     async fn check_root<T>(&self, request: &Request<T>) -> Result<(), Status> {
@@ -91,6 +97,15 @@ async fn finish(change: tokio::task::JoinHandle<Result<(), CallError>>) -> Resul
         CallError::NotDone(reason) => Status::failed_precondition(reason),
         error => Status::unavailable(error.to_string()),
     })
+}
+
+/// The status of this node shows a change of the members a little after it is complete, and the answer must contain it.
+/// This gives up after a second, because another change may have followed.
+async fn wait_for_status(shows_change: impl Fn() -> bool) {
+    let began = Instant::now();
+    while !shows_change() && began.elapsed() < Duration::from_secs(1) {
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
 }
 
 /// The address in the first of these URLs.
@@ -149,6 +164,7 @@ impl Cluster for Arc<Server> {
         // The caller has been checked, and this node does the rest.
         let root = Some(crate::proto::kv::command::Caller::Root(true));
         self.change_only(root, Action::Forget(id)).await?;
+        wait_for_status(|| self.member(id).is_err()).await;
         Ok(Response::new(self.members_response()))
     }
 
