@@ -182,7 +182,7 @@ impl Transport for GrpcTransport {
         runtime.block_on(async {
             if self.node.is_none() {
                 // If too many files are open, the node waits by itself, and the next turn tries again.
-                self.node = watch(node).ok();
+                self.node = register(node).ok();
             }
             match &self.node {
                 Some(node) if !timeout.is_zero() => {
@@ -214,7 +214,7 @@ impl Drop for GrpcTransport {
 
 /// Lets the present runtime notice when a file becomes readable.
 #[allow(deprecated)] // `with_interest` is unsound for a file that others can close. This one is a copy of its own.
-fn watch(file: BorrowedFd<'_>) -> io::Result<AsyncFd<OwnedFd>> {
+fn register(file: BorrowedFd<'_>) -> io::Result<AsyncFd<OwnedFd>> {
     AsyncFd::with_interest(file.try_clone_to_owned()?, Interest::READABLE)
 }
 

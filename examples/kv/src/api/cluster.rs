@@ -13,6 +13,7 @@ use crate::proto::health::check_response::Status as Health;
 use crate::proto::health::health_server::Health as HealthService;
 use crate::proto::health::{CheckRequest, CheckResponse};
 use crate::proto::kv::command::Action;
+use crate::status::MemberReport;
 use crate::store::{COMPACTED, Span, Store, key_value};
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::{Bytes, BytesMut};
@@ -70,7 +71,7 @@ impl Server {
     async fn set_member(&self, id: u64, urls: &[String], is_learner: bool) -> Result<(), Status> {
         let address = address(urls)?;
         let client = self.database.cluster().clone();
-        let raft = format!("://{address}");
+        let raft = address.clone();
         let change = async move {
             match is_learner {
                 true => client.add_learner(id as usize, address).await,
@@ -78,10 +79,10 @@ impl Server {
             }
         };
         finish(tokio::spawn(change)).await?;
-        let has_address =
-            |member: &Member| member.peer_ur_ls.iter().any(|url| url.ends_with(&raft));
-        let is_set = |member: Member| member.is_learner == is_learner && has_address(&member);
-        wait_for_status(|| self.member(id).is_ok_and(is_set)).await;
+        let is_set = |member: &MemberReport| {
+            member.id as u64 == id && member.raft == raft && member.is_voter != is_learner
+        };
+        wait_for_status(|| self.status.report(None).members.iter().any(is_set)).await;
         Ok(())
     }
 

@@ -202,7 +202,7 @@ async fn serve_connection(
         .initial_connection_window_size(CONNECTION_WINDOW)
         // One client may have thousands of watches.
         .max_concurrent_streams(u32::MAX);
-    let stream = TokioIo::new(OneWrite(stream));
+    let stream = TokioIo::new(OneWrite { stream });
     let mut serving = pin!(builder.serve_connection(stream, service_fn(answer)));
     let served = tokio::select! {
         served = &mut serving => served,

@@ -1,7 +1,7 @@
 //! A connection through which a short answer leaves with one write.
 //!
-//! If a connection can write several buffers at once, HTTP/2 does not copy a body of 256 bytes or more, and sends it before
-//! it looks at the status that follows. That is a second packet for each answer. Otherwise, it copies up to 1,024 bytes.
+//! If a connection can write several buffers at once, the crate `h2` sends a body of 256 bytes or more first, and the
+//! status after it in a second packet. If it cannot, that happens only from 1,024 bytes on.
 
 use std::io;
 use std::pin::Pin;
@@ -9,13 +9,15 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// A stream that can write only one buffer at a time.
-pub(super) struct OneWrite<S>(pub(super) S);
+pub(super) struct OneWrite<S> {
+    pub(super) stream: S,
+}
 
 impl<S: AsyncRead + Unpin> AsyncRead for OneWrite<S> {
     fn poll_read(
         mut self: Pin<&mut Self>, context: &mut Context<'_>, to: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_read(context, to)
+        Pin::new(&mut self.stream).poll_read(context, to)
     }
 }
 
@@ -23,14 +25,14 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for OneWrite<S> {
     fn poll_write(
         mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write(context, bytes)
+        Pin::new(&mut self.stream).poll_write(context, bytes)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_flush(context)
+        Pin::new(&mut self.stream).poll_flush(context)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_shutdown(context)
+        Pin::new(&mut self.stream).poll_shutdown(context)
     }
 }
