@@ -22,7 +22,7 @@ use tonic::transport::server::TcpIncoming;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity, Server};
 use tonic::{Request, Response, Status, Streaming};
 
-/// How many messages can wait to be sent to one node. Further ones are dropped.
+/// How many messages can wait to be sent to one node. With more, the stream ends, and a new one begins.
 const QUEUE: usize = 4096;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause after the first failed attempt to connect. It doubles with each further one.
@@ -130,7 +130,7 @@ impl GrpcTransport {
         let _entered = runtime.enter();
         let channel = endpoint.connect_lazy();
         let client = NodeClient::new(channel.clone()).max_encoding_message_size(usize::MAX);
-        let queue = Arc::new(Mutex::new(mpsc::channel(1).0));
+        let queue = Arc::new(Mutex::new(closed_queue()));
         let service = self.grpc.service.clone();
         runtime.spawn(exchange(client, Arc::downgrade(&queue), service, self.own_id, to));
         Ok(Peer { address: address.to_string(), queue, channel })
@@ -173,6 +173,8 @@ impl Transport for GrpcTransport {
         if let Some(peer) = peers.get(&to)
             && lock(&peer.queue).try_send(Envelope { messages: bytes.into() }).is_err()
         {
+            // The other node may wait for a reply in this message. It learns of the loss when the stream ends.
+            *lock(&peer.queue) = closed_queue();
             self.grpc.service.tell_loss(to);
         }
     }
@@ -220,6 +222,11 @@ fn register(file: BorrowedFd<'_>) -> io::Result<AsyncFd<OwnedFd>> {
 
 /// Where messages to a node enter its stream. The sender is replaced when the stream breaks.
 type Queue = Mutex<mpsc::Sender<Envelope>>;
+
+/// A queue that takes no messages.
+fn closed_queue() -> mpsc::Sender<Envelope> {
+    mpsc::channel(1).0
+}
 
 /// Keeps a stream to a node open until the queue is dropped.
 async fn exchange(
@@ -283,6 +290,8 @@ impl Node for Service {
         let from =
             request.metadata().get("kv-from").and_then(|from| from.to_str().ok()?.parse().ok());
         let from = from.ok_or(Status::invalid_argument("kv-from must be the id of a node"))?;
+        // What that node has sent since its previous stream has not arrived.
+        self.tell_loss(from);
         let mut messages = request.into_inner();
         let result = loop {
             match messages.message().await {

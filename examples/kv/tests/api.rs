@@ -8,6 +8,7 @@ use futures_util::{StreamExt, stream};
 use kv::proto::etcdserverpb::cluster_client::ClusterClient;
 use kv::proto::etcdserverpb::kv_client::KvClient;
 use kv::proto::etcdserverpb::lease_client::LeaseClient;
+use kv::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use kv::proto::etcdserverpb::watch_client::WatchClient;
 use kv::proto::etcdserverpb::watch_request::RequestUnion;
 use kv::proto::etcdserverpb::{
@@ -19,6 +20,7 @@ use kv::proto::v3electionpb::{CampaignRequest, LeaderChange, LeaderRequest};
 use kv::proto::v3lockpb::lock_client::LockClient;
 use kv::proto::v3lockpb::{LockRequest, UnlockRequest};
 use serde_json::json;
+use std::time::Duration;
 use tokio::time::timeout;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Streaming};
@@ -193,7 +195,7 @@ async fn a_lock_without_a_lease_is_held_while_its_client_is_connected() {
     // A client that does not wait any more leaves the queue.
     let waiting = connect(&cluster, 0).await;
     let lock_again = async || LockClient::new(waiting.clone()).lock(lock.clone()).await;
-    assert!(timeout(std::time::Duration::from_millis(300), lock_again()).await.is_err());
+    assert!(timeout(Duration::from_millis(300), lock_again()).await.is_err());
     let prefix =
         RangeRequest { key: "deploy/".into(), range_end: "deploy0".into(), ..read.clone() };
     eventually("its key is deleted", async || {
@@ -202,6 +204,120 @@ async fn a_lock_without_a_lease_is_held_while_its_client_is_connected() {
     .await;
     LockClient::new(holder).unlock(UnlockRequest { key }).await.unwrap();
     timeout(PATIENCE, lock_again()).await.expect("the lock is free").unwrap();
+    cluster.end().await;
+}
+
+async fn grant(node: &Channel) -> i64 {
+    let lease = LeaseGrantRequest { ttl: 600, id: 0 };
+    LeaseClient::new(node.clone()).lease_grant(lease).await.unwrap().into_inner().id
+}
+
+/// Asks for the lock `door`, and gives up after so many milliseconds. Returns its key, if there was an answer.
+async fn try_lock(node: &Channel, lease: i64, milliseconds: u64) -> Option<bytes::Bytes> {
+    let mut client = LockClient::new(node.clone());
+    let asking = client.lock(LockRequest { name: "door".into(), lease });
+    let answer = timeout(Duration::from_millis(milliseconds), asking).await.ok()?;
+    Some(answer.unwrap().into_inner().key)
+}
+
+/// The leases of those that hold the lock `door`, or wait for it.
+async fn queue(node: &Channel) -> Vec<i64> {
+    let keys =
+        RangeRequest { key: "door/".into(), range_end: "door0".into(), ..Default::default() };
+    let found = KvClient::new(node.clone()).range(keys).await.unwrap().into_inner();
+    found.kvs.iter().map(|kv| kv.lease).collect()
+}
+
+#[tokio::test]
+async fn a_client_that_gives_up_at_any_moment_leaves_the_queue_of_a_lock() {
+    let cluster = Cluster::start(3).await;
+    let node = connect(&cluster, 0).await;
+    let holder = grant(&node).await;
+    try_lock(&node, holder, 60_000).await.unwrap();
+    for milliseconds in 0..30 {
+        assert_eq!(try_lock(&node, 0, milliseconds).await, None);
+        assert_eq!(try_lock(&node, grant(&node).await, milliseconds).await, None);
+    }
+    eventually("only the holder is left", async || queue(&node).await == [holder]).await;
+    cluster.end().await;
+}
+
+#[tokio::test]
+async fn a_call_that_is_given_up_does_not_take_a_lock_from_its_holder() {
+    let cluster = Cluster::start(3).await;
+    let node = connect(&cluster, 0).await;
+    let holder = grant(&node).await;
+    try_lock(&node, holder, 60_000).await.unwrap();
+    let revision = async || KvClient::new(node.clone()).put(put("a", 0)).await.unwrap();
+    let before = revision().await.into_inner().header.unwrap().revision;
+    for attempt in 0..200 {
+        try_lock(&node, holder, attempt % 20).await;
+    }
+    let after = revision().await.into_inner().header.unwrap().revision;
+    assert_eq!(after, before + 1, "the key of the holder was deleted");
+    cluster.end().await;
+}
+
+#[tokio::test]
+async fn renewals_of_one_stream_do_not_wait_for_each_other() {
+    let cluster = Cluster::start(1).await;
+    let node = connect(&cluster, 0).await;
+    let ids = futures_util::future::join_all((0..500).map(|_| grant(&node))).await;
+    let entries = async || {
+        let status = MaintenanceClient::new(node.clone()).status(Empty {}).await.unwrap();
+        status.into_inner().raft_index
+    };
+    let before = entries().await;
+    let requests = stream::iter(ids.clone()).map(|id| LeaseId { id });
+    let mut client = LeaseClient::new(node.clone());
+    let mut answers = client.lease_keep_alive(requests).await.unwrap().into_inner();
+    for id in ids {
+        let answer = next(&mut answers).await;
+        assert_eq!((answer.id, answer.ttl), (id, 600));
+    }
+    assert_eq!(end_of(answers).await, Code::Ok);
+    let written = entries().await - before;
+    assert!(written < 250, "500 renewals took {written} entries of the log");
+    cluster.end().await;
+}
+
+#[tokio::test]
+async fn a_node_that_may_be_behind_does_not_decide_who_is_root() {
+    let mut cluster = Cluster::start(3).await;
+    // The others may have begun to ask for users meanwhile.
+    cluster.kill(1).await;
+    cluster.kill(2).await;
+    let answer = cluster.post(0, "/v3/cluster/member/promote", r#"{"ID": 9}"#).await;
+    assert_eq!(answer.status, 503, "{}", answer.text());
+    cluster.end().await;
+}
+
+#[tokio::test]
+async fn a_node_can_be_asked_to_remove_itself() {
+    let cluster = Cluster::start(4).await;
+    let leader = cluster.leader().await;
+    for (place, left) in [((leader + 1) % 4, 3), (leader, 2)] {
+        let change = json!({ "ID": place + 1 }).to_string();
+        let answer = cluster.post(place, "/v3/cluster/member/remove", &change).await.ok().json();
+        assert_eq!(answer["members"].as_array().unwrap().len(), left, "{answer}");
+    }
+    cluster.end().await;
+}
+
+#[tokio::test]
+async fn a_method_that_does_not_exist_is_named() {
+    let cluster = Cluster::start(1).await;
+    let mut client = tonic::client::Grpc::new(connect(&cluster, 0).await);
+    for path in ["/etcdserverpb.Maintenance/Downgrade", "/other.Service/Method"] {
+        client.ready().await.unwrap();
+        let codec = tonic_prost::ProstCodec::<Empty, Empty>::default();
+        let asking = client.unary(tonic::Request::new(Empty {}), path.parse().unwrap(), codec);
+        let status = asking.await.unwrap_err();
+        assert!(
+            status.code() == Code::Unimplemented && status.message().contains(path),
+            "{status}"
+        );
+    }
     cluster.end().await;
 }
 

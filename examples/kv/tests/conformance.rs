@@ -4,31 +4,41 @@
 mod common;
 
 use common::processes::Processes;
-use std::path::PathBuf;
+use std::process::Output;
 use tokio::process::Command;
 
-/// Plays all scenarios at a node. None if that is not possible here.
-async fn play(address: &str) -> Option<(bool, String)> {
-    let script = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("conformance/run.sh");
-    let mut command = Command::new("bash");
-    command.arg(script).args(["check", "--endpoint", address]);
-    let output = command.output().await.ok()?;
-    let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    if !text.contains(" passed, ") {
-        eprintln!("skipped: {}", String::from_utf8_lossy(&output.stderr));
-        return None;
-    }
-    Some((output.status.success(), text))
+async fn run_script(arguments: &[&str]) -> Option<Output> {
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/conformance/run.sh");
+    Command::new("bash").arg(script).args(arguments).output().await.ok()
+}
+
+/// Plays all scenarios at a node.
+async fn play(address: &str) {
+    let output = run_script(&["check", "--endpoint", address]).await.unwrap();
+    let text = String::from_utf8_lossy(&output.stdout);
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() && text.contains(" passed, "), "{text}{errors}");
 }
 
 #[tokio::test]
 async fn the_answers_are_those_of_etcd() {
+    if !run_script(&["--help"]).await.is_some_and(|output| output.status.success()) {
+        return eprintln!("skipped: conformance/run.sh cannot install its packages");
+    }
     let mut cluster = Processes::start(3, "").await;
-    let Some((is_same, text)) = play(&cluster.http[0]).await else { return };
-    assert!(is_same, "{text}");
-    // The same with one node less. The first writes may find no leader, so they are not compared.
-    cluster.kill(2);
-    cluster.wait_until_writable(0).await;
-    let (is_same, text) = play(&cluster.http[0]).await.expect("it was possible before");
-    assert!(is_same, "{text}");
+    let path = "/v3/maintenance/transfer-leadership";
+    common::send(&cluster.http[0], "POST", path, &[], r#"{"targetID": 1}"#).await.ok();
+    play(&cluster.http[0]).await;
+    // The same at a follower, whose leader is killed meanwhile.
+    let follower = cluster.http[1].clone();
+    let revision = async || {
+        let status = common::send(&follower, "POST", "/v3/maintenance/status", &[], "{}").await;
+        status.json()["header"]["revision"].as_str().unwrap().parse::<u64>().unwrap()
+    };
+    let before = revision().await;
+    let kill = async {
+        common::eventually("the scenarios run", async || revision().await > before + 20).await;
+        cluster.kill(0);
+    };
+    tokio::join!(play(&follower), kill);
 }

@@ -7,7 +7,8 @@
 mod common;
 
 use common::processes::Processes;
-use common::{Answer, PATIENCE, eventually, try_send};
+use common::proxy::Line;
+use common::{Answer, PATIENCE, eventually, send, try_send};
 use little_raft_sim::free_address;
 use little_raft_sim::linearizability::{Call, Model, Verdict, check};
 use rand::rngs::StdRng;
@@ -316,6 +317,31 @@ async fn a_cluster_stays_linearizable_under_faults() {
         processes.wait_until_writable(place).await;
     }
     load.finish(&processes).await;
+}
+
+#[tokio::test]
+async fn a_reply_of_the_leader_that_got_lost_is_asked_for_again() {
+    // No election and no timeout may help.
+    let settings =
+        "election_timeout_milliseconds: [4000, 5000]\nrequest_timeout_milliseconds: 600000\n";
+    let processes = Processes::start_with_proxies(3, settings).await;
+    let [leader, follower, _] = &processes.http[..] else { unreachable!() };
+    let path = "/v3/maintenance/transfer-leadership";
+    send(leader, "POST", path, &[], r#"{"targetID": 1}"#).await.ok();
+    processes.wait_until_writable(1).await;
+    let line = &processes.proxies[&(0, 1)].line;
+    line.send_replace(Line::IsBroken);
+    let repair = async {
+        let is_done = async || send(leader, "GET", "/kv/a", &[], "").await.status == 200;
+        eventually("the leader has done the write", is_done).await;
+        // The follower asks again when it notices that the stream has ended. That reply must get lost as well.
+        for _ in 0..50 {
+            processes.wait_until_writable(0).await;
+        }
+        line.send_replace(Line::Works);
+    };
+    let (answer, ()) = tokio::join!(send(follower, "PUT", "/kv/a", &[], "1"), repair);
+    answer.ok();
 }
 
 #[tokio::test]

@@ -10,8 +10,8 @@ use kv::proto::etcdserverpb::{
 use kv::proto::kv::command::Action;
 use kv::proto::kv::outcome::Result as Answer;
 use kv::proto::kv::{Command, Outcome};
-use kv::store::Store;
-use little_raft_node::{State, at};
+use kv::store::{Store, check_transaction};
+use little_raft_node::{State, at, at_version};
 use prost::Message;
 use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
@@ -23,8 +23,7 @@ fn act(store: &mut Store, action: Action) -> Answer {
 }
 
 fn transact(store: &mut Store, operations: Vec<Op>) -> Result<TxnResponse, String> {
-    let success = operations.into_iter().map(|step| RequestOp { request: Some(step) }).collect();
-    match act(store, Action::Txn(TxnRequest { success, ..TxnRequest::default() })) {
+    match act(store, Action::Txn(txn_of(operations))) {
         Answer::Txn(answer) => Ok(answer),
         Answer::Refusal(refusal) => Err(refusal.message),
         other => panic!("{other:?}"),
@@ -128,6 +127,43 @@ fn a_transaction_that_fails_changes_nothing() {
     assert_eq!(read(&mut store, 0).unwrap(), before);
     assert_eq!((store.revision(), store.bytes()), (2, 2));
     assert_eq!(store.changes(0).count(), 1);
+}
+
+fn range_op(key: &str) -> Op {
+    Op::RequestRange(RangeRequest { key: key.to_string().into(), ..RangeRequest::default() })
+}
+
+fn txn_of(operations: Vec<Op>) -> TxnRequest {
+    let success = operations.into_iter().map(|step| RequestOp { request: Some(step) }).collect();
+    TxnRequest { success, ..TxnRequest::default() }
+}
+
+#[test]
+fn a_transaction_ends_as_soon_as_its_answer_is_too_large() {
+    let mut store = Store::create();
+    put(&mut store, "large", &"x".repeat(1 << 20));
+    let reads = |count| Op::RequestTxn(txn_of(vec![range_op("large"); count]));
+    assert!(transact(&mut store, vec![put_op("a", "1", 0), reads(3)]).is_ok());
+    // The last step would fail for another reason.
+    let steps = vec![put_op("b", "1", 0), reads(3), reads(3), put_op("c", "1", 99)];
+    assert!(transact(&mut store, steps).unwrap_err().contains("too large"));
+    assert!(store.get(b"b").is_none());
+    // This one changes nothing, but its answer travels between the nodes all the same.
+    let steps = vec![delete_op("missing"), reads(5)];
+    assert!(transact(&mut store, steps.clone()).unwrap_err().contains("too large"));
+    at_version(2, || {
+        assert!(transact(&mut store, steps).is_ok(), "an old log must have its old results");
+        assert!(transact(&mut store, vec![put_op("b", "1", 0), reads(5)]).is_err());
+    });
+}
+
+#[test]
+fn inner_transactions_do_not_multiply_the_number_of_steps() {
+    let full = |step: Op| txn_of(vec![step; 4]);
+    let twice = full(Op::RequestTxn(full(range_op("a"))));
+    assert!(check_transaction(&twice, 4).is_ok());
+    let refusal = check_transaction(&full(Op::RequestTxn(twice)), 4).unwrap_err();
+    assert_eq!(refusal.message, "etcdserver: too many operations in txn request");
 }
 
 #[test]

@@ -121,8 +121,10 @@ impl Server {
         }
     }
 
-    /// The store, for a caller that may do everything.
-    async fn store_for_root<T>(&self, request: &Request<T>) -> Result<Arc<Store>, Status> {
+    /// The latest store, for a caller that may do everything. An older one may not know yet that users are needed.
+    pub(super) async fn store_for_root<T>(
+        &self, request: &Request<T>,
+    ) -> Result<Arc<Store>, Status> {
         let caller = self.caller(request.metadata().as_ref()).await?;
         let store = self.database.read().await?;
         store.access().check_root(caller.as_ref())?;

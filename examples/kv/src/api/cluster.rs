@@ -85,11 +85,6 @@ impl Server {
         wait_for_status(|| self.status.report(None).members.iter().any(is_set)).await;
         Ok(())
     }
-
-    async fn check_root<T>(&self, request: &Request<T>) -> Result<(), Status> {
-        let caller = self.caller(request.metadata().as_ref()).await?;
-        Ok(self.database.store().access().check_root(caller.as_ref())?)
-    }
 }
 
 async fn finish(change: tokio::task::JoinHandle<Result<(), CallError>>) -> Result<(), Status> {
@@ -137,7 +132,7 @@ impl Cluster for Arc<Server> {
     }
 
     async fn member_add(&self, request: Request<MemberAddRequest>) -> Answer<MemberAddResponse> {
-        self.check_root(&request).await?;
+        self.store_for_root(&request).await?;
         let mut request = request.into_inner();
         if request.id == 0 {
             let address = address(&request.peer_ur_ls)?;
@@ -157,7 +152,7 @@ impl Cluster for Arc<Server> {
     }
 
     async fn member_remove(&self, request: Request<MemberChange>) -> Answer<MembersResponse> {
-        self.check_root(&request).await?;
+        self.store_for_root(&request).await?;
         let id = request.into_inner().id;
         self.member(id)?;
         let client = self.database.cluster().clone();
@@ -170,7 +165,7 @@ impl Cluster for Arc<Server> {
     }
 
     async fn member_update(&self, request: Request<MemberChange>) -> Answer<MembersResponse> {
-        self.check_root(&request).await?;
+        self.store_for_root(&request).await?;
         let MemberChange { id, peer_ur_ls } = request.into_inner();
         let member = self.member(id)?;
         self.set_member(id, &peer_ur_ls, member.is_learner).await?;
@@ -178,7 +173,7 @@ impl Cluster for Arc<Server> {
     }
 
     async fn member_promote(&self, request: Request<MemberChange>) -> Answer<MembersResponse> {
-        self.check_root(&request).await?;
+        self.store_for_root(&request).await?;
         let member = self.member(request.into_inner().id)?;
         if !member.is_learner {
             let message = "etcdserver: can only promote a learner member";
@@ -284,14 +279,14 @@ impl Maintenance for Arc<Server> {
     }
 
     async fn hash(&self, request: Request<Empty>) -> Answer<HashResponse> {
-        self.check_root(&request).await?;
+        self.store_for_root(&request).await?;
         let mut answer = self.hash_at(0).await?;
         answer.get_mut().compact_revision = 0;
         Ok(answer)
     }
 
     async fn hash_kv(&self, request: Request<HashKvRequest>) -> Answer<HashResponse> {
-        self.check_root(&request).await?;
+        self.store_for_root(&request).await?;
         self.hash_at(request.into_inner().revision).await
     }
 
@@ -299,9 +294,8 @@ impl Maintenance for Arc<Server> {
 
     /// Sends a backup for `kv restore`, and its SHA-256 in the last message.
     async fn snapshot(&self, request: Request<Empty>) -> Answer<Self::SnapshotStream> {
-        self.check_root(&request).await?;
-        // After this read, the node has everything that was acknowledged before.
-        self.database.read().await?;
+        // After this, the node has everything that was acknowledged before.
+        self.store_for_root(&request).await?;
         let failed =
             |error: io::Error| Status::internal(format!("the backup was not written: {error}"));
         let backup = Backup::open(self).await.map_err(failed)?;
@@ -324,7 +318,7 @@ impl Maintenance for Arc<Server> {
     }
 
     async fn move_leader(&self, request: Request<MoveLeaderRequest>) -> Answer<Done> {
-        self.check_root(&request).await?;
+        self.store_for_root(&request).await?;
         let member = self.member(request.into_inner().target_id)?;
         let client = self.database.cluster().with_timeout(self.database.config().request_timeout);
         let id = member.id as usize;

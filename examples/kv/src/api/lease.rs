@@ -11,9 +11,12 @@ use crate::proto::kv::command::{Action, Caller};
 use crate::proto::kv::outcome::Result as Outcome;
 use crate::store::Span;
 use bytes::Bytes;
-use futures_util::stream::{self, StreamExt};
+use futures_util::stream::{self, StreamExt, TryStreamExt};
 use std::sync::Arc;
 use tonic::{Request, Response, Status, Streaming};
+
+/// So many renewals of one stream are carried out at the same time. A client sends those of all its leases through one.
+const RENEWALS_AT_ONCE: usize = 1000;
 
 impl Server {
     pub(crate) async fn grant(
@@ -41,26 +44,6 @@ impl Server {
     }
 }
 
-/// A client that renews leases.
-struct Renewals {
-    server: Arc<Server>,
-    caller: Option<Caller>,
-    requests: Streaming<LeaseId>,
-}
-
-impl Renewals {
-    async fn next(&mut self) -> Option<Result<LeaseKeepAliveResponse, Status>> {
-        tokio::select! {
-            request = self.requests.message() => match request {
-                Ok(Some(lease)) => Some(self.server.keep_alive(self.caller.clone(), lease).await),
-                Ok(None) => None,
-                Err(status) => Some(Err(status)),
-            },
-            status = self.server.stopped() => Some(Err(status)),
-        }
-    }
-}
-
 #[tonic::async_trait]
 impl Lease for Arc<Server> {
     async fn lease_grant(&self, request: Request<LeaseGrantRequest>) -> Answer<LeaseGrantResponse> {
@@ -83,13 +66,22 @@ impl Lease for Arc<Server> {
             Err(_) if self.database.config().root_token_sha256.is_none() => None,
             caller => caller?,
         };
-        let renewals = Renewals { server: self.clone(), caller, requests: request.into_inner() };
-        let answers = stream::unfold(Some(renewals), |renewals| async {
-            let mut renewals = renewals?;
-            let answer = renewals.next().await?;
-            // An error ends the stream.
-            let next = answer.is_ok().then_some(renewals);
-            Some((answer, next))
+        let server = self.clone();
+        let renew = move |lease| {
+            let server = server.clone();
+            let caller = caller.clone();
+            async move { server.keep_alive(caller, lease).await }
+        };
+        let renewals = request.into_inner().map_ok(renew).try_buffered(RENEWALS_AT_ONCE);
+        let server = self.clone();
+        let answers = stream::try_unfold(renewals, move |mut renewals| {
+            let stopped = server.stopped();
+            async move {
+                tokio::select! {
+                    answer = renewals.try_next() => Ok(answer?.map(|answer| (answer, renewals))),
+                    status = stopped => Err(status),
+                }
+            }
         });
         Ok(Response::new(answers.boxed()))
     }

@@ -3,14 +3,14 @@
 use crate::api::{Answer, Answers, Server, wrong_answer};
 use crate::database::Failure;
 use crate::http::ClientConnection;
-use crate::proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
+use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::proto::etcdserverpb::request_op::Request as Op;
 use crate::proto::etcdserverpb::response_op::Response as OpResponse;
 use crate::proto::etcdserverpb::{
     Compare, DeleteRangeRequest, Done, KeyValue, LeaseGrantRequest, LeaseId, PutRequest,
     RangeRequest, RequestOp, TxnRequest,
 };
-use crate::proto::kv::command::Caller;
+use crate::proto::kv::command::{Action, Caller};
 use crate::proto::v3electionpb::election_server::Election;
 use crate::proto::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderChange, LeaderKey, LeaderRequest, LeaderResponse,
@@ -23,7 +23,7 @@ use futures_util::stream::{self, StreamExt};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tokio::time::sleep;
 use tonic::{Request, Response, Status};
 
@@ -31,10 +31,11 @@ use tonic::{Request, Response, Status};
 const OWN_TTL: i64 = 60;
 const NOT_LEADER: &str = "election: not leader";
 
-/// A place in the queue for a lock. It is given up when this is dropped, unless the lock was obtained.
+/// A place in the queue for a lock. It is given up when this is dropped, unless its turn has come.
 struct Place {
     server: Arc<Server>,
     caller: Option<Caller>,
+    name: Bytes,
     key: Bytes,
     created: i64,
     is_kept: bool,
@@ -45,10 +46,17 @@ impl Drop for Place {
         if self.is_kept {
             return;
         }
+        // The key that holds the lock stays. The client may have asked again with the same lease, here or at another
+        // node, and been told that it has the lock.
+        let deletion = delete_if_created(self.key.clone(), self.created);
+        let txn = TxnRequest {
+            compare: none_is_older(&self.name, self.created),
+            success: Vec::new(),
+            failure: operation(Op::RequestTxn(deletion)),
+        };
         let server = self.server.clone();
         let caller = self.caller.take();
-        let deletion = delete_if_created(self.key.clone(), self.created);
-        tokio::spawn(async move { server.transact(caller, deletion).await });
+        tokio::spawn(async move { server.transact(caller, txn).await });
     }
 }
 
@@ -61,6 +69,16 @@ fn created_at(key: &Bytes, revision: i64) -> Vec<Compare> {
     let mut compare = Compare { key: key.clone(), ..Compare::default() };
     compare.set_target(CompareTarget::Create);
     compare.target_union = Some(TargetUnion::CreateRevision(revision));
+    vec![compare]
+}
+
+/// True if no key with this name was created before this revision.
+fn none_is_older(name: &[u8], revision: i64) -> Vec<Compare> {
+    let (start, end) = range(name);
+    let mut compare = Compare { key: start.into(), range_end: end.into(), ..Compare::default() };
+    compare.set_target(CompareTarget::Create);
+    compare.set_result(CompareResult::Greater);
+    compare.target_union = Some(TargetUnion::CreateRevision(revision - 1));
     vec![compare]
 }
 
@@ -92,11 +110,39 @@ fn as_unknown(status: Status) -> Status {
 }
 
 impl Server {
-    /// Waits until the caller has the oldest key with a name. Returns that key, and the revision that created it.
+    /// Waits until the caller has the oldest key with a name. If it has brought no lease, it gets one that it is not told
+    /// of. So this node renews that lease, and revokes it if this call is given up.
     async fn obtain(
-        self: &Arc<Self>, caller: Option<Caller>, name: &[u8], lease: i64, value: Bytes,
-    ) -> Result<(Bytes, i64), Status> {
-        let key = Bytes::from([name, format!("/{lease:x}").as_bytes()].concat());
+        self: &Arc<Self>, request: Request<CampaignRequest>,
+    ) -> Result<LeaderKey, Status> {
+        let caller = self.caller(request.metadata().as_ref()).await?;
+        let connection = request.extensions().get::<ClientConnection>().cloned();
+        let CampaignRequest { name, mut lease, value } = request.into_inner();
+        let (tell_obtained, obtained) = oneshot::channel();
+        if lease == 0 {
+            let grant = LeaseGrantRequest { ttl: OWN_TTL, id: 0 };
+            lease = self.grant(caller.clone(), grant).await?.id;
+            tokio::spawn(self.clone().look_after_lease(
+                caller.clone(),
+                lease,
+                connection,
+                obtained,
+            ));
+        }
+        // This goes on even if the caller does not wait for it. Then the place is dropped, and so given up.
+        let entering = tokio::spawn(self.clone().enter_queue(caller, name.clone(), lease, value));
+        let mut place = entering.await.map_err(|_| Failure::Stopped)??;
+        self.wait_for_turn(&name, &place.key, place.created).await?;
+        place.is_kept = true;
+        let _ = tell_obtained.send(());
+        Ok(LeaderKey { name, key: place.key.clone(), rev: place.created, lease })
+    }
+
+    /// Creates the key of a lease, unless it exists.
+    async fn enter_queue(
+        self: Arc<Self>, caller: Option<Caller>, name: Bytes, lease: i64, value: Bytes,
+    ) -> Result<Place, Status> {
+        let key = Bytes::from([&name, format!("/{lease:x}").as_bytes()].concat());
         let put =
             PutRequest { key: key.clone(), value: value.clone(), lease, ..PutRequest::default() };
         let get = RangeRequest { key: key.clone(), ..RangeRequest::default() };
@@ -117,11 +163,7 @@ impl Server {
                 self.put_key(caller.clone(), put).await.map_err(as_unknown)?;
             }
         }
-        let mut place =
-            Place { server: self.clone(), caller, key: key.clone(), created, is_kept: false };
-        self.wait_for_turn(name, &key, created).await?;
-        place.is_kept = true;
-        Ok((key, created))
+        Ok(Place { server: self, caller, name, key, created, is_kept: false })
     }
 
     /// Waits until no key with this name is older than that of the caller.
@@ -163,45 +205,46 @@ impl Server {
         }
     }
 
-    /// The lease that the caller has brought. Or one that this node renews while it has its key and the connection of
-    /// the caller is open, because the caller is not told of it.
-    async fn lease_for(
-        self: &Arc<Self>, caller: &Option<Caller>, lease: i64, connection: Option<ClientConnection>,
-    ) -> Result<i64, Status> {
-        if lease != 0 {
-            return Ok(lease);
-        }
-        let grant = LeaseGrantRequest { ttl: OWN_TTL, id: 0 };
-        let id = self.grant(caller.clone(), grant).await?.id;
-        let server = self.clone();
-        let caller = caller.clone();
-        tokio::spawn(async move {
-            loop {
-                sleep(Duration::from_secs(OWN_TTL as u64 / 4)).await;
-                let is_connected = connection.as_ref().is_some_and(ClientConnection::is_open);
-                if !is_connected || !server.database.is_running() {
-                    return;
-                }
-                // If something fails, the lease has time for two more attempts.
-                let Ok(store) = server.database.read().await else { continue };
-                let Some((lease, _)) = store.lease(id) else { return };
-                if !lease.keys.is_empty() {
-                    let _ = server.keep_alive(caller.clone(), LeaseId { id }).await;
-                }
+    /// Renews a lease of this node. Revokes it if `obtained` ends without a message.
+    async fn look_after_lease(
+        self: Arc<Self>, caller: Option<Caller>, id: i64, connection: Option<ClientConnection>,
+        obtained: oneshot::Receiver<()>,
+    ) {
+        tokio::select! {
+            () = self.renew_while_connected(&caller, id, connection) => {}
+            Err(_) = obtained => {
+                // If this fails, the lease ends by itself.
+                let _ = self.change_only(caller.clone(), Action::Revoke(LeaseId { id })).await;
             }
-        });
-        Ok(id)
+        }
+    }
+
+    /// Renews a lease while it has a key, and the connection of the caller is open.
+    async fn renew_while_connected(
+        &self, caller: &Option<Caller>, id: i64, connection: Option<ClientConnection>,
+    ) {
+        loop {
+            sleep(Duration::from_secs(OWN_TTL as u64 / 4)).await;
+            let is_connected = connection.as_ref().is_some_and(ClientConnection::keep_open);
+            if !is_connected || !self.database.is_running() {
+                return;
+            }
+            // If something fails, the lease has time for two more attempts.
+            let Ok(store) = self.database.read().await else { continue };
+            let Some((lease, _)) = store.lease(id) else { return };
+            if !lease.keys.is_empty() {
+                let _ = self.keep_alive(caller.clone(), LeaseId { id }).await;
+            }
+        }
     }
 }
 
 #[tonic::async_trait]
 impl Lock for Arc<Server> {
     async fn lock(&self, request: Request<LockRequest>) -> Answer<LockResponse> {
-        let caller = self.caller(request.metadata().as_ref()).await?;
-        let connection = request.extensions().get::<ClientConnection>().cloned();
-        let LockRequest { name, lease } = request.into_inner();
-        let lease = self.lease_for(&caller, lease, connection).await?;
-        let (key, _) = self.obtain(caller, &name, lease, Bytes::new()).await?;
+        let campaign =
+            |LockRequest { name, lease }| CampaignRequest { name, lease, value: Bytes::new() };
+        let key = self.obtain(request.map(campaign)).await?.key;
         let header = self.header(self.database.store().revision());
         Ok(Response::new(LockResponse { header, key }))
     }
@@ -233,13 +276,11 @@ impl Server {
 #[tonic::async_trait]
 impl Election for Arc<Server> {
     async fn campaign(&self, request: Request<CampaignRequest>) -> Answer<CampaignResponse> {
-        let caller = self.caller(request.metadata().as_ref()).await?;
-        let connection = request.extensions().get::<ClientConnection>().cloned();
-        let CampaignRequest { name, lease, value } = request.into_inner();
-        let lease = self.lease_for(&caller, lease, connection).await?;
-        let (key, rev) = self.obtain(caller, &name, lease, value).await?;
-        let leader = Some(LeaderKey { name, key, rev, lease });
-        Ok(Response::new(CampaignResponse { header: self.header(rev), leader }))
+        let leader = self.obtain(request).await?;
+        Ok(Response::new(CampaignResponse {
+            header: self.header(leader.rev),
+            leader: Some(leader),
+        }))
     }
 
     async fn proclaim(&self, request: Request<LeaderChange>) -> Answer<Done> {

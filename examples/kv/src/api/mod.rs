@@ -229,9 +229,9 @@ impl Server {
             return Err(Status::resource_exhausted("etcdserver: too many requests"));
         }
         let mut answer = if only_reads(&txn) {
-            let mut store = Store::clone(&*self.database.read().await?);
+            let store = self.database.read().await?;
             store.access().check_transaction(caller.as_ref(), &txn)?;
-            store.transact(txn)?
+            store.look(txn)?
         } else {
             self.check_space(&txn)?;
             let Outcome::Txn(answer) = self.change(caller, Action::Txn(txn)).await? else {

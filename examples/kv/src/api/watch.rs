@@ -16,7 +16,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use prost::Message;
 use std::collections::{BTreeMap, BTreeSet};
-use std::mem::take;
+use std::iter;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -115,10 +115,6 @@ impl Watches {
         }
     }
 
-    async fn send(&self, answer: WatchResponse) -> Result<(), Status> {
-        self.answers.send(Ok(answer)).await.map_err(|_| Status::cancelled("the client is gone"))
-    }
-
     /// When a watch must get a message although nothing has changed.
     fn next_progress(&self) -> Instant {
         let waiting = self.watches.values().filter(|watched| watched.request.progress_notify);
@@ -145,7 +141,7 @@ impl Watches {
             }
         }
         for answer in answers {
-            self.send(answer).await?;
+            send(&self.answers, answer).await?;
         }
         Ok(())
     }
@@ -162,15 +158,21 @@ impl Watches {
                 let watch_id = cancel.watch_id;
                 if self.watches.remove(&watch_id).is_some() || self.ended.remove(&watch_id) {
                     let canceled = true;
-                    self.send(WatchResponse { header, watch_id, canceled, ..Default::default() })
-                        .await?;
+                    send(
+                        &self.answers,
+                        WatchResponse { header, watch_id, canceled, ..Default::default() },
+                    )
+                    .await?;
                 }
             }
             Some(RequestUnion::ProgressRequest(_)) => {
                 // First everything that the answer promises.
                 self.send_events(&store).await?;
-                self.send(WatchResponse { header, watch_id: NO_WATCH, ..Default::default() })
-                    .await?;
+                send(
+                    &self.answers,
+                    WatchResponse { header, watch_id: NO_WATCH, ..Default::default() },
+                )
+                .await?;
             }
             None => {}
         }
@@ -200,7 +202,7 @@ impl Watches {
             answer.watch_id = NO_WATCH;
             answer.canceled = true;
             answer.cancel_reason = reason.to_string();
-            return self.send(answer).await;
+            return send(&self.answers, answer).await;
         }
         let mut id = request.watch_id;
         if id == 0 {
@@ -211,7 +213,7 @@ impl Watches {
             self.next_id += 1;
         }
         answer.watch_id = id;
-        self.send(answer).await?;
+        send(&self.answers, answer).await?;
         let next = match request.start_revision {
             ..=0 => store.revision() + 1,
             revision => revision,
@@ -222,9 +224,8 @@ impl Watches {
 
     /// Sends to all watches what they have not got yet.
     async fn send_events(&mut self, store: &Store) -> Result<(), Status> {
-        let mut answers = Vec::new();
         let mut ended = Vec::new();
-        for (id, watched) in &mut self.watches {
+        for (&watch_id, watched) in &mut self.watches {
             if watched.next > store.revision() {
                 continue;
             }
@@ -232,9 +233,7 @@ impl Watches {
             let caller = self.caller.as_ref();
             let is_permitted = store.access().check_keys(caller, span, Type::Read).is_ok();
             if watched.next < store.compacted() || !is_permitted {
-                ended.push(*id);
-                let mut answer =
-                    WatchResponse { watch_id: *id, canceled: true, ..Default::default() };
+                let mut answer = WatchResponse { watch_id, canceled: true, ..Default::default() };
                 answer.header = self.server.header(0);
                 if is_permitted {
                     // The client has to begin again, with this revision at the earliest.
@@ -242,35 +241,35 @@ impl Watches {
                 } else {
                     answer.cancel_reason = DENIED.to_string();
                 }
-                answers.push(answer);
+                ended.push(answer);
                 continue;
             }
-            let before = answers.len();
+            let mut has_sent = false;
             for Part { events, complete_until, fragment } in watched.events(store) {
                 let header = self.server.header(complete_until);
-                let watch_id = *id;
-                answers.push(WatchResponse {
-                    header,
-                    watch_id,
-                    events,
-                    fragment,
-                    ..Default::default()
-                });
+                let answer =
+                    WatchResponse { header, watch_id, events, fragment, ..Default::default() };
+                send(&self.answers, answer).await?;
+                has_sent = true;
             }
-            if answers.len() > before {
+            if has_sent {
                 watched.latest_answer = Instant::now();
             }
             watched.next = store.revision() + 1;
         }
-        for id in ended {
-            self.watches.remove(&id);
-            self.ended.insert(id);
-        }
-        for answer in answers {
-            self.send(answer).await?;
+        for answer in ended {
+            self.watches.remove(&answer.watch_id);
+            self.ended.insert(answer.watch_id);
+            send(&self.answers, answer).await?;
         }
         Ok(())
     }
+}
+
+async fn send(
+    answers: &mpsc::Sender<Result<WatchResponse, Status>>, answer: WatchResponse,
+) -> Result<(), Status> {
+    answers.send(Ok(answer)).await.map_err(|_| Status::cancelled("the client is gone"))
 }
 
 impl Watched {
@@ -296,28 +295,27 @@ impl Watched {
         Event { r#type: kind as i32, kv: Some(kv), prev_kv }
     }
 
-    /// The events for this watch.
-    fn events(&self, store: &Store) -> Vec<Part> {
-        let mut parts = Vec::new();
-        let mut list = Vec::new();
-        let mut bytes = 0;
-        let mut latest = 0;
-        for change in store.changes(self.next).filter(|change| self.wants(change)) {
-            let is_same_write = change.revision == latest;
-            // Only clients that have asked for it can put the parts of one write together.
-            if bytes > MAX_EVENTS && (!is_same_write || self.request.fragment) {
-                let events = take(&mut list);
-                parts.push(Part { events, complete_until: latest, fragment: is_same_write });
-                bytes = 0;
+    /// The events for this watch. Each part is made when it is needed, because the client may read slowly.
+    fn events(&self, store: &Store) -> impl Iterator<Item = Part> {
+        let mut changes = store.changes(self.next).filter(|change| self.wants(change)).peekable();
+        iter::from_fn(move || {
+            let mut events = Vec::new();
+            let mut bytes = 0;
+            let mut latest = 0;
+            while let Some(&change) = changes.peek() {
+                let is_same_write = change.revision == latest;
+                // Only clients that have asked for it can put the parts of one write together.
+                if bytes > MAX_EVENTS && (!is_same_write || self.request.fragment) {
+                    return Some(Part { events, complete_until: latest, fragment: is_same_write });
+                }
+                let event = self.event(change, store);
+                bytes += event.encoded_len();
+                latest = change.revision;
+                events.push(event);
+                changes.next();
             }
-            let event = self.event(change, store);
-            bytes += event.encoded_len();
-            latest = change.revision;
-            list.push(event);
-        }
-        if !list.is_empty() {
-            parts.push(Part { events: list, complete_until: store.revision(), fragment: false });
-        }
-        parts
+            let complete_until = store.revision();
+            (!events.is_empty()).then_some(Part { events, complete_until, fragment: false })
+        })
     }
 }

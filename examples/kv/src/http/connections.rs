@@ -70,13 +70,14 @@ struct Activity {
     connections: Arc<Connections>,
 }
 
-/// Tells whether the connection that a request came from is still open.
+/// The connection that a request came from.
 #[derive(Clone)]
 pub(crate) struct ClientConnection(Weak<Activity>);
 
 impl ClientConnection {
-    pub(crate) fn is_open(&self) -> bool {
-        self.0.strong_count() > 0
+    /// Counts this moment as a request, so that this node does not close the connection. Returns false if it is closed.
+    pub(crate) fn keep_open(&self) -> bool {
+        self.0.upgrade().map(Busy::new).is_some()
     }
 }
 
@@ -332,4 +333,30 @@ fn acceptor(database: &Database) -> io::Result<Option<TlsAcceptor>> {
         .map_err(io::Error::other)?;
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(Some(TlsAcceptor::from(Arc::new(config))))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_connection_that_holds_a_lock_is_not_idle() {
+        let started = Instant::now() - LONGEST_IDLE;
+        let connections = Arc::new(Connections { started, ..Connections::new() });
+        let [silent, holder] = [0, 1].map(|number| {
+            let activity = Arc::new(Activity {
+                requests: AtomicUsize::new(0),
+                idle_since: AtomicU64::new(0),
+                speaks_http2: AtomicBool::new(false),
+                connections: connections.clone(),
+            });
+            let client = ClientConnection(Arc::downgrade(&activity));
+            let task = tokio::spawn(async {}).abort_handle();
+            connections.lock().insert(number, Connection { activity, task });
+            client
+        });
+        assert!(holder.keep_open());
+        connections.close_idle();
+        assert!(holder.keep_open() && !silent.keep_open());
+    }
 }

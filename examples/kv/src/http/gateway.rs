@@ -88,9 +88,9 @@ static GRPC_ROUTES: LazyLock<HashSet<&'static str>> = LazyLock::new(|| {
     methods.map(|method| &*path(method).leak()).collect()
 });
 
-/// The path of a gRPC request, for the metrics.
-pub(super) fn grpc_route(path: &str) -> &'static str {
-    GRPC_ROUTES.get(path).copied().unwrap_or("unknown")
+/// The path of a gRPC request, if there is such a method.
+pub(super) fn grpc_route(path: &str) -> Option<&'static str> {
+    GRPC_ROUTES.get(path).copied()
 }
 
 pub(super) struct Gateway {

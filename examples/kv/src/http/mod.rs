@@ -38,6 +38,8 @@ pub(crate) type Response = hyper::Response<Body>;
 
 /// How long a body may take to arrive.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
+/// In the metrics, the route of all paths that do not exist.
+const UNKNOWN: &str = "unknown";
 /// The versions of the JSON API. Both are the same.
 const JSON_PATHS: [&str; 2] = ["/v3/", "/v3beta/"];
 
@@ -63,7 +65,8 @@ impl Port {
         let is_grpc = request.version() == Version::HTTP_2
             && kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
         let (route, response) = if is_grpc {
-            (gateway::grpc_route(request.uri().path()), self.answer_grpc(request).await)
+            let route = gateway::grpc_route(request.uri().path()).unwrap_or(UNKNOWN);
+            (route, self.answer_grpc(route, request).await)
         } else {
             let (parts, body) = request.into_parts();
             let (route, answer) = self.answer_http(&parts, body).await;
@@ -77,7 +80,13 @@ impl Port {
         response
     }
 
-    async fn answer_grpc(&self, request: hyper::Request<Incoming>) -> Response {
+    async fn answer_grpc(&self, route: &str, request: hyper::Request<Incoming>) -> Response {
+        if route == UNKNOWN {
+            let path = request.uri().path();
+            let message =
+                format!("there is no method at {path}; this is the API of etcd {VERSION}");
+            return Status::unimplemented(message).into_http();
+        }
         let answer: Result<Response, Infallible> = self.grpc.clone().call(request).await;
         let mut response = match answer {
             Ok(response) => response,
@@ -97,7 +106,7 @@ impl Port {
             return ("/v3", self.answer_json(call, parts, body).await);
         }
         if let Err(status) = origin::check(parts, self.server.database.config()) {
-            return ("unknown", Err(status));
+            return (UNKNOWN, Err(status));
         }
         if let Some(key) = path.strip_prefix("/kv/") {
             return ("/kv/{key}", keys::answer(&self.server, method, key, parts, body).await);
@@ -113,7 +122,7 @@ impl Port {
             "/version" => ("/version", "GET"),
             _ => {
                 let message = format!("there is nothing at {path}; the README of kv has a list");
-                return ("unknown", Err(Status::not_found(message)));
+                return (UNKNOWN, Err(Status::not_found(message)));
             }
         };
         if *method != needed {

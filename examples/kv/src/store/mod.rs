@@ -40,10 +40,11 @@ use std::mem::take;
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 use tonic::Code;
+use transaction::MAX_ANSWER;
 
 /// The clock for leases goes on by this much between two calls at most, in milliseconds. While leases exist, the
-/// leader calls more often. So the clock stands still while no leader is there, and no lease ends because its
-/// client could not renew it.
+/// leader calls more often. So a time without a leader, in which no client can renew its lease, counts as this
+/// much at most.
 const LONGEST_STEP: u64 = 1000;
 /// The shortest time of a lease, in seconds.
 const SHORTEST_LEASE: i64 = 2;
@@ -81,7 +82,7 @@ pub(crate) fn refuse<T>(code: Code, message: impl Into<String>) -> Result<T, Ref
     Err(Refusal { code: code as i32, message: message.into() })
 }
 
-#[replicated(version = 2)]
+#[replicated(version = 3)]
 impl Store {
     /// Carries out commands, one after the other. Each is a `Command`, and each result an `Outcome`. Before that, it
     /// ends the leases whose time is over.
@@ -146,7 +147,8 @@ impl Store {
                 if version() >= 2 && self.access.check_root(caller).is_err() {
                     self.check_leases(caller, &txn)?;
                 }
-                return Ok(Answer::Txn(self.transact(txn)?));
+                let room = if version() >= 3 { MAX_ANSWER } else { usize::MAX };
+                return Ok(Answer::Txn(self.transact(txn, room)?));
             }
             Action::Compact(request) => {
                 self.access.check_root(caller)?;

@@ -11,13 +11,22 @@ use crate::proto::kv::Refusal;
 use crate::store::keys::{Entry, Key, Span, key_value};
 use crate::store::{NO_LEASE, Store, refuse};
 use bytes::{Bytes, BytesMut};
+use little_raft_node::version;
 use prost::Message;
 use std::collections::BTreeSet;
 use std::ops::Bound;
 use tonic::Code;
 
 /// The answer to a write has at most so many bytes, because it travels between the nodes.
-const MAX_ANSWER: usize = 4 << 20;
+pub(super) const MAX_ANSWER: usize = 4 << 20;
+/// The answer to a transaction that only reads may have so many bytes more than all keys and values.
+const MORE_THAN_ALL: usize = 64 << 20;
+/// With its inner transactions, a transaction may have this many times as many steps as one of its lists.
+const LONGEST_LISTS: usize = 10;
+
+const TOO_LARGE: &str = "the answer to this transaction is too large, so nothing was done: one that may write can have \
+                         4 MB. Read large ranges with requests of their own";
+const TOO_MANY: &str = "etcdserver: too many operations in txn request";
 
 /// A transaction after its compares were decided.
 struct Plan {
@@ -33,24 +42,30 @@ enum Step {
 }
 
 impl Store {
-    /// Carries out a transaction, or nothing of it.
-    pub(crate) fn transact(&mut self, txn: TxnRequest) -> Result<TxnResponse, Refusal> {
+    /// Answers a transaction that only reads.
+    pub(crate) fn look(&self, txn: TxnRequest) -> Result<TxnResponse, Refusal> {
+        self.clone().transact(txn, self.bytes as usize + MORE_THAN_ALL)
+    }
+
+    /// Carries out a transaction, or nothing of it. Its answers may have this many bytes together.
+    pub(super) fn transact(
+        &mut self, txn: TxnRequest, mut room: usize,
+    ) -> Result<TxnResponse, Refusal> {
         let plan = self.plan(txn);
         // A single put is refused before it changes anything.
         let is_single_put =
             matches!(plan.steps[..], [Step::Put(PutRequest { prev_kv: false, .. })]);
         let before = if is_single_put { None } else { Some(self.clone()) };
         let next = self.revision + 1;
-        let mut result = self.carry_out_plan(plan, next);
-        if before.is_some()
+        let mut result = self.carry_out_plan(plan, next, &mut room);
+        // Before version 3, only the whole answer was looked at, and only if something was changed.
+        if version() < 3
+            && before.is_some()
             && let Ok(answer) = &result
             && answer.encoded_len() > MAX_ANSWER
             && self.history.latest() == Some(next)
         {
-            let message = format!(
-                "the answer to a transaction that writes can have {MAX_ANSWER} bytes; read with a request of its own"
-            );
-            result = refuse(Code::ResourceExhausted, message);
+            result = refuse(Code::ResourceExhausted, TOO_LARGE);
         }
         match (&mut result, before) {
             (Ok(answer), _) => {
@@ -92,15 +107,24 @@ impl Store {
         !is_empty || (target != CompareTarget::Value && fulfils(&Entry::default(), compare))
     }
 
-    fn carry_out_plan(&mut self, plan: Plan, next: i64) -> Result<TxnResponse, Refusal> {
+    fn carry_out_plan(
+        &mut self, plan: Plan, next: i64, room: &mut usize,
+    ) -> Result<TxnResponse, Refusal> {
         let mut responses = Vec::new();
         for step in plan.steps {
             let mut done = match step {
                 Step::Range(range) => Done::ResponseRange(self.range(&range)?),
                 Step::Put(put) => Done::ResponsePut(self.put(put, next)?),
                 Step::Delete(delete) => Done::ResponseDeleteRange(self.delete_range(&delete, next)),
-                Step::Nested(plan) => Done::ResponseTxn(self.carry_out_plan(plan, next)?),
+                Step::Nested(plan) => Done::ResponseTxn(self.carry_out_plan(plan, next, room)?),
             };
+            // An inner transaction has counted its answers itself.
+            if !matches!(done, Done::ResponseTxn(_)) {
+                let Some(rest) = room.checked_sub(done.encoded_len()) else {
+                    return refuse(Code::ResourceExhausted, TOO_LARGE);
+                };
+                *room = rest;
+            }
             let has_written = self.history.latest() == Some(next);
             let revision = if has_written { next } else { self.revision };
             let header = Some(ResponseHeader { revision, ..ResponseHeader::default() });
@@ -224,14 +248,29 @@ impl<'a> Written<'a> {
 /// # Errors
 /// What is wrong with it.
 pub fn check_transaction(txn: &TxnRequest, max_steps: usize) -> Result<(), Refusal> {
+    if count_steps(txn) > max_steps.saturating_mul(LONGEST_LISTS) {
+        return refuse(Code::InvalidArgument, TOO_MANY);
+    }
     written_by(txn, max_steps).map(drop)
+}
+
+/// The compares and operations of a transaction, and of its inner ones.
+fn count_steps(txn: &TxnRequest) -> usize {
+    let mut steps = txn.compare.len();
+    for RequestOp { request } in txn.success.iter().chain(&txn.failure) {
+        steps += 1;
+        if let Some(Op::RequestTxn(inner)) = request {
+            steps += count_steps(inner);
+        }
+    }
+    steps
 }
 
 /// Checks a transaction, and returns what it may write.
 fn written_by(txn: &TxnRequest, max_steps: usize) -> Result<Written<'_>, Refusal> {
     let lists = [txn.compare.len(), txn.success.len(), txn.failure.len()];
     if lists.iter().any(|list| *list > max_steps) {
-        return refuse(Code::InvalidArgument, "etcdserver: too many operations in txn request");
+        return refuse(Code::InvalidArgument, TOO_MANY);
     }
     if txn.compare.iter().any(|compare| compare.key.is_empty()) {
         return refuse(Code::InvalidArgument, "etcdserver: key is not provided");

@@ -1,6 +1,6 @@
 //! Clusters of processes, which can be killed, paused and cut off.
 
-use super::proxy::Proxy;
+use super::proxy::{Line, Proxy};
 use super::{PATIENCE, eventually, try_send};
 use little_raft_sim::free_address;
 use std::collections::BTreeMap;
@@ -8,7 +8,6 @@ use std::fmt::Write as _;
 use std::fs::File;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
-use std::sync::atomic::Ordering;
 use std::time::Instant;
 use tempfile::TempDir;
 
@@ -19,7 +18,7 @@ pub(crate) struct Processes {
     pub(crate) raft: Vec<String>,
     pub(crate) children: Vec<Option<Child>>,
     /// The proxy from one node to another, by their places.
-    proxies: BTreeMap<(usize, usize), Proxy>,
+    pub(crate) proxies: BTreeMap<(usize, usize), Proxy>,
     /// Further lines of the configuration.
     settings: &'static str,
 }
@@ -96,7 +95,7 @@ impl Processes {
         for ((from, to), proxy) in &self.proxies {
             let is_sent = some.contains(from) && !some.contains(to);
             let is_received = some.contains(to) && !some.contains(from) && both_ways;
-            proxy.hangs.store(is_sent || is_received, Ordering::Relaxed);
+            proxy.line.send_replace(if is_sent || is_received { Line::Hangs } else { Line::Works });
         }
     }
 

@@ -1,0 +1,76 @@
+#!/usr/bin/env bash
+# Runs the clients of etcd against three processes of kv. Each client takes a lease and a lock, and watches a key. Then it
+# kills the leader with `kill-leader`, and looks whether all that goes on. Exits with 0 if it does for all clients.
+#
+# Usage: run.sh [CLIENT…], of etcdctl, etcd3, etcd3gw, aetcd, node and rust. KV names a program other than that of
+# `cargo build --release`. Needs Python, Node, and Debian's etcd-client and protobuf-compiler.
+set -euo pipefail
+here=$(cd "$(dirname "$0")" && pwd)
+cache=${XDG_CACHE_HOME:-$HOME/.cache}/kv-clients
+folder=$(mktemp -d)
+if [ -z "${KV:-}" ]; then
+    (cd "$here" && cargo build --release -p kv)
+    KV=$here/../../../target/release/kv
+fi
+# The clients talk to the first node. The third one leads.
+export PORT=23791 KV_NODES=127.0.0.1:23791 PATH=$folder:$PATH
+trap 'kill $(jobs -p) 2>/dev/null || true; wait; rm -rf "$folder"' EXIT
+
+cat >"$folder/cluster.yaml" <<END
+cluster: clients
+data_directory: $folder
+nodes:
+  - { name: node1, id: 1, raft: "127.0.0.1:23801", http: "127.0.0.1:23791" }
+  - { name: node2, id: 2, raft: "127.0.0.1:23802", http: "127.0.0.1:23792" }
+  - { name: node3, id: 3, raft: "127.0.0.1:23803", http: "127.0.0.1:23793" }
+END
+cat >"$folder/kill-leader" <<END
+#!/bin/sh
+set -e
+kill -9 \$(cat "$folder/node3.pid")
+touch "$folder/killed"
+"$KV" put "has a leader" yes >/dev/null
+END
+chmod +x "$folder/kill-leader"
+
+start() {
+    "$KV" serve --config "$folder/cluster.yaml" --name "$1" >>"$folder/$1.log" 2>&1 &
+    echo $! >"$folder/$1.pid"
+}
+
+python_with() {  # SCRIPT PACKAGE…
+    python3 -m venv "$cache/$1"
+    "$cache/$1/bin/pip" --quiet --disable-pip-version-check install "${@:2}"
+    timeout 60 "$cache/$1/bin/python" "$here/$1"
+}
+
+try() {
+    case $1 in
+    etcdctl) timeout 60 bash "$here/etcdctl.sh" ;;
+    etcd3) python_with with_etcd3.py etcd3==0.12.0 protobuf==3.20.3 ;;
+    etcd3gw) python_with with_etcd3gw.py etcd3gw==2.8.0 ;;
+    aetcd) python_with with_aetcd.py aetcd==1.0.0 ;;
+    node)
+        npm install --silent --prefix "$cache/node" etcd3@1.1.2
+        NODE_PATH=$cache/node/node_modules timeout 60 node "$here/node.js"
+        ;;
+    rust)
+        # A copy, so that nothing is written into the repository.
+        mkdir -p "$cache" && cp -rp "$here/rust" "$cache"
+        cargo build --quiet --manifest-path "$cache/rust/Cargo.toml" --target-dir "$cache/rust/target"
+        timeout 60 "$cache/rust/target/debug/with_etcd_client"
+        ;;
+    *) echo "there is no client $1" >&2 && exit 2 ;;
+    esac
+}
+
+start node1
+start node2
+for client in ${@:-etcdctl etcd3 etcd3gw aetcd node rust}; do
+    start node3
+    "$KV" put "has a leader" yes >/dev/null
+    "$KV" transfer node3 >/dev/null
+    try $client
+    rm "$folder/killed"
+    echo "$client works"
+done
