@@ -26,8 +26,7 @@ async fn the_answers_are_those_of_etcd() {
         return eprintln!("skipped: conformance/run.sh cannot install its packages");
     }
     let mut cluster = Processes::start(3, "").await;
-    let path = "/v3/maintenance/transfer-leadership";
-    common::send(&cluster.http[0], "POST", path, &[], r#"{"targetID": 1}"#).await.ok();
+    cluster.make_first_lead().await;
     play(&cluster.http[0]).await;
     // The same at a follower, whose leader is killed meanwhile.
     let follower = cluster.http[1].clone();

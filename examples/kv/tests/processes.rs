@@ -320,16 +320,29 @@ async fn a_cluster_stays_linearizable_under_faults() {
 }
 
 #[tokio::test]
+async fn a_leader_that_is_cut_off_answers_no_read_with_old_data() {
+    let processes = Processes::start_with_proxies(3, SETTINGS).await;
+    processes.make_first_lead().await;
+    processes.cut(&[0], true);
+    let write = async || send(&processes.http[1], "PUT", "/kv/a", &[], "new").await.status == 200;
+    eventually("the others go on", write).await;
+    let read = async |path| send(&processes.http[0], "GET", path, &[], "").await;
+    assert_eq!(read("/kv/a?consistency=stale").await.status, 404, "nothing passes the cut");
+    assert_eq!(read("/kv/a").await.status, 503);
+    processes.cut(&[], true);
+    eventually("it has the write", async || read("/kv/a").await.text() == "new").await;
+}
+
+#[tokio::test]
 async fn a_reply_of_the_leader_that_got_lost_is_asked_for_again() {
     // No election and no timeout may help.
     let settings =
         "election_timeout_milliseconds: [4000, 5000]\nrequest_timeout_milliseconds: 600000\n";
     let processes = Processes::start_with_proxies(3, settings).await;
     let [leader, follower, _] = &processes.http[..] else { unreachable!() };
-    let path = "/v3/maintenance/transfer-leadership";
-    send(leader, "POST", path, &[], r#"{"targetID": 1}"#).await.ok();
+    processes.make_first_lead().await;
     processes.wait_until_writable(1).await;
-    let line = &processes.proxies[&(0, 1)].line;
+    let line = &processes.lines[&(0, 1)];
     line.send_replace(Line::IsBroken);
     let repair = async {
         let is_done = async || send(leader, "GET", "/kv/a", &[], "").await.status == 200;

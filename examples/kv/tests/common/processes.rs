@@ -1,7 +1,7 @@
 //! Clusters of processes, which can be killed, paused and cut off.
 
 use super::proxy::{Line, Proxy};
-use super::{PATIENCE, eventually, try_send};
+use super::{PATIENCE, eventually, send, try_send};
 use little_raft_sim::free_address;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Instant;
 use tempfile::TempDir;
+use tokio::sync::watch;
 
 /// The nodes of a cluster, each a process.
 pub(crate) struct Processes {
@@ -17,8 +18,8 @@ pub(crate) struct Processes {
     pub(crate) http: Vec<String>,
     pub(crate) raft: Vec<String>,
     pub(crate) children: Vec<Option<Child>>,
-    /// The proxy from one node to another, by their places.
-    pub(crate) proxies: BTreeMap<(usize, usize), Proxy>,
+    /// From one node to another, by their places. There are none without proxies.
+    pub(crate) lines: BTreeMap<(usize, usize), watch::Sender<Line>>,
     /// Further lines of the configuration.
     settings: &'static str,
 }
@@ -34,13 +35,14 @@ impl Processes {
     /// Starts a cluster whose nodes can be cut off from each other.
     pub(crate) async fn start_with_proxies(nodes: usize, settings: &'static str) -> Processes {
         let mut processes = Processes::prepare(nodes, settings);
-        for from in 0..nodes {
-            for to in 0..nodes {
-                if from != to {
-                    let proxy = Proxy::start(processes.raft[to].clone()).await;
-                    processes.proxies.insert((from, to), proxy);
-                }
+        for to in 0..nodes {
+            let mut proxy = Proxy { node: processes.raft[to].clone(), lines: BTreeMap::new() };
+            for from in 0..nodes {
+                let (line, present) = watch::channel(Line::Works);
+                processes.lines.insert((from, to), line);
+                proxy.lines.insert((from + 1).to_string(), present);
             }
+            proxy.start();
         }
         processes.run().await;
         processes
@@ -52,7 +54,7 @@ impl Processes {
             http: (0..nodes).map(|_| free_address()).collect(),
             raft: (0..nodes).map(|_| free_address()).collect(),
             children: (0..nodes).map(|_| None).collect(),
-            proxies: BTreeMap::new(),
+            lines: BTreeMap::new(),
             settings,
         }
     }
@@ -72,11 +74,10 @@ impl Processes {
 
     /// Writes the configuration of a node. The nodes from a place on join later.
     pub(crate) fn write_config(&self, place: usize, joining_from: usize) {
-        let mut text = format!("cluster: test\n{}nodes:\n", self.settings);
+        let mut text = format!("cluster: test\nlisten: 127.0.0.1\n{}nodes:\n", self.settings);
         for (other, (http, raft)) in self.http.iter().zip(&self.raft).enumerate() {
-            let proxy = self.proxies.get(&(place, other)).map(|proxy| proxy.address.clone());
             let id = other + 1;
-            let raft = proxy.as_ref().unwrap_or(raft);
+            let raft = if self.lines.is_empty() { raft.clone() } else { Proxy::address(raft) };
             let joining = other >= joining_from;
             let _ = writeln!(
                 text,
@@ -92,10 +93,10 @@ impl Processes {
 
     /// Cuts some nodes off from the others, or only stops what they send.
     pub(crate) fn cut(&self, some: &[usize], both_ways: bool) {
-        for ((from, to), proxy) in &self.proxies {
+        for ((from, to), line) in &self.lines {
             let is_sent = some.contains(from) && !some.contains(to);
             let is_received = some.contains(to) && !some.contains(from) && both_ways;
-            proxy.line.send_replace(if is_sent || is_received { Line::Hangs } else { Line::Works });
+            line.send_replace(if is_sent || is_received { Line::Hangs } else { Line::Works });
         }
     }
 
@@ -165,6 +166,15 @@ impl Processes {
             let _ = writeln!(text, "== node{id}\n{latest}");
         }
         text
+    }
+
+    /// Hands the leadership to the first node.
+    pub(crate) async fn make_first_lead(&self) {
+        let path = "/v3/maintenance/transfer-leadership";
+        eventually("node1 leads", async || {
+            send(&self.http[0], "POST", path, &[], r#"{"targetID": 1}"#).await.status == 200
+        })
+        .await;
     }
 
     /// Waits until a write at a node is done.

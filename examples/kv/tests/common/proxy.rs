@@ -1,60 +1,81 @@
-//! Connections that can be interrupted.
+//! Streams between nodes that can be interrupted.
 
-use little_raft_sim::free_address;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::watch;
-use tokio::task::JoinHandle;
+use kv::proto::kv::node_client::NodeClient;
+use kv::proto::kv::node_server::{Node, NodeServer};
+use kv::proto::kv::{Closed, Envelope, StatusRequest, StatusResponse};
+use std::collections::BTreeMap;
+use tokio::sync::{mpsc, watch};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::Server;
+use tonic::transport::server::TcpIncoming;
+use tonic::{Request, Response, Status, Streaming};
 
-/// What happens to the connections of a proxy.
+/// What happens to the messages from one node to another.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Line {
     Works,
-    /// Nothing arrives, but connections stay open.
+    /// Nothing arrives, but the stream stays open.
     Hangs,
-    /// Connections are closed.
+    /// The stream ends, and there can be no new one.
     IsBroken,
 }
 
-/// Passes connections on to an address.
+/// Stands in front of a node. A node tells the others its address, so they all use the same proxy.
 pub(crate) struct Proxy {
-    pub(crate) address: String,
-    pub(crate) line: watch::Sender<Line>,
-    task: JoinHandle<()>,
+    /// Where the node listens.
+    pub(crate) node: String,
+    /// By the id of the sender.
+    pub(crate) lines: BTreeMap<String, watch::Receiver<Line>>,
 }
 
 impl Proxy {
-    pub(crate) async fn start(to: String) -> Proxy {
-        let address = free_address();
-        let listener = TcpListener::bind(&address).await.unwrap();
-        let (line, present) = watch::channel(Line::Works);
-        let task = tokio::spawn(async move {
-            while let Ok((near, _)) = listener.accept().await {
-                let Ok(far) = TcpStream::connect(&to).await else { continue };
-                let (near_in, near_out) = near.into_split();
-                let (far_in, far_out) = far.into_split();
-                tokio::spawn(carry(near_in, far_out, present.clone()));
-                tokio::spawn(carry(far_in, near_out, present.clone()));
-            }
-        });
-        Proxy { address, line, task }
+    /// The address of the proxy of a node. In a configuration, the two can differ only in their hosts.
+    pub(crate) fn address(node: &str) -> String {
+        node.replace("127.0.0.1", "127.0.0.2")
+    }
+
+    /// Passes streams on until the test ends.
+    pub(crate) fn start(self) {
+        let incoming = TcpIncoming::bind(Proxy::address(&self.node).parse().unwrap()).unwrap();
+        let service = NodeServer::new(self).max_decoding_message_size(usize::MAX);
+        let server = Server::builder().add_service(service);
+        tokio::spawn(server.serve_with_incoming(incoming.with_nodelay(Some(true))));
     }
 }
 
-async fn carry(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, mut line: watch::Receiver<Line>) {
-    let mut buffer = vec![0; 16 << 10];
-    while let Ok(read @ 1..) = from.read(&mut buffer).await {
+/// Passes messages on until the line breaks.
+async fn pass_on(
+    mut from: Streaming<Envelope>, to: mpsc::Sender<Envelope>, mut line: watch::Receiver<Line>,
+) {
+    while let Ok(Some(message)) = from.message().await {
         let works =
             line.wait_for(|line| *line != Line::Hangs).await.is_ok_and(|line| *line == Line::Works);
-        if !works || to.write_all(&buffer[..read]).await.is_err() {
+        if !works || to.send(message).await.is_err() {
             return;
         }
     }
 }
 
-impl Drop for Proxy {
-    fn drop(&mut self) {
-        self.task.abort();
+#[tonic::async_trait]
+impl Node for Proxy {
+    async fn exchange(
+        &self, request: Request<Streaming<Envelope>>,
+    ) -> Result<Response<Closed>, Status> {
+        let from = request.metadata().get("kv-from").unwrap().to_str().unwrap();
+        let line = self.lines[from].clone();
+        if *line.borrow() == Line::IsBroken {
+            return Err(Status::unavailable("the line is broken"));
+        }
+        let node = NodeClient::connect(format!("http://{}", self.node)).await;
+        let mut node = node.map_err(|_| Status::unavailable("the node does not run"))?;
+        let (metadata, extensions, messages) = request.into_parts();
+        let (to, arriving) = mpsc::channel(1);
+        tokio::spawn(pass_on(messages, to, line));
+        node.exchange(Request::from_parts(metadata, extensions, ReceiverStream::new(arriving)))
+            .await
+    }
+
+    async fn status(&self, _: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
+        Err(Status::unimplemented("only messages pass this proxy"))
     }
 }
