@@ -337,7 +337,7 @@ async fn a_leader_that_is_cut_off_answers_no_read_with_old_data() {
 async fn a_reply_of_the_leader_that_got_lost_is_asked_for_again() {
     // No election and no timeout may help.
     let settings =
-        "election_timeout_milliseconds: [4000, 5000]\nrequest_timeout_milliseconds: 600000\n";
+        "election_timeout_milliseconds: [8000, 9000]\nrequest_timeout_milliseconds: 600000\n";
     let processes = Processes::start_with_proxies(3, settings).await;
     let [leader, follower, _] = &processes.http[..] else { unreachable!() };
     processes.make_first_lead().await;
@@ -348,7 +348,7 @@ async fn a_reply_of_the_leader_that_got_lost_is_asked_for_again() {
         let is_done = async || send(leader, "GET", "/kv/a", &[], "").await.status == 200;
         eventually("the leader has done the write", is_done).await;
         // The follower asks again when it notices that the stream has ended. That reply must get lost as well.
-        for _ in 0..50 {
+        for _ in 0..20 {
             processes.wait_until_writable(0).await;
         }
         line.send_replace(Line::Works);
