@@ -51,11 +51,10 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         if !self.log.memberships_from(self.commit).any(|one| one.all_voters().contains(&self.id)) {
             return;
         }
-        let last = self.log.last();
-        for id in self.log.membership().all_voters() {
-            if id != self.id {
-                self.send(id, Body::RequestVote { last, pre_vote, leader_agrees });
-            }
+        let mut others = self.log.membership().all_voters();
+        others.remove(&self.id);
+        for id in others {
+            self.send(id, Body::RequestVote { last: self.log.last(), pre_vote, leader_agrees });
         }
     }
 

@@ -55,6 +55,11 @@ impl<T: Clone, D> Log<T, D> {
         self.id(id.index) == Some(id)
     }
 
+    /// Whether the log holds this entry, or may have removed it. No entry has a later term than one after it.
+    pub fn agrees(&self, id: LogId) -> bool {
+        self.holds(id) || (id.index < self.base.index && id.term <= self.base.term)
+    }
+
     /// Adds an entry at the end.
     pub fn append(&mut self, entry: Entry<T>) {
         if let Some(membership) = &entry.membership {
@@ -87,11 +92,6 @@ impl<T: Clone, D> Log<T, D> {
     /// The configuration in force: the latest one in the log, committed or not (§6).
     pub fn membership(&self) -> &Arc<Membership> {
         self.memberships.values().next_back().expect("that of the base is never removed")
-    }
-
-    /// The index from which the latest configuration is in force.
-    pub fn membership_index(&self) -> Index {
-        self.memberships.last_key_value().map_or(0, |(index, _)| *index)
     }
 
     /// The configuration that was in force at an index, which must not be before the base.

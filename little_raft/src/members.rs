@@ -9,7 +9,8 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         let current = self.log.membership();
         // No change is in progress. A new leader's first entry repeats the configuration, so the leader also
         // waits until that entry is committed. Until then, the outcome of earlier changes is unknown (§5.4.2).
-        let is_settled = self.log.membership_index() <= self.commit && current.outgoing.is_empty();
+        let is_committed = self.log.memberships_from(self.commit).count() == 1;
+        let is_settled = is_committed && current.outgoing.is_empty();
         let Role::Leader { peers, next_leader } = &mut self.role else {
             return log::warn!("refused {request:?}: this replica does not lead");
         };
@@ -42,7 +43,8 @@ impl<T: Clone, D: Clone> Raft<T, D> {
 
     /// Completes a change that is committed, even if an earlier leader began it.
     pub(crate) fn complete_membership_change(&mut self) {
-        let is_committed = self.log.membership_index() <= self.commit;
+        // No configuration follows the one that is committed.
+        let is_committed = self.log.memberships_from(self.commit).count() == 1;
         let current = self.log.membership();
         if is_committed && !current.outgoing.is_empty() {
             let next = Membership { outgoing: BTreeSet::new(), ..Membership::clone(current) };

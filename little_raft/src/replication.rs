@@ -127,8 +127,8 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         &mut self, from: ReplicaID, prev: LogId, entries: Vec<Entry<T>>, commit: Index,
         sent_at: Duration,
     ) {
-        // What is before the base is committed, so the leader has the same there.
-        let accepts = prev.index < self.log.base.index || self.log.holds(prev);
+        // Removed entries are committed, so the leader has the same ones.
+        let accepts = self.log.agrees(prev);
         let is_heartbeat = entries.is_empty();
         // The entry that the answer names, see `Body::Answer`.
         let mut last = if accepts { prev } else { self.log.last() };
@@ -137,7 +137,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
                 last = LogId { term: entry.term, index };
                 // This may be an old message. So an entry that is here already stays, and so do those
                 // after it. The first one that differs replaces everything from there on.
-                if index > self.log.base.index && !self.log.holds(last) {
+                if !self.log.agrees(last) {
                     if index <= self.commit || entry.term > self.term {
                         return log::warn!("ignored leader {from}: its log contradicts this one");
                     }
