@@ -483,15 +483,20 @@ fn a_newer_request_for_a_node_replaces_the_older_one() {
 #[test]
 fn clients_forget_the_addresses_of_nodes_that_were_removed() {
     let mut cluster = Cluster::new(3, None);
-    let tickets = TicketsClient::connect([cluster.addresses[&1].clone()]);
-    assert_eq!(tickets.draw("a").wait(), Ok(1));
-    assert_eq!(tickets.client().status().wait().unwrap().nodes.len(), 3);
-    tickets.client().remove_node(3).wait().unwrap();
+    // One has learned the address of node 3, the other one was given it.
+    let clients = [TicketsClient::connect([cluster.addresses[&1].clone()]), cluster.client()];
+    for tickets in &clients {
+        tickets.draw("a").wait().unwrap();
+        assert_eq!(tickets.client().status().wait().unwrap().nodes.len(), 3);
+    }
+    clients[0].client().remove_node(3).wait().unwrap();
     cluster.halt(3);
-    wait_for("node 3 is not asked any more", || {
-        let status = tickets.client().status().wait().unwrap();
-        (status.nodes.len() == 2 && status.failed.is_empty()).then_some(())
-    });
+    for tickets in &clients {
+        wait_for("node 3 is not asked any more", || {
+            let status = tickets.client().status().wait().unwrap();
+            (status.nodes.len() == 2 && status.failed.is_empty()).then_some(())
+        });
+    }
 }
 
 /// Loses what it should send for a while, and says so.

@@ -19,12 +19,12 @@ use std::net::{TcpListener, TcpStream};
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::pin::pin;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread;
 use std::time::{Duration, Instant, SystemTime};
-use support::{Cluster, Tickets, TicketsClient, wait_for};
+use support::{Cluster, Tickets, TicketsClient, keep_warnings, wait_for, warning_with};
 
 #[test]
 fn a_program_sees_each_change_of_the_state() {
@@ -88,6 +88,38 @@ fn a_caller_can_wait_for_a_change_while_leaders_change() {
         };
         assert_eq!(owner, Ok("c".into()));
     }
+}
+
+#[test]
+fn a_call_whose_time_has_run_out_is_not_done_later_unless_its_caller_knows() {
+    let mut cluster = Cluster::new(1, None);
+    cluster.halt(1);
+    let tickets = cluster.client();
+    let hasty = tickets.with_timeout(Duration::from_millis(50));
+    let first = hasty.draw("first");
+    // When the time of this one has run out, that of the first one has too.
+    assert!(hasty.count().wait().is_err());
+    cluster.start(1);
+    assert_eq!(tickets.draw("second").wait(), Ok(1));
+    assert!(matches!(first.wait(), Err(CallError::NotDone(_))), "it was done after a later one");
+}
+
+#[test]
+fn questions_that_wait_do_not_fill_the_memory() {
+    let folder = tempfile::tempdir().unwrap();
+    let node = Node::<Page>::open(folder.path()).member(1, [(1, free_address())]);
+    let node = node.max_backlog(1 << 20).without_check().start().unwrap();
+    let page = node.client().with_timeout(Duration::from_secs(60));
+    page.set("").wait().unwrap();
+    let text = "x".repeat(3 << 20);
+    let waiting: Vec<_> = (0..6).map(|_| page.wait_for_text(&text)).collect();
+    let refused = page.wait_for_text(&text).wait().unwrap_err().to_string();
+    assert!(refused.contains("too many questions"), "{refused}");
+    page.set(&text).wait().unwrap();
+    for call in waiting {
+        call.wait().unwrap();
+    }
+    page.wait_for_text(&text).wait().unwrap();
 }
 
 #[test]
@@ -232,16 +264,14 @@ fn clients_of_an_old_cluster_get_no_answers_of_others() {
     // Its session is unknown here, whatever numbers the sessions of the new cluster have.
     // Several calls are underway when it learns that.
     let calls: Vec<_> = (0..50).map(|_| old.draw("old")).collect();
-    let mut next = Vec::new();
-    for call in calls {
-        assert_eq!(call.wait(), Err(CallError::Expired));
-        next.push(old.draw("old"));
-    }
-    // Each of the next ones is done once.
-    let mut tickets: Vec<u64> = next.iter().map(|call| call.wait().unwrap()).collect();
-    tickets.sort_unstable();
-    assert_eq!(tickets, (4..54).collect::<Vec<_>>());
-    assert_eq!(new.count().wait(), Ok(53));
+    // Those that were first sent to the old cluster may have been done there.
+    let is_expired = |result: &Result<u64, CallError>| *result == Err(CallError::Expired);
+    let results = calls.iter().map(Call::wait).skip_while(is_expired);
+    let mut tickets: Vec<u64> = results.map(Result::unwrap).collect();
+    tickets.push(old.draw("old").wait().unwrap());
+    // Each of the others is done once.
+    let latest = new.count().wait().unwrap();
+    assert_eq!(tickets, (4..=latest).collect::<Vec<_>>());
 }
 
 #[test]
@@ -591,6 +621,30 @@ fn a_second_copy_of_a_node_is_refused() {
 }
 
 #[test]
+fn a_copy_with_the_same_start_as_the_original_is_refused() {
+    let mut cluster = Cluster::new(3, None);
+    cluster.client().draw("a").wait().unwrap();
+    let folder = cluster.folder(3);
+    wait_until_known(&folder);
+    for id in 1..=3 {
+        cluster.halt(id);
+    }
+    // No other node learns of this start, so the next one is the same.
+    cluster.start(3);
+    cluster.halt(3);
+    copy(&folder, &cluster.folder(4));
+    cluster.start(1);
+    cluster.start(3);
+    assert_eq!(cluster.client().draw("b").wait(), Ok(2));
+    let mut addresses = cluster.addresses.clone();
+    addresses.insert(3, free_address());
+    let second = Node::<Tickets>::open(cluster.folder(4)).member(3, addresses).start();
+    let problem = second.map_or_else(|error| error.to_string(), problem_of);
+    assert!(problem.contains("works with the original, which still runs"), "{problem}");
+    assert_eq!(cluster.client().draw("c").wait(), Ok(3));
+}
+
+#[test]
 fn an_image_of_a_running_node_is_refused_later() {
     an_image_is_refused(None);
 }
@@ -635,6 +689,15 @@ fn an_image_is_refused(network: Option<MemoryNetwork>) {
 
 #[test]
 fn a_node_stops_when_the_leader_has_lost_what_was_complete() {
+    the_leader_has_lost_calls(false);
+}
+
+#[test]
+fn a_node_that_was_restarted_notices_that_too() {
+    the_leader_has_lost_calls(true);
+}
+
+fn the_leader_has_lost_calls(is_restarted: bool) {
     let network = MemoryNetwork::default();
     let mut cluster = Cluster::new(3, Some(network.clone()));
     let tickets = cluster.client();
@@ -652,6 +715,19 @@ fn a_node_stops_when_the_leader_has_lost_what_was_complete() {
     wait_for("node 1 knows that this is complete", || {
         cluster.nodes[&1].read(|tickets| tickets.latest == 9).unwrap().then_some(())
     });
+    if is_restarted {
+        // Beside the calls, the log gets two comparisons of results. The second one shows that the first is complete.
+        let committed = || tickets.client().status().wait().unwrap().nodes[&1].committed;
+        let mut without_comparisons = committed();
+        wait_for("two comparisons", || {
+            tickets.draw("a").wait().unwrap();
+            without_comparisons += 1;
+            (committed() >= without_comparisons + 2).then_some(())
+        });
+        cluster.halt(1);
+        network.isolate(1);
+        cluster.start(1);
+    }
     // Meanwhile the disk of node 2 is put back to an older state.
     network.isolate(1);
     cluster.halt(2);
@@ -667,6 +743,70 @@ fn a_node_stops_when_the_leader_has_lost_what_was_complete() {
     // A restart does not delete what only this node has.
     assert_eq!(cluster.builder(1).start().err().unwrap().to_string(), problem);
     assert_eq!(cluster.nodes[&3].client().draw("b").wait(), Ok(3));
+}
+
+#[test]
+fn a_node_that_has_lost_what_it_had_confirmed_stops() {
+    let mut cluster = Cluster::new(3, None);
+    let tickets = cluster.client();
+    tickets.draw("a").wait().unwrap();
+    tickets.client().make_leader(1).wait().unwrap();
+    cluster.halt(2);
+    let log = cluster.folder(2).join("log");
+    let older = cluster.folder(4);
+    copy(&log, &older);
+    cluster.start(2);
+    tickets.draw("b").wait().unwrap();
+    let committed = wait_for("the leader reports it", || {
+        let status = tickets.client().status().wait().unwrap();
+        Some(status.nodes.get(&1)?.committed)
+    });
+    wait_for("node 2 has confirmed it", || {
+        (cluster.nodes[&1].status().members[&2].saved >= Some(committed)).then_some(())
+    });
+    cluster.halt(2);
+    std::fs::remove_dir_all(&log).unwrap();
+    copy(&older, &log);
+    let problem = cluster.builder(2).start().map_or_else(|error| error.to_string(), problem_of);
+    assert!(problem.contains("had saved more than it has now"), "{problem}");
+    assert_eq!(tickets.draw("c").wait(), Ok(3));
+}
+
+#[test]
+fn another_cluster_with_a_wrong_address_stops_no_node_and_causes_no_wrong_advice() {
+    keep_warnings();
+    let mut cluster = Cluster::new(3, None);
+    let mut other = Cluster::new(3, None);
+    for one in [&cluster, &other] {
+        one.client().draw("a").wait().unwrap();
+        for id in 1..=3 {
+            wait_until_known(&one.folder(id));
+        }
+    }
+    // After a power cut, node 3 comes back first.
+    for id in 1..=3 {
+        cluster.halt(id);
+        other.halt(id);
+    }
+    cluster.start(3);
+    other.addresses.insert(3, cluster.addresses[&3].clone());
+    other.start(1);
+    other.start(2);
+    for id in 1..=2 {
+        let stranger = format!("node {id} at {} remembers", other.addresses[&id]);
+        wait_for("node 3 has met it", || warning_with(&stranger));
+    }
+    cluster.start(1);
+    assert_eq!(cluster.client().draw("b").wait(), Ok(2), "this needs node 3");
+
+    // A node of an empty cluster has the id of one that runs.
+    let mut addresses = cluster.addresses.clone();
+    addresses.insert(1, free_address());
+    addresses.insert(2, free_address());
+    let stranger = format!("the node at {} has the id 1", addresses[&1]);
+    let _empty = Node::<Tickets>::open(other.folder(9)).member(1, addresses).start();
+    let advice = wait_for("advice", || warning_with(&stranger));
+    assert!(advice.contains("correct the addresses") && !advice.contains("remove"), "{advice}");
 }
 
 #[test]
@@ -785,6 +925,10 @@ struct Page {
 
 #[replicated]
 impl Page {
+    pub fn wait_for_text(&self, text: &str) -> Poll<()> {
+        if self.text == text { Poll::Ready(()) } else { Poll::Pending }
+    }
+
     // Arguments can have the names that the written code uses.
     pub fn set(&mut self, reply: &str) {
         self.text = reply.to_string();
@@ -1149,18 +1293,11 @@ fn a_node_can_refuse_the_clients_of_other_programs() {
     node.stop().unwrap();
 }
 
-/// A slow connection: the third part of each snapshot arrives only after a message that names a newer one.
+/// A slow connection: after the first part of a snapshot, no further ones arrive for a while.
 struct SlowConnection<T> {
     transport: T,
-    parts: usize,
-    waiting: Arc<Mutex<Waiting>>,
-}
-
-#[derive(Default)]
-struct Waiting {
-    is_over: bool,
-    part: Option<Vec<u8>>,
-    newer_snapshot: Option<String>,
+    parts: Arc<AtomicUsize>,
+    is_slow: Arc<AtomicBool>,
 }
 
 impl<T: Transport> Transport for SlowConnection<T> {
@@ -1169,28 +1306,14 @@ impl<T: Transport> Transport for SlowConnection<T> {
     }
 
     fn send(&mut self, to: ReplicaID, address: &str, bytes: Vec<u8>) {
-        let mut waiting = self.waiting.lock().unwrap();
         // The calls of this test are longer.
-        let is_part = (900_000..2_000_000).contains(&bytes.len());
-        if is_part && !waiting.is_over {
-            if waiting.part.is_some() {
-                // The node has asked for it again.
+        if (900_000..2_000_000).contains(&bytes.len()) {
+            if self.is_slow.load(Ordering::Relaxed) && self.parts.load(Ordering::Relaxed) > 0 {
                 return;
             }
-            self.parts += 1;
-            if self.parts.is_multiple_of(3) {
-                waiting.part = Some(bytes);
-                return;
-            }
+            self.parts.fetch_add(1, Ordering::Relaxed);
         }
-        let has_name = |name: &mut String| {
-            bytes.len() < 10_000 && bytes.windows(name.len()).any(|part| part == name.as_bytes())
-        };
-        let is_announced = waiting.newer_snapshot.take_if(has_name).is_some();
         self.transport.send(to, address, bytes);
-        if is_announced && let Some(part) = waiting.part.take() {
-            self.transport.send(to, address, part);
-        }
     }
 }
 
@@ -1206,39 +1329,40 @@ fn a_slow_node_gets_a_snapshot_although_newer_ones_are_written() {
         let election = (Duration::from_millis(100), Duration::from_millis(200));
         node.timeouts(Duration::from_millis(10), election)
     };
-    let waiting = Arc::new(Mutex::new(Waiting::default()));
-    let transport =
-        SlowConnection { transport: network.transport(1), parts: 0, waiting: waiting.clone() };
+    let parts = Arc::new(AtomicUsize::new(0));
+    let is_slow = Arc::new(AtomicBool::new(true));
+    let transport = SlowConnection {
+        transport: network.transport(1),
+        parts: parts.clone(),
+        is_slow: is_slow.clone(),
+    };
     let first = open(1).transport(transport).start().unwrap();
     let page = first.client();
     // It has three parts.
     let text = "x".repeat(3_000_000);
+    let of_node = |id: ReplicaID| snapshots(&folder.path().join(id.to_string()));
     let write_snapshot = || {
-        let before = snapshots(&folder.path().join("1"));
+        let before = of_node(1);
         wait_for("a newer snapshot", || {
             page.set(&text).wait().unwrap();
-            let now = snapshots(&folder.path().join("1"));
-            now.difference(&before).next().cloned()
+            of_node(1).difference(&before).next().cloned()
         })
     };
     // When the first snapshot is deleted, the log begins after the second one.
     let oldest = write_snapshot();
-    while snapshots(&folder.path().join("1")).contains(&oldest) {
+    while of_node(1).contains(&oldest) {
         write_snapshot();
     }
     let second = open(2).join().transport(network.transport(2)).start().unwrap();
     let added = page.client().add_node(2, &addresses[1]);
-    wait_for("a snapshot on the new node", || {
-        if waiting.lock().unwrap().part.is_some() {
-            let name = write_snapshot();
-            waiting.lock().unwrap().newer_snapshot = Some(name);
-            wait_for("the message about it", || {
-                waiting.lock().unwrap().newer_snapshot.is_none().then_some(())
-            });
-        }
-        (!snapshots(&folder.path().join("2")).is_empty()).then_some(())
-    });
-    waiting.lock().unwrap().is_over = true;
+    wait_for("the first part", || (parts.load(Ordering::Relaxed) > 0).then_some(()));
+    let before = of_node(1);
+    for _ in 0..4 {
+        write_snapshot();
+    }
+    is_slow.store(false, Ordering::Relaxed);
+    let fetched = wait_for("a snapshot on the new node", || of_node(2).pop_first());
+    assert!(before.contains(&fetched), "it has begun again with {fetched}");
     added.wait().unwrap();
     wait_for("the text on the new node", || {
         let expected = text.clone();

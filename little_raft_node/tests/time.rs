@@ -33,6 +33,10 @@ impl Diary {
         now()
     }
 
+    pub fn entries(&self) -> u64 {
+        self.entries
+    }
+
     pub fn remind_at(&mut self, time: SystemTime) {
         self.reminders.insert(time);
     }
@@ -148,6 +152,24 @@ fn the_time_does_not_go_back_when_the_leader_changes() {
         let after = diary.read().wait().unwrap();
         assert!(after >= before, "node {leader} says {after:?} after {before:?}");
     }
+}
+
+#[test]
+fn a_client_whose_session_was_forgotten_notices_nothing() {
+    static DAYS_AHEAD: AtomicU32 = AtomicU32::new(0);
+    let clock = || SystemTime::now() + DAYS_AHEAD.load(Ordering::SeqCst) * DAY;
+    let cluster = Cluster::new([clock, clock, clock]);
+    let quiet = cluster.client();
+    quiet.write().wait().unwrap();
+    DAYS_AHEAD.store(2, Ordering::SeqCst);
+    while quiet.read().wait().unwrap() < SystemTime::now() + DAY {}
+    // Old sessions are forgotten when a new one is opened.
+    cluster.client().write().wait().unwrap();
+    let calls: Vec<_> = (0..100).map(|_| quiet.write()).collect();
+    for call in calls {
+        call.wait().unwrap();
+    }
+    assert_eq!(quiet.entries().wait(), Ok(102), "each is done once");
 }
 
 #[test]

@@ -6,7 +6,7 @@ mod support;
 
 use little_raft_node::{Client, Connect, Node, NodeBuilder, ReplicaID, Tls};
 use little_raft_sim::free_address;
-use log::{LevelFilter, Log, Metadata, Record};
+use metrics_exporter_prometheus::PrometheusBuilder;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair, date_time_ymd};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
@@ -17,9 +17,9 @@ use std::fs;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
-use support::{Tickets, TicketsClient, wait_for};
+use support::{Tickets, TicketsClient, keep_warnings, wait_for, warning_with};
 
 /// An authority, and the files with the certificates that it has signed.
 struct Authority {
@@ -61,23 +61,6 @@ impl Authority {
         self.sign(name, |_| {});
         self.open(name).unwrap()
     }
-}
-
-/// Keeps the warnings of the nodes.
-struct Warnings(Mutex<Vec<String>>);
-
-static WARNINGS: Warnings = Warnings(Mutex::new(Vec::new()));
-
-impl Log for Warnings {
-    fn enabled(&self, _metadata: &Metadata<'_>) -> bool {
-        true
-    }
-
-    fn log(&self, record: &Record<'_>) {
-        self.0.lock().unwrap().push(record.args().to_string());
-    }
-
-    fn flush(&self) {}
 }
 
 struct Nodes {
@@ -300,19 +283,29 @@ fn files_that_cannot_be_used_are_refused_with_the_reason() {
 
 #[test]
 fn a_node_says_when_its_certificate_expires() {
-    log::set_logger(&WARNINGS).unwrap();
-    log::set_max_level(LevelFilter::Warn);
+    const DAY: u64 = 24 * 3600;
+    keep_warnings();
+    let prometheus = PrometheusBuilder::new().install_recorder().unwrap();
     let authority = Authority::new();
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
-    let in_3_seconds = date_time_ymd(1970, 1, 1) + since + Duration::from_secs(3);
-    authority.sign("node", |params| params.not_after = in_3_seconds);
-    let tls = authority.open("node").unwrap();
-    let nodes = Nodes::start(|node| node.tls(tls.clone()));
-    for warning in ["expires in less than a day", "has expired"] {
-        wait_for(warning, || {
-            let warnings = WARNINGS.0.lock().unwrap();
-            warnings.iter().any(|text| text.contains(warning)).then_some(())
+    for (seconds, warning) in
+        [(31 * DAY, None), (29 * DAY, Some("in less than 29 days")), (3, Some("has expired, so"))]
+    {
+        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
+        let end = date_time_ymd(1970, 1, 1) + since + Duration::from_secs(seconds);
+        authority.sign("node", |params| params.not_after = end);
+        let folder = tempfile::tempdir().unwrap();
+        // The nodes of other tests have other ids.
+        let node = Node::<Tickets>::open(folder.path()).member(9, [(9, free_address())]);
+        let _node = node.tls(authority.open("node").unwrap()).start().unwrap();
+        wait_for("the metric", || {
+            let text = prometheus.render();
+            let name = "little_raft_certificate_seconds_left{node=\"9\"} ";
+            let left: u64 = text.lines().find_map(|line| line.strip_prefix(name))?.parse().ok()?;
+            (left.abs_diff(seconds) < 100).then_some(())
         });
+        if let Some(warning) = warning {
+            wait_for(warning, || warning_with(warning));
+        }
     }
-    drop(nodes);
+    assert_eq!(warning_with("in less than 31 days"), None);
 }

@@ -8,7 +8,7 @@ mod seats;
 
 use little_raft_node::{Call, CallError, Client, Connect, ReplicaID, replicated, serve_with};
 use little_raft_sim::free_address;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 use seats::{three, three_by_mistake, two};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -298,9 +298,12 @@ fn a_call_that_old_nodes_cannot_read_is_refused_until_all_are_new() {
     // An old node that does not answer holds nothing up.
     let frozen = Pid::from_child(&servers.processes[&3]);
     kill_process(frozen, Signal::STOP).unwrap();
+    // A signal takes a moment.
+    waitpid(Some(frozen), WaitOptions::UNTRACED).unwrap();
     washed += 1;
     assert_eq!(laundry.wash(Cotton, Some(1)).wait(), Ok(washed));
-    assert!(servers.wait("0").unwrap_err().contains("not reachable"));
+    let problem = servers.wait("0").unwrap_err();
+    assert!(problem.contains("not reachable"), "{problem}");
     kill_process(frozen, Signal::CONT).unwrap();
     servers.wait_until_complete();
 

@@ -43,9 +43,9 @@ pub enum CallError {
     /// No answer came in time: the method may have been called, or not. Wait for the same [`Call`] again
     /// to find out: that asks again, and the method is still called only once.
     Unknown,
-    /// The cluster has forgotten this client, because it was silent for more than a day, or this call, because its
-    /// time had run out and the client has made 10,000 others since. The method may have been called, or not.
-    /// Further calls work.
+    /// The call had to be sent again, but the cluster has forgotten this client meanwhile: after a day, or after 100,000
+    /// newer clients. Or the time of the call had run out, and the client has made 10,000 others since. The method may
+    /// have been called, or not. Further calls work.
     Expired,
     /// The method was called, but its result cannot be read here. The text says why. Perhaps the nodes run
     /// another version of the program, where it has another type.
@@ -115,8 +115,17 @@ struct Progress {
     waker: Option<Waker>,
     /// A thread waits for the result. If there is none, waking it would still cost a call of the system.
     has_waiting_thread: bool,
-    /// A future has returned the result.
-    was_awaited: bool,
+    /// The caller has got the result. If it waits again, it wants to ask again.
+    was_returned: bool,
+}
+
+impl Progress {
+    /// The result for the caller, if there is one.
+    fn hand_out<R: DeserializeOwned>(&mut self) -> Option<Result<R, CallError>> {
+        let result = decode(self.result.as_ref()?);
+        self.was_returned = true;
+        Some(result)
+    }
 }
 
 impl Slot {
@@ -156,8 +165,8 @@ impl<R: DeserializeOwned> Call<R> {
         }
         let mut progress = self.slot.lock();
         loop {
-            if let Some(result) = &progress.result {
-                return decode(result);
+            if let Some(result) = progress.hand_out() {
+                return result;
             }
             progress.has_waiting_thread = true;
             progress = match self.slot.changed.wait(progress) {
@@ -167,8 +176,11 @@ impl<R: DeserializeOwned> Call<R> {
         }
     }
 
-    /// Renews a call that has ended without an answer.
+    /// Renews a call that has ended without an answer, if the caller knows that: later calls may be done first.
     fn ask_again(&self) {
+        if !take(&mut self.slot.lock().was_returned) {
+            return;
+        }
         let may_be_renewed = |result: &mut Result<Vec<u8>, CallError>| {
             matches!(result, Err(CallError::Unknown | CallError::NotDone(_)))
         };
@@ -186,13 +198,9 @@ impl<R: DeserializeOwned> Future for Call<R> {
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         // After `Unknown`, the caller may await the call again, to ask again.
-        if take(&mut self.slot.lock().was_awaited) {
-            self.ask_again();
-        }
+        self.ask_again();
         let mut progress = self.slot.lock();
-        if let Some(result) = &progress.result {
-            let result = decode(result);
-            progress.was_awaited = true;
+        if let Some(result) = progress.hand_out() {
             return Poll::Ready(result);
         }
         progress.waker = Some(context.waker().clone());
@@ -242,6 +250,7 @@ mod tests {
         // This client does not know the call, as if its result had just arrived.
         let client = Arc::new(Handle { shared: Arc::new(Shared::new(Cluster::default())) });
         let call: Call<u8> = Call::new(slot.clone(), 1, client);
+        assert_eq!(call.wait(), Err(CallError::Unknown));
         let result = thread::spawn(move || call.wait());
         while slot.lock().result == Some(Err(CallError::Unknown)) {
             thread::yield_now();

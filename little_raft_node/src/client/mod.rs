@@ -255,8 +255,8 @@ impl Client {
             if cluster.password.is_empty()
                 && let Some(best) = status.best()
             {
-                let members = best.members.values();
-                shared.lock().learn(members.map(|member| &member.address));
+                let members = best.members.iter().map(|(id, member)| (*id, member.address.clone()));
+                shared.lock().learn(members.collect());
             }
             Ok(status)
         })

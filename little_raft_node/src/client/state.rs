@@ -12,6 +12,7 @@ use crate::wire::frames::{
 };
 use crate::wire::network::frames;
 use crate::wire::values::{as_postcard, mark_postcard};
+use little_raft::ReplicaID;
 use std::collections::BTreeMap;
 use std::io;
 use std::mem::{swap, take};
@@ -58,6 +59,8 @@ pub(super) struct State {
     pub(super) cluster: Cluster,
     /// The addresses that the user has given.
     given_addresses: Vec<String>,
+    /// The members and their addresses, as a node has last reported them.
+    members: BTreeMap<ReplicaID, String>,
     /// The place of the address to try next.
     next: usize,
     /// The present or latest address.
@@ -106,8 +109,8 @@ struct Pending {
     timeout: Duration,
     /// Nothing if the time has run out. The caller may still ask again.
     deadline: Option<Instant>,
-    /// It may have reached a node.
-    was_sent: bool,
+    /// How often it may have reached a node.
+    times_sent: u32,
     /// The present node has not got it, or could not help with it.
     must_be_sent: bool,
     /// The caller does not want the result any more.
@@ -201,7 +204,7 @@ impl Shared {
             request,
             timeout,
             deadline: None,
-            was_sent: false,
+            times_sent: 0,
             must_be_sent: true,
             is_dropped: false,
         };
@@ -419,6 +422,9 @@ impl State {
                 }
                 _ => {}
             }
+            if self.connection.is_none() {
+                return Ok(false);
+            }
             used = end;
         }
         input.drain(..used);
@@ -436,7 +442,7 @@ impl State {
             let problem = format!("it belongs to the cluster {:?}, not {cluster:?}", hello.cluster);
             return Err(io::Error::other(problem));
         }
-        self.learn(node.nodes.values());
+        self.learn(node.nodes.clone());
         self.uses_names = node.uses_names;
         self.uses_keys = node.uses_keys;
         self.has_leader = node.leader.is_some() || node.nodes.is_empty();
@@ -490,7 +496,7 @@ impl State {
             Ending::Refused => Err(CallError::refused(String::from_utf8_lossy(text).into_owned())),
             Ending::Panicked => Err(CallError::Panicked),
             Ending::Expired => {
-                self.expire_session(results);
+                self.expire_session(frame.tag, results);
                 return true;
             }
             Ending::Retry => {
@@ -528,17 +534,26 @@ impl State {
         self.session.is_some()
     }
 
-    /// The cluster has forgotten the session, and with it what became of its calls.
-    fn expire_session(&mut self, results: &mut Results) {
-        self.session = None;
-        self.calls.retain(|_, call| {
-            let is_lost = call.is_command() && call.was_sent;
-            if is_lost {
-                results.push((call.slot.clone(), Err(CallError::Expired)));
+    /// The cluster has answered a call that it has forgotten the session. If that call was sent only once, it was not
+    /// done, and neither were those that followed it. They go into a new session. What became of others is unknown.
+    fn expire_session(&mut self, answered: u64, results: &mut Results) {
+        let is_first_try =
+            |call: &Pending| call.times_sent == 1 && !call.must_be_sent && call.deadline.is_some();
+        let was_not_done = self.calls.get(&answered).is_some_and(is_first_try);
+        self.calls.retain(|tag, call| {
+            if !call.is_command() || call.times_sent == 0 {
+                return true;
             }
-            !is_lost
+            if was_not_done && *tag >= answered && is_first_try(call) {
+                call.times_sent = 0;
+                return true;
+            }
+            results.push((call.slot.clone(), Err(CallError::Expired)));
+            false
         });
-        self.write_calls();
+        self.session = None;
+        // Further answers about the old session must not count for the new one.
+        self.leave(&io::Error::other("the cluster has forgotten this client"));
     }
 
     /// Sends calls again that a node could not help with, and ends those whose time has run out.
@@ -547,7 +562,7 @@ impl State {
         let latest = self.latest;
         self.calls.retain(|tag, call| {
             let is_given_up = call.deadline.is_none() && latest - tag > MOST_LATER_CALLS;
-            if is_given_up && call.was_sent {
+            if is_given_up && call.times_sent > 0 {
                 results.push((call.slot.clone(), Err(CallError::Expired)));
             }
             !is_given_up
@@ -573,7 +588,7 @@ impl State {
         let Some(call) = self.calls.get_mut(&tag) else { return };
         call.deadline = None;
         let mut error = CallError::Unknown;
-        if !call.was_sent {
+        if call.times_sent == 0 {
             let is_served = self.has_leader
                 && self.connection.as_ref().is_some_and(|connection| connection.is_known);
             error = CallError::NotDone(match &call.request {
@@ -622,8 +637,15 @@ impl State {
     }
 
     /// Remembers where the nodes of the cluster are reached, and forgets those that were removed.
-    pub(super) fn learn<'a>(&mut self, nodes: impl Iterator<Item = &'a String>) {
-        self.cluster.addresses = nodes.cloned().collect();
+    pub(super) fn learn(&mut self, members: BTreeMap<ReplicaID, String>) {
+        // A node that knows no members, or tells none, says nothing about who was removed.
+        for (id, address) in &self.members {
+            if !members.is_empty() && !members.contains_key(id) {
+                self.given_addresses.retain(|given| given != address);
+            }
+        }
+        self.cluster.addresses = members.values().cloned().collect();
+        self.members = members;
         // These may be the only ones that can be reached from here.
         for address in &self.given_addresses {
             if !self.cluster.addresses.contains(address) {
@@ -712,7 +734,7 @@ impl State {
                 write_value(output, Kind::Admin, tag, &request);
             }
         }
-        call.was_sent = true;
+        call.times_sent = call.times_sent.saturating_add(1);
         call.must_be_sent = false;
     }
 
@@ -836,6 +858,7 @@ mod tests {
             uses_keys: true,
             loading: None,
             program: None,
+            process: None,
         };
         Hello { version: 1, cluster: String::new(), wants_no_answer: true, node: Some(node) }
     }

@@ -2,12 +2,14 @@
 
 use super::Server;
 use crate::server::inputs::Input;
+use crate::state::limits::MAX_UNREAD;
 use crate::state::snapshots::Fetch;
 use crate::state::tasks::{Origin, Task};
 use crate::wire::encoding::encoded;
 use crate::wire::frames::Ending;
 use std::io;
 use std::mem::take;
+use std::time::Instant;
 
 /// Each backup that is being fetched needs space on the disk.
 const MAX_BACKUPS: usize = 2;
@@ -58,11 +60,16 @@ impl Server {
 
     /// Sends a part of a snapshot or a backup.
     pub(super) fn send_part(&mut self, origin: Origin, fetch: &Fetch<'_>) {
+        let node = self.memory.node_of.get(&origin.connection).copied();
+        if node.is_none() && self.network.unsent(origin.connection) > MAX_UNREAD {
+            return self.reply(origin, Ending::Refused, b"read the earlier parts first");
+        }
         let Some(part) = self.snapshots.part(fetch) else {
             return self.reply(origin, Ending::Refused, b"the file is gone: begin again");
         };
-        if let Some(node) = self.memory.node_of.get(&origin.connection) {
-            self.memory.known.get_mut(*node).fetched = fetch.offset;
+        if let Some(node) = node {
+            self.memory.known.get_mut(node).fetched = fetch.offset;
+            self.memory.uploads.part_sent_at = Some(Instant::now());
         }
         self.reply(origin, Ending::Done, &part);
     }
@@ -73,7 +80,7 @@ impl Server {
             if self.network.is_open(backup.connection) || !backup.is_written {
                 self.memory.backups.push(backup);
             } else {
-                self.snapshots.delete_backup(&backup.name);
+                self.snapshots.delete(&backup.name);
             }
         }
     }

@@ -16,7 +16,7 @@
 use super::checks::{during_upgrade, refusal};
 use super::{MAX_ENTRY, Server};
 use crate::state::keys::check_key;
-use crate::state::limits::{MAX_UNREAD, Underway};
+use crate::state::limits::{Backlog, MAX_UNREAD, Underway};
 use crate::state::tasks::{Origin, PendingQuery, Task};
 use crate::state::transition::{CHECKS, CallKey, Item, KEYS, Transition, encoded_call, write_item};
 use crate::wire::encoding::encoded;
@@ -29,6 +29,9 @@ use std::mem::take;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+/// Queries without an answer may have so many bytes more than the backlog, before further ones are refused.
+const MORE_QUERIES: usize = 16 << 20;
+
 /// The calls that this node has taken in, and not answered yet.
 #[derive(Default)]
 pub(super) struct Calls {
@@ -39,6 +42,8 @@ pub(super) struct Calls {
     new_reads: Vec<Task>,
     /// and those that wait until this node can be sure that it still leads.
     reads: BTreeMap<Read, Vec<Task>>,
+    /// The bytes of all queries that have no answer yet.
+    queries: Backlog,
     /// Requests that were passed on to the leader, by the tag that they have there.
     relayed: HashMap<u64, Relayed>,
     /// The tag of the latest one.
@@ -211,10 +216,18 @@ impl Server {
     }
 
     pub(super) fn take_query(&mut self, origin: Origin, frame: Frame<'_>) {
+        // Queries that wait for a change have left the backlog, and other nodes pass on theirs even if it is full.
+        let queries = &self.memory.calls.queries;
+        if queries.bytes().saturating_sub(MORE_QUERIES) > self.settings.max_backlog {
+            let problem = b"too many questions wait at the leader: ask fewer at a time, or raise --max-backlog";
+            return self.reply(origin, Ending::Refused, problem);
+        }
+        let _unanswered = queries.add(1, frame.body.len());
         let is_postcard = frame.kind == Kind::PostcardQuery;
         let body = Bytes::copy_from_slice(frame.body);
         let underway = self.backlog.add(1, body.len());
-        let query = PendingQuery { origin, body, is_postcard, time: 0, since: Instant::now() };
+        let query =
+            PendingQuery { origin, body, is_postcard, time: 0, since: Instant::now(), _unanswered };
         self.take_read(Task::Query { query, underway });
     }
 

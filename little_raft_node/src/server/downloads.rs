@@ -7,6 +7,7 @@ use super::incoming::{FrameError, malformed};
 use super::{DOWNLOAD, RaftMessage, Server};
 use crate::server::inputs::{Announcement, Input};
 use crate::state::files::spawn;
+use crate::state::saver::LEAST_GROWTH;
 use crate::state::snapshots::{Download, Fetch, index_in_name};
 use crate::state::tasks::Task;
 use crate::state::transition::SnapshotFile;
@@ -21,7 +22,45 @@ const LONGEST_PART: Duration = Duration::from_secs(30);
 /// The same for a [`Transport`](crate::Transport), which may lose something.
 const LONGEST_TRANSPORTED_PART: Duration = Duration::from_secs(3);
 
+/// While other nodes fetch its snapshot, a leader keeps about so many more bytes of its log, or as many as its state has.
+const MORE_LOG: u64 = 256 << 20;
+
+/// What a leader keeps for nodes that fetch its snapshot. They need that file, and then the log after it.
+#[derive(Default)]
+pub(super) struct Uploads {
+    pub(super) part_sent_at: Option<Instant>,
+    /// A newer snapshot, which has not replaced that one yet.
+    newer: Option<Snapshot<SnapshotFile>>,
+    /// About how many bytes the log has grown by since the first such snapshot.
+    growth: u64,
+}
+
 impl Server {
+    /// There is a new snapshot that can be loaded. The log is cut, now or later.
+    pub(super) fn cut_log(&mut self, snapshot: Snapshot<SnapshotFile>) {
+        self.memory.snapshot_problem = None;
+        self.memory.wants_snapshot = false;
+        let uploads = &mut self.memory.uploads;
+        if let Some(unused) = uploads.newer.replace(snapshot) {
+            uploads.growth += unused.data.size.max(LEAST_GROWTH);
+            self.snapshots.delete(&unused.data.name);
+        }
+        self.cut_log_if_possible();
+    }
+
+    pub(super) fn cut_log_if_possible(&mut self) {
+        let leads = self.leads();
+        let uploads = &mut self.memory.uploads;
+        let is_fetched = uploads.part_sent_at.is_some_and(|at| at.elapsed() < LONGEST_PART);
+        if leads && is_fetched && uploads.growth < MORE_LOG {
+            return;
+        }
+        uploads.growth = 0;
+        if let Some(snapshot) = uploads.newer.take() {
+            self.raft.compact(snapshot);
+        }
+    }
+
     /// Fetches the snapshot that the leader has announced.
     pub(super) fn begin_download(&mut self, message: RaftMessage) -> io::Result<()> {
         let Body::InstallSnapshot { snapshot, .. } = &message.body else { return Ok(()) };

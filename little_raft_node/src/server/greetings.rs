@@ -62,6 +62,7 @@ impl Server {
             uses_keys: self.memory.directory.abilities.contains(KEYS),
             loading,
             program: Some(self.settings.program),
+            process: Some(self.starts.process),
         };
         let cluster = self.identity.cluster.clone();
         let hello = Hello { version: VERSION, cluster, wants_no_answer, node: Some(node) };
@@ -133,9 +134,11 @@ impl Server {
 
     /// The other node belongs to this cluster, and its latest greeting counts.
     fn work_with(&mut self, connection: u64, mut node: NodeHello) {
-        let is_member = node.nodes.contains_key(&self.identity.id);
-        let is_removed = !is_member && node.leader.is_some();
-        self.memory.removed_by = is_removed.then_some(node.id);
+        // Only the leader certainly knows the present members.
+        if node.leader == Some(node.id) {
+            let is_removed = !node.nodes.contains_key(&self.identity.id);
+            self.memory.removed_by = is_removed.then_some(node.id);
+        }
         self.memory.known.mark_answered(connection);
         self.memory.node_of.insert(connection, node.id);
         for (id, address) in take(&mut node.nodes) {
@@ -184,6 +187,11 @@ impl Server {
         let own_beginning = self.identity.beginning.as_ref();
         let beginnings = own_beginning.zip(node.beginning.as_ref());
         let different_beginnings = beginnings.filter(|(own, other)| own != other);
+        // Nodes of another cluster may have the address of this one in their list. What they say does not count.
+        let is_in_list = expected.is_some() || self.settings.nodes.get(id) == Some(address);
+        if is_in_list && (has_other_disk || different_beginnings.is_some()) {
+            self.memory.known.get_mut(*id).is_stranger = true;
+        }
         // Different beginnings explain the other disk, unless this one is empty: then it was probably lost.
         if has_other_disk && (different_beginnings.is_none() || self.may_have_lost_disk) {
             return self.reject_other_data(node).map(Some);
@@ -217,9 +225,8 @@ impl Server {
     ///
     /// # Errors
     /// If this node is wrong.
-    fn reject_other_data(&mut self, node: &NodeHello) -> io::Result<String> {
+    fn reject_other_data(&self, node: &NodeHello) -> io::Result<String> {
         let NodeHello { id, address, .. } = node;
-        self.memory.known.get_mut(*id).is_stranger = true;
         let own_id = self.identity.id;
         let folder = self.settings.folder.display();
         if self.may_have_lost_disk || self.is_outvoted() {
@@ -239,11 +246,8 @@ impl Server {
     ///
     /// # Errors
     /// If this node is wrong.
-    fn reject_other_cluster(
-        &mut self, node: &NodeHello, own: &str, other: &str,
-    ) -> io::Result<String> {
+    fn reject_other_cluster(&self, node: &NodeHello, own: &str, other: &str) -> io::Result<String> {
         let NodeHello { id, address, .. } = node;
-        self.memory.known.get_mut(*id).is_stranger = true;
         let others = self.settings.nodes.len().saturating_sub(1);
         if self.may_have_lost_disk && 2 * self.strangers() > others {
             return Err(io::Error::other(format!(

@@ -23,13 +23,16 @@ pub(crate) struct LogWriter {
 impl LogWriter {
     /// Starts the thread. It answers each change with [`Input::Saved`].
     pub(crate) fn start(
-        mut storage: NodeStorage, metrics: Metrics, inputs: Inputs,
+        mut storage: NodeStorage, before_save: fn(), metrics: Metrics, inputs: Inputs,
     ) -> io::Result<LogWriter> {
         let (sender, changes) = unbounded();
         let run = move || {
             for change in changes {
                 let started = Instant::now();
-                let save = || storage.save(change);
+                let save = || {
+                    before_save();
+                    storage.save(change)
+                };
                 let result = catch_unwind(AssertUnwindSafe(save));
                 let result =
                     result.unwrap_or_else(|_| Err(io::Error::other("the storage panicked")));

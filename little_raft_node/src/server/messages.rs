@@ -5,7 +5,7 @@ use super::incoming::{FrameError, malformed};
 use super::{MAX_ENTRY, RaftMessage, Server};
 use crate::state::transition::{SnapshotFile, Transition};
 use crate::wire::frames::{Frame, Kind, MAX_FRAME, write_value};
-use little_raft::{Body, LogId, Message, Outbox};
+use little_raft::{Body, LogId, Message, Outbox, Role};
 use std::io;
 use std::iter::once;
 use std::mem::take;
@@ -58,6 +58,12 @@ impl Server {
             self.starts.set_problem(&problem)?;
             return Err(io::Error::other(problem).into());
         }
+        if self.shows_loss(&message)
+            && let Some(hello) = self.memory.known.get(message.from_id).hello.clone()
+        {
+            self.refuse(connection, &hello, "knows that it had saved more than it has now");
+            return Ok(());
+        }
         if let Body::InstallSnapshot { snapshot, .. } = &message.body
             && !self.snapshots.contains(&snapshot.data)
         {
@@ -92,6 +98,16 @@ impl Server {
         }
     }
 
+    /// Whether a follower lacks entries that it has confirmed to this leader. Then it may have lost its vote as well.
+    fn shows_loss(&self, message: &RaftMessage) -> bool {
+        let Role::Leader { peers, .. } = &self.raft.role else { return false };
+        let Some(peer) = peers.get(&message.from_id) else { return false };
+        let Body::Answer { accepts: false, last, sent_at, .. } = message.body else { return false };
+        // The answer to an earlier message may be older than the confirmation.
+        let is_current = message.term == self.raft.term && sent_at > peer.answer_handled_at;
+        is_current && last.index < peer.matched
+    }
+
     /// What is wrong if the present leader has another entry where this node has a committed one. A leader has all
     /// committed entries (§5.4.3), unless nodes have lost what they had promised to keep.
     fn contradiction(&self, message: &RaftMessage) -> Option<String> {
@@ -108,9 +124,9 @@ impl Server {
         }
         let entries = (first.index + 1..).zip(entries);
         let ids = entries.map(|(index, entry)| LogId { term: entry.term, index });
-        let mut committed = once(first).chain(ids).take_while(|id| id.index <= self.raft.commit);
-        let is_other = |id: &LogId| self.raft.log.id(id.index).is_some_and(|own| own != *id);
-        let index = committed.find(is_other)?.index;
+        let commit = self.raft.commit.max(self.committed_before);
+        let mut committed = once(first).chain(ids).take_while(|id| id.index <= commit);
+        let index = committed.find(|id| !self.raft.log.agrees(*id))?.index;
         let id = self.identity.id;
         let folder = self.settings.folder.display();
         Some(format!(

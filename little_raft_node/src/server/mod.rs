@@ -47,9 +47,10 @@ use calls::Calls;
 use checks::Check;
 use comparison::Comparison;
 use crossbeam_channel::{Receiver, Sender};
+use downloads::Uploads;
 use greetings::Problem;
 use known_nodes::KnownNodes;
-use little_raft::{Index, Message, Outbox, ReplicaID, Snapshot, Term};
+use little_raft::{Index, Message, Outbox, ReplicaID, Term};
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::io;
 use std::mem::{replace, take};
@@ -85,6 +86,8 @@ pub(crate) struct Server {
     pub(crate) disks: Disks,
     pub(crate) starts: Starts,
     pub(crate) raft: NodeRaft,
+    /// The log was committed at least up to here before this start.
+    pub(crate) committed_before: Index,
     /// The protocol counts its time from here.
     pub(crate) began: Instant,
     pub(crate) log_writer: LogWriter,
@@ -155,13 +158,14 @@ pub(crate) struct Memory {
     admin_commands: Vec<PendingCommand>,
     /// The snapshot that is being fetched.
     download: Option<(Download, Announcement)>,
+    uploads: Uploads,
     /// The latest [`Task::CanFetchSnapshots`].
     can_fetch_snapshots: bool,
     /// The next snapshot that a follower offers is fetched.
     wants_snapshot: bool,
     /// A snapshot has arrived, and is being checked.
     is_checking_snapshot: bool,
-    /// A node whose latest greeting says that this one is not a member.
+    /// A leader whose latest greeting says that this one is not a member.
     removed_by: Option<ReplicaID>,
     /// What the nodes say about the results of the latest calls.
     comparison: Comparison,
@@ -400,7 +404,7 @@ impl Server {
             }
             Report::Confirmed { term, time } => {
                 self.memory.directory_known_in = term;
-                self.memory.time.advance(time, Instant::now());
+                self.memory.time.see(time, Instant::now());
             }
             Report::Timer(timer) => self.memory.timer = timer,
             Report::Opinion(opinion, digest_bytes) => self.tell_opinion(opinion, digest_bytes),
@@ -418,13 +422,6 @@ impl Server {
             Report::Failed(problem) => return Err(io::Error::other(problem)),
         }
         Ok(())
-    }
-
-    /// Cuts the log, because there is a new snapshot that can be loaded.
-    fn cut_log(&mut self, snapshot: Snapshot<SnapshotFile>) {
-        self.memory.snapshot_problem = None;
-        self.memory.wants_snapshot = false;
-        self.raft.compact(snapshot);
     }
 
     /// An attempt to reach a node has ended.

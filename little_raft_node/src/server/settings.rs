@@ -31,6 +31,8 @@ pub(crate) struct Settings {
     pub(crate) client_password: Option<String>,
     /// The clock of this machine.
     pub(crate) clock: fn() -> SystemTime,
+    /// Tests make the disk slow with this.
+    pub(crate) before_save: fn(),
     pub(crate) heartbeat_timeout: Duration,
     pub(crate) election_timeout: (Duration, Duration),
     /// While the requests that are not done yet take more bytes than this, no more are taken in.

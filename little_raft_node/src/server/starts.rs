@@ -28,6 +28,9 @@ use std::time::{Duration, Instant};
 pub(crate) struct Starts {
     #[serde(skip)]
     path: PathBuf,
+    /// See [`NodeHello::process`].
+    #[serde(skip)]
+    pub(crate) process: u64,
     /// The latest start of this node.
     pub(crate) own: Start,
     /// Another node remembers that start. Until then, a restart keeps the number, so that a copy that is refused
@@ -43,7 +46,8 @@ pub(crate) struct Starts {
 
 /// This node has asked a node that it knows whether it still runs, because another one has come with its id.
 pub(super) struct RivalCheck {
-    rival: Option<Start>,
+    /// The start and the process of the other one.
+    rival: (Option<Start>, Option<u64>),
     asked_at: Instant,
     is_answered: bool,
 }
@@ -69,6 +73,7 @@ impl Starts {
             None => Starts::default(),
         };
         starts.path = path;
+        starts.process = rand::random();
         if let Some(problem) = starts.problem {
             return Err(invalid(problem));
         }
@@ -140,6 +145,14 @@ impl Server {
         }
         if let Some(known) = self.starts.get(node.disk) {
             if known == start {
+                // A copy that was made before any node remembered this start has the same one.
+                let earlier = self.memory.known.get(id).hello.as_ref();
+                let is_other_process = earlier.is_some_and(|hello| hello.process != node.process);
+                let other_connections = self.other_connections(connection, id);
+                if is_other_process && !is_transported && !other_connections.is_empty() {
+                    self.check_rival(connection, node, other_connections);
+                    return Ok(false);
+                }
                 if let Some(check) = &mut self.memory.known.get_mut(id).rival_check {
                     check.is_answered = true;
                 }
@@ -196,7 +209,7 @@ impl Server {
         others.map(|(other, _)| *other).filter(|other| self.network.is_open(*other)).collect()
     }
 
-    /// A later start of a node has come, but its earlier connections are open. If that start still answers, there
+    /// Another start of a node has come, but its earlier connections are open. If that start still answers, there
     /// are two copies. If the machine has failed, its connections are closed soon.
     fn check_rival(&mut self, connection: u64, node: &NodeHello, other_connections: Vec<u64>) {
         let check = self.rival_check(node);
@@ -217,11 +230,17 @@ impl Server {
     /// The check that a recent greeting of this start has caused.
     fn rival_check(&self, node: &NodeHello) -> Option<&RivalCheck> {
         let check = self.memory.known.get(node.id).rival_check.as_ref();
-        check.filter(|check| check.rival == node.start && check.asked_at.elapsed() < CHECK_IS_VALID)
+        check.filter(|check| {
+            check.rival == (node.start, node.process) && check.asked_at.elapsed() < CHECK_IS_VALID
+        })
     }
 
     fn begin_rival_check(&mut self, node: &NodeHello) {
-        let check = RivalCheck { rival: node.start, asked_at: Instant::now(), is_answered: false };
+        let check = RivalCheck {
+            rival: (node.start, node.process),
+            asked_at: Instant::now(),
+            is_answered: false,
+        };
         self.memory.known.get_mut(node.id).rival_check = Some(check);
     }
 
@@ -260,7 +279,7 @@ impl Server {
     }
 
     /// Tells another node that it has a copy of a folder that must not be used.
-    fn refuse(&mut self, connection: u64, node: &NodeHello, reason: &str) {
+    pub(super) fn refuse(&mut self, connection: u64, node: &NodeHello, reason: &str) {
         let own_id = self.identity.id;
         if let Some(output) = self.network.output(connection) {
             let reason = format!("node {own_id} {reason}");

@@ -16,12 +16,17 @@ use std::time::{Duration, Instant};
 /// If the clocks of two nodes differ by more, the leader says so.
 const GREATEST_DIFFERENCE: Duration = Duration::from_secs(5);
 
+/// If the clocks of a majority jump by more microseconds than this, they were set. Smaller steps are delays of messages.
+const GREATEST_STEP: u64 = 100_000;
+
 /// The time of the cluster, in microseconds since 1970. It never goes back. If it is ahead of the clocks, it goes on
 /// 1 % slower until they are there.
 #[derive(Debug)]
 pub(super) struct ClusterTime {
     latest: u64,
     at: Instant,
+    /// How far it is ahead of the clocks.
+    ahead: u64,
 }
 
 /// What a clock has shown.
@@ -33,17 +38,32 @@ pub(super) struct Reading {
 
 impl Default for ClusterTime {
     fn default() -> ClusterTime {
-        ClusterTime { latest: 0, at: Instant::now() }
+        ClusterTime { latest: 0, at: Instant::now(), ahead: 0 }
     }
 }
 
 impl ClusterTime {
-    /// Takes in what the clocks show, or a time that another node has seen. Returns the time of the cluster.
-    pub(super) fn advance(&mut self, seen: u64, now: Instant) -> u64 {
+    /// Takes in what a majority of the clocks has reached. Returns the time of the cluster.
+    fn advance(&mut self, clocks: u64, now: Instant) -> u64 {
         let passed = microseconds_between(self.at, now);
-        self.latest = seen.max(self.latest.saturating_add(passed - passed / 100));
+        self.ahead = self.ahead.saturating_sub(passed / 100);
+        // `Instant` may run too fast on this machine. So it does not move the time, but only shows whether the clocks
+        // were set.
+        let expected = self.latest.saturating_add(passed - passed / 100);
+        if expected.abs_diff(clocks.saturating_add(self.ahead)) > GREATEST_STEP {
+            self.ahead = expected.saturating_sub(clocks);
+        }
+        self.latest = self.latest.max(clocks.saturating_add(self.ahead));
         self.at = now;
         self.latest
+    }
+
+    /// Takes in a time that a leader has used.
+    pub(super) fn see(&mut self, time: u64, now: Instant) {
+        if time > self.latest {
+            self.latest = time;
+            self.at = now;
+        }
     }
 }
 
@@ -82,7 +102,7 @@ impl Server {
             return;
         }
         let clock = self.own_clock();
-        let latest = self.memory.time.advance(0, Instant::now());
+        let latest = self.memory.time.latest;
         if let Some(output) = self.network.output(connection) {
             write_value(output, Kind::Time, 0, &Times { clock, latest });
         }
@@ -91,7 +111,7 @@ impl Server {
     pub(super) fn take_times(&mut self, from: ReplicaID, times: Times) {
         let now = Instant::now();
         self.memory.known.get_mut(from).clock = Some(Reading { clock: times.clock, at: now });
-        self.memory.time.advance(times.latest, now);
+        self.memory.time.see(times.latest, now);
     }
 
     /// Says if the clocks of the members differ.
@@ -127,16 +147,47 @@ impl Server {
 mod tests {
     use super::*;
 
+    const SECOND: u64 = 1_000_000;
+
+    /// A leader whose `Instant` runs at this speed in percent looks at the clocks each 20 ms for 100 seconds. Returns
+    /// how far the time is ahead of them then.
+    fn run(time: &mut ClusterTime, clocks: u64, speed: u64) -> u64 {
+        let start = time.at;
+        let mut latest = time.latest;
+        for passed in (0..=100 * SECOND).step_by(20_000) {
+            let now = start + Duration::from_micros(passed * speed / 100);
+            let next = time.advance(clocks + passed, now);
+            assert!(next >= latest, "the time went back");
+            latest = next;
+        }
+        latest - (clocks + 100 * SECOND)
+    }
+
     #[test]
-    fn the_time_never_goes_back_and_runs_at_its_usual_speed() {
-        let start = Instant::now();
+    fn a_leader_whose_clock_runs_fast_or_slowly_changes_nothing() {
+        for speed in [90, 100, 110] {
+            assert_eq!(run(&mut ClusterTime::default(), 1000 * SECOND, speed), 0);
+        }
+    }
+
+    #[test]
+    fn the_time_goes_on_at_nearly_its_usual_speed_when_the_clocks_are_set_back() {
         let mut time = ClusterTime::default();
-        assert_eq!(time.advance(1_000_000, start), 1_000_000);
-        // Most clocks were ahead, and are set right.
-        time.advance(9_000_000, start);
-        let after = |microseconds| start + Duration::from_micros(microseconds);
-        assert_eq!(time.advance(1_000_100, after(100)), 9_000_099);
-        assert_eq!(time.advance(2_000_000, after(1_000_100)), 9_990_099);
-        assert_eq!(time.advance(9_990_200, after(1_000_200)), 9_990_200);
+        time.advance(9000 * SECOND, time.at);
+        assert_eq!(run(&mut time, 1000 * SECOND, 100), 7999 * SECOND);
+        // They are set ahead again, and the time does not jump with them.
+        assert_eq!(run(&mut time, 5000 * SECOND, 100), 4098 * SECOND);
+        assert_eq!(run(&mut time, 20_000 * SECOND, 100), 0);
+    }
+
+    #[test]
+    fn a_follower_tells_only_times_that_a_leader_has_used() {
+        let mut time = ClusterTime::default();
+        let start = time.at;
+        time.see(9000 * SECOND, start);
+        time.see(8000 * SECOND, start + Duration::from_secs(60));
+        assert_eq!(time.latest, 9000 * SECOND);
+        // When it leads, it goes on from there.
+        assert_eq!(time.advance(0, start + Duration::from_secs(100)), 9099 * SECOND);
     }
 }

@@ -30,6 +30,7 @@ impl Server {
         self.connect_to(&others);
         self.retry_if_leader_is_gone();
         self.fetch_part_if_lost();
+        self.cut_log_if_possible();
         self.tell_who_writes_snapshots();
         self.tell_loading();
         if self.leads() {
@@ -87,6 +88,8 @@ impl Server {
         self.enable_abilities();
         self.compare_results();
         self.compare_clocks();
+        // The next leader goes on from the time in the latest heartbeat.
+        self.time();
         self.wake_timers();
         self.take_steps();
         self.hand_over_if_loading();

@@ -18,7 +18,7 @@ use crate::state::progress::Progress;
 use crate::state::service::Service;
 use crate::state::snapshots::Snapshots;
 use crate::state::tasks::{Reporter, Task};
-use crate::state::transition::{NodeRaft, SnapshotFile, Transition, abilities};
+use crate::state::transition::{NodeRaft, SnapshotFile, Transition, abilities, committed_before};
 use crate::wire::frames::Beginning;
 use crate::wire::network::Network;
 use crate::wire::status::NodeStatus;
@@ -67,6 +67,7 @@ impl<S: Service> NodeBuilder<S> {
                 tls: None,
                 client_password: None,
                 clock: SystemTime::now,
+                before_save: || {},
                 heartbeat_timeout: Duration::from_millis(50),
                 election_timeout: (Duration::from_millis(300), Duration::from_millis(600)),
                 max_backlog: 64 << 20,
@@ -164,6 +165,12 @@ impl<S: Service> NodeBuilder<S> {
         self
     }
 
+    /// Calls this function before each save of the log, to test what happens when the disk is slow or hangs.
+    pub fn before_save(mut self, wait: fn()) -> Self {
+        self.settings.before_save = wait;
+        self
+    }
+
     /// While the calls that are not done yet take more memory than this, in bytes, the node takes in no more, and
     /// clients have to wait. The default is 64 MB.
     pub fn max_backlog(mut self, bytes: usize) -> Self {
@@ -241,12 +248,18 @@ impl<S: Service> NodeBuilder<S> {
         }
         let loaded = move |_: &dyn Any| _ = sender.send(FirstEvent::Loaded);
         let _ = applier.send(Task::Look(Box::new(loaded)));
-        let log_writer = LogWriter::start(folder.storage, metrics.clone(), inputs.clone())?;
+        let log_writer = LogWriter::start(
+            folder.storage,
+            settings.before_save,
+            metrics.clone(),
+            inputs.clone(),
+        )?;
         let mut server = Server {
             settings: settings.clone(),
             identity: folder.identity,
             disks: folder.disks,
             starts: folder.starts,
+            committed_before: committed_before(&raft.log),
             raft,
             began: Instant::now(),
             log_writer,

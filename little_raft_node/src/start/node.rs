@@ -46,7 +46,8 @@ impl<S: Service> Node<S> {
         S::Client::with(Client::connect_to(Some(cluster), tls, password, addresses))
     }
 
-    /// The status of the node and of its cluster.
+    /// The status of the node and of its cluster, as this node saw it some 20 ms ago. So it may not show a change of the
+    /// members yet that has just ended.
     pub fn status(&self) -> NodeStatus {
         self.status.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).clone()
     }
@@ -127,7 +128,7 @@ impl<S: Service> Node<S> {
         let _ = self.applier.send(Task::Backup { name: name.clone(), done });
         receiver.recv().map_err(|_| io::Error::other("the node has stopped"))??;
         let copied = self.snapshots.copy_backup(&name, to);
-        self.snapshots.delete_backup(&name);
+        self.snapshots.delete(&name);
         copied
     }
 

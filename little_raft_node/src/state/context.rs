@@ -15,9 +15,10 @@ thread_local! {
 /// The time of the cluster. In a call that changes the state, it is the same on every node.
 ///
 /// - It never goes back, also not when the leader changes. Only in a method that has waited for something, it may be a
-///   tenth of a second ahead.
+///   tenth of a second ahead. And if it is ahead of the clocks when all nodes stop, it goes on from the latest change,
+///   although methods that only read may have seen a later time.
 /// - It is the time that a majority of the clocks has reached. So one wrong clock of three, or two of five, change
-///   nothing. It lags behind them by as long as a message takes from node to node.
+///   nothing, whether they are set wrong or run too fast. It lags behind them by as long as a message takes from node to node.
 /// - If the clocks of a majority were ahead and are set right, the time goes on from where it was, 1 % slower than
 ///   the clocks until they are there. If they were behind, it jumps ahead.
 ///

@@ -46,7 +46,7 @@ impl Snapshots {
     }
 
     /// Writes a backup, and looks whether it can be loaded. Returns its size. Delete it with
-    /// [`delete_backup`](Self::delete_backup).
+    /// [`delete`](Self::delete).
     pub(crate) fn write_backup(
         &self, name: &str, capture: Capture, try_load: TryLoad,
     ) -> io::Result<u64> {
@@ -54,7 +54,7 @@ impl Snapshots {
         write_file(&path, |to| write_backup(capture, to))?;
         let loaded = Backup::open(&path).and_then(|backup| backup.read(try_load));
         if let Err(problem) = loaded {
-            self.delete_backup(name);
+            self.delete(name);
             return Err(problem);
         }
         Ok(fs::metadata(&path)?.len())
@@ -64,7 +64,8 @@ impl Snapshots {
         io::copy(&mut File::open(self.folder.join(name))?, to).map(drop)
     }
 
-    pub(crate) fn delete_backup(&self, name: &str) {
+    /// Deletes a snapshot or a backup.
+    pub(crate) fn delete(&self, name: &str) {
         let _ = fs::remove_file(self.folder.join(name));
     }
 

@@ -29,6 +29,8 @@ pub(crate) struct PendingQuery {
     /// When it was asked, in the time of the cluster and by the clock of this machine.
     pub(crate) time: u64,
     pub(crate) since: Instant,
+    /// It counts among the queries of the node until it is answered, also while it waits.
+    pub(crate) _unanswered: Underway,
 }
 
 /// A task for the thread. Tasks are done in the order of their arrival.

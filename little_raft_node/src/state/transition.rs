@@ -4,7 +4,7 @@ use crate::state::results::Agreed;
 use crate::state::service::Service;
 use crate::wire::encoding::encoded;
 use bytes::Bytes;
-use little_raft::{Index, Raft, ReplicaID, StateMachineTransition};
+use little_raft::{Index, Log, Raft, ReplicaID, StateMachineTransition};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -206,6 +206,21 @@ pub(crate) fn items(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
         bytes = rest;
         Some(item)
     })
+}
+
+/// A place up to which this log is certainly committed, although the protocol forgets that at a restart. A leader asks
+/// to compare only what comes after a place that was applied.
+pub(crate) fn committed_before(log: &Log<Transition, SnapshotFile>) -> Index {
+    let entries =
+        (log.base.index + 1..=log.last().index).rev().filter_map(|index| log.entry(index));
+    for transition in entries.flat_map(|entry| entry.transitions.iter()) {
+        for item in items(&transition.items) {
+            if let Ok((Item::Compare { since, .. }, _)) = read_item(item) {
+                return since;
+            }
+        }
+    }
+    0
 }
 
 /// Refers to a snapshot, which is a file of its own. The log and the messages only contain this.

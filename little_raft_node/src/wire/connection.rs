@@ -134,6 +134,15 @@ impl Connection {
         self.output.len() - self.sent
     }
 
+    /// Gives back the memory that a large call or answer of a client has needed.
+    pub(crate) fn free_memory(&mut self) {
+        for buffer in [&mut self.input, &mut self.output] {
+            if buffer.is_empty() && !self.is_node {
+                buffer.shrink_to(FIRST_READ);
+            }
+        }
+    }
+
     /// Where the other side is, for messages.
     pub(crate) fn describe(&self) -> String {
         match &self.stream {

@@ -134,6 +134,8 @@ pub(crate) struct NodeHello {
     pub(crate) loading: Option<u8>,
     /// The checksum of its program.
     pub(crate) program: Option<u32>,
+    /// A random number that is never saved. Two copies of a folder may have the same start, but not this.
+    pub(crate) process: Option<u64>,
 }
 
 /// How a cluster began. Nodes whose clusters began differently do not talk to each other.
@@ -241,10 +243,10 @@ impl Kind {
 }
 
 impl Hello {
-    /// Reads a greeting. An older version does not send the last seven fields of [`NodeHello`]. Each of them is read
+    /// Reads a greeting. An older version does not send the last eight fields of [`NodeHello`]. Each of them is read
     /// from a zero byte then, as 0, false or nothing.
     pub(crate) fn read(body: &[u8]) -> Result<Hello, Malformed> {
-        let frame = Frame { kind: Kind::Hello, tag: 0, body: &[body, &[0; 7]].concat() };
+        let frame = Frame { kind: Kind::Hello, tag: 0, body: &[body, &[0; 8]].concat() };
         frame.decode()
     }
 }

@@ -255,6 +255,7 @@ impl Network {
         self.events = events;
         if self.last_check.elapsed() > PATIENCE / 10 {
             self.close_silent();
+            self.connections.values_mut().for_each(Connection::free_memory);
         }
         let mut arrived = Vec::new();
         for id in take(&mut self.readable) {

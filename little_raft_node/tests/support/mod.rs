@@ -4,9 +4,11 @@
 
 use little_raft_node::{MemoryNetwork, Node, NodeBuilder, ReplicaID, replicated};
 use little_raft_sim::free_address;
+use log::{LevelFilter, Log, Metadata, Record};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Mutex;
 use std::task::Poll;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -109,4 +111,31 @@ pub fn wait_for<R>(what: &str, mut look: impl FnMut() -> Option<R>) -> R {
         thread::sleep(Duration::from_millis(5));
     }
     panic!("{what}: waited for a minute");
+}
+
+struct Warnings(Mutex<Vec<String>>);
+
+static WARNINGS: Warnings = Warnings(Mutex::new(Vec::new()));
+
+impl Log for Warnings {
+    fn enabled(&self, _metadata: &Metadata<'_>) -> bool {
+        true
+    }
+
+    fn log(&self, record: &Record<'_>) {
+        self.0.lock().unwrap().push(record.args().to_string());
+    }
+
+    fn flush(&self) {}
+}
+
+/// Keeps the warnings of all nodes of this process from now on.
+pub fn keep_warnings() {
+    let _ = log::set_logger(&WARNINGS);
+    log::set_max_level(LevelFilter::Warn);
+}
+
+/// The first warning that contains this text.
+pub fn warning_with(text: &str) -> Option<String> {
+    WARNINGS.0.lock().unwrap().iter().find(|warning| warning.contains(text)).cloned()
 }
