@@ -14,7 +14,7 @@ if [ -z "${KV:-}" ]; then
 fi
 # The clients talk to the first node. The third one leads.
 export PORT=23791 KV_NODES=127.0.0.1:23791 PATH=$folder:$PATH
-trap 'kill $(jobs -p) 2>/dev/null || true; wait; rm -rf "$folder"' EXIT
+trap 'kill -9 $(cat "$folder"/*.pid) 2>/dev/null || true; rm -rf "$folder"' EXIT
 
 cat >"$folder/cluster.yaml" <<END
 cluster: clients
@@ -36,6 +36,8 @@ chmod +x "$folder/kill-leader"
 start() {
     "$KV" serve --config "$folder/cluster.yaml" --name "$1" >>"$folder/$1.log" 2>&1 &
     echo $! >"$folder/$1.pid"
+    # Otherwise the shell reports each process that is killed.
+    disown
 }
 
 python_with() {  # SCRIPT PACKAGE…

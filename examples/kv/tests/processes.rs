@@ -344,13 +344,13 @@ async fn a_reply_of_the_leader_that_got_lost_is_asked_for_again() {
     processes.wait_until_writable(1).await;
     let line = &processes.lines[&(0, 1)];
     line.send_replace(Line::IsBroken);
+    // These writes end the stream to the follower, which notices that before it has a call underway.
+    for _ in 0..20 {
+        processes.wait_until_writable(0).await;
+    }
     let repair = async {
         let is_done = async || send(leader, "GET", "/kv/a", &[], "").await.status == 200;
         eventually("the leader has done the write", is_done).await;
-        // The follower asks again when it notices that the stream has ended. That reply must get lost as well.
-        for _ in 0..20 {
-            processes.wait_until_writable(0).await;
-        }
         line.send_replace(Line::Works);
     };
     let (answer, ()) = tokio::join!(send(follower, "PUT", "/kv/a", &[], "1"), repair);
