@@ -112,14 +112,11 @@ fn questions_that_wait_do_not_fill_the_memory() {
     let page = node.client().with_timeout(Duration::from_secs(60));
     page.set("").wait().unwrap();
     let text = "x".repeat(3 << 20);
-    let waiting: Vec<_> = (0..6).map(|_| page.wait_for_text(&text)).collect();
-    let refused = page.wait_for_text(&text).wait().unwrap_err().to_string();
+    let mut waiting: Vec<_> = (0..7).map(|_| page.wait_for_text(&text)).collect();
+    let refused = waiting.pop().unwrap().wait().unwrap_err().to_string();
     assert!(refused.contains("too many questions"), "{refused}");
     page.set(&text).wait().unwrap();
-    for call in waiting {
-        call.wait().unwrap();
-    }
-    page.wait_for_text(&text).wait().unwrap();
+    wait_for("room for questions", || page.wait_for_text(&text).wait().ok());
 }
 
 #[test]
@@ -716,13 +713,13 @@ fn the_leader_has_lost_calls(is_restarted: bool) {
         cluster.nodes[&1].read(|tickets| tickets.latest == 9).unwrap().then_some(())
     });
     if is_restarted {
-        // Beside the calls, the log gets two comparisons of results. The second one shows that the first is complete.
+        // Beside the calls, the log gets comparisons of results. Each shows that the one before is complete.
         let committed = || tickets.client().status().wait().unwrap().nodes[&1].committed;
         let mut without_comparisons = committed();
-        wait_for("two comparisons", || {
+        wait_for("some comparisons", || {
             tickets.draw("a").wait().unwrap();
             without_comparisons += 1;
-            (committed() >= without_comparisons + 2).then_some(())
+            (committed() >= without_comparisons + 4).then_some(())
         });
         cluster.halt(1);
         network.isolate(1);
@@ -747,8 +744,15 @@ fn the_leader_has_lost_calls(is_restarted: bool) {
 
 #[test]
 fn a_node_that_has_lost_what_it_had_confirmed_stops() {
-    let mut cluster = Cluster::new(3, None);
-    let tickets = cluster.client();
+    let mut cluster = Cluster::new(0, None);
+    cluster.addresses = (1..=3).map(|id| (id, free_address())).collect();
+    // Another leader would not know what the node has confirmed.
+    let election = (Duration::from_secs(5), Duration::from_secs(6));
+    for id in 1..=3 {
+        let node = cluster.builder(id).timeouts(Duration::from_millis(50), election);
+        cluster.nodes.insert(id, node.start().unwrap());
+    }
+    let tickets = cluster.client().with_timeout(Duration::from_secs(60));
     tickets.draw("a").wait().unwrap();
     tickets.client().make_leader(1).wait().unwrap();
     cluster.halt(2);

@@ -153,7 +153,10 @@ fn a_transaction_ends_as_soon_as_its_answer_is_too_large() {
     assert!(transact(&mut store, steps.clone()).unwrap_err().contains("too large"));
     at_version(2, || {
         assert!(transact(&mut store, steps).is_ok(), "an old log must have its old results");
-        assert!(transact(&mut store, vec![put_op("b", "1", 0), reads(5)]).is_err());
+        assert_eq!(
+            transact(&mut store, vec![put_op("b", "1", 0), reads(5)]).unwrap_err(),
+            "the answer to a transaction that writes can have 4194304 bytes; read with a request of its own"
+        );
     });
 }
 

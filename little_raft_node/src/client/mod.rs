@@ -256,7 +256,7 @@ impl Client {
                 && let Some(best) = status.best()
             {
                 let members = best.members.iter().map(|(id, member)| (*id, member.address.clone()));
-                shared.lock().learn(members.collect());
+                shared.lock().learn(members.collect(), best.leader == Some(best.id));
             }
             Ok(status)
         })

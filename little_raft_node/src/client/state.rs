@@ -59,7 +59,7 @@ pub(super) struct State {
     pub(super) cluster: Cluster,
     /// The addresses that the user has given.
     given_addresses: Vec<String>,
-    /// The members and their addresses, as a node has last reported them.
+    /// The members and their addresses, as a leader has last reported them.
     members: BTreeMap<ReplicaID, String>,
     /// The place of the address to try next.
     next: usize,
@@ -93,6 +93,8 @@ pub(super) struct State {
     calls: BTreeMap<u64, Pending>,
     /// The tag of the latest call.
     latest: u64,
+    /// How many calls were sent.
+    sent: u64,
     /// When to look after the calls. Nothing if there are none: then the thread of all clients must be told of the next.
     pub(super) due: Option<Instant>,
     /// The thread of all clients is ending calls. At the end of the same round, it sends what their callers ask next.
@@ -111,6 +113,8 @@ struct Pending {
     deadline: Option<Instant>,
     /// How often it may have reached a node.
     times_sent: u32,
+    /// How many calls the client had sent before it last sent this one.
+    sent_after: u64,
     /// The present node has not got it, or could not help with it.
     must_be_sent: bool,
     /// The caller does not want the result any more.
@@ -205,6 +209,7 @@ impl Shared {
             timeout,
             deadline: None,
             times_sent: 0,
+            sent_after: 0,
             must_be_sent: true,
             is_dropped: false,
         };
@@ -442,7 +447,7 @@ impl State {
             let problem = format!("it belongs to the cluster {:?}, not {cluster:?}", hello.cluster);
             return Err(io::Error::other(problem));
         }
-        self.learn(node.nodes.clone());
+        self.learn(node.nodes.clone(), node.leader == Some(node.id));
         self.uses_names = node.uses_names;
         self.uses_keys = node.uses_keys;
         self.has_leader = node.leader.is_some() || node.nodes.is_empty();
@@ -535,16 +540,17 @@ impl State {
     }
 
     /// The cluster has answered a call that it has forgotten the session. If that call was sent only once, it was not
-    /// done, and neither were those that followed it. They go into a new session. What became of others is unknown.
+    /// done, and neither were those sent after it. They go into a new session. What became of others is unknown.
     fn expire_session(&mut self, answered: u64, results: &mut Results) {
         let is_first_try =
             |call: &Pending| call.times_sent == 1 && !call.must_be_sent && call.deadline.is_some();
-        let was_not_done = self.calls.get(&answered).is_some_and(is_first_try);
-        self.calls.retain(|tag, call| {
+        let answered = self.calls.get(&answered).filter(|call| is_first_try(call));
+        let first_not_done = answered.map_or(u64::MAX, |call| call.sent_after);
+        self.calls.retain(|_, call| {
             if !call.is_command() || call.times_sent == 0 {
                 return true;
             }
-            if was_not_done && *tag >= answered && is_first_try(call) {
+            if call.sent_after >= first_not_done && is_first_try(call) {
                 call.times_sent = 0;
                 return true;
             }
@@ -637,15 +643,17 @@ impl State {
     }
 
     /// Remembers where the nodes of the cluster are reached, and forgets those that were removed.
-    pub(super) fn learn(&mut self, members: BTreeMap<ReplicaID, String>) {
-        // A node that knows no members, or tells none, says nothing about who was removed.
-        for (id, address) in &self.members {
-            if !members.is_empty() && !members.contains_key(id) {
-                self.given_addresses.retain(|given| given != address);
-            }
-        }
+    pub(super) fn learn(&mut self, members: BTreeMap<ReplicaID, String>, is_from_leader: bool) {
         self.cluster.addresses = members.values().cloned().collect();
-        self.members = members;
+        // Another node may not know all members.
+        if is_from_leader {
+            for (id, address) in &self.members {
+                if !members.contains_key(id) {
+                    self.given_addresses.retain(|given| given != address);
+                }
+            }
+            self.members = members;
+        }
         // These may be the only ones that can be reached from here.
         for address in &self.given_addresses {
             if !self.cluster.addresses.contains(address) {
@@ -736,6 +744,8 @@ impl State {
         }
         call.times_sent = call.times_sent.saturating_add(1);
         call.must_be_sent = false;
+        call.sent_after = self.sent;
+        self.sent += 1;
     }
 
     /// Asks for a session, unless that was done just now.
@@ -883,6 +893,39 @@ mod tests {
                     state.leave(&io::Error::other("it does not answer"));
                 }
             }
+        }
+    }
+
+    #[test]
+    fn only_a_leader_can_make_a_client_forget_an_address_that_it_was_given() {
+        let given_addresses = vec!["one:1".to_string(), "two:1".to_string()];
+        let mut state = State { given_addresses: given_addresses.clone(), ..State::default() };
+        state.learn((1..).zip(given_addresses).collect(), true);
+        state.learn([(4, "joins:1".to_string())].into(), false);
+        assert_eq!(state.cluster.addresses, ["joins:1", "one:1", "two:1"]);
+        state.learn([(1, "moved:1".to_string())].into(), true);
+        assert_eq!(state.cluster.addresses, ["moved:1", "one:1"]);
+    }
+
+    #[test]
+    fn only_calls_that_were_certainly_not_done_go_into_a_new_session() {
+        // For three calls: how often each was sent, and after how many others. The second one gets the answer.
+        for (sent, kept) in [
+            ([(1, 0), (1, 1), (1, 2)], vec![2, 3]),
+            ([(1, 0), (1, 2), (1, 1)], vec![2]),
+            ([(0, 0), (1, 1), (2, 2)], vec![1, 2]),
+            ([(1, 0), (2, 1), (1, 2)], vec![]),
+        ] {
+            let client = Arc::new(Shared::new(Cluster::default()));
+            let tags = sent.map(|_| draw(&client));
+            let mut state = client.lock();
+            for (call, (times_sent, sent_after)) in state.calls.values_mut().zip(sent) {
+                call.times_sent = times_sent;
+                call.sent_after = sent_after;
+                call.must_be_sent = times_sent == 0;
+            }
+            state.expire_session(tags[1], &mut Results::new());
+            assert_eq!(state.calls.keys().copied().collect::<Vec<_>>(), kept, "{sent:?}");
         }
     }
 

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 /// If the clocks of two nodes differ by more, the leader says so.
 const GREATEST_DIFFERENCE: Duration = Duration::from_secs(5);
 
-/// If the clocks of a majority jump by more microseconds than this, they were set. Smaller steps are delays of messages.
+/// If the clocks of a majority jump by more microseconds than this, the time does not follow them back.
 const GREATEST_STEP: u64 = 100_000;
 
 /// The time of the cluster, in microseconds since 1970. It never goes back. If it is ahead of the clocks, it goes on
@@ -27,6 +27,8 @@ pub(super) struct ClusterTime {
     at: Instant,
     /// How far it is ahead of the clocks.
     ahead: u64,
+    /// What it would be by the `Instant` of this machine, since the clocks have last jumped.
+    by_instant: u64,
 }
 
 /// What a clock has shown.
@@ -38,7 +40,7 @@ pub(super) struct Reading {
 
 impl Default for ClusterTime {
     fn default() -> ClusterTime {
-        ClusterTime { latest: 0, at: Instant::now(), ahead: 0 }
+        ClusterTime { latest: 0, at: Instant::now(), ahead: 0, by_instant: 0 }
     }
 }
 
@@ -46,14 +48,17 @@ impl ClusterTime {
     /// Takes in what a majority of the clocks has reached. Returns the time of the cluster.
     fn advance(&mut self, clocks: u64, now: Instant) -> u64 {
         let passed = microseconds_between(self.at, now);
+        let slower = passed - passed / 100;
         self.ahead = self.ahead.saturating_sub(passed / 100);
-        // `Instant` may run too fast on this machine. So it does not move the time, but only shows whether the clocks
-        // were set.
-        let expected = self.latest.saturating_add(passed - passed / 100);
+        self.by_instant = self.by_instant.saturating_add(slower);
+        let expected = self.latest.saturating_add(slower);
         if expected.abs_diff(clocks.saturating_add(self.ahead)) > GREATEST_STEP {
             self.ahead = expected.saturating_sub(clocks);
+            self.by_instant = expected;
         }
-        self.latest = self.latest.max(clocks.saturating_add(self.ahead));
+        // Either may run too fast: `Instant` on a bad machine, and the clocks when their messages are less late than before.
+        let by_both = self.by_instant.min(clocks.saturating_add(self.ahead));
+        self.latest = self.latest.max(clocks).max(by_both);
         self.at = now;
         self.latest
     }
@@ -178,6 +183,18 @@ mod tests {
         // They are set ahead again, and the time does not jump with them.
         assert_eq!(run(&mut time, 5000 * SECOND, 100), 4098 * SECOND);
         assert_eq!(run(&mut time, 20_000 * SECOND, 100), 0);
+    }
+
+    #[test]
+    fn messages_that_are_late_do_not_move_the_time_ahead() {
+        let mut time = ClusterTime::default();
+        let start = time.at;
+        let delays = [0, 160_000, 80_000].into_iter().cycle();
+        for (passed, delay) in (0..10 * SECOND).step_by(20_000).zip(delays) {
+            let real = 1000 * SECOND + passed;
+            let seen = time.advance(real - delay, start + Duration::from_micros(passed));
+            assert!((real - 160_000..=real).contains(&seen), "{seen} at {real}");
+        }
     }
 
     #[test]

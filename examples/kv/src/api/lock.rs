@@ -160,7 +160,10 @@ impl Server {
             let known = range.kvs.into_iter().next().ok_or_else(wrong_answer)?;
             created = known.create_revision;
             if known.value != value {
-                self.put_key(caller.clone(), put).await.map_err(as_unknown)?;
+                let compare = created_at(&key, created);
+                let success = operation(Op::RequestPut(put));
+                let txn = TxnRequest { compare, success, failure: Vec::new() };
+                self.transact(caller.clone(), txn).await.map_err(as_unknown)?;
             }
         }
         Ok(Place { server: self, caller, name, key, created, is_kept: false })

@@ -65,7 +65,11 @@ impl Store {
             && answer.encoded_len() > MAX_ANSWER
             && self.history.latest() == Some(next)
         {
-            result = refuse(Code::ResourceExhausted, TOO_LARGE);
+            // Nodes compare their results with those in the log, so this text must not change.
+            let message = format!(
+                "the answer to a transaction that writes can have {MAX_ANSWER} bytes; read with a request of its own"
+            );
+            result = refuse(Code::ResourceExhausted, message);
         }
         match (&mut result, before) {
             (Ok(answer), _) => {
