@@ -3,7 +3,7 @@ set -euo pipefail
 export ETCDCTL_API=3 ETCDCTL_ENDPOINTS=127.0.0.1:$PORT
 folder=$(mktemp -d)
 trap 'kill $(jobs -p) 2>/dev/null || true; rm -rf "$folder"' EXIT
-wait_for() { until grep -qx "$1" "$folder/$2"; do sleep 0.1; done; }
+wait_for() { until grep -qsx "$1" "$folder/$2"; do sleep 0.1; done; }
 
 [ "$(etcdctl member list | grep -c started)" = 3 ]
 etcdctl endpoint status --cluster >/dev/null
