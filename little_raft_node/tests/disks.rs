@@ -13,8 +13,7 @@ use support::{Cluster, wait_for};
 
 /// Starts three nodes that call these functions before their saves. Node 1 leads.
 fn start(disks: [fn(); 3]) -> Cluster {
-    let mut cluster = Cluster::new(0, None);
-    cluster.addresses = (1..=3).map(|id| (id, little_raft_sim::free_address())).collect();
+    let mut cluster = Cluster::prepare(3, None);
     for (id, disk) in (1..).zip(disks) {
         let node = cluster.builder(id).before_save(disk).start().unwrap();
         cluster.nodes.insert(id, node);

@@ -525,8 +525,7 @@ fn two_of_three_nodes_do_not_go_back_to_a_backup_when_they_are_restarted() {
     let backup = old.folder.path().join("backup");
     old.nodes[&1].backup(&backup).unwrap();
     // Node 1 is down, and may be the only one that has not lost its disk.
-    let mut cluster = Cluster::new(0, None);
-    cluster.addresses = (1..=3).map(|id| (id, free_address())).collect();
+    let cluster = Cluster::prepare(3, None);
     let start = |id| cluster.builder(id).restore(&backup).start().unwrap();
     let _nodes = [2, 3].map(|id| {
         start(id).halt().unwrap();
@@ -580,6 +579,16 @@ fn wait_until_known(folder: &Path) {
             postcard::take_from_bytes::<(u64, u64, bool)>(&starts).unwrap();
         is_known.then_some(())
     });
+}
+
+/// A cluster that has done one call, and whose nodes remember each other.
+fn cluster_in_use() -> Cluster {
+    let cluster = Cluster::new(3, None);
+    cluster.client().draw("a").wait().unwrap();
+    for id in 1..=3 {
+        wait_until_known(&cluster.folder(id));
+    }
+    cluster
 }
 
 #[test]
@@ -652,8 +661,7 @@ fn an_image_is_refused_when_the_nodes_use_a_transport() {
 }
 
 fn an_image_is_refused(network: Option<MemoryNetwork>) {
-    let mut cluster = Cluster::new(0, network);
-    cluster.addresses = (1..=3).map(|id| (id, free_address())).collect();
+    let mut cluster = Cluster::prepare(3, network);
     // A node gets a new number after 100 of these timeouts.
     let heartbeat = Duration::from_millis(10);
     let election = (Duration::from_millis(30), Duration::from_millis(60));
@@ -744,8 +752,7 @@ fn the_leader_has_lost_calls(is_restarted: bool) {
 
 #[test]
 fn a_node_that_has_lost_what_it_had_confirmed_stops() {
-    let mut cluster = Cluster::new(0, None);
-    cluster.addresses = (1..=3).map(|id| (id, free_address())).collect();
+    let mut cluster = Cluster::prepare(3, None);
     // Another leader would not know what the node has confirmed.
     let election = (Duration::from_secs(5), Duration::from_secs(6));
     for id in 1..=3 {
@@ -779,14 +786,8 @@ fn a_node_that_has_lost_what_it_had_confirmed_stops() {
 #[test]
 fn another_cluster_with_a_wrong_address_stops_no_node_and_causes_no_wrong_advice() {
     keep_warnings();
-    let mut cluster = Cluster::new(3, None);
-    let mut other = Cluster::new(3, None);
-    for one in [&cluster, &other] {
-        one.client().draw("a").wait().unwrap();
-        for id in 1..=3 {
-            wait_until_known(&one.folder(id));
-        }
-    }
+    let mut cluster = cluster_in_use();
+    let mut other = cluster_in_use();
     // After a power cut, node 3 comes back first.
     for id in 1..=3 {
         cluster.halt(id);
@@ -825,14 +826,8 @@ fn a_node_without_its_log_does_not_start() {
 
 #[test]
 fn a_node_with_the_folder_of_another_cluster_stops_alone() {
-    let mut cluster = Cluster::new(3, None);
-    let mut other = Cluster::new(3, None);
-    for one in [&cluster, &other] {
-        one.client().draw("a").wait().unwrap();
-        for id in 1..=3 {
-            wait_until_known(&one.folder(id));
-        }
-    }
+    let mut cluster = cluster_in_use();
+    let mut other = cluster_in_use();
     cluster.halt(3);
     other.halt(3);
     let wrong = Node::<Tickets>::open(other.folder(3)).member(3, cluster.addresses.clone());

@@ -287,9 +287,12 @@ fn a_node_says_when_its_certificate_expires() {
     keep_warnings();
     let prometheus = PrometheusBuilder::new().install_recorder().unwrap();
     let authority = Authority::new();
-    for (seconds, warning) in
-        [(31 * DAY, None), (29 * DAY, Some("in less than 29 days")), (3, Some("has expired, so"))]
-    {
+    for (seconds, warning) in [
+        (31 * DAY, None),
+        (29 * DAY, Some("in less than 29 days")),
+        (DAY / 2, Some("expires in less than a day")),
+        (3, Some("has expired, so")),
+    ] {
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
         let end = date_time_ymd(1970, 1, 1) + since + Duration::from_secs(seconds);
         authority.sign("node", |params| params.not_after = end);

@@ -55,16 +55,21 @@ pub struct Cluster {
 
 impl Cluster {
     pub fn new(count: usize, network: Option<MemoryNetwork>) -> Cluster {
+        let mut cluster = Cluster::prepare(count, network);
+        for id in 1..=count {
+            cluster.start(id);
+        }
+        cluster
+    }
+
+    /// A cluster whose nodes have addresses, but do not run yet.
+    pub fn prepare(count: usize, network: Option<MemoryNetwork>) -> Cluster {
         let mut addresses = BTreeMap::new();
         for id in 1..=count {
             addresses.insert(id, free_address());
         }
         let folder = tempfile::tempdir().unwrap();
-        let mut cluster = Cluster { folder, addresses, network, nodes: BTreeMap::new() };
-        for id in 1..=count {
-            cluster.start(id);
-        }
-        cluster
+        Cluster { folder, addresses, network, nodes: BTreeMap::new() }
     }
 
     pub fn folder(&self, id: ReplicaID) -> PathBuf {

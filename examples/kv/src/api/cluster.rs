@@ -197,8 +197,7 @@ fn hash(store: &Store, revision: i64) -> Result<u32, Status> {
 }
 
 impl Server {
-    async fn hash_at(&self, revision: i64) -> Answer<HashResponse> {
-        let store = self.database.read().await?;
+    async fn hash_at(&self, store: Arc<Store>, revision: i64) -> Answer<HashResponse> {
         let wanted = if revision == 0 { store.revision() } else { revision };
         if revision != 0 && revision <= store.compacted() {
             return Err(Status::out_of_range(COMPACTED));
@@ -279,15 +278,15 @@ impl Maintenance for Arc<Server> {
     }
 
     async fn hash(&self, request: Request<Empty>) -> Answer<HashResponse> {
-        self.store_for_root(&request).await?;
-        let mut answer = self.hash_at(0).await?;
+        let store = self.store_for_root(&request).await?;
+        let mut answer = self.hash_at(store, 0).await?;
         answer.get_mut().compact_revision = 0;
         Ok(answer)
     }
 
     async fn hash_kv(&self, request: Request<HashKvRequest>) -> Answer<HashResponse> {
-        self.store_for_root(&request).await?;
-        self.hash_at(request.into_inner().revision).await
+        let store = self.store_for_root(&request).await?;
+        self.hash_at(store, request.into_inner().revision).await
     }
 
     type SnapshotStream = Answers<SnapshotResponse>;
