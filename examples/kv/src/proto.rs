@@ -1,6 +1,11 @@
 //! The messages of all protocols, generated from the files in `proto`.
 #![allow(missing_docs, clippy::all, clippy::pedantic)]
 
+use prost::Message;
+use std::marker::PhantomData;
+use tonic::codec::{BufferSettings, Codec};
+use tonic_prost::ProstCodec;
+
 /// The API of etcd.
 pub mod etcdserverpb {
     tonic::include_proto!("etcdserverpb");
@@ -24,4 +29,34 @@ pub mod health {
 /// What the nodes tell each other, and what they keep.
 pub mod kv {
     tonic::include_proto!("kv");
+}
+
+/// Reads and writes the messages of a call. By default, each call begins with two buffers of 8 KB. Most need far less,
+/// and small ones are faster to allocate.
+pub struct SmallBuffers<T, U>(PhantomData<(T, U)>);
+
+/// The size of a buffer at first. It grows if a message needs more.
+const FIRST_BUFFER: usize = 512;
+/// A stream sends its messages when they have so many bytes together, even if more are ready.
+const SEND_AFTER: usize = 32 << 10;
+
+impl<T, U> Default for SmallBuffers<T, U> {
+    fn default() -> Self {
+        SmallBuffers(PhantomData)
+    }
+}
+
+impl<T: Message + 'static, U: Message + Default + 'static> Codec for SmallBuffers<T, U> {
+    type Encode = T;
+    type Decode = U;
+    type Encoder = <ProstCodec<T, U> as Codec>::Encoder;
+    type Decoder = <ProstCodec<T, U> as Codec>::Decoder;
+
+    fn encoder(&mut self) -> Self::Encoder {
+        ProstCodec::<T, U>::raw_encoder(BufferSettings::new(FIRST_BUFFER, SEND_AFTER))
+    }
+
+    fn decoder(&mut self) -> Self::Decoder {
+        ProstCodec::<T, U>::raw_decoder(BufferSettings::new(FIRST_BUFFER, SEND_AFTER))
+    }
 }

@@ -141,7 +141,7 @@ impl Server {
                 $service::new(self.clone()).max_decoding_message_size(MAX_MESSAGE)
             };
         }
-        Routes::new(service!(KvServer))
+        Routes::new(self.keys_service())
             .add_service(service!(WatchServer))
             .add_service(service!(LeaseServer))
             .add_service(service!(ClusterServer))
@@ -151,6 +151,11 @@ impl Server {
             .add_service(service!(ElectionServer))
             .add_service(service!(HealthServer))
             .prepare()
+    }
+
+    /// The one of them that gets most requests.
+    pub(crate) fn keys_service(self: &Arc<Server>) -> KvServer<Arc<Server>> {
+        KvServer::new(self.clone()).max_decoding_message_size(MAX_MESSAGE)
     }
 
     /// The header of an answer, with the revision of the store that it comes from.

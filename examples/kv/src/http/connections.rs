@@ -181,17 +181,18 @@ async fn serve_connection(
     activity: Arc<Activity>,
 ) {
     let stopping = port.server.stopping();
-    let answer = |mut request: hyper::Request<hyper::body::Incoming>| {
+    let answer = |request: hyper::Request<hyper::body::Incoming>| {
         let busy = Busy::new(activity.clone());
         if request.version() == Version::HTTP_2 {
             activity.speaks_http2.store(true, Ordering::Relaxed);
         }
-        request.extensions_mut().insert(ClientConnection(Arc::downgrade(&activity)));
+        let from = ClientConnection(Arc::downgrade(&activity));
         let port = port.clone();
-        async move {
-            let response = port.answer(request).await;
+        // The future is moved several times on its way to a task. In a box, that costs little.
+        Box::pin(async move {
+            let response = port.answer(request, from).await;
             Ok::<_, Infallible>(response.map(|body| Tracked { body, _busy: busy }))
-        }
+        })
     };
     let mut builder = auto::Builder::new(TokioExecutor::new());
     builder

@@ -119,11 +119,7 @@ impl Gateway {
         let frames = read_messages(method, body);
         let frames = frames.map_err(|error| Status::invalid_argument(error.to_string()))?;
         let request = grpc_request(method, parts, frames)?;
-        let answer: Result<Response, Infallible> = self.grpc.clone().call(request).await;
-        let answer = match answer {
-            Ok(answer) => answer,
-            Err(never) => match never {},
-        };
+        let Ok(answer) = self.grpc.clone().call(request).await;
         if let Some(status) = failed(answer.headers()) {
             return Err(status);
         }

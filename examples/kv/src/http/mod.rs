@@ -11,6 +11,7 @@ pub(crate) use connections::ClientConnection;
 pub use connections::serve;
 
 use crate::api::{Server, VERSION};
+use crate::proto::etcdserverpb::kv_server::KvServer;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use gateway::Gateway;
@@ -25,7 +26,6 @@ use metrics::Metrics;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::time::timeout;
@@ -40,6 +40,8 @@ pub(crate) type Response = hyper::Response<Body>;
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 /// In the metrics, the route of all paths that do not exist.
 const UNKNOWN: &str = "unknown";
+/// The gRPC methods for keys begin with this.
+const KEYS_ROUTES: &str = "/etcdserverpb.KV/";
 /// The versions of the JSON API. Both are the same.
 const JSON_PATHS: [&str; 2] = ["/v3/", "/v3beta/"];
 
@@ -47,6 +49,7 @@ const JSON_PATHS: [&str; 2] = ["/v3/", "/v3beta/"];
 pub(crate) struct Port {
     server: Arc<Server>,
     grpc: Routes,
+    keys: KvServer<Arc<Server>>,
     gateway: Gateway,
     metrics: Metrics,
 }
@@ -54,10 +57,12 @@ pub(crate) struct Port {
 impl Port {
     fn new(server: Arc<Server>) -> Port {
         let grpc = server.routes();
-        Port { server, gateway: Gateway::new(grpc.clone()), grpc, metrics: Metrics::default() }
+        let keys = server.keys_service();
+        let gateway = Gateway::new(grpc.clone());
+        Port { server, grpc, keys, gateway, metrics: Metrics::default() }
     }
 
-    async fn answer(&self, request: hyper::Request<Incoming>) -> Response {
+    async fn answer(&self, request: hyper::Request<Incoming>, from: ClientConnection) -> Response {
         let started = Instant::now();
         let method = request.method().clone();
         let kind = request.headers().get(CONTENT_TYPE);
@@ -66,31 +71,30 @@ impl Port {
             && kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
         let (route, response) = if is_grpc {
             let route = gateway::grpc_route(request.uri().path()).unwrap_or(UNKNOWN);
-            (route, self.answer_grpc(route, request).await)
+            (route, self.answer_grpc(route, request, from).await)
         } else {
-            let (parts, body) = request.into_parts();
-            let (route, answer) = self.answer_http(&parts, body).await;
-            let mut response = answer.unwrap_or_else(|status| gateway::failure(&status));
-            // A value may contain HTML from a client. Browsers must not show it as a page.
-            let nosniff = HeaderValue::from_static("nosniff");
-            response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, nosniff);
-            (route, response)
+            // This future is large. Without the box, each gRPC request would copy its space several times.
+            Box::pin(self.answer_http(request, from)).await
         };
         self.metrics.add(route, &method, gateway::http_status(&response), started.elapsed());
         response
     }
 
-    async fn answer_grpc(&self, route: &str, request: hyper::Request<Incoming>) -> Response {
+    async fn answer_grpc(
+        &self, route: &str, mut request: hyper::Request<Incoming>, from: ClientConnection,
+    ) -> Response {
         if route == UNKNOWN {
             let path = request.uri().path();
             let message =
                 format!("there is no method at {path}; this is the API of etcd {VERSION}");
             return Status::unimplemented(message).into_http();
         }
-        let answer: Result<Response, Infallible> = self.grpc.clone().call(request).await;
-        let mut response = match answer {
-            Ok(response) => response,
-            Err(never) => match never {},
+        let Ok(mut response) = if route.starts_with(KEYS_ROUTES) {
+            // Most requests are these. They need neither the router nor their connection.
+            self.keys.clone().call(request).await
+        } else {
+            request.extensions_mut().insert(from);
+            self.grpc.clone().call(request).await
         };
         gateway::correct_code(response.headers_mut());
         response
@@ -98,6 +102,18 @@ impl Port {
 
     /// Answers a request that is not gRPC. Returns the name of its route, too.
     async fn answer_http(
+        &self, request: hyper::Request<Incoming>, from: ClientConnection,
+    ) -> (&'static str, Response) {
+        let (mut parts, body) = request.into_parts();
+        parts.extensions.insert(from);
+        let (route, answer) = self.answer_path(&parts, body).await;
+        let mut response = answer.unwrap_or_else(|status| gateway::failure(&status));
+        // A value may contain HTML from a client. Browsers must not show it as a page.
+        response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+        (route, response)
+    }
+
+    async fn answer_path(
         &self, parts: &Parts, body: Incoming,
     ) -> (&'static str, Result<Response, Status>) {
         let path = parts.uri.path();
