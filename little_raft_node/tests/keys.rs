@@ -12,7 +12,7 @@ use little_raft_sim::free_address;
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::time::Duration;
-use support::Cluster;
+use support::{Cluster, wait_for};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
@@ -202,6 +202,55 @@ fn new_keys_are_refused_while_the_known_ones_take_too_much() {
         assert_eq!(again.wait(), Ok(*result));
     }
     assert_eq!(bookings.hold(5).wait(), Ok(results.len() as u32 + 1));
+}
+
+/// A program whose results have these further fields, with nothing in them.
+macro_rules! shop {
+    ($version:ident $(, $field:ident)*) => {
+        mod $version {
+            use super::*;
+
+            #[derive(Default, Serialize, Deserialize)]
+            pub struct Line {
+                number: u32,
+                $(#[serde(default)] $field: String,)*
+            }
+
+            #[derive(Clone, Default, Serialize, Deserialize)]
+            pub struct Shop {
+                pub orders: u32,
+            }
+
+            #[replicated]
+            impl Shop {
+                pub fn order(&mut self) -> Vec<Line> {
+                    self.orders += 1;
+                    (0..100).map(|number| Line { number, ..Line::default() }).collect()
+                }
+            }
+        }
+    };
+}
+
+shop!(old);
+shop!(new, remark_of_the_customer);
+
+#[test]
+fn programs_whose_results_differ_in_size_refuse_the_same_keys() {
+    let cluster = Cluster::prepare(2, None);
+    let addresses = || cluster.addresses.clone();
+    let old = Node::<old::Shop>::open(cluster.folder(1)).member(1, addresses());
+    let old = old.max_keys(10_000).start().unwrap();
+    let new = Node::<new::Shop>::open(cluster.folder(2)).member(2, addresses());
+    let new = new.max_keys(10_000).start().unwrap();
+    let order = |number: &u32| old.client().with_key(number.to_string(), DAY).order().wait();
+    let done = (0..20).take_while(|number| order(number).is_ok()).count() as u32;
+    assert!((2..20).contains(&done), "{done} orders");
+    old.client().order().wait().unwrap();
+    wait_for("both have done the same", || {
+        let orders = [old.read(|shop| shop.orders).ok()?, new.read(|shop| shop.orders).ok()?];
+        (orders == [done + 1; 2]).then_some(())
+    });
 }
 
 #[test]

@@ -52,7 +52,7 @@ fn calls_wait_at_the_client_while_the_state_is_busy() {
         thread::sleep(Duration::from_millis(5));
     }
     assert_eq!(client.join().unwrap(), (1..=500).collect::<Vec<_>>());
-    // The node reads up to a megabyte at once.
+    // Until the first call is done, the node expects a result of a megabyte.
     assert!((1..2_000_000).contains(&largest), "{largest} bytes of 10 MB waited in the node");
 }
 
@@ -89,6 +89,21 @@ fn the_status_needs_no_room_for_calls() {
     assert_eq!(status.join().unwrap().unwrap().leader(), Some(1));
     drop(end);
     call.wait().unwrap();
+}
+
+#[test]
+fn there_is_room_again_when_a_key_has_ended_although_no_call_was_made() {
+    let recorder = PrometheusBuilder::new().build_recorder();
+    let prometheus = recorder.handle();
+    let folder = tempfile::tempdir().unwrap();
+    let node = Node::<Tickets>::open(folder.path()).member(7, [(7, free_address())]).max_keys(1);
+    let node = metrics::with_local_recorder(&recorder, || node.start().unwrap());
+    let draw = |key| node.client().with_key(key, Duration::from_secs(3)).draw("a").wait();
+    assert_eq!(draw("order 1"), Ok(1));
+    wait_for("the end of the key", || {
+        prometheus.render().contains("little_raft_key_bytes{node=\"7\"} 0").then_some(())
+    });
+    assert_eq!(draw("order 2"), Ok(2));
 }
 
 #[test]

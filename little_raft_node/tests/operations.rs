@@ -4,7 +4,7 @@
 
 mod support;
 
-use little_raft_node::simulation::{Item, SessionCall};
+use little_raft_node::simulation::{Ending, Item, SessionCall};
 use little_raft_node::{
     Arrivals, Call, CallError, Capture, Client, Connect, MemberState, MemoryNetwork, Node,
     ReplicaID, State, Transport, now, replicated, serve_with,
@@ -1146,6 +1146,101 @@ fn a_follower_keeps_only_few_answers_for_a_client_that_reads_none() {
     }
     let kept = (0..40).filter(|_| read_frame(&mut slow).len() > 1 << 20).count();
     assert!((1..30).contains(&kept), "{kept} answers of 2 MB have waited for the client");
+}
+
+/// Gives out large parcels.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Depot {
+    given_out: u64,
+}
+
+const PARCEL: usize = 1 << 20;
+
+#[replicated]
+impl Depot {
+    pub fn take(&mut self) -> String {
+        self.given_out += 1;
+        "a".repeat(PARCEL)
+    }
+
+    pub fn knock(&mut self) -> u64 {
+        self.given_out
+    }
+}
+
+#[test]
+fn commands_with_large_results_wait_for_a_client_that_does_not_read() {
+    take_parcels_without_reading(1);
+}
+
+#[test]
+fn commands_with_large_results_wait_at_a_follower_too() {
+    take_parcels_without_reading(2);
+}
+
+/// Asks this node for 100 parcels at once. Node 1 leads.
+fn take_parcels_without_reading(asked: ReplicaID) {
+    let cluster = Cluster::prepare(2, None);
+    let nodes = [1, 2].map(|id| {
+        let node = Node::<Depot>::open(cluster.folder(id)).member(id, cluster.addresses.clone());
+        node.max_backlog(4 * PARCEL).without_check().start().unwrap()
+    });
+    let depot = nodes[0].client().with_timeout(Duration::from_secs(60));
+    depot.knock().wait().unwrap();
+    depot.client().make_leader(1).wait().unwrap();
+    wait_for("node 2 follows", || nodes[1].status().leader.filter(|id| *id == 1));
+
+    let mut stream = TcpStream::connect(&cluster.addresses[&asked]).unwrap();
+    send_frame(&mut stream, 1, &[1, 0, 0, 0]);
+    send_frame(&mut stream, 3, &postcard::to_stdvec(&Item::Open).unwrap());
+    let session = postcard::from_bytes(&read_result(&mut stream)).unwrap();
+    let take = |stream: &mut TcpStream, number| {
+        let call = SessionCall { session, number, answered: 1, method: "take", arguments: &[] };
+        send_frame(stream, 3, &postcard::to_stdvec(&Item::PostcardCall(call)).unwrap());
+    };
+    for number in 1..=100 {
+        take(&mut stream, number);
+    }
+    // Each of these calls is a chance for the node to take in more.
+    for _ in 0..100 {
+        let given_out = depot.knock().wait().unwrap();
+        assert!(given_out < 50, "{given_out} results wait for a client that reads none");
+    }
+    for _ in 1..=100 {
+        assert!(read_result(&mut stream).len() > PARCEL);
+    }
+
+    // If the client asks again, only the latest results are still there. No call is done twice.
+    take(&mut stream, 1);
+    assert_eq!(read_result(&mut stream).len(), 0);
+    take(&mut stream, 90);
+    assert!(read_result(&mut stream).len() > PARCEL);
+    assert_eq!(depot.knock().wait(), Ok(100));
+}
+
+#[test]
+fn a_client_that_reads_no_parts_of_a_backup_gets_no_more_of_them() {
+    let cluster = Cluster::new(1, None);
+    cluster.client().draw(&"a".repeat(2 << 20)).wait().unwrap();
+    let mut stream = TcpStream::connect(&cluster.addresses[&1]).unwrap();
+    send_frame(&mut stream, 1, &[1, 0, 0, 0]);
+    send_frame(&mut stream, 9, &[]);
+    let (name, _size): (String, u64) = postcard::from_bytes(&read_result(&mut stream)).unwrap();
+    let mut requests = Vec::new();
+    for _ in 0..100 {
+        send_frame(&mut requests, 6, &postcard::to_stdvec(&(&name, 0_u64)).unwrap());
+    }
+    stream.write_all(&requests).unwrap();
+    let mut replies = (0..100).map(|_| read_frame(&mut stream));
+    assert!(replies.any(|reply| reply.ends_with(b"read the earlier parts first")));
+}
+
+/// What the next reply says. It must be that of a request that was done.
+fn read_result(from: &mut TcpStream) -> Vec<u8> {
+    let reply = iter::repeat_with(|| read_frame(from)).find(|frame| frame[0] == 7).unwrap();
+    let (ending, result) = Ending::read(&reply[9..]).unwrap();
+    assert_eq!(ending, Ending::Done);
+    result.to_vec()
 }
 
 fn read_frame(from: &mut TcpStream) -> Vec<u8> {

@@ -48,7 +48,8 @@ pub enum CallError {
     /// have been called, or not. Further calls work.
     Expired,
     /// The method was called, but its result cannot be read here. The text says why. Perhaps the nodes run
-    /// another version of the program, where it has another type.
+    /// another version of the program, where it has another type. Or it was large, got lost on its way, and the nodes
+    /// have forgotten it.
     Unreadable(String),
 }
 

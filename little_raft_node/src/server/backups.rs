@@ -2,11 +2,11 @@
 
 use super::Server;
 use crate::server::inputs::Input;
-use crate::state::limits::MAX_UNREAD;
 use crate::state::snapshots::Fetch;
 use crate::state::tasks::{Origin, Task};
 use crate::wire::encoding::encoded;
 use crate::wire::frames::Ending;
+use crate::wire::network::MAX_UNREAD;
 use std::io;
 use std::mem::take;
 use std::time::Instant;

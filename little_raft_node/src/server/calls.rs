@@ -16,11 +16,12 @@
 use super::checks::{during_upgrade, refusal};
 use super::{MAX_ENTRY, Server};
 use crate::state::keys::check_key;
-use crate::state::limits::{Backlog, MAX_UNREAD, Underway};
+use crate::state::limits::{Backlog, Underway};
 use crate::state::tasks::{Origin, PendingQuery, Task};
 use crate::state::transition::{CHECKS, CallKey, Item, KEYS, Transition, encoded_call, write_item};
 use crate::wire::encoding::encoded;
 use crate::wire::frames::{Ending, Frame, Kind, write_frame, write_reply};
+use crate::wire::network::MAX_UNREAD;
 use bytes::Bytes;
 use little_raft::{LogId, Read, ReadState};
 use std::collections::{BTreeMap, HashMap};
@@ -57,7 +58,7 @@ impl Calls {
     }
 
     pub(super) fn unproposed_bytes(&self) -> usize {
-        self.next_entry.items.len()
+        self.next_entry.bytes()
     }
 }
 
@@ -67,11 +68,18 @@ pub(super) struct NextEntry {
     pub(super) items: Vec<u8>,
     /// Who waits for each of them.
     pub(super) origins: Vec<Origin>,
+    /// How many bytes their results are expected to have.
+    result_bytes: usize,
     /// It is written even if it is empty.
     is_due: bool,
 }
 
 impl NextEntry {
+    /// What it counts in the backlog.
+    pub(super) fn bytes(&self) -> usize {
+        self.items.len() + self.result_bytes
+    }
+
     fn add(&mut self, origin: Origin, item: &[u8]) {
         write_item(&mut self.items, item);
         self.origins.push(origin);
@@ -97,10 +105,16 @@ struct Relayed {
 }
 
 impl Server {
+    /// How many bytes the result of an item is expected to have.
+    pub(super) fn expected_result(&self, item: &Item<'_>) -> usize {
+        item.call().map_or(0, |call| self.limits.result_sizes.expected(call.method))
+    }
+
     /// Takes in an item that changes the state: it becomes part of the next entry of the log. In `bytes`, the
     /// number of the call that must be done first may follow the item.
     pub(super) fn take_command(
         &mut self, origin: Origin, bytes: &[u8], item: Item<'_>, previous: Option<u64>,
+        result_bytes: usize,
     ) {
         let abilities = &self.memory.directory.abilities;
         // A leader that still repeats its log may not know yet that the other nodes can check calls.
@@ -130,12 +144,13 @@ impl Server {
             self.propose();
         }
         let next_entry = &mut self.memory.calls.next_entry;
+        next_entry.result_bytes += result_bytes;
         if let Some(refused) = refused {
             next_entry.add(origin, &refused);
         } else if let Item::KeyedCall { key, call } = item {
             // Only the state knows which keys are new, and all nodes must refuse the same ones.
-            let key = CallKey { max_bytes: self.settings.max_keys as u64, ..key };
-            let item = Item::KeyedCall { key, call };
+            let max_bytes = if self.limits.keys_are_full() { 0 } else { u64::MAX };
+            let item = Item::KeyedCall { key: CallKey { max_bytes, ..key }, call };
             next_entry.add(origin, &encoded_call(&item, previous));
         } else {
             next_entry.add(origin, bytes);
@@ -169,8 +184,8 @@ impl Server {
     }
 
     pub(super) fn propose_entry(&mut self, entry: NextEntry) {
+        let underway = self.backlog.add(entry.origins.len(), entry.bytes());
         let NextEntry { items, origins, .. } = entry;
-        let underway = self.backlog.add(origins.len(), items.len());
         let time = self.time();
         let transition = Transition { id: rand::random(), time, items: items.into() };
         match self.raft.propose(Arc::new(vec![transition])) {
@@ -310,8 +325,8 @@ impl Server {
         }
     }
 
-    /// Passes a request on to the leader, which answers it through this node.
-    pub(super) fn relay(&mut self, origin: Origin, frame: Frame<'_>) {
+    /// Passes a request on to the leader, which answers it through this node. `result_bytes` are expected of it.
+    pub(super) fn relay(&mut self, origin: Origin, frame: Frame<'_>, result_bytes: usize) {
         let mut leader = self.raft.leader.and_then(|leader| self.memory.known.connection(leader));
         if self.memory.node_of.contains_key(&origin.connection) {
             // It was passed on already. Two nodes could do that for ever.
@@ -323,7 +338,7 @@ impl Server {
         let calls = &mut self.memory.calls;
         calls.latest_tag += 1;
         let is_command = frame.kind == Kind::Command;
-        let _underway = is_command.then(|| self.backlog.add(1, frame.body.len()));
+        let _underway = is_command.then(|| self.backlog.add(1, frame.body.len() + result_bytes));
         let is_query = matches!(frame.kind, Kind::Query | Kind::PostcardQuery);
         calls.relayed.insert(calls.latest_tag, Relayed { origin, through, _underway, is_query });
         if let Some(output) = self.network.output(through) {

@@ -77,7 +77,7 @@ impl Server {
 
     pub(super) fn begin_check(&mut self, entry: NextEntry) {
         let mut check = Check {
-            _underway: self.backlog.add(entry.origins.len(), entry.items.len()),
+            _underway: self.backlog.add(entry.origins.len(), entry.bytes()),
             entry,
             tag: rand::random(),
             questions: BTreeMap::new(),

@@ -6,15 +6,20 @@ use crate::state::transition::{Item, read_item};
 use crate::wire::frames::{
     AdminRequest, Ending, Frame, HEADER, Hello, Kind, Malformed, check_length, is_tls,
 };
-use crate::wire::network::frames;
+use crate::wire::network::{MAX_UNREAD, frames};
 use std::io;
 
 /// The name of the method, the key and the numbers of a call have at most so many bytes together.
 const MAX_METHOD: usize = 1 << 10;
+/// A command whose result is expected to have more bytes waits until there is room for it. Others are taken in when they
+/// have arrived.
+const LARGE_RESULT: usize = 1 << 10;
 
 /// Why a frame was not taken in.
 #[derive(Debug)]
 pub(super) enum FrameError {
+    /// It has to wait, and so does everything after it.
+    NoRoom,
     /// The connection must be closed.
     Malformed(Malformed),
     /// This node must stop.
@@ -52,14 +57,15 @@ impl Server {
         let mut used = 0;
         for frame in frames(&input) {
             let taken = match frame {
-                Ok((frame, end)) => {
-                    used = end;
-                    self.take_frame(connection, frame)
-                }
+                Ok((frame, end)) => self.take_frame(connection, frame).map(|()| end),
                 Err(malformed) => Err(malformed.into()),
             };
             match taken {
-                Ok(()) => {}
+                Ok(end) => used = end,
+                Err(FrameError::NoRoom) => {
+                    self.network.pause(connection);
+                    break;
+                }
                 Err(FrameError::Malformed(Malformed(what))) => {
                     self.reject(connection, &format!("sent {what}"));
                     return Ok(());
@@ -67,16 +73,15 @@ impl Server {
                 Err(FrameError::Fatal(error)) => return Err(error),
             }
         }
-        let next = Frame::announced(&input[used..]);
-        self.network.put_back(connection, input, used);
         // Only nodes may send large frames. Those of others would fill the memory before they are complete.
-        if let Some((tag, length)) = next
+        if let Some((tag, length)) = Frame::announced(&input[used..])
             && let Err(problem) = check_length(length.saturating_sub(MAX_METHOD))
             && !self.memory.node_of.contains_key(&connection)
         {
-            self.network.skip(connection, HEADER + length);
+            used += HEADER + length;
             self.reply(Origin { connection, tag }, Ending::Refused, problem.as_bytes());
         }
+        self.network.put_back(connection, input, used);
         Ok(())
     }
 
@@ -110,7 +115,7 @@ impl Server {
                 if self.leads() {
                     self.take_admin_request(origin, request);
                 } else {
-                    self.relay(origin, frame);
+                    self.relay(origin, frame, 0);
                 }
             }
             Kind::Fetch => self.send_part(origin, &frame.decode()?),
@@ -154,6 +159,10 @@ impl Server {
                 return malformed("a request that only nodes may make");
             }
         }
+        let result_bytes = command.as_ref().map_or(0, |(item, _)| self.expected_result(item));
+        if result_bytes > LARGE_RESULT && !self.has_room_for_result(origin.connection) {
+            return Err(FrameError::NoRoom);
+        }
         // The first entries of a new cluster say that clients may ask with names, and the older format cannot hold
         // every result.
         let is_too_early = frame.kind == Kind::PostcardQuery
@@ -165,13 +174,20 @@ impl Server {
         } else if is_too_early {
             self.reply(origin, Ending::Retry, b"");
         } else if !self.leads() {
-            self.relay(origin, frame);
+            self.relay(origin, frame, result_bytes);
         } else if let Some((item, previous)) = command {
-            self.take_command(origin, frame.body, item, previous);
+            self.take_command(origin, frame.body, item, previous, result_bytes);
         } else {
             self.take_query(origin, frame);
         }
         Ok(())
+    }
+
+    /// Whether a command with a large result may be taken in from this connection.
+    fn has_room_for_result(&self, connection: u64) -> bool {
+        // Messages of nodes never wait. A node that passes a command on has looked for room itself.
+        let is_node = self.network.is_node(connection);
+        is_node || self.room() > 0 && self.network.unsent(connection) <= MAX_UNREAD
     }
 }
 

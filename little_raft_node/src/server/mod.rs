@@ -32,12 +32,12 @@ use crate::server::loading::Loading;
 use crate::server::log_writer::LogWriter;
 use crate::server::settings::Settings;
 use crate::server::starts::Starts;
-use crate::state::limits::{Backlog, MAX_UNREAD, Unread};
+use crate::state::limits::{Backlog, Limits};
 use crate::state::metrics::Metrics;
 use crate::state::snapshots::{Download, Snapshots};
 use crate::state::tasks::{Report, Task};
 use crate::state::transition::{Directory, NAMES, NodeRaft, SnapshotFile, Transition};
-use crate::wire::network::Network;
+use crate::wire::network::{MAX_UNREAD, Network};
 use crate::wire::reminder::{Reminder, Routine};
 use crate::wire::status::NodeStatus;
 use crate::wire::transport::Arrival;
@@ -100,7 +100,7 @@ pub(crate) struct Server {
     pub(crate) metrics: Metrics,
     /// The bytes of all calls that were taken in, and are not done yet.
     pub(crate) backlog: Backlog,
-    pub(crate) unread: Unread,
+    pub(crate) limits: Limits,
     /// How much of its state this node has loaded.
     pub(crate) loading: Loading,
     /// A node with an empty disk may have been a member before, and have lost its disk. So it takes no part
@@ -148,7 +148,7 @@ pub(crate) struct Memory {
     /// At the leader: nodes whose program lacks something that it has itself, and what they run instead.
     old_programs: BTreeMap<ReplicaID, String>,
     time: ClusterTime,
-    /// When the state calls a method by itself, in microseconds since 1970.
+    /// When the state needs an entry, for example to call a method by itself, in microseconds since 1970.
     timer: Option<u64>,
     /// The timer for which this node has last written an entry, and when.
     woken: Option<(u64, Instant)>,
@@ -231,8 +231,7 @@ impl Server {
         // Late replies to requests from before a restart must not answer new ones.
         self.memory.calls.latest_tag = rand::random::<u32>().into();
         while !self.memory.is_stopped {
-            let backlog = self.backlog.bytes() + self.memory.calls.unproposed_bytes();
-            self.network.room = self.settings.max_backlog.saturating_sub(backlog);
+            self.network.room = self.room();
             let timeout =
                 if take(&mut self.memory.expects_commands) { Duration::ZERO } else { TICK };
             let earlier_commands = self.memory.calls.unproposed();
@@ -251,6 +250,12 @@ impl Server {
             self.network.flush();
         }
         Ok(())
+    }
+
+    /// How many more bytes the calls that are not done yet may take.
+    fn room(&self) -> usize {
+        let backlog = self.backlog.bytes() + self.memory.calls.unproposed_bytes();
+        self.settings.max_backlog.saturating_sub(backlog)
     }
 
     /// Sends, saves and applies the results of this turn. `earlier_commands` waited to be proposed before it.
@@ -389,7 +394,7 @@ impl Server {
                         output.extend(frames);
                     }
                     if self.network.unsent(connection) > MAX_UNREAD {
-                        self.unread.insert(connection);
+                        self.limits.unread.insert(connection);
                     }
                 }
                 // The thread of the state may go on.

@@ -2,9 +2,9 @@
 
 use super::{Server, TICK};
 use crate::server::members::{is_handing_over, successor};
-use crate::state::limits::MAX_UNREAD;
 use crate::state::tasks::Task;
 use crate::state::transition::{ABILITIES, Item};
+use crate::wire::network::MAX_UNREAD;
 use crate::wire::reminder::REMIND_AFTER;
 use little_raft::{ReplicaID, Request};
 use std::collections::{BTreeMap, BTreeSet};
@@ -255,7 +255,7 @@ impl Server {
     /// Queries have waited because their clients had not read earlier answers. Now they have, or are gone.
     fn resume_queries(&mut self) {
         let network = &self.network;
-        for connection in self.unread.remove_if(|id| network.unsent(id) <= MAX_UNREAD / 2) {
+        for connection in self.limits.unread.remove_if(|id| network.unsent(id) <= MAX_UNREAD / 2) {
             let is_open = network.is_open(connection);
             let _ = self.applier.send(Task::Resume { connection, is_open });
         }

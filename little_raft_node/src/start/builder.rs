@@ -11,7 +11,7 @@ use crate::start::node::Node;
 use crate::state::applier::Applier;
 use crate::state::backup::Backup;
 use crate::state::files::{explained, spawn};
-use crate::state::limits::{Backlog, Unread};
+use crate::state::limits::{Backlog, Limits, ResultSizes};
 use crate::state::machine::Machine;
 use crate::state::metrics::Metrics;
 use crate::state::progress::Progress;
@@ -19,8 +19,8 @@ use crate::state::service::Service;
 use crate::state::snapshots::Snapshots;
 use crate::state::tasks::{Reporter, Task};
 use crate::state::transition::{NodeRaft, SnapshotFile, Transition, abilities, committed_before};
-use crate::wire::frames::Beginning;
-use crate::wire::network::Network;
+use crate::wire::frames::{Beginning, MAX_ARGUMENTS};
+use crate::wire::network::{MAX_UNREAD, Network};
 use crate::wire::status::NodeStatus;
 use crate::wire::tls::Tls;
 use crate::wire::transport::{Arrivals, Transport};
@@ -171,8 +171,9 @@ impl<S: Service> NodeBuilder<S> {
         self
     }
 
-    /// While the calls that are not done yet take more memory than this, in bytes, the node takes in no more, and
-    /// clients have to wait. The default is 64 MB.
+    /// While the calls that are not done yet, with the results that are expected of them, take more memory than this,
+    /// in bytes, the node takes in no more, and clients have to wait. The default is 64 MB. The limits for calls that
+    /// are still arriving, and for results that are kept, follow from it: see `docs/large-state.md`.
     pub fn max_backlog(mut self, bytes: usize) -> Self {
         // With 0, the node would never take in anything.
         self.settings.max_backlog = bytes.max(1);
@@ -229,7 +230,13 @@ impl<S: Service> NodeBuilder<S> {
         let status = Arc::new(Mutex::new(NodeStatus::default()));
         let metrics = Metrics::new(settings.id);
         let backlog = Backlog::default();
-        let unread = Unread::default();
+        let limits = Limits {
+            result_sizes: ResultSizes::new(S::COMMANDS),
+            // So many may be on their way to a client when its connection breaks.
+            max_results: Some(settings.max_backlog.saturating_add(MAX_UNREAD)),
+            max_keys: settings.max_keys as u64,
+            ..Limits::default()
+        };
         let progress = Progress::default();
         let loading = Loading::new(&raft, progress.clone());
         let snapshots = folder.snapshots;
@@ -237,7 +244,7 @@ impl<S: Service> NodeBuilder<S> {
             snapshots.clone(),
             settings.has_second_copy,
             metrics.clone(),
-            unread.clone(),
+            limits.clone(),
             progress,
             report,
         )?;
@@ -271,7 +278,7 @@ impl<S: Service> NodeBuilder<S> {
             status: status.clone(),
             metrics,
             backlog,
-            unread,
+            limits,
             loading,
             may_have_lost_disk: folder.is_new && settings.nodes.len() > 1,
             memory: Default::default(),
@@ -349,7 +356,9 @@ fn listen(settings: &Settings, address: String) -> io::Result<Network> {
     let cannot_listen = |error| explained(&error, format!("cannot listen at {listen}"));
     let socket = listen.to_socket_addrs().map_err(cannot_listen)?.next();
     let socket = socket.ok_or_else(|| cannot_listen(ErrorKind::AddrNotAvailable.into()))?;
-    Network::listen(socket, settings.tls.clone()).map_err(cannot_listen)
+    let mut network = Network::listen(socket, settings.tls.clone()).map_err(cannot_listen)?;
+    network.max_large = (settings.max_backlog / MAX_ARGUMENTS).max(1);
+    Ok(network)
 }
 
 /// The protocol, as it was when the node stopped.

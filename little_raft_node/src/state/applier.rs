@@ -2,34 +2,34 @@
 //! while the rest of the node goes on.
 
 use crate::state::files::spawn;
-use crate::state::limits::Unread;
+use crate::state::limits::Limits;
 use crate::state::machine::Machine;
 use crate::state::metrics::Metrics;
 use crate::state::progress::Progress;
+use crate::state::replies::Replies;
 use crate::state::saver::Saver;
 use crate::state::second_copy::LARGEST_STATE;
 use crate::state::service::Service;
 use crate::state::snapshots::Snapshots;
 use crate::state::tasks::{Origin, PendingQuery, Report, Reporter, Task, Watch};
 use crate::state::transition::Transition;
-use crate::wire::frames::{Ending, Kind, Query, refused, write_frame};
+use crate::wire::frames::{Ending, Query, refused};
+use crate::wire::network::MAX_UNREAD;
 use crate::wire::reminder::Routine;
-use crate::wire::values::{for_older_client, mark_postcard, within_frame};
+use crate::wire::values::{for_older_client, mark_postcard};
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
-use foldhash::HashMap;
 use little_raft::Index;
 use std::any::Any;
 use std::io;
 use std::mem::{replace, take};
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 /// Replies are handed over when they are this long together, or when there is nothing else to do.
 const REPLIES: usize = 64 << 10;
 /// After this time, replies and timers have their turn, even if more tasks wait.
 const LONGEST_ROUND: Duration = Duration::from_millis(10);
-/// After replies that are this long together, the thread waits until the node has taken them.
-const LARGE_REPLIES: usize = 1 << 20;
 /// Queries that wait for a change of the state must be asked again after this time.
 const LONGEST_WAIT: Duration = Duration::from_secs(10);
 /// They may also wait for a time, so the state is asked again this often, even without a change.
@@ -51,19 +51,18 @@ pub(crate) struct Applier<S> {
     snapshots: Snapshots,
     tasks: Receiver<Task>,
     report: Reporter,
-    replies: HashMap<u64, Vec<u8>>,
-    replies_size: usize,
+    replies: Replies,
     saver: Saver,
     /// The latest [`Report::Timer`].
     timer: Option<u64>,
-    unread: Unread,
+    limits: Limits,
     progress: Progress,
 }
 
 impl<S: Service> Applier<S> {
     /// Starts the thread. It ends when the channel of its tasks is closed.
     pub(crate) fn start(
-        snapshots: Snapshots, has_second_copy: bool, metrics: Metrics, unread: Unread,
+        snapshots: Snapshots, has_second_copy: bool, metrics: Metrics, limits: Limits,
         progress: Progress, report: Reporter,
     ) -> io::Result<Sender<Task>> {
         let (sender, tasks) = unbounded();
@@ -72,6 +71,7 @@ impl<S: Service> Applier<S> {
             let Ok(mut machine) = catch_unwind(Machine::<S>::new) else {
                 return report(Report::Failed("`State::create` panicked".into()));
             };
+            machine.limits = limits.clone();
             if has_second_copy {
                 machine.add_second_copy();
             }
@@ -85,12 +85,11 @@ impl<S: Service> Applier<S> {
                 metrics,
                 snapshots,
                 tasks,
+                replies: Replies::new(report.clone()),
                 report,
-                replies: HashMap::default(),
-                replies_size: 0,
                 saver,
                 timer: None,
-                unread,
+                limits,
                 progress,
             };
             let report = applier.report.clone();
@@ -118,9 +117,9 @@ impl<S: Service> Applier<S> {
                 }
                 next =
                     if began.elapsed() < LONGEST_ROUND { self.tasks.try_recv().ok() } else { None };
-                if next.is_none() || self.replies_size > REPLIES {
+                if next.is_none() || self.replies.size() > REPLIES {
                     self.answer_waiting();
-                    self.send_replies();
+                    self.replies.send();
                 }
             }
             self.saver.look_after_threads(&self.machine);
@@ -152,7 +151,7 @@ impl<S: Service> Applier<S> {
             }
             Task::StopWaiting => {
                 for waiting in take(&mut self.waiting) {
-                    self.reply(waiting.origin, &[Ending::Retry as u8]);
+                    self.replies.add(waiting.origin, &[Ending::Retry as u8]);
                 }
             }
             Task::Look(look) => {
@@ -168,6 +167,7 @@ impl<S: Service> Applier<S> {
                     .snapshots
                     .read(&snapshot.data, load)
                     .map_err(|error| format!("the state cannot be loaded: {error}"))?;
+                self.machine.limits = self.limits.clone();
                 if self.has_second_copy && snapshot.data.size < LARGEST_STATE {
                     self.machine.add_second_copy();
                 }
@@ -195,27 +195,28 @@ impl<S: Service> Applier<S> {
     fn apply(
         &mut self, index: Index, transition: &Transition, origins: Vec<Origin>,
     ) -> Result<(), String> {
-        let mut results = Vec::with_capacity(origins.len());
+        let mut origins = origins.into_iter();
         let mut count = 0;
         self.machine.apply(index, transition, |result| {
             count += 1;
-            if results.len() < origins.len() {
-                results.push(result);
+            if let Some(origin) = origins.next() {
+                self.replies.add(origin, &result);
+            }
+            // The results of one entry may be larger than the memory.
+            if self.replies.size() > MAX_UNREAD {
+                self.replies.send();
             }
         })?;
         self.metrics.changes.increment(count);
         if let Some((opinion, digest_bytes)) = self.machine.take_opinion() {
             (self.report)(Report::Opinion(opinion, digest_bytes));
         }
-        for (origin, result) in origins.into_iter().zip(results) {
-            self.reply(origin, &result);
-        }
         Ok(())
     }
 
     /// Answers a query at this time, or returns it if it must wait.
     fn answer(&mut self, waiting: PendingQuery, time: u64) -> Option<PendingQuery> {
-        if self.unread.contains(waiting.origin.connection) {
+        if self.limits.unread.contains(waiting.origin.connection) {
             return Some(waiting);
         }
         let reply = match postcard::from_bytes::<Query<'_>>(&waiting.body) {
@@ -230,7 +231,7 @@ impl<S: Service> Applier<S> {
             return Some(waiting);
         }
         self.metrics.reads.increment(1);
-        self.reply(waiting.origin, &reply);
+        self.replies.add(waiting.origin, &reply);
         None
     }
 
@@ -241,8 +242,8 @@ impl<S: Service> Applier<S> {
                 let time = waiting.time + waiting.since.elapsed().as_micros() as u64;
                 let still_waiting = self.answer(waiting, time);
                 self.waiting.extend(still_waiting);
-                if self.replies_size > REPLIES {
-                    self.send_replies();
+                if self.replies.size() > REPLIES {
+                    self.replies.send();
                 }
             }
         }
@@ -252,13 +253,16 @@ impl<S: Service> Applier<S> {
     fn end_long_waits(&mut self) {
         let is_long = |waiting: &mut PendingQuery| waiting.since.elapsed() > LONGEST_WAIT;
         for waiting in self.waiting.extract_if(.., is_long).collect::<Vec<_>>() {
-            self.reply(waiting.origin, &[Ending::MethodWaits as u8]);
+            self.replies.add(waiting.origin, &[Ending::MethodWaits as u8]);
         }
-        self.send_replies();
+        self.replies.send();
     }
 
     fn report_timer(&mut self) {
-        let timer = self.machine.next_timer().map(|(time, _)| time);
+        let method = self.machine.next_timer().map(|(time, _)| time);
+        // Keys are forgotten only when an entry is applied, and until then the leader refuses new ones.
+        let key = if self.limits.keys_are_full() { self.machine.next_key_end() } else { None };
+        let timer = method.into_iter().chain(key).min();
         if replace(&mut self.timer, timer) != timer {
             (self.report)(Report::Timer(timer));
         }
@@ -266,7 +270,9 @@ impl<S: Service> Applier<S> {
 
     /// Tells everyone who wants to know what an entry or a snapshot has changed.
     fn show_changes(&mut self) {
-        self.metrics.key_bytes.set(self.machine.key_bytes() as f64);
+        let key_bytes = self.machine.key_bytes();
+        self.metrics.key_bytes.set(key_bytes as f64);
+        self.limits.key_bytes.store(key_bytes, Ordering::Relaxed);
         if let Some(directory) = self.machine.new_directory() {
             (self.report)(Report::Directory(directory));
         }
@@ -276,29 +282,6 @@ impl<S: Service> Applier<S> {
         self.has_news = true;
         let state = self.machine.state();
         self.watches.retain_mut(|watch| wants_more(watch, state));
-    }
-
-    fn reply(&mut self, origin: Origin, result: &[u8]) {
-        let result = &*within_frame(result);
-        let frames = self.replies.entry(origin.connection).or_default();
-        write_frame(frames, Kind::Reply, origin.tag, |to| to.extend(result));
-        self.replies_size += result.len();
-    }
-
-    fn send_replies(&mut self) {
-        if !self.replies.is_empty() {
-            let replies = take(&mut self.replies);
-            if self.replies_size > LARGE_REPLIES {
-                let (sender, is_taken) = unbounded();
-                (self.report)(Report::Replies { replies, taken: Some(sender) });
-                // Nothing is ever sent: this ends when the node drops the sender. Then it is known which clients do
-                // not read their answers.
-                let _ = is_taken.recv();
-            } else {
-                (self.report)(Report::Replies { replies, taken: None });
-            }
-            self.replies_size = 0;
-        }
     }
 }
 

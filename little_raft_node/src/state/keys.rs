@@ -12,8 +12,7 @@ use std::time::Duration;
 const LONGEST_KEY: usize = 256;
 /// No key is remembered for longer.
 const LONGEST_KEEP: Duration = Duration::from_secs(30 * 24 * 3600);
-/// What a key takes beside its text and its result, roughly, in bytes. Every version must count the same, because all
-/// nodes must refuse the same calls.
+/// What a key takes beside its text and its result, roughly, in bytes.
 const OVERHEAD: usize = 300;
 /// Clients know by these words why a call was refused.
 pub(crate) const OTHER_ARGUMENTS: &str = "before, and with other arguments";
@@ -58,6 +57,11 @@ impl Keys {
         }
     }
 
+    /// When the next key is forgotten.
+    pub(crate) fn next_end(&self) -> Option<u64> {
+        self.ends.first().map(|(end, _)| *end)
+    }
+
     /// The reply to a call whose key is known.
     pub(crate) fn known_reply(&self, method: &str, key: &CallKey<'_>) -> Option<Bytes> {
         let first = self.first_calls.get(&name(method, key))?;
@@ -80,10 +84,9 @@ impl Keys {
             return None;
         }
         Some(refused(&format!(
-            "the results of calls with a key take {} MB of memory, and {} MB are allowed: start all nodes with a \
+            "the results of calls with a key take {} MB of memory, and no more is allowed: start all nodes with a \
              greater --max-keys, or have your program keep keys for a shorter time",
-            self.bytes >> 20,
-            key.max_bytes >> 20
+            self.bytes >> 20
         )))
     }
 

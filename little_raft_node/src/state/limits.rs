@@ -1,15 +1,67 @@
-//! What keeps the memory of a node limited: it counts the requests that are not done yet, and notices clients that do
-//! not read their answers.
+//! What keeps the memory of a node limited: it counts the requests that are not done yet, with the results that they
+//! will have, and notices clients that do not read their answers.
 
+use foldhash::HashMap;
 use std::collections::HashSet;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
-
-/// While more bytes of answers than this wait for a client, its further queries wait too.
-pub(crate) const MAX_UNREAD: usize = 16 << 20;
 
 /// What a node remembers about a request beside its content, roughly.
 const OVERHEAD: usize = 128;
+/// Until a method has returned for the first time, its results are expected to have so many bytes.
+const UNKNOWN_RESULT: usize = 1 << 20;
+/// With each call, the expected size of a method's results shrinks by one of this many parts.
+const SHRINK: usize = 1024;
+
+/// What the loop of a node and the thread of its state both know about its memory.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Limits {
+    pub(crate) unread: Unread,
+    pub(crate) result_sizes: ResultSizes,
+    /// The latest results of one client that are kept in its session, in bytes. `None` keeps all.
+    pub(crate) max_results: Option<usize>,
+    /// While the keys of calls take this many bytes, the leader accepts no new ones.
+    pub(crate) max_keys: u64,
+    /// How many bytes they take.
+    pub(crate) key_bytes: Arc<AtomicU64>,
+}
+
+impl Limits {
+    pub(crate) fn keys_are_full(&self) -> bool {
+        self.key_bytes.load(Ordering::Relaxed) >= self.max_keys
+    }
+}
+
+/// For each method that changes the state: the size of its largest recent result, or 0 before the first one. A call of
+/// a few bytes may return megabytes, so a node must know that before it takes in many such calls.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ResultSizes(Arc<HashMap<&'static str, AtomicUsize>>);
+
+impl ResultSizes {
+    pub(crate) fn new(methods: &[&'static str]) -> ResultSizes {
+        ResultSizes(Arc::new(methods.iter().map(|name| (*name, AtomicUsize::new(0))).collect()))
+    }
+
+    /// How many bytes the next result of a method may have.
+    pub(crate) fn expected(&self, method: &str) -> usize {
+        match self.0.get(method).map(|size| size.load(Ordering::Relaxed)) {
+            Some(0) => UNKNOWN_RESULT,
+            Some(size) => size,
+            // There is no such method, so the call is refused.
+            None => 0,
+        }
+    }
+
+    /// A method has returned so many bytes.
+    pub(crate) fn record(&self, method: &str, bytes: usize) {
+        let Some(size) = self.0.get(method) else { return };
+        let before = size.load(Ordering::Relaxed);
+        let next = bytes.max(before - before / SHRINK);
+        if next != before {
+            size.store(next, Ordering::Relaxed);
+        }
+    }
+}
 
 /// Counts the bytes of all requests that are not done yet.
 #[derive(Clone, Debug, Default)]
@@ -43,8 +95,8 @@ impl Drop for Underway {
     }
 }
 
-/// The connections of clients whose unread answers exceed [`MAX_UNREAD`]. The loop of the node changes this, and the thread of
-/// the state looks at it.
+/// The connections of clients whose unread answers exceed [`MAX_UNREAD`](crate::wire::network::MAX_UNREAD). The loop of
+/// the node changes this, and the thread of the state looks at it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Unread {
     connections: Arc<Mutex<HashSet<u64>>>,

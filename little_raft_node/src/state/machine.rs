@@ -2,6 +2,7 @@
 
 use crate::state::context::{at, at_version, microseconds, time, with_digest};
 use crate::state::keys::Keys;
+use crate::state::limits::Limits;
 use crate::state::results::{Agreed, Difference, Opinion, Results};
 use crate::state::second_copy::{Returned, SecondCopy};
 use crate::state::service::{Capture, NoResult, Service};
@@ -44,6 +45,7 @@ pub(crate) struct Machine<S> {
     /// Warns of a method that is due again as soon as it was called.
     stays_due: Reminder,
     keys_are_full: Reminder,
+    pub(crate) limits: Limits,
     /// When the latest call of a client with an older version of this library was applied.
     pub(crate) postcard_call_at: Option<Instant>,
 }
@@ -76,6 +78,7 @@ impl<S: Service> Machine<S> {
             state_is_new: false,
             stays_due: Reminder::default(),
             keys_are_full: Reminder::default(),
+            limits: Limits::default(),
             postcard_call_at: None,
         }
     }
@@ -220,6 +223,9 @@ impl<S: Service> Machine<S> {
         }
         let reply = run(self)?;
         self.shared.sessions.remember(call.session, call.number, reply.clone());
+        if let Some(limit) = self.limits.max_results {
+            self.shared.sessions.limit_results(limit);
+        }
         Ok(reply)
     }
 
@@ -314,6 +320,7 @@ impl<S: Service> Machine<S> {
         }
         let place = S::COMMANDS.iter().position(|name| *name == method).unwrap_or(usize::MAX);
         self.results.add(index, place, returned.digest.unwrap_or_default());
+        self.limits.result_sizes.record(method, returned.reply.len());
         match returned.called {
             Ok(()) => Ok(returned.reply.into()),
             // The leader has read them before the call entered the log. So this program has other types.
@@ -337,6 +344,11 @@ impl<S: Service> Machine<S> {
     /// The memory that the keys of calls take, and what is remembered for them, in bytes.
     pub(crate) fn key_bytes(&self) -> u64 {
         self.shared.keys.bytes()
+    }
+
+    /// When the next key is forgotten, in microseconds since 1970.
+    pub(crate) fn next_key_end(&self) -> Option<u64> {
+        self.shared.keys.next_end()
     }
 
     pub(crate) fn state(&self) -> &S {

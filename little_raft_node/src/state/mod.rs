@@ -10,6 +10,7 @@ pub(crate) mod limits;
 pub(crate) mod machine;
 pub(crate) mod metrics;
 pub(crate) mod progress;
+mod replies;
 pub(crate) mod results;
 pub(crate) mod saver;
 pub(crate) mod second_copy;

@@ -4,18 +4,26 @@ use crate::state::transition::SessionCall;
 use crate::wire::frames::{Ending, refused};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 /// A session that has not been used for this long is forgotten, in microseconds.
 const LIFETIME: u64 = 24 * 3600 * 1_000_000;
 /// With more sessions than this, the one that was not used for the longest time is forgotten.
 const MAX_SESSIONS: usize = 100_000;
+/// Results of up to so many bytes are kept as long as their session.
+const SMALL_RESULT: usize = 256;
+/// What stays of a result that was forgotten: the call was done.
+const FORGOTTEN: Bytes = Bytes::from_static(&[Ending::Done as u8]);
 
 /// The sessions of all clients.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Sessions {
     sessions: BTreeMap<u64, Session>,
     latest: u64,
+    /// After so many more bytes of large results, old ones are forgotten.
+    #[serde(skip)]
+    room: usize,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -73,8 +81,82 @@ impl Sessions {
 
     /// Remembers the result of a call.
     pub(crate) fn remember(&mut self, id: u64, number: u64, result: Bytes) {
+        if is_large(&result) {
+            self.room = self.room.saturating_sub(result.len());
+        }
         if let Some(session) = self.sessions.get_mut(&id) {
             session.results.insert(number, result);
         }
+    }
+
+    /// Forgets old large results, each time that new ones have `limit` bytes. The latest `limit` bytes of each session
+    /// stay, and twice as many of all together. So one client cannot push out the results of the others.
+    ///
+    /// Nodes may differ in this, because a call whose result is forgotten is not done again either.
+    pub(crate) fn limit_results(&mut self, limit: usize) {
+        if self.room > 0 {
+            return;
+        }
+        self.room = limit;
+        let mut sessions: Vec<&mut Session> = self.sessions.values_mut().collect();
+        sessions.sort_by_key(|session| Reverse(session.used_at));
+        let mut of_all = 0;
+        for session in sessions {
+            let mut of_session = 0;
+            for result in session.results.values_mut().rev().filter(|result| is_large(result)) {
+                if of_session < limit && of_all / 2 < limit {
+                    of_session += result.len();
+                    of_all += result.len();
+                } else {
+                    *result = FORGOTTEN;
+                }
+            }
+        }
+    }
+}
+
+/// Whether a reply has a result that may be forgotten.
+fn is_large(reply: &[u8]) -> bool {
+    reply.len() > SMALL_RESULT && matches!(Ending::read(reply), Some((Ending::Done, _)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const RESULT: Bytes = Bytes::from_static(&[Ending::Done as u8; 1000]);
+    const LIMIT: usize = 2000;
+
+    /// Opens a session at this time, and makes calls with these results.
+    fn use_session(sessions: &mut Sessions, now: u64, results: &[Bytes]) -> u64 {
+        let id = sessions.open(now);
+        for (number, result) in (1..).zip(results) {
+            sessions.remember(id, number, result.clone());
+            sessions.limit_results(LIMIT);
+        }
+        id
+    }
+
+    fn sizes(sessions: &Sessions, id: u64) -> Vec<usize> {
+        sessions.sessions[&id].results.values().map(Bytes::len).collect()
+    }
+
+    #[test]
+    fn a_client_with_many_large_results_loses_only_its_own_oldest() {
+        let mut sessions = Sessions::default();
+        let quiet = use_session(&mut sessions, 1, &[RESULT]);
+        let busy = use_session(&mut sessions, 2, &[RESULT; 4]);
+        assert_eq!(sizes(&sessions, quiet), [1000]);
+        assert_eq!(sizes(&sessions, busy), [1, 1, 1000, 1000]);
+    }
+
+    #[test]
+    fn of_many_clients_the_oldest_lose_their_large_results() {
+        let mut sessions = Sessions::default();
+        let refusal = refused(&"no".repeat(500));
+        let first = use_session(&mut sessions, 1, &[RESULT, RESULT.slice(..256), refusal]);
+        let later = [2, 3, 4, 5, 6, 7].map(|now| use_session(&mut sessions, now, &[RESULT]));
+        assert_eq!(sizes(&sessions, first), [1, 256, 1001]);
+        assert_eq!(later.map(|id| sizes(&sessions, id)[0]), [1, 1, 1000, 1000, 1000, 1000]);
     }
 }

@@ -129,8 +129,9 @@ pub struct CallKey<'a> {
     pub keep: u64,
     /// A digest of the arguments.
     pub arguments: u64,
-    /// New keys are refused while the known ones take so many bytes. The leader sets this, so that all nodes refuse
-    /// the same calls.
+    /// New keys are refused while the known ones take so many bytes. The leader sets this to 0 or to the greatest
+    /// number. So all nodes refuse the same calls, although the same result may be larger with another version of the
+    /// program.
     pub max_bytes: u64,
 }
 

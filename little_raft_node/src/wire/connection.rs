@@ -28,6 +28,10 @@ pub(crate) struct Connection {
     pub(crate) input: Vec<u8>,
     /// So many of the next bytes of the input are thrown away.
     pub(crate) to_skip: usize,
+    /// The length of the first frame of the input, if this is a client and that frame is large.
+    pub(crate) large_frame: Option<usize>,
+    /// The input has frames for which there was no room.
+    pub(crate) is_paused: bool,
     pub(crate) output: Vec<u8>,
     /// How much of the output has been sent.
     sent: usize,
@@ -71,6 +75,8 @@ impl Connection {
             session: session.map(Box::new),
             input: Vec::new(),
             to_skip: 0,
+            large_frame: None,
+            is_paused: false,
             output: Vec::new(),
             sent: 0,
             is_known: false,

@@ -23,7 +23,7 @@ pub(crate) const MAX_FRAME: usize = 256 << 20;
 
 /// The arguments of a call have at most so many bytes. While a larger call travels, heartbeats and the calls of others
 /// would have to wait.
-const MAX_ARGUMENTS: usize = 4 << 20;
+pub(crate) const MAX_ARGUMENTS: usize = 4 << 20;
 
 /// The length, the kind and the tag.
 pub(crate) const HEADER: usize = 4 + 1 + 8;

@@ -1,7 +1,7 @@
 //! All connections of a node, served by one thread: frames go in and out, nothing ever blocks.
 
 use crate::wire::connection::{Connection, READ_AT_ONCE, Stream};
-use crate::wire::frames::{Frame, Malformed};
+use crate::wire::frames::{Frame, HEADER, Malformed};
 use crate::wire::reminder::Reminder;
 use crate::wire::tls::{Tls, TlsSession};
 use crate::wire::transport::Transport;
@@ -10,6 +10,7 @@ use little_raft::ReplicaID;
 use mio::event::Event;
 use mio::net::{TcpListener, TcpStream};
 use mio::{Events, Interest, Poll, Token, Waker};
+use std::collections::VecDeque;
 use std::io::{self, ErrorKind};
 use std::mem::take;
 use std::net::SocketAddr;
@@ -22,6 +23,11 @@ const FIRST_CONNECTION: u64 = 2;
 
 /// This much is read from a new client even when the node is overloaded, so that it can ask for the status.
 const ALWAYS_READ: usize = 64;
+/// The input of a client has at most so many bytes, except while it has its turn to send a larger frame.
+const SMALL_INPUT: usize = 64 << 10;
+/// While more bytes of answers than this wait for a client, its further queries wait too, and its commands with large
+/// results.
+pub(crate) const MAX_UNREAD: usize = 16 << 20;
 /// A connection must say who it is within this time, and not pause for longer in the middle of a frame.
 const PATIENCE: Duration = Duration::from_secs(10);
 
@@ -74,6 +80,10 @@ pub(crate) struct Network {
     held: HashSet<u64>,
     /// At most this much is read from all clients together in the next [`wait`](Self::wait), or a little more.
     pub(crate) room: usize,
+    /// Connections of clients that have begun a large frame, the earliest first.
+    large: VecDeque<u64>,
+    /// So many of them have their turn. The others wait.
+    pub(crate) max_large: usize,
     /// Connections with output that was not sent yet.
     to_flush: HashSet<u64>,
     last_check: Instant,
@@ -102,6 +112,8 @@ impl Network {
             readable: HashSet::default(),
             held: HashSet::default(),
             room: usize::MAX,
+            large: VecDeque::new(),
+            max_large: 1,
             to_flush: HashSet::default(),
             last_check: Instant::now(),
             tls,
@@ -180,6 +192,10 @@ impl Network {
         self.connections.get(&id).is_some_and(|connection| connection.is_known)
     }
 
+    pub(crate) fn is_node(&self, id: u64) -> bool {
+        self.connections.get(&id).is_some_and(|connection| connection.is_node)
+    }
+
     /// Whether the other side may be a node. With encryption, it needs the certificate of one.
     pub(crate) fn may_be_node(&self, id: u64) -> bool {
         let session = self.connections.get(&id).and_then(|connection| connection.session.as_ref());
@@ -199,7 +215,7 @@ impl Network {
 
     /// The connections of clients whose requests have to wait.
     pub(crate) fn held(&self) -> Vec<u64> {
-        self.held.iter().copied().collect()
+        self.held.iter().copied().filter(|id| self.is_known(*id)).collect()
     }
 
     /// How many connections there are.
@@ -231,6 +247,7 @@ impl Network {
         }
         self.readable.remove(&id);
         self.held.remove(&id);
+        self.large.retain(|other| *other != id);
         self.to_flush.remove(&id);
     }
 
@@ -238,7 +255,13 @@ impl Network {
     /// which something has arrived.
     pub(crate) fn wait(&mut self, timeout: Duration) -> io::Result<Vec<u64>> {
         if self.room > 0 {
-            self.readable.extend(take(&mut self.held));
+            for id in take(&mut self.held) {
+                if self.must_wait(id) {
+                    self.held.insert(id);
+                } else {
+                    self.readable.insert(id);
+                }
+            }
         }
         let timeout = if self.readable.is_empty() { timeout } else { Duration::ZERO };
         #[cfg(unix)]
@@ -348,23 +371,43 @@ impl Network {
         }
     }
 
-    /// Whether there is no room for requests of this connection. Greetings and messages of nodes never wait.
+    /// Whether there is no room for requests of this connection.
     fn must_wait(&self, id: u64) -> bool {
-        let must_wait = |connection: &Connection| {
-            connection.is_known && !connection.is_node && connection.received >= ALWAYS_READ
-        };
-        self.room == 0 && self.connections.get(&id).is_some_and(must_wait)
+        let Some(connection) = self.connections.get(&id) else { return false };
+        if connection.is_paused {
+            return self.room == 0 || connection.unsent() > MAX_UNREAD;
+        }
+        self.read_limit(id, connection) == 0
     }
 
-    /// Reads what has arrived. Returns whether there is anything new.
-    fn read(&mut self, id: u64) -> bool {
-        let Some(connection) = self.connections.get_mut(&id) else { return false };
-        let before = connection.input.len();
-        let is_client = connection.is_known && !connection.is_node;
-        let limit = match self.room {
-            0 if is_client => ALWAYS_READ.saturating_sub(connection.received),
-            _ => READ_AT_ONCE,
+    /// How many bytes may be read from a connection now. Greetings and messages of nodes never wait.
+    fn read_limit(&self, id: u64, connection: &Connection) -> usize {
+        if connection.is_node {
+            return READ_AT_ONCE;
+        }
+        let has_turn = || self.large.iter().take(self.max_large).any(|other| *other == id);
+        let most = match connection.large_frame {
+            Some(length) if has_turn() => length,
+            _ => SMALL_INPUT,
         };
+        let limit = most.saturating_sub(connection.input.len()).min(READ_AT_ONCE);
+        if self.room == 0 && connection.is_known {
+            return limit.min(ALWAYS_READ.saturating_sub(connection.received));
+        }
+        limit
+    }
+
+    /// Reads what has arrived. Returns whether there is anything new, or frames that had to wait.
+    fn read(&mut self, id: u64) -> bool {
+        let Some(connection) = self.connections.get(&id) else { return false };
+        let limit = self.read_limit(id, connection);
+        let Some(connection) = self.connections.get_mut(&id) else { return false };
+        if take(&mut connection.is_paused) {
+            // More is read when those frames were taken in.
+            self.readable.insert(id);
+            return true;
+        }
+        let before = connection.input.len();
         let result = connection.read(limit);
         if connection.session.is_some() {
             // The other side may wait for an answer about the encryption.
@@ -409,17 +452,33 @@ impl Network {
         take(&mut connection.input)
     }
 
-    /// Throws away so many bytes of the input, including those that have yet to arrive.
-    pub(crate) fn skip(&mut self, id: u64, length: usize) {
+    /// There is no room for a frame of this connection. [`wait`](Self::wait) returns it again when there is.
+    pub(crate) fn pause(&mut self, id: u64) {
         if let Some(connection) = self.connections.get_mut(&id) {
-            connection.to_skip = length;
+            connection.is_paused = true;
+            self.readable.remove(&id);
+            self.held.insert(id);
         }
     }
 
-    /// Gives back the buffer of [`take_input`](Self::take_input), of which this much has been used.
+    /// Gives back the buffer of [`take_input`](Self::take_input), of which this much has been used. If that is more
+    /// than it has, the rest is thrown away when it arrives.
     pub(crate) fn put_back(&mut self, id: u64, mut input: Vec<u8>, used: usize) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
-        input.drain(..used);
+        connection.to_skip += used.saturating_sub(input.len());
+        input.drain(..used.min(input.len()));
+        if used > 0 && connection.large_frame.take().is_some() {
+            self.large.retain(|other| *other != id);
+            input.shrink_to(SMALL_INPUT);
+        }
+        if let Some((_, length)) = Frame::announced(&input)
+            && HEADER + length > SMALL_INPUT
+            && !connection.is_node
+            && connection.large_frame.is_none()
+        {
+            connection.large_frame = Some(HEADER + length);
+            self.large.push_back(id);
+        }
         connection.input = input;
     }
 
@@ -463,6 +522,7 @@ pub(crate) fn frames(buffer: &[u8]) -> impl Iterator<Item = Result<(Frame<'_>, u
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::wire::frames::{Kind, write_frame};
     use std::io::Write;
 
     /// Moves the time at which something last arrived into the past.
@@ -481,6 +541,38 @@ mod tests {
         network.wait(PATIENCE)?;
         assert!(!network.is_open(FIRST_CONNECTION));
         Ok(())
+    }
+
+    #[test]
+    fn large_frames_arrive_in_turns() -> io::Result<()> {
+        let mut network = Network::listen(([127, 0, 0, 1], 0).into(), None)?;
+        let mut frame = Vec::new();
+        write_frame(&mut frame, Kind::Query, 1, |to| to.extend([0; SMALL_INPUT]));
+        let (last_byte, beginning) = frame.split_last().expect("a frame");
+        // Serves the connections until one of them has so many bytes.
+        let serve = |network: &mut Network, id, bytes| -> io::Result<()> {
+            while network.connections.get(&id).is_none_or(|other| other.input.len() < bytes) {
+                for id in network.wait(PATIENCE)? {
+                    let input = network.take_input(id);
+                    network.put_back(id, input, 0);
+                }
+            }
+            Ok(())
+        };
+        let mut first = std::net::TcpStream::connect(network.local_address()?)?;
+        first.write_all(beginning)?;
+        serve(&mut network, FIRST_CONNECTION, beginning.len())?;
+        let mut second = std::net::TcpStream::connect(network.local_address()?)?;
+        second.write_all(&frame)?;
+        serve(&mut network, FIRST_CONNECTION + 1, SMALL_INPUT)?;
+
+        first.write_all(&[*last_byte])?;
+        serve(&mut network, FIRST_CONNECTION, frame.len())?;
+        assert_eq!(network.connections[&(FIRST_CONNECTION + 1)].input.len(), SMALL_INPUT);
+        let input = network.take_input(FIRST_CONNECTION);
+        network.put_back(FIRST_CONNECTION, input, frame.len());
+        assert!(network.connections[&FIRST_CONNECTION].input.capacity() <= SMALL_INPUT);
+        serve(&mut network, FIRST_CONNECTION + 1, frame.len())
     }
 
     #[test]

@@ -25,6 +25,10 @@ const MAX_STATE_DEPTH: usize = 50_000;
 /// Most arguments and results have fewer bytes.
 const USUAL_SIZE: usize = 64;
 
+/// Why a reply has no result at all.
+const FORGOTTEN: &str = "it got lost on its way, and the nodes have forgotten it since, because newer results needed \
+                         the memory. With a greater --max-backlog, they keep more";
+
 /// How a value is written. This is the first byte of arguments and results.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Format {
@@ -190,6 +194,7 @@ pub(crate) fn unpack<'a, V: Deserialize<'a>>(bytes: &'a [u8]) -> Result<V, Strin
         Some((&format, problem)) if format == Format::Failed as u8 => {
             Err(String::from_utf8_lossy(problem).into_owned())
         }
+        None => Err(FORGOTTEN.to_string()),
         _ => Err("it has an unknown format".to_string()),
     }
 }
@@ -380,6 +385,11 @@ fn lost_fields<S: Serialize>(state: &S, written: &Seal) -> Result<Vec<String>, S
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_caller_learns_that_a_result_was_forgotten() {
+        assert!(unpack::<String>(&[]).is_err_and(|reason| reason.contains("forgotten")));
+    }
 
     #[test]
     fn the_caller_learns_that_a_result_is_too_large() {
