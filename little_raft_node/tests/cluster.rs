@@ -499,8 +499,9 @@ fn clients_forget_the_addresses_of_nodes_that_were_removed() {
     }
 }
 
-/// Loses what it should send for a while, and says so.
+/// Loses what it should send for a while.
 struct Lossy {
+    tells_losses: bool,
     network: Box<dyn Transport>,
     arrivals: Option<Arrivals>,
     is_broken: Arc<AtomicBool>,
@@ -518,12 +519,24 @@ impl Transport for Lossy {
             return self.network.send(to, address, bytes);
         }
         self.lost.fetch_add(1, Ordering::Relaxed);
-        self.arrivals.as_ref().unwrap().lost(to);
+        if self.tells_losses {
+            self.arrivals.as_ref().unwrap().lost(to);
+        }
     }
 }
 
 #[test]
 fn a_call_that_a_transport_has_lost_is_made_again() {
+    // This is over before the node would notice the loss by itself.
+    lose_a_call(true, Duration::from_secs(9));
+}
+
+#[test]
+fn a_call_that_a_transport_has_lost_in_silence_does_not_stay_in_the_backlog() {
+    lose_a_call(false, Duration::from_secs(60));
+}
+
+fn lose_a_call(tells_losses: bool, timeout: Duration) {
     let network = MemoryNetwork::default();
     let mut cluster = Cluster::new(3, Some(network.clone()));
     let first = cluster.client();
@@ -532,14 +545,16 @@ fn a_call_that_a_transport_has_lost_is_made_again() {
     let is_broken = Arc::new(AtomicBool::new(false));
     let lost = Arc::new(AtomicU64::new(0));
     let transport = Lossy {
+        tells_losses,
         network: Box::new(network.transport(2)),
         arrivals: None,
         is_broken: is_broken.clone(),
         lost: lost.clone(),
     };
     // Its clients stay connected to node 2, which passes their calls on to the leader.
-    let node = cluster.builder(2).only_own_clients().transport(transport).start().unwrap();
-    let tickets = node.client().with_timeout(Duration::from_secs(30));
+    let node = cluster.builder(2).only_own_clients().transport(transport);
+    let node = node.max_backlog(1).start().unwrap();
+    let tickets = node.client().with_timeout(timeout);
     assert_eq!(tickets.draw("a").wait(), Ok(1));
     is_broken.store(true, Ordering::Relaxed);
     let call = tickets.draw("b");

@@ -289,7 +289,7 @@ impl Shared {
 
     /// The last clone of the client, and the last of its calls, are gone.
     pub(super) fn close(self: &Arc<Self>) {
-        // No caller waits for these calls, but they must still be done.
+        // No caller waits for these calls. A node still does those for which it has room.
         self.send_until(0);
         self.lock().is_closed = true;
         self.thread.look_at(self);

@@ -32,6 +32,8 @@ use std::time::{Duration, Instant};
 
 /// Queries without an answer may have so many bytes more than the backlog, before further ones are refused.
 const MORE_QUERIES: usize = 16 << 20;
+/// A transport may lose a message without telling. A command that was passed on through it counts as lost after this time.
+const LOST_AFTER: Duration = Duration::from_secs(10);
 
 /// The calls that this node has taken in, and not answered yet.
 #[derive(Default)]
@@ -100,8 +102,9 @@ struct Relayed {
     /// The connection to the leader.
     through: u64,
     /// Only for a command. A query may wait for a command, so it must not fill the backlog.
-    _underway: Option<Underway>,
+    underway: Option<Underway>,
     is_query: bool,
+    at: Instant,
 }
 
 impl Server {
@@ -338,9 +341,10 @@ impl Server {
         let calls = &mut self.memory.calls;
         calls.latest_tag += 1;
         let is_command = frame.kind == Kind::Command;
-        let _underway = is_command.then(|| self.backlog.add(1, frame.body.len() + result_bytes));
+        let underway = is_command.then(|| self.backlog.add(1, frame.body.len() + result_bytes));
         let is_query = matches!(frame.kind, Kind::Query | Kind::PostcardQuery);
-        calls.relayed.insert(calls.latest_tag, Relayed { origin, through, _underway, is_query });
+        let relayed = Relayed { origin, through, underway, is_query, at: Instant::now() };
+        calls.relayed.insert(calls.latest_tag, relayed);
         if let Some(output) = self.network.output(through) {
             write_frame(output, frame.kind, calls.latest_tag, |to| to.extend(frame.body));
         }
@@ -365,8 +369,20 @@ impl Server {
 
     /// Tells clients to ask again if their requests were passed on through such a connection.
     pub(super) fn retry_relayed(&mut self, is_lost: impl Fn(u64) -> bool) {
-        let is_lost = |_: &u64, relayed: &mut Relayed| is_lost(relayed.through);
-        let lost = self.memory.calls.relayed.extract_if(is_lost);
+        self.retry_relayed_if(|relayed| is_lost(relayed.through));
+    }
+
+    /// The same for commands that the transport seems to have lost. They would fill the backlog for ever.
+    pub(super) fn retry_unanswered(&mut self) {
+        if self.network.transport.is_some() {
+            self.retry_relayed_if(|relayed| {
+                relayed.underway.is_some() && relayed.at.elapsed() > LOST_AFTER
+            });
+        }
+    }
+
+    fn retry_relayed_if(&mut self, is_lost: impl Fn(&Relayed) -> bool) {
+        let lost = self.memory.calls.relayed.extract_if(|_, relayed| is_lost(relayed));
         let origins = lost.map(|(_, relayed)| relayed.origin).collect();
         self.retry(origins);
     }

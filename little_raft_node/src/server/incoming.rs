@@ -11,8 +11,7 @@ use std::io;
 
 /// The name of the method, the key and the numbers of a call have at most so many bytes together.
 const MAX_METHOD: usize = 1 << 10;
-/// A command whose result is expected to have more bytes waits until there is room for it. Others are taken in when they
-/// have arrived.
+/// A command whose result is expected to have more bytes waits while its client does not read.
 const LARGE_RESULT: usize = 1 << 10;
 
 /// Why a frame was not taken in.
@@ -160,7 +159,7 @@ impl Server {
             }
         }
         let result_bytes = command.as_ref().map_or(0, |(item, _)| self.expected_result(item));
-        if result_bytes > LARGE_RESULT && !self.has_room_for_result(origin.connection) {
+        if command.is_some() && self.must_wait(origin.connection, result_bytes) {
             return Err(FrameError::NoRoom);
         }
         // The first entries of a new cluster say that clients may ask with names, and the older format cannot hold
@@ -183,11 +182,12 @@ impl Server {
         Ok(())
     }
 
-    /// Whether a command with a large result may be taken in from this connection.
-    fn has_room_for_result(&self, connection: u64) -> bool {
+    /// Whether there is no room for a command from this connection, of which so many bytes are expected.
+    fn must_wait(&self, connection: u64, result_bytes: usize) -> bool {
+        let stays_unread =
+            result_bytes > LARGE_RESULT && self.network.unsent(connection) > MAX_UNREAD;
         // Messages of nodes never wait. A node that passes a command on has looked for room itself.
-        let is_node = self.network.is_node(connection);
-        is_node || self.room() > 0 && self.network.unsent(connection) <= MAX_UNREAD
+        (self.room() == 0 || stays_unread) && !self.network.is_node(connection)
     }
 }
 

@@ -29,6 +29,7 @@ impl Server {
         let others = self.others();
         self.connect_to(&others);
         self.retry_if_leader_is_gone();
+        self.retry_unanswered();
         self.fetch_part_if_lost();
         self.cut_log_if_possible();
         self.tell_who_writes_snapshots();

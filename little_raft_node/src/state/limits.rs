@@ -11,7 +11,7 @@ const OVERHEAD: usize = 128;
 /// Until a method has returned for the first time, its results are expected to have so many bytes.
 const UNKNOWN_RESULT: usize = 1 << 20;
 /// With each call, the expected size of a method's results shrinks by one of this many parts.
-const SHRINK: usize = 1024;
+const SHRINK: usize = 32;
 
 /// What the loop of a node and the thread of its state both know about its memory.
 #[derive(Clone, Debug, Default)]
@@ -56,7 +56,7 @@ impl ResultSizes {
     pub(crate) fn record(&self, method: &str, bytes: usize) {
         let Some(size) = self.0.get(method) else { return };
         let before = size.load(Ordering::Relaxed);
-        let next = bytes.max(before - before / SHRINK);
+        let next = bytes.max(before - before.div_ceil(SHRINK));
         if next != before {
             size.store(next, Ordering::Relaxed);
         }
@@ -127,5 +127,22 @@ impl Unread {
         let removed = connections.extract_if(|id| has_room(*id)).collect();
         self.has_any.store(!connections.is_empty(), Ordering::Release);
         removed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_large_result_is_expected_again_for_a_while() {
+        let sizes = ResultSizes::new(&["take"]);
+        sizes.record("take", 100 << 20);
+        sizes.record("take", 10);
+        assert!(sizes.expected("take") > 90 << 20);
+        for _ in 0..500 {
+            sizes.record("take", 10);
+        }
+        assert_eq!(sizes.expected("take"), 10);
     }
 }

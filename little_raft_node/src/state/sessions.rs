@@ -100,18 +100,27 @@ impl Sessions {
         self.room = limit;
         let mut sessions: Vec<&mut Session> = self.sessions.values_mut().collect();
         sessions.sort_by_key(|session| Reverse(session.used_at));
-        let mut of_all = 0;
+        let mut left_for_all = limit.saturating_mul(2);
         for session in sessions {
-            let mut of_session = 0;
-            for result in session.results.values_mut().rev().filter(|result| is_large(result)) {
-                if of_session < limit && of_all / 2 < limit {
-                    of_session += result.len();
-                    of_all += result.len();
-                } else {
-                    *result = FORGOTTEN;
-                }
+            let kept = session.keep_results(limit.min(left_for_all));
+            left_for_all = left_for_all.saturating_sub(kept.min(limit));
+        }
+    }
+}
+
+impl Session {
+    /// Keeps the latest large results until they have at least so many bytes, and forgets the others. Returns the bytes
+    /// that stay.
+    fn keep_results(&mut self, bytes: usize) -> usize {
+        let mut kept = 0;
+        for result in self.results.values_mut().rev().filter(|result| is_large(result)) {
+            if kept < bytes {
+                kept += result.len();
+            } else {
+                *result = FORGOTTEN;
             }
         }
+        kept
     }
 }
 
@@ -147,6 +156,9 @@ mod tests {
         let quiet = use_session(&mut sessions, 1, &[RESULT]);
         let busy = use_session(&mut sessions, 2, &[RESULT; 4]);
         assert_eq!(sizes(&sessions, quiet), [1000]);
+        assert_eq!(sizes(&sessions, busy), [1, 1, 1000, 1000]);
+        let huge = use_session(&mut sessions, 3, &[vec![Ending::Done as u8; 10 * LIMIT].into()]);
+        assert_eq!(sizes(&sessions, huge), [10 * LIMIT]);
         assert_eq!(sizes(&sessions, busy), [1, 1, 1000, 1000]);
     }
 

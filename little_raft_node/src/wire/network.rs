@@ -23,7 +23,8 @@ const FIRST_CONNECTION: u64 = 2;
 
 /// This much is read from a new client even when the node is overloaded, so that it can ask for the status.
 const ALWAYS_READ: usize = 64;
-/// The input of a client has at most so many bytes, except while it has its turn to send a larger frame.
+/// The input of a client has at most so many bytes, except while it has its turn to send a larger frame. No greeting is
+/// larger.
 const SMALL_INPUT: usize = 64 << 10;
 /// While more bytes of answers than this wait for a client, its further queries wait too, and its commands with large
 /// results.
@@ -361,7 +362,8 @@ impl Network {
             let is_tcp = matches!(connection.stream, Stream::Tcp(_));
             let is_waiting = is_tcp && (!connection.is_known || !connection.input.is_empty());
             // Perhaps the rest has arrived, but was not read yet.
-            let is_unread = self.held.contains(id) || self.readable.contains(id);
+            let is_held = connection.is_known && self.held.contains(id);
+            let is_unread = is_held || self.readable.contains(id);
             if is_waiting && !is_unread && connection.heard_at.elapsed() > PATIENCE {
                 silent.push(*id);
             }
@@ -473,6 +475,7 @@ impl Network {
         }
         if let Some((_, length)) = Frame::announced(&input)
             && HEADER + length > SMALL_INPUT
+            && connection.is_known
             && !connection.is_node
             && connection.large_frame.is_none()
         {
@@ -554,6 +557,7 @@ mod tests {
             while network.connections.get(&id).is_none_or(|other| other.input.len() < bytes) {
                 for id in network.wait(PATIENCE)? {
                     let input = network.take_input(id);
+                    network.set_known(id, false);
                     network.put_back(id, input, 0);
                 }
             }
@@ -573,6 +577,27 @@ mod tests {
         network.put_back(FIRST_CONNECTION, input, frame.len());
         assert!(network.connections[&FIRST_CONNECTION].input.capacity() <= SMALL_INPUT);
         serve(&mut network, FIRST_CONNECTION + 1, frame.len())
+    }
+
+    #[test]
+    fn a_large_frame_without_a_greeting_gets_no_turn_and_its_connection_is_closed() -> io::Result<()>
+    {
+        let mut network = Network::listen(([127, 0, 0, 1], 0).into(), None)?;
+        let mut frame = Vec::new();
+        write_frame(&mut frame, Kind::Hello, 0, |to| to.extend([0; SMALL_INPUT]));
+        let mut stranger = std::net::TcpStream::connect(network.local_address()?)?;
+        stranger.write_all(&frame)?;
+        while network.held.is_empty() {
+            for id in network.wait(PATIENCE)? {
+                let input = network.take_input(id);
+                network.put_back(id, input, 0);
+                assert!(network.large.is_empty());
+            }
+        }
+        pause(&mut network, FIRST_CONNECTION);
+        network.close_silent();
+        assert!(!network.is_open(FIRST_CONNECTION));
+        Ok(())
     }
 
     #[test]

@@ -57,7 +57,7 @@ impl Arrivals {
 
     /// Something between this node and another one may have got lost, in either direction, for example because a
     /// connection broke. So the calls that this node has passed on to the other one are made again, and still done
-    /// once. Without this, their clients wait until their time runs out.
+    /// once. Without this, a call that changes the state is made again after 10 seconds, and a question not at all.
     pub fn lost(&self, node: ReplicaID) {
         (self.0)(Arrival::Loss { node });
     }
