@@ -351,6 +351,21 @@ mod tests {
     use std::os::fd::AsFd;
     use std::os::unix::net::UnixStream;
 
+    #[tokio::test]
+    async fn a_stream_whose_queue_is_full_ends_instead_of_skipping_a_message() {
+        let (sender, mut stream) = mpsc::channel(1);
+        let queue = Arc::new(Mutex::new(sender));
+        let channel = Endpoint::from_static("http://two:1").connect_lazy();
+        let grpc = Grpc::default();
+        lock(&grpc.peers).insert(2, Peer { address: "two:1".into(), queue, channel });
+        let mut transport = GrpcTransport { own_id: 1, tls: None, grpc, node: None, runtime: None };
+        transport.send(2, "two:1", b"fits".into());
+        transport.send(2, "two:1", b"is lost".into());
+        assert_eq!(stream.try_recv().unwrap().messages, "fits");
+        transport.send(2, "two:1", b"must not follow".into());
+        assert_eq!(stream.try_recv(), Err(mpsc::error::TryRecvError::Disconnected));
+    }
+
     #[test]
     fn waiting_runs_the_tasks_and_ends_when_the_node_has_work() -> io::Result<()> {
         let runtime = runtime::Builder::new_current_thread().enable_all().build()?;

@@ -68,6 +68,26 @@ async fn a_header_names_no_revision_whose_events_have_yet_to_come() {
 }
 
 #[tokio::test]
+async fn a_client_that_stays_at_a_follower_sees_its_own_writes() {
+    // A long timeout, so that the follower is patient on a busy machine.
+    let timeouts = (Duration::from_secs(2), Duration::from_secs(3));
+    let cluster = Cluster::start_with(3, |config| config.election_timeout = timeouts).await;
+    let follower = connect(&cluster, (cluster.leader().await + 1) % 3).await;
+    let mut keys = KvClient::new(follower.clone());
+    let mut maintenance = MaintenanceClient::new(follower);
+    let stale = RangeRequest { key: "a".into(), serializable: true, ..RangeRequest::default() };
+    for _ in 0..10 {
+        let written = keys.put(put("a", 0)).await.unwrap().into_inner().header.unwrap();
+        let read = keys.range(stale.clone()).await.unwrap().into_inner().kvs.pop();
+        assert_eq!(read.map(|kv| kv.mod_revision), Some(written.revision));
+        let written = keys.put(put("a", 0)).await.unwrap().into_inner().header.unwrap();
+        let status = maintenance.status(Empty {}).await.unwrap().into_inner().header.unwrap();
+        assert!(status.revision >= written.revision);
+    }
+    cluster.end().await;
+}
+
+#[tokio::test]
 async fn an_observer_sees_all_that_a_leader_proclaims() {
     let cluster = Cluster::start(1).await;
     let mut client = ElectionClient::new(connect(&cluster, 0).await);

@@ -254,8 +254,8 @@ impl Maintenance for Arc<Server> {
     }
 
     async fn status(&self, _: Request<Empty>) -> Answer<StatusResponse> {
+        let store = self.own_store().await;
         let report = self.status.report(None);
-        let store = self.database.store();
         let size = store.bytes() + KEY_OVERHEAD * (store.len() as u64 + 1);
         let has_leader = report.leader.is_some();
         Ok(Response::new(StatusResponse {

@@ -38,6 +38,8 @@ struct Place {
     name: Bytes,
     key: Bytes,
     created: i64,
+    /// The revision of the store when the caller asked for it. That is later than `created` if it had the place already.
+    asked: i64,
     is_kept: bool,
 }
 
@@ -111,13 +113,13 @@ fn as_unknown(status: Status) -> Status {
 
 impl Server {
     /// Waits until the caller has the oldest key with a name. If it has brought no lease, it gets one that it is not told
-    /// of. So this node renews that lease, and revokes it if this call is given up.
+    /// of. So this node renews that lease, and revokes it if this call is given up. A lock has no value.
     async fn obtain(
-        self: &Arc<Self>, request: Request<CampaignRequest>,
-    ) -> Result<LeaderKey, Status> {
+        self: &Arc<Self>, request: Request<LockRequest>, value: Option<Bytes>,
+    ) -> Result<CampaignResponse, Status> {
         let caller = self.caller(request.metadata().as_ref()).await?;
         let connection = request.extensions().get::<ClientConnection>().cloned();
-        let CampaignRequest { name, mut lease, value } = request.into_inner();
+        let LockRequest { name, mut lease } = request.into_inner();
         let (tell_obtained, obtained) = oneshot::channel();
         if lease == 0 {
             let grant = LeaseGrantRequest { ttl: OWN_TTL, id: 0 };
@@ -135,16 +137,21 @@ impl Server {
         self.wait_for_turn(&name, &place.key, place.created).await?;
         place.is_kept = true;
         let _ = tell_obtained.send(());
-        Ok(LeaderKey { name, key: place.key.clone(), rev: place.created, lease })
+        let leader = LeaderKey { name, key: place.key.clone(), rev: place.created, lease };
+        Ok(CampaignResponse { header: self.header(place.asked), leader: Some(leader) })
     }
 
     /// Creates the key of a lease, unless it exists.
     async fn enter_queue(
-        self: Arc<Self>, caller: Option<Caller>, name: Bytes, lease: i64, value: Bytes,
+        self: Arc<Self>, caller: Option<Caller>, name: Bytes, lease: i64, value: Option<Bytes>,
     ) -> Result<Place, Status> {
         let key = Bytes::from([&name, format!("/{lease:x}").as_bytes()].concat());
-        let put =
-            PutRequest { key: key.clone(), value: value.clone(), lease, ..PutRequest::default() };
+        let put = PutRequest {
+            key: key.clone(),
+            value: value.clone().unwrap_or_default(),
+            lease,
+            ..PutRequest::default()
+        };
         let get = RangeRequest { key: key.clone(), ..RangeRequest::default() };
         let txn = TxnRequest {
             compare: created_at(&key, 0),
@@ -152,21 +159,22 @@ impl Server {
             failure: operation(Op::RequestRange(get)),
         };
         let answer = self.transact(caller.clone(), txn).await.map_err(as_unknown)?;
-        let mut created = answer.header.map_or(0, |header| header.revision);
+        let asked = answer.header.map_or(0, |header| header.revision);
+        let mut created = asked;
         if let Some(OpResponse::ResponseRange(range)) =
             answer.responses.into_iter().next().and_then(|response| response.response)
         {
             // The same lease has the key already.
             let known = range.kvs.into_iter().next().ok_or_else(wrong_answer)?;
             created = known.create_revision;
-            if known.value != value {
+            if value.is_some_and(|value| value != known.value) {
                 let compare = created_at(&key, created);
                 let success = operation(Op::RequestPut(put));
                 let txn = TxnRequest { compare, success, failure: Vec::new() };
                 self.transact(caller.clone(), txn).await.map_err(as_unknown)?;
             }
         }
-        Ok(Place { server: self, caller, name, key, created, is_kept: false })
+        Ok(Place { server: self, caller, name, key, created, asked, is_kept: false })
     }
 
     /// Waits until no key with this name is older than that of the caller.
@@ -245,9 +253,7 @@ impl Server {
 #[tonic::async_trait]
 impl Lock for Arc<Server> {
     async fn lock(&self, request: Request<LockRequest>) -> Answer<LockResponse> {
-        let campaign =
-            |LockRequest { name, lease }| CampaignRequest { name, lease, value: Bytes::new() };
-        let key = self.obtain(request.map(campaign)).await?.key;
+        let key = self.obtain(request, None).await?.leader.ok_or_else(wrong_answer)?.key;
         let header = self.header(self.database.store().revision());
         Ok(Response::new(LockResponse { header, key }))
     }
@@ -279,11 +285,10 @@ impl Server {
 #[tonic::async_trait]
 impl Election for Arc<Server> {
     async fn campaign(&self, request: Request<CampaignRequest>) -> Answer<CampaignResponse> {
-        let leader = self.obtain(request).await?;
-        Ok(Response::new(CampaignResponse {
-            header: self.header(leader.rev),
-            leader: Some(leader),
-        }))
+        let value = request.get_ref().value.clone();
+        let request =
+            request.map(|CampaignRequest { name, lease, .. }| LockRequest { name, lease });
+        self.obtain(request, Some(value)).await.map(Response::new)
     }
 
     async fn proclaim(&self, request: Request<LeaderChange>) -> Answer<Done> {

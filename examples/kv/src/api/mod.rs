@@ -35,8 +35,9 @@ use futures_util::FutureExt;
 use futures_util::stream::BoxStream;
 use prost::Message;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
 use tokio::sync::watch as channel;
+use tokio::time::timeout;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
@@ -59,6 +60,8 @@ pub(crate) struct Server {
     pub(crate) status: Arc<NodeStatus>,
     /// The bytes of all transactions that are being carried out.
     bytes_in_flight: AtomicUsize,
+    /// The latest revision of a write that this node has answered.
+    answered: AtomicI64,
     /// The disk has hardly any space left.
     pub(crate) is_disk_full: AtomicBool,
     pub(crate) is_stopping: channel::Sender<bool>,
@@ -117,6 +120,7 @@ impl Server {
             database,
             status,
             bytes_in_flight: AtomicUsize::new(0),
+            answered: AtomicI64::new(0),
             is_disk_full: AtomicBool::new(false),
             is_stopping,
         })
@@ -174,15 +178,27 @@ impl Server {
         })
     }
 
-    /// Adds to a header from the store what this node knows.
+    /// Adds what this node knows to the header of a write.
     fn complete(&self, header: &mut Option<ResponseHeader>) {
-        *header = self.header(header.as_ref().map_or(0, |header| header.revision));
+        let revision = header.as_ref().map_or(0, |header| header.revision);
+        self.answered.fetch_max(revision, Ordering::Relaxed);
+        *header = self.header(revision);
+    }
+
+    /// The store of this node, which needs no leader. A follower answers a write before its own store has it. So it
+    /// catches up first, if it can do that soon: a client that stays at one node expects to see its own writes.
+    async fn own_store(&self) -> Arc<Store> {
+        if self.database.store().revision() < self.answered.load(Ordering::Relaxed) {
+            let patience = self.database.config().election_timeout.0;
+            let _ = timeout(patience, self.database.read()).await;
+        }
+        self.database.store()
     }
 
     /// The store that answers a read.
     async fn store(&self, is_serializable: bool) -> Result<Arc<Store>, Status> {
         match is_serializable {
-            true => Ok(self.database.store()),
+            true => Ok(self.own_store().await),
             false => Ok(self.database.read().await?),
         }
     }
