@@ -249,6 +249,24 @@ async fn queue(node: &Channel) -> Vec<i64> {
 }
 
 #[tokio::test]
+async fn a_candidate_whose_lease_ends_while_it_waits_does_not_win() {
+    let cluster = Cluster::start(1).await;
+    let node = connect(&cluster, 0).await;
+    try_lock(&node, grant(&node).await, 60_000).await.unwrap();
+    let lease = grant(&node).await;
+    let mut election = ElectionClient::new(node.clone());
+    let campaign = CampaignRequest { name: "door".into(), lease, ..Default::default() };
+    let revoke = async {
+        eventually("it waits", async || queue(&node).await.contains(&lease)).await;
+        LeaseClient::new(node.clone()).lease_revoke(LeaseId { id: lease }).await.unwrap();
+    };
+    let (answer, ()) = tokio::join!(timeout(PATIENCE, election.campaign(campaign)), revoke);
+    let error = answer.expect("it ends at once").unwrap_err();
+    assert!(error.message().contains("lease not found"), "{error}");
+    cluster.end().await;
+}
+
+#[tokio::test]
 async fn a_client_that_gives_up_at_any_moment_leaves_the_queue_of_a_lock() {
     let cluster = Cluster::start(3).await;
     let node = connect(&cluster, 0).await;
