@@ -1163,6 +1163,8 @@ impl Depot {
         "a".repeat(PARCEL)
     }
 
+    pub fn throw_away(&mut self, _parcel: &[u8]) {}
+
     pub fn knock(&mut self) -> u64 {
         self.given_out
     }
@@ -1462,4 +1464,26 @@ fn a_slow_node_gets_a_snapshot_although_newer_ones_are_written() {
         let expected = text.clone();
         second.read(move |page| page.text == expected).unwrap().then_some(())
     });
+    // The node has arrived, so the leader keeps nothing for it any more.
+    let is_deleted = (0..6).any(|_| {
+        write_snapshot();
+        !of_node(1).contains(&fetched)
+    });
+    assert!(is_deleted);
+}
+
+#[test]
+fn a_log_that_grows_fast_is_cut_soon() {
+    let folder = tempfile::tempdir().unwrap();
+    let node = Node::<Depot>::open(folder.path()).member(1, [(1, free_address())]);
+    let node = node.without_check().start().unwrap();
+    let depot = node.client().with_timeout(Duration::from_secs(60));
+    let parcel = vec![7; PARCEL];
+    let mut written = BTreeSet::new();
+    // A snapshot is due after 24 MB at the latest. Each needs a comparison of the results before the next can begin.
+    for _ in 0..150 {
+        depot.throw_away(&parcel).wait().unwrap();
+        written.extend(snapshots(folder.path()));
+    }
+    assert!(written.len() >= 4, "{written:?}");
 }

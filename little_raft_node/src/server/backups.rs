@@ -68,8 +68,9 @@ impl Server {
             return self.reply(origin, Ending::Refused, b"the file is gone: begin again");
         };
         if let Some(node) = node {
-            self.memory.known.get_mut(node).fetched = fetch.offset;
-            self.memory.uploads.part_sent_at = Some(Instant::now());
+            let node = self.memory.known.get_mut(node);
+            node.fetched = fetch.offset;
+            node.fetched_at = Some(Instant::now());
         }
         self.reply(origin, Ending::Done, &part);
     }

@@ -189,6 +189,8 @@ impl Server {
     pub(super) fn propose_entry(&mut self, entry: NextEntry) {
         let underway = self.backlog.add(entry.origins.len(), entry.bytes());
         let NextEntry { items, origins, .. } = entry;
+        self.memory.comparison.new_bytes += items.len();
+        self.memory.uploads.count(items.len());
         let time = self.time();
         let transition = Transition { id: rand::random(), time, items: items.into() };
         match self.raft.propose(Arc::new(vec![transition])) {

@@ -13,6 +13,8 @@ use std::time::{Duration, Instant};
 
 /// The leader asks this often, if there is something new.
 const PAUSE: Duration = Duration::from_secs(1);
+/// It asks sooner after calls with so many bytes. No node cuts its log before their results are compared.
+const MANY_BYTES: usize = 4 << 20;
 /// After this time, it asks again although not all have answered.
 const LONGEST_ANSWER: Duration = Duration::from_secs(5);
 
@@ -28,6 +30,8 @@ pub(super) struct Comparison {
     digest_bytes: Vec<u8>,
     /// When this node has last asked the others, and in which term.
     asked: Option<(Instant, Term)>,
+    /// The bytes of the calls that it has proposed since.
+    pub(super) new_bytes: usize,
     /// All nodes have answered, and no majority agrees.
     pub(super) disagreement: Option<String>,
 }
@@ -83,7 +87,10 @@ impl Server {
         let term = self.raft.term;
         let asked = self.memory.comparison.asked.filter(|(_, asked_term)| *asked_term == term);
         let waited = asked.map_or(Duration::MAX, |(at, _)| at.elapsed());
-        if !self.memory.directory.abilities.contains(RESULTS) || waited < PAUSE {
+        if !self.memory.directory.abilities.contains(RESULTS) {
+            return;
+        }
+        if waited < PAUSE && !self.may_ask_early() {
             return;
         }
         let Some(own) = self.memory.comparison.own else {
@@ -124,6 +131,14 @@ impl Server {
                 }
             }
         }
+    }
+
+    /// Whether the log grows fast, and a majority has answered the latest question as this node has.
+    fn may_ask_early(&self) -> bool {
+        let comparison = &self.memory.comparison;
+        comparison.new_bytes > MANY_BYTES
+            && !comparison.digest_bytes.is_empty()
+            && comparison.own.is_some_and(|own| self.verdict(&own) == Verdict::Right)
     }
 
     fn opinion_of(&self, id: ReplicaID) -> Option<Opinion> {
@@ -167,6 +182,7 @@ impl Server {
     }
 
     fn ask_for_results(&mut self, since: Index, agreed: Option<Agreed<'_>>) {
+        self.memory.comparison.new_bytes = 0;
         self.memory.comparison.asked = Some((Instant::now(), self.raft.term));
         self.propose_item(&Item::Compare { since, agreed });
     }

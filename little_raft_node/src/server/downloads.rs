@@ -7,14 +7,13 @@ use super::incoming::{FrameError, malformed};
 use super::{DOWNLOAD, RaftMessage, Server};
 use crate::server::inputs::{Announcement, Input};
 use crate::state::files::spawn;
-use crate::state::saver::LEAST_GROWTH;
 use crate::state::snapshots::{Download, Fetch, index_in_name};
 use crate::state::tasks::Task;
 use crate::state::transition::SnapshotFile;
 use crate::wire::frames::{Ending, Frame, Kind, write_value};
-use little_raft::{Body, ReplicaID, Snapshot};
+use little_raft::{Body, Index, ReplicaID, Role, Snapshot};
 use std::io;
-use std::mem::replace;
+use std::mem::{replace, take};
 use std::time::{Duration, Instant};
 
 /// A part that has not arrived after this time is asked for again.
@@ -28,11 +27,19 @@ const MORE_LOG: u64 = 256 << 20;
 /// What a leader keeps for nodes that fetch its snapshot. They need that file, and then the log after it.
 #[derive(Default)]
 pub(super) struct Uploads {
-    pub(super) part_sent_at: Option<Instant>,
     /// A newer snapshot, which has not replaced that one yet.
     newer: Option<Snapshot<SnapshotFile>>,
-    /// About how many bytes the log has grown by since the first such snapshot.
+    /// How many bytes the log has grown by since the first such snapshot.
     growth: u64,
+}
+
+impl Uploads {
+    /// The leader has proposed so many bytes.
+    pub(super) fn count(&mut self, bytes: usize) {
+        if self.newer.is_some() {
+            self.growth += bytes as u64;
+        }
+    }
 }
 
 impl Server {
@@ -40,25 +47,30 @@ impl Server {
     pub(super) fn cut_log(&mut self, snapshot: Snapshot<SnapshotFile>) {
         self.memory.snapshot_problem = None;
         self.memory.wants_snapshot = false;
-        let uploads = &mut self.memory.uploads;
-        if let Some(unused) = uploads.newer.replace(snapshot) {
-            uploads.growth += unused.data.size.max(LEAST_GROWTH);
+        if let Some(unused) = self.memory.uploads.newer.replace(snapshot) {
             self.snapshots.delete(&unused.data.name);
         }
         self.cut_log_if_possible();
     }
 
     pub(super) fn cut_log_if_possible(&mut self) {
-        let leads = self.leads();
-        let uploads = &mut self.memory.uploads;
-        let is_fetched = uploads.part_sent_at.is_some_and(|at| at.elapsed() < LONGEST_PART);
-        if leads && is_fetched && uploads.growth < MORE_LOG {
+        let Some(newer) = &self.memory.uploads.newer else { return };
+        let has_room = self.memory.uploads.growth < MORE_LOG.max(newer.data.size);
+        if has_room && self.is_needed_after_fetch(newer.last_included_index) {
             return;
         }
-        uploads.growth = 0;
-        if let Some(snapshot) = uploads.newer.take() {
+        if let Some(snapshot) = take(&mut self.memory.uploads).newer {
             self.raft.compact(snapshot);
         }
+    }
+
+    /// Whether a node that fetches a snapshot from this leader, or has just done so, still lacks this entry.
+    fn is_needed_after_fetch(&self, index: Index) -> bool {
+        let Role::Leader { peers, .. } = &self.raft.role else { return false };
+        peers.iter().any(|(id, peer)| {
+            let fetched_at = self.memory.known.get(*id).fetched_at;
+            peer.matched < index && fetched_at.is_some_and(|at| at.elapsed() < LONGEST_PART)
+        })
     }
 
     /// Fetches the snapshot that the leader has announced.

@@ -33,6 +33,8 @@ pub(super) struct KnownNode {
     pub(super) opinion: Option<Opinion>,
     /// How much of the latest snapshot it has fetched, in bytes.
     pub(super) fetched: u64,
+    /// When it last got a part of it.
+    pub(super) fetched_at: Option<Instant>,
     /// The latest [`NodeHello::loaded`] that was sent to it.
     pub(super) told_loaded: Option<Index>,
     /// It has the data of another cluster, or remembers that this node had.

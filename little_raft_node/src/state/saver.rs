@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 /// The log may grow by this many bytes, or by the size of the latest snapshot if that is more, before
 /// the next snapshot is written. So snapshots cost no more than the log does.
-pub(crate) const LEAST_GROWTH: u64 = 16 << 20;
+const LEAST_GROWTH: u64 = 16 << 20;
 
 /// Calls wait while the state is captured. If that takes longer than this, a leader leaves it to its followers.
 const SLOW_CAPTURE: Duration = Duration::from_millis(20);
