@@ -210,7 +210,7 @@ macro_rules! shop {
         mod $version {
             use super::*;
 
-            #[derive(Default, Serialize, Deserialize)]
+            #[derive(Serialize, Deserialize)]
             pub struct Line {
                 number: u32,
                 $(#[serde(default)] $field: String,)*
@@ -225,7 +225,7 @@ macro_rules! shop {
             impl Shop {
                 pub fn order(&mut self) -> Vec<Line> {
                     self.orders += 1;
-                    (0..100).map(|number| Line { number, ..Line::default() }).collect()
+                    (0..100).map(|number| Line { number, $($field: String::new(),)* }).collect()
                 }
             }
         }

@@ -1473,6 +1473,31 @@ fn a_slow_node_gets_a_snapshot_although_newer_ones_are_written() {
 }
 
 #[test]
+fn a_node_can_be_added_while_the_log_grows_fast() {
+    let cluster = Cluster::prepare(2, None);
+    let open = |id: ReplicaID| {
+        let node = Node::<Depot>::open(cluster.folder(id)).without_check();
+        node.member(id, [(id, cluster.addresses[&id].clone())])
+    };
+    let first = open(1).start().unwrap();
+    let _second = open(2).join().start().unwrap();
+    let depot = first.client().with_timeout(Duration::from_secs(60));
+    let parcel = vec![7; 3 * PARCEL];
+    for _ in 0..10 {
+        depot.throw_away(&parcel).wait().unwrap();
+    }
+    let adding = depot.client().add_learner(2, &cluster.addresses[&2]);
+    let adding = thread::spawn(move || adding.wait());
+    let mut calls = 0;
+    while !adding.is_finished() {
+        depot.throw_away(&parcel).wait().unwrap();
+        calls += 1;
+    }
+    assert_eq!(adding.join().unwrap(), Ok(()));
+    assert!(calls < 100, "it has waited for {calls} calls");
+}
+
+#[test]
 fn a_log_that_grows_fast_is_cut_soon() {
     let folder = tempfile::tempdir().unwrap();
     let node = Node::<Depot>::open(folder.path()).member(1, [(1, free_address())]);

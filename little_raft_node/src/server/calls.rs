@@ -165,7 +165,10 @@ impl Server {
         // No connection has the number 0.
         let origin = Origin { connection: 0, tag: 0 };
         self.memory.calls.next_entry.add(origin, &encoded(item));
-        self.memory.proposed_at = Some(Instant::now());
+        // Comparisons may follow each other without a pause. Changes of the cluster must not wait for them.
+        if !matches!(item, Item::Compare { .. }) {
+            self.memory.proposed_at = Some(Instant::now());
+        }
     }
 
     /// Writes an entry into the log even if there is nothing to write.
@@ -330,7 +333,8 @@ impl Server {
         }
     }
 
-    /// Passes a request on to the leader, which answers it through this node. `result_bytes` are expected of it.
+    /// Passes a request on to the leader, which answers it through this node. `result_bytes` is the expected size of
+    /// its result.
     pub(super) fn relay(&mut self, origin: Origin, frame: Frame<'_>, result_bytes: usize) {
         let mut leader = self.raft.leader.and_then(|leader| self.memory.known.connection(leader));
         if self.memory.node_of.contains_key(&origin.connection) {
@@ -371,21 +375,25 @@ impl Server {
 
     /// Tells clients to ask again if their requests were passed on through such a connection.
     pub(super) fn retry_relayed(&mut self, is_lost: impl Fn(u64) -> bool) {
-        self.retry_relayed_if(|relayed| is_lost(relayed.through));
-    }
-
-    /// The same for commands that the transport seems to have lost. They would fill the backlog for ever.
-    pub(super) fn retry_unanswered(&mut self) {
-        if self.network.transport.is_some() {
-            self.retry_relayed_if(|relayed| {
-                relayed.underway.is_some() && relayed.at.elapsed() > LOST_AFTER
-            });
-        }
-    }
-
-    fn retry_relayed_if(&mut self, is_lost: impl Fn(&Relayed) -> bool) {
-        let lost = self.memory.calls.relayed.extract_if(|_, relayed| is_lost(relayed));
+        let is_lost = |_: &u64, relayed: &mut Relayed| is_lost(relayed.through);
+        let lost = self.memory.calls.relayed.extract_if(is_lost);
         let origins = lost.map(|(_, relayed)| relayed.origin).collect();
+        self.retry(origins);
+    }
+
+    /// The same for commands that the transport seems to have lost. They would fill the backlog for ever. The leader may
+    /// only be slow, so its reply is still passed on if it comes.
+    pub(super) fn retry_unanswered(&mut self) {
+        if self.network.transport.is_none() {
+            return;
+        }
+        let mut origins = Vec::new();
+        for relayed in self.memory.calls.relayed.values_mut() {
+            if relayed.underway.is_some() && relayed.at.elapsed() > LOST_AFTER {
+                relayed.underway = None;
+                origins.push(relayed.origin);
+            }
+        }
         self.retry(origins);
     }
 

@@ -30,6 +30,8 @@ pub(super) struct Comparison {
     digest_bytes: Vec<u8>,
     /// When this node has last asked the others, and in which term.
     asked: Option<(Instant, Term)>,
+    /// Its own state has answered since.
+    has_answered: bool,
     /// The bytes of the calls that it has proposed since.
     pub(super) new_bytes: usize,
     /// All nodes have answered, and no majority agrees.
@@ -75,6 +77,7 @@ impl Server {
     pub(super) fn tell_opinion(&mut self, opinion: Opinion, digest_bytes: Vec<u8>) {
         self.memory.comparison.digest_bytes = digest_bytes;
         self.memory.comparison.own = Some(opinion);
+        self.memory.comparison.has_answered = true;
         if let Some(leader) = self.raft.leader
             && let Some(output) = self.output_to(leader)
         {
@@ -137,7 +140,7 @@ impl Server {
     fn may_ask_early(&self) -> bool {
         let comparison = &self.memory.comparison;
         comparison.new_bytes > MANY_BYTES
-            && !comparison.digest_bytes.is_empty()
+            && comparison.has_answered
             && comparison.own.is_some_and(|own| self.verdict(&own) == Verdict::Right)
     }
 
@@ -182,6 +185,7 @@ impl Server {
     }
 
     fn ask_for_results(&mut self, since: Index, agreed: Option<Agreed<'_>>) {
+        self.memory.comparison.has_answered = false;
         self.memory.comparison.new_bytes = 0;
         self.memory.comparison.asked = Some((Instant::now(), self.raft.term));
         self.propose_item(&Item::Compare { since, agreed });

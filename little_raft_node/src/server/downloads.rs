@@ -21,7 +21,8 @@ const LONGEST_PART: Duration = Duration::from_secs(30);
 /// The same for a [`Transport`](crate::Transport), which may lose something.
 const LONGEST_TRANSPORTED_PART: Duration = Duration::from_secs(3);
 
-/// While other nodes fetch its snapshot, a leader keeps about so many more bytes of its log, or as many as its state has.
+/// While other nodes fetch its snapshot, a leader puts off cutting its log for so many bytes, or as many as its state has.
+/// They lose the log that they need only at the second such cut.
 const MORE_LOG: u64 = 256 << 20;
 
 /// What a leader keeps for nodes that fetch its snapshot. They need that file, and then the log after it.

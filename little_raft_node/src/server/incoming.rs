@@ -182,7 +182,7 @@ impl Server {
         Ok(())
     }
 
-    /// Whether there is no room for a command from this connection, of which so many bytes are expected.
+    /// Whether there is no room for a command from this connection. `result_bytes` is the expected size of its result.
     fn must_wait(&self, connection: u64, result_bytes: usize) -> bool {
         let stays_unread =
             result_bytes > LARGE_RESULT && self.network.unsent(connection) > MAX_UNREAD;
