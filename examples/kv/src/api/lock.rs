@@ -114,9 +114,10 @@ fn as_unknown(status: Status) -> Status {
 impl Server {
     /// Waits until the caller has the oldest key with a name. If it has brought no lease, it gets one that it is not told
     /// of. So this node renews that lease, and revokes it if this call is given up. A lock has no value.
+    /// Returns the key, and the revision of the store when the caller asked for it.
     async fn obtain(
         self: &Arc<Self>, request: Request<LockRequest>, value: Option<Bytes>,
-    ) -> Result<CampaignResponse, Status> {
+    ) -> Result<(LeaderKey, i64), Status> {
         let caller = self.caller(request.metadata().as_ref()).await?;
         let connection = request.extensions().get::<ClientConnection>().cloned();
         let LockRequest { name, mut lease } = request.into_inner();
@@ -138,7 +139,7 @@ impl Server {
         place.is_kept = true;
         let _ = tell_obtained.send(());
         let leader = LeaderKey { name, key: place.key.clone(), rev: place.created, lease };
-        Ok(CampaignResponse { header: self.header(place.asked), leader: Some(leader) })
+        Ok((leader, place.asked))
     }
 
     /// Creates the key of a lease, unless it exists.
@@ -253,7 +254,7 @@ impl Server {
 #[tonic::async_trait]
 impl Lock for Arc<Server> {
     async fn lock(&self, request: Request<LockRequest>) -> Answer<LockResponse> {
-        let key = self.obtain(request, None).await?.leader.ok_or_else(wrong_answer)?.key;
+        let (LeaderKey { key, .. }, _) = self.obtain(request, None).await?;
         let header = self.header(self.database.store().revision());
         Ok(Response::new(LockResponse { header, key }))
     }
@@ -288,7 +289,8 @@ impl Election for Arc<Server> {
         let value = request.get_ref().value.clone();
         let request =
             request.map(|CampaignRequest { name, lease, .. }| LockRequest { name, lease });
-        self.obtain(request, Some(value)).await.map(Response::new)
+        let (leader, asked) = self.obtain(request, Some(value)).await?;
+        Ok(Response::new(CampaignResponse { header: self.header(asked), leader: Some(leader) }))
     }
 
     async fn proclaim(&self, request: Request<LeaderChange>) -> Answer<Done> {

@@ -189,8 +189,8 @@ impl Server {
     /// catches up first, if it can do that soon: a client that stays at one node expects to see its own writes.
     async fn own_store(&self) -> Arc<Store> {
         if self.database.store().revision() < self.answered.load(Ordering::Relaxed) {
-            let patience = self.database.config().election_timeout.0;
-            let _ = timeout(patience, self.database.read()).await;
+            let (shortest_timeout, _) = self.database.config().election_timeout;
+            let _ = timeout(shortest_timeout, self.database.read()).await;
         }
         self.database.store()
     }
