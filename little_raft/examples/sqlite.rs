@@ -7,7 +7,7 @@
 //! starts a cluster with one replica, which adds a note and prints all notes of this file.
 
 use crossbeam_channel::{Sender, bounded, never};
-use little_raft::{Change, Cluster, Message, Replica, ReplicaID, StateMachine};
+use little_raft::{Cluster, LogUpdate, Message, Replica, ReplicaID, StateMachine};
 use little_raft::{StateMachineTransition, Storage, TransitionState};
 use rusqlite::{Connection, OptionalExtension, params};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -45,8 +45,8 @@ impl SqliteStorage {
         Ok(text.map(|text| serde_json::from_str(&text)).transpose()?)
     }
 
-    fn read<T: DeserializeOwned>(&self) -> Result<Option<Change<T>>> {
-        let Some(mut saved) = self.latest::<Change<T>>("change")? else { return Ok(None) };
+    fn read<T: DeserializeOwned>(&self) -> Result<Option<LogUpdate<T>>> {
+        let Some(mut saved) = self.latest::<LogUpdate<T>>("change")? else { return Ok(None) };
         saved.snapshot = self.latest("snapshot")?;
         saved.first = saved.base.index + 1;
         let mut statement = self.connection.prepare("SELECT entry FROM log ORDER BY place")?;
@@ -56,7 +56,7 @@ impl SqliteStorage {
         Ok(Some(saved))
     }
 
-    fn write<T: Serialize>(&mut self, mut change: Change<T>) -> Result<()> {
+    fn write<T: Serialize>(&mut self, mut change: LogUpdate<T>) -> Result<()> {
         let transaction = self.connection.transaction()?;
         // Old entries stay if they are after the new base, and before the new entries.
         let delete = "DELETE FROM log WHERE place <= ? OR place >= ?";
@@ -75,11 +75,11 @@ impl SqliteStorage {
 }
 
 impl<T: Serialize + DeserializeOwned> Storage<T> for SqliteStorage {
-    fn load(&mut self) -> io::Result<Option<Change<T>>> {
+    fn load(&mut self) -> io::Result<Option<LogUpdate<T>>> {
         self.read().map_err(io::Error::other)
     }
 
-    fn save(&mut self, change: Change<T>) -> io::Result<()> {
+    fn persist(&mut self, change: LogUpdate<T>) -> io::Result<()> {
         self.write(change).map_err(io::Error::other)
     }
 }

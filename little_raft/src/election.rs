@@ -1,87 +1,110 @@
 //! How a leader is elected (§5.2).
+//!
+//! A follower that hears its leader grants it a *lease* of the least election timeout. Meanwhile it
+//! helps nobody to replace that leader (thesis §4.2.3). The lease only keeps a healthy leader in
+//! office; neither safety nor reads depend on it. Two kinds of election may come *early*, before
+//! the lease has ended: the one that the leader itself asks for, and one for which a quorum
+//! suspects that the leader is down.
 
-use crate::{message::*, raft::*};
-use rand::RngExt;
+use crate::{Hint, Raft, Role, message::*};
+use {rand::RngExt, std::collections::BTreeSet, std::time::Duration};
 
 impl<T: Clone, D: Clone> Raft<T, D> {
-    /// Starts the election timer anew. Its length is random, so that two replicas seldom start an election
-    /// at the same time.
-    pub(crate) fn reset_election_timer(&mut self) {
-        self.timer_started_at = self.now;
-        self.timer_length = self.random.random_range(self.election_timeout.clone());
+    /// Takes in what the transport knows about another replica.
+    pub fn hint(&mut self, now: Duration, hint: Hint) {
+        self.now = now.max(self.now);
+        match (hint, &mut self.role) {
+            (Hint::Streaming(id), Role::Leader { peers, .. }) => {
+                peers.entry(id).and_modify(|peer| peer.active_at = self.now);
+            }
+            (Hint::Streaming(id), _) if self.leader == Some(id) => self.follow(Some(id)),
+            (Hint::Down(id), Role::Follower) if self.leader == Some(id) => self.follow(None),
+            _ => {}
+        }
     }
 
-    /// Enters a newer term, in which this replica has not voted yet.
+    /// Whether this replica suspects that its leader is down: it has given it up during the lease.
+    pub fn suspects(&self) -> bool {
+        self.leader.is_none() && self.now < self.lease_until
+    }
+
+    /// Follows the leader that was just heard, or waits for one. Restarts the election timer.
+    pub(crate) fn follow(&mut self, leader: Option<ReplicaID>) {
+        self.role = Role::Follower;
+        self.leader = leader;
+        if leader.is_some() {
+            self.lease_until = self.now.saturating_add(*self.election_timeout.start());
+        }
+        // The timeout is random, so that two replicas seldom campaign at the same time. If the
+        // leader is down, that is its only purpose, and a few milliseconds are enough.
+        let timeout = self.random.random_range(self.election_timeout.clone());
+        let timeout = if self.suspects() { timeout / 32 } else { timeout };
+        self.election_at = self.now.saturating_add(timeout);
+    }
+
+    /// Enters a newer term, in which this replica has no leader, and has not voted yet.
     pub(crate) fn enter_term(&mut self, term: Term) {
         self.term = term;
         self.voted_for = None;
-    }
-
-    /// Follows this leader, or waits for one.
-    pub(crate) fn become_follower(&mut self, leader: Option<ReplicaID>) {
         self.role = Role::Follower;
-        self.leader = leader;
+        self.leader = None;
+        self.lease_until = Duration::ZERO;
     }
 
-    /// Starts an election if no leader was heard for an election timeout. It begins with a pre-vote:
-    /// only a replica that would win it raises its term (thesis §9.6).
-    pub(crate) fn start_election_if_due(&mut self) {
-        let is_due = self.now - self.timer_started_at >= self.timer_length;
-        if is_due && !matches!(self.role, Role::Leader { .. }) {
-            self.reset_election_timer();
-            // This is a pre-vote, and no leader has agreed to it.
-            self.ask_for_votes(true, false);
+    /// When the election timer has run out, asks whether this replica would win an election. Only
+    /// then does it raise its term (thesis §9.6).
+    pub(crate) fn campaign_if_due(&mut self) {
+        if self.leader != Some(self.id) && self.now >= self.deadline() {
+            self.follow(None);
+            self.request_votes(true, self.suspects());
+            // A pre-vote promises nothing, so its own one counts at once.
+            self.on_vote(self.id, true);
         }
     }
 
-    /// Starts a new term, and asks for the votes that count (§5.2). The timer goes on, and begins the next
-    /// attempt if this one fails.
-    pub(crate) fn become_candidate(&mut self, leader_agrees: bool) {
+    /// Starts a new term, and asks for votes (§5.2). Its own vote counts when it is durable, see
+    /// [`persisted`](Self::persisted). The timer goes on, and starts the next attempt.
+    pub(crate) fn start_election(&mut self, early: bool) {
         self.enter_term(self.term.saturating_add(1));
         self.voted_for = Some(self.id);
-        self.ask_for_votes(false, leader_agrees);
+        self.request_votes(false, early);
     }
 
-    /// Asks all other voters, unless this replica is only a learner. The candidate's own vote is counted
-    /// in `outputs`, when it is saved.
-    fn ask_for_votes(&mut self, pre_vote: bool, leader_agrees: bool) {
-        self.role = Role::Candidate { pre_vote, votes: Default::default() };
-        self.leader = None;
-        // A removed voter still asks until its removal is committed, because it may have to lead (thesis §4.2.2).
-        if !self.log.memberships_from(self.commit).any(|one| one.all_voters().contains(&self.id)) {
-            return;
-        }
-        let mut others = self.log.membership().all_voters();
-        others.remove(&self.id);
-        for id in others {
-            self.send(id, Body::RequestVote { last: self.log.last(), pre_vote, leader_agrees });
+    fn request_votes(&mut self, pre_vote: bool, early: bool) {
+        self.role = Role::Candidate { pre_vote, votes: BTreeSet::new() };
+        // A learner asks nobody. A removed voter asks until its removal is committed, because it
+        // may have to lead (thesis §4.2.2).
+        if self.log.memberships_from(self.commit).any(|one| one.all_voters().contains(&self.id)) {
+            for id in &self.log.membership().all_voters() - &BTreeSet::from([self.id]) {
+                self.send(id, Body::RequestVote { last: self.log.last(), pre_vote, early });
+            }
         }
     }
 
     /// Votes for a candidate whose log is at least as up-to-date (§5.4.1), but for only one in each
-    /// term. A pre-vote asks about the next term, in which this replica has not voted yet. It promises nothing.
+    /// term. A pre-vote asks about the next term, in which this replica has not voted yet.
     pub(crate) fn on_request_vote(&mut self, from: ReplicaID, last: LogId, pre_vote: bool) {
         let voted_for_other = self.voted_for.is_some_and(|id| id != from);
         if last < self.log.last() || (voted_for_other && !pre_vote) {
             return;
         }
         if !pre_vote {
-            // If it was about to start an election itself, it gives that up.
-            self.become_follower(None);
-            self.reset_election_timer();
+            // If it was about to campaign itself, it gives that up.
+            self.follow(None);
             self.voted_for = Some(from);
         }
-        self.send(from, Body::Vote);
+        self.send(from, Body::Vote { pre_vote });
     }
 
-    /// Counts a vote. If a pre-vote is won, the election begins, in a new term. There, older votes do not count.
-    pub(crate) fn on_vote(&mut self, from: ReplicaID) {
+    /// Counts a vote or a pre-vote, if that is what this replica asks for.
+    pub(crate) fn on_vote(&mut self, from: ReplicaID, is_pre_vote: bool) {
         let Role::Candidate { pre_vote, votes } = &mut self.role else { return };
-        votes.insert(from);
-        let is_won = self.log.membership().reached_by_majority(|id| votes.contains(&id));
+        if *pre_vote == is_pre_vote {
+            votes.insert(from);
+        }
+        let is_won = self.log.membership().reached_by_quorum(|id| votes.contains(&id));
         if is_won && *pre_vote {
-            // No leader has asked for this election.
-            self.become_candidate(false);
+            self.start_election(self.suspects());
         } else if is_won {
             self.become_leader();
         }

@@ -4,14 +4,15 @@
 //!
 //! A *state machine* is a value that changes only by *transitions*. Several *replicas* of it, on
 //! different machines, stay equal if they all apply the same transitions in the same order. So the
-//! replicas have to agree on one list of transitions, the *log*, although machines crash and messages
-//! get lost.
+//! replicas have to agree on one list of transitions, the *log*, although machines crash and
+//! messages get lost.
 //!
-//! Raft divides time into *terms*. In each term at most one replica is elected *leader*, by a majority
-//! of the voters. The leader appends transitions to its log and sends them to the others. When a majority
-//! has saved them, they are *committed*: they cannot be lost any more. A later leader needs the votes of
-//! a majority too. At least one of those voters has saved the transitions, and it does not vote for a
-//! candidate that lacks them. Committed transitions are *applied* to the state machine.
+//! Raft divides time into *terms*. In each term at most one replica is elected *leader*, by a
+//! *quorum*: a majority of the voters. The leader appends transitions to its log and sends them to
+//! the others. When they are durable on a quorum, they are *committed*: they cannot be lost any
+//! more. A later leader needs the votes of a quorum too. At least one of those voters has the
+//! transitions, and it does not vote for a candidate that lacks them. Committed transitions are
+//! *applied* to the state machine.
 //!
 //! References like (§5.4.2) are to the [Raft paper](https://raft.github.io/raft.pdf), those like
 //! (thesis §6.4) to Diego Ongaro's [thesis](https://github.com/ongardie/dissertation).
@@ -27,33 +28,28 @@
 //!
 #![doc = concat!("```no_run\n", include_str!("../examples/counter.rs"), "```")]
 //!
-//! In the example `sum` of `little_raft_disk`, three processes share a state over TCP, with the log on disk.
+//! The package `little_raft_cluster` has all of that but the data, ready to import: clusters over
+//! channels and over TCP, a handle that waits for outcomes, and a cluster for tests.
 //!
-//! The library logs what goes wrong with the crate [`log`](https://docs.rs/log). To see that, your program
-//! needs a logger, such as `env_logger`.
+//! The library logs what goes wrong with the crate [`log`](https://docs.rs/log). To see that, your
+//! program needs a logger, such as `env_logger`.
 //!
 //! If you have an event loop of your own, use [`Raft`] instead of [`Replica`]: the protocol without
 //! any threads, clocks or files.
 //!
 //! # Adding and removing replicas
 //!
-//! 1. Start the new replica with [`Replica::joining`].
-//! 2. At the leader, return a [`Request::ChangeMembers`] from [`Cluster::get_pending_requests`]. It names all
-//!    members that the cluster is to have, with the new one among the learners.
-//! 3. The leader's [`Status`] shows how far the new replica is: `matched` among its peers. When that reaches
+//! 1. Start a new replica with [`Replica::joining`].
+//! 2. At the leader, return a [`Request::ChangeMembers`] from [`Cluster::get_pending_requests`]. It
+//!    names all members that the cluster is to have, with the new one among the learners.
+//!    [`Cluster::register_request_result`] says whether the change has begun, or why not.
+//! 3. The change is complete when the [`Status`] shows these members, and `is_changing` is false.
+//! 4. The leader's status shows the [`Progress`] of the learner. When `matched` has reached
 //!    `commit`, make it a voter with another request.
 //!
-//! To remove a replica:
-//!
-//! 1. Make a request that names only the others.
-//! 2. Wait until the status shows the new `voters`, and `outgoing` (the former voters) is empty. The change may not be
-//!    committed yet.
-//! 3. Propose any transition. When one of the others has applied it, the change is committed: stop the replica.
-//!
-//! Never use the id of a replica again whose data was lost, not even after its removal.
-//!
-//! The leader refuses to change the members during another change. So if the status does not show the change,
-//! ask again.
+//! To remove a replica, make a request that names only the others, and stop the replica when the
+//! change is complete. Never use the id of a replica again whose data was lost, not even after its
+//! removal.
 //!
 //! # How to read the code
 //!
@@ -72,7 +68,7 @@
 //!
 //! # Features
 //!
-//! `serde`: messages, and what a storage saves, implement `Serialize` and `Deserialize`.
+//! `serde`: messages, and what a storage persists, implement `Serialize` and `Deserialize`.
 
 mod election;
 mod log;
@@ -86,5 +82,4 @@ pub mod replica;
 pub mod state_machine;
 pub mod storage;
 
-#[doc(inline)]
 pub use {self::log::*, cluster::*, message::*, raft::*, replica::*, state_machine::*, storage::*};

@@ -1,35 +1,35 @@
 //! The log of one replica.
 //!
 //! ```text
-//!            base         snapshot         saved         last
-//!             |              |               |             |
-//!   removed   | kept for slow | in no snapshot | not durable |
+//!            base          snapshot         durable         last
+//!             |               |                |             |
+//!  compacted  | kept for slow | in no snapshot | not durable |
 //!             | followers     | yet            | yet         |
 //! ```
 
-use crate::message::*;
-use std::{collections::*, sync::Arc};
+use crate::{Entry, Index, LogId, Membership, Snapshot};
+use std::{collections::BTreeMap, collections::VecDeque, sync::Arc};
 
 /// The entries that a replica holds, and the latest snapshot of its state machine.
 #[derive(Clone, Debug)]
 pub struct Log<T, D> {
-    /// The last entry that was removed from the beginning of the log.
+    /// The last entry that was compacted, that is, removed from the beginning of the log.
     pub base: LogId,
     /// The entries after the base.
     entries: VecDeque<Entry<T>>,
-    /// The configurations of the cluster, each with the index from which it is in force.
+    /// The membership at the base and all later ones, each by the index from which it is in force.
     memberships: BTreeMap<Index, Arc<Membership>>,
     /// The latest snapshot. Its last entry is the base or an entry after it.
     pub snapshot: Option<Snapshot<D>>,
-    /// The log is durable up to here. While a snapshot from the leader is not saved yet, this is 0.
-    pub saved: Index,
+    /// The log is durable up to here. This is 0 while a snapshot from the leader is not durable.
+    pub durable: Index,
 }
 
 impl<T: Clone, D> Log<T, D> {
     /// A log without entries.
     pub fn new(base: LogId, membership: Arc<Membership>, snapshot: Option<Snapshot<D>>) -> Self {
         let memberships = BTreeMap::from([(base.index, membership)]);
-        Log { base, entries: VecDeque::new(), memberships, snapshot, saved: 0 }
+        Log { base, entries: VecDeque::new(), memberships, snapshot, durable: 0 }
     }
 
     /// The last entry, or the base if there is no entry.
@@ -38,7 +38,7 @@ impl<T: Clone, D> Log<T, D> {
         LogId { term, index: self.base.index + self.entries.len() }
     }
 
-    /// The entry at an index. Nothing if it was removed, or does not exist yet.
+    /// The entry at an index. `None` if it was compacted, or does not exist yet.
     pub fn entry(&self, index: Index) -> Option<&Entry<T>> {
         self.entries.get(index.checked_sub(self.base.index + 1)?)
     }
@@ -51,13 +51,14 @@ impl<T: Clone, D> Log<T, D> {
     }
 
     /// Whether the log has this entry, and therefore everything before it as well (§5.3).
-    pub fn holds(&self, id: LogId) -> bool {
+    pub fn contains(&self, id: LogId) -> bool {
         self.id(id.index) == Some(id)
     }
 
-    /// Whether the log holds this entry, or may have removed it. No entry has a later term than one after it.
-    pub fn agrees(&self, id: LogId) -> bool {
-        self.holds(id) || (id.index < self.base.index && id.term <= self.base.term)
+    /// Whether the log has this entry, or may have compacted it. No compacted entry has a later
+    /// term than the base.
+    pub fn contains_or_compacted(&self, id: LogId) -> bool {
+        self.contains(id) || (id.index < self.base.index && id.term <= self.base.term)
     }
 
     /// Adds an entry at the end.
@@ -73,14 +74,14 @@ impl<T: Clone, D> Log<T, D> {
         self.entries.truncate(first - self.base.index - 1);
         // Keeps those before `first`.
         self.memberships.split_off(&first);
-        self.saved = self.saved.min(first - 1);
+        self.durable = self.durable.min(first - 1);
     }
 
-    /// The entries from an index on, until they hold at least `limit` transitions.
-    pub fn entries_from(&self, first: Index, limit: usize) -> Vec<Entry<T>> {
+    /// The entries from an index on, until they hold at least `max_batch` transitions.
+    pub fn entries_from(&self, first: Index, max_batch: usize) -> Vec<Entry<T>> {
         let mut entries = Vec::new();
         let mut transitions = 0;
-        while transitions < limit
+        while transitions < max_batch
             && let Some(entry) = self.entry(first + entries.len())
         {
             transitions += entry.transitions.len();
@@ -89,20 +90,24 @@ impl<T: Clone, D> Log<T, D> {
         entries
     }
 
-    /// The configuration in force: the latest one in the log, committed or not (§6).
+    /// The membership in force: the latest one in the log, committed or not (§6).
     pub fn membership(&self) -> &Arc<Membership> {
         self.memberships.values().next_back().expect("that of the base is never removed")
     }
 
-    /// The configuration that was in force at an index, which must not be before the base.
+    /// The membership that was in force at an index, which must not be before the base.
     pub fn membership_at(&self, index: Index) -> &Arc<Membership> {
-        self.memberships_from(index).next().expect("there is always a configuration")
+        &self.memberships[&self.membership_index(index)]
     }
 
-    /// The configuration that was in force at an index, and all later ones.
+    /// The index of the entry that has set the membership which was in force at an index.
+    pub fn membership_index(&self, index: Index) -> Index {
+        self.memberships.range(..=index).next_back().map_or(self.base.index, |(first, _)| *first)
+    }
+
+    /// The membership that was in force at an index, and all later ones.
     pub fn memberships_from(&self, index: Index) -> impl Iterator<Item = &Arc<Membership>> {
-        let first = self.memberships.range(..=index).next_back().map_or(0, |(first, _)| *first);
-        self.memberships.range(first..).map(|(_, membership)| membership)
+        self.memberships.range(self.membership_index(index)..).map(|(_, membership)| membership)
     }
 
     /// The last entry in the snapshot.
@@ -110,12 +115,12 @@ impl<T: Clone, D> Log<T, D> {
         self.snapshot.as_ref().map_or(LogId::default(), Snapshot::last)
     }
 
-    /// Takes over a new snapshot, and removes the entries up to the previous one. Followers that are
+    /// Takes over a new snapshot, and compacts the log up to the previous one. Followers that are
     /// a little slow still find the entries between the two.
     pub fn compact(&mut self, snapshot: Snapshot<D>) {
         let previous = self.snapshot_last();
-        // Old configurations stay. They are few.
         self.entries.drain(..previous.index - self.base.index);
+        self.memberships = self.memberships.split_off(&self.membership_index(previous.index));
         self.base = previous;
         self.snapshot = Some(snapshot);
     }

@@ -1,86 +1,85 @@
-//! How the members of the cluster change (§6).
+//! How the membership changes (§6), and how a leadership transfer begins (thesis §3.10).
 
-use crate::{message::*, raft::*};
+use crate::{Progress, Raft, RejectionReason::*, Role, message::*};
 use std::{collections::BTreeSet, sync::Arc};
 
 impl<T: Clone, D: Clone> Raft<T, D> {
-    /// Fulfils a request, or refuses it with a warning.
-    pub fn request(&mut self, request: Request) {
-        let current = self.log.membership();
-        // No change is in progress. A new leader's first entry repeats the configuration, so the leader also
-        // waits until that entry is committed. Until then, the outcome of earlier changes is unknown (§5.4.2).
-        let is_committed = self.log.memberships_from(self.commit).count() == 1;
-        let is_settled = is_committed && current.outgoing.is_empty();
-        let Role::Leader { peers, next_leader } = &mut self.role else {
-            return log::warn!("refused {request:?}: this replica does not lead");
-        };
-        match request.clone() {
-            Request::TransferLeadership(to) if to != self.id && current.voters.contains(&to) => {
-                *next_leader = Some(to);
-                // A leader needs no election timer, so this one now says when to give up.
-                self.reset_election_timer();
-                // The next leader takes over when it answers that it has the whole log. So send heartbeats now.
+    /// Begins what a request asks for.
+    ///
+    /// # Errors
+    /// Why the request is rejected. Then nothing has changed.
+    pub fn request(&mut self, request: Request) -> Result<(), RejectionReason> {
+        let is_changing = self.status().is_changing;
+        let current = &self.log.membership().voters;
+        let Role::Leader { transferee, .. } = &mut self.role else { return Err(NotLeader) };
+        match request {
+            _ if transferee.is_some() => return Err(TransferInProgress),
+            Request::TransferLeadership(to) if to != self.id && current.contains(&to) => {
+                *transferee = Some(to);
+                self.transfer_until = self.now.saturating_add(*self.election_timeout.end());
+                // The transferee takes over when a response shows that it has the whole log.
                 self.heartbeat_at = self.now;
             }
-            Request::ChangeMembers { voters, learners } if is_settled && next_leader.is_none() => {
-                let mut next = Membership { voters, learners, ..Membership::default() };
-                // Without a majority the cluster could commit nothing any more, not even a way back.
-                let recently = self.now.saturating_sub(*self.election_timeout.end());
-                // A peer is ready if it has an entry of this leader, lacks at most `limit` entries, and still answers.
-                let needed = self.term_start.max(self.commit.saturating_sub(self.limit));
-                let is_ready = |peer: &Peer| peer.matched >= needed && peer.followed_at >= recently;
-                // This leader is ready, and a replica that it does not know is not.
-                let can_vote = |id| peers.get(&id).map_or(id == self.id, is_ready);
-                if next.reached_by_majority(can_vote) {
-                    next.outgoing = current.voters.clone();
-                    return self.append_members(next);
+            Request::TransferLeadership(_) => return Err(InvalidTransferee),
+            _ if is_changing => return Err(ChangeInProgress),
+            Request::ChangeMembers { voters, learners } => {
+                let next = Membership { voters, learners, outgoing: BTreeSet::new() };
+                if !next.reached_by_quorum(|id| self.is_caught_up(id)) {
+                    return Err(NoQuorum);
                 }
-                log::warn!("refused {request:?}: too few of the new voters have caught up");
+                let joint = Membership { outgoing: current.clone(), ..next };
+                self.append_membership(joint, Arc::default());
             }
-            _ => log::warn!("refused {request:?}: a change is in progress, or no such voter"),
         }
+        Ok(())
     }
 
-    /// Completes a change that is committed, even if an earlier leader began it.
+    /// Whether the entry that has set the latest membership is committed.
+    pub(crate) fn membership_is_committed(&self) -> bool {
+        self.log.membership_index(self.log.last().index) <= self.commit
+    }
+
+    /// At the leader: whether a member has an entry of this term, lacks at most `max_inflight`
+    /// committed entries, and has responded within an election timeout.
+    pub fn is_caught_up(&self, id: ReplicaID) -> bool {
+        let Role::Leader { peers, .. } = &self.role else { return false };
+        let Some(peer) = peers.get(&id) else { return id == self.id };
+        let needed = self.term_start.max(self.commit.saturating_sub(self.max_inflight));
+        peer.matched >= needed && self.now - peer.acked_at <= *self.election_timeout.end()
+    }
+
+    /// Completes a change whose joint membership is committed, even if an earlier leader began it.
     pub(crate) fn complete_membership_change(&mut self) {
-        // No configuration follows the one that is committed.
-        let is_committed = self.log.memberships_from(self.commit).count() == 1;
         let current = self.log.membership();
-        if is_committed && !current.outgoing.is_empty() {
+        if self.membership_is_committed() && !current.outgoing.is_empty() {
             let next = Membership { outgoing: BTreeSet::new(), ..Membership::clone(current) };
-            self.append_members(next);
-        } else if is_committed && !current.voters.contains(&self.id) {
-            // This leader has been removed. The heartbeats of this turn tell the others that this is committed.
-            self.become_follower(None);
+            self.append_membership(next, Arc::default());
+        } else if self.membership_is_committed() && !current.voters.contains(&self.id) {
+            // This leader was removed. Its last heartbeats tell the others that this is committed.
+            self.follow(None);
         }
         self.update_peers();
     }
 
-    fn append_members(&mut self, next: Membership) {
-        // First forgets the replicas that have left. Otherwise one that comes back now would keep its old
-        // `matched`, although it may have lost its data.
+    /// Appends an entry that sets the membership.
+    pub(crate) fn append_membership(&mut self, next: Membership, transitions: Arc<Vec<T>>) {
+        // First forgets the replicas that have left. Otherwise one that comes back now would keep
+        // its old `matched`, although it may have lost its data.
         self.update_peers();
-        let membership = Some(Arc::new(next));
-        self.log.append(Entry { term: self.term, transitions: Arc::default(), membership });
+        self.log.append(Entry { term: self.term, transitions, membership: Some(Arc::new(next)) });
         self.update_peers();
     }
 
-    /// Makes sure that there is a [`Peer`] for each other member, and for no other replica.
-    pub(crate) fn update_peers(&mut self) {
-        // The latest configuration may never be committed, so the ones before it still count.
+    /// Makes sure that there is a [`Progress`] for each other member, and for no other replica.
+    fn update_peers(&mut self) {
+        // The latest membership may never be committed, so the ones before it still count.
         let memberships = self.log.memberships_from(self.commit);
-        let mut members: BTreeSet<_> = memberships.flat_map(|one| one.members()).collect();
-        members.remove(&self.id);
+        let members: BTreeSet<_> = memberships.flat_map(|one| one.members()).collect();
         let Role::Leader { peers, .. } = &mut self.role else { return };
         peers.retain(|id, _| members.contains(id));
-        for id in members {
-            // `followed_at` begins with now, so that a new peer has time to answer. `confirmed_at` takes that for
-            // an answer, which could confirm a read from before now. But such a read waits for real answers as well:
-            // * A new leader answers no read before a majority has saved its first entry.
-            // * During a change, a read needs a majority of the former voters too.
-            // * After a change, a majority of the new voters has really answered.
-            let new = Peer { next: self.term_start, followed_at: self.now, ..Peer::default() };
-            peers.entry(id).or_insert(new);
+        let new = Progress { next: self.term_start, active_at: self.now, ..Progress::default() };
+        for id in members.into_iter().filter(|id| *id != self.id) {
+            peers.entry(id).or_insert(new.clone());
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The blocking loop around the protocol. Threads, mutexes, clocks and channels are only here.
 
 use crate::state_machine::{TransitionAbandonedReason::*, TransitionState::*};
-use crate::{cluster::*, log::Log, message::*, raft::*, state_machine::*, storage::*};
+use crate::{Cluster, Log, LogId, Raft, ReadIndex, Role, Storage, state_machine::*};
 use crossbeam_channel::{Receiver, Select, TryRecvError, bounded, never};
 use std::{collections::*, io, mem::take, ops::*, sync::*, time::*};
 
@@ -13,7 +13,7 @@ pub use crate::message::ReplicaID;
 /// ```no_run
 /// # use little_raft::*;
 /// # use std::{sync::{Arc, Mutex}, thread, time::Duration};
-/// # fn example<S, T, C>(cluster: C, state_machine: S, no_op: T, storage: impl Storage<T> + 'static)
+/// # fn example<S, T, C>(cluster: C, state_machine: S, noop: T, storage: impl Storage<T> + 'static)
 /// # where
 /// #     S: StateMachine<T> + Send + 'static,
 /// #     T: StateMachineTransition<TransitionID: Send> + Send + Sync + 'static,
@@ -25,7 +25,7 @@ pub use crate::message::ReplicaID;
 /// let election = (Duration::from_millis(500), Duration::from_millis(1000));
 /// // This is replica 1, and the others are 2 and 3.
 /// let mut replica =
-///     Replica::new(1, vec![2, 3], cluster, state_machine, no_op, heartbeat, election)
+///     Replica::new(1, vec![2, 3], cluster, state_machine, noop, heartbeat, election)
 ///         .with_storage(storage)
 ///         .with_snapshots(10_000);
 ///
@@ -50,13 +50,11 @@ pub struct Replica<S, T: StateMachineTransition, C, D = Vec<u8>> {
     /// The transitions that were proposed here and are not decided yet, by entry.
     proposals: BTreeMap<LogId, Arc<Vec<T>>>,
     /// The reads that were asked for here and have not ended yet.
-    reads: BTreeMap<Read, Vec<T::TransitionID>>,
+    reads: BTreeMap<ReadIndex, Vec<T::TransitionID>>,
     /// How many transitions have been applied since the last snapshot.
     since_snapshot: usize,
     /// How many transitions of the next entry have been applied already.
     applied_in_entry: usize,
-    /// The leader that was last reported to the cluster.
-    leader: Option<ReplicaID>,
 }
 
 impl<S: StateMachine<T, D>, T: StateMachineTransition, C: Cluster<T, D>, D: Clone>
@@ -67,17 +65,16 @@ impl<S: StateMachine<T, D>, T: StateMachineTransition, C: Cluster<T, D>, D: Clon
     /// * `id` identifies this replica in the cluster.
     /// * `peer_ids` are all other replicas of a new cluster. Later the members are known from the
     ///   storage. A replica for a cluster that exists already needs [`joining`](Self::joining).
-    /// * `noop_transition` is applied whenever a new leader is elected. It must not change anything.
-    /// * `heartbeat_timeout` is the time between two heartbeats of the leader. It must be longer than
-    ///   a message takes.
-    /// * `election_timeout_range` is the least and the greatest time without a leader after which a
-    ///   replica starts an election. Several heartbeat timeouts are a good choice.
+    /// * `noop_transition` is applied whenever a leader is elected. It must not change anything.
+    /// * `heartbeat_timeout` is the time between two heartbeats of the leader. It must be longer
+    ///   than a message takes.
+    /// * The last argument is the range of the election timeout: the least and the greatest time
+    ///   without a leader before a replica campaigns. Several heartbeat timeouts are a good choice.
     pub fn new(
         id: ReplicaID, peer_ids: Vec<ReplicaID>, cluster: Arc<Mutex<C>>,
         state_machine: Arc<Mutex<S>>, noop_transition: T, heartbeat_timeout: Duration,
-        election_timeout_range: (Duration, Duration),
+        (least, greatest): (Duration, Duration),
     ) -> Self {
-        let (least, greatest) = election_timeout_range;
         let voters = peer_ids.into_iter().chain([id]).collect();
         let range = least..=greatest;
         Replica {
@@ -91,34 +88,33 @@ impl<S: StateMachine<T, D>, T: StateMachineTransition, C: Cluster<T, D>, D: Clon
             reads: BTreeMap::new(),
             since_snapshot: 0,
             applied_in_entry: 0,
-            leader: None,
         }
     }
 
-    /// Saves everything that this replica must remember after a crash. Without a storage, a replica
-    /// that has stopped must not be started again under the same id.
+    /// Persists everything that this replica must remember after a crash. Without a storage, a
+    /// replica that has stopped must not be started again under the same id.
     pub fn with_storage(mut self, storage: impl Storage<T, D> + 'static) -> Self {
         self.storage = Some(Box::new(storage));
         self
     }
 
-    /// Takes a snapshot after every `snapshot_delta` transitions, and removes the entries before the
-    /// previous snapshot from the log. With 0, or without this call, it takes none, and the log grows
-    /// without end. The state machine must implement [`StateMachine::create_snapshot`] and
+    /// Takes a snapshot after every `snapshot_delta` transitions, and compacts the log up to the
+    /// previous snapshot. With 0, or without this call, it takes none, and the log grows without
+    /// end. The state machine must implement [`StateMachine::create_snapshot`] and
     /// [`StateMachine::set_snapshot`].
     ///
-    /// A replica that needs a snapshot must receive it before the leader has taken two more. Otherwise it
-    /// never catches up, so do not choose a small number if the state is large.
+    /// A replica that needs a snapshot must receive it before the leader has taken two more.
+    /// Otherwise it never catches up, so do not choose a small number if the state is large.
     pub fn with_snapshots(mut self, snapshot_delta: usize) -> Self {
         self.snapshot_delta = if snapshot_delta == 0 { usize::MAX } else { snapshot_delta };
         self
     }
 
     /// This replica is new in a cluster that exists already. It waits until the leader adds it; see
-    /// [`Request::ChangeMembers`]. Later starts may also call this.
+    /// [`Request::ChangeMembers`](crate::Request::ChangeMembers). Later starts may also call this.
     ///
-    /// Never forget this call. The replica would begin a cluster of its own, and if it is added to the
-    /// other one then, their logs can mix, and data is lost.
+    /// Never forget this call. The replica would begin a cluster of its own, and if it is added to
+    /// the other one then, their logs can mix, and data is lost.
     pub fn joining(mut self) -> Self {
         // Without members there are no elections.
         self.raft.log = Log::new(LogId::default(), Arc::default(), None);
@@ -127,9 +123,9 @@ impl<S: StateMachine<T, D>, T: StateMachineTransition, C: Cluster<T, D>, D: Clon
 
     /// Runs the replica in this thread until [`Cluster::halt`] returns true. Call it once.
     ///
-    /// Send a notification to `recv_msg` when the cluster has messages or requests, and to
-    /// `recv_transition` when the state machine has transitions or reads. One notification is enough
-    /// for any number of them, so use channels of capacity one and `try_send`.
+    /// Send a notification to `recv_msg` when the cluster has messages, hints or requests, and to
+    /// `recv_transition` when the state machine has transitions or reads. One notification is
+    /// enough for any number of them, so use channels of capacity one and `try_send`.
     ///
     /// # Errors
     /// * The timeouts make no sense.
@@ -139,53 +135,57 @@ impl<S: StateMachine<T, D>, T: StateMachineTransition, C: Cluster<T, D>, D: Clon
     pub fn start(
         &mut self, mut recv_msg: Receiver<()>, mut recv_transition: Receiver<()>,
     ) -> io::Result<()> {
-        let heartbeat = self.raft.heartbeat_timeout;
-        let election = &self.raft.election_timeout;
-        if heartbeat.is_zero() || heartbeat >= *election.start() || election.is_empty() {
-            return Err(io::Error::other("the timeouts must be: 0 < heartbeat < election"));
-        }
         self.load()?;
         // Ticks wake the loop below, and tell `apply` when to pause.
+        let heartbeat = self.raft.heartbeat_timeout;
         let (send_tick, mut tick) = bounded(1);
         let timer = timer::Timer::new();
         let interval = chrono::Duration::from_std(heartbeat / 4).map_err(io::Error::other)?;
         let _ticking = timer.schedule_repeating(interval, move || _ = send_tick.try_send(()));
-        let mut status_at = Duration::ZERO;
         while !lock(&self.cluster)?.halt() {
             let mut select = Select::new();
             for channel in [&recv_msg, &recv_transition, &tick] {
                 select.recv(channel);
             }
-            // If the clock of the machine is set back, the ticks pause for a while. This timeout still wakes the loop.
-            let _ = select.ready_timeout(heartbeat);
+            let timeout = self.raft.deadline().saturating_sub(self.began.elapsed());
+            let _ = select.ready_timeout(timeout.min(heartbeat));
+            let woken_at = Instant::now();
+            let earlier_leader = self.raft.leader;
             if take_notifications(&mut recv_msg) {
-                self.receive()?;
+                self.receive(&mut *lock(&self.cluster.clone())?);
             }
             if take_notifications(&mut recv_transition) {
-                self.propose()?;
+                self.propose(&mut *lock(&self.state_machine.clone())?);
             }
-            if self.raft.now >= status_at {
-                status_at = self.raft.now + heartbeat / 4;
-                lock(&self.cluster)?.register_status(self.raft.status());
+            self.handle_ready()?;
+            if self.raft.leader != earlier_leader {
+                lock(&self.cluster)?.register_leader(self.raft.leader);
             }
-            self.end_turn(&mut tick)?;
+            self.update_state_machine(&mut *lock(&self.state_machine.clone())?, &mut tick);
+            lock(&self.cluster)?.register_status(self.raft.status());
+            if woken_at.elapsed() > heartbeat {
+                log::warn!("a slow method or mutex delayed heartbeats by {:?}", woken_at.elapsed());
+            }
         }
         Ok(())
     }
 
-    /// Continues from what the storage and the state machine hold.
+    /// Checks the settings, and continues from what the storage and the state machine hold.
     fn load(&mut self) -> io::Result<()> {
-        if self.raft.now > Duration::ZERO {
+        let Raft { heartbeat_timeout: heartbeat, election_timeout: election, .. } = &self.raft;
+        if heartbeat.is_zero() || heartbeat >= election.start() || election.is_empty() {
+            return Err(io::Error::other("the timeouts must be: 0 < heartbeat < election"));
+        } else if self.raft.now > Duration::ZERO {
             return Err(io::Error::other("a replica can be started only once"));
         }
         self.raft.now = self.began.elapsed();
-        let saved = self.storage.as_mut().map_or(Ok(None), |storage| storage.load())?;
+        let stored = self.storage.as_mut().map_or(Ok(None), |storage| storage.load())?;
         let mut state_machine = lock(&self.state_machine)?;
-        self.raft.load(saved, state_machine.get_applied_index())?;
+        self.raft.load(stored, state_machine.get_applied_index())?;
         let membership = self.raft.log.membership().clone();
         let is_new_cluster = self.raft.log.last().index == 0 && !membership.voters.is_empty();
         if is_new_cluster && let Some(mut snapshot) = state_machine.get_snapshot() {
-            // The initial state counts as an entry of term 0. At index 0, it would never be loaded or sent.
+            // The initial state counts as an entry of term 0. At index 0, it would never be sent.
             snapshot.last_included_term = 0;
             snapshot.last_included_index = snapshot.last_included_index.max(1);
             self.raft.install(snapshot, membership);
@@ -193,79 +193,63 @@ impl<S: StateMachine<T, D>, T: StateMachineTransition, C: Cluster<T, D>, D: Clon
         Ok(())
     }
 
-    /// Takes in messages and requests.
-    fn receive(&mut self) -> io::Result<()> {
-        let mut cluster = lock(&self.cluster)?;
+    /// Takes in messages, hints and requests.
+    fn receive(&mut self, cluster: &mut C) {
         for message in cluster.receive_messages() {
             self.raft.step(self.began.elapsed(), message);
         }
-        for request in cluster.get_pending_requests() {
-            self.raft.request(request);
+        for hint in cluster.get_pending_hints() {
+            self.raft.hint(self.began.elapsed(), hint);
         }
-        Ok(())
+        for request in cluster.get_pending_requests() {
+            cluster.register_request_result(self.raft.request(request));
+        }
     }
 
     /// Takes in transitions and reads.
-    fn propose(&mut self) -> io::Result<()> {
-        let mut state_machine = lock(&self.state_machine)?;
+    fn propose(&mut self, state_machine: &mut S) {
         let mut transitions = state_machine.get_pending_transitions().into_iter();
         while transitions.len() > 0 {
-            let batch: Arc<Vec<T>> = Arc::new(transitions.by_ref().take(self.raft.limit).collect());
+            let batch = Arc::new(Vec::from_iter(transitions.by_ref().take(self.raft.max_batch)));
             if let Some(id) = self.raft.propose(batch.clone()) {
-                Self::register(&mut state_machine, &batch, Queued);
+                Self::register(state_machine, &batch, Queued);
                 self.proposals.insert(id, batch);
             } else {
-                Self::register(&mut state_machine, &batch, Abandoned(NotLeader));
+                Self::register(state_machine, &batch, Abandoned(NotLeader));
             }
         }
-        let reads = state_machine.get_pending_reads();
-        if !reads.is_empty() {
-            self.reads.entry(self.raft.read()).or_default().extend(reads);
+        for id in state_machine.get_pending_reads() {
+            self.reads.entry(self.raft.read_index()).or_default().push(id);
         }
-        Ok(())
     }
 
-    /// Does what the protocol asks for: sends, saves, sends what had to wait for that, and applies.
-    fn end_turn(&mut self, tick: &mut Receiver<()>) -> io::Result<()> {
-        let outputs = self.raft.outputs(self.began.elapsed());
-        self.send(outputs.before_save)?;
-        if let Some(change) = outputs.change
-            && let Some(storage) = &mut self.storage
-        {
-            timed("Storage::save", self.raft.heartbeat_timeout, || storage.save(change))?;
+    /// Does what the protocol asks for: sends, persists, and sends what had to wait for that.
+    fn handle_ready(&mut self) -> io::Result<()> {
+        let ready = self.raft.ready(self.began.elapsed());
+        for message in ready.before_persist {
+            lock(&self.cluster)?.send_message(message.to_id, message);
         }
-        self.raft.saved();
-        self.send(outputs.after_save)?;
-        self.update_state_machine(tick)
-    }
-
-    /// Sends messages, and tells the user's side of a new leader.
-    fn send(&mut self, messages: Outbox<T, D>) -> io::Result<()> {
-        let mut cluster = lock(&self.cluster)?;
-        for (to, message) in messages {
-            cluster.send_message(to, message);
+        if let Some((storage, update)) = self.storage.as_mut().zip(ready.update) {
+            storage.persist(update)?;
         }
-        if self.leader != self.raft.leader {
-            self.leader = self.raft.leader;
-            cluster.register_leader(self.leader);
+        self.raft.persisted();
+        for message in ready.after_persist {
+            lock(&self.cluster)?.send_message(message.to_id, message);
         }
         Ok(())
     }
 
     /// Brings the state machine up to date, answers its reads, and takes its snapshots.
-    fn update_state_machine(&mut self, tick: &mut Receiver<()>) -> io::Result<()> {
-        let state_machine = self.state_machine.clone();
-        let mut state_machine = lock(&state_machine)?;
-        let heartbeat = self.raft.heartbeat_timeout;
+    fn update_state_machine(&mut self, state_machine: &mut S, tick: &mut Receiver<()>) {
         if let Some(snapshot) = self.raft.take_restore() {
             self.applied_in_entry = 0;
-            self.abandon(..=snapshot.last(), Abandoned(OutcomeUnknown), &mut state_machine);
-            timed("StateMachine::set_snapshot", heartbeat, || state_machine.set_snapshot(snapshot));
+            self.abandon(..=snapshot.last(), Abandoned(OutcomeUnknown), state_machine);
+            state_machine.set_snapshot(snapshot);
         }
-        timed("applying committed entries", heartbeat, || self.apply(&mut state_machine, tick));
+        self.apply(state_machine, tick);
         if self.raft.next_to_apply().is_none() && matches!(self.raft.role, Role::Candidate { .. }) {
             // Only a leader can decide what becomes of the other proposals, and there is none.
-            self.abandon(.., Abandoned(OutcomeUnknown), &mut state_machine);
+            self.abandon(.., Abandoned(OutcomeUnknown), state_machine);
         }
         // Reads become ready in their order, so stop at the first one that must wait.
         while let Some(reads) = self.reads.first_entry()
@@ -278,11 +262,10 @@ impl<S: StateMachine<T, D>, T: StateMachineTransition, C: Cluster<T, D>, D: Clon
         if let Some(snapshot) = state_machine.get_finished_snapshot() {
             self.raft.compact(snapshot);
         }
-        Ok(())
     }
 
-    /// Applies committed entries, but pauses at the next tick, even in the middle of an entry. So heartbeats
-    /// can leave.
+    /// Applies committed entries, but pauses at the next tick, even in the middle of an entry. So
+    /// heartbeats can leave.
     fn apply(&mut self, state_machine: &mut S, tick: &mut Receiver<()>) {
         take_notifications(tick);
         while let Some(entry) = self.raft.next_to_apply() {
@@ -299,24 +282,20 @@ impl<S: StateMachine<T, D>, T: StateMachineTransition, C: Cluster<T, D>, D: Clon
             let last = self.raft.entry_applied();
             state_machine.register_applied_index(last.index, last.term);
             self.proposals.remove(&last);
-            // Ids are ordered by term, then by index, and they only grow along a log. So a proposal with a smaller id
-            // can never be applied any more: another leader has replaced it.
+            // Ids are ordered by term, then by index, and they only grow along a log. So a proposal
+            // with a smaller id can never be applied any more: another leader has replaced it.
             self.abandon(..last, Abandoned(ConflictWithLeader), state_machine);
             // A snapshot must not contain half an entry, so this is the place for it.
             if self.since_snapshot >= self.snapshot_delta {
                 self.since_snapshot = 0;
-                let heartbeat = self.raft.heartbeat_timeout;
-                let create = || state_machine.create_snapshot(last.index, last.term);
-                self.raft.compact(timed("StateMachine::create_snapshot", heartbeat, create));
+                self.raft.compact(state_machine.create_snapshot(last.index, last.term));
             }
         }
     }
 
     /// Gives up all proposals in this range.
     fn abandon(&mut self, range: impl RangeBounds<LogId>, state: TransitionState, machine: &mut S) {
-        let ended: Vec<LogId> = self.proposals.range(range).map(|(id, _)| *id).collect();
-        for id in ended {
-            let transitions = self.proposals.remove(&id).unwrap_or_default();
+        for (_, transitions) in self.proposals.extract_if(range, |_, _| true) {
             Self::register(machine, &transitions, state.clone());
         }
     }
@@ -341,18 +320,8 @@ fn take_notifications(channel: &mut Receiver<()>) -> bool {
     first.is_ok()
 }
 
-/// Calls a method of the user, and warns if heartbeats had to wait for it.
-fn timed<R>(method: &str, heartbeat_timeout: Duration, call: impl FnOnce() -> R) -> R {
-    let began = Instant::now();
-    let result = call();
-    if began.elapsed() > heartbeat_timeout {
-        log::warn!("{method} took {:?}, so heartbeats were late", began.elapsed());
-    }
-    result
-}
-
-/// Locks a mutex of the user. If a thread has panicked while it held the mutex, what it protects may
-/// be incomplete.
+/// Locks a mutex of the user. If a thread has panicked while it held the mutex, what it protects
+/// may be incomplete.
 fn lock<M>(mutex: &Mutex<M>) -> io::Result<MutexGuard<'_, M>> {
     mutex.lock().map_err(|_| io::Error::other("a thread panicked while it held a replica's mutex"))
 }

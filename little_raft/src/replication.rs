@@ -1,123 +1,114 @@
-//! How a leader replicates its log (§5.3), what it may commit (§5.4), and how it knows that it still
-//! leads.
+//! How a leader replicates its log (§5.3), what it may commit (§5.4), and how it knows that it
+//! still leads.
 
-use crate::{log::Log, message::*, raft::PeerState::*, raft::*, state_machine::ReadState};
+use crate::{Log, Progress, Raft, ReadIndex, ReadState, Role, message::*};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+/// How long a new commit index waits for new entries to carry it, before a heartbeat does. So a
+/// busy leader sends no more messages for it, and the followers of a quiet one apply at once.
+const COMMIT_DELAY: Duration = Duration::from_millis(1);
 
 impl<T: Clone, D: Clone> Raft<T, D> {
     /// Begins to lead, with an entry that says so.
     pub(crate) fn become_leader(&mut self) {
         log::info!("replica {} leads term {}", self.id, self.term);
         self.leader = Some(self.id);
-        self.role = Role::Leader { peers: BTreeMap::new(), next_leader: None };
+        self.role = Role::Leader { peers: BTreeMap::new(), transferee: None };
         self.term_start = self.log.last().index + 1;
-        self.update_peers();
-        // Only an entry of its own term lets a leader commit what earlier leaders left (§5.4.2). It repeats
-        // the configuration, because replicas that join later do not know the first one.
-        let membership = Some(self.log.membership().clone());
-        self.log.append(Entry { term: self.term, transitions: self.noop.clone(), membership });
+        // Only an entry of its own term lets a leader commit what earlier leaders left (§5.4.2). It
+        // repeats the membership, because replicas that join later do not know the first one.
+        self.append_membership(Membership::clone(self.log.membership()), self.noop.clone());
     }
 
     /// Proposes transitions, which become one entry. They are applied if, and only if, exactly this
-    /// entry is committed. Returns nothing if this replica does not lead, or will soon stop leading.
+    /// entry is committed. Returns `None` if this replica does not lead, or will soon step down.
     pub fn propose(&mut self, transitions: Arc<Vec<T>>) -> Option<LogId> {
-        let Role::Leader { next_leader: None, .. } = self.role else { return None };
+        let Role::Leader { transferee: None, .. } = self.role else { return None };
         let members = self.log.membership();
         if !members.voters.contains(&self.id) && !members.outgoing.contains(&self.id) {
             return None;
         }
         self.log.append(Entry { term: self.term, transitions, membership: None });
+        self.announce_commit_at = Duration::MAX;
         Some(self.log.last())
     }
 
-    /// Begins a linearizable read, which writes nothing to the log (thesis §6.4). Only messages with a later time can
-    /// confirm it, so read the clock again before you call [`outputs`](Self::outputs).
-    pub fn read(&mut self) -> Read {
-        // The read waits for answers to messages that are sent from now on. So send some in this turn.
+    /// Begins a linearizable read, which writes nothing to the log (ReadIndex, thesis §6.4). Only
+    /// messages with a later time can confirm it, so read the clock again before you call
+    /// [`ready`](Self::ready).
+    pub fn read_index(&mut self) -> ReadIndex {
+        // The read waits for responses to messages that are sent from now on. So send some.
         self.heartbeat_at = self.now;
-        Read { commit: self.commit, asked_at: self.now }
+        ReadIndex { commit: self.commit, asked_at: self.now }
     }
 
-    /// Whether a read can be answered from the state machine now. Nothing if it has to wait.
-    pub fn read_state(&self, read: Read) -> Option<ReadState> {
-        if self.leader != Some(self.id) {
-            return Some(ReadState::Abandoned);
-        }
-        // Until the first entry of its term is committed, a leader does not know what else is committed.
+    /// Whether a read can be answered from the state machine now. `None` if it has to wait.
+    pub fn read_state(&self, read: ReadIndex) -> Option<ReadState> {
+        let Role::Leader { .. } = self.role else { return Some(ReadState::Abandoned) };
+        // Until its first entry is committed, a leader does not know what else is committed.
         let is_current = self.applied >= read.commit.max(self.term_start);
         // Not `<=`: a message of the same time may have left before the read was asked for.
-        let is_ready = is_current && read.asked_at < self.confirmed_at();
-        is_ready.then_some(ReadState::Ready)
+        let is_confirmed = read.asked_at < self.quorum(self.now, |peer| peer.acked_at);
+        (is_current && is_confirmed).then_some(ReadState::Ready)
     }
 
-    /// The latest time at which a majority certainly followed this leader.
-    fn confirmed_at(&self) -> Duration {
-        let Role::Leader { peers, .. } = &self.role else { return Duration::ZERO };
+    /// At the leader: the greatest value that a quorum has reached, where `own` is the leader's.
+    fn quorum<V: Ord + Copy + Default>(&self, own: V, value: impl Fn(&Progress) -> V) -> V {
+        let Role::Leader { peers, .. } = &self.role else { return V::default() };
         // Only this replica is not among its peers.
-        let followed_at = |id| peers.get(&id).map_or(self.now, |peer| peer.followed_at);
-        self.log.membership().reached_by_majority(followed_at)
+        self.log.membership().reached_by_quorum(|id| peers.get(&id).map_or(own, &value))
     }
 
-    /// What a leader does at the end of each turn.
+    /// What a leader does at the end of each iteration.
     pub(crate) fn lead(&mut self) {
-        let Role::Leader { next_leader, .. } = &mut self.role else { return };
-        // For a leader, the election timer is the deadline of a handover.
-        if self.now - self.timer_started_at >= self.timer_length {
-            *next_leader = None;
-            self.reset_election_timer();
+        let Role::Leader { transferee, .. } = &mut self.role else { return };
+        transferee.take_if(|_| self.now >= self.transfer_until);
+        if self.now < self.deadline() {
+            return self.send_appends(false);
         }
-        let is_heartbeat = self.now >= self.heartbeat_at;
-        // A majority that does not answer may have elected another leader (thesis §6.2). Busy disks make
-        // answers late, so this waits for three election timeouts.
-        if is_heartbeat && (self.now - self.confirmed_at()) / 3 > *self.election_timeout.end() {
-            log::warn!("replica {} stops leading: a majority does not answer", self.id);
-            return self.become_follower(None);
+        // A quorum that is silent may have elected another leader (check-quorum, thesis §6.2). Busy
+        // disks make responses late, so this waits for three election timeouts.
+        let silence = self.now - self.quorum(self.now, |peer| peer.active_at);
+        if silence / 3 > *self.election_timeout.end() {
+            log::warn!("replica {} steps down: no quorum responds", self.id);
+            return self.follow(None);
         }
-        self.send_entries(is_heartbeat);
-        if is_heartbeat {
-            self.heartbeat_at = self.now.saturating_add(self.heartbeat_timeout);
-            self.complete_membership_change();
-        }
+        self.send_appends(true);
+        self.heartbeat_at = self.now.saturating_add(self.heartbeat_timeout);
+        self.announce_commit_at = Duration::MAX;
+        // If a newer term deposes this leader, it does not campaign at once.
+        self.election_at = self.now.saturating_add(*self.election_timeout.end());
+        self.complete_membership_change();
     }
 
-    /// Call this when [`Outputs::change`] is durable.
-    pub fn saved(&mut self) {
-        // What has arrived meanwhile may have replaced what was saved.
-        if let Some(last) = self.saving.take().filter(|last| self.log.holds(*last)) {
-            self.log.saved = last.index;
-        }
-        self.advance_commit();
-    }
-
-    /// Commits what a majority has saved (§5.3).
-    fn advance_commit(&mut self) {
-        let Role::Leader { peers, .. } = &self.role else { return };
-        // Only this replica is not among its peers.
-        let saved = |id| peers.get(&id).map_or(self.log.saved, |peer| peer.matched);
-        let index = self.log.membership().reached_by_majority(saved);
+    /// Commits what is durable on a quorum (§5.3).
+    pub(crate) fn advance_commit(&mut self) {
+        let index = self.quorum(self.log.durable, |peer| peer.matched);
         // Entries of earlier terms are committed together with one of this term (§5.4.2).
-        if index >= self.term_start {
-            self.commit = self.commit.max(index);
+        if index > self.commit && index >= self.term_start {
+            self.commit = index;
+            self.announce_commit_at = self.now + COMMIT_DELAY;
         }
     }
 
     /// Sends all peers the entries that they lack, or a heartbeat.
-    fn send_entries(&mut self, is_heartbeat: bool) {
+    fn send_appends(&mut self, is_heartbeat: bool) {
         let Role::Leader { peers, .. } = &mut self.role else { return };
-        for (id, peer) in peers {
-            // If `prev` has been removed from the log, use the base. A peer that lacks it refuses, and gets a snapshot.
+        for (&to_id, peer) in peers {
+            // If `prev` is compacted, use the base. A peer that lacks it rejects the message, and
+            // gets a snapshot.
             let prev = self.log.id(peer.next - 1).unwrap_or(self.log.base);
-            let mut entries = Vec::new();
-            // The entries between `matched` and `prev` have not been answered. If there are too many, wait for
-            // an answer. `matched` begins at 0, so a new leader may wait for the answer to its first heartbeat.
-            if peer.state == GetsEntries && prev.index - peer.matched < self.limit {
-                entries = self.log.entries_from(prev.index + 1, self.limit);
-            }
+            // `matched` begins at 0, so a new leader may have to wait for a first response.
+            let in_flight = prev.index - peer.matched;
+            let is_paused = in_flight >= self.max_inflight || peer.snapshot_sent_at.is_some();
+            let max_batch = if is_paused { 0 } else { self.max_batch };
+            let entries = self.log.entries_from(prev.index + 1, max_batch);
             if is_heartbeat || !entries.is_empty() {
                 peer.next = prev.index + entries.len() + 1;
                 let body = Body::Append { prev, entries, commit: self.commit, sent_at: self.now };
-                // Entries may leave while this replica saves them (thesis §10.2.1).
-                self.before_save.push((*id, Message { from_id: self.id, term: self.term, body }));
+                // Entries may leave while this replica persists them (thesis §10.2.1).
+                let message = Message { from_id: self.id, to_id, term: self.term, body };
+                self.before_persist.push(message);
             }
         }
     }
@@ -127,114 +118,100 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         &mut self, from: ReplicaID, prev: LogId, entries: Vec<Entry<T>>, commit: Index,
         sent_at: Duration,
     ) {
-        // Removed entries are committed, so the leader has the same ones.
-        let accepts = self.log.agrees(prev);
-        let is_heartbeat = entries.is_empty();
-        // The entry that the answer names, see `Body::Answer`.
-        let mut last = if accepts { prev } else { self.log.last() };
-        if accepts {
-            for (index, entry) in (prev.index + 1..).zip(entries) {
-                last = LogId { term: entry.term, index };
-                // This may be an old message. So an entry that is here already stays, and so do those
-                // after it. The first one that differs replaces everything from there on.
-                if !self.log.agrees(last) {
-                    if index <= self.commit || entry.term > self.term {
-                        return log::warn!("ignored leader {from}: its log contradicts this one");
-                    }
-                    // This removes nothing if the entry is simply the next one.
-                    self.log.truncate(index);
-                    self.log.append(entry);
+        // Compacted entries are committed, so the leader has the same ones.
+        if !self.log.contains_or_compacted(prev) {
+            let last = self.log.last();
+            let body = Body::AppendResponse { success: false, last, commit: self.commit, sent_at };
+            return self.send(from, body);
+        }
+        let mut last = prev;
+        for entry in entries {
+            last = LogId { term: entry.term, index: last.index + 1 };
+            // This may be an old message. So an entry that is here already stays, and so do those
+            // after it. The first one that differs replaces everything from there on.
+            if !self.log.contains_or_compacted(last) {
+                if last.index <= self.commit || entry.term > self.term {
+                    return log::warn!("ignored leader {from}: its log contradicts this one");
                 }
+                // This removes nothing if the entry is simply the next one.
+                self.log.truncate(last.index);
+                self.log.append(entry);
             }
-            // What comes after `last` may differ from the leader's log.
-            self.commit = self.commit.max(commit.min(last.index));
         }
-        // During a save, the leader must still hear this follower. So an accepted heartbeat is answered
-        // at once, if the last saved entry is of this term. The term was saved with that entry. And only this leader can
-        // have created it, so the answer may name it even if it comes after `prev`.
-        let saved = self.log.entry(self.log.saved);
-        if accepts && is_heartbeat && saved.is_some_and(|entry| entry.term == self.term) {
-            // This answer names nothing that is not durable yet.
-            last = LogId { term: self.term, index: self.log.saved };
-            let body = Body::Answer { accepts, last, commit: self.commit.min(last.index), sent_at };
-            let message = Message { from_id: self.id, term: self.term, body };
-            return self.before_save.push((from, message));
+        // What comes after `last` may differ from the leader's log.
+        self.commit = self.commit.max(commit.min(last.index));
+        // The leader must hear this follower even while its disk is busy. So the response to a
+        // heartbeat does not wait, if it can name an entry of this term that is durable already.
+        let durable = LogId { term: self.term, index: self.log.durable };
+        if last == prev && self.log.contains(durable) {
+            let commit = self.commit.min(durable.index);
+            let body = Body::AppendResponse { success: true, last: durable, commit, sent_at };
+            let message = Message { from_id: self.id, to_id: from, term: self.term, body };
+            return self.before_persist.push(message);
         }
-        // All other answers leave after the save.
-        self.send(from, Body::Answer { accepts, last, commit: self.commit, sent_at });
+        self.send(from, Body::AppendResponse { success: true, last, commit: self.commit, sent_at });
     }
 
-    /// Replaces log and state by the leader's snapshot, unless this log contains all of it (§7).
-    pub(crate) fn on_install_snapshot(
-        &mut self, from: ReplicaID, snapshot: Snapshot<D>, membership: Arc<Membership>,
-        sent_at: Duration,
+    /// Takes note of how far a peer is. If it lacks compacted entries, sends it a snapshot (§7).
+    pub(crate) fn on_append_response(
+        &mut self, from: ReplicaID, success: bool, last: LogId, commit: Index, sent_at: Duration,
     ) {
-        let last = snapshot.last();
-        // No log is so long that its index comes near the greatest number. Adding to that would overflow.
-        let is_possible = last.term <= self.term && last.index < Index::MAX / 2;
-        if is_possible && last.index > self.commit && !self.log.holds(last) {
-            self.install(snapshot, membership);
-        }
-        // Now this log has the last entry of the snapshot. The rest is the same as for a heartbeat.
-        self.on_append(from, last, Vec::new(), last.index, sent_at);
-    }
-
-    /// Takes note of how far a peer is. If the peer lacks entries that have been removed here, sends it a
-    /// snapshot (§7).
-    pub(crate) fn on_answer(
-        &mut self, from: ReplicaID, accepts: bool, last: LogId, commit: Index, sent_at: Duration,
-    ) {
-        let Role::Leader { peers, next_leader } = &mut self.role else { return };
+        let Role::Leader { peers, transferee } = &mut self.role else { return };
         let Some(peer) = peers.get_mut(&from) else { return };
-        peer.followed_at = peer.followed_at.max(sent_at);
-        if !accepts {
-            // A peer refuses heartbeats until its snapshot has arrived, which was sent at `answer_handled_at`. A second
-            // copy would slow the first one down, so the leader waits long. Other refusals may be out of date.
-            let is_early = (self.now - peer.answer_handled_at) / 100 < self.heartbeat_timeout;
-            if (peer.state == GetsSnapshot && is_early) || sent_at <= peer.answer_handled_at {
+        peer.acked_at = peer.acked_at.max(sent_at);
+        peer.active_at = self.now;
+        if !success {
+            // A peer rejects heartbeats until its snapshot arrives, which a copy would only delay.
+            let patience = self.heartbeat_timeout.saturating_mul(100);
+            let is_in_flight = peer.snapshot_sent_at.is_some_and(|at| self.now - at < patience);
+            if is_in_flight || sent_at <= peer.updated_at {
                 return;
             }
             if last.index < peer.matched {
                 log::warn!("replica {from} has lost its data: add it again with a new id");
                 peer.matched = 0;
             }
-            // Instead of going back one by one (§5.3), go back to what both logs certainly share: `matched`, or the
-            // peer's `commit`. If this log holds `last`, the next `if` skips forward to that. `min` is for damaged answers.
+            // Instead of going back one by one (§5.3), go back to what both logs certainly share.
             peer.next = peer.matched.max(commit.min(self.log.last().index)) + 1;
         }
-        peer.answer_handled_at = self.now;
-        if self.log.holds(last) {
-            // Accepted or refused: both logs are the same up to an entry that both have (§5.3).
-            peer.state = GetsEntries;
+        peer.updated_at = self.now;
+        if self.log.contains(last) {
+            peer.snapshot_sent_at = None;
             peer.matched = peer.matched.max(last.index);
             peer.next = peer.next.max(peer.matched + 1);
         }
-        let needs_snapshot = !accepts && peer.next <= self.log.base.index;
+        let needs_snapshot = !success && peer.next <= self.log.base.index;
         if needs_snapshot && let Some(snapshot) = self.log.snapshot.clone() {
-            peer.state = GetsSnapshot;
+            peer.snapshot_sent_at = Some(self.now);
             let membership = self.log.membership_at(snapshot.last_included_index).clone();
             self.send(from, Body::InstallSnapshot { snapshot, membership, sent_at: self.now });
-        } else if *next_leader == Some(from) && last == self.log.last() {
+        } else if *transferee == Some(from) && last == self.log.last() {
             // It has the whole log, so it can take over (thesis §3.10).
             self.send(from, Body::TimeoutNow);
         }
         self.advance_commit();
     }
 
-    /// Replaces the log by a snapshot.
+    /// Replaces the log by a snapshot, unless the log has all that is in it (§7).
     pub(crate) fn install(&mut self, snapshot: Snapshot<D>, membership: Arc<Membership>) {
-        self.commit = snapshot.last_included_index;
-        self.log = Log::new(snapshot.last(), membership, Some(snapshot.clone()));
-        self.unsaved_snapshot = Some(snapshot);
+        let last = snapshot.last();
+        // No log is so long that its index comes near the greatest number, which would overflow.
+        let is_possible = last.term <= self.term && last.index < Index::MAX / 2;
+        if is_possible && last.index > self.commit && !self.log.contains(last) {
+            self.commit = last.index;
+            self.log = Log::new(last, membership, Some(snapshot.clone()));
+            self.new_snapshot = Some(snapshot);
+        }
     }
 
-    /// Takes over a snapshot of the state machine, and removes what is no longer needed from the log.
+    /// Takes over a snapshot of the state machine, and compacts the log.
     pub fn compact(&mut self, snapshot: Snapshot<D>) {
         let last = snapshot.last();
-        if last <= self.log.snapshot_last() || last.index > self.applied || !self.log.holds(last) {
+        let is_applied = last.index <= self.applied && self.log.contains(last);
+        if !is_applied || last <= self.log.snapshot_last() {
             return log::warn!("ignored a snapshot at {last:?}: it is too old, or does not fit");
         }
-        self.unsaved_snapshot = Some(snapshot.clone());
+        self.new_snapshot = Some(snapshot.clone());
         self.log.compact(snapshot);
     }
 }

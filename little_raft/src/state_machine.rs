@@ -32,10 +32,10 @@ pub trait StateMachineTransition: Clone + std::fmt::Debug {
 /// * `Queued`, `Abandoned`: the leader changed meanwhile.
 /// * `Abandoned`: this replica is not the leader.
 ///
-/// Ignore an `Abandoned` that follows `Applied`. That is rare: applying can pause in the middle of an entry. If a
-/// snapshot arrives then, all transitions of that entry are reported as abandoned.
+/// Ignore an `Abandoned` that follows `Applied`. That is rare: applying can pause in the middle of
+/// an entry. If a snapshot arrives then, all transitions of that entry are reported as abandoned.
 ///
-/// When the replica stops, it reports nothing more, and the outcome of queued transitions is unknown.
+/// A replica that has stopped reports nothing more. The outcome of queued transitions is unknown.
 ///
 /// Every replica reports `Committed` and `Applied` when it applies a transition. After
 /// `Abandoned(OutcomeUnknown)` this can still happen.
@@ -43,7 +43,7 @@ pub trait StateMachineTransition: Clone + std::fmt::Debug {
 pub enum TransitionState {
     /// The leader has appended the transition to its log. It can still be lost.
     Queued,
-    /// A majority has saved the transition, so it cannot be lost any more. It is applied next.
+    /// The transition is durable on a quorum, so it cannot be lost any more. It is applied next.
     Committed,
     /// This replica has just applied the transition.
     Applied,
@@ -54,32 +54,32 @@ pub enum TransitionState {
 /// Why a transition was abandoned.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TransitionAbandonedReason {
-    /// This replica is not the leader, or is handing leadership over. The transition was not
+    /// This replica is not the leader, or is transferring the leadership. The transition was not
     /// applied anywhere: propose it again at the leader.
     NotLeader,
     /// Another leader replaced the entry. The transition was not applied and never will be.
     ConflictWithLeader,
-    /// This replica cannot know whether the transition was or will be applied: it has heard no leader
-    /// for an election timeout, or it has received a snapshot that may contain the transition.
+    /// This replica cannot know whether the transition was or will be applied: it has heard no
+    /// leader for an election timeout, or has received a snapshot that may contain the transition.
     OutcomeUnknown,
 }
 
 /// The answer to a read that [`StateMachine::get_pending_reads`] asked for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadState {
-    /// Answer the read from the local state now: it includes every transition that was applied
-    /// anywhere before the read was asked for.
+    /// Answer the read from the local state now. That is linearizable: the state includes every
+    /// transition that was applied anywhere before the read was asked for.
     Ready,
     /// This replica does not lead, or does not lead any more. Ask the leader.
     Abandoned,
 }
 
-/// What is replicated. The same transitions in the same order must lead to the same state on every
-/// replica, so a state machine must not use clocks, random numbers or anything else from outside.
+/// What is replicated. It must be deterministic: the same transitions in the same order lead to the
+/// same state on every replica. So it must not use clocks, random numbers or any other input.
 ///
 /// All methods are called by the thread that runs [`Replica::start`](crate::Replica::start), with
 /// the state machine's mutex locked and no other. While a method runs, no heartbeat can leave. If
-/// applying, or a snapshot, takes longer than a heartbeat timeout, the replica prints a warning.
+/// that delays heartbeats, the replica logs a warning.
 ///
 /// `D` is what a snapshot holds: the state itself, or a handle to it.
 pub trait StateMachine<T: StateMachineTransition, D: Clone = Vec<u8>> {
@@ -92,8 +92,8 @@ pub trait StateMachine<T: StateMachineTransition, D: Clone = Vec<u8>> {
     /// no-op, which arrives here as well.
     fn apply_transition(&mut self, transition: T);
 
-    /// The transitions to propose; each is returned once. Called after a notification on the channel
-    /// `recv_transition` of [`Replica::start`](crate::Replica::start).
+    /// The transitions to propose; each is returned once. Called after a notification on the
+    /// channel `recv_transition` of [`Replica::start`](crate::Replica::start).
     fn get_pending_transitions(&mut self) -> Vec<T>;
 
     /// For a state machine that keeps its state on disk: the index of the last entry that is
@@ -103,13 +103,13 @@ pub trait StateMachine<T: StateMachineTransition, D: Clone = Vec<u8>> {
     }
 
     /// All transitions up to this index have been applied. The log consists of entries, each with
-    /// any number of transitions; this is called after each complete entry. A state machine that keeps
-    /// its state on disk saves the index together with the state, in one atomic write.
+    /// any number of transitions; this is called after each complete entry. A state machine that
+    /// keeps its state on disk persists the index together with the state, in one atomic write.
     fn register_applied_index(&mut self, _last_index: usize, _last_term: usize) {}
 
     /// The state to begin with, if there is one. Called at the first start of a replica of a new
-    /// cluster. The snapshot is then passed to [`set_snapshot`](Self::set_snapshot). All replicas must
-    /// return the same.
+    /// cluster. The snapshot is then passed to [`set_snapshot`](Self::set_snapshot). All replicas
+    /// must return the same.
     fn get_snapshot(&mut self) -> Option<Snapshot<D>> {
         None
     }
@@ -128,7 +128,6 @@ pub trait StateMachine<T: StateMachineTransition, D: Clone = Vec<u8>> {
     /// [`register_applied_index`](Self::register_applied_index), and only there: at other times,
     /// half an entry may have been applied. Write the copy in a thread of your own, and return the
     /// snapshot here, once, with that index and term. Called several times per heartbeat timeout.
-    /// `examples/large_state.rs` does this with a gigabyte.
     fn get_finished_snapshot(&mut self) -> Option<Snapshot<D>> {
         None
     }
@@ -149,7 +148,7 @@ pub trait StateMachine<T: StateMachineTransition, D: Clone = Vec<u8>> {
         Vec::new()
     }
 
-    /// Answers a read that [`get_pending_reads`](Self::get_pending_reads) returned, exactly once, unless the replica
-    /// stops before.
+    /// Answers a read that [`get_pending_reads`](Self::get_pending_reads) returned, exactly once,
+    /// unless the replica stops before.
     fn register_read_state(&mut self, _read_id: T::TransitionID, _state: ReadState) {}
 }

@@ -1,23 +1,23 @@
-//! The user's side of durability: one load at the start, and then one save for all changes that a
-//! replica makes at once.
+//! The user's side of durability: one load at the start, and then one atomic write for all that has
+//! changed in an iteration of the replica's loop.
 
-use crate::message::*;
+use crate::{Entry, Index, LogId, Membership, ReplicaID, Snapshot, Term};
 use std::{io, sync::Arc};
 
-/// What must be saved together.
+/// An update of the persistent state, to be written atomically: the hard state (term and vote),
+/// entries to append, and how far the log is compacted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
-pub struct Change<T, D = Vec<u8>> {
+pub struct LogUpdate<T, D = Vec<u8>> {
     /// The current term.
     pub term: Term,
     /// The replica that got this replica's vote in that term.
     pub voted_for: Option<ReplicaID>,
-    /// The last entry that is not needed any more. Remove it and all entries before it, but remember
-    /// its term and index.
+    /// The last compacted entry. Remove it and all entries before it, but keep its term and index.
     pub base: LogId,
-    /// The configuration of the cluster at `base`.
+    /// The membership at `base`.
     pub membership: Arc<Membership>,
-    /// The index of the first one of `entries`. They replace all saved entries from here on.
+    /// The index of the first one of `entries`. They replace all stored entries from here on.
     pub first: Index,
     /// New entries.
     pub entries: Vec<Entry<T>>,
@@ -25,61 +25,61 @@ pub struct Change<T, D = Vec<u8>> {
     pub snapshot: Option<Snapshot<D>>,
 }
 
-/// Keeps what a replica must remember after a crash.
+/// Keeps what a replica must remember after a crash. `little_raft_disk` has a write-ahead log.
 ///
 /// Both methods are called by the thread that runs [`Replica::start`](crate::Replica::start), with
 /// no mutex locked. After an error the replica stops and returns it, and does not use the storage
 /// again.
 ///
-/// A [`Change`] says: forget all entries up to `base`, and replace all entries from `first` on by `entries`.
-/// This storage does that in memory. One for a disk does the same with a file:
+/// A [`LogUpdate`] says: forget all entries up to `base`, and replace all entries from `first` on
+/// by `entries`. This storage does that in memory. One for a disk does the same with a file:
 ///
 /// ```
-/// use little_raft::{Change, Storage};
+/// use little_raft::{LogUpdate, Storage};
 /// use std::io;
 ///
 /// struct MemoryStorage {
-///     saved: Option<Change<String>>,
+///     merged: Option<LogUpdate<String>>,
 /// }
 ///
 /// impl Storage<String> for MemoryStorage {
-///     fn load(&mut self) -> io::Result<Option<Change<String>>> {
-///         Ok(self.saved.clone())
+///     fn load(&mut self) -> io::Result<Option<LogUpdate<String>>> {
+///         Ok(self.merged.clone())
 ///     }
 ///
-///     fn save(&mut self, mut change: Change<String>) -> io::Result<()> {
-///         if let Some(saved) = self.saved.take() {
+///     fn persist(&mut self, mut update: LogUpdate<String>) -> io::Result<()> {
+///         if let Some(earlier) = self.merged.take() {
 ///             // Old entries stay if they are after the new base, and before the new entries.
 ///             let mut entries = Vec::new();
-///             for (index, entry) in (saved.first..).zip(saved.entries) {
-///                 if change.base.index < index && index < change.first {
+///             for (index, entry) in (earlier.first..).zip(earlier.entries) {
+///                 if update.base.index < index && index < update.first {
 ///                     entries.push(entry);
 ///                 }
 ///             }
-///             entries.append(&mut change.entries);
-///             change.entries = entries;
-///             change.snapshot = change.snapshot.or(saved.snapshot);
+///             entries.append(&mut update.entries);
+///             update.entries = entries;
+///             update.snapshot = update.snapshot.or(earlier.snapshot);
 ///         }
 ///         // All entries after the base are here now.
-///         change.first = change.base.index + 1;
-///         self.saved = Some(change);
+///         update.first = update.base.index + 1;
+///         self.merged = Some(update);
 ///         Ok(())
 ///     }
 /// }
 /// ```
 pub trait Storage<T, D = Vec<u8>>: Send {
-    /// Everything that was saved, put together to one change: the latest term and vote, the latest `base`
-    /// with all entries after it, and the latest snapshot. `first` is the index after `base`. Returns `None`
-    /// if nothing was ever saved. Called once, before the first save.
+    /// All updates that were persisted, merged into the one update that has the same effect on an
+    /// empty storage: the latest term and vote, the latest `base` with all entries after it, and
+    /// the latest snapshot. Returns `None` if there were none. Called once, before `persist`.
     ///
     /// # Errors
-    /// If anything that was saved is missing or damaged. Never return only a part of it.
-    fn load(&mut self) -> io::Result<Option<Change<T, D>>>;
+    /// If anything that was persisted is missing or corrupt. Never return only a part of it.
+    fn load(&mut self) -> io::Result<Option<LogUpdate<T, D>>>;
 
-    /// Makes the change durable before it returns. If the machine crashes meanwhile, either the
-    /// whole change is durable or nothing of it.
+    /// Makes the update durable before it returns, which on a disk takes an fsync. If the machine
+    /// crashes meanwhile, either the whole update is durable or nothing of it.
     ///
     /// # Errors
-    /// If it is not certain that the change is durable.
-    fn save(&mut self, change: Change<T, D>) -> io::Result<()>;
+    /// If it is not certain that the update is durable.
+    fn persist(&mut self, update: LogUpdate<T, D>) -> io::Result<()>;
 }

@@ -4,7 +4,7 @@ mod common;
 
 use common::{NOOP, Write};
 use little_raft::Log;
-use little_raft::{Body, Change, Entry, Index, LogId, Membership, Message, Raft, Snapshot};
+use little_raft::{Body, Entry, Index, LogId, LogUpdate, Membership, Message, Raft, Snapshot};
 use little_raft_sim::append;
 use proptest::collection::{btree_set, vec};
 use proptest::prelude::*;
@@ -49,13 +49,13 @@ proptest! {
         let learners = (0..12).collect();
         let membership =
             Membership { voters: voters.clone(), outgoing: outgoing.clone(), learners };
-        prop_assert_eq!(Some(membership.reached_by_majority(|id| values[id])), expected);
+        prop_assert_eq!(Some(membership.reached_by_quorum(|id| values[id])), expected);
     }
 }
 
 #[test]
 fn without_voters_there_is_no_majority() {
-    assert!(!Membership::default().reached_by_majority(|_| true));
+    assert!(!Membership::default().reached_by_quorum(|_| true));
 }
 
 /// What happens to a log. Numbers say where, and are taken modulo what is possible.
@@ -107,7 +107,7 @@ proptest! {
             prop_assert_eq!(log.last(), id_of(&all, all.len()));
             for index in base..=all.len() {
                 prop_assert_eq!(log.id(index), Some(id_of(&all, index)));
-                prop_assert!(log.holds(id_of(&all, index)));
+                prop_assert!(log.contains(id_of(&all, index)));
                 let latest = all[..index].iter().rev().find_map(|entry| entry.membership.as_ref());
                 prop_assert_eq!(log.membership_at(index), latest.unwrap_or(&first_membership));
                 let some = log.entries_from(index + 1, limit);
@@ -122,6 +122,9 @@ proptest! {
                 prop_assert!(some.is_empty() || size(&some[..some.len() - 1]) < limit);
             }
             prop_assert_eq!(log.entry(base), None);
+            // Of the memberships that were compacted, only the last one is kept.
+            let later = all[base..].iter().filter(|entry| entry.membership.is_some()).count();
+            prop_assert_eq!(format!("{log:?}").matches("Membership {").count(), 1 + 2 * later);
             prop_assert_eq!(log.id(all.len() + 1), None);
         }
     }
@@ -130,7 +133,7 @@ proptest! {
 /// Replica 3 of three, with its storage.
 struct Driver {
     raft: Replica,
-    saved: Option<Change<Write, ()>>,
+    saved: Option<LogUpdate<Write, ()>>,
     now: Duration,
     /// All entries that were ever committed here.
     committed: BTreeMap<Index, Entry<Write>>,
@@ -149,19 +152,19 @@ impl Driver {
     /// Takes in a message and ends the turn, like the loop in `Replica`. Returns what is sent.
     fn step(&mut self, from_id: usize, term: usize, body: Body<Write, ()>) -> Vec<Body<Write, ()>> {
         let commit = self.raft.commit;
-        self.raft.step(self.now, Message { from_id, term, body });
-        let outputs = self.raft.outputs(self.now);
-        if let Some(change) = outputs.change {
+        self.raft.step(self.now, Message { from_id, to_id: 3, term, body });
+        let ready = self.raft.ready(self.now);
+        if let Some(change) = ready.update {
             append(&mut self.saved, change);
         }
-        self.raft.saved();
+        self.raft.persisted();
         self.raft.take_restore();
         while self.raft.next_to_apply().is_some() {
             self.raft.entry_applied();
         }
         assert!(self.raft.commit >= commit, "the commit index went back");
         self.check_committed();
-        outputs.after_save.into_iter().map(|(_, message)| message.body).collect()
+        ready.after_persist.into_iter().map(|message| message.body).collect()
     }
 
     /// A committed entry stays in the log until a snapshot replaces it.
@@ -255,11 +258,11 @@ proptest! {
                 acknowledged = LogId::default();
             }
             for answer in answers {
-                if let Body::Answer { accepts: true, last, .. } = answer {
+                if let Body::AppendResponse { success: true, last, .. } = answer {
                     acknowledged = acknowledged.max(last);
                 }
             }
-            prop_assert!(acknowledged.index <= log.base.index || log.holds(acknowledged));
+            prop_assert!(acknowledged.index <= log.base.index || log.contains(acknowledged));
         }
 
         let all = Part { of_new_leader: true, is_snapshot: false, prev: 0, count: 99, commit: 0 };
@@ -304,12 +307,12 @@ fn any_body() -> impl Strategy<Value = Body<Write, ()>> {
     let install = (any_id(), any_members(), any_time());
     let answer = (any::<bool>(), any_id(), any_number(), any_time());
     prop_oneof![
-        1 => request.prop_map(|(last, pre_vote, leader_agrees)| Body::RequestVote {
+        1 => request.prop_map(|(last, pre_vote, early)| Body::RequestVote {
             last,
             pre_vote,
-            leader_agrees
+            early
         }),
-        6 => Just(Body::Vote),
+        6 => any::<bool>().prop_map(|pre_vote| Body::Vote { pre_vote }),
         6 => append.prop_map(|(prev, entries, commit, sent_at)| Body::Append {
             prev,
             entries,
@@ -321,9 +324,8 @@ fn any_body() -> impl Strategy<Value = Body<Write, ()>> {
             membership,
             sent_at
         }),
-        4 => answer.prop_map(|(accepts, last, commit, sent_at)| Body::Answer {
-            accepts,
-            last,
+        4 => answer.prop_map(|(success, last, commit, sent_at)| Body::AppendResponse {
+            success, last,
             commit,
             sent_at
         }),
@@ -346,9 +348,9 @@ proptest! {
             let sent_at = driver.now;
             let last = LogId { term: 1, index: 1 };
             driver.step(1, 0, Body::NewerTerm);
-            driver.step(1, 0, Body::Vote);
-            driver.step(1, 1, Body::Vote);
-            driver.step(1, 1, Body::Answer { accepts: true, last, commit: 0, sent_at });
+            driver.step(1, 0, Body::Vote { pre_vote: true });
+            driver.step(1, 1, Body::Vote { pre_vote: false });
+            driver.step(1, 1, Body::AppendResponse { success: true, last, commit: 0, sent_at });
         } else {
             let entries = vec![entry(1, &[1], None), entry(1, &[2], None), entry(1, &[3], None)];
             let prev = LogId::default();

@@ -107,7 +107,7 @@ impl Turns {
         let raft = Raft::new(1, voters, "noop", Duration::from_millis(10), election, 7);
         let mut turns = Turns { raft, now: Duration::from_millis(500) };
         turns.end();
-        turns.receive(0, Body::Vote);
+        turns.receive(0, Body::Vote { pre_vote: true });
         turns.end();
         assert!(matches!(turns.raft.role, Role::Candidate { pre_vote: false, .. }));
         turns
@@ -115,13 +115,13 @@ impl Turns {
 
     /// Takes in a message from replica 2.
     fn receive(&mut self, term: usize, body: Body<&'static str>) {
-        self.raft.step(self.now, Message { from_id: 2, term, body });
+        self.raft.step(self.now, Message { from_id: 2, to_id: 1, term, body });
     }
 
     fn end(&mut self) {
         self.now += Duration::from_millis(1);
-        self.raft.outputs(self.now);
-        self.raft.saved();
+        self.raft.ready(self.now);
+        self.raft.persisted();
         while self.raft.next_to_apply().is_some() {
             self.raft.entry_applied();
         }
@@ -131,15 +131,15 @@ impl Turns {
 #[test]
 fn a_read_from_before_the_election_waits_for_an_entry_of_the_new_term() {
     let mut turns = Turns::candidate();
-    let read = turns.raft.read();
+    let read = turns.raft.read_index();
     assert_eq!(turns.raft.read_state(read), Some(ReadState::Abandoned));
-    turns.receive(1, Body::Vote);
+    turns.receive(1, Body::Vote { pre_vote: false });
     turns.end();
     turns.end();
     assert_eq!(turns.raft.leader, Some(1));
     assert_eq!(turns.raft.read_state(read), None);
     let last = turns.raft.log.last();
-    turns.receive(1, Body::Answer { accepts: true, last, commit: 0, sent_at: turns.now });
+    turns.receive(1, Body::AppendResponse { success: true, last, commit: 0, sent_at: turns.now });
     turns.end();
     assert_eq!(turns.raft.read_state(read), Some(ReadState::Ready));
 }
@@ -147,12 +147,12 @@ fn a_read_from_before_the_election_waits_for_an_entry_of_the_new_term() {
 #[test]
 fn only_answers_to_messages_that_were_sent_confirm_a_read() {
     let mut turns = Turns::candidate();
-    turns.receive(1, Body::Vote);
+    turns.receive(1, Body::Vote { pre_vote: false });
     turns.end();
-    let read = turns.raft.read();
+    let read = turns.raft.read_index();
     turns.end();
     let last = turns.raft.log.last();
-    let answer = |sent_at| Body::Answer { accepts: true, last, commit: 0, sent_at };
+    let answer = |sent_at| Body::AppendResponse { success: true, last, commit: 0, sent_at };
     turns.receive(1, answer(turns.now + Duration::from_millis(1)));
     turns.end();
     assert_eq!(turns.raft.read_state(read), None);
@@ -164,10 +164,10 @@ fn only_answers_to_messages_that_were_sent_confirm_a_read() {
 #[test]
 fn only_a_snapshot_of_the_applied_log_is_accepted() {
     let mut turns = Turns::candidate();
-    turns.receive(1, Body::Vote);
+    turns.receive(1, Body::Vote { pre_vote: false });
     turns.end();
     let last = turns.raft.log.last();
-    turns.receive(1, Body::Answer { accepts: true, last, commit: 0, sent_at: turns.now });
+    turns.receive(1, Body::AppendResponse { success: true, last, commit: 0, sent_at: turns.now });
     turns.end();
     assert_eq!(turns.raft.applied, 1);
     turns.raft.propose(Arc::new(vec!["not committed"]));

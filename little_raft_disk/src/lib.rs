@@ -29,7 +29,7 @@ mod segment;
 
 pub use files::sync_folder;
 use files::{Lock, create_folder, damaged, explain, lock_folder, numbered_files};
-use little_raft::{Change, Entry, Index, Snapshot, Storage};
+use little_raft::{Entry, Index, LogUpdate, Snapshot, Storage};
 use record::{DamagedAt, read_record, write_record};
 use segment::Segment;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -68,7 +68,7 @@ pub struct DiskStorage<T, D = Vec<u8>> {
 struct Save<T, D> {
     /// The save that brought the latest snapshot. It is in a file of its own, not in the change.
     snapshot: Option<u64>,
-    change: Change<T, D>,
+    change: LogUpdate<T, D>,
 }
 
 impl<T, D> DiskStorage<T, D> {
@@ -186,7 +186,7 @@ where
     T: Serialize + DeserializeOwned,
     D: Serialize + DeserializeOwned,
 {
-    fn load(&mut self) -> io::Result<Option<Change<T, D>>> {
+    fn load(&mut self) -> io::Result<Option<LogUpdate<T, D>>> {
         let mut latest: Option<Save<T, D>> = None;
         let mut entries = BTreeMap::new();
         let mut last = 0;
@@ -212,7 +212,7 @@ where
         Ok(loaded)
     }
 
-    fn save(&mut self, mut change: Change<T, D>) -> io::Result<()> {
+    fn persist(&mut self, mut change: LogUpdate<T, D>) -> io::Result<()> {
         if !take(&mut self.is_ready) {
             let folder = self.folder.display();
             let problem = format!("{folder} was not loaded, or a save has failed: open it again");
@@ -248,7 +248,7 @@ impl<T, D: DeserializeOwned> DiskStorage<T, D> {
     /// Adds the entries up to the last one and the snapshot to the latest save.
     fn complete(
         &mut self, save: Save<T, D>, mut entries: BTreeMap<Index, Entry<T>>, last: Index,
-    ) -> io::Result<Change<T, D>> {
+    ) -> io::Result<LogUpdate<T, D>> {
         let mut state = save.change;
         state.first = state.base.index + 1;
         for index in state.first..=last {
@@ -271,7 +271,7 @@ impl<T, D: DeserializeOwned> DiskStorage<T, D> {
 }
 
 /// The index of the last entry after a change.
-fn last_index<T, D>(change: &Change<T, D>) -> Index {
+fn last_index<T, D>(change: &LogUpdate<T, D>) -> Index {
     change.first + change.entries.len() - 1
 }
 

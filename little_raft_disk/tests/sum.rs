@@ -74,7 +74,7 @@ fn add(processes: &mut [Process], amount: i64) -> (i64, usize) {
         for (place, process) in processes.iter_mut().enumerate() {
             match process.add(amount) {
                 Ok(sum) => return (sum, place),
-                Err(reason) => assert_eq!(reason, "NotLeader"),
+                Err(reason) => assert!(reason.contains("does not lead"), "{reason}"),
             }
         }
         thread::sleep(Duration::from_millis(20));

@@ -19,8 +19,8 @@
 
 use crate::{Random, append};
 use little_raft::{
-    Change, Entry, Index, LogId, Membership, ReplicaID, Snapshot, StateMachineTransition, Storage,
-    Term,
+    Entry, Index, LogId, LogUpdate, Membership, ReplicaID, Snapshot, StateMachineTransition,
+    Storage, Term,
 };
 use rand::{RngExt, SeedableRng};
 use serde::{Deserialize, Serialize};
@@ -78,7 +78,7 @@ pub fn check<P: Place>(new: impl Fn() -> P) {
         for number in 0..40 {
             let change = writer.next_change();
             append(&mut writer.saved, change.clone());
-            storage.save(change).expect("the storage must save this change");
+            storage.persist(change).expect("the storage must save this change");
             if writer.random.random_ratio(1, 4) {
                 drop(storage);
                 storage = open(&mut place);
@@ -108,12 +108,12 @@ pub fn check_failures<P: FailingPlace>(new: impl Fn() -> P) {
             if fails {
                 place.fail_next_save(&mut storage, point);
             }
-            let result = storage.save(change.clone());
+            let result = storage.persist(change.clone());
             assert_eq!(result.is_err(), fails, "a save must fail only on request: {result:?}");
             if !fails {
                 continue;
             }
-            assert!(storage.save(change).is_err(), "after an error, the storage must not save");
+            assert!(storage.persist(change).is_err(), "after an error, the storage must not save");
             drop(storage);
             storage = open(&mut place);
             let loaded = load(&mut storage);
@@ -129,7 +129,7 @@ fn open<P: Place>(place: &mut P) -> P::Storage {
     place.open().expect("the storage must open")
 }
 
-fn load(storage: &mut impl Storage<Write>) -> Option<Change<Write>> {
+fn load(storage: &mut impl Storage<Write>) -> Option<LogUpdate<Write>> {
     storage.load().expect("the storage must load")
 }
 
@@ -137,7 +137,7 @@ fn load(storage: &mut impl Storage<Write>) -> Option<Change<Write>> {
 struct Writer {
     random: Random,
     /// What the storage must hold.
-    saved: Option<Change<Write>>,
+    saved: Option<LogUpdate<Write>>,
     /// The number of the latest transition.
     number: u64,
 }
@@ -147,17 +147,25 @@ impl Writer {
         Writer { random: Random::seed_from_u64(seed), saved: None, number: 0 }
     }
 
-    fn next_change(&mut self) -> Change<Write> {
+    fn next_change(&mut self) -> LogUpdate<Write> {
         let Some(saved) = self.saved.clone() else {
             let base = LogId::default();
             let membership = self.membership();
             let entries = self.entries(0, 1);
             let first = 1;
             let snapshot = None;
-            return Change { term: 1, voted_for: None, base, membership, first, entries, snapshot };
+            return LogUpdate {
+                term: 1,
+                voted_for: None,
+                base,
+                membership,
+                first,
+                entries,
+                snapshot,
+            };
         };
         let is_new_term = self.random.random_ratio(1, 5);
-        let mut change = Change {
+        let mut change = LogUpdate {
             term: saved.term + usize::from(is_new_term),
             voted_for: if is_new_term { None } else { saved.voted_for },
             base: saved.base,
@@ -185,14 +193,14 @@ impl Writer {
     }
 
     /// Replaces the last entries, but none that the snapshot includes.
-    fn truncate(&mut self, saved: &Change<Write>, change: &mut Change<Write>) {
+    fn truncate(&mut self, saved: &LogUpdate<Write>, change: &mut LogUpdate<Write>) {
         let snapshot = change.snapshot.as_ref().or(saved.snapshot.as_ref());
         let least = snapshot.map_or(saved.first, |snapshot| snapshot.last_included_index + 1);
         change.first = self.random.random_range(least..=change.first);
     }
 
     /// Takes a new snapshot, and removes the entries up to the previous one.
-    fn compact(&mut self, saved: &Change<Write>, change: &mut Change<Write>) {
+    fn compact(&mut self, saved: &LogUpdate<Write>, change: &mut LogUpdate<Write>) {
         let previous = saved.snapshot.as_ref().map_or(LogId::default(), Snapshot::last);
         let last = saved.first + saved.entries.len() - 1;
         if last > previous.index {
@@ -207,7 +215,7 @@ impl Writer {
     }
 
     /// Replaces the whole log by a snapshot of the leader.
-    fn install(&mut self, saved: &Change<Write>, change: &mut Change<Write>) {
+    fn install(&mut self, saved: &LogUpdate<Write>, change: &mut LogUpdate<Write>) {
         let snapshot = saved.snapshot.as_ref().map_or(0, |snapshot| snapshot.last_included_index);
         let last = saved.first + saved.entries.len() - 1;
         let index = self.random.random_range(snapshot + 1..last + 9);
@@ -271,7 +279,7 @@ impl Writer {
 }
 
 /// The term of the entry at an index, if there is one.
-fn term_at(saved: &Change<Write>, index: Index) -> Option<Term> {
+fn term_at(saved: &LogUpdate<Write>, index: Index) -> Option<Term> {
     let place = index.checked_sub(saved.first)?;
     saved.entries.get(place).map(|entry| entry.term)
 }

@@ -37,6 +37,16 @@ counters! {
     duplicated
     /// Messages that arrived seconds later.
     late
+    /// Messages that arrived at another replica than their receiver.
+    misdelivered
+    /// Hints that a replica has crashed.
+    crash_hints
+    /// Hints that were drawn at random.
+    wrong_hints
+    /// Requests for pre-votes by a replica that suspects that its leader is down.
+    suspicions
+    /// Requests to change the cluster that were rejected.
+    rejected_requests
     /// Changes saved.
     saves
     /// New leaders.
@@ -59,8 +69,8 @@ counters! {
     final_configurations
     /// Requests of a leader to start an election at once.
     timeouts_now
-    /// Requests for votes in such an election.
-    transfers
+    /// Requests for votes in an early election, after such a request or a hint.
+    early_elections
     /// Entries committed.
     committed
     /// Transitions applied, on all replicas.

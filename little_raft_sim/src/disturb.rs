@@ -4,14 +4,14 @@ use crate::clock::{Time, nanos};
 use crate::laws::Broken;
 use crate::simulation::{CrashPoint, Event, Proposal, Simulation, note};
 use crate::subject::Subject;
-use little_raft::{ReplicaID, Request, Role};
+use little_raft::{Hint, ReplicaID, Request, Role};
 use rand::RngExt;
 use rand::seq::{IndexedRandom, SliceRandom};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// The events that happen again and again.
-const DISTURBANCES: [Event; 8] = [
+const DISTURBANCES: [Event; 9] = [
     Event::Client,
     Event::Crash,
     Event::Stall,
@@ -20,6 +20,7 @@ const DISTURBANCES: [Event; 8] = [
     Event::ClockJump,
     Event::MemberChange,
     Event::Transfer,
+    Event::WrongHint,
 ];
 
 const CRASH_POINTS: [CrashPoint; 7] = [
@@ -49,6 +50,7 @@ impl<S: Subject> Simulation<S> {
             Event::ClockJump => self.faults.clock_jumps,
             Event::MemberChange => self.faults.member_changes,
             Event::Transfer => self.faults.transfers,
+            Event::WrongHint => self.faults.wrong_hints,
             _ => None,
         };
         if let Some(mean) = mean {
@@ -67,6 +69,7 @@ impl<S: Subject> Simulation<S> {
             Event::ClockJump => self.let_clock_jump(),
             Event::MemberChange => self.change_members(),
             Event::Transfer => self.transfer_leadership(),
+            Event::WrongHint => self.give_wrong_hint(),
             _ => {}
         }
         self.schedule_next(event);
@@ -146,7 +149,7 @@ impl<S: Subject> Simulation<S> {
             return Ok(());
         };
         if let Some(saving) = replica.saving.take()
-            && let Some(change) = saving.outputs.change
+            && let Some(change) = saving.ready.update
         {
             self.save(id, &mut replica, change, Some(CrashPoint::InSave))?;
         }
@@ -226,6 +229,25 @@ impl<S: Subject> Simulation<S> {
     pub(crate) fn draw_clock_rate(&mut self) -> u64 {
         let skew = u64::from(self.faults.clock_skew);
         1_000_000 + self.random.random_range(0..=2 * skew) - skew
+    }
+
+    /// Tells some of the misled replicas the same thing, whether it is true or not.
+    fn give_wrong_hint(&mut self) {
+        let about = self.likely_leader();
+        let hint = if self.random.random() { Hint::Down(about) } else { Hint::Streaming(about) };
+        for id in 0..self.faults.misled.min(self.nodes.len()) {
+            if self.random.random_ratio(2, 3) {
+                self.counters.wrong_hints += 1;
+                self.hint(id, hint);
+            }
+        }
+    }
+
+    pub(crate) fn hint(&mut self, id: ReplicaID, hint: Hint) {
+        if let Some(replica) = &mut self.nodes[id].replica {
+            replica.hints.push(hint);
+            self.wake_soon(id);
+        }
     }
 
     fn transfer_leadership(&mut self) {

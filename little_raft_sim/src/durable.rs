@@ -2,7 +2,7 @@
 //! the storage under test.
 
 use crate::laws::{Broken, broken};
-use little_raft::{Change, Entry, Index, LogId, Membership, ReplicaID, Term};
+use little_raft::{Entry, Index, LogId, LogUpdate, Membership, ReplicaID, Term};
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{BuildHasher, BuildHasherDefault, Hash, Hasher};
 use std::sync::Arc;
@@ -61,7 +61,7 @@ impl Durable {
     }
 
     /// Takes over a change, if Raft allows it.
-    pub(crate) fn save<T: Hash, D>(&mut self, change: &Change<T, D>) -> Result<(), Broken> {
+    pub(crate) fn save<T: Hash, D>(&mut self, change: &LogUpdate<T, D>) -> Result<(), Broken> {
         self.save_vote(change.term, change.voted_for)?;
         let snapshot = change.snapshot.as_ref().map_or(self.snapshot, |snapshot| snapshot.last());
         if snapshot.index < self.snapshot.index || change.base.index < self.base.index {

@@ -27,8 +27,10 @@ pub struct Faults {
     pub heartbeat_timeout: Duration,
     /// The least and the greatest time after which a replica starts an election.
     pub election_timeout_range: (Duration, Duration),
-    /// See [`Raft::limit`](little_raft::Raft::limit).
-    pub limit: usize,
+    /// See [`Raft::max_batch`](little_raft::Raft::max_batch).
+    pub max_batch: usize,
+    /// See [`Raft::max_inflight`](little_raft::Raft::max_inflight).
+    pub max_inflight: usize,
     /// Transitions between two snapshots. Zero: no snapshots.
     pub snapshot_delta: usize,
     /// How long it takes to complete a snapshot. Zero: it is taken at once.
@@ -51,6 +53,14 @@ pub struct Faults {
     pub duplicated: PerMillion,
     /// Messages that arrive seconds later.
     pub late: PerMillion,
+    /// Messages that arrive at another replica than their receiver.
+    pub misdelivered: PerMillion,
+    /// Whether the other replicas get a [`Hint::Down`](little_raft::Hint::Down) after a crash.
+    pub crash_hints: bool,
+    /// Hints of any kind about any replica, whatever it does.
+    pub wrong_hints: Option<Duration>,
+    /// The replicas 0 to `misled - 1` get the wrong hints.
+    pub misled: usize,
     /// The most by which clocks run too fast or too slow.
     pub clock_skew: PerMillion,
     /// Clocks show only multiples of this. Zero: a clock shows another time whenever it is read.
@@ -100,7 +110,8 @@ impl Faults {
             must_recover: true,
             heartbeat_timeout: Duration::from_millis(50),
             election_timeout_range: (Duration::from_millis(200), Duration::from_millis(400)),
-            limit: 4096,
+            max_batch: 4096,
+            max_inflight: 4096,
             snapshot_delta: 0,
             snapshot_time: Duration::ZERO,
             state_on_disk: false,
@@ -112,6 +123,10 @@ impl Faults {
             lost: 0,
             duplicated: 0,
             late: 0,
+            misdelivered: 0,
+            crash_hints: false,
+            wrong_hints: None,
+            misled: voters,
             clock_skew: 0,
             clock_granularity: Duration::ZERO,
             crashes: None,
@@ -149,9 +164,10 @@ impl Faults {
     fn draw_cluster(&mut self, random: &mut Random) {
         self.joining = random.random_range(0..3);
         self.duration = milliseconds(random, 2_000..30_000);
-        // A run seldom reaches the default limit, so most runs have a small one.
+        // A run seldom reaches the default limits, so most runs have small ones.
         if random.random_ratio(3, 4) {
-            self.limit = random.random_range(1..=20);
+            self.max_batch = random.random_range(1..=20);
+            self.max_inflight = random.random_range(1..=20);
         }
         if random.random_ratio(3, 4) {
             self.snapshot_delta = random.random_range(1..30);
@@ -186,6 +202,10 @@ impl Faults {
         self.late = per_million(random, 20_000);
         self.cuts = interval(random, 1, 2, 200..3_000);
         self.one_way_cuts = random.random();
+        self.misdelivered = per_million(random, 100_000);
+        self.crash_hints = random.random();
+        self.wrong_hints = interval(random, 1, 2, 20..2_000);
+        self.misled = random.random_range(1..=self.voters + self.joining);
     }
 
     fn draw_crashes(&mut self, random: &mut Random) {

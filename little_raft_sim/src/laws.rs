@@ -3,7 +3,7 @@
 use crate::durable::{Digest, Durable, Map, Summary, digest_of};
 use little_raft::Log;
 use little_raft::{
-    Body, Change, Entry, Index, LogId, Membership, Message, ReplicaID, Request, Term,
+    Body, Entry, Index, LogId, LogUpdate, Membership, Message, ReplicaID, Request, Term,
 };
 use std::collections::BTreeSet;
 use std::fmt;
@@ -68,6 +68,8 @@ pub(crate) struct Laws {
     /// What each replica has saved.
     pub(crate) disks: Vec<Durable>,
     leaders: Map<Term, ReplicaID>,
+    /// Every vote that has been durable, by term and voter.
+    votes: Map<(Term, ReplicaID), ReplicaID>,
     /// The entries at each index, one for each term.
     known: Vec<Vec<Known>>,
     /// The committed entries. The first one stands for the beginning of the log.
@@ -94,6 +96,7 @@ impl Laws {
         Laws {
             disks: vec![Durable::default(); replicas],
             leaders: Map::default(),
+            votes: Map::default(),
             known: Vec::new(),
             committed: vec![beginning],
             places: Map::default(),
@@ -141,7 +144,17 @@ impl Laws {
         }
     }
 
-    /// A leader was asked to change the members.
+    /// A new leader has the durable votes of a quorum (§5.2).
+    pub(crate) fn check_votes(
+        &self, id: ReplicaID, term: Term, membership: &Membership,
+    ) -> Result<(), Broken> {
+        if has_majority(membership, |voter| self.votes.get(&(term, voter)) == Some(&id)) {
+            return Ok(());
+        }
+        broken("terms and votes", format!("{id} leads term {term} without a quorum of votes"))
+    }
+
+    /// A leader has accepted a request.
     pub(crate) fn requested(&mut self, term: Term, request: &Request) {
         if let Request::ChangeMembers { voters, learners } = request.clone() {
             self.requested_changes.push(RequestedChange { term, voters, learners });
@@ -224,10 +237,13 @@ impl Laws {
 
     /// Judges a change that is about to be saved, and writes it down.
     pub(crate) fn saves<T: Hash, D>(
-        &mut self, id: ReplicaID, change: &Change<T, D>,
+        &mut self, id: ReplicaID, change: &LogUpdate<T, D>,
     ) -> Result<(), Broken> {
         let held = self.last_committed_on(id);
         self.disks[id].save(change)?;
+        if let Some(candidate) = change.voted_for {
+            self.votes.insert((change.term, id), candidate);
+        }
         // Replicas that have not heard of any configuration yet have an empty one.
         let membership = self.membership_at(change.base.index);
         let is_known = *change.membership != Membership::default();
@@ -249,7 +265,7 @@ impl Laws {
 
     /// Takes note of entries that are durable now.
     pub(crate) fn saved<T: Hash, D>(
-        &mut self, id: ReplicaID, change: &Change<T, D>,
+        &mut self, id: ReplicaID, change: &LogUpdate<T, D>,
     ) -> Result<(), Broken> {
         let index = change.first - 1;
         let term = self.disks[id].term_at(index).unwrap_or_default();
@@ -386,8 +402,9 @@ impl Laws {
 
     /// Promises are durable: what a message says is true of the sender's disk when it leaves.
     pub(crate) fn sends<T: Hash, D>(
-        &mut self, from: ReplicaID, to: ReplicaID, message: &Message<T, D>, context: &Context,
+        &mut self, from: ReplicaID, message: &Message<T, D>, context: &Context,
     ) -> Result<(), Broken> {
+        let to = message.to_id;
         let term = message.term;
         let is_leaders = matches!(
             &message.body,
@@ -407,17 +424,17 @@ impl Laws {
                 // The replica may have given up this election in the same turn.
                 context.election != Some(*pre_vote) || !is_current || *last == disk.last()
             }
-            Body::Vote => !is_current || !context.receiver_needs_vote || disk.voted_for == Some(to),
+            Body::Vote { pre_vote } => *pre_vote || !is_current || disk.voted_for == Some(to),
             Body::Append { commit, .. } => *commit <= self.commit(),
             Body::InstallSnapshot { snapshot, membership, .. } => {
                 let id = snapshot.last();
                 let is_committed = self.commit_id(id.index) == Some(id);
                 is_committed && self.membership_at(id.index) == Some(membership)
             }
-            Body::Answer { accepts, last, commit, .. } => {
+            Body::AppendResponse { success, last, commit, .. } => {
                 let is_saved = disk.has(*last) || !context.receiver_has_last;
                 let is_committed = *commit <= self.commit() && *commit <= disk.last().index;
-                !is_current || ((!accepts || is_saved) && is_committed)
+                !is_current || ((!success || is_saved) && is_committed)
             }
             Body::TimeoutNow | Body::NewerTerm => true,
         };
@@ -442,8 +459,7 @@ impl Laws {
 pub(crate) struct Context {
     /// The sender asks for votes (`false`) or pre-votes (`true`).
     pub(crate) election: Option<bool>,
-    /// The receiver asks for votes in the term of the message, not for pre-votes.
-    pub(crate) receiver_needs_vote: bool,
+
     /// The receiver has the last entry that the message names.
     pub(crate) receiver_has_last: bool,
 }

@@ -1,5 +1,6 @@
 //! Simulated clusters of [Little Raft](little_raft) for tests: in virtual time, on a network that
-//! loses, repeats and delays messages, with slow disks and replicas that crash at any point.
+//! loses, repeats, delays and misdelivers messages, with transports that give wrong hints, slow
+//! disks, and replicas that crash at any point.
 //! Everything that happens follows from one seed, so each failure can be repeated.
 //!
 //! The simulator runs the [`Raft`](little_raft::Raft) that you use, not a model of it. After each event
@@ -8,7 +9,7 @@
 //! | law | |
 //! | --- | --- |
 //! | one leader per term | |
-//! | terms and votes | the term on a disk never falls, and a replica votes once in a term |
+//! | terms and votes | the term on a disk never falls, a replica votes once in a term, and a leader has the durable votes of a quorum |
 //! | log matching | an index and a term stand for one entry, and for the same entries before it |
 //! | commit rule | a leader commits only what is durable on a majority of the voters, of both groups during a change of the members, and only through an entry of its own term |
 //! | leader completeness | a new leader has all committed entries |
@@ -66,7 +67,7 @@ mod durable;
 mod faults;
 mod laws;
 pub mod linearizability;
-mod memory;
+
 mod network;
 mod record;
 mod registers;
@@ -83,7 +84,7 @@ pub use address::free_address;
 pub use counters::Counters;
 pub use faults::{Faults, PerMillion};
 pub use laws::Broken;
-pub use memory::{MemoryStorage, append, append_to};
+pub use little_raft_cluster::{MemoryStorage, append, append_to};
 pub use registers::{Access, Bank, REGISTERS, Register, Registers, Value, Values, Write};
 #[cfg(feature = "node")]
 pub use service::{Check, check, check_upgrade};

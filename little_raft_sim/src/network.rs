@@ -10,6 +10,7 @@ use rand::RngExt;
 #[derive(Clone, Debug)]
 pub(crate) struct Packet<T, D> {
     pub(crate) from: ReplicaID,
+    /// Where it arrives, which may not be its receiver.
     pub(crate) to: ReplicaID,
     pub(crate) message: Message<T, D>,
 }
@@ -41,12 +42,17 @@ impl<T: Clone, D: Clone> Network<T, D> {
         }
     }
 
-    /// Takes a message. It arrives once, or twice, or not at all.
+    /// Takes a message. It arrives once, or twice, or not at all, and perhaps at another replica.
     pub(crate) fn send(
-        &mut self, now: Time, packet: Packet<T, D>, faults: &Faults, random: &mut Random,
+        &mut self, now: Time, message: Message<T, D>, faults: &Faults, random: &mut Random,
         counters: &mut Counters,
     ) -> Vec<Arrival> {
         let mut arrivals = Vec::new();
+        let mut packet = Packet { from: message.from_id, to: message.to_id, message };
+        if self.happens(faults.misdelivered, random) {
+            packet.to = random.random_range(0..self.cuts.len());
+            counters.misdelivered += u64::from(packet.to != packet.message.to_id);
+        }
         if self.cuts[packet.from][packet.to] || self.happens(faults.lost, random) {
             counters.lost += 1;
             return arrivals;

@@ -48,7 +48,7 @@ impl<S: Subject> Simulation<S> {
         }
         let mut packets = Vec::new();
         for packet in self.network.packets() {
-            packets.push(Packet::of(packet.to, &packet.message, recording.text));
+            packets.push(Packet::of(&packet.message, recording.text));
         }
         recording.recorder.add(now, notes, replicas, packets);
     }
@@ -72,7 +72,7 @@ impl<S: Subject> Recording<S> {
         view.leader = None;
         view.votes.clear();
         view.peers.clear();
-        view.next_leader = None;
+        view.transferee = None;
         view.term_start = None;
         view.entries.truncate((last.index + 1).saturating_sub(view.first));
         view.saved = last.index;

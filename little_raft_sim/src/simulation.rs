@@ -9,8 +9,8 @@ use crate::record::Recording;
 use crate::subject::{Ending, Subject};
 use crate::{Faults, Random};
 use little_raft::{
-    Change, Index, LogId, Membership, Message, Outputs, Raft, Read, ReadState, ReplicaID, Request,
-    Role, Snapshot, StateMachine, Storage, Term,
+    Hint, Index, LogId, LogUpdate, Membership, Message, Raft, ReadIndex, ReadState, Ready,
+    ReplicaID, Request, Role, Snapshot, StateMachine, Storage, Term,
 };
 use rand::{RngExt, SeedableRng};
 use std::cmp::Reverse;
@@ -51,9 +51,12 @@ pub(crate) enum Event {
     ClockJump,
     MemberChange,
     Transfer,
+    WrongHint,
+    /// The others notice that this replica has crashed.
+    CrashHint(ReplicaID),
 }
 
-pub(crate) type ChangeOf<S> = Change<<S as Subject>::Transition, <S as Subject>::Data>;
+pub(crate) type UpdateOf<S> = LogUpdate<<S as Subject>::Transition, <S as Subject>::Data>;
 pub(crate) type MessageOf<S> = Message<<S as Subject>::Transition, <S as Subject>::Data>;
 
 /// A proposal that waits at a replica.
@@ -66,7 +69,7 @@ pub(crate) struct Proposal<T> {
 /// Reads that were asked for together.
 #[derive(Clone, Debug)]
 pub(crate) struct OpenReads {
-    pub(crate) read: Read,
+    pub(crate) read: ReadIndex,
     pub(crate) numbers: Vec<u64>,
     /// What was committed when the reads were asked for.
     pub(crate) committed: Index,
@@ -76,7 +79,7 @@ pub(crate) struct OpenReads {
 pub(crate) struct Saving<S: Subject> {
     pub(crate) number: u64,
     pub(crate) began: Time,
-    pub(crate) outputs: Outputs<S::Transition, S::Data>,
+    pub(crate) ready: Ready<S::Transition, S::Data>,
     pub(crate) crash: Option<CrashPoint>,
     /// The replica asks for votes (`false`) or pre-votes (`true`).
     pub(crate) election: Option<bool>,
@@ -127,6 +130,7 @@ pub(crate) struct Running<S: Subject> {
     /// The last term that it was seen to lead.
     pub(crate) led: Term,
     pub(crate) messages: Vec<MessageOf<S>>,
+    pub(crate) hints: Vec<Hint>,
     pub(crate) requests: Vec<Request>,
     pub(crate) new_proposals: Vec<Proposal<S::Transition>>,
     pub(crate) new_reads: Vec<u64>,
@@ -154,6 +158,7 @@ impl<S: Subject> Running<S> {
             machine,
             led: 0,
             messages: Vec::new(),
+            hints: Vec::new(),
             requests: Vec::new(),
             new_proposals: Vec::new(),
             new_reads: Vec::new(),
@@ -357,6 +362,13 @@ impl<S: Subject> Simulation<S> {
             Event::Turn(id) => self.take_turn_if_due(id),
             Event::SaveEnds(id, number) => self.end_save_if_due(id, number),
             Event::Start(id) => self.start(id),
+            Event::CrashHint(crashed) => {
+                self.counters.crash_hints += 1;
+                for id in (0..self.nodes.len()).filter(|id| *id != crashed) {
+                    self.hint(id, Hint::Down(crashed));
+                }
+                Ok(())
+            }
             _ if self.is_calm => Ok(()),
             _ => self.disturb(event),
         }
@@ -475,19 +487,20 @@ impl<S: Subject> Simulation<S> {
             least..=greatest,
             self.random.random(),
         );
-        raft.limit = self.faults.limit;
+        raft.max_batch = self.faults.max_batch;
+        raft.max_inflight = self.faults.max_inflight;
         raft
     }
 
     /// The first start of a replica whose state machine has a state to begin with.
     fn begin_with_state(
         &mut self, id: ReplicaID, storage: &mut S::Storage, machine: &mut S::Machine,
-    ) -> Result<Option<ChangeOf<S>>, Broken> {
+    ) -> Result<Option<UpdateOf<S>>, Broken> {
         let Some(mut snapshot) = machine.get_snapshot() else { return Ok(None) };
         snapshot.last_included_term = 0;
         let voters = (0..self.faults.voters).collect();
         let membership = Membership { voters, ..Membership::default() };
-        let change = Change {
+        let change = LogUpdate {
             term: 0,
             voted_for: None,
             base: snapshot.last(),
@@ -496,7 +509,7 @@ impl<S: Subject> Simulation<S> {
             entries: Vec::new(),
             snapshot: Some(snapshot),
         };
-        if let Err(error) = storage.save(change.clone()) {
+        if let Err(error) = storage.persist(change.clone()) {
             return broken("storage", format!("{id} cannot save its first state: {error}"));
         }
         self.laws.saves(id, &change)?;
@@ -522,6 +535,11 @@ impl<S: Subject> Simulation<S> {
         self.nodes[id].turn_at = Time::MAX;
         self.nodes[id].paused_until = self.now;
         self.start_later(id);
+        if self.faults.crash_hints {
+            // A transport notices it after the last messages have arrived.
+            let delay = nanos(self.faults.least_delay + 2 * self.faults.more_delay);
+            self.schedule(self.now + delay, Event::CrashHint(id));
+        }
     }
 
     pub(crate) fn end_proposal(&mut self, number: u64, ending: Ending, machine: &S::Machine) {

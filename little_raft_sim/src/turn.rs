@@ -4,20 +4,24 @@
 use crate::clock::{Time, nanos};
 use crate::durable::{Durable, digest_of};
 use crate::laws::{Broken, Context, broken};
-use crate::network::Packet;
+
 use crate::simulation::{
-    ChangeOf, CrashPoint, Event, MessageOf, OpenReads, Running, Saving, Seen, Simulation, note,
+    CrashPoint, Event, MessageOf, OpenReads, Running, Saving, Seen, Simulation, UpdateOf, note,
 };
 use crate::subject::{Ending, Subject};
 use little_raft::TransitionAbandonedReason::{ConflictWithLeader, NotLeader, OutcomeUnknown};
 use little_raft::{
-    Body, LogId, Outbox, ReadState, ReplicaID, Role, StateMachine, StateMachineTransition, Storage,
+    Body, LogId, ReadState, ReplicaID, Role, StateMachine, StateMachineTransition, Storage,
     TransitionAbandonedReason, TransitionState,
 };
 use rand::RngExt;
 use std::mem::take;
 use std::ops::RangeBounds;
 use std::sync::Arc;
+use std::time::Duration;
+
+/// A coarse clock may not have reached a deadline when it should have. Then the replica waits so long.
+const MIN_WAIT: Duration = Duration::from_millis(1);
 
 /// Whether a replica has survived a part of its turn, or has crashed in it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,24 +51,24 @@ impl<S: Subject> Simulation<S> {
             return Ok(());
         }
         let now = self.nodes[id].clock.read(self.now);
-        let mut outputs = replica.raft.outputs(now);
+        let mut ready = replica.raft.ready(now);
         self.observe(id, &mut replica)?;
         let election = match replica.raft.role {
             Role::Candidate { pre_vote, .. } => Some(pre_vote),
             _ => None,
         };
-        self.send_all(id, take(&mut outputs.before_save), election)?;
+        self.send_all(id, take(&mut ready.before_persist), election)?;
         if crash == Some(CrashPoint::AfterAppends) {
             self.counters.crashes_before_save += 1;
             self.crash(id, replica, "after it has sent entries, before it saves");
             return Ok(());
         }
         let mut time = 0;
-        if outputs.change.is_some() {
+        if ready.update.is_some() {
             time = self.draw_save_time(id);
         }
         let number = self.counters.turns;
-        replica.saving = Some(Saving { number, began: self.now, outputs, crash, election });
+        replica.saving = Some(Saving { number, began: self.now, ready, crash, election });
         if time == 0 {
             return self.end_save(id, replica);
         }
@@ -81,7 +85,7 @@ impl<S: Subject> Simulation<S> {
         let patience = 4 * nanos(self.faults.election_timeout_range.1);
         if replica.saving.as_ref().is_some_and(|saving| self.now - saving.began < patience) {
             let now = self.nodes[id].clock.read(self.now);
-            let messages = replica.raft.outputs(now).before_save;
+            let messages = replica.raft.ready(now).before_persist;
             self.observe(id, replica)?;
             self.send_all(id, messages, None)?;
         }
@@ -115,9 +119,12 @@ impl<S: Subject> Simulation<S> {
             return Ok(());
         }
         self.check_consistency(id, &replica)?;
-        // `Replica` takes several turns per heartbeat timeout.
-        let mut next_turn = self.now + nanos(self.faults.heartbeat_timeout) / 4;
+        // `Replica` takes several turns per heartbeat timeout, and one at the deadline.
+        let until_deadline = replica.raft.deadline().saturating_sub(replica.raft.now);
+        let wait = until_deadline.max(MIN_WAIT).min(self.faults.heartbeat_timeout / 4);
+        let mut next_turn = self.now + nanos(wait);
         let has_inputs = !replica.messages.is_empty()
+            || !replica.hints.is_empty()
             || !replica.requests.is_empty()
             || !replica.new_proposals.is_empty()
             || !replica.new_reads.is_empty();
@@ -136,15 +143,15 @@ impl<S: Subject> Simulation<S> {
     fn finish_turn(
         &mut self, id: ReplicaID, replica: &mut Running<S>, saving: Saving<S>,
     ) -> Result<Fate, Broken> {
-        let Saving { outputs, crash, election, .. } = saving;
-        if let Some(change) = outputs.change
+        let Saving { ready, crash, election, .. } = saving;
+        if let Some(change) = ready.update
             && self.save(id, replica, change, crash)? == Crashes
         {
             return Ok(Crashes);
         }
-        replica.raft.saved();
+        replica.raft.persisted();
         self.observe(id, replica)?;
-        let mut messages = outputs.after_save;
+        let mut messages = ready.after_persist;
         if crash == Some(CrashPoint::AfterSave) {
             messages.clear();
         } else if crash == Some(CrashPoint::AmongMessages) {
@@ -175,17 +182,23 @@ impl<S: Subject> Simulation<S> {
             replica.raft.step(now, message);
             self.observe(id, replica)?;
         }
+        for hint in take(&mut replica.hints) {
+            note!(self, "transport -> {id}: {hint:?}");
+            replica.raft.hint(self.nodes[id].clock.read(self.now), hint);
+            self.observe(id, replica)?;
+        }
         for request in take(&mut replica.requests) {
-            note!(self, "user -> {id}: {request:?}");
-            if let Role::Leader { .. } = replica.raft.role {
-                self.laws.requested(replica.raft.term, &request);
+            let result = replica.raft.request(request.clone());
+            note!(self, "user -> {id}: {request:?}: {result:?}");
+            match result {
+                Ok(()) => self.laws.requested(replica.raft.term, &request),
+                Err(_) => self.counters.rejected_requests += 1,
             }
-            replica.raft.request(request);
             self.observe(id, replica)?;
         }
         self.propose(id, replica)?;
         if !replica.new_reads.is_empty() {
-            let read = replica.raft.read();
+            let read = replica.raft.read_index();
             let numbers = take(&mut replica.new_reads);
             replica.reads.push(OpenReads { read, numbers, committed: self.laws.commit() });
         }
@@ -198,7 +211,7 @@ impl<S: Subject> Simulation<S> {
             replica.open.insert(digest_of(&proposal.transition), proposal.number);
             transitions.push(proposal.transition);
         }
-        for batch in transitions.chunks(self.faults.limit) {
+        for batch in transitions.chunks(self.faults.max_batch) {
             let batch = Arc::new(batch.to_vec());
             let Some(entry) = replica.raft.propose(batch.clone()) else {
                 self.abandon(id, replica, &batch, NotLeader)?;
@@ -235,6 +248,7 @@ impl<S: Subject> Simulation<S> {
             note!(self, "{id} leads term {}", seen.term);
             self.counters.elections += 1;
             self.laws.leads(id, seen.term)?;
+            self.laws.check_votes(id, seen.term, &seen.membership)?;
             self.laws.check_completeness(id, seen.term)?;
         }
         if seen.leads {
@@ -296,17 +310,18 @@ impl<S: Subject> Simulation<S> {
     }
 
     fn send_all(
-        &mut self, id: ReplicaID, messages: Outbox<S::Transition, S::Data>, election: Option<bool>,
+        &mut self, id: ReplicaID, messages: Vec<MessageOf<S>>, election: Option<bool>,
     ) -> Result<(), Broken> {
-        for (to, message) in messages {
-            self.send(id, to, message, election)?;
+        for message in messages {
+            self.send(id, message, election)?;
         }
         Ok(())
     }
 
     fn send(
-        &mut self, id: ReplicaID, to: ReplicaID, message: MessageOf<S>, election: Option<bool>,
+        &mut self, id: ReplicaID, message: MessageOf<S>, election: Option<bool>,
     ) -> Result<(), Broken> {
+        let to = message.to_id;
         self.counters.sent += 1;
         if to == id || to >= self.nodes.len() {
             let detail = format!("{id} sends a message to {to}, which is not another replica");
@@ -314,23 +329,25 @@ impl<S: Subject> Simulation<S> {
         }
         match &message.body {
             Body::TimeoutNow => self.counters.timeouts_now += 1,
-            Body::RequestVote { leader_agrees: true, .. } => self.counters.transfers += 1,
+            Body::RequestVote { early: true, pre_vote: true, .. } => self.counters.suspicions += 1,
+            Body::RequestVote { early: true, .. } => self.counters.early_elections += 1,
             Body::InstallSnapshot { .. } => self.counters.snapshots_sent += 1,
             _ => {}
         }
         let mut context = Context { election, ..Context::default() };
-        if let Some(receiver) = &self.nodes[to].replica {
-            let raft = &receiver.raft;
-            context.receiver_needs_vote = raft.term == message.term
-                && matches!(raft.role, Role::Candidate { pre_vote: false, .. });
-            if let Body::Answer { last, .. } = &message.body {
-                context.receiver_has_last = raft.log.holds(*last);
-            }
+        if let Some(receiver) = &self.nodes[to].replica
+            && let Body::AppendResponse { last, .. } = &message.body
+        {
+            context.receiver_has_last = receiver.raft.log.contains(*last);
         }
-        self.laws.sends(id, to, &message, &context)?;
-        let packet = Packet { from: id, to, message };
-        let arrivals =
-            self.network.send(self.now, packet, &self.faults, &mut self.random, &mut self.counters);
+        self.laws.sends(id, &message, &context)?;
+        let arrivals = self.network.send(
+            self.now,
+            message,
+            &self.faults,
+            &mut self.random,
+            &mut self.counters,
+        );
         for arrival in arrivals {
             self.schedule(arrival.at, Event::Arrival(arrival.slot));
         }
@@ -338,7 +355,7 @@ impl<S: Subject> Simulation<S> {
     }
 
     pub(crate) fn save(
-        &mut self, id: ReplicaID, replica: &mut Running<S>, change: ChangeOf<S>,
+        &mut self, id: ReplicaID, replica: &mut Running<S>, change: UpdateOf<S>,
         crash: Option<CrashPoint>,
     ) -> Result<Fate, Broken> {
         let crashes = crash == Some(CrashPoint::InSave);
@@ -351,7 +368,7 @@ impl<S: Subject> Simulation<S> {
         let last = self.laws.disks[id].last().index;
         self.counters.truncations += u64::from(change.first <= last);
         self.laws.saves(id, &change)?;
-        if let Err(error) = replica.storage.save(change.clone()) {
+        if let Err(error) = replica.storage.persist(change.clone()) {
             return broken("storage", format!("{id} cannot save: {error}"));
         }
         self.laws.saved(id, &change)?;
@@ -364,7 +381,7 @@ impl<S: Subject> Simulation<S> {
 
     /// Checks that a storage has loaded what was saved.
     pub(crate) fn recovered(
-        &self, id: ReplicaID, saved: Option<&ChangeOf<S>>,
+        &self, id: ReplicaID, saved: Option<&UpdateOf<S>>,
     ) -> Result<(), Broken> {
         let mut loaded = Durable::default();
         if let Some(saved) = saved

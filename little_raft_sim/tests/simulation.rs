@@ -88,7 +88,8 @@ fn slow_disks_do_not_cost_the_leadership() {
 fn all_replicas_restart_with_a_long_log_after_the_snapshot() {
     for seed in 0..10 {
         let faults = Faults {
-            limit: 1 + seed as usize % 3,
+            max_batch: 1 + seed as usize % 3,
+            max_inflight: 1 + seed as usize % 3,
             snapshot_delta: 1_500,
             clients: Duration::from_millis(10),
             restart_all: true,
@@ -99,4 +100,34 @@ fn all_replicas_restart_with_a_long_log_after_the_snapshot() {
         assert!(counters.committed > 1_000, "only {} entries", counters.committed);
         assert_eq!(counters.restarts_of_all, 1);
     }
+}
+
+#[test]
+fn wrong_hints_at_one_replica_never_depose_a_healthy_leader() {
+    let mut suspicions = 0;
+    for seed in 0..30 {
+        let voters = [2, 3, 5][seed as usize % 3];
+        let wrong_hints = Some(Duration::from_millis(30));
+        let counters = run(Faults { wrong_hints, misled: 1, ..Faults::none(voters) }, seed);
+        assert_eq!(counters.depositions, 0, "seed {seed}");
+        suspicions += counters.suspicions;
+    }
+    assert!(suspicions > 100, "only {suspicions} requests for pre-votes came of the hints");
+}
+
+#[test]
+fn hints_make_a_failover_faster_than_the_election_timeout() {
+    let faults = Faults {
+        election_timeout_range: (Duration::from_secs(2), Duration::from_secs(4)),
+        duration: Duration::from_secs(60),
+        crashes: Some(Duration::from_secs(4)),
+        ..Faults::none(3)
+    };
+    let acknowledged = |crash_hints| -> u64 {
+        let run = |seed| run(Faults { crash_hints, ..faults.clone() }, seed).acknowledged;
+        (0..10).map(run).sum()
+    };
+    let without = acknowledged(false);
+    let with = acknowledged(true);
+    assert!(with > without + without / 5, "{with} writes with hints, {without} without");
 }

@@ -1,6 +1,6 @@
 //! The test suite for storages, with saves that fail.
 
-use little_raft::{Change, Storage};
+use little_raft::{LogUpdate, Storage};
 use little_raft_sim::MemoryStorage;
 use little_raft_sim::conformance::{FailingPlace, Place, Write, check_failures};
 use std::io::{Error, Result};
@@ -19,11 +19,11 @@ struct Failing {
 }
 
 impl Storage<Write> for Failing {
-    fn load(&mut self) -> Result<Option<Change<Write>>> {
+    fn load(&mut self) -> Result<Option<LogUpdate<Write>>> {
         self.memory.load()
     }
 
-    fn save(&mut self, change: Change<Write>) -> Result<()> {
+    fn persist(&mut self, change: LogUpdate<Write>) -> Result<()> {
         if self.has_failed {
             return Err(Error::other("a save has failed before"));
         }
@@ -31,7 +31,7 @@ impl Storage<Write> for Failing {
         if let Some(Failure::BeforeWriting) = self.next_failure {
             return Err(Error::other("the disk is full"));
         }
-        self.memory.save(change)?;
+        self.memory.persist(change)?;
         if self.has_failed { Err(Error::other("the power is lost")) } else { Ok(()) }
     }
 }

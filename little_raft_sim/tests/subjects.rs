@@ -1,7 +1,7 @@
 //! State machines and storages with mistakes. The simulator must find each of them.
 
 use little_raft::{
-    Change, ReplicaID, Snapshot, StateMachine, StateMachineTransition, Storage, TransitionState,
+    LogUpdate, ReplicaID, Snapshot, StateMachine, StateMachineTransition, Storage, TransitionState,
 };
 use little_raft_sim::{Faults, MemoryStorage, Random, Simulation, Subject, shrink};
 use std::collections::BTreeMap;
@@ -103,16 +103,16 @@ struct Disk {
 }
 
 impl Storage<Add, State> for Disk {
-    fn load(&mut self) -> Result<Option<Change<Add, State>>> {
+    fn load(&mut self) -> Result<Option<LogUpdate<Add, State>>> {
         self.memory.load()
     }
 
-    fn save(&mut self, change: Change<Add, State>) -> Result<()> {
+    fn persist(&mut self, change: LogUpdate<Add, State>) -> Result<()> {
         self.saves += 1;
         if self.mistake == ForgetsSaves && self.saves.is_multiple_of(7) {
             return Ok(());
         }
-        self.memory.save(change)
+        self.memory.persist(change)
     }
 }
 

@@ -211,10 +211,11 @@ impl<C: Command> Node for Pure<C> {
         if !take(&mut self.has_input) {
             return;
         }
-        let outputs = self.raft.outputs(self.now);
-        outgoing.extend(outputs.before_save);
-        self.raft.saved();
-        outgoing.extend(outputs.after_save);
+        let ready = self.raft.ready(self.now);
+        let addressed = |message: Self::Message| (message.to_id, message);
+        outgoing.extend(ready.before_persist.into_iter().map(addressed));
+        self.raft.persisted();
+        outgoing.extend(ready.after_persist.into_iter().map(addressed));
         self.apply_committed(state);
     }
 }

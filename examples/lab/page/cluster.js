@@ -29,7 +29,7 @@ const isVoter = ({ members, id }) => [...members.voters, ...members.outgoing].in
 export function describe(machine) {
   if (machine.is_paused) return "paused";
   const { members, id } = machine;
-  if (machine.role === "leader" && machine.next_leader) return `hands over to ${machine.next_leader}`;
+  if (machine.role === "leader" && machine.transferee) return `hands over to ${machine.transferee}`;
   if (machine.role === "down" || machine.role === "leader") return ROLES[machine.role];
   if (!isVoter(machine)) return members.learners.includes(id) ? "learner" : "not a member";
   if (machine.role === "follower" && !machine.leader) return "waits for a leader";

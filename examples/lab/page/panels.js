@@ -53,7 +53,7 @@ function replicaKey(view, machine) {
   const leading = view.machines.find((other) => other.role === "leader" && other.id === leader);
   return [
     id, role, term, voted_for, leader, is_paused, will_crash, state, members, view.links, view.machines.length,
-    leading?.members, machine.next_leader,
+    leading?.members, machine.transferee,
   ];
 }
 

@@ -30,7 +30,7 @@ pub struct Bounds {
     /// What the network may do to messages.
     #[arg(long, value_enum, default_value_t = Network::Lossy)]
     pub network: Network,
-    /// The greatest number of transitions in a message.
+    /// The greatest number of transitions in a message, and of entries in flight to a replica.
     #[arg(long, default_value_t = 100)]
     pub limit: usize,
     /// The number of entries between two snapshots; 0 for no snapshots.
@@ -60,6 +60,9 @@ pub struct Budget {
     /// Messages that arrive twice, if the network is `duplicating`.
     #[arg(long, default_value_t = 1)]
     pub duplicates: u8,
+    /// Messages that arrive at another replica than their receiver.
+    #[arg(long, default_value_t = 0)]
+    pub misdeliveries: u8,
     /// Crashes. Each one loses everything that is not saved.
     #[arg(long, default_value_t = 1)]
     pub crashes: u8,

@@ -11,13 +11,12 @@
 //! 1. *Has a timer run out?* This is up to the checker, so the random part of a timeout does not matter.
 //!    What counts is how many heartbeats are left until then.
 //! 2. *Does a peer still answer?* A leader needs a majority that does. For each peer it knows when the
-//!    latest message was sent that the peer has answered. What counts is how many heartbeats ago that
-//!    was. After two, it is too long ago.
+//!    latest response came, and when the message was sent that it responds to. What counts is how many
+//!    heartbeats ago these were. After two, it is too long ago.
 //! 3. *Is an answer the latest one?* The time of an older one decides nothing any more. What counts is whether
 //!    the peer has already answered a later message, and if not, the order of the messages between the two.
-//! 4. *Is a refusal news?* It is if the message was sent after the time [`Peer::answer_handled_at`]. What
-//!    counts is whether that is so for the messages on their way, and how many heartbeats are left
-//!    until that time, if it is in the future.
+//! 4. *Is a refusal news?* It is if the message was sent after the time [`Progress::updated_at`]. What
+//!    counts is whether that is so for the messages on their way.
 //!
 //! When a leadership is over, the times in its messages decide nothing, and are left out.
 //!
@@ -36,7 +35,7 @@ use crate::bounds::{Bounds, Network};
 use crate::model::State;
 use crate::replica::{Applied, HEARTBEAT, Log, Message, Packet, Replica, Running};
 use foldhash::quality::FixedState;
-use little_raft::{Body, LogId, Peer, PeerState, ReplicaID, Role, Snapshot};
+use little_raft::{Body, LogId, Progress, ReplicaID, Role, Snapshot};
 use std::hash::{BuildHasher, Hash};
 use std::time::Duration;
 
@@ -117,11 +116,11 @@ fn all_edges(state: &State, network: Network) -> Vec<Edge> {
             Network::Lossy | Network::Duplicating => 0,
             Network::Ordered | Network::Instant => {
                 let earlier = state.network[..place].iter();
-                earlier.filter(|other| other.is_between(from, packet.to)).count()
+                earlier.filter(|other| other.is_between(from, packet.message.to_id)).count()
             }
         };
         let detail = hash((packet.hash, place, describe_time(state, packet)));
-        edges.push(Edge { from, to: packet.to, detail });
+        edges.push(Edge { from, to: packet.message.to_id, detail });
     }
     edges
 }
@@ -134,7 +133,7 @@ fn describe_time(state: &State, packet: &Packet) -> Option<(usize, bool, u128)> 
     let raft = state.replicas[exchange.leader].leader()?;
     let Role::Leader { peers, .. } = &raft.role else { return None };
     let peer = peers.get(&exchange.follower)?;
-    if raft.term != packet.message.term || exchange.sent_at < peer.followed_at {
+    if raft.term != packet.message.term || exchange.sent_at < peer.acked_at {
         return None;
     }
     let mut place = 0;
@@ -143,12 +142,12 @@ fn describe_time(state: &State, packet: &Packet) -> Option<(usize, bool, u128)> 
             && let Some(other) = other.exchange()
             && other.leader == exchange.leader
             && other.follower == exchange.follower
-            && (peer.followed_at..exchange.sent_at).contains(&other.sent_at)
+            && (peer.acked_at..exchange.sent_at).contains(&other.sent_at)
         {
             place += 1;
         }
     }
-    let is_news = exchange.sent_at > peer.answer_handled_at;
+    let is_news = exchange.sent_at > peer.updated_at;
     Some((place, is_news, heartbeats_since(exchange.sent_at, raft.now)))
 }
 
@@ -164,32 +163,34 @@ impl Packet {
         let from = self.message.from_id;
         match self.message.body {
             Body::Append { sent_at, .. } | Body::InstallSnapshot { sent_at, .. } => {
-                Some(Exchange { leader: from, follower: self.to, sent_at })
+                Some(Exchange { leader: from, follower: self.message.to_id, sent_at })
             }
-            Body::Answer { sent_at, .. } => {
-                Some(Exchange { leader: self.to, follower: from, sent_at })
+            Body::AppendResponse { sent_at, .. } => {
+                Some(Exchange { leader: self.message.to_id, follower: from, sent_at })
             }
             _ => None,
         }
     }
 
     pub(crate) fn is_between(&self, from: ReplicaID, to: ReplicaID) -> bool {
-        self.message.from_id == from && self.to == to
+        self.message.from_id == from && self.message.to_id == to
     }
 }
 
 /// A hash of a message without its time, sender and receiver.
 pub(crate) fn describe_packet(message: &Message) -> u64 {
     let body = match &message.body {
-        Body::RequestVote { last, pre_vote, leader_agrees } => {
-            hash(("request vote", last, pre_vote, leader_agrees))
+        Body::RequestVote { last, pre_vote, early } => {
+            hash(("request vote", last, pre_vote, early))
         }
-        Body::Vote => hash("vote"),
+        Body::Vote { pre_vote } => hash(("vote", pre_vote)),
         Body::Append { prev, entries, commit, .. } => hash(("append", prev, entries, commit)),
         Body::InstallSnapshot { snapshot, membership, .. } => {
             hash(("install", describe_snapshot(Some(snapshot)), membership))
         }
-        Body::Answer { accepts, last, commit, .. } => hash(("answer", accepts, last, commit)),
+        Body::AppendResponse { success, last, commit, .. } => {
+            hash(("response", success, last, commit))
+        }
         Body::TimeoutNow => hash("timeout now"),
         Body::NewerTerm => hash("newer term"),
     };
@@ -238,24 +239,28 @@ fn describe_running(running: &Running, edges: &mut Edges) -> u64 {
         noop: _,
         heartbeat_timeout: _,
         election_timeout: _,
-        limit: _,
+        max_batch: _,
+        max_inflight: _,
         // The checker decides when a timer runs out.
         random: _,
         // After a turn, the first is the current vote, and the others are empty.
-        saved_vote: _,
-        saving: _,
-        before_save: _,
-        after_save: _,
+        prev_hard_state: _,
+        persisting: _,
+        before_persist: _,
+        after_persist: _,
+        // This only brings a heartbeat forward, and the checker decides when that comes.
+        announce_commit_at: _,
         now,
         term,
         voted_for,
         leader,
         role,
-        timer_started_at,
-        timer_length,
+        election_at,
+        lease_until,
+        transfer_until,
         heartbeat_at,
         log,
-        unsaved_snapshot,
+        new_snapshot,
         commit,
         applied,
         term_start,
@@ -270,17 +275,17 @@ fn describe_running(running: &Running, edges: &mut Edges) -> u64 {
             }
             if *pre_vote { "pre-candidate" } else { "candidate" }
         }
-        Role::Leader { peers, next_leader } => {
-            edges.add("next leader", *next_leader);
+        Role::Leader { peers, transferee } => {
+            edges.add("next leader", *transferee);
             for (id, peer) in peers {
                 edges.add(describe_peer(peer, *now), Some(*id));
             }
             "leader"
         }
     };
-    let election_at = *timer_started_at + *timer_length;
-    let timers = (heartbeats_until(election_at, *now), heartbeats_until(*heartbeat_at, *now));
-    let snapshot = describe_snapshot(unsaved_snapshot.as_ref());
+    let deadlines = [election_at, lease_until, heartbeat_at, transfer_until];
+    let timers = deadlines.map(|deadline| heartbeats_until(*deadline, *now));
+    let snapshot = describe_snapshot(new_snapshot.as_ref());
     let indices = (commit, applied, term_start);
     hash((role, term, timers, describe_log(log), snapshot, indices, &running.applied))
 }
@@ -292,19 +297,15 @@ fn describe_log(log: &Log) -> u64 {
     }
     let first_membership = log.membership_at(log.base.index);
     let snapshot = describe_snapshot(log.snapshot.as_ref());
-    hash((log.base, first_membership, entries, log.saved, snapshot))
+    hash((log.base, first_membership, entries, log.durable, snapshot))
 }
 
-fn describe_peer(peer: &Peer, now: Duration) -> impl Hash {
-    let Peer { matched, next, followed_at, answer_handled_at, state } = *peer;
+fn describe_peer(peer: &Progress, now: Duration) -> impl Hash {
+    let Progress { matched, next, acked_at, active_at, updated_at: _, snapshot_sent_at } = *peer;
     // After many heartbeats, a snapshot is sent again.
-    let waited = match state {
-        PeerState::GetsEntries => None,
-        PeerState::GetsSnapshot => {
-            Some((now - answer_handled_at).as_nanos() / HEARTBEAT.as_nanos())
-        }
-    };
-    ("peer", matched, next, heartbeats_since(followed_at, now), waited)
+    let waited = snapshot_sent_at.map(|at| (now - at).as_nanos() / HEARTBEAT.as_nanos());
+    let silence = [acked_at, active_at].map(|time| heartbeats_since(time, now));
+    ("peer", matched, next, silence, waited)
 }
 
 /// How many heartbeats ago something was. More than two are as good as two.

@@ -248,7 +248,7 @@ pub fn committed_is_durable(model: &ClusterModel, state: &State) -> bool {
 }
 
 /// Whether a majority has saved the committed entries up to an index. This does not use
-/// [`Membership::reached_by_majority`], which is a part of what is checked.
+/// [`Membership::reached_by_quorum`], which is a part of what is checked.
 fn is_saved_by_majority(state: &State, voters: &BTreeSet<ReplicaID>, last: usize) -> bool {
     let mut count = 0;
     for id in voters {

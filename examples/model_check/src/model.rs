@@ -140,15 +140,17 @@ impl ClusterModel {
     fn can_arrive(&self, earlier: &[Arc<Packet>], packet: &Arc<Packet>) -> bool {
         if self.bounds.network == Network::Ordered || self.bounds.network == Network::Instant {
             let from = packet.message.from_id;
-            return !earlier.iter().any(|other| other.is_between(from, packet.to));
+            return !earlier.iter().any(|other| other.is_between(from, packet.message.to_id));
         }
         // The same message twice: once is enough.
         !earlier.iter().any(|other| Arc::ptr_eq(other, packet))
     }
 
     fn add_delivery(&self, state: &State, packet: &Arc<Packet>, actions: &mut Vec<Action>) {
-        if state.replicas[packet.to].running.is_some() {
-            add_turns(state, packet.to, Input::Message(packet.clone()), actions);
+        for replica in state.replicas.iter().filter(|replica| replica.running.is_some()) {
+            if replica.id == packet.message.to_id || state.left.misdeliveries > 0 {
+                add_turns(state, replica.id, Input::Message(packet.clone()), actions);
+            }
         }
     }
 
@@ -174,14 +176,7 @@ impl ClusterModel {
         }
         let raft = &running.raft;
         let leads = matches!(raft.role, Role::Leader { .. });
-        let election_at = raft.timer_started_at + raft.timer_length;
-        let timer = if leads { raft.heartbeat_at } else { election_at };
-        // A candidate counts its own vote in the turn after it was saved.
-        let has_to_vote = match &raft.role {
-            Role::Candidate { votes, .. } => !votes.contains(&id),
-            _ => false,
-        };
-        if raft.now >= timer || has_to_vote {
+        if raft.now >= raft.deadline() {
             add_turns(state, id, Input::Tick, actions);
         } else if left.timeouts > 0 || (left.heartbeats > 0 && leads) {
             add_turns(state, id, Input::Timeout, actions);
@@ -238,7 +233,10 @@ impl State {
             self.left.crashes -= 1;
         }
         match input {
-            Input::Message(packet) => self.remove(packet),
+            Input::Message(packet) => {
+                self.left.misdeliveries -= u8::from(id != packet.message.to_id);
+                self.remove(packet);
+            }
             Input::Timeout if self.left.heartbeats > 0 && self.replicas[id].leader().is_some() => {
                 self.left.heartbeats -= 1;
             }

@@ -66,7 +66,8 @@ impl Debug for Action {
 fn show_input(id: ReplicaID, input: &Input, f: &mut Formatter<'_>) -> fmt::Result {
     match input {
         Input::Start => write!(f, "replica {id} starts again"),
-        Input::Message(packet) => write!(f, "{packet:?}"),
+        Input::Message(packet) if packet.message.to_id == id => write!(f, "{packet:?}"),
+        Input::Message(packet) => write!(f, "misdelivered to replica {id}: {packet:?}"),
         Input::Timeout => write!(f, "replica {id} times out"),
         Input::Tick => write!(f, "replica {id} does what is due"),
         Input::Propose(number) => write!(f, "proposal {number} at replica {id}"),
@@ -80,14 +81,15 @@ fn show_input(id: ReplicaID, input: &Input, f: &mut Formatter<'_>) -> fmt::Resul
 impl Debug for Packet {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         let message = &self.message;
-        write!(f, "{} to {}, term {}: ", message.from_id, self.to, message.term)?;
+        write!(f, "{} to {}, term {}: ", message.from_id, message.to_id, message.term)?;
         match &message.body {
-            Body::RequestVote { last, pre_vote, leader_agrees } => {
+            Body::RequestVote { last, pre_vote, early } => {
                 let kind = if *pre_vote { "pre-vote" } else { "vote" };
-                let reason = if *leader_agrees { ", the leader agrees" } else { "" };
+                let reason = if *early { ", early" } else { "" };
                 write!(f, "asks for a {kind}, log ends with {}{reason}", show_id(*last))
             }
-            Body::Vote => write!(f, "vote granted"),
+            Body::Vote { pre_vote: true } => write!(f, "pre-vote granted"),
+            Body::Vote { pre_vote: false } => write!(f, "vote granted"),
             Body::Append { prev, entries, commit, .. } => {
                 let kind = if entries.is_empty() { "heartbeat" } else { "append" };
                 write!(f, "{kind} after {}:", show_id(*prev))?;
@@ -99,10 +101,10 @@ impl Debug for Packet {
             Body::InstallSnapshot { snapshot, .. } => {
                 write!(f, "install the snapshot at {}", show_id(snapshot.last()))
             }
-            Body::Answer { accepts: true, last, .. } => {
+            Body::AppendResponse { success: true, last, .. } => {
                 write!(f, "accepted up to {}", show_id(*last))
             }
-            Body::Answer { accepts: false, last, .. } => {
+            Body::AppendResponse { success: false, last, .. } => {
                 write!(f, "rejected, log ends with {}", show_id(*last))
             }
             Body::TimeoutNow => write!(f, "start an election now"),
@@ -125,8 +127,8 @@ impl Debug for Replica {
                     write!(f, "has pre-votes of {votes:?}")?
                 }
                 Role::Candidate { pre_vote: false, votes } => write!(f, "has votes of {votes:?}")?,
-                Role::Leader { next_leader: None, .. } => write!(f, "leads")?,
-                Role::Leader { next_leader: Some(to), .. } => {
+                Role::Leader { transferee: None, .. } => write!(f, "leads")?,
+                Role::Leader { transferee: Some(to), .. } => {
                     write!(f, "leads, hands over to {to}")?
                 }
             },

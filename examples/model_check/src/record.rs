@@ -18,7 +18,7 @@ pub fn record_path(path: Path<State, Action>, law: &str) -> Recorder {
         let replicas = state.replicas.iter().map(|replica| view(replica)).collect();
         let mut packets = Vec::new();
         for packet in &state.network {
-            packets.push(Packet::of(packet.to, &packet.message, text));
+            packets.push(Packet::of(&packet.message, text));
         }
         recorder.add(at, notes, replicas, packets);
         // The action leads from this state to the next one.

@@ -33,7 +33,7 @@ pub type Entry = little_raft::Entry<Transition>;
 pub(crate) type Applied = Vec<Entry>;
 pub(crate) type Raft = little_raft::Raft<Transition, Applied>;
 pub(crate) type Log = little_raft::Log<Transition, Applied>;
-pub(crate) type Change = little_raft::Change<Transition, Applied>;
+pub(crate) type LogUpdate = little_raft::LogUpdate<Transition, Applied>;
 pub(crate) type Message = little_raft::Message<Transition, Applied>;
 
 /// One input of a replica.
@@ -66,9 +66,7 @@ pub enum CrashPoint {
 
 /// A message on its way.
 pub struct Packet {
-    /// The receiver.
-    pub to: ReplicaID,
-    /// The message, which names its sender.
+    /// The message, which names its sender and its receiver.
     pub message: Message,
     /// A hash of the message, without its time.
     pub(crate) hash: u64,
@@ -80,7 +78,7 @@ pub struct Replica {
     /// Its id.
     pub id: ReplicaID,
     /// What is saved.
-    pub disk: Change,
+    pub disk: LogUpdate,
     /// What a crash destroys; nothing if the replica is down.
     pub running: Option<Running>,
     /// Whether the replica has ever crashed.
@@ -111,7 +109,7 @@ pub(crate) struct Turn {
 impl Replica {
     /// A replica that has never been started.
     pub(crate) fn new(id: ReplicaID, bounds: &Bounds) -> Replica {
-        let disk = Change {
+        let disk = LogUpdate {
             term: 0,
             voted_for: None,
             base: LogId::default(),
@@ -151,19 +149,19 @@ impl Replica {
         let mut running = next.running.take().unwrap_or_else(|| self.start(bounds));
         let raft = &mut running.raft;
         let now = take_in(raft, input, bounds)?;
-        let outputs = raft.outputs(now);
-        let mut sent = outputs.before_save;
+        let ready = raft.ready(now);
+        let mut sent = ready.before_persist;
         if crash == Some(CrashPoint::BeforeSave) {
             return Some(next.end_turn(sent, bounds));
         }
-        if let Some(change) = outputs.change {
+        if let Some(change) = ready.update {
             append_to(&mut next.disk, change);
         }
         if crash == Some(CrashPoint::AfterSave) {
             return Some(next.end_turn(sent, bounds));
         }
-        raft.saved();
-        sent.extend(outputs.after_save);
+        raft.persisted();
+        sent.extend(ready.after_persist);
         running.update_state_machine(bounds.snapshot_delta);
         next.running = Some(running);
         Some(next.end_turn(sent, bounds))
@@ -180,22 +178,23 @@ impl Replica {
         let voters = BTreeSet::new();
         let mut raft =
             Raft::new(self.id, voters, Transition::Noop, HEARTBEAT, ELECTION..=ELECTION, 0);
-        raft.limit = bounds.limit;
+        raft.max_batch = bounds.limit;
+        raft.max_inflight = bounds.limit;
         // The first election would come at once.
-        raft.timer_length = ELECTION;
+        raft.election_at = ELECTION;
         raft.load(Some(self.disk.clone()), 0).expect("a replica must start with what it has saved");
         Running { raft, applied: Vec::new() }
     }
 
-    fn end_turn(mut self, sent: Vec<(ReplicaID, Message)>, bounds: &Bounds) -> Turn {
+    fn end_turn(mut self, sent: Vec<Message>, bounds: &Bounds) -> Turn {
         let mut led = BTreeSet::new();
         let mut packets = Vec::new();
-        for (to, message) in sent {
+        for message in sent {
             if let Body::Append { .. } | Body::InstallSnapshot { .. } = message.body {
                 led.insert(message.term);
             }
             let hash = describe_packet(&message);
-            packets.push(Arc::new(Packet { to, message, hash }));
+            packets.push(Arc::new(Packet { message, hash }));
         }
         if let Some(raft) = self.leader() {
             led.insert(raft.term);
@@ -218,14 +217,10 @@ fn take_in(raft: &mut Raft, input: &Input, bounds: &Bounds) -> Option<Duration> 
             raft.propose(Arc::new(vec![Transition::Proposal(*number)]))?;
         }
         Input::ChangeMembers => {
-            let last = raft.log.last();
             let voters = BTreeSet::from_iter(bounds.change_to.iter().copied());
-            raft.request(Request::ChangeMembers { voters, learners: BTreeSet::new() });
-            if raft.log.last() == last {
-                return None;
-            }
+            raft.request(Request::ChangeMembers { voters, learners: BTreeSet::new() }).ok()?;
         }
-        Input::TransferLeadership(to) => raft.request(Request::TransferLeadership(*to)),
+        Input::TransferLeadership(to) => raft.request(Request::TransferLeadership(*to)).ok()?,
     }
     Some(now + TICK)
 }

@@ -15,6 +15,7 @@ const ONE_TIMEOUT: Budget = Budget {
     heartbeats: 0,
     drops: 0,
     duplicates: 0,
+    misdeliveries: 0,
     crashes: 0,
     proposals: 0,
     transfers: 0,
@@ -49,6 +50,13 @@ fn lost_message() {
 fn message_that_arrives_twice() {
     let budget = Budget { duplicates: 1, ..ONE_TIMEOUT };
     visit_all(cluster(Network::Duplicating, budget));
+}
+
+#[test]
+fn message_at_the_wrong_replica() {
+    let budget = Budget { misdeliveries: 1, ..ONE_TIMEOUT };
+    visit_all(cluster(Network::Ordered, budget));
+    visit_all(cluster(Network::Instant, Budget { timeouts: 2, ..budget }));
 }
 
 #[test]
@@ -222,7 +230,7 @@ fn settle(model: &ClusterModel, mut state: State) -> State {
 }
 
 fn deliver(model: &ClusterModel, state: &State, packet: Arc<Packet>) -> State {
-    let action = Action::Turn(packet.to, Input::Message(packet), None);
+    let action = Action::Turn(packet.message.to_id, Input::Message(packet), None);
     model.next_state(state, action).unwrap()
 }
 
@@ -300,7 +308,7 @@ fn votes_count_in_the_fingerprint() {
     let mut state = model.next_state(&start, Action::Turn(0, Input::Timeout, None)).unwrap();
     state = deliver(&model, &state, state.network[0].clone());
     let vote = state.network.last().unwrap().clone();
-    assert_eq!(vote.to, 0);
+    assert_eq!(vote.message.to_id, 0);
     let with_vote = deliver(&model, &state, vote.clone());
     let role = &with_vote.replicas[0].running.as_ref().unwrap().raft.role;
     assert!(matches!(role, Role::Candidate { votes, .. } if votes.len() == 2));

@@ -14,7 +14,7 @@ use std::time::Instant;
 
 fn main() -> Result<ExitCode, Box<dyn Error>> {
     env_logger::init();
-    let mut playground = Playground::start()?;
+    let mut playground = Playground::start();
     writeln!(stdout(), "3 nodes run in this process; `help` lists the commands")?;
     let mut editor = DefaultEditor::new()?;
     let mut has_failed = false;
@@ -58,7 +58,7 @@ fn run(playground: &mut Playground, line: &str) -> Result<String, Box<dyn Error>
     let answer = playground.run(command)?;
     let seconds = began.elapsed().as_secs_f64();
     let leader = match playground.leader() {
-        Some(leader) => format!("node {} leads term {}", leader.id, leader.term),
+        Some((id, term)) => format!("node {id} leads term {term}"),
         None => "no leader".to_string(),
     };
     Ok(format!("{answer}  [{seconds:.2} s, {leader}]"))

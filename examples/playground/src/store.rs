@@ -1,49 +1,57 @@
 //! The state that is replicated: a map from keys to values.
 
-#![allow(unreachable_pub)] // Only public methods can be called over the network.
-
-use little_raft_node::replicated;
-use serde::{Deserialize, Serialize};
+use little_raft_cluster::State;
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::Arc;
 
-#[derive(Clone, Default, Hash, Serialize, Deserialize)]
+#[derive(Clone, Default)]
 pub(crate) struct Store {
     values: BTreeMap<String, String>,
+    /// The value that the key of the latest write had before it.
+    previous: Option<String>,
 }
 
-#[replicated]
+#[derive(Clone, Debug)]
+pub(crate) enum Write {
+    Set { key: String, value: String },
+    SetAll(Arc<[(String, String)]>),
+    Delete { key: String },
+    CompareAndSwap { key: String, old: String, new: String },
+}
+
+impl State for Store {
+    type Command = Write;
+
+    fn apply(&mut self, write: Write) {
+        self.previous = match write {
+            Write::Set { key, value } => self.values.insert(key, value),
+            Write::SetAll(pairs) => {
+                self.values.extend(pairs.iter().cloned());
+                None
+            }
+            Write::Delete { key } => self.values.remove(&key),
+            Write::CompareAndSwap { key, old, new } if self.values.get(&key) == Some(&old) => {
+                self.values.insert(key, new)
+            }
+            Write::CompareAndSwap { key, .. } => self.get(&key),
+        };
+    }
+}
+
 impl Store {
-    /// Writes a value, and returns the one before.
-    pub fn set(&mut self, key: &str, value: &str) -> Option<String> {
-        self.values.insert(key.to_string(), value.to_string())
-    }
-
-    /// Deletes a key, and returns its value.
-    pub fn delete(&mut self, key: &str) -> Option<String> {
-        self.values.remove(key)
-    }
-
-    /// Writes a value if the present one is `old`. Returns whether it was.
-    pub fn compare_and_swap(&mut self, key: &str, old: &str, new: &str) -> bool {
-        let Some(value) = self.values.get_mut(key) else { return false };
-        let is_old = value == old;
-        if is_old {
-            *value = new.to_string();
-        }
-        is_old
-    }
-
-    pub fn get(&self, key: &str) -> Option<String> {
+    pub(crate) fn get(&self, key: &str) -> Option<String> {
         self.values.get(key).cloned()
     }
-}
 
-impl Store {
+    pub(crate) fn previous(&self) -> Option<String> {
+        self.previous.clone()
+    }
+
     /// What the store holds, in short. Different texts mean different data.
     pub(crate) fn summary(&self) -> String {
         let mut hasher = DefaultHasher::new();
-        self.hash(&mut hasher);
+        self.values.hash(&mut hasher);
         format!("{} keys, checksum {:016x}", self.values.len(), hasher.finish())
     }
 }

@@ -1,97 +1,91 @@
 //! Whole clusters: they change, and survive failures.
 
-use crate::cluster::TestCluster;
 use crate::support::*;
 use little_raft::TransitionAbandonedReason::OutcomeUnknown;
-use little_raft::{ReadState, Request, TransitionState};
+use little_raft::{ReadState, TransitionState};
+
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 #[test]
-fn members_change_and_the_leader_hands_over() {
-    let mut cluster = TestCluster::start(1, 2, 0);
-    cluster.write();
-    let learners = Request::ChangeMembers { voters: [0].into(), learners: [1, 2].into() };
-    let voters = Request::ChangeMembers { voters: [0, 1, 2].into(), learners: [].into() };
-    cluster.request(0, learners);
-    cluster.wait_until("three voters", |cluster| {
-        // The leader refuses until the learners have caught up.
-        cluster.request(0, voters.clone());
-        let user = cluster.replicas[2].user();
-        user.status.as_ref().is_some_and(|status| status.membership.voters.len() == 3)
-    });
-    cluster.wait_until("another leader", |cluster| {
-        let leader = cluster.leader();
-        if let Some(id) = leader {
-            cluster.request(id, Request::TransferLeadership(2));
-        }
-        leader == Some(2)
-    });
-    cluster.write();
-    cluster.wait_for_all();
+fn members_change_and_the_leadership_is_transferred() {
+    let mut cluster = start_cluster(1, 0);
+    cluster.submit(Write(1)).unwrap();
+    cluster.add_member(1).unwrap();
+    cluster.add_member(2).unwrap();
+    cluster.replica(0).transfer_leadership(2).unwrap();
+    assert_eq!(cluster.wait_for_leader(), Ok(2));
+    cluster.submit(Write(2)).unwrap();
+    let written = cluster.wait_until_converged(|user| user.written.clone());
+    assert_eq!(written.unwrap(), [NOOP, 1, NOOP, 2]);
 }
 
 /// Runs a cluster in which messages get lost, links break and replicas stop. In the end, what each user
 /// was told must fit the final state.
 fn survive(count: usize, snapshot_delta: usize, seed: u64) {
     let mut random = StdRng::seed_from_u64(seed);
-    let mut cluster = TestCluster::start(count, 0, snapshot_delta);
-    cluster.is_bad = true;
-    let mut users = Vec::new();
+    let mut cluster = start_cluster(count, snapshot_delta);
+    cluster.network().set_unreliable(true);
+    let mut stopped = Vec::new();
     // How much was written somewhere when each read was asked for.
     let mut written_before = BTreeMap::new();
+    let mut last = 0;
     for _ in 0..8 {
-        cluster.cuts.clear();
+        cluster.heal();
         let id = random.random_range(0..count);
         match random.random_range(0..3) {
-            0 => cluster.isolate(id),
-            1 => cluster.cuts.extend([(id, (id + 1) % count)]),
+            0 => cluster.partition([id]),
+            1 => cluster.network().cut(id, (id + 1) % count),
             _ => {
-                users.push(cluster.replicas[id].user.clone());
+                stopped.extend(cluster.crash(id));
                 cluster.restart(id);
             }
         }
         let began = Instant::now();
         let answered = ready_reads(&cluster);
         let mut used_at = began;
-        // A majority is connected, so it elects a leader, which answers.
-        cluster.wait_until("an answer", |cluster| {
+        // A quorum is connected, so it elects a leader, which answers.
+        wait_until("an answer", || {
             // With more requests, a busy machine might elect no leader.
             if used_at.elapsed() < HEARTBEAT {
                 return false;
             }
             used_at = Instant::now();
-            let lengths = cluster.replicas.iter().map(|replica| replica.user().written.len());
+            let lengths = cluster.running().map(|one| one.read_stale(|user| user.written.len()));
             let written = lengths.max().unwrap_or_default();
-            for replica in &cluster.replicas {
-                cluster.last += 1;
-                written_before.insert(cluster.last, written);
-                replica.read(cluster.last);
-                replica.write(cluster.last);
+            for replica in cluster.running() {
+                last += 1;
+                written_before.insert(last, written);
+                replica.enqueue(|user| {
+                    user.pending_reads.push(last);
+                    user.pending.push(Write(last));
+                });
             }
-            began.elapsed() > ELECTION.1 * 3 && ready_reads(cluster) > answered
+            began.elapsed() > ELECTION.1 * 3 && ready_reads(&cluster) > answered
         });
     }
-    cluster.cuts.clear();
-    cluster.is_bad = false;
-    cluster.write();
-    let written = cluster.wait_for_all();
-    for replica in &cluster.replicas {
-        users.push(replica.user.clone());
+    cluster.heal();
+    cluster.network().set_unreliable(false);
+    // No replica has a transition of its own left when each has given an outcome to a later one.
+    for replica in cluster.running() {
+        last += 1;
+        let _ = replica.submit(Write(last));
     }
-    for user in users {
-        check(&written, &lock(&user), &written_before);
+    wait_until("a last write", || {
+        last += 1;
+        cluster.submit(Write(last)).is_ok()
+    });
+    let written = cluster.wait_until_converged(|user| user.written.clone()).unwrap();
+    for replica in cluster.running().chain(&stopped) {
+        replica.read_stale(|user| check(&written, user, &written_before));
     }
 }
 
-fn ready_reads(cluster: &TestCluster) -> usize {
-    let mut count = 0;
-    for replica in &cluster.replicas {
-        let user = replica.user();
-        count += user.answers.iter().filter(|answer| answer.state == ReadState::Ready).count();
-    }
-    count
+fn ready_reads(cluster: &Users) -> usize {
+    let count =
+        |user: &User| user.answers.iter().filter(|one| one.state == ReadState::Ready).count();
+    cluster.running().map(|replica| replica.read_stale(count)).sum()
 }
 
 fn check(written: &[usize], user: &User, written_before: &BTreeMap<usize, usize>) {

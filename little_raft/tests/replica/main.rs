@@ -7,7 +7,6 @@
 mod common;
 
 mod clock;
-mod cluster;
 mod clusters;
 mod notifications;
 mod outcomes;

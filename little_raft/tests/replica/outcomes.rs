@@ -1,6 +1,5 @@
 //! Which outcomes of a transition are reported to the user.
 
-use crate::cluster::TestCluster;
 use crate::support::*;
 use little_raft::{Body, Replica, TransitionAbandonedReason::*, TransitionState::*};
 use std::sync::{Arc, Mutex};
@@ -35,7 +34,7 @@ fn a_transition_that_another_leader_replaces_is_abandoned() {
         replica.wait_until("a request for a vote", |user| {
             user.sent.iter().any(|(_, message)| message.term == term)
         });
-        replica.receive(2, term, Body::Vote);
+        replica.receive(2, term, Body::Vote { pre_vote: term == 0 });
     }
     replica.wait_until("leadership", |user| user.leaders == [Some(1)]);
     replica.write(7);
@@ -47,17 +46,16 @@ fn a_transition_that_another_leader_replaces_is_abandoned() {
 }
 
 #[test]
-fn a_leader_that_is_cut_off_does_not_know_the_outcome() {
-    let mut cluster = TestCluster::start(3, 0, 1);
-    let old = cluster.write();
-    cluster.isolate(old);
-    cluster.replicas[old].write(1000);
-    cluster.wait_until("another leader", |cluster| cluster.leader() != Some(old));
-    for _ in 0..5 {
-        cluster.write();
+fn a_partitioned_leader_does_not_know_the_outcome() {
+    let cluster = start_cluster(3, 1);
+    let old = cluster.wait_for_leader().unwrap();
+    cluster.partition([old]);
+    cluster.replica(old).enqueue(|user| user.pending.push(Write(1000)));
+    for number in 1..=5 {
+        cluster.submit(Write(number)).unwrap();
     }
-    cluster.cuts.clear();
-    cluster.wait_for_all();
-    let states = cluster.replicas[old].user().states_of(1000);
+    cluster.heal();
+    cluster.wait_until_converged(|user| user.written.clone()).unwrap();
+    let states = cluster.replica(old).read_stale(|user| user.states_of(1000));
     assert_eq!(states, [Queued, Abandoned(OutcomeUnknown)]);
 }

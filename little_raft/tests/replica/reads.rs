@@ -1,27 +1,22 @@
 //! Linearizable reads, at the leader.
 
-use crate::cluster::TestCluster;
 use crate::support::*;
 use little_raft::ReadState::*;
 
 #[test]
 fn a_leader_answers_when_its_state_has_everything_from_before() {
-    let mut cluster = TestCluster::start(3, 0, 0);
-    for written in 1..=20 {
-        let leader = cluster.write();
-        cluster.replicas[leader].read(written);
-        cluster.wait_until("an answer", |cluster| {
-            cluster.replicas[leader].user().answer_to(written).is_some()
-        });
-    }
+    let cluster = start_cluster(3, 0);
     let mut ready = 0;
-    for replica in &cluster.replicas {
-        for answer in &replica.user().answers {
-            if answer.state == Ready {
-                ready += 1;
-                // The no-op is there as well.
-                assert!(answer.length > answer.read, "it misses a number: {answer:?}");
-            }
+    for written in 1..=20 {
+        cluster.submit(Write(written)).unwrap();
+        let leader = cluster.replica(cluster.wait_for_leader().unwrap());
+        leader.enqueue(|user| user.pending_reads.push(written));
+        wait_until("an answer", || leader.read_stale(|user| user.answer_to(written).is_some()));
+        let answer = leader.read_stale(|user| user.answers.last().cloned()).unwrap();
+        if answer.state == Ready {
+            ready += 1;
+            // The no-op is there as well.
+            assert!(answer.length > written, "it misses a number: {answer:?}");
         }
     }
     assert!(ready > 0);
@@ -35,17 +30,17 @@ fn a_follower_abandons_a_read_at_once() {
 }
 
 #[test]
-fn a_leader_that_is_cut_off_answers_no_read() {
-    let mut cluster = TestCluster::start(3, 0, 0);
-    let old = cluster.write();
-    cluster.isolate(old);
+fn a_partitioned_leader_answers_no_read() {
+    let cluster = start_cluster(3, 0);
+    let old = cluster.replica(cluster.wait_for_leader().unwrap());
+    cluster.partition([old.id()]);
     let mut last = 0;
-    cluster.wait_until("another leader", |cluster| {
+    wait_until("another leader", || {
         last += 1;
-        cluster.replicas[old].read(last);
-        cluster.leader() != Some(old)
+        old.enqueue(|user| user.pending_reads.push(last));
+        cluster.leader().is_some()
     });
-    cluster.wait_until("all answers", |cluster| cluster.replicas[old].user().answers.len() == last);
-    let user = cluster.replicas[old].user();
-    assert!(user.answers.iter().all(|answer| answer.state == Abandoned), "{:?}", user.answers);
+    wait_until("all answers", || old.read_stale(|user| user.answers.len() == last));
+    let answers = old.read_stale(|user| user.answers.clone());
+    assert!(answers.iter().all(|answer| answer.state == Abandoned), "{answers:?}");
 }

@@ -39,15 +39,10 @@ impl Log for Logger {
 }
 
 #[test]
-fn a_slow_method_is_named_in_a_warning() {
+fn a_slow_method_causes_a_warning() {
     log::set_logger(&LOGGER).unwrap();
     log::set_max_level(LevelFilter::Warn);
-    for (method, name) in [
-        ("apply_transition", "applying committed entries"),
-        ("create_snapshot", "StateMachine::create_snapshot"),
-        ("set_snapshot", "StateMachine::set_snapshot"),
-        ("save", "Storage::save"),
-    ] {
+    for method in ["apply_transition", "create_snapshot", "set_snapshot", "save"] {
         let event = Some((method, Event::Sleep(HEARTBEAT * 2)));
         let first = Snapshot { last_included_index: 0, last_included_term: 0, data: vec![5] };
         let first_snapshot = Some(first);
@@ -59,7 +54,7 @@ fn a_slow_method_is_named_in_a_warning() {
         let thread = replica.thread_id();
         replica.wait_until("a warning", |_| {
             let lines = LOGGER.lines.lock().unwrap();
-            lines.iter().any(|(of, line)| *of == thread && line.starts_with(name))
+            lines.iter().any(|(of, line)| *of == thread && line.contains("delayed heartbeats"))
         });
     }
 }

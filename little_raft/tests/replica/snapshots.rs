@@ -1,7 +1,7 @@
 //! Snapshots, and what a replica begins with.
 
 use crate::support::*;
-use little_raft::{Change, LogId, Membership, Snapshot, StateMachine, Storage};
+use little_raft::{LogId, LogUpdate, Membership, Snapshot, StateMachine, Storage};
 use std::sync::{Arc, Mutex};
 
 /// Runs the only voter of a cluster until it has written a number. Returns the whole state.
@@ -24,7 +24,7 @@ fn a_state_to_begin_with_survives_restarts() {
             let mut storage = Memory::default();
             if was_started {
                 // It has voted, but its log is empty.
-                let voted = Change {
+                let voted = LogUpdate {
                     term: 3,
                     voted_for: Some(2),
                     base: LogId::default(),
@@ -36,7 +36,7 @@ fn a_state_to_begin_with_survives_restarts() {
                     entries: vec![],
                     snapshot: None,
                 };
-                storage.save(voted).unwrap();
+                storage.persist(voted).unwrap();
             }
             let snapshot =
                 Snapshot { last_included_index, last_included_term: 8, data: vec![5, 6] };

@@ -2,7 +2,7 @@
 
 use crate::support::*;
 use crossbeam_channel::never;
-use little_raft::{Body, Change, Entry, LogId, Membership, Replica, Snapshot, Storage};
+use little_raft::{Body, Entry, LogId, LogUpdate, Membership, Replica, Snapshot, Storage};
 use std::io::{self, ErrorKind};
 use std::sync::{Arc, Mutex};
 use std::thread;
@@ -70,10 +70,10 @@ fn a_storage_that_has_failed_is_not_used_again() {
 }
 
 /// What replica 1 has saved after two entries.
-fn saved_state() -> Change<Write, Data> {
+fn saved_state() -> LogUpdate<Write, Data> {
     let transitions = Arc::new(vec![Write(7)]);
     let entry = Entry { term: 1, transitions, membership: None };
-    Change {
+    LogUpdate {
         term: 1,
         voted_for: Some(1),
         base: LogId::default(),
@@ -87,10 +87,10 @@ fn saved_state() -> Change<Write, Data> {
 #[test]
 fn an_impossible_saved_state_is_refused_and_not_changed() {
     let possible = saved_state();
-    let gap = Change { first: 2, ..saved_state() };
-    let entries_of_the_future = Change { term: 0, ..saved_state() };
+    let gap = LogUpdate { first: 2, ..saved_state() };
+    let entries_of_the_future = LogUpdate { term: 0, ..saved_state() };
     let snapshot = Snapshot { last_included_index: 3, last_included_term: 1, data: vec![] };
-    let snapshot_after_the_log = Change { snapshot: Some(snapshot), ..saved_state() };
+    let snapshot_after_the_log = LogUpdate { snapshot: Some(snapshot), ..saved_state() };
     let cases = [
         (possible.clone(), 2, true),
         (possible, 3, false),
@@ -107,7 +107,7 @@ fn an_impossible_saved_state_is_refused_and_not_changed() {
             replica.stop().unwrap();
         } else {
             let error = replica.join().expect_err("the saved state is impossible");
-            assert!(error.to_string().contains("the saved log is inconsistent"), "{saved:?}");
+            assert!(error.to_string().contains("the log is inconsistent"), "{saved:?}");
             assert_eq!(replica.user().count("save"), 0, "{saved:?}");
         }
     }
@@ -115,16 +115,16 @@ fn an_impossible_saved_state_is_refused_and_not_changed() {
 
 /// A storage that returns this, whatever is saved.
 struct Preloaded {
-    saved: Change<Write, Data>,
+    saved: LogUpdate<Write, Data>,
     user: Arc<Mutex<User>>,
 }
 
 impl Storage<Write, Data> for Preloaded {
-    fn load(&mut self) -> io::Result<Option<Change<Write, Data>>> {
+    fn load(&mut self) -> io::Result<Option<LogUpdate<Write, Data>>> {
         Ok(Some(self.saved.clone()))
     }
 
-    fn save(&mut self, _change: Change<Write, Data>) -> io::Result<()> {
+    fn persist(&mut self, _change: LogUpdate<Write, Data>) -> io::Result<()> {
         lock(&self.user).call("save");
         Ok(())
     }
@@ -145,7 +145,7 @@ fn a_transition_that_is_not_saved_is_not_applied() {
 fn a_vote_that_is_not_saved_is_not_sent() {
     let user = Arc::default();
     let mut replica = Running::start(&user, new_replica_with_small_disk(&user, 1).joining());
-    let body = Body::RequestVote { last: LogId::default(), pre_vote: false, leader_agrees: false };
+    let body = Body::RequestVote { last: LogId::default(), pre_vote: false, early: false };
     replica.receive(2, 5, body);
     assert_eq!(replica.join().expect_err("the disk is full").kind(), ErrorKind::StorageFull);
     assert_eq!(replica.user().sent, []);

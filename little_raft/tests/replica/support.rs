@@ -3,10 +3,10 @@
 pub(crate) use crate::common::{NOOP, Write};
 use crossbeam_channel::{Sender, unbounded};
 use little_raft::{
-    Body, Change, Cluster, Entry, LogId, Message, ReadState, Replica, Request, Role, Snapshot,
+    Body, Cluster, Entry, LogId, LogUpdate, Message, ReadState, Replica, Request, Role, Snapshot,
     StateMachine, Status, Storage, TransitionState,
 };
-use little_raft_sim::MemoryStorage;
+use little_raft_cluster::{Config, MemoryStorage, TestCluster};
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::io;
@@ -246,14 +246,14 @@ impl TestStorage {
 }
 
 impl Storage<Write, Data> for TestStorage {
-    fn load(&mut self) -> io::Result<Option<Change<Write, Data>>> {
+    fn load(&mut self) -> io::Result<Option<LogUpdate<Write, Data>>> {
         self.call("load")?;
         self.memory.load()
     }
 
-    fn save(&mut self, change: Change<Write, Data>) -> io::Result<()> {
+    fn persist(&mut self, change: LogUpdate<Write, Data>) -> io::Result<()> {
         self.call("save")?;
-        self.memory.save(change)
+        self.memory.persist(change)
     }
 }
 
@@ -307,7 +307,7 @@ impl Running {
     }
 
     pub(crate) fn receive(&self, from_id: usize, term: usize, body: TestBody) {
-        self.user().inbox.push(Message { from_id, term, body });
+        self.user().inbox.push(Message { from_id, to_id: 1, term, body });
         let _ = self.notify_message.try_send(());
     }
 
@@ -378,4 +378,19 @@ pub(crate) fn append(term: usize, prev: usize, numbers: &[usize], commit: usize)
     }
     let prev = if prev == 0 { LogId::default() } else { LogId { term, index: prev } };
     Body::Append { prev, entries, commit, sent_at: Duration::ZERO }
+}
+
+pub(crate) type Users = TestCluster<User, Write, Data>;
+
+/// Starts the replicas 0 to `voters - 1`.
+pub(crate) fn start_cluster(voters: usize, snapshot_delta: usize) -> Users {
+    let config = Config {
+        founders: (0..voters).collect(),
+        heartbeat_timeout: HEARTBEAT * 2,
+        // On a busy machine, each step of an election waits for the processor.
+        election_timeout_range: (ELECTION.0 * 3, ELECTION.1 * 3),
+        snapshot_delta,
+        call_timeout: DEADLINE,
+    };
+    TestCluster::start(config, |_| User::default(), Write(NOOP))
 }

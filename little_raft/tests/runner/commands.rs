@@ -1,7 +1,7 @@
 //! The commands of a script. Times are milliseconds; `2@1` is the entry with index 2 and term 1.
 //!
 //! ```text
-//! cluster n1 n2 n3 [limit=2]   starts a new cluster; `limit` is `Raft::limit`
+//! cluster n1 n2 n3 [limit=2]   starts a new cluster; `limit` is `max_batch` and `max_inflight`
 //! join n4                      starts a replica without any data that waits to be added
 //! saved n1 n2 [1@1..4@1 5@2=a] [term=2] [vote=n1] [base=2] [snapshot=4]
 //!                              restarts these replicas with this on their disks
@@ -19,10 +19,13 @@
 //! read n1                      n1 is asked for a linearizable read
 //! members n1 {n1 n2}           n1 is asked to change the members of the cluster
 //! transfer n1 n2               n1 is asked to make n2 the next leader
+//! down n2 n1                   the transport of n2 says that n1 is down
+//! streaming n2 n1              it says that a long message between the two makes progress
 //! snapshot n1                  n1 takes a snapshot of its state machine
 //!
 //! deliver [n1->n2] [Append]    the messages on their way arrive: all, or those named
 //! drop, hold, copy             the same choice of messages is lost, or put aside, or copied
+//! misdeliver n1->n2 n3         the same choice of messages arrives at n3 instead
 //! release                      what was put aside or copied is on its way again
 //! settle                       messages arrive until there are none
 //! message n3@5->n1 Vote        n1 receives this from n3 in term 5, whether n3 has sent it or not
@@ -41,8 +44,8 @@
 //!
 //! `show` before a command prints the messages that are sent meanwhile.
 
-use super::{Change, Cluster, Disk, Envelope, Logger, Message, Node, text::*};
-use little_raft::{LogId, Membership, ReplicaID, Request, Role, Snapshot};
+use super::{Cluster, Disk, Envelope, LogUpdate, Logger, Message, Node, text::*};
+use little_raft::{Hint, LogId, Membership, ReplicaID, Request, Role, Snapshot};
 use std::{collections::*, mem::take, sync::Arc, time::Duration};
 
 impl Cluster {
@@ -72,7 +75,7 @@ impl Cluster {
             "run" => self.run(parse(words.get(1)), words.value("delay").map_or(1, parse)),
             "cut" => self.cut(&words),
             "count" => self.count(words.get(1)),
-            "deliver" | "drop" | "hold" | "copy" => self.choose(&words),
+            "deliver" | "drop" | "hold" | "copy" | "misdeliver" => self.choose(&words),
             "release" => self.sent.append(&mut self.held),
             "message" => self.receive_forged(&words),
             "status" | "log" | "state" if replicas.is_empty() => {
@@ -119,9 +122,11 @@ impl Cluster {
                 self.request(id, Request::ChangeMembers { voters, learners });
             }
             "transfer" => {
-                let next_leader = parse_replica(words.get(2));
-                self.request(id, Request::TransferLeadership(next_leader));
+                let transferee = parse_replica(words.get(2));
+                self.request(id, Request::TransferLeadership(transferee));
             }
+            "down" => self.hint(id, Hint::Down(parse_replica(words.get(2)))),
+            "streaming" => self.hint(id, Hint::Streaming(parse_replica(words.get(2)))),
             "snapshot" => self.take_snapshot(id),
             "slow-save" => self.node(id).saves_slowly = true,
             "hang" => {
@@ -178,7 +183,7 @@ impl Cluster {
         }
         let state = self.laws.state_at(snapshot).expect("the log begins at index 1");
         let last = ids[snapshot];
-        let saved = Change {
+        let saved = LogUpdate {
             term: words.value("term").map_or(ids[entries.len()].term, parse),
             voted_for: words.value("vote").map(parse_replica),
             base: ids[base],
@@ -198,8 +203,7 @@ impl Cluster {
 
     fn timeout(&mut self, id: ReplicaID) {
         assert!(!self.leads(id), "n{id} leads: use `heartbeat` or `wait`");
-        let raft = self.raft(id);
-        let election_at = raft.timer_started_at + raft.timer_length;
+        let election_at = self.raft(id).election_at;
         let node = self.node(id);
         node.clock = node.clock.max(election_at);
         self.turn(id);
@@ -242,8 +246,7 @@ impl Cluster {
     /// Starts an election.
     fn stand(&mut self, id: ReplicaID) {
         self.timeout(id);
-        // The only voter wins in the turns in which it counts its own vote: first the pre-vote, then the election.
-        self.turn(id);
+        // The only voter has won when its vote is durable, and sends in the turn after that.
         self.turn(id);
     }
 
@@ -293,14 +296,22 @@ impl Cluster {
     }
 
     fn read(&mut self, id: ReplicaID) {
-        let read = self.raft(id).read();
+        let read = self.raft(id).read_index();
         let last_committed = self.laws.last_committed();
         self.node(id).reads.push((read, last_committed));
         self.turn(id);
     }
 
     fn request(&mut self, id: ReplicaID, request: Request) {
-        self.raft(id).request(request);
+        if let Err(reason) = self.raft(id).request(request) {
+            self.print(format!("n{id} rejects the request: {reason:?}"));
+        }
+        self.turn(id);
+    }
+
+    fn hint(&mut self, id: ReplicaID, hint: Hint) {
+        let now = self.now(id);
+        self.raft(id).hint(now, hint);
         self.turn(id);
     }
 
@@ -322,7 +333,7 @@ impl Cluster {
         let (from, term) = from.split_once('@').expect("a message needs a term: n3@5->n1");
         let to = parse_replica(to);
         let body = words.body(2, self.node(to).clock);
-        let message = Message { from_id: parse_replica(from), term: parse(term), body };
+        let message = Message { from_id: parse_replica(from), to_id: to, term: parse(term), body };
         self.receive(to, message);
     }
 
@@ -333,13 +344,16 @@ impl Cluster {
         for word in words.from(1) {
             match word.split_once("->") {
                 Some((from, to)) => link = Some((parse_replica(from), parse_replica(to))),
-                None => kind = word,
+                None if words.replicas().is_empty() => kind = word,
+                None => {}
             }
         }
         let is_chosen = |envelope: &mut Envelope| {
             let Envelope { to, message, .. } = envelope;
             let is_on_link = link.is_none_or(|link| link == (message.from_id, *to));
-            is_on_link && show_body(&message.body).starts_with(kind)
+            let is_of_kind =
+                kind.is_empty() || show_body(&message.body).split(' ').next() == Some(kind);
+            is_on_link && is_of_kind
         };
         let chosen: Vec<Envelope> = self.sent.extract_if(.., is_chosen).collect();
         assert!(!chosen.is_empty(), "there is no such message");
@@ -349,6 +363,11 @@ impl Cluster {
             "copy" => {
                 self.held.extend(chosen.iter().cloned());
                 self.sent.extend(chosen);
+            }
+            "misdeliver" => {
+                for envelope in chosen {
+                    self.receive(words.replicas()[0], envelope.message);
+                }
             }
             _ => {
                 for envelope in chosen {

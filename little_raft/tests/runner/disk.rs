@@ -1,17 +1,17 @@
 //! What a replica has saved.
 
-use super::{Change, Entry};
+use super::{Entry, LogUpdate};
 use little_raft::{Index, LogId, Membership, ReplicaID, Term};
 
 /// The storage of one replica. It outlives a crash.
 #[derive(Default)]
 pub(crate) struct Disk {
     /// Everything that was saved, as one change that starts from nothing.
-    pub(crate) saved: Option<Change>,
+    pub(crate) saved: Option<LogUpdate>,
 }
 
 impl Disk {
-    pub(crate) fn save(&mut self, change: Change) {
+    pub(crate) fn save(&mut self, change: LogUpdate) {
         let mut entries = Vec::new();
         let mut snapshot = None;
         if let Some(saved) = self.saved.take() {
@@ -26,7 +26,7 @@ impl Disk {
         entries.extend(change.entries);
         let first = change.base.index + 1;
         let snapshot = change.snapshot.or(snapshot);
-        self.saved = Some(Change { first, entries, snapshot, ..change });
+        self.saved = Some(LogUpdate { first, entries, snapshot, ..change });
     }
 
     pub(crate) fn term(&self) -> Term {

@@ -1,6 +1,6 @@
 //! What must always be true of a cluster. Every function panics if it is not.
 
-use super::{Body, Entry, Node, State, disk::Disk, text::*};
+use super::{Body, Entry, Message, Node, State, disk::Disk, text::*};
 use little_raft::{Index, LogId, Membership, ReplicaID, Role, Term};
 use std::collections::BTreeMap;
 
@@ -67,13 +67,16 @@ impl Laws {
     }
 
     /// A message leaves only after everything is saved that it promises.
-    pub(crate) fn sends(&self, from: ReplicaID, term: Term, body: &Body, disk: &Disk) {
+    pub(crate) fn sends(&self, message: &Message, disk: &Disk) {
+        let Message { from_id: from, to_id, term, body } = message;
+        let term = *term;
         let is_present = term == disk.term();
         let is_saved = match body {
             Body::RequestVote { pre_vote: false, .. } if is_present => {
-                disk.voted_for() == Some(from)
+                disk.voted_for() == Some(*from)
             }
-            Body::Answer { accepts: true, last, .. } if is_present => disk.holds(*last),
+            Body::Vote { pre_vote: false } if is_present => disk.voted_for() == Some(*to_id),
+            Body::AppendResponse { success: true, last, .. } if is_present => disk.holds(*last),
             _ => term <= disk.term(),
         };
         let body = show_body(body);
@@ -100,7 +103,7 @@ impl Laws {
         assert!(is_right, "law: n{id} applies each committed entry once, but has {:?}", node.state);
         let last = node.disk.last_index();
         assert!(raft.applied <= last, "law: n{id} applies {}, but has saved {last}", raft.applied);
-        if raft.log.saved == raft.log.last().index && node.disk.saved.is_some() {
+        if raft.log.durable == raft.log.last().index && node.disk.saved.is_some() {
             let saved = node.disk.membership();
             let used = Some(&**raft.log.membership());
             assert_eq!(saved, used, "law: the last configuration in the log is in force");

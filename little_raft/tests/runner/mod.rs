@@ -9,7 +9,7 @@ mod text;
 
 use disk::Disk;
 use laws::Laws;
-use little_raft::{Index, Raft, Read, ReadState, ReplicaID, Role};
+use little_raft::{Index, Raft, ReadIndex, ReadState, ReplicaID, Role};
 use little_raft_sim::trace::Recorder;
 use std::{cell::RefCell, collections::*, mem::take, time::Duration};
 use text::*;
@@ -19,8 +19,8 @@ type State = Vec<String>;
 type Message = little_raft::Message<String, State>;
 type Body = little_raft::Body<String, State>;
 type Entry = little_raft::Entry<String>;
-type Change = little_raft::Change<String, State>;
-type Outputs = little_raft::Outputs<String, State>;
+type LogUpdate = little_raft::LogUpdate<String, State>;
+type Ready = little_raft::Ready<String, State>;
 
 /// One replica with its storage and its state machine.
 #[derive(Default)]
@@ -38,18 +38,19 @@ struct Node {
     /// It sends nothing during a save.
     hangs: bool,
     /// The save that is in progress.
-    saving: Option<Outputs>,
+    saving: Option<Ready>,
     /// Committed entries wait until the script applies them.
     applies_slowly: bool,
     state: State,
     /// The reads that are not answered yet, with what was committed when they were asked for.
-    reads: Vec<(Read, Index)>,
+    reads: Vec<(ReadIndex, Index)>,
     was_leader: bool,
 }
 
 /// A message on its way.
 #[derive(Clone)]
 struct Envelope {
+    /// Where it arrives: at its receiver, unless the script misdelivers it.
     to: ReplicaID,
     message: Message,
     sent_at: Duration,
@@ -59,7 +60,7 @@ struct Envelope {
 #[derive(Default)]
 pub(crate) struct Cluster {
     nodes: BTreeMap<ReplicaID, Node>,
-    /// See [`Raft::limit`].
+    /// [`Raft::max_batch`] and [`Raft::max_inflight`].
     limit: Option<usize>,
     /// Messages on their way, in the order in which they were sent.
     sent: Vec<Envelope>,
@@ -107,7 +108,8 @@ impl Cluster {
         let election = Duration::from_millis(100)..=Duration::from_millis(200);
         let noop = "noop".to_string();
         let mut raft = Raft::new(id, node.voters.clone(), noop, heartbeat, election, seed);
-        raft.limit = limit.unwrap_or(raft.limit);
+        raft.max_batch = limit.unwrap_or(raft.max_batch);
+        raft.max_inflight = limit.unwrap_or(raft.max_inflight);
         raft.load(node.disk.saved.clone(), 0).expect("what was saved is consistent");
         node.raft = Some(raft);
         node.state = State::new();
@@ -136,12 +138,12 @@ impl Cluster {
             if self.node(id).hangs {
                 return;
             }
-            let messages = self.raft(id).outputs(now).before_save;
+            let messages = self.raft(id).ready(now).before_persist;
             return self.send(id, messages);
         }
-        let mut outputs = self.raft(id).outputs(now);
-        self.send(id, take(&mut outputs.before_save));
-        self.node(id).saving = Some(outputs);
+        let mut ready = self.raft(id).ready(now);
+        self.send(id, take(&mut ready.before_persist));
+        self.node(id).saving = Some(ready);
         if !self.node(id).saves_slowly {
             self.end_save(id);
         }
@@ -150,21 +152,22 @@ impl Cluster {
 
     fn end_save(&mut self, id: ReplicaID) {
         let node = self.node(id);
-        let outputs = node.saving.take().unwrap_or_else(|| panic!("n{id} does not save anything"));
-        if let Some(change) = outputs.change {
+        let ready = node.saving.take().unwrap_or_else(|| panic!("n{id} does not save anything"));
+        if let Some(change) = ready.update {
             let last_term = node.disk.term();
             node.disk.save(change);
             self.laws.saves(id, last_term, &self.nodes[&id].disk);
         }
-        self.raft(id).saved();
-        self.send(id, outputs.after_save);
+        self.raft(id).persisted();
+        self.send(id, ready.after_persist);
         self.update_state(id);
         self.laws.check(id, &self.nodes);
     }
 
-    fn send(&mut self, from: ReplicaID, messages: Vec<(ReplicaID, Message)>) {
-        for (to, message) in messages {
-            self.laws.sends(from, message.term, &message.body, &self.nodes[&from].disk);
+    fn send(&mut self, from: ReplicaID, messages: Vec<Message>) {
+        for message in messages {
+            let to = message.to_id;
+            self.laws.sends(&message, &self.nodes[&from].disk);
             *self.counts.entry((from, to)).or_default() += 1;
             let is_lost = self.cuts.contains(&(from, to));
             if self.shows_messages {

@@ -29,7 +29,7 @@ impl Cluster {
         }
         let mut packets = Vec::new();
         for envelope in self.sent.iter().chain(&self.held) {
-            packets.push(Packet::of(envelope.to, &envelope.message, text));
+            packets.push(Packet::of(&envelope.message, text));
         }
         let notes = if note.is_empty() { Vec::new() } else { vec![note.to_string()] };
         // Scripts say what happens, not when. In the trace, one step follows another after a while.

@@ -97,9 +97,9 @@ impl Words {
             "RequestVote" => Body::RequestVote {
                 last: id("last"),
                 pre_vote: self.has("pre_vote"),
-                leader_agrees: self.has("leader_agrees"),
+                early: self.has("early"),
             },
-            "Vote" => Body::Vote,
+            "Vote" => Body::Vote { pre_vote: self.has("pre_vote") },
             "Append" => {
                 let prev = id("prev");
                 let mut entries = Vec::new();
@@ -119,9 +119,12 @@ impl Words {
                 let membership = Arc::new(self.membership());
                 Body::InstallSnapshot { snapshot, membership, sent_at }
             }
-            "Answer" => {
-                Body::Answer { accepts: self.has("accepts"), last: id("last"), commit, sent_at }
-            }
+            "AppendResponse" => Body::AppendResponse {
+                success: self.has("accepts"),
+                last: id("last"),
+                commit,
+                sent_at,
+            },
             "TimeoutNow" => Body::TimeoutNow,
             "NewerTerm" => Body::NewerTerm,
             other => panic!("`{other}` is not a message"),
@@ -215,17 +218,18 @@ fn show_replicas(ids: &BTreeSet<ReplicaID>) -> Vec<String> {
 
 pub(crate) fn show_body(body: &Body) -> String {
     match body {
-        Body::RequestVote { last, pre_vote, leader_agrees } => {
+        Body::RequestVote { last, pre_vote, early } => {
             let mut text = format!("RequestVote last={}", show_id(*last));
             if *pre_vote {
                 text += " pre_vote";
             }
-            if *leader_agrees {
-                text += " leader_agrees";
+            if *early {
+                text += " early";
             }
             text
         }
-        Body::Vote => "Vote".into(),
+        Body::Vote { pre_vote: true } => "Vote pre_vote".into(),
+        Body::Vote { pre_vote: false } => "Vote".into(),
         Body::Append { prev, entries, commit, .. } if entries.is_empty() => {
             format!("Append prev={} commit={commit}", show_id(*prev))
         }
@@ -238,9 +242,9 @@ pub(crate) fn show_body(body: &Body) -> String {
             let data = snapshot.data.join(" ");
             format!("InstallSnapshot {last} [{data}] {}", show_membership(membership))
         }
-        Body::Answer { accepts, last, commit, .. } => {
-            let answer = if *accepts { "accepts" } else { "rejects" };
-            format!("Answer {answer} last={} commit={commit}", show_id(*last))
+        Body::AppendResponse { success, last, commit, .. } => {
+            let answer = if *success { "accepts" } else { "rejects" };
+            format!("AppendResponse {answer} last={} commit={commit}", show_id(*last))
         }
         Body::TimeoutNow => "TimeoutNow".into(),
         Body::NewerTerm => "NewerTerm".into(),

@@ -1,11 +1,11 @@
 //! A series with all kinds of changes.
 
-use little_raft::{Change, Entry, LogId, Membership, Snapshot, Term};
+use little_raft::{Entry, LogId, LogUpdate, Membership, Snapshot, Term};
 use little_raft_sim::append;
 use little_raft_sim::conformance::Write;
 use std::sync::Arc;
 
-pub(crate) type Saved = Change<Write>;
+pub(crate) type Saved = LogUpdate<Write>;
 
 pub(crate) fn entry(term: Term, length: usize) -> Entry<Write> {
     let number = term as u64;
@@ -16,7 +16,7 @@ pub(crate) fn entry(term: Term, length: usize) -> Entry<Write> {
 /// The next change after what was saved. It has a new term and no entries.
 pub(crate) fn next_vote(saved: &Option<Saved>) -> Saved {
     let Some(saved) = saved else {
-        return Change {
+        return LogUpdate {
             term: 1,
             voted_for: None,
             base: LogId::default(),
@@ -26,7 +26,7 @@ pub(crate) fn next_vote(saved: &Option<Saved>) -> Saved {
             snapshot: None,
         };
     };
-    Change {
+    LogUpdate {
         term: saved.term + 1,
         voted_for: Some(saved.term % 3),
         base: saved.base,

@@ -121,7 +121,7 @@ impl Checked {
         let before = read_files(self.folder.path());
         let saved_before = self.saved.clone();
         append(&mut self.saved, change.clone());
-        self.storage.save(change).expect("saved");
+        self.storage.persist(change).expect("saved");
         let crash = CrashStates::new(&before, &read_files(self.folder.path()));
         let crashed = new_folder();
         for (number, state) in crash.states.iter().enumerate() {

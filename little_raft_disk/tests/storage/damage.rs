@@ -14,7 +14,7 @@ fn one_wrong_bit_in_a_record_is_an_error_with_its_place() {
     let mut storage = open(folder.path());
     storage.load().expect("loaded");
     for count in 0..9 {
-        storage.save(next_change(&saved_after(count))).expect("saved");
+        storage.persist(next_change(&saved_after(count))).expect("saved");
     }
     drop(storage);
     let files = read_files(folder.path());
@@ -42,8 +42,8 @@ fn a_lost_sector_before_the_last_record_is_an_error() {
     let folder = new_folder();
     let mut storage = open(folder.path());
     storage.load().expect("loaded");
-    storage.save(next_vote(&None)).expect("saved");
-    storage.save(next_vote(&saved_after(1))).expect("saved");
+    storage.persist(next_vote(&None)).expect("saved");
+    storage.persist(next_vote(&saved_after(1))).expect("saved");
     drop(storage);
     let mut files = read_files(folder.path());
     files.get_mut("000000000001.segment").expect("a segment")[..SECTOR].fill(0);
@@ -66,7 +66,7 @@ fn a_missing_file_is_an_error() {
             change.snapshot =
                 Some(Snapshot { last_included_index: 1, last_included_term: 1, data });
         }
-        storage.save(change).expect("saved");
+        storage.persist(change).expect("saved");
     }
     drop(storage);
     let files = read_files(folder.path());
@@ -91,7 +91,7 @@ fn a_record_of_another_type_is_an_error() {
     let folder = new_folder();
     let mut storage = open(folder.path());
     storage.load().expect("loaded");
-    storage.save(next_change(&None)).expect("saved");
+    storage.persist(next_change(&None)).expect("saved");
     drop(storage);
     let mut storage = little_raft_disk::DiskStorage::<String>::open(folder.path()).expect("opened");
     let error = storage.load().expect_err("another type");
@@ -107,9 +107,9 @@ fn a_snapshot_is_written_once_even_if_it_is_larger_than_a_segment() {
     let mut change = next_vote(&None);
     let data = vec![1; 100_000];
     change.snapshot = Some(Snapshot { last_included_index: 0, last_included_term: 0, data });
-    storage.save(change).expect("saved");
+    storage.persist(change).expect("saved");
     let before = read_files(folder.path());
-    storage.save(next_vote(&None)).expect("saved");
+    storage.persist(next_vote(&None)).expect("saved");
     let after = read_files(folder.path());
     assert!(before.keys().eq(after.keys()), "no other file was necessary");
     assert!(after["000000000001.segment"].len() < 3_000);

@@ -6,7 +6,7 @@ mod damage;
 mod files;
 mod processes;
 
-use little_raft::{Change, Entry, LogId, Storage};
+use little_raft::{Entry, LogId, LogUpdate, Storage};
 use little_raft_disk::DiskStorage;
 use little_raft_sim::conformance::{Place, Write, check};
 use serde::{Deserialize, Serialize};
@@ -33,7 +33,7 @@ fn the_storage_conforms() {
 fn saving_needs_a_loaded_storage() {
     let folder = files::new_folder();
     let mut storage = files::open(folder.path());
-    let error = storage.save(changes::next_change(&None)).expect_err("not loaded");
+    let error = storage.persist(changes::next_change(&None)).expect_err("not loaded");
     assert!(error.to_string().contains("was not loaded"), "{error}");
 }
 
@@ -45,10 +45,10 @@ fn nothing_is_saved_after_a_failed_save() {
     // The first segment cannot be created, because there is a folder with its name.
     let obstacle = folder.path().join("000000000001.segment");
     std::fs::create_dir(&obstacle).expect("created");
-    let error = storage.save(changes::next_change(&None)).expect_err("no file");
+    let error = storage.persist(changes::next_change(&None)).expect_err("no file");
     assert!(error.to_string().contains("000000000001.segment"), "{error}");
     std::fs::remove_dir(&obstacle).expect("removed");
-    let error = storage.save(changes::next_change(&None)).expect_err("a save has failed");
+    let error = storage.persist(changes::next_change(&None)).expect_err("a save has failed");
     assert!(error.to_string().contains("a save has failed"), "{error}");
 }
 
@@ -65,7 +65,7 @@ fn transitions_that_cannot_be_read_back_are_refused() {
     let mut storage: DiskStorage<Tagged> = DiskStorage::open(folder.path()).expect("opened");
     storage.load().expect("loaded");
     let transitions = Arc::new(vec![Tagged::Add { amount: 1 }]);
-    let error = storage.save(Change {
+    let error = storage.persist(LogUpdate {
         term: 1,
         voted_for: None,
         base: LogId::default(),

@@ -68,7 +68,7 @@ fn fill_the_disk() {
     let error = loop {
         let mut change = next_vote(&saved);
         change.entries.push(entry(change.term, 1_000));
-        match storage.save(change.clone()) {
+        match storage.persist(change.clone()) {
             Ok(()) => append(&mut saved, change),
             Err(error) => break error,
         }
@@ -82,7 +82,7 @@ fn fill_the_disk() {
     storage.load().expect("loaded");
     let change = next_vote(&saved);
     append(&mut saved, change.clone());
-    storage.save(change).expect("there is space again");
+    storage.persist(change).expect("there is space again");
     drop(storage);
     assert!(load(&folder).expect("loaded") == saved);
     println!("nothing was lost");
@@ -111,7 +111,7 @@ fn save_until_killed() {
         let change = next_change(&saved);
         append(&mut saved, change.clone());
         let term = change.term;
-        storage.save(change).expect("saved");
+        storage.persist(change).expect("saved");
         writeln!(std::io::stdout(), "\nsaved {term}").expect("the other process reads");
     }
 }

@@ -2,7 +2,7 @@
 
 use super::upkeep::describe_lack;
 use super::{Memory, Server};
-use crate::server::members::Step;
+use crate::server::members::{Step, request};
 use crate::state::tasks::Origin;
 use crate::state::transition::Item;
 use crate::wire::frames::{AdminCommand, AdminRequest, Ending};
@@ -97,6 +97,12 @@ impl Server {
                     })
                 }
             };
+            let step = match step {
+                Step::Request(next) if Instant::now() < pending.deadline => {
+                    request(&mut self.raft, next)
+                }
+                step => step,
+            };
             let reason = match &step {
                 Step::Done => {
                     self.reply(origin, Ending::Done, b"");
@@ -183,7 +189,6 @@ impl Server {
     fn take_step(&mut self, command: &AdminCommand, step: Step) {
         let is_proposed = self.has_just_proposed();
         match (step, command) {
-            (Step::Request(request), _) => self.raft.request(request),
             (Step::SetAddress, AdminCommand::Add { id, address, .. }) if !is_proposed => {
                 self.propose_item(&Item::Address { id: *id, address });
             }

@@ -23,7 +23,7 @@ use crate::wire::encoding::encoded;
 use crate::wire::frames::{Ending, Frame, Kind, write_frame, write_reply};
 use crate::wire::network::MAX_UNREAD;
 use bytes::Bytes;
-use little_raft::{LogId, Read, ReadState};
+use little_raft::{LogId, ReadIndex, ReadState};
 use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::mem::take;
@@ -44,7 +44,7 @@ pub(super) struct Calls {
     /// Tasks that must see everything that is complete: those that have arrived since the latest save began,
     new_reads: Vec<Task>,
     /// and those that wait until this node can be sure that it still leads.
-    reads: BTreeMap<Read, Vec<Task>>,
+    reads: BTreeMap<ReadIndex, Vec<Task>>,
     /// The bytes of all queries that have no answer yet.
     queries: Backlog,
     /// Requests that were passed on to the leader, by the tag that they have there.
@@ -264,7 +264,7 @@ impl Server {
         if self.memory.calls.new_reads.is_empty() {
             return;
         }
-        let read = self.raft.read();
+        let read = self.raft.read_index();
         // The messages for this read tell a majority the time, so no later leader begins before it.
         let now = self.time();
         let since = Instant::now();

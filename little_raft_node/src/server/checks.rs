@@ -149,7 +149,7 @@ impl Server {
     /// A node that is down, or silent, may stop at the entry when it is back. So the others must be a majority.
     fn is_complete(&self, check: &Check) -> bool {
         self.missing_answers(check).is_empty()
-            && self.raft.log.membership().reached_by_majority(|id| self.is_reachable(id))
+            && self.raft.log.membership().reached_by_quorum(|id| self.is_reachable(id))
     }
 }
 

@@ -125,7 +125,7 @@ impl Server {
                      the leadership over"
                 );
                 if let Some(next) = successor(&self.raft, &self.memory.known) {
-                    self.raft.request(Request::TransferLeadership(next));
+                    let _ = self.raft.request(Request::TransferLeadership(next));
                 }
             }
             Verdict::Open | Verdict::NoMajority => {
@@ -161,7 +161,7 @@ impl Server {
         let voters = membership.all_voters();
         let mut digests = voters.iter().filter_map(|id| digest_of(*id));
         let agreed = digests
-            .find(|digest| membership.reached_by_majority(|id| digest_of(id) == Some(*digest)));
+            .find(|digest| membership.reached_by_quorum(|id| digest_of(id) == Some(*digest)));
         if agreed.is_some() && agreed == own.digest {
             Verdict::Right
         } else if agreed.is_some() && own.digest.is_some() {
@@ -180,7 +180,7 @@ impl Server {
         // This finds the greatest value that a majority has reached. Here an earlier place is better, hence `Reverse`.
         let known_since = |id| Some(Reverse(self.opinion_of(id)?.known_since));
         let known_since =
-            membership.reached_by_majority(known_since).map_or(0, |Reverse(index)| index);
+            membership.reached_by_quorum(known_since).map_or(0, |Reverse(index)| index);
         known_since.max(own.known_since)
     }
 

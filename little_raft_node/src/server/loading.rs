@@ -94,12 +94,12 @@ impl Server {
     pub(super) fn hand_over_if_loading(&mut self) {
         let is_long = self.memory.loading_since.is_some_and(|at| at.elapsed() > LONGEST_LOADING);
         if is_long
-            && let Role::Leader { next_leader: None, .. } = &self.raft.role
+            && let Role::Leader { transferee: None, .. } = &self.raft.role
             && let Some(next) = successor(&self.raft, &self.memory.known)
             && self.percent_loaded(next).is_none()
         {
             log::info!("this node leads, but still loads its state: it hands over to node {next}");
-            self.raft.request(Request::TransferLeadership(next));
+            let _ = self.raft.request(Request::TransferLeadership(next));
         }
     }
 }

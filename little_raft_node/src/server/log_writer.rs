@@ -4,19 +4,19 @@ use crate::server::inputs::{Input, Inputs};
 use crate::state::metrics::Metrics;
 use crate::state::transition::{SnapshotFile, Transition};
 use crossbeam_channel::{Sender, unbounded};
-use little_raft::{Change, Storage};
+use little_raft::{LogUpdate, Storage};
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::thread::{self, JoinHandle};
 use std::time::Instant;
 
 pub(crate) type NodeStorage = Box<dyn Storage<Transition, SnapshotFile>>;
-type NodeChange = Change<Transition, SnapshotFile>;
+type NodeUpdate = LogUpdate<Transition, SnapshotFile>;
 
 /// The way to the thread. Dropping it waits until the thread has closed its files.
 pub(crate) struct LogWriter {
     /// `None` ends the thread.
-    changes: Option<Sender<NodeChange>>,
+    changes: Option<Sender<NodeUpdate>>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -31,7 +31,7 @@ impl LogWriter {
                 let started = Instant::now();
                 let save = || {
                     before_save();
-                    storage.save(change)
+                    storage.persist(change)
                 };
                 let result = catch_unwind(AssertUnwindSafe(save));
                 let result =
@@ -45,7 +45,7 @@ impl LogWriter {
     }
 
     /// Begins to save a change. Wait for [`Input::Saved`] before you save the next one.
-    pub(crate) fn save(&self, change: NodeChange) {
+    pub(crate) fn save(&self, change: NodeUpdate) {
         if let Some(changes) = &self.changes {
             let _ = changes.send(change);
         }

@@ -3,12 +3,11 @@
 //! Each command takes several steps, and the leader may change meanwhile. So a command only says what must be
 //! true at the end, and each leader takes the next step that is missing.
 
-use super::ENTRIES_UNDERWAY;
 use super::known_nodes::KnownNodes;
 use crate::state::transition::{Directory, NodeRaft};
 use crate::wire::frames::AdminCommand;
-use little_raft::{Membership, Peer, ReplicaID, Request, Role};
-use std::collections::{BTreeMap, BTreeSet};
+use little_raft::{RejectionReason, ReplicaID, Request, Role};
+use std::collections::BTreeSet;
 
 /// The next step of the leader.
 #[derive(Debug, PartialEq, Eq)]
@@ -44,16 +43,14 @@ impl AdminCommand {
     pub(super) fn next_step(
         &self, raft: &NodeRaft, directory: &Directory, known: &KnownNodes,
     ) -> Step {
-        let Role::Leader { peers, .. } = &raft.role else {
+        if raft.leader != Some(raft.id) {
             return Step::Wait("no node leads".into());
-        };
+        }
         let members = raft.log.membership();
         let mut voters = members.voters.clone();
         let mut learners = members.learners.clone();
-        // The members may change again when the latest change is committed.
-        let is_committed = raft.log.membership_at(raft.commit) == members;
-        let is_changing =
-            !is_committed || raft.commit < raft.term_start || !members.outgoing.is_empty();
+        // What the next step is depends on the outcome of the latest change.
+        let is_changing = raft.status().is_changing;
         let wait_for_change = || Step::Wait("another change of the members is not complete".into());
         let leads_and_leaves = match self {
             AdminCommand::Add { id, votes, .. } => !votes && *id == raft.id,
@@ -63,7 +60,7 @@ impl AdminCommand {
         if leads_and_leaves && !is_changing && members.voters.len() > 1 {
             // A leader does not take its own vote away. It hands the leadership over, and the next one does.
             return match successor(raft, known) {
-                Some(next) => transfer(raft, next),
+                Some(next) => Step::Request(Request::TransferLeadership(next)),
                 None => Step::Wait("no other node can take the leadership over".into()),
             };
         }
@@ -81,7 +78,7 @@ impl AdminCommand {
                 }
                 if learners.contains(id) {
                     // It is complete, or made a voter, when it has nearly the whole log.
-                    if peers.get(id).is_none_or(|peer| is_behind(raft, peer)) {
+                    if !raft.is_caught_up(*id) {
                         return Step::Wait(format!("node {id} is getting the data"));
                     }
                     if !votes {
@@ -93,7 +90,7 @@ impl AdminCommand {
                     voters.remove(id);
                     learners.insert(*id);
                 }
-                change_members(raft, peers, voters, learners)
+                Step::Request(Request::ChangeMembers { voters, learners })
             }
             AdminCommand::Remove { id } => {
                 if is_changing {
@@ -102,7 +99,7 @@ impl AdminCommand {
                 if members.members().contains(id) {
                     voters.remove(id);
                     learners.remove(id);
-                    return change_members(raft, peers, voters, learners);
+                    return Step::Request(Request::ChangeMembers { voters, learners });
                 }
                 if directory.addresses.contains_key(id) { Step::Forget } else { Step::Done }
             }
@@ -110,66 +107,40 @@ impl AdminCommand {
                 if *to == raft.id {
                     return Step::Done;
                 }
-                if !members.voters.contains(to) {
-                    return Step::Refuse(format!("node {to} does not vote, so it cannot lead"));
-                }
-                let recently = raft.now.saturating_sub(*raft.election_timeout.start());
-                let is_ready = |peer: &Peer| peer.followed_at >= recently && !is_behind(raft, peer);
-                if !peers.get(to).is_some_and(is_ready) {
+                // The protocol would wait for the transferee to catch up, and accept no calls meanwhile.
+                if members.voters.contains(to) && !raft.is_caught_up(*to) {
                     return Step::Wait(format!("node {to} does not answer, or lacks data"));
                 }
-                transfer(raft, *to)
+                Step::Request(Request::TransferLeadership(*to))
             }
         }
     }
 }
 
-/// Asks for a handover, unless it is underway. Asking again would give it more time, and meanwhile no calls
-/// are accepted.
-fn transfer(raft: &NodeRaft, to: ReplicaID) -> Step {
-    if is_handing_over(raft) {
-        return Step::Wait("the leadership is being handed over".into());
-    }
-    Step::Request(Request::TransferLeadership(to))
-}
-
-/// Whether this node leads, and is handing the leadership over.
-pub(super) fn is_handing_over(raft: &NodeRaft) -> bool {
-    matches!(raft.role, Role::Leader { next_leader: Some(_), .. })
-}
-
-/// Asks for these members, unless the cluster could commit nothing with them.
-fn change_members(
-    raft: &NodeRaft, peers: &BTreeMap<ReplicaID, Peer>, voters: BTreeSet<ReplicaID>,
-    learners: BTreeSet<ReplicaID>,
-) -> Step {
-    if voters.is_empty() {
-        let id = raft.id;
-        return Step::Refuse(format!(
-            "node {id} is the only one that votes: add another one first"
-        ));
-    }
-    let recently = raft.now.saturating_sub(*raft.election_timeout.end());
-    let least = raft.term_start.max(raft.commit.saturating_sub(ENTRIES_UNDERWAY));
-    let is_ready = |id| match peers.get(&id) {
-        Some(peer) => peer.matched >= least && peer.followed_at >= recently,
-        None => id == raft.id,
+/// Makes a request. Returns what the command waits for now, or why it is refused.
+pub(super) fn request(raft: &mut NodeRaft, request: Request) -> Step {
+    let Err(reason) = raft.request(request.clone()) else {
+        return Step::Wait("the change is not complete".into());
     };
-    let next = Membership { voters, learners, ..Membership::default() };
-    if !next.reached_by_majority(is_ready) {
-        let ready: BTreeSet<ReplicaID> =
-            next.voters.iter().copied().filter(|id| is_ready(*id)).collect();
-        return Step::Wait(format!(
-            "the nodes {:?} would vote then, but only {ready:?} answer and have the data",
-            next.voters
-        ));
+    match (reason, request) {
+        (RejectionReason::InvalidTransferee, Request::TransferLeadership(to)) => {
+            Step::Refuse(format!("node {to} does not vote, so it cannot lead"))
+        }
+        (RejectionReason::NoQuorum, Request::ChangeMembers { voters, .. }) if voters.is_empty() => {
+            let id = raft.id;
+            Step::Refuse(format!("node {id} is the only one that votes: add another one first"))
+        }
+        (RejectionReason::NoQuorum, Request::ChangeMembers { voters, .. }) => {
+            let ready: BTreeSet<_> = voters.iter().filter(|id| raft.is_caught_up(**id)).collect();
+            Step::Wait(format!(
+                "the nodes {voters:?} would vote then, but only {ready:?} answer and have the data"
+            ))
+        }
+        (RejectionReason::TransferInProgress, _) => {
+            Step::Wait("the leadership is being transferred".into())
+        }
+        _ => Step::Wait("another change of the members is not complete".into()),
     }
-    Step::Request(Request::ChangeMembers { voters: next.voters, learners: next.learners })
-}
-
-/// Whether a node lacks much of what is committed. A follower always lacks a little.
-pub(crate) fn is_behind(raft: &NodeRaft, peer: &Peer) -> bool {
-    peer.matched == 0 || peer.matched + 100 < raft.commit
 }
 
 /// The node that could take over from this leader with the least delay: a voter that answers, and has the
@@ -180,7 +151,7 @@ pub(super) fn successor(raft: &NodeRaft, known: &KnownNodes) -> Option<ReplicaID
     let recently = raft.now.saturating_sub(*raft.election_timeout.start());
     let mut best = None;
     for (id, peer) in peers {
-        if voters.contains(id) && peer.followed_at >= recently {
+        if voters.contains(id) && peer.active_at >= recently {
             let has_state = known.get(*id).loading().is_none();
             best = best.max(Some((has_state, peer.matched, *id)));
         }

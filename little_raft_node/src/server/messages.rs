@@ -3,9 +3,9 @@
 use super::downloads::check_name;
 use super::incoming::{FrameError, malformed};
 use super::{MAX_ENTRY, RaftMessage, Server};
-use crate::state::transition::{SnapshotFile, Transition};
+
 use crate::wire::frames::{Frame, Kind, MAX_FRAME, write_value};
-use little_raft::{Body, LogId, Message, Outbox, Role};
+use little_raft::{Body, LogId, Message, Role};
 use std::io;
 use std::iter::once;
 use std::mem::take;
@@ -15,8 +15,9 @@ use std::time::Instant;
 const MAX_UNSENT: usize = MAX_FRAME / 2;
 
 impl Server {
-    pub(super) fn send(&mut self, messages: Outbox<Transition, SnapshotFile>) {
-        for (to, message) in messages {
+    pub(super) fn send(&mut self, messages: Vec<RaftMessage>) {
+        for message in messages {
+            let to = message.to_id;
             let Some(connection) = self.memory.known.connection(to) else { continue };
             self.tell_time(to, connection);
             // A node does nothing else while it takes in a message, so long ones are divided.
@@ -41,6 +42,10 @@ impl Server {
         };
         if *sender != message.from_id {
             return malformed(format!("a message in the name of node {}", message.from_id));
+        }
+        if message.to_id != self.identity.id {
+            // The protocol would ignore it, and nothing below may draw conclusions from it.
+            return Ok(());
         }
         if self.is_from_other_start(connection, message.from_id, frame.tag) {
             // Perhaps the greeting of a new start has got lost.
@@ -102,9 +107,11 @@ impl Server {
     fn shows_loss(&self, message: &RaftMessage) -> bool {
         let Role::Leader { peers, .. } = &self.raft.role else { return false };
         let Some(peer) = peers.get(&message.from_id) else { return false };
-        let Body::Answer { accepts: false, last, sent_at, .. } = message.body else { return false };
+        let Body::AppendResponse { success: false, last, sent_at, .. } = message.body else {
+            return false;
+        };
         // The answer to an earlier message may be older than the confirmation.
-        let is_current = message.term == self.raft.term && sent_at > peer.answer_handled_at;
+        let is_current = message.term == self.raft.term && sent_at > peer.updated_at;
         is_current && last.index < peer.matched
     }
 
@@ -126,7 +133,7 @@ impl Server {
         let ids = entries.map(|(index, entry)| LogId { term: entry.term, index });
         let commit = self.raft.commit.max(self.committed_before);
         let mut committed = once(first).chain(ids).take_while(|id| id.index <= commit);
-        let index = committed.find(|id| !self.raft.log.agrees(*id))?.index;
+        let index = committed.find(|id| !self.raft.log.contains_or_compacted(*id))?.index;
         let id = self.identity.id;
         let folder = self.settings.folder.display();
         Some(format!(
@@ -141,9 +148,9 @@ impl Server {
 /// Divides a message whose entries have more bytes than `limit` together. Several messages with some of the
 /// entries have the same effect as one with all of them.
 fn parts(message: RaftMessage, limit: usize) -> Vec<RaftMessage> {
-    let Message { from_id, term, body } = message;
+    let Message { from_id, to_id, term, body } = message;
     let Body::Append { mut prev, entries, commit, sent_at } = body else {
-        return vec![Message { from_id, term, body }];
+        return vec![Message { from_id, to_id, term, body }];
     };
     let mut parts = Vec::new();
     let mut part = Vec::new();
@@ -154,7 +161,7 @@ fn parts(message: RaftMessage, limit: usize) -> Vec<RaftMessage> {
         let length: usize = items.sum();
         if size + length > limit && !part.is_empty() {
             let body = Body::Append { prev, entries: take(&mut part), commit, sent_at };
-            parts.push(Message { from_id, term, body });
+            parts.push(Message { from_id, to_id, term, body });
             prev = last;
             size = 0;
         }
@@ -163,7 +170,7 @@ fn parts(message: RaftMessage, limit: usize) -> Vec<RaftMessage> {
         part.push(entry);
     }
     let body = Body::Append { prev, entries: part, commit, sent_at };
-    parts.push(Message { from_id, term, body });
+    parts.push(Message { from_id, to_id, term, body });
     parts
 }
 
@@ -185,7 +192,7 @@ mod tests {
         let entries = [3, 3, 3, 10, 1].map(entry).to_vec();
         let body = Body::Append { prev, entries, commit: 4, sent_at: Duration::ZERO };
         let mut seen = Vec::new();
-        for part in parts(Message { from_id: 1, term: 2, body }, 6) {
+        for part in parts(Message { from_id: 1, to_id: 2, term: 2, body }, 6) {
             let Body::Append { prev, entries, commit: 4, .. } = part.body else { panic!() };
             let lengths = entries.iter().map(|entry| entry.transitions[0].items.len());
             seen.push(((prev.term, prev.index), lengths.collect::<Vec<_>>()));

@@ -50,7 +50,7 @@ use crossbeam_channel::{Receiver, Sender};
 use downloads::Uploads;
 use greetings::Problem;
 use known_nodes::KnownNodes;
-use little_raft::{Index, Message, Outbox, ReplicaID, Term};
+use little_raft::{Index, Message, ReplicaID, Term};
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::io;
 use std::mem::{replace, take};
@@ -66,7 +66,7 @@ const MAX_ENTRY: usize = 4 << 20;
 /// An entry with this many commands is proposed even if more keep arriving.
 const ENOUGH_COMMANDS: usize = 200;
 /// At most this many entries are on their way to a node.
-pub(crate) const ENTRIES_UNDERWAY: usize = 64;
+pub(crate) const MAX_INFLIGHT: usize = 64;
 /// What arrives during a save waits for the next one. But when a save takes longer than this, it goes to the other
 /// nodes at once: their disks may be faster.
 const LONG_SAVE: Duration = Duration::from_millis(100);
@@ -76,6 +76,8 @@ const LONGEST_LAG: Duration = Duration::from_millis(1500);
 const SLOWEST_SAVE: Duration = Duration::from_secs(3);
 /// How often the loop looks after changes of the cluster and lost connections.
 const TICK: Duration = Duration::from_millis(20);
+/// The deadline of the protocol stays in the past while a node is silent on purpose. It must not spin then.
+const MIN_WAIT: Duration = Duration::from_millis(1);
 /// The tag of a request for a part of a snapshot is this bit, together with the place of the part in the file.
 const DOWNLOAD: u64 = 1 << 63;
 
@@ -209,7 +211,7 @@ struct Warnings {
 struct Saving {
     began: Instant,
     /// Messages to send then. They promise that the save is complete.
-    messages: Outbox<Transition, SnapshotFile>,
+    messages: Vec<RaftMessage>,
     /// The last index of the snapshot that is saved, if there is a new one.
     snapshot: Option<Index>,
 }
@@ -232,8 +234,11 @@ impl Server {
         self.memory.calls.latest_tag = rand::random::<u32>().into();
         while !self.memory.is_stopped {
             self.network.room = self.room();
-            let timeout =
-                if take(&mut self.memory.expects_commands) { Duration::ZERO } else { TICK };
+            let until_deadline = self.raft.deadline().saturating_sub(self.began.elapsed());
+            let mut timeout = until_deadline.clamp(MIN_WAIT, TICK);
+            if take(&mut self.memory.expects_commands) {
+                timeout = Duration::ZERO;
+            }
             let earlier_commands = self.memory.calls.unproposed();
             for connection in self.network.wait(timeout)? {
                 self.take_frames(connection)?;
@@ -260,7 +265,7 @@ impl Server {
 
     /// Sends, saves and applies the results of this turn. `earlier_commands` waited to be proposed before it.
     fn end_turn(&mut self, earlier_commands: usize) {
-        if self.raft.commit <= self.raft.log.saved {
+        if self.raft.commit <= self.raft.log.durable {
             self.memory.kept_up_at = Some(Instant::now());
         }
         let is_behind = self.memory.kept_up_at.is_some_and(|at| at.elapsed() > LONGEST_LAG);
@@ -283,9 +288,9 @@ impl Server {
             self.save();
         } else if !is_behind {
             // A leader whose disk is behind sends nothing, so that another one is elected.
-            // During a save, `outputs` has only `before_save`.
-            let outputs = self.raft.outputs(self.began.elapsed());
-            self.send(outputs.before_save);
+            // During a save, `ready` has only `before_persist`.
+            let ready = self.raft.ready(self.began.elapsed());
+            self.send(ready.before_persist);
         }
         self.apply();
         self.end_reads();
@@ -302,12 +307,12 @@ impl Server {
 
     /// Begins the next save, if there is anything to save.
     fn save(&mut self) {
-        let outputs = self.raft.outputs(self.began.elapsed());
-        self.send(outputs.before_save);
-        let Some(change) = outputs.change else { return self.send(outputs.after_save) };
+        let ready = self.raft.ready(self.began.elapsed());
+        self.send(ready.before_persist);
+        let Some(change) = ready.update else { return self.send(ready.after_persist) };
         self.memory.saving = Some(Saving {
             began: Instant::now(),
-            messages: outputs.after_save,
+            messages: ready.after_persist,
             snapshot: change.snapshot.as_ref().map(|new| new.last_included_index),
         });
         self.log_writer.save(change);
@@ -319,7 +324,7 @@ impl Server {
         let Some(saving) = self.memory.saving.take() else { return Ok(()) };
         self.memory.latest_save = saving.began.elapsed();
         self.adapt_election_timeout();
-        self.raft.saved();
+        self.raft.persisted();
         self.send(saving.messages);
         if let Some(index) = saving.snapshot {
             // Other nodes may still be fetching the previous snapshot. And the state may have yet to load older ones.

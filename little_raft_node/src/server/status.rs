@@ -2,9 +2,9 @@
 
 use super::Server;
 use super::known_nodes::KnownNode;
-use crate::server::members::is_behind;
+
 use crate::wire::status::{Member, MemberState, NodeStatus};
-use little_raft::{Peer, ReplicaID, Role};
+use little_raft::{Progress, ReplicaID, Role};
 use std::mem::replace;
 use std::time::SystemTime;
 
@@ -67,7 +67,7 @@ impl Server {
             let address = addresses.remove(&id).unwrap_or_default();
             let is_voter = membership.voters.contains(&id);
             let saved = match &self.raft.role {
-                Role::Leader { .. } if id == self.identity.id => Some(self.raft.log.saved),
+                Role::Leader { .. } if id == self.identity.id => Some(self.raft.log.durable),
                 Role::Leader { peers, .. } => peers.get(&id).map(|peer| peer.matched),
                 _ => None,
             };
@@ -107,18 +107,18 @@ impl Server {
         }
         let Role::Leader { peers, .. } = &self.raft.role else { return MemberState::Follower };
         let Some(peer) = peers.get(&id) else { return MemberState::Follower };
-        let silence = self.raft.now.saturating_sub(peer.followed_at);
+        let silence = self.raft.now.saturating_sub(peer.active_at);
         if silence > *self.raft.election_timeout.end() {
             return MemberState::Unreachable { since: SystemTime::now() - silence };
         }
-        if is_behind(&self.raft, peer) {
+        if !self.raft.is_caught_up(id) {
             return MemberState::GettingData { percent: self.percent_of_data(id, peer) };
         }
         MemberState::Follower
     }
 
     /// The part of the data that a node has.
-    fn percent_of_data(&self, id: ReplicaID, peer: &Peer) -> u8 {
+    fn percent_of_data(&self, id: ReplicaID, peer: &Progress) -> u8 {
         let mut part = peer.matched as u64;
         let mut whole = self.raft.commit as u64;
         // A snapshot comes first.

@@ -82,7 +82,7 @@ impl Server {
         let now = Instant::now();
         let own_clock = self.own_clock();
         let clock = |id| self.clock_of(id, own_clock, now);
-        let reached = self.raft.log.membership().reached_by_majority(clock);
+        let reached = self.raft.log.membership().reached_by_quorum(clock);
         self.memory.time.advance(reached.unwrap_or_default(), now)
     }
 

@@ -1,7 +1,7 @@
 //! What a node does again and again: it looks after connections, new methods, timers and certificates.
 
 use super::{Server, TICK};
-use crate::server::members::{is_handing_over, successor};
+use crate::server::members::successor;
 use crate::state::tasks::Task;
 use crate::state::transition::{ABILITIES, Item};
 use crate::wire::network::MAX_UNREAD;
@@ -267,10 +267,8 @@ impl Server {
         let Some(since) = self.memory.stopping_since else { return };
         let has_time = since.elapsed() < 2 * self.settings.election_timeout.1;
         if has_time && let Some(next) = successor(&self.raft, &self.memory.known) {
-            // Asking again would give the handover more time, and meanwhile no calls are accepted.
-            if !is_handing_over(&self.raft) {
-                self.raft.request(Request::TransferLeadership(next));
-            }
+            // This is rejected while the transfer is in progress.
+            let _ = self.raft.request(Request::TransferLeadership(next));
             return;
         }
         self.memory.is_stopped = true;

@@ -6,7 +6,7 @@ use crate::server::loading::Loading;
 use crate::server::log_writer::{LogWriter, NodeStorage};
 use crate::server::settings::{Settings, program_checksum};
 use crate::server::starts::Starts;
-use crate::server::{ENTRIES_UNDERWAY, Server};
+use crate::server::{MAX_INFLIGHT, Server};
 use crate::start::node::Node;
 use crate::state::applier::Applier;
 use crate::state::backup::Backup;
@@ -25,7 +25,7 @@ use crate::wire::status::NodeStatus;
 use crate::wire::tls::Tls;
 use crate::wire::transport::{Arrivals, Transport};
 use crossbeam_channel::unbounded;
-use little_raft::{Change, LogId, Membership, ReplicaID, Term};
+use little_raft::{LogId, LogUpdate, Membership, ReplicaID, Term};
 use little_raft_disk::DiskStorage;
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
@@ -321,7 +321,7 @@ struct Folder {
     starts: Starts,
     snapshots: Snapshots,
     storage: NodeStorage,
-    saved: Option<Change<Transition, SnapshotFile>>,
+    saved: Option<LogUpdate<Transition, SnapshotFile>>,
     /// The node has never taken part in a cluster with this folder.
     is_new: bool,
 }
@@ -363,7 +363,7 @@ fn listen(settings: &Settings, address: String) -> io::Result<Network> {
 
 /// The protocol, as it was when the node stopped.
 fn load_raft(
-    settings: &Settings, saved: Option<Change<Transition, SnapshotFile>>,
+    settings: &Settings, saved: Option<LogUpdate<Transition, SnapshotFile>>,
 ) -> io::Result<NodeRaft> {
     let mut voters = BTreeSet::new();
     if !settings.joins {
@@ -374,7 +374,8 @@ fn load_raft(
     let (least, greatest) = settings.election_timeout;
     let seed = rand::random();
     let mut raft = NodeRaft::new(settings.id, voters, noop, heartbeat, least..=greatest, seed);
-    raft.limit = ENTRIES_UNDERWAY;
+    raft.max_inflight = MAX_INFLIGHT;
+    raft.max_batch = MAX_INFLIGHT;
     // The state is loaded from the snapshot, and contains no later entries.
     let applied = 0;
     raft.load(saved, applied)?;
@@ -395,7 +396,7 @@ enum FirstEvent {
 fn begin<S: Service>(
     settings: &Settings, identity: &mut Identity, snapshots: &Snapshots, storage: &mut NodeStorage,
     backup: Option<Backup>,
-) -> io::Result<Option<Change<Transition, SnapshotFile>>> {
+) -> io::Result<Option<LogUpdate<Transition, SnapshotFile>>> {
     if settings.joins && backup.is_some() {
         let problem =
             "a node that joins a cluster gets its data from there: do not restore a backup";
@@ -414,7 +415,7 @@ fn begin<S: Service>(
     let restored = spawn("restore", move || restore::<S>(&backup, &snapshots, nodes))?.join();
     let change =
         restored.map_err(|_| io::Error::other("the state panicked while it was loaded"))??;
-    storage.save(change.clone())?;
+    storage.persist(change.clone())?;
     Ok(Some(change))
 }
 
@@ -422,7 +423,7 @@ fn begin<S: Service>(
 /// nodes of the old cluster.
 fn restore<S: Service>(
     backup: &Backup, snapshots: &Snapshots, voters: BTreeSet<ReplicaID>,
-) -> io::Result<Change<Transition, SnapshotFile>> {
+) -> io::Result<LogUpdate<Transition, SnapshotFile>> {
     let mut machine = backup.read(|from| Machine::<S>::load(0, from)).map_err(|error| {
         let name = backup.path.display();
         explained(&error, format!("this program cannot read the state in {name}"))
@@ -432,7 +433,7 @@ fn restore<S: Service>(
     let write = |as_text| snapshots.write(last, machine.capture(as_text), Machine::<S>::try_load);
     // Some states can be loaded only from text.
     let snapshot = write(false).or_else(|_| write(true))?;
-    Ok(Change {
+    Ok(LogUpdate {
         term: last.term,
         voted_for: None,
         base: last,

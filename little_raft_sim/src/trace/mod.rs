@@ -13,10 +13,10 @@
 //! let mut raft: Raft<String> =
 //!     Raft::new(1, BTreeSet::from([1]), String::new(), heartbeat, election, 7);
 //! let mut recorder = Recorder::new("a single replica");
-//! for turn in 0..20 {
+//! for turn in 0..25 {
 //!     let now = turn * Duration::from_millis(50);
-//!     let outputs = raft.outputs(now);
-//!     raft.saved();
+//!     let ready = raft.ready(now);
+//!     raft.persisted();
 //!     recorder.add(now, vec!["a turn".into()], vec![ReplicaView::of(&raft, String::clone)], vec![]);
 //! }
 //!
@@ -32,7 +32,7 @@ mod view;
 pub(crate) use text::{change, message};
 pub use view::{EntryView, PeerView, ReplicaView, RoleView};
 
-use little_raft::{Body, Entry, Message, ReplicaID, Snapshot};
+use little_raft::{Body, Entry, Message, Snapshot};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::fs::File;
@@ -49,22 +49,18 @@ const MAX_STEPS: usize = 10_000;
 /// A message on its way.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Packet {
-    /// The receiver. The message names the sender.
-    pub to: ReplicaID,
     /// The message, with its transitions as text.
     pub message: Message<String, ()>,
 }
 
 impl Packet {
     /// `text` writes a transition.
-    pub fn of<T, D>(to: ReplicaID, message: &Message<T, D>, text: impl Fn(&T) -> String) -> Packet {
+    pub fn of<T, D>(message: &Message<T, D>, text: impl Fn(&T) -> String) -> Packet {
         let body = match &message.body {
-            Body::RequestVote { last, pre_vote, leader_agrees } => Body::RequestVote {
-                last: *last,
-                pre_vote: *pre_vote,
-                leader_agrees: *leader_agrees,
-            },
-            Body::Vote => Body::Vote,
+            Body::RequestVote { last, pre_vote, early } => {
+                Body::RequestVote { last: *last, pre_vote: *pre_vote, early: *early }
+            }
+            Body::Vote { pre_vote } => Body::Vote { pre_vote: *pre_vote },
             Body::Append { prev, entries, commit, sent_at } => {
                 let mut written = Vec::new();
                 for entry in entries {
@@ -85,13 +81,17 @@ impl Packet {
                 membership: membership.clone(),
                 sent_at: *sent_at,
             },
-            Body::Answer { accepts, last, commit, sent_at } => {
-                Body::Answer { accepts: *accepts, last: *last, commit: *commit, sent_at: *sent_at }
-            }
+            Body::AppendResponse { success, last, commit, sent_at } => Body::AppendResponse {
+                success: *success,
+                last: *last,
+                commit: *commit,
+                sent_at: *sent_at,
+            },
             Body::TimeoutNow => Body::TimeoutNow,
             Body::NewerTerm => Body::NewerTerm,
         };
-        Packet { to, message: Message { from_id: message.from_id, term: message.term, body } }
+        let Message { from_id, to_id, term, .. } = *message;
+        Packet { message: Message { from_id, to_id, term, body } }
     }
 }
 

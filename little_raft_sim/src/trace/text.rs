@@ -1,6 +1,6 @@
 //! What happens in a run, as text.
 
-use little_raft::{Body, Change, Entry, Index, LogId, Message};
+use little_raft::{Body, Entry, Index, LogId, LogUpdate, Message};
 
 fn id(id: LogId) -> String {
     format!("{}@{}", id.index, id.term)
@@ -20,7 +20,7 @@ fn entries<T>(first: Index, entries: &[Entry<T>]) -> String {
 }
 
 /// A change in one line.
-pub(crate) fn change<T, D>(change: &Change<T, D>) -> String {
+pub(crate) fn change<T, D>(change: &LogUpdate<T, D>) -> String {
     let vote = change.voted_for.map_or("no vote".into(), |id| format!("vote for {id}"));
     let mut text = format!("term {}, {vote}, base {}", change.term, id(change.base));
     text += &format!(", from {} [{}]", change.first, entries(change.first, &change.entries));
@@ -33,12 +33,13 @@ pub(crate) fn change<T, D>(change: &Change<T, D>) -> String {
 /// A message in one line.
 pub(crate) fn message<T, D>(message: &Message<T, D>) -> String {
     let body = match &message.body {
-        Body::RequestVote { pre_vote, leader_agrees, last } => {
+        Body::RequestVote { pre_vote, early, last } => {
             let kind = if *pre_vote { "RequestPreVote" } else { "RequestVote" };
-            let transfer = if *leader_agrees { " for a transfer" } else { "" };
-            format!("{kind} last {}{transfer}", id(*last))
+            let early = if *early { ", early" } else { "" };
+            format!("{kind} last {}{early}", id(*last))
         }
-        Body::Vote => "Vote".into(),
+        Body::Vote { pre_vote: true } => "PreVote".into(),
+        Body::Vote { pre_vote: false } => "Vote".into(),
         Body::Append { prev, entries: new, commit, sent_at } => {
             let new = entries(prev.index + 1, new);
             format!("Append after {} [{new}] commit {commit} sent at {sent_at:?}", id(*prev))
@@ -46,8 +47,8 @@ pub(crate) fn message<T, D>(message: &Message<T, D>) -> String {
         Body::InstallSnapshot { snapshot, sent_at, .. } => {
             format!("InstallSnapshot {} sent at {sent_at:?}", id(snapshot.last()))
         }
-        Body::Answer { accepts, last, commit, sent_at } => {
-            let verdict = if *accepts { "Accepts" } else { "Rejects" };
+        Body::AppendResponse { success, last, commit, sent_at } => {
+            let verdict = if *success { "Accepts" } else { "Rejects" };
             format!("{verdict} last {} commit {commit} sent at {sent_at:?}", id(*last))
         }
         Body::TimeoutNow => "TimeoutNow".into(),

@@ -1,6 +1,6 @@
 //! The state of a replica, as data.
 
-use little_raft::{Change, Entry, Index, LogId, Membership, Raft, ReplicaID, Role, Term};
+use little_raft::{Entry, Index, LogId, LogUpdate, Membership, Raft, ReplicaID, Role, Term};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -70,8 +70,8 @@ pub struct ReplicaView {
     pub leader: Option<ReplicaID>,
     /// The votes or pre-votes that it has, if it is a candidate.
     pub votes: BTreeSet<ReplicaID>,
-    /// The replica to which it hands its leadership over.
-    pub next_leader: Option<ReplicaID>,
+    /// The replica to which it transfers its leadership.
+    pub transferee: Option<ReplicaID>,
     /// The other members, if it leads.
     pub peers: Vec<PeerView>,
     /// The index of the first entry of its leadership.
@@ -105,14 +105,14 @@ impl ReplicaView {
             voted_for: raft.voted_for,
             leader: raft.leader,
             votes: BTreeSet::new(),
-            next_leader: None,
+            transferee: None,
             peers: Vec::new(),
             term_start: None,
             base: log.base,
             first: log.base.index + 1,
             entries: Vec::new(),
             snapshot: log.snapshot_last().index,
-            saved: log.saved,
+            saved: log.durable,
             commit: raft.commit,
             applied: raft.applied,
             members: Membership::clone(log.membership()),
@@ -127,9 +127,9 @@ impl ReplicaView {
                 view.role = if *pre_vote { RoleView::PreCandidate } else { RoleView::Candidate };
                 view.votes = votes.clone();
             }
-            Role::Leader { peers, next_leader } => {
+            Role::Leader { peers, transferee } => {
                 view.role = RoleView::Leader;
-                view.next_leader = *next_leader;
+                view.transferee = *transferee;
                 view.term_start = Some(raft.term_start);
                 for (id, peer) in peers {
                     view.peers.push(PeerView { id: *id, matched: peer.matched });
@@ -141,7 +141,7 @@ impl ReplicaView {
 
     /// What a replica that is down has saved.
     pub fn of_saved<T, D>(
-        id: ReplicaID, saved: Option<&Change<T, D>>, text: impl Fn(&T) -> String,
+        id: ReplicaID, saved: Option<&LogUpdate<T, D>>, text: impl Fn(&T) -> String,
     ) -> ReplicaView {
         let mut view = ReplicaView {
             id,
@@ -150,7 +150,7 @@ impl ReplicaView {
             voted_for: None,
             leader: None,
             votes: BTreeSet::new(),
-            next_leader: None,
+            transferee: None,
             peers: Vec::new(),
             term_start: None,
             base: LogId::default(),

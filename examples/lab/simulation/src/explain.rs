@@ -1,6 +1,6 @@
 //! What a message says and why it was sent, for readers who do not know the paper yet.
 
-use little_raft::{Body, Entry, LogId, Message, ReplicaID};
+use little_raft::{Body, Entry, LogId, Message};
 use serde::{Deserialize, Serialize};
 
 /// An answer in words.
@@ -19,12 +19,12 @@ pub fn kind<T, D>(body: &Body<T, D>) -> &'static str {
     match body {
         Body::RequestVote { pre_vote: true, .. } => "pre-vote-request",
         Body::RequestVote { .. } => "vote-request",
-        Body::Vote => "vote",
+        Body::Vote { .. } => "vote",
         Body::Append { entries, .. } if entries.is_empty() => "heartbeat",
         Body::Append { .. } => "append",
         Body::InstallSnapshot { .. } => "snapshot",
-        Body::Answer { accepts: true, .. } => "accept",
-        Body::Answer { .. } => "refuse",
+        Body::AppendResponse { success: true, .. } => "accept",
+        Body::AppendResponse { .. } => "refuse",
         Body::TimeoutNow => "timeout-now",
         Body::NewerTerm => "newer-term",
     }
@@ -47,11 +47,9 @@ fn content<T>(entry: &Entry<T>, text: impl Fn(&T) -> String) -> String {
     }
 }
 
-/// Explains a message. `answers_pre_vote` says of a vote whether it answers a pre-vote.
-pub fn explain<T, D>(
-    message: &Message<T, D>, to: ReplicaID, answers_pre_vote: bool, text: impl Fn(&T) -> String,
-) -> Explanation {
-    let Message { from_id: from, term, body } = message;
+/// Explains a message.
+pub fn explain<T, D>(message: &Message<T, D>, text: impl Fn(&T) -> String) -> Explanation {
+    let Message { from_id: from, to_id: to, term, body } = message;
     let (title, says, why, section) = match body {
         Body::RequestVote { last, pre_vote: true, .. } => (
             "Would you vote for me?",
@@ -66,7 +64,7 @@ pub fn explain<T, D>(
             ),
             "thesis §9.6",
         ),
-        Body::RequestVote { last, leader_agrees: true, .. } => (
+        Body::RequestVote { last, early: true, .. } => (
             "Vote for me, the leader agrees",
             format!("My log ends with {}. Vote for me in term {term}.", entry_name(*last)),
             format!("The leader has asked replica {from} to take over."),
@@ -81,7 +79,7 @@ pub fn explain<T, D>(
             ),
             "§5.2",
         ),
-        Body::Vote if answers_pre_vote => (
+        Body::Vote { pre_vote: true } => (
             "I would vote for you",
             format!("You would get my vote in term {}.", term + 1),
             format!(
@@ -90,7 +88,7 @@ pub fn explain<T, D>(
             ),
             "thesis §9.6",
         ),
-        Body::Vote => (
+        Body::Vote { pre_vote: false } => (
             "You have my vote",
             format!("I vote for you in term {term}."),
             format!(
@@ -138,13 +136,13 @@ pub fn explain<T, D>(
             ),
             "§7",
         ),
-        Body::Answer { accepts: true, last, .. } => (
+        Body::AppendResponse { success: true, last, .. } => (
             "I have that",
             format!("My log is the same as yours up to {}, and it is saved.", entry_name(*last)),
             format!("Replica {to} counts such answers. What a majority has saved is committed."),
             "§5.3",
         ),
-        Body::Answer { last, commit, .. } => (
+        Body::AppendResponse { last, commit, .. } => (
             "Something is missing",
             format!(
                 "I do not have the entry before these. My log ends with {}, and is committed up to entry {commit}.",

@@ -236,13 +236,8 @@ fn answer_in_run(run: &mut Run, request: Request) -> Result<Answer, String> {
         Request::Act { action } => run.act(action.parse()?),
         Request::Message { number } => {
             let packet = run.world.packets.iter().find(|packet| packet.number == number);
-            let Packet { to, message, answers_pre_vote, .. } = packet.ok_or(ARRIVED)?;
-            return Ok(Answer::Explanation(explain(
-                message,
-                *to,
-                *answers_pre_vote,
-                String::clone,
-            )));
+            let Packet { message, .. } = packet.ok_or(ARRIVED)?;
+            return Ok(Answer::Explanation(explain(message, String::clone)));
         }
         Request::Entry { replica, index } => {
             let replicas: Vec<ReplicaView> =
@@ -271,13 +266,8 @@ fn answer_in_playback(playback: &mut Playback, request: Request) -> Result<Answe
         Request::Back => playback.back(),
         Request::Message { number } => {
             let packet = playback.step().packets.iter().find(|packet| packet.number == number);
-            let little_raft_sim::trace::Packet { to, message } = &packet.ok_or(ARRIVED)?.packet;
-            // A trace does not say what a vote answers. A pre-vote is won before the term begins.
-            let answers_pre_vote = playback.step().replicas.iter().any(|replica| {
-                let is_before_term = message.term < replica.term;
-                replica.id == *to && (replica.role == RoleView::PreCandidate || is_before_term)
-            });
-            return Ok(Answer::Explanation(explain(message, *to, answers_pre_vote, String::clone)));
+            let message = &packet.ok_or(ARRIVED)?.packet.message;
+            return Ok(Answer::Explanation(explain(message, String::clone)));
         }
         Request::Entry { replica, index } => {
             let explanation = why_entry(&replicas(playback.step()), replica, index);
@@ -341,7 +331,7 @@ fn view_run(run: &Run) -> View {
     let mut messages = Vec::new();
     for packet in &world.packets {
         let flight = Flight { sent: packet.sent, gone: packet.arrives };
-        let mut message = message(packet.number, packet.to, &packet.message, flight);
+        let mut message = message(packet.number, &packet.message, flight);
         message.is_lost = packet.is_lost;
         messages.push(message);
     }
@@ -394,7 +384,7 @@ fn view_playback(playback: &Playback) -> View {
     let mut messages = Vec::new();
     for sent in &step.packets {
         let flight = playback.flight(sent);
-        messages.push(message(sent.number, sent.packet.to, &sent.packet.message, flight));
+        messages.push(message(sent.number, &sent.packet.message, flight));
     }
     View {
         now: playback.now,
@@ -432,9 +422,7 @@ fn machine(node: &Node) -> Machine {
     }
 }
 
-fn message<D>(
-    number: u64, to: ReplicaID, message: &Message<Letter, D>, flight: Flight,
-) -> MessageView {
+fn message<D>(number: u64, message: &Message<Letter, D>, flight: Flight) -> MessageView {
     let mut text = String::new();
     if let Body::Append { entries, .. } = &message.body {
         for letter in entries.iter().flat_map(|entry| entry.transitions.iter()) {
@@ -444,7 +432,7 @@ fn message<D>(
     MessageView {
         number,
         from: message.from_id,
-        to,
+        to: message.to_id,
         kind: kind(&message.body),
         term: message.term,
         text,

@@ -282,7 +282,7 @@ pub static LESSONS: &[Lesson] = &[
                     actions
                 },
                 until: |world| {
-                    let has_a = |id| raft(world, id).is_some_and(|raft| raft.log.saved >= 2);
+                    let has_a = |id| raft(world, id).is_some_and(|raft| raft.log.durable >= 2);
                     has_a(1) && has_a(2)
                 },
             },

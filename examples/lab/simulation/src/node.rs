@@ -5,8 +5,8 @@
 use crate::world::{CrashPoint, Time};
 use crate::{warnings, why};
 use little_raft::{
-    Body, Change, Log, LogId, Membership, Message, Outbox, Outputs, Raft, Read, ReadState,
-    ReplicaID, Request, Role, Snapshot, Term,
+    Body, Log, LogId, LogUpdate, Membership, Message, Raft, ReadIndex, ReadState, Ready,
+    RejectionReason, ReplicaID, Request, Role, Snapshot, Term,
 };
 use little_raft_sim::append;
 use std::collections::{BTreeMap, BTreeSet};
@@ -52,23 +52,14 @@ pub struct Refusal {
 /// A save in progress.
 #[derive(Clone, Debug)]
 pub(crate) struct Saving {
-    outputs: Outputs<Letter, Text>,
+    ready: Ready<Letter, Text>,
     pub(crate) ends: Time,
-}
-
-/// A message that leaves a replica.
-#[derive(Clone, Debug)]
-pub(crate) struct Sent {
-    pub(crate) to: ReplicaID,
-    pub(crate) message: Message<Letter, Text>,
-    /// Whether this vote answers a pre-vote. The message itself does not say so.
-    pub(crate) answers_pre_vote: bool,
 }
 
 /// What a turn leads to.
 #[derive(Default)]
 pub(crate) struct Effects {
-    pub(crate) sent: Vec<Sent>,
+    pub(crate) sent: Vec<Message<Letter, Text>>,
     /// What has happened, as sentences.
     pub(crate) notes: Vec<String>,
 }
@@ -81,7 +72,7 @@ pub struct Node {
     /// The protocol, unless the replica is down.
     pub raft: Option<Raft<Letter, Text>>,
     /// Everything that the replica has saved.
-    pub disk: Option<Change<Letter, Text>>,
+    pub disk: Option<LogUpdate<Letter, Text>>,
     /// The state of the state machine.
     pub state: Text,
     /// Whether the machine is paused, and does nothing.
@@ -100,11 +91,9 @@ pub struct Node {
     started_at: Time,
     /// How far its clock has been set ahead, to let its timer end.
     ahead: Time,
-    /// The candidates whose pre-vote was granted. The answer has not been sent yet.
-    pre_votes: BTreeSet<ReplicaID>,
     /// Letters that were proposed here, and are neither applied nor replaced yet.
     proposals: BTreeMap<LogId, Letter>,
-    reads: Vec<Read>,
+    reads: Vec<ReadIndex>,
     last_snapshot: usize,
 }
 
@@ -129,7 +118,7 @@ impl Node {
             starts: 0,
             started_at: 0,
             ahead: 0,
-            pre_votes: BTreeSet::new(),
+
             proposals: BTreeMap::new(),
             reads: Vec::new(),
             last_snapshot: 0,
@@ -150,7 +139,8 @@ impl Node {
             Duration::from_micros(least)..=Duration::from_micros(greatest),
             self.seed.wrapping_add(self.starts.wrapping_mul(SEED_STEP)),
         );
-        raft.limit = self.limit;
+        raft.max_batch = self.limit;
+        raft.max_inflight = self.limit;
         if self.first_voters.is_empty() {
             raft.log = Log::new(LogId::default(), Arc::new(Membership::default()), None);
         }
@@ -167,13 +157,15 @@ impl Node {
         self.update_state_machine(&mut Effects::default());
     }
 
-    /// Makes these replicas stand for election first. `limit` is [`Raft::limit`], also after a restart.
+    /// Makes these replicas stand for election first. `limit` is [`Raft::max_batch`] and
+    /// [`Raft::max_inflight`], also after a restart.
     pub(crate) fn prepare(&mut self, first_candidates: &[ReplicaID], limit: usize) {
         self.limit = limit;
         let Some(raft) = &mut self.raft else { return };
-        raft.limit = limit;
+        raft.max_batch = limit;
+        raft.max_inflight = limit;
         let is_first = first_candidates.contains(&self.id);
-        raft.timer_length = Duration::from_micros(if is_first { 30_000 } else { ELECTION.1 });
+        raft.election_at = Duration::from_micros(if is_first { 30_000 } else { ELECTION.1 });
     }
 
     /// Stops the replica at once. What it has not saved is lost.
@@ -185,7 +177,7 @@ impl Node {
         self.saving = None;
         self.inbox.clear();
         self.refusals.clear();
-        self.pre_votes.clear();
+
         self.proposals.clear();
         self.reads.clear();
     }
@@ -205,8 +197,7 @@ impl Node {
     pub fn timer(&self) -> Option<Time> {
         let raft = self.raft.as_ref()?;
         let leads = matches!(raft.role, Role::Leader { .. });
-        let election_at = raft.timer_started_at + raft.timer_length;
-        Some(self.world_time(if leads { raft.heartbeat_at } else { election_at }))
+        Some(self.world_time(if leads { raft.deadline() } else { raft.election_at }))
     }
 
     /// Sets the clock ahead, so that the timer ends now.
@@ -225,7 +216,7 @@ impl Node {
         for read in &self.reads {
             let mut confirmed = BTreeSet::from([self.id]);
             for (id, peer) in peers {
-                if peer.followed_at > read.asked_at {
+                if peer.acked_at > read.asked_at {
                     confirmed.insert(*id);
                 }
             }
@@ -254,11 +245,11 @@ impl Node {
         }
         match self.saving.take() {
             Some(saving) if saving.ends > now => self.saving = Some(saving),
-            Some(saving) => self.end_save(saving.outputs, &mut effects),
+            Some(saving) => self.end_save(saving.ready, &mut effects),
             None => self.begin_turn(now, &mut effects),
         }
         for warning in warnings::take() {
-            effects.notes.push(format!("Replica {} {}.", self.id, in_words(&warning)));
+            effects.notes.push(format!("Replica {} warns: {warning}.", self.id));
         }
         effects
     }
@@ -271,13 +262,13 @@ impl Node {
         let Some(raft) = &mut self.raft else { return };
         let before = Seen::of(raft);
         // A message that is sent after a read was asked for must have a later time.
-        let mut outputs = raft.outputs(clock + Duration::from_nanos(1));
+        let mut ready = raft.ready(clock + Duration::from_nanos(1));
         before.compare(raft, effects);
-        self.send(take(&mut outputs.before_save), effects);
-        if outputs.change.is_some() {
-            self.saving = Some(Saving { outputs, ends: now + SAVE });
+        effects.sent.append(&mut ready.before_persist);
+        if ready.update.is_some() {
+            self.saving = Some(Saving { ready, ends: now + SAVE });
         } else {
-            self.end_save(outputs, effects);
+            self.end_save(ready, effects);
         }
     }
 
@@ -288,10 +279,17 @@ impl Node {
             Input::Message(message) => self.take_message(message, now, clock, effects),
             Input::Write(letter) => self.write(letter, effects),
             Input::Read => {
-                let read = raft.read();
+                let read = raft.read_index();
                 self.reads.push(read);
             }
-            Input::Request(request) => raft.request(request),
+            Input::Request(request) => {
+                if let Err(reason) = raft.request(request) {
+                    let reason = why_rejected(reason);
+                    effects
+                        .notes
+                        .push(format!("Replica {} refuses the request: {reason}.", self.id));
+                }
+            }
         }
         if let Some(raft) = &self.raft {
             before.compare(raft, effects);
@@ -322,14 +320,12 @@ impl Node {
         // `step` may change the state, so the reason is looked up before it.
         let reason = why_refused(raft, &message, clock);
         raft.step(clock, message);
-        let answer = raft.after_save.last();
-        let is_granted =
-            answer.is_some_and(|(to, answer)| *to == from && answer.body == Body::Vote);
+        let answer = raft.after_persist.last();
+        let is_granted = answer
+            .is_some_and(|answer| answer.to_id == from && answer.body == Body::Vote { pre_vote });
         if is_granted {
             self.refusals.remove(&from);
-            if pre_vote {
-                self.pre_votes.insert(from);
-            }
+
             return;
         }
         if !pre_vote {
@@ -339,14 +335,14 @@ impl Node {
         self.refusals.insert(from, Refusal { term, at: now, pre_vote, reason });
     }
 
-    fn end_save(&mut self, outputs: Outputs<Letter, Text>, effects: &mut Effects) {
+    fn end_save(&mut self, ready: Ready<Letter, Text>, effects: &mut Effects) {
         let id = self.id;
-        let saves = outputs.change.is_some();
+        let saves = ready.update.is_some();
         if saves && self.crash == Some(CrashPoint::BeforeSave) {
             effects.notes.push(format!("Replica {id} crashes before its save is complete."));
             return self.stop();
         }
-        if let Some(change) = outputs.change {
+        if let Some(change) = ready.update {
             append(&mut self.disk, change);
         }
         if saves && self.crash == Some(CrashPoint::AfterSave) {
@@ -355,17 +351,10 @@ impl Node {
         }
         let Some(raft) = &mut self.raft else { return };
         let before = Seen::of(raft);
-        raft.saved();
+        raft.persisted();
         before.compare(raft, effects);
-        self.send(outputs.after_save, effects);
+        effects.sent.extend(ready.after_persist);
         self.update_state_machine(effects);
-    }
-
-    fn send(&mut self, messages: Outbox<Letter, Text>, effects: &mut Effects) {
-        for (to, message) in messages {
-            let answers_pre_vote = message.body == Body::Vote && self.pre_votes.remove(&to);
-            effects.sent.push(Sent { to, message, answers_pre_vote });
-        }
     }
 
     /// Applies what is committed, answers reads, and takes snapshots.
@@ -420,13 +409,13 @@ impl Node {
     }
 }
 
-/// The warning about a refused request contains the request, and then the reason. Only the reason is shown.
-fn in_words(warning: &str) -> String {
-    match warning.rsplit_once(": ") {
-        Some((refused, reason)) if refused.starts_with("refused") => {
-            format!("refuses the request: {reason}")
-        }
-        _ => format!("warns: {warning}"),
+fn why_rejected(reason: RejectionReason) -> &'static str {
+    match reason {
+        RejectionReason::NotLeader => "it does not lead",
+        RejectionReason::TransferInProgress => "it is transferring its leadership",
+        RejectionReason::ChangeInProgress => "a change is in progress",
+        RejectionReason::NoQuorum => "too few of the new voters have caught up",
+        RejectionReason::InvalidTransferee => "only another voter can take over",
     }
 }
 
@@ -435,7 +424,7 @@ fn in_words(warning: &str) -> String {
 fn why_refused(
     raft: &Raft<Letter, Text>, message: &Message<Letter, Text>, clock: Duration,
 ) -> String {
-    let Body::RequestVote { last, pre_vote, leader_agrees } = &message.body else {
+    let Body::RequestVote { last, pre_vote, early } = &message.body else {
         return String::new();
     };
     let own_last = raft.log.last();
@@ -443,12 +432,12 @@ fn why_refused(
         return format!("term {} is over, it is in term {}", message.term, raft.term);
     }
     if let Some(leader) = raft.leader
-        && !leader_agrees
+        && !early
     {
         if leader == raft.id {
             return "it leads itself".into();
         }
-        if clock.saturating_sub(raft.timer_started_at) < *raft.election_timeout.start() {
+        if clock < raft.lease_until {
             return format!("it hears a leader, replica {leader}");
         }
     }

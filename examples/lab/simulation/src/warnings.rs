@@ -1,4 +1,4 @@
-//! Collects the warnings of the library, which say why it refused something.
+//! Collects the warnings of the library.
 
 use std::cell::RefCell;
 use std::sync::Once;

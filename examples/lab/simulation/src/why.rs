@@ -129,7 +129,7 @@ fn why_no_leader(views: &[ReplicaView]) -> Explanation {
         running.insert(view.id);
     }
     let members = &known.members;
-    let can_elect = members.reached_by_majority(|id| running.contains(&id));
+    let can_elect = members.reached_by_quorum(|id| running.contains(&id));
     if !can_elect {
         let text = format!(
             "Too few replicas run: {}. Restart one.",

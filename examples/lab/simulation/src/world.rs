@@ -5,7 +5,7 @@
 
 use crate::action::{Action, Setup};
 use crate::lessons::{self, Lesson};
-use crate::node::{Input, Letter, Node, Sent, Text};
+use crate::node::{Input, Letter, Node, Text};
 use crate::{warnings, why};
 use little_raft::{Membership, Message, ReplicaID, Request, Role};
 use rand::{RngExt, SeedableRng, rngs::Xoshiro256PlusPlus};
@@ -50,12 +50,10 @@ pub enum LinkState {
 pub struct Packet {
     /// Counts from 1, in the order of sending.
     pub number: u64,
-    /// The receiver. The message names the sender.
-    pub to: ReplicaID,
+
     /// The message itself.
     pub message: Message<Letter, Text>,
-    /// Whether this vote answers a pre-vote.
-    pub answers_pre_vote: bool,
+
     /// When it was sent.
     pub sent: Time,
     /// When it arrives, or is lost.
@@ -207,7 +205,7 @@ impl World {
     fn arrive(&mut self, place: usize) {
         let packet = self.packets.remove(place);
         if !packet.is_lost {
-            self.give(packet.to, Input::Message(packet.message));
+            self.give(packet.message.to_id, Input::Message(packet.message));
         }
     }
 
@@ -229,14 +227,13 @@ impl World {
         for text in effects.notes {
             self.note(text);
         }
-        for sent in effects.sent {
-            self.send(sent);
+        for message in effects.sent {
+            self.send(message);
         }
     }
 
-    fn send(&mut self, sent: Sent) {
-        let Sent { to, message, answers_pre_vote } = sent;
-        let state = self.link(message.from_id, to);
+    fn send(&mut self, message: Message<Letter, Text>) {
+        let state = self.link(message.from_id, message.to_id);
         let (least, greatest) = if state == LinkState::Slow { SLOW_LATENCY } else { LATENCY };
         let latency = self.random.random_range(least..=greatest);
         let is_lost = state == LinkState::Cut;
@@ -245,7 +242,7 @@ impl World {
         self.sent += 1;
         let number = self.sent;
         let sent = self.now;
-        self.packets.push(Packet { number, to, message, answers_pre_vote, sent, arrives, is_lost });
+        self.packets.push(Packet { number, message, sent, arrives, is_lost });
     }
 
     /// What happens to messages from one replica to another.
@@ -354,7 +351,7 @@ impl World {
             self.links.remove(&(from, to));
         }
         for packet in &mut self.packets {
-            let is_on_link = packet.message.from_id == from && packet.to == to;
+            let is_on_link = packet.message.from_id == from && packet.message.to_id == to;
             if is_on_link && state == LinkState::Cut && !packet.is_lost {
                 packet.is_lost = true;
                 // It disappears at once.

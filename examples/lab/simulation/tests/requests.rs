@@ -156,11 +156,7 @@ fn record() -> String {
         }
         let mut packets = Vec::new();
         for packet in &run.world.packets {
-            packets.push(little_raft_sim::trace::Packet::of(
-                packet.to,
-                &packet.message,
-                String::clone,
-            ));
+            packets.push(little_raft_sim::trace::Packet::of(&packet.message, String::clone));
         }
         let note = format!("step at {}", run.world.now);
         recorder.add(Duration::from_micros(run.world.now), vec![note], replicas, packets);
