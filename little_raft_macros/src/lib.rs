@@ -394,7 +394,7 @@ fn arm(method: &Method) -> Tokens {
     quote! {
         #text => {
             #decode
-            #answer(arguments, &#result, reply);
+            #answer(&#result, reply);
             ::std::result::Result::Ok(())
         }
     }

@@ -6,7 +6,6 @@ use little_raft_node::{Connect, Node, ReplicaID, replicated};
 use little_raft_sim::free_address;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::fs;
 use std::path::Path;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -134,11 +133,6 @@ fn a_node_alone_compares_with_its_log() {
     let folder = tempfile::tempdir().unwrap();
     let address = free_address();
     let node = Node::<Calculator>::open(folder.path()).member(1, [(1, &address)]).start().unwrap();
-    // A call before that would make the node write a snapshot after some seconds, and the log would not be repeated.
-    wait_for("calls with names", || {
-        let identity = fs::read_to_string(folder.path().join("node")).unwrap();
-        identity.ends_with("names\n").then_some(())
-    });
     let client = node.client();
     // The log begins with three other entries. What follows besides calls are the comparisons, and the second one has
     // the first results. One more does no harm.

@@ -151,20 +151,6 @@ fn keys_are_in_snapshots() {
 }
 
 #[test]
-fn snapshots_of_an_older_version_have_no_keys() {
-    let saved = save(&new_node());
-    // First comes the length of what is not the state of the user. It ends with three empty fields for the keys.
-    let (length, rest) = saved.split_first_chunk::<8>().unwrap();
-    let length = u64::from_le_bytes(*length) as usize;
-    assert_eq!(rest[length - 3..length], [0; 3]);
-    let older_length = (length as u64 - 3).to_le_bytes();
-    let older = [&older_length, &rest[..length - 3], &rest[length..]].concat();
-    let mut loaded = NodeState::load(&mut older.as_slice()).unwrap();
-    assert_eq!(call(&mut loaded, 1, "hold", "order 7", 5), done(1));
-    assert_eq!(call(&mut loaded, 1, "hold", "order 7", 5), done(1));
-}
-
-#[test]
 fn another_client_gets_the_first_result_after_a_crash() {
     let mut cluster = Cluster::new(3, None);
     assert_eq!(cluster.client().with_key("order 7", DAY).draw("a").wait(), Ok(1));
@@ -291,7 +277,7 @@ fn without_a_leader_a_call_with_a_key_says_so() {
 }
 
 #[test]
-fn a_call_waits_for_a_node_that_has_just_started_and_does_not_know_yet_who_knows_keys() {
+fn a_call_with_a_key_waits_until_there_is_a_leader_again() {
     let mut cluster = Cluster::new(3, None);
     let client = cluster.client();
     client.draw("Ann").wait().unwrap();

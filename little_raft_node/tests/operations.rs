@@ -4,7 +4,7 @@
 
 mod support;
 
-use little_raft_node::simulation::{Ending, Item, SessionCall};
+use little_raft_node::simulation::{CallKey, Ending, Item, SessionCall, arguments};
 use little_raft_node::{
     Arrivals, Call, CallError, Capture, Client, Connect, MemberState, MemoryNetwork, Node,
     ReplicaID, State, Transport, now, replicated, serve_with,
@@ -13,11 +13,12 @@ use little_raft_sim::free_address;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
 use std::io::{self, Read, Write};
 use std::iter;
 use std::net::{TcpListener, TcpStream};
 use std::ops::ControlFlow;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
@@ -241,7 +242,7 @@ fn many_backups_at_once_do_not_fill_the_disk() {
         let is_busy = result.as_ref().is_err_and(|error| error.to_string().contains("try again"));
         assert!(is_busy || result == Ok(()), "{result:?}");
     }
-    let files = || std::fs::read_dir(cluster.folder(1).join("snapshots")).unwrap().count();
+    let files = || fs::read_dir(cluster.folder(1).join("snapshots")).unwrap().count();
     wait_for("nothing is left", || (files() == 0).then_some(()));
     client.backup(folder.path().join("last")).wait().unwrap();
 }
@@ -252,7 +253,7 @@ fn clients_of_an_old_cluster_get_no_answers_of_others() {
     let old = cluster.client();
     assert_eq!(old.draw("old").wait(), Ok(1));
     cluster.halt(1);
-    std::fs::remove_dir_all(cluster.folder(1)).unwrap();
+    fs::remove_dir_all(cluster.folder(1)).unwrap();
     cluster.start(1);
     let new = cluster.client();
     for number in 1..=3 {
@@ -278,9 +279,9 @@ fn a_file_that_is_damaged_or_no_backup_is_refused() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("backup");
     old.nodes[&1].backup(&path).unwrap();
-    let good = std::fs::read(&path).unwrap();
+    let good = fs::read(&path).unwrap();
     let problem = |content: &[u8]| {
-        std::fs::write(&path, content).unwrap();
+        fs::write(&path, content).unwrap();
         let node = Node::<Tickets>::open(folder.path().join("1")).member(1, [(1, free_address())]);
         match node.restore(&path).start() {
             Ok(_) => panic!("the backup was accepted"),
@@ -300,7 +301,7 @@ fn a_file_that_is_damaged_or_no_backup_is_refused() {
         let expected = if length < 34 { "is not a backup" } else { "is damaged or incomplete" };
         assert!(error.contains(expected), "{length} bytes: {error}");
     }
-    std::fs::write(&path, &good).unwrap();
+    fs::write(&path, &good).unwrap();
     let address = free_address();
     let node = Node::<Tickets>::open(folder.path().join("1")).member(1, [(1, address)]);
     let node = node.restore(&path).start().unwrap();
@@ -468,7 +469,7 @@ fn a_node_that_has_begun_a_cluster_of_its_own_is_not_added() {
     let error = open().join().start().err().unwrap().to_string();
     assert!(error.contains("delete the folder"), "{error}");
     // The advice works.
-    std::fs::remove_dir_all(&folder).unwrap();
+    fs::remove_dir_all(&folder).unwrap();
     cluster.nodes.insert(4, open().join().start().unwrap());
     cluster.client().client().add_node(4, &address).wait().unwrap();
     assert_eq!(cluster.nodes[&4].client().draw("together").wait(), Ok(1));
@@ -488,7 +489,7 @@ fn a_node_that_was_given_another_list_of_nodes_stops_with_advice() {
     let error = cluster.nodes.remove(&3).unwrap().stop().unwrap_err().to_string();
     assert!(error.contains("give all nodes the same --nodes"), "{error}");
     // The others wait for it, because they cannot know yet that the cluster is new.
-    std::fs::remove_dir_all(cluster.folder(3)).unwrap();
+    fs::remove_dir_all(cluster.folder(3)).unwrap();
     cluster.start(3);
     assert_eq!(cluster.nodes[&1].client().draw("a").wait(), Ok(1));
 }
@@ -501,7 +502,7 @@ fn two_of_three_nodes_without_data_begin_no_new_cluster() {
         cluster.halt(id);
     }
     for id in 2..=3 {
-        std::fs::remove_dir_all(cluster.folder(id)).unwrap();
+        fs::remove_dir_all(cluster.folder(id)).unwrap();
         cluster.start(id);
     }
     // A node that waits to join knows nothing about their disks.
@@ -551,14 +552,14 @@ fn a_node_that_was_told_to_begin_another_cluster_stops_with_advice() {
 
 /// Copies a folder in which no node runs.
 fn copy(from: &Path, to: &Path) {
-    std::fs::create_dir_all(to).unwrap();
-    for entry in std::fs::read_dir(from).unwrap() {
+    fs::create_dir_all(to).unwrap();
+    for entry in fs::read_dir(from).unwrap() {
         let entry = entry.unwrap();
         let target = to.join(entry.file_name());
         if entry.file_type().unwrap().is_dir() {
             copy(&entry.path(), &target);
         } else {
-            std::fs::copy(entry.path(), target).unwrap();
+            fs::copy(entry.path(), target).unwrap();
         }
     }
 }
@@ -574,7 +575,7 @@ fn problem_of(node: Node<Tickets>) -> String {
 /// Waits until a node knows that another one remembers its latest start. Until then, the next start is the same one.
 fn wait_until_known(folder: &Path) {
     wait_for("another node remembers the start", || {
-        let starts = std::fs::read(folder.join("starts")).unwrap();
+        let starts = fs::read(folder.join("starts")).unwrap();
         let ((_number, _random, is_known), _) =
             postcard::take_from_bytes::<(u64, u64, bool)>(&starts).unwrap();
         is_known.then_some(())
@@ -613,7 +614,7 @@ fn a_second_copy_of_a_node_is_refused() {
     assert_eq!(start_copy().err().unwrap().to_string(), problem);
 
     // This copy is newer than the latest start of the original.
-    std::fs::copy(folder.join("starts"), copied.join("starts")).unwrap();
+    fs::copy(folder.join("starts"), copied.join("starts")).unwrap();
     let problem = problem_of(start_copy().unwrap());
     assert!(problem.contains("works with the original, which still runs"), "{problem}");
 
@@ -680,13 +681,13 @@ fn an_image_is_refused(network: Option<MemoryNetwork>) {
     copy(&folder, &image);
     start(&mut cluster, 3);
     wait_until_known(&folder);
-    std::fs::copy(folder.join("starts"), image.join("starts")).unwrap();
-    let number = |folder: &Path| std::fs::read(folder.join("starts")).unwrap()[0];
+    fs::copy(folder.join("starts"), image.join("starts")).unwrap();
+    let number = |folder: &Path| fs::read(folder.join("starts")).unwrap()[0];
     wait_for("a new number", || (number(&folder) > number(&image)).then_some(()));
     wait_until_known(&folder);
     cluster.halt(3);
-    std::fs::remove_dir_all(&folder).unwrap();
-    std::fs::rename(&image, &folder).unwrap();
+    fs::remove_dir_all(&folder).unwrap();
+    fs::rename(&image, &folder).unwrap();
     start(&mut cluster, 3);
     let problem = problem_of(cluster.nodes.remove(&3).unwrap());
     assert!(problem.contains("has worked with a later start of it"), "{problem}");
@@ -736,7 +737,7 @@ fn the_leader_has_lost_calls(is_restarted: bool) {
     // Meanwhile the disk of node 2 is put back to an older state.
     network.isolate(1);
     cluster.halt(2);
-    std::fs::remove_dir_all(cluster.folder(2).join("log")).unwrap();
+    fs::remove_dir_all(cluster.folder(2).join("log")).unwrap();
     copy(&older, &cluster.folder(2).join("log"));
     cluster.start(2);
     cluster.start(3);
@@ -776,7 +777,7 @@ fn a_node_that_has_lost_what_it_had_confirmed_stops() {
         (cluster.nodes[&1].status().members[&2].saved >= Some(committed)).then_some(())
     });
     cluster.halt(2);
-    std::fs::remove_dir_all(&log).unwrap();
+    fs::remove_dir_all(&log).unwrap();
     copy(&older, &log);
     let problem = cluster.builder(2).start().map_or_else(|error| error.to_string(), problem_of);
     assert!(problem.contains("had saved more than it has now"), "{problem}");
@@ -819,7 +820,7 @@ fn a_node_without_its_log_does_not_start() {
     let mut cluster = Cluster::new(3, None);
     cluster.client().draw("a").wait().unwrap();
     cluster.halt(2);
-    std::fs::remove_dir_all(cluster.folder(2).join("log")).unwrap();
+    fs::remove_dir_all(cluster.folder(2).join("log")).unwrap();
     let problem = cluster.builder(2).start().err().unwrap().to_string();
     assert!(problem.contains("the log is missing"), "{problem}");
 }
@@ -957,6 +958,9 @@ fn a_call_that_is_too_large_is_not_sent() {
     assert!(reason.contains("4 MB are allowed: use several calls"), "{reason}");
 }
 
+/// The handshake of a client: the protocol version, and three empty fields.
+const CLIENT_HELLO: &[u8] = &[2, 0, 0, 0];
+
 /// Sends a frame: its length, kind and tag, and the body.
 fn send_frame(to: &mut impl Write, kind: u8, body: &[u8]) {
     let tag = 5_u64;
@@ -979,13 +983,12 @@ fn read_until(stream: &mut TcpStream, text: &str) {
 }
 
 #[test]
-fn a_call_of_an_older_client_that_is_too_large_is_refused() {
+fn a_node_refuses_a_call_that_is_too_large() {
     let folder = tempfile::tempdir().unwrap();
     let node = Node::<Page>::open(folder.path()).member(1, [(1, free_address())]).start().unwrap();
     node.client().set("small").wait().unwrap();
     let mut stream = TcpStream::connect(node.address()).unwrap();
-    // The greeting of a client.
-    send_frame(&mut stream, 1, &[1, 0, 0, 0]);
+    send_frame(&mut stream, 1, CLIENT_HELLO);
     let arguments = &vec![0; 5 << 20];
     let call = SessionCall { session: 1, number: 1, answered: 1, method: "set", arguments };
     send_frame(&mut stream, 3, &postcard::to_stdvec(&Item::Call(call)).unwrap());
@@ -994,11 +997,89 @@ fn a_call_of_an_older_client_that_is_too_large_is_refused() {
 }
 
 #[test]
+fn a_node_refuses_a_key_that_the_client_has_not_checked() {
+    let cluster = Cluster::new(1, None);
+    cluster.client().draw("a").wait().unwrap();
+    let mut stream = TcpStream::connect(&cluster.addresses[&1]).unwrap();
+    send_frame(&mut stream, 1, CLIENT_HELLO);
+    let key = CallKey { text: "", keep: 1, arguments: 1, max_bytes: 0 };
+    let arguments = &arguments(&("b",));
+    let call = SessionCall { session: 1, number: 1, answered: 1, method: "draw", arguments };
+    send_frame(&mut stream, 3, &postcard::to_stdvec(&Item::KeyedCall { key, call }).unwrap());
+    read_until(&mut stream, "the key is empty");
+}
+
+#[test]
+fn a_peer_of_another_protocol_version_is_refused_and_told_the_version() {
+    keep_warnings();
+    let cluster = Cluster::new(1, None);
+    let mut stream = TcpStream::connect(&cluster.addresses[&1]).unwrap();
+    // What follows the version need not make sense to this node.
+    send_frame(&mut stream, 1, &[1, 0xff]);
+    assert_eq!(read_frame(&mut stream)[9..], CLIENT_HELLO[..1]);
+    assert_eq!(stream.read(&mut [0]).unwrap(), 0, "the connection is closed");
+    wait_for("a warning", || warning_with("protocol version 1, but this program speaks version 2"));
+    assert_eq!(cluster.client().draw("a").wait(), Ok(1));
+}
+
+#[test]
+fn a_client_says_that_a_node_has_another_protocol_version() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let client = Client::connect([listener.local_addr().unwrap().to_string()]);
+    let status = client.status();
+    let (mut stream, _) = listener.accept().unwrap();
+    send_frame(&mut stream, 1, &[3]);
+    let status = status.wait().unwrap().to_string();
+    assert!(status.contains("protocol version 3, but this program speaks version 2"), "{status}");
+}
+
+/// All files below a directory, with their contents.
+fn files_in(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let mut files = BTreeMap::new();
+    for entry in fs::read_dir(dir).unwrap() {
+        let path = entry.unwrap().path();
+        if path.is_dir() {
+            files.extend(files_in(&path));
+        } else {
+            files.insert(path.clone(), fs::read(path).unwrap());
+        }
+    }
+    files
+}
+
+#[test]
+fn a_data_directory_of_another_format_version_is_refused_and_unchanged() {
+    let mut cluster = Cluster::new(1, None);
+    cluster.client().draw("a").wait().unwrap();
+    cluster.halt(1);
+    let path = cluster.folder(1).join("node");
+    let identity = fs::read_to_string(&path).unwrap();
+    let (_, without_title) = identity.split_once('\n').unwrap();
+    for title in ["", "little_raft_node data 3\n"] {
+        fs::write(&path, format!("{title}{without_title}")).unwrap();
+        let before = files_in(&cluster.folder(1));
+        let error = cluster.builder(1).start().err().unwrap().to_string();
+        assert!(error.contains("is not a data directory of format version 2"), "{error}");
+        assert_eq!(files_in(&cluster.folder(1)), before);
+    }
+}
+
+#[test]
+fn a_backup_of_another_format_version_is_refused_and_leaves_nothing() {
+    let cluster = Cluster::prepare(1, None);
+    let backup = cluster.folder.path().join("backup");
+    fs::write(&backup, "little_raft_node backup 1\nand a state of that version").unwrap();
+    let error = cluster.builder(1).restore(&backup).start().err().unwrap().to_string();
+    assert!(error.contains("is not a backup of format version 2"), "{error}");
+    assert!(!cluster.folder(1).exists());
+}
+
+#[test]
 fn a_frame_that_is_too_large_is_refused_before_it_has_arrived() {
     let cluster = Cluster::new(1, None);
     cluster.client().draw("a").wait().unwrap();
     let mut stream = TcpStream::connect(&cluster.addresses[&1]).unwrap();
-    send_frame(&mut stream, 1, &[1, 0, 0, 0]);
+    send_frame(&mut stream, 1, CLIENT_HELLO);
     let mut frame = Vec::new();
     send_frame(&mut frame, 3, &vec![0; 5 << 20]);
     stream.write_all(&frame[..100]).unwrap();
@@ -1039,7 +1120,7 @@ fn a_reply_does_not_wait_until_the_state_has_nothing_to_do() {
 
 /// The names of the snapshots in the folder of a node.
 fn snapshots(folder: &Path) -> BTreeSet<String> {
-    let files = std::fs::read_dir(folder.join("snapshots")).unwrap();
+    let files = fs::read_dir(folder.join("snapshots")).unwrap();
     let names = files.map(|file| file.unwrap().file_name().into_string().unwrap());
     names.filter(|name| name.ends_with(".snapshot")).collect()
 }
@@ -1133,15 +1214,15 @@ fn a_follower_keeps_only_few_answers_for_a_client_that_reads_none() {
     let [mut slow, mut quick] = [(); 2].map(|()| {
         let mut stream = TcpStream::connect(follower.address()).unwrap();
         stream.set_nodelay(true).unwrap();
-        send_frame(&mut stream, 1, &[1, 0, 0, 0]);
+        send_frame(&mut stream, 1, CLIENT_HELLO);
         read_frame(&mut stream);
         stream
     });
-    let owner_of = |ticket: u8| postcard::to_stdvec(&("owner", &[ticket][..])).unwrap();
+    let owner_of = |ticket: u64| postcard::to_stdvec(&("owner", arguments(&(ticket,)))).unwrap();
     for _ in 0..40 {
-        send_frame(&mut slow, 4, &owner_of(1));
+        send_frame(&mut slow, 10, &owner_of(1));
         // When this is answered, the answers of the earlier rounds have reached the follower.
-        send_frame(&mut quick, 4, &owner_of(2));
+        send_frame(&mut quick, 10, &owner_of(2));
         read_frame(&mut quick);
     }
     let kept = (0..40).filter(|_| read_frame(&mut slow).len() > 1 << 20).count();
@@ -1193,12 +1274,13 @@ fn take_parcels_without_reading(asked: ReplicaID) {
     wait_for("node 2 follows", || nodes[1].status().leader.filter(|id| *id == 1));
 
     let mut stream = TcpStream::connect(&cluster.addresses[&asked]).unwrap();
-    send_frame(&mut stream, 1, &[1, 0, 0, 0]);
+    send_frame(&mut stream, 1, CLIENT_HELLO);
     send_frame(&mut stream, 3, &postcard::to_stdvec(&Item::Open).unwrap());
     let session = postcard::from_bytes(&read_result(&mut stream)).unwrap();
     let take = |stream: &mut TcpStream, number| {
-        let call = SessionCall { session, number, answered: 1, method: "take", arguments: &[] };
-        send_frame(stream, 3, &postcard::to_stdvec(&Item::PostcardCall(call)).unwrap());
+        let arguments = &arguments(&());
+        let call = SessionCall { session, number, answered: 1, method: "take", arguments };
+        send_frame(stream, 3, &postcard::to_stdvec(&Item::Call(call)).unwrap());
     };
     for number in 1..=100 {
         take(&mut stream, number);
@@ -1225,7 +1307,7 @@ fn a_client_that_reads_no_parts_of_a_backup_gets_no_more_of_them() {
     let cluster = Cluster::new(1, None);
     cluster.client().draw(&"a".repeat(2 << 20)).wait().unwrap();
     let mut stream = TcpStream::connect(&cluster.addresses[&1]).unwrap();
-    send_frame(&mut stream, 1, &[1, 0, 0, 0]);
+    send_frame(&mut stream, 1, CLIENT_HELLO);
     send_frame(&mut stream, 9, &[]);
     let (name, _size): (String, u64) = postcard::from_bytes(&read_result(&mut stream)).unwrap();
     let mut requests = Vec::new();

@@ -37,11 +37,6 @@ const LONGEST_SILENCE: Duration = Duration::from_millis(300);
 /// How many bytes the answer to a write may have that reads a range, for the size of a call.
 const RANGE_BYTES: usize = 256 << 10;
 
-/// The log has calls of this method if it is from before kv had the API of etcd.
-const EARLIER_METHOD: &str = "the method `execute`";
-const EARLIER_DATA: &str = "its data is from an earlier version of kv, and is unchanged: run that version, write a backup \
-                            with `kv backup`, and begin a new data folder with `kv restore`";
-
 /// A running node with its store.
 pub struct Database {
     config: Config,
@@ -287,10 +282,7 @@ impl Database {
         let node = self.node.write().unwrap_or_else(PoisonError::into_inner).take();
         let Some(node) = node else { return Ok(()) };
         let stopped = tokio::task::spawn_blocking(move || stop(node)).await;
-        stopped.map_err(io::Error::other)?.map_err(|error| match error.to_string() {
-            reason if reason.contains(EARLIER_METHOD) => io::Error::other(EARLIER_DATA),
-            _ => error,
-        })
+        stopped.map_err(io::Error::other)?
     }
 }
 

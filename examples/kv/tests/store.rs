@@ -267,33 +267,13 @@ fn a_restored_store_repeats_no_revisions() {
     assert_eq!(restored.get(b"a"), store.get(b"a"));
 }
 
-/// The beginning of a state as the program wrote it before it had the API of etcd: one field after the other.
 #[test]
-fn a_backup_of_an_earlier_version_is_read() {
-    let text = |text: &str| text.to_string();
-    // The value, the revision and the lease.
-    let keys = BTreeMap::from([
-        (text("a"), (Bytes::from("1"), 5_u64, None::<u64>)),
-        (text("b"), (Bytes::from("2"), 7, Some(3_u64))),
-    ]);
-    let changes = (vec![(7_u64, text("b"), Some(Bytes::from("2")))], 2_usize, 6_u64);
-    // The outcome of a session: variant 0, with a revision, whether it succeeded, and a list with a key that was read.
-    let outcome = (0_u32, 7_u64, true, vec![(2_u32, Some((Bytes::from("1"), 5_u64, None::<u64>)))]);
-    let sessions =
-        (BTreeMap::from([(2_u64, (None::<String>, 8_u64, 1_u64, Some(outcome)))]), 1_usize);
-    let leases =
-        BTreeMap::from([(3_u64, (60_000_u64, 1_030_000_u64, None::<String>, vec![text("b")]))]);
-    let state = (keys, 4_u64, 7_u64, changes, 9_u64, 1_000_000_u64, false);
-    let rest = (sessions, (leases, 1_030_000_u64), 0_u8, 0_u8);
-    let bytes = postcard::to_stdvec(&(state, rest)).unwrap();
-    let mut store = Store::load(&mut bytes.as_slice()).unwrap();
-    assert_eq!((store.revision(), store.bytes(), store.compacted()), (8, 4, 8));
-    let (lease, seconds_left) = store.lease(3).unwrap();
-    assert_eq!((lease.ttl, seconds_left), (60, 30));
-    let kvs = read(&mut store, 0).unwrap().kvs;
-    let found: Vec<_> = kvs.iter().map(|kv| (&kv.key[..], kv.mod_revision, kv.lease)).collect();
-    assert_eq!(found, [(&b"a"[..], 6, 0), (b"b", 8, 3)]);
-    act(&mut store, Action::Revoke(LeaseId { id: 3 }));
-    assert_eq!(read(&mut store, 0).unwrap().count, 1);
-    assert!(Store::load(&mut &bytes[..bytes.len() / 2]).is_err());
+fn a_snapshot_of_another_format_version_is_refused() {
+    let mut saved = Vec::new();
+    Store::create().capture()(&mut saved).unwrap();
+    let version = saved.iter().position(|byte| *byte == b'2').unwrap();
+    saved[version] = b'3';
+    let error = Store::try_load(&mut saved.as_slice()).unwrap_err();
+    assert!(error.to_string().contains("another format version"), "{error}");
+    assert!(Store::load(&mut saved.as_slice()).is_err());
 }

@@ -1,5 +1,6 @@
 //! A short connection to one node, for questions that each node answers for itself.
 
+use crate::client::state::malformed;
 use crate::state::backup::Backup;
 use crate::state::files::write_checked_file;
 use crate::state::snapshots::Fetch;
@@ -49,7 +50,7 @@ impl DirectConnection {
         let password = cluster.password.clone();
         let mut connection = DirectConnection { connection, poll, password, next_tag: 1 };
         connection.greet();
-        let hello = Hello::read(&connection.receive(Kind::Hello)?).map_err(|_| unreadable())?;
+        let hello = Hello::read(&connection.receive(Kind::Hello)?).map_err(malformed)?;
         connection.connection.is_known = true;
         if let Some(name) = &cluster.name
             && *name != hello.cluster
@@ -154,13 +155,12 @@ impl Cluster {
                 }
             }
         }
-        result.spread_loading();
         (result, reached_at)
     }
 
     fn node_status(&self, address: &str) -> io::Result<NodeStatus> {
         let status = DirectConnection::begin(address, self)?.ask(Kind::Status, &())?;
-        NodeStatus::read(status).map_err(|_| unreadable())
+        decode(&status)
     }
 
     /// Fetches a backup of the node at an address, and writes it to a file.
@@ -188,7 +188,5 @@ fn decode<V: DeserializeOwned>(bytes: &[u8]) -> io::Result<V> {
 }
 
 fn unreadable() -> io::Error {
-    io::Error::other(
-        "its answer cannot be read: it is no node, or runs another version of little_raft_node",
-    )
+    io::Error::other("its answer cannot be read: it is no node")
 }

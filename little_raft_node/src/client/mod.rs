@@ -7,12 +7,11 @@ mod thread;
 
 use crate::client::direct::Cluster;
 use crate::state::keys::check_key;
-use crate::wire::encoding::encoded;
 use crate::wire::frames::{AdminCommand, check_length};
 use crate::wire::status::ClusterStatus;
 use crate::wire::survey::meaning;
 use crate::wire::tls::Tls;
-use crate::wire::values::{MAX_DEPTH, mark_postcard, pack, pack_postcard, pack_untyped};
+use crate::wire::values::{MAX_DEPTH, pack, pack_untyped};
 use call::Slot;
 pub use call::{Call, CallError};
 use little_raft::ReplicaID;
@@ -156,8 +155,8 @@ impl Client {
     /// The cluster keeps the result in memory for the time `keep`, which may be up to 30 days, and a key has 1 to 256
     /// bytes. The call ends as [`Invalid`](CallError::Invalid) if that is not so, or if the first call with the key had
     /// other arguments. It ends as [`NotDone`](CallError::NotDone) if the cluster remembers too much already (see
-    /// [`max_keys`](crate::NodeBuilder::max_keys)), or while a node has a version of this library that does not know
-    /// keys. A call that was not done does not use up its key. Calls that only read ignore it.
+    /// [`max_keys`](crate::NodeBuilder::max_keys)). A call that was not done does not use up its
+    /// key. Calls that only read ignore it.
     pub fn with_key(&self, key: impl Into<String>, keep: Duration) -> Client {
         Client { key: Some(ChosenKey { text: key.into(), keep }), ..self.clone() }
     }
@@ -209,12 +208,10 @@ impl Client {
                 return Call::new(slot, NO_TAG, self.handle.clone());
             }
         };
-        let uses_names = self.handle.shared.lock().uses_names;
         let call = MethodCall {
             changes_state,
             method: method.to_string(),
             arguments: packed,
-            other_format: (!uses_names).then(|| pack_postcard(arguments)),
             digest: key.as_ref().map_or(0, |_| meaning(arguments, MAX_DEPTH)),
             key,
         };
@@ -288,7 +285,7 @@ impl Client {
         let call = Call::new(slot.clone(), NO_TAG, self.handle.clone());
         let cluster = self.handle.shared.lock().cluster.clone();
         std::thread::spawn(move || {
-            let result = work(&cluster).map(|result| mark_postcard(&encoded(&result)));
+            let result = work(&cluster).and_then(|result| pack_untyped(&result));
             slot.end(result.map_err(CallError::NotDone));
         });
         call

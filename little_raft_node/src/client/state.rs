@@ -11,11 +11,10 @@ use crate::wire::frames::{
     write_value,
 };
 use crate::wire::network::frames;
-use crate::wire::values::{as_postcard, mark_postcard};
 use little_raft::ReplicaID;
 use std::collections::BTreeMap;
 use std::io;
-use std::mem::{swap, take};
+use std::mem::take;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant, SystemTime};
@@ -76,12 +75,6 @@ pub(super) struct State {
     is_dialing: bool,
     /// Since when the node cannot help.
     failing_since: Option<Instant>,
-    /// Every node of the cluster can read calls with the names of fields.
-    pub(super) uses_names: bool,
-    /// Every node of the cluster knows calls with a key.
-    uses_keys: bool,
-    /// The node knows who leads, or does not tell.
-    has_leader: bool,
     session: Option<u64>,
     /// When the session was opened, or the latest call in it was made.
     command_at: Option<SystemTime>,
@@ -143,37 +136,10 @@ pub(super) struct MethodCall {
     pub(super) changes_state: bool,
     pub(super) method: String,
     pub(super) arguments: Vec<u8>,
-    /// The arguments in the format that is not used now. At first this is the one for a cluster with a node whose
-    /// version of this library is older, or why that is impossible. A call that changes something has none after it was
-    /// sent, because all nodes must get the same.
-    pub(super) other_format: Option<Result<Vec<u8>, String>>,
     pub(super) key: Option<ChosenKey>,
     /// If there is a key: a digest that is the same when another client, perhaps of another version of the program,
     /// makes the same call.
     pub(super) digest: u64,
-}
-
-impl MethodCall {
-    /// Whether the arguments are those for an older version of this library.
-    fn is_postcard(&self) -> bool {
-        as_postcard(&self.arguments).is_some()
-    }
-
-    /// Decides what to send. Returns false if the nodes could not read it.
-    fn choose_format(&mut self, uses_names: bool) -> bool {
-        let has_names = !self.is_postcard();
-        match &mut self.other_format {
-            Some(Err(_)) if !uses_names => return false,
-            Some(Ok(arguments)) if has_names != uses_names => {
-                swap(&mut self.arguments, arguments);
-            }
-            _ => {}
-        }
-        if self.changes_state {
-            self.other_format = None;
-        }
-        true
-    }
 }
 
 impl Pending {
@@ -448,9 +414,6 @@ impl State {
             return Err(io::Error::other(problem));
         }
         self.learn(node.nodes.clone(), node.leader == Some(node.id));
-        self.uses_names = node.uses_names;
-        self.uses_keys = node.uses_keys;
-        self.has_leader = node.leader.is_some() || node.nodes.is_empty();
         self.failing_since = None;
         let Some(connection) = self.connection.as_mut().filter(|connection| !connection.is_known)
         else {
@@ -483,21 +446,8 @@ impl State {
             return self.take_session(ending, text);
         }
         let Some(call) = self.calls.get_mut(&frame.tag) else { return ending != Ending::Retry };
-        if ending == Ending::Done
-            && self.uses_names
-            && let Request::Method(method_call) = &call.request
-            && !method_call.changes_state
-            && method_call.is_postcard()
-        {
-            // The cluster can read names since the question was sent. The older format cannot hold every result.
-            self.write_call(frame.tag);
-            return true;
-        }
         let result = match ending {
-            Ending::Done => Ok(match &call.request {
-                Request::Method(call) if !call.is_postcard() => text.to_vec(),
-                _ => mark_postcard(text),
-            }),
+            Ending::Done => Ok(text.to_vec()),
             Ending::Refused => Err(CallError::refused(String::from_utf8_lossy(text).into_owned())),
             Ending::Panicked => Err(CallError::Panicked),
             Ending::Expired => {
@@ -595,26 +545,9 @@ impl State {
         call.deadline = None;
         let mut error = CallError::Unknown;
         if call.times_sent == 0 {
-            let is_served = self.has_leader
-                && self.connection.as_ref().is_some_and(|connection| connection.is_known);
-            error = CallError::NotDone(match &call.request {
-                Request::Method(MethodCall { key: Some(_), .. })
-                    if is_served && !self.uses_keys =>
-                {
-                    "until every node has this version of little_raft_node, calls cannot have a key"
-                        .into()
-                }
-                Request::Method(MethodCall { other_format: Some(Err(problem)), .. })
-                    if is_served =>
-                {
-                    format!(
-                        "until every node has this version of little_raft_node, the arguments cannot travel: {problem}"
-                    )
-                }
-                _ => match &self.problem {
-                    Some(problem) => format!("no leader could be reached; {problem}"),
-                    None => "no leader could be reached".into(),
-                },
+            error = CallError::NotDone(match &self.problem {
+                Some(problem) => format!("no leader could be reached; {problem}"),
+                None => "no leader could be reached".into(),
             });
         }
         results.push((call.slot.clone(), Err(error)));
@@ -703,19 +636,13 @@ impl State {
             return;
         };
         let output = &mut connection.output;
-        match &mut call.request {
+        match &call.request {
             Request::Method(method_call) => {
                 if is_command && self.commands_wait {
                     return;
                 }
-                let lacks_keys = method_call.key.is_some() && !self.uses_keys;
-                if lacks_keys || !method_call.choose_format(self.uses_names) {
-                    // A node may be old, or may have just started and not know the others yet.
-                    return self.look_soon();
-                }
                 let method = &method_call.method;
-                let postcard = as_postcard(&method_call.arguments);
-                let arguments = postcard.unwrap_or(&method_call.arguments);
+                let arguments = &method_call.arguments;
                 if let Some(PlaceInSession { session, answered, previous }) = place {
                     let call = SessionCall { session, number: tag, answered, method, arguments };
                     let item = match &method_call.key {
@@ -725,13 +652,11 @@ impl State {
                             let key = CallKey { text: &key.text, keep, arguments, max_bytes: 0 };
                             Item::KeyedCall { key, call }
                         }
-                        None if postcard.is_some() => Item::PostcardCall(call),
                         None => Item::Call(call),
                     };
                     write_value(output, Kind::Command, tag, &(item, previous));
                 } else {
-                    let kind = if postcard.is_some() { Kind::PostcardQuery } else { Kind::Query };
-                    write_value(output, kind, tag, &Query { method, arguments });
+                    write_value(output, Kind::Query, tag, &Query { method, arguments });
                 }
             }
             Request::Admin(command) => {
@@ -773,15 +698,14 @@ impl State {
     }
 }
 
-fn malformed(malformed: Malformed) -> io::Error {
+pub(super) fn malformed(malformed: Malformed) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("the node sent {}", malformed.0))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::frames::NodeHello;
-    use crate::wire::values::{pack_postcard, pack_untyped};
+    use crate::wire::frames::{NodeHello, Start, VERSION};
     use std::collections::BTreeSet;
     use std::net::TcpListener;
 
@@ -790,7 +714,6 @@ mod tests {
             changes_state: true,
             method: "draw".into(),
             arguments: Vec::new(),
-            other_format: None,
             key: None,
             digest: 0,
         };
@@ -816,33 +739,6 @@ mod tests {
     }
 
     #[test]
-    fn a_question_is_asked_again_if_the_nodes_can_read_names_since() {
-        let client = Arc::new(Shared::new(Cluster::default()));
-        let question = MethodCall {
-            changes_state: false,
-            method: "price".into(),
-            arguments: pack_untyped(&()).unwrap(),
-            other_format: Some(pack_postcard(&())),
-            key: None,
-            digest: 0,
-        };
-        let timeout = Duration::from_secs(10);
-        let tag = client.begin(Arc::default(), Request::Method(question), timeout);
-        let mut state = client.lock();
-        let answer = Frame { kind: Kind::Reply, tag, body: &[Ending::Done as u8] };
-        for has_result in [false, true] {
-            let Request::Method(question) = &mut state.calls.get_mut(&tag).unwrap().request else {
-                unreachable!("it is a method");
-            };
-            assert!(question.choose_format(has_result));
-            state.uses_names = true;
-            let mut results = Results::new();
-            assert!(state.take_reply(answer, &mut results));
-            assert_eq!(results.len(), usize::from(has_result));
-        }
-    }
-
-    #[test]
     fn any_timeout_is_possible() {
         let client = Arc::new(Shared::new(Cluster::default()));
         let request = Request::Admin(AdminCommand::Transfer { to: 1 });
@@ -861,16 +757,14 @@ mod tests {
             abilities: BTreeSet::new(),
             nodes: (1..).zip(addresses.iter().cloned()).collect(),
             leader: Some(1),
-            uses_names: true,
             loaded: 0,
-            start: None,
+            start: Start::default(),
             your_start: None,
-            uses_keys: true,
             loading: None,
             program: None,
-            process: None,
+            process: 0,
         };
-        Hello { version: 1, cluster: String::new(), wants_no_answer: true, node: Some(node) }
+        Hello { version: VERSION, cluster: String::new(), wants_no_answer: true, node: Some(node) }
     }
 
     #[test]

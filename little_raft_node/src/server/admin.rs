@@ -6,6 +6,7 @@ use crate::server::members::Step;
 use crate::state::tasks::Origin;
 use crate::state::transition::Item;
 use crate::wire::frames::{AdminCommand, AdminRequest, Ending};
+use crate::wire::values::packed_unit;
 use little_raft::{Index, ReplicaID};
 use std::collections::BTreeMap;
 use std::mem::take;
@@ -99,7 +100,7 @@ impl Server {
             };
             let reason = match &step {
                 Step::Done => {
-                    self.reply(origin, Ending::Done, b"");
+                    self.reply(origin, Ending::Done, &packed_unit());
                     continue;
                 }
                 Step::Refuse(reason) => {

@@ -18,7 +18,7 @@ use super::{MAX_ENTRY, Server};
 use crate::state::keys::check_key;
 use crate::state::limits::{Backlog, Underway};
 use crate::state::tasks::{Origin, PendingQuery, Task};
-use crate::state::transition::{CHECKS, CallKey, Item, KEYS, Transition, encoded_call, write_item};
+use crate::state::transition::{CallKey, Item, Transition, encoded_call, write_item};
 use crate::wire::encoding::encoded;
 use crate::wire::frames::{Ending, Frame, Kind, write_frame, write_reply};
 use crate::wire::network::MAX_UNREAD;
@@ -119,15 +119,8 @@ impl Server {
         &mut self, origin: Origin, bytes: &[u8], item: Item<'_>, previous: Option<u64>,
         result_bytes: usize,
     ) {
-        let abilities = &self.memory.directory.abilities;
-        // A leader that still repeats its log may not know yet that the other nodes can check calls.
-        let may_miss_checks =
-            !abilities.contains(CHECKS) && self.memory.directory_known_in < self.raft.term;
         // The first entries of a new cluster say which methods there are.
-        let is_too_early = abilities.is_empty()
-            || may_miss_checks
-            || matches!(item, Item::KeyedCall { .. }) && !abilities.contains(KEYS);
-        if is_too_early {
+        if self.memory.directory.abilities.is_empty() {
             return self.reply(origin, Ending::Retry, b"");
         }
         if let Item::KeyedCall { key, .. } = &item
@@ -246,11 +239,9 @@ impl Server {
             return self.reply(origin, Ending::Refused, problem);
         }
         let _unanswered = queries.add(1, frame.body.len());
-        let is_postcard = frame.kind == Kind::PostcardQuery;
         let body = Bytes::copy_from_slice(frame.body);
         let underway = self.backlog.add(1, body.len());
-        let query =
-            PendingQuery { origin, body, is_postcard, time: 0, since: Instant::now(), _unanswered };
+        let query = PendingQuery { origin, body, time: 0, since: Instant::now(), _unanswered };
         self.take_read(Task::Query { query, underway });
     }
 
@@ -348,7 +339,7 @@ impl Server {
         calls.latest_tag += 1;
         let is_command = frame.kind == Kind::Command;
         let underway = is_command.then(|| self.backlog.add(1, frame.body.len() + result_bytes));
-        let is_query = matches!(frame.kind, Kind::Query | Kind::PostcardQuery);
+        let is_query = frame.kind == Kind::Query;
         let relayed = Relayed { origin, through, underway, is_query, at: Instant::now() };
         calls.relayed.insert(calls.latest_tag, relayed);
         if let Some(output) = self.network.output(through) {

@@ -9,13 +9,10 @@ use super::calls::NextEntry;
 use crate::state::limits::Underway;
 use crate::state::machine::{not_yet_callable, other_arguments};
 use crate::state::service::NoResult;
-use crate::state::transition::{
-    CHECKS, Item, SessionCall, encoded_call, items, read_item, write_item,
-};
+use crate::state::transition::{Item, SessionCall, encoded_call, items, read_item, write_item};
 use crate::wire::frames::{Frame, Kind, write_frame, write_value};
 use crate::wire::nesting::with_new_arguments;
 use crate::wire::reminder::Routine;
-use crate::wire::values::mark_postcard;
 use little_raft::ReplicaID;
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
@@ -44,10 +41,7 @@ impl Server {
     /// Why the program of this node cannot read a call. Nothing if it can, or if the item is no call.
     pub(super) fn why_unreadable(&self, item: &Item<'_>) -> Option<String> {
         let SessionCall { method, arguments, .. } = item.call()?;
-        let check = || match item {
-            Item::PostcardCall(_) => (self.settings.check)(method, &mark_postcard(arguments)),
-            _ => (self.settings.check)(method, arguments),
-        };
+        let check = || (self.settings.check)(method, arguments);
         // The types of users may panic at what they cannot read.
         let reason = match with_new_arguments(check) {
             Ok(Ok(())) => return None,
@@ -65,13 +59,12 @@ impl Server {
         !self.memory.checks.is_empty() || ids.any(|id| self.must_be_asked(id))
     }
 
-    /// Whether this is a member with another program, and its version of this library can be asked.
+    /// Whether this is a member with another program.
     pub(super) fn must_be_asked(&self, id: ReplicaID) -> bool {
         let node = self.memory.known.get(id);
         id != self.identity.id
             && !node.runs(self.settings.program)
-            && node.can(CHECKS)
-            && self.memory.directory.abilities.contains(CHECKS)
+            && node.hello.is_some()
             && self.raft.log.membership().members().contains(&id)
     }
 

@@ -4,7 +4,7 @@
 use super::{Server, TICK};
 use crate::server::members::successor;
 use crate::state::results::{Agreed, Opinion};
-use crate::state::transition::{Item, RESULTS};
+use crate::state::transition::Item;
 use crate::wire::frames::{Kind, write_frame, write_value};
 use little_raft::{Index, ReplicaID, Request, Term};
 use std::cmp::Reverse;
@@ -90,7 +90,9 @@ impl Server {
         let term = self.raft.term;
         let asked = self.memory.comparison.asked.filter(|(_, asked_term)| *asked_term == term);
         let waited = asked.map_or(Duration::MAX, |(at, _)| at.elapsed());
-        if !self.memory.directory.abilities.contains(RESULTS) {
+        // A leader that still loads its snapshot could not answer, and its questions would fill the
+        // backlog.
+        if self.memory.directory.abilities.is_empty() {
             return;
         }
         if waited < PAUSE && !self.may_ask_early() {
@@ -193,10 +195,6 @@ impl Server {
 
     /// Tells the other nodes why this one stops.
     pub(super) fn say_farewell(&mut self, problem: &str) {
-        // Older versions of this library do not know it.
-        if !self.memory.directory.abilities.contains(RESULTS) {
-            return;
-        }
         for connection in self.memory.node_of.keys() {
             if let Some(output) = self.network.output(*connection) {
                 write_frame(output, Kind::Farewell, 0, |to| to.extend(problem.as_bytes()));

@@ -2,7 +2,6 @@
 
 use super::Server;
 use super::incoming::{FrameError, malformed};
-use crate::state::transition::KEYS;
 use crate::wire::frames::{Frame, Hello, Kind, NodeHello, VERSION, write_value};
 use crate::wire::reminder::REMIND_AFTER;
 use little_raft::ReplicaID;
@@ -55,14 +54,12 @@ impl Server {
             abilities: self.settings.abilities.clone(),
             nodes: if has_to_stay { BTreeMap::new() } else { self.addresses() },
             leader: if has_to_stay { None } else { self.raft.leader },
-            uses_names: self.identity.uses_names,
             loaded: self.loading.loaded(),
-            start: Some(self.starts.own),
+            start: self.starts.own,
             your_start: your_disk.and_then(|disk| self.starts.get(disk)),
-            uses_keys: self.memory.directory.abilities.contains(KEYS),
             loading,
             program: Some(self.settings.program),
-            process: Some(self.starts.process),
+            process: self.starts.process,
         };
         let cluster = self.identity.cluster.clone();
         let hello = Hello { version: VERSION, cluster, wants_no_answer, node: Some(node) };
@@ -87,14 +84,21 @@ impl Server {
         }
     }
 
-    pub(super) fn take_hello(&mut self, connection: u64, hello: Hello) -> Result<(), FrameError> {
-        if hello.version != VERSION {
-            return malformed(format!(
-                "a greeting of version {}, but this node speaks version {VERSION}: use the same version of \
-                 little_raft_node everywhere",
-                hello.version
-            ));
-        }
+    pub(super) fn take_hello(&mut self, connection: u64, body: &[u8]) -> Result<(), FrameError> {
+        let hello = match Hello::read(body) {
+            Ok(hello) => hello,
+            Err(error) => {
+                // So the other side can say why the connection is closed. Only the side that was
+                // dialed answers, or two nodes would do so in turns.
+                if self.memory.known.dialed_node(connection).is_none()
+                    && let Some(output) = self.network.output(connection)
+                {
+                    write_value(output, Kind::Hello, 0, &VERSION);
+                }
+                self.network.flush();
+                return Err(error.into());
+            }
+        };
         let id = hello.node.as_ref().map(|node| node.id);
         if let Some(id) = id
             && !self.network.may_be_node(connection)

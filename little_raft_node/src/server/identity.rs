@@ -7,7 +7,7 @@
 //! Nodes also remember how their cluster began. So they recognize a node that has begun another one by
 //! mistake.
 
-use crate::state::files::{damaged, invalid, read_file, write_file};
+use crate::state::files::{FORMAT, damaged, invalid, read_file, write_file};
 use crate::wire::frames::Beginning;
 use little_raft::ReplicaID;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,9 +24,6 @@ pub(crate) struct Identity {
     pub(crate) disk: u64,
     /// How the cluster began. `None` at a node that joins, until it was added.
     pub(crate) beginning: Option<Beginning>,
-    /// Every node of the cluster can read calls with the names of fields. After a restart, clients must know that
-    /// before the state is loaded.
-    pub(crate) uses_names: bool,
 }
 
 /// The disks of the other nodes, in the file `disks`.
@@ -41,11 +38,15 @@ impl Identity {
     pub(crate) fn open(folder: &Path, id: ReplicaID, cluster: &str) -> io::Result<Identity> {
         let path = folder.join("node");
         let identity = match read_file(&path)? {
-            Some(text) => Identity::read(&path, &text).ok_or_else(|| damaged(&path))?,
+            Some(text) => {
+                let text =
+                    text.strip_prefix(title().as_bytes()).ok_or_else(|| other_format(folder))?;
+                Identity::read(&path, text).ok_or_else(|| damaged(&path))?
+            }
             None => {
                 let cluster = cluster.to_string();
                 let disk = rand::random();
-                let new = Identity { path, id, cluster, disk, beginning: None, uses_names: false };
+                let new = Identity { path, id, cluster, disk, beginning: None };
                 new.save()?;
                 new
             }
@@ -61,7 +62,7 @@ impl Identity {
         Ok(identity)
     }
 
-    /// Reads `ID DISK CLUSTER`, `NODE,NODE BACKUP` in the next line, and perhaps `names` in the third.
+    /// Reads what follows the title: `ID DISK CLUSTER`, and `NODE,NODE BACKUP` in the next line.
     fn read(path: &Path, text: &[u8]) -> Option<Identity> {
         let mut lines = str::from_utf8(text).ok()?.lines();
         let mut words = lines.next()?.splitn(3, ' ');
@@ -81,8 +82,7 @@ impl Identity {
             };
             beginning = Some(Beginning { nodes, backup });
         }
-        let uses_names = lines.next() == Some("names");
-        Some(Identity { path: path.to_path_buf(), id, cluster, disk, beginning, uses_names })
+        Some(Identity { path: path.to_path_buf(), id, cluster, disk, beginning })
     }
 
     /// Remembers how the cluster began.
@@ -91,25 +91,29 @@ impl Identity {
         self.save()
     }
 
-    /// Remembers that every node can read calls with names.
-    pub(crate) fn set_uses_names(&mut self) -> io::Result<()> {
-        if self.uses_names {
-            return Ok(());
-        }
-        self.uses_names = true;
-        self.save()
-    }
-
     fn save(&self) -> io::Result<()> {
-        let mut text = format!("{} {:016x} {}\n", self.id, self.disk, self.cluster);
+        let mut text = title();
+        text += &format!("{} {:016x} {}\n", self.id, self.disk, self.cluster);
         if let Some(beginning) = &self.beginning {
             let nodes: Vec<String> = beginning.nodes.iter().map(ToString::to_string).collect();
             let backup = beginning.backup.map_or("-".into(), |number| format!("{number:016x}"));
             text += &format!("{} {backup}\n", nodes.join(","));
-            text += if self.uses_names { "names\n" } else { "" };
         }
         write_file(&self.path, |to| to.write_all(text.as_bytes()))
     }
+}
+
+/// The first line of the file `node`. It names the format of the whole data directory.
+fn title() -> String {
+    format!("little_raft_node data {FORMAT}\n")
+}
+
+fn other_format(dir: &Path) -> io::Error {
+    invalid(format!(
+        "{} is not a data directory of format version {FORMAT}, and was left unchanged: run the \
+         version of little_raft_node that wrote it",
+        dir.display()
+    ))
 }
 
 impl Disks {

@@ -3,8 +3,9 @@
 use super::{DOWNLOAD, Server};
 use crate::state::tasks::Origin;
 use crate::state::transition::{Item, read_item};
+use crate::wire::encoding::encoded;
 use crate::wire::frames::{
-    AdminRequest, Ending, Frame, HEADER, Hello, Kind, Malformed, check_length, is_tls,
+    AdminRequest, Ending, Frame, HEADER, Kind, Malformed, check_length, is_tls,
 };
 use crate::wire::network::{MAX_UNREAD, frames};
 use std::io;
@@ -95,8 +96,7 @@ impl Server {
     fn take_frame(&mut self, connection: u64, frame: Frame<'_>) -> Result<(), FrameError> {
         let origin = Origin { connection, tag: frame.tag };
         if frame.kind != Kind::Hello && self.waits_for_greeting(connection) {
-            if matches!(frame.kind, Kind::Command | Kind::Query | Kind::PostcardQuery | Kind::Admin)
-            {
+            if matches!(frame.kind, Kind::Command | Kind::Query | Kind::Admin) {
                 self.reply(origin, Ending::Retry, b"");
             }
             return Ok(());
@@ -105,9 +105,9 @@ impl Server {
             return malformed("something before its greeting");
         }
         match frame.kind {
-            Kind::Hello => self.take_hello(connection, Hello::read(frame.body)?)?,
+            Kind::Hello => self.take_hello(connection, frame.body)?,
             Kind::Raft => self.take_message(connection, frame)?,
-            Kind::Command | Kind::Query | Kind::PostcardQuery => self.take_call(origin, frame)?,
+            Kind::Command | Kind::Query => self.take_call(origin, frame)?,
             Kind::Admin => {
                 // The leader would close the connection to this node for a malformed request.
                 let request: AdminRequest = frame.decode()?;
@@ -119,7 +119,7 @@ impl Server {
             }
             Kind::Fetch => self.send_part(origin, &frame.decode()?),
             Kind::Status => {
-                let status = self.current_status().to_bytes();
+                let status = encoded(&self.current_status());
                 self.reply(origin, Ending::Done, &status);
             }
             Kind::Backup => self.begin_backup(origin),
@@ -162,16 +162,8 @@ impl Server {
         if command.is_some() && self.must_wait(origin.connection, result_bytes) {
             return Err(FrameError::NoRoom);
         }
-        // The first entries of a new cluster say that clients may ask with names, and the older format cannot hold
-        // every result.
-        let is_too_early = frame.kind == Kind::PostcardQuery
-            && self.memory.directory.abilities.is_empty()
-            && !self.identity.uses_names;
-        // Clients with an older version of this library still send larger calls.
         if let Err(problem) = check_length(frame.body.len().saturating_sub(MAX_METHOD)) {
             self.reply(origin, Ending::Refused, problem.as_bytes());
-        } else if is_too_early {
-            self.reply(origin, Ending::Retry, b"");
         } else if !self.leads() {
             self.relay(origin, frame, result_bytes);
         } else if let Some((item, previous)) = command {
@@ -193,7 +185,7 @@ impl Server {
 
 /// Whether clients may ask for this. Everything else is written into the log only by the leader itself.
 fn is_from_client(item: &Item<'_>) -> bool {
-    matches!(item, Item::Open | Item::Call(_) | Item::PostcardCall(_) | Item::KeyedCall { .. })
+    matches!(item, Item::Open | Item::Call(_) | Item::KeyedCall { .. })
 }
 
 #[cfg(test)]

@@ -71,7 +71,7 @@ impl KnownNodes {
 }
 
 impl KnownNode {
-    /// Whether its program has this method, or its version of this library this ability.
+    /// Whether its program has this method, or this version of the rules.
     pub(super) fn can(&self, ability: &str) -> bool {
         self.hello.as_ref().is_some_and(|hello| hello.abilities.contains(ability))
     }

@@ -18,7 +18,7 @@ impl Server {
     pub(super) fn send(&mut self, messages: Outbox<Transition, SnapshotFile>) {
         for (to, message) in messages {
             let Some(connection) = self.memory.known.connection(to) else { continue };
-            self.tell_time(to, connection);
+            self.tell_time(connection);
             // A node does nothing else while it takes in a message, so long ones are divided.
             for part in parts(message, MAX_ENTRY) {
                 // If much is on its way already, this part is lost. The protocol sends it again later.

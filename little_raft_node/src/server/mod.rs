@@ -36,7 +36,7 @@ use crate::state::limits::{Backlog, Limits};
 use crate::state::metrics::Metrics;
 use crate::state::snapshots::{Download, Snapshots};
 use crate::state::tasks::{Report, Task};
-use crate::state::transition::{Directory, NAMES, NodeRaft, SnapshotFile, Transition};
+use crate::state::transition::{Directory, NodeRaft, SnapshotFile, Transition};
 use crate::wire::network::{MAX_UNREAD, Network};
 use crate::wire::reminder::{Reminder, Routine};
 use crate::wire::status::NodeStatus;
@@ -401,9 +401,6 @@ impl Server {
                 drop(taken);
             }
             Report::Directory(directory) => {
-                if directory.abilities.contains(NAMES) {
-                    self.identity.set_uses_names()?;
-                }
                 self.memory.directory = directory;
                 self.say_hello_to_all();
             }

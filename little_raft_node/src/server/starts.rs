@@ -47,7 +47,7 @@ pub(crate) struct Starts {
 /// This node has asked a node that it knows whether it still runs, because another one has come with its id.
 pub(super) struct RivalCheck {
     /// The start and the process of the other one.
-    rival: (Option<Start>, Option<u64>),
+    rival: (Start, u64),
     asked_at: Instant,
     is_answered: bool,
 }
@@ -133,8 +133,7 @@ impl Server {
             self.starts.is_known = true;
             self.starts.save()?;
         }
-        // Older versions of this library have no starts.
-        let Some(start) = node.start else { return Ok(true) };
+        let start = node.start;
         let id = node.id;
         let is_transported = self.network.transport_address(connection).is_some();
         // Only the copy at the address of the node can have heard this one.
@@ -272,9 +271,8 @@ impl Server {
     /// Whether the tag of a message shows that the transport has brought it from another start of a node than the one
     /// with which this node works.
     pub(super) fn is_from_other_start(&self, connection: u64, id: ReplicaID, tag: u64) -> bool {
-        let start = self.memory.known.get(id).hello.as_ref().and_then(|hello| hello.start);
-        // Older versions of this library send 0.
-        let is_other = tag != 0 && start.is_none_or(|start| start.random != tag);
+        let hello = self.memory.known.get(id).hello.as_ref();
+        let is_other = hello.is_none_or(|hello| hello.start.random != tag);
         is_other && self.network.transport_address(connection).is_some()
     }
 
@@ -283,7 +281,7 @@ impl Server {
         let own_id = self.identity.id;
         if let Some(output) = self.network.output(connection) {
             let reason = format!("node {own_id} {reason}");
-            let random = node.start.map_or(0, |start| start.random);
+            let random = node.start.random;
             write_frame(output, Kind::Refusal, random, |to| to.extend(reason.as_bytes()));
         }
         self.warn_of_copy(node, reason);

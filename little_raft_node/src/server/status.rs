@@ -5,6 +5,7 @@ use super::known_nodes::KnownNode;
 use crate::server::members::is_behind;
 use crate::wire::status::{Member, MemberState, NodeStatus};
 use little_raft::{Peer, ReplicaID, Role};
+use std::collections::BTreeMap;
 use std::mem::replace;
 use std::time::SystemTime;
 
@@ -59,7 +60,7 @@ impl Server {
             snapshot_problem: snapshot_problem.cloned(),
             old_programs: self.memory.old_programs.clone(),
             stopped: self.memory.known.iter().filter_map(stopped).collect(),
-            ..NodeStatus::default()
+            members: BTreeMap::new(),
         };
         let membership = self.raft.log.membership();
         let mut addresses = self.addresses();

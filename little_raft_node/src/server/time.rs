@@ -6,7 +6,6 @@
 
 use super::Server;
 use crate::state::context::microseconds;
-use crate::state::transition::TIME;
 use crate::wire::frames::{Kind, Times, write_value};
 use crate::wire::reminder::REMIND_AFTER;
 use little_raft::ReplicaID;
@@ -92,20 +91,15 @@ impl Server {
 
     /// What the clock of a node shows. Nothing if it has not told that yet.
     fn clock_of(&self, id: ReplicaID, own_clock: u64, now: Instant) -> Option<u64> {
-        // A node with an older version of this library never tells its clock.
-        let node = self.memory.known.get(id);
-        if id == self.identity.id || node.lacks(TIME) {
+        if id == self.identity.id {
             return Some(own_clock);
         }
-        let reading = node.clock?;
+        let reading = self.memory.known.get(id).clock?;
         Some(reading.clock.saturating_add(microseconds_between(reading.at, now)))
     }
 
     /// Tells another node the time before it gets a message.
-    pub(super) fn tell_time(&mut self, to: ReplicaID, connection: u64) {
-        if !self.memory.known.get(to).can(TIME) {
-            return;
-        }
+    pub(super) fn tell_time(&mut self, connection: u64) {
         let clock = self.own_clock();
         let latest = self.memory.time.latest;
         if let Some(output) = self.network.output(connection) {

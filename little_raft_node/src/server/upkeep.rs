@@ -3,7 +3,7 @@
 use super::{Server, TICK};
 use crate::server::members::{is_handing_over, successor};
 use crate::state::tasks::Task;
-use crate::state::transition::{ABILITIES, Item};
+use crate::state::transition::Item;
 use crate::wire::network::MAX_UNREAD;
 use crate::wire::reminder::REMIND_AFTER;
 use little_raft::{ReplicaID, Request};
@@ -279,8 +279,5 @@ impl Server {
 
 /// What a node runs that cannot do what others can.
 pub(super) fn describe_lack(ability: &str) -> String {
-    if ABILITIES.contains(&ability) {
-        return "runs an older version of little_raft_node".into();
-    }
     format!("runs an older version of the program, without `{ability}`")
 }

@@ -329,6 +329,12 @@ struct Folder {
 impl Folder {
     fn open<S: Service>(settings: &Settings, backup: Option<&Path>) -> io::Result<Folder> {
         let path = &settings.folder;
+        // A file that cannot be restored must leave no data directory behind.
+        if let Some(backup) = backup
+            && !path.exists()
+        {
+            Backup::number(backup)?;
+        }
         std::fs::create_dir_all(path)
             .map_err(|error| explained(&error, format!("cannot create {}", path.display())))?;
         let mut identity = Identity::open(path, settings.id, &settings.cluster)?;
@@ -471,94 +477,4 @@ fn check_beginning(
         )));
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::state::transition::{CallKey, Item, KEYS, SessionCall};
-    use crate::wire::frames::{Ending, Frame, Kind, write_client_hello, write_value};
-    use crate::{Client, NoResult, answer};
-    use serde::{Deserialize, Serialize};
-    use std::io::{Read, Write};
-    use std::net::TcpStream;
-
-    #[derive(Clone, Default, Serialize, Deserialize)]
-    struct Counter(u32);
-
-    impl Service for Counter {
-        const COMMANDS: &'static [&'static str] = &["count"];
-        type Client = Client;
-
-        fn apply(
-            &mut self, _: &str, arguments: &[u8], reply: &mut Vec<u8>,
-        ) -> Result<(), NoResult> {
-            self.0 += 1;
-            answer(arguments, &self.0, reply);
-            Ok(())
-        }
-
-        fn check(_: &str, _: &[u8]) -> Result<(), NoResult> {
-            Ok(())
-        }
-
-        fn query(&self, _: &str, _: &[u8], _: &mut Vec<u8>) -> Result<(), NoResult> {
-            Err(NoResult::Method)
-        }
-    }
-
-    /// How a node answers a call with a key, whatever it has said about them.
-    fn ending_of_keyed_call(address: &str, key: &str) -> Ending {
-        let key = CallKey { text: key, keep: 1, arguments: 1, max_bytes: 0 };
-        let call =
-            SessionCall { session: 1, number: 1, answered: 1, method: "count", arguments: &[] };
-        let mut output = Vec::new();
-        write_client_hello(&mut output, "");
-        write_value(&mut output, Kind::Command, 2, &(Item::KeyedCall { key, call }, 0));
-        let mut stream = TcpStream::connect(address).unwrap();
-        stream.write_all(&output).unwrap();
-        let mut input = Vec::new();
-        loop {
-            let mut buffer = [0; 1000];
-            let length = stream.read(&mut buffer).unwrap();
-            assert!(length > 0, "the node has closed the connection");
-            input.extend(&buffer[..length]);
-            while let Some((frame, length)) = Frame::read(&input).unwrap() {
-                if frame.kind == Kind::Reply {
-                    let (ending, _) = Ending::read(frame.body).unwrap();
-                    return ending;
-                }
-                input.drain(..length);
-            }
-        }
-    }
-
-    #[test]
-    fn a_call_with_a_key_waits_until_all_nodes_know_keys() {
-        let folder = tempfile::tempdir().unwrap();
-        let address = little_raft_sim::free_address();
-        let builder = || Node::<Counter>::open(folder.path()).member(1, [(1, &address)]);
-        let mut older = builder();
-        older.settings.abilities.retain(|ability| ability != KEYS);
-        let older = older.start().unwrap();
-        let client = Client::connect([&address]);
-        assert_eq!(client.command("count", &()).wait(), Ok(1));
-        assert_eq!(ending_of_keyed_call(&address, "order 7"), Ending::Retry);
-        let client = client.with_timeout(Duration::from_millis(200));
-        let call = client.with_key("order 7", Duration::from_secs(60)).command::<u32>("count", &());
-        let deadline = Instant::now() + Duration::from_secs(60);
-        let wait_for = |expected: &str| loop {
-            let result = call.wait();
-            if format!("{result:?}").contains(expected) {
-                return;
-            }
-            assert!(Instant::now() < deadline, "{result:?}");
-        };
-        wait_for("until every node has this version");
-
-        older.stop().unwrap();
-        let _newer = builder().start().unwrap();
-        wait_for("Ok(2)");
-        assert_eq!(ending_of_keyed_call(&address, ""), Ending::Refused);
-    }
 }

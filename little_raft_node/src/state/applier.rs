@@ -16,7 +16,6 @@ use crate::state::transition::Transition;
 use crate::wire::frames::{Ending, Query, refused};
 use crate::wire::network::MAX_UNREAD;
 use crate::wire::reminder::Routine;
-use crate::wire::values::{for_older_client, mark_postcard};
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
 use little_raft::Index;
 use std::any::Any;
@@ -220,10 +219,6 @@ impl<S: Service> Applier<S> {
             return Some(waiting);
         }
         let reply = match postcard::from_bytes::<Query<'_>>(&waiting.body) {
-            Ok(Query { method, arguments }) if waiting.is_postcard => {
-                let arguments = &mark_postcard(arguments);
-                for_older_client(self.machine.query(&Query { method, arguments }, time))
-            }
             Ok(query) => self.machine.query(&query, time),
             Err(_) => refused("the query cannot be read"),
         };

@@ -1,15 +1,20 @@
 //! Backups: the whole state in one file, with which a new cluster can begin.
 //!
 //! ```text
-//! "little_raft_node backup 1\n" | number: u64 | state | CRC-32 of everything before: u32
+//! "little_raft_node backup FORMAT\n" | number: u64 | state | CRC-32 of everything before: u32
 //! ```
 
-use crate::state::files::{Summing, explained, invalid};
+use crate::state::files::{FORMAT, Summing, explained, invalid};
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
 
-const TITLE: &[u8] = b"little_raft_node backup 1\n";
+/// How the backups of all format versions begin.
+const MAGIC: &str = "little_raft_node backup ";
+
+fn title() -> Vec<u8> {
+    format!("{MAGIC}{FORMAT}\n").into_bytes()
+}
 
 /// A backup that is complete and undamaged.
 #[derive(Debug)]
@@ -24,7 +29,7 @@ pub(crate) fn write_backup(
     capture: impl FnOnce(&mut dyn Write) -> io::Result<()>, to: &mut dyn Write,
 ) -> io::Result<()> {
     let mut to = Summing::new(to);
-    to.write_all(TITLE)?;
+    to.write_all(&title())?;
     to.write_all(&rand::random::<u64>().to_le_bytes())?;
     capture(&mut to)?;
     let checksum = to.checksum.finalize();
@@ -61,12 +66,18 @@ impl Backup {
         let name = path.display();
         let explain = |error: io::Error| explained(&error, format!("cannot read {name}"));
         let mut start = Vec::new();
-        let length = TITLE.len() + 8;
+        let length = title().len() + 8;
         File::open(path)
             .and_then(|file| file.take(length as u64).read_to_end(&mut start))
             .map_err(explain)?;
-        match start.strip_prefix(TITLE).and_then(|rest| rest.first_chunk()) {
+        match start.strip_prefix(title().as_slice()).and_then(|rest| rest.first_chunk()) {
             Some(number) => Ok(u64::from_le_bytes(*number)),
+            None if start.starts_with(MAGIC.as_bytes()) && !start.starts_with(&title()) => {
+                Err(invalid(format!(
+                    "{name} is not a backup of format version {FORMAT}: restore it with the \
+                     version of little_raft_node that wrote it"
+                )))
+            }
             None => {
                 let problem = format!("{name} is not a backup of a little_raft_node");
                 Err(invalid(problem))
@@ -79,7 +90,7 @@ impl Backup {
         &self, read: impl FnOnce(&mut dyn Read) -> io::Result<R>,
     ) -> io::Result<R> {
         let mut from = BufReader::with_capacity(1 << 20, File::open(&self.path)?);
-        let start = TITLE.len() as u64 + 8;
+        let start = title().len() as u64 + 8;
         io::copy(&mut (&mut from).take(start), &mut io::sink())?;
         let size = content_size(&self.path)?.saturating_sub(start);
         read(&mut from.take(size))

@@ -6,6 +6,10 @@ use std::io::{self, BufWriter, ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
 use std::thread::{self, JoinHandle};
 
+/// The format version of data directories, with their logs and snapshots, and of backups. Any other
+/// version is refused.
+pub(crate) const FORMAT: u32 = 2;
+
 /// Writes a file that appears under its name when it is complete and durable.
 pub(crate) fn write_file(
     path: &Path, write: impl FnOnce(&mut dyn Write) -> io::Result<()>,

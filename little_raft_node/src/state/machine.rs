@@ -7,24 +7,22 @@ use crate::state::results::{Agreed, Difference, Opinion, Results};
 use crate::state::second_copy::{Returned, SecondCopy};
 use crate::state::service::{Capture, NoResult, Service};
 use crate::state::sessions::Sessions;
-use crate::state::timers::{call_due, no_arguments, stays_due};
+use crate::state::timers::{call_due, stays_due};
 use crate::state::transition::{
-    CallKey, Directory, Item, NAMES, ORDER, RESULTS, SessionCall, TIMERS, Transition, items,
-    read_item, version_of,
+    CallKey, Directory, Item, SessionCall, Transition, items, read_item, version_of,
 };
 use crate::wire::encoding::encode;
 use crate::wire::frames::{Ending, Query, refused};
 use crate::wire::nesting::with_new_arguments;
 use crate::wire::reminder::{REMIND_AFTER, Reminder};
 use crate::wire::survey::mix_bytes;
-use crate::wire::values::{for_older_client, mark_postcard};
+use crate::wire::values::packed_unit;
 use bytes::Bytes;
 use little_raft::Index;
 use serde::{Deserialize, Serialize};
 use std::io::{self, Read};
 use std::mem::{replace, take};
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::time::Instant;
 
 /// The replicated state of a cluster.
 pub(crate) struct Machine<S> {
@@ -46,8 +44,6 @@ pub(crate) struct Machine<S> {
     stays_due: Reminder,
     keys_are_full: Reminder,
     pub(crate) limits: Limits,
-    /// When the latest call of a client with an older version of this library was applied.
-    pub(crate) postcard_call_at: Option<Instant>,
 }
 
 /// The part of it that is not the user's.
@@ -79,7 +75,6 @@ impl<S: Service> Machine<S> {
             stays_due: Reminder::default(),
             keys_are_full: Reminder::default(),
             limits: Limits::default(),
-            postcard_call_at: None,
         }
     }
 
@@ -106,7 +101,7 @@ impl<S: Service> Machine<S> {
     /// Whether a snapshot of everything up to this place may be used. If the program of this node does something
     /// else than the others, its state must not replace the one on the disk.
     pub(crate) fn is_agreed(&self, index: Index) -> bool {
-        !self.shared.directory.abilities.contains(RESULTS) || self.results.are_agreed(index)
+        self.results.are_agreed(index)
     }
 
     /// Applies the transition at this place in the log. Calls `reply` with the result of each of its items, in their
@@ -175,14 +170,6 @@ impl<S: Service> Machine<S> {
                     machine.call_with_key(index, &key, &call)
                 });
             }
-            Item::PostcardCall(call) => {
-                self.postcard_call_at = Some(Instant::now());
-                return self.call_once(&call, previous, |machine| {
-                    machine
-                        .call(index, call.method, &mark_postcard(call.arguments))
-                        .map(for_older_client)
-                });
-            }
             Item::RefusedCall { key, call, reason } => {
                 let first = key.and_then(|key| self.shared.keys.known_reply(call.method, &key));
                 let reply = first.unwrap_or_else(|| refused(reason));
@@ -229,11 +216,9 @@ impl<S: Service> Machine<S> {
         Ok(reply)
     }
 
-    /// Whether the previous call of a session must still be done. Nodes with an older version of this library do not
-    /// look at that, so the log says when all begin to do so.
+    /// Whether the previous call of a session must still be done.
     fn must_wait(&self, session: u64, previous: Option<u64>) -> bool {
         previous.is_some_and(|previous| !self.shared.sessions.is_over(session, previous))
-            && self.shared.directory.abilities.contains(ORDER)
     }
 
     /// Calls the methods whose time has come.
@@ -243,7 +228,7 @@ impl<S: Service> Machine<S> {
             (at <= machine.shared.now).then_some(method)
         };
         let call =
-            |machine: &mut Self, method| machine.call(index, method, &no_arguments()).map(drop);
+            |machine: &mut Self, method| machine.call(index, method, &packed_unit()).map(drop);
         if let Some(method) = call_due(self, due, call)? {
             self.stays_due.remind(REMIND_AFTER, &stays_due(method));
         }
@@ -254,9 +239,6 @@ impl<S: Service> Machine<S> {
     /// counts when the log says that all nodes have it.
     pub(crate) fn next_timer(&self) -> Option<(u64, &'static str)> {
         let enabled = &self.shared.directory.abilities;
-        if !enabled.contains(TIMERS) {
-            return None;
-        }
         let is_enabled = |method: &str| enabled.contains(method);
         let ask = || catch_unwind(AssertUnwindSafe(|| self.state.next_timer(&is_enabled)));
         let next = at(time(self.shared.now), || at_version(self.version, ask));
@@ -360,7 +342,7 @@ impl<S: Service> Machine<S> {
         let Query { method, arguments } = query;
         let mut result = vec![Ending::Done as u8];
         let query = || self.state.query(method, arguments, &mut result);
-        // A previous leader may have been an older version, whose clock was ahead.
+        // A query must not see an earlier time than a call that was applied before it.
         let now = time(now.max(self.shared.now));
         let called = at(now, || at_version(self.version, || with_new_arguments(query)));
         let Ok(called) = called else { return refused(&format!("`{method}` panicked")) };
@@ -379,11 +361,6 @@ impl<S: Service> Machine<S> {
         self.shared.directory = Directory::default();
         self.version = 1;
         self.state.restored();
-    }
-
-    /// Whether every node can read calls and snapshots with names.
-    pub(crate) fn uses_names(&self) -> bool {
-        self.shared.directory.abilities.contains(NAMES)
     }
 
     /// Captures everything, to be written by another thread.
@@ -441,8 +418,6 @@ fn load_shared(from: &mut dyn Read) -> io::Result<Shared> {
     from.read_exact(&mut length)?;
     let mut shared = Vec::new();
     from.take(u64::from_le_bytes(length)).read_to_end(&mut shared)?;
-    // An older version does not write the three fields of the keys. This says that there are none.
-    shared.extend([0; 3]);
     postcard::from_bytes(&shared).map_err(io::Error::other)
 }
 

@@ -21,9 +21,6 @@ const SLOW_CAPTURE: Duration = Duration::from_millis(20);
 /// After a start, a state counts as that slow if its snapshot has more bytes than this.
 const LARGE_STATE: u64 = 8 << 20;
 
-/// This long after the latest call without names, a snapshot is written.
-const POSTCARD_CALLS_STAY: Duration = Duration::from_secs(5);
-
 /// What a state is written for.
 enum Purpose {
     /// A snapshot of everything up to this entry.
@@ -68,8 +65,6 @@ pub(crate) struct Saver {
     is_writing: bool,
     /// A snapshot that was written, but a majority has not agreed yet on what it contains.
     written: Option<Snapshot<SnapshotFile>>,
-    /// The latest call without names before the latest snapshot.
-    saved_postcard_call: Option<Instant>,
 }
 
 impl Saver {
@@ -91,7 +86,6 @@ impl Saver {
             latest_size: 0,
             is_writing: false,
             written: None,
-            saved_postcard_call: None,
         };
         saver.start_counting();
         saver
@@ -140,7 +134,6 @@ impl Saver {
     fn write_snapshot<S: Service>(&mut self, machine: &Machine<S>) {
         if !self.is_writing {
             self.is_writing = true;
-            self.saved_postcard_call = machine.postcard_call_at;
             self.start_counting();
             self.write(Purpose::Snapshot { last: self.last }, self.needs_text, machine);
         }
@@ -188,20 +181,10 @@ impl Saver {
             self.is_writing = false;
             (self.report)(Report::Snapshot(snapshot));
         }
-        // A program whose types have changed could not read calls without names. So they must not stay in the log
-        // when all nodes and clients have this version of the library.
-        if machine.postcard_call_at != self.saved_postcard_call
-            && machine.postcard_call_at.is_some_and(|at| at.elapsed() > POSTCARD_CALLS_STAY)
-            && machine.uses_names()
-        {
-            self.write_snapshot(machine);
-        }
     }
 
     /// Captures the state, and has a thread write it.
-    fn write<S: Service>(&mut self, purpose: Purpose, needs_text: bool, machine: &Machine<S>) {
-        // Nodes with an older version of this library know nothing else.
-        let as_text = needs_text || !machine.uses_names();
+    fn write<S: Service>(&mut self, purpose: Purpose, as_text: bool, machine: &Machine<S>) {
         let began = Instant::now();
         let capture = machine.capture(as_text);
         self.capture_is_slow = began.elapsed() > SLOW_CAPTURE;
@@ -249,8 +232,6 @@ impl Saver {
 mod tests {
     use super::*;
     use crate::NoResult;
-    use crate::state::transition::{Item, NAMES, Transition, write_item};
-    use crate::wire::encoding::encoded;
     use serde::{Deserialize, Serialize};
     use std::fs;
     use std::sync::Arc;
@@ -292,11 +273,7 @@ mod tests {
 
     #[test]
     fn after_a_problem_with_the_disk_snapshots_have_the_usual_format_again() {
-        let mut machine = Machine::<Empty>::new();
-        let mut items = Vec::new();
-        write_item(&mut items, &encoded(&Item::Enable { abilities: vec![NAMES] }));
-        machine.apply(1, &Transition { id: 1, time: 1, items: items.into() }, |_| ()).unwrap();
-
+        let machine = Machine::<Empty>::new();
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("snapshots");
         let (reports, reported) = unbounded();

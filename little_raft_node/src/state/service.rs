@@ -4,7 +4,7 @@ use crate::client::Connect;
 use crate::state::context::tell_digest;
 use crate::wire::survey::meaning;
 use crate::wire::values::{
-    MAX_DEPTH, as_bytes, pack_result, read_back, read_state, state_digest, unpack, write_state,
+    MAX_DEPTH, as_bytes, or_failed, pack, read_back, read_state, state_digest, unpack, write_state,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -113,8 +113,8 @@ pub trait State: Send + 'static {
     /// while the state goes on changing.
     fn capture(&self) -> Capture;
 
-    /// Does the same, but in the format of older versions of this library. A node needs it while another one
-    /// is that old, and if [`try_load`](Self::try_load) refuses the usual format. Types with one format do nothing.
+    /// Does the same in a second format. A node needs it if [`try_load`](Self::try_load) refuses
+    /// the usual one. Types with one format do nothing.
     fn capture_as_text(&self) -> Capture {
         self.capture()
     }
@@ -203,24 +203,22 @@ pub fn decode<'a, A: Deserialize<'a>>(arguments: &'a [u8]) -> Result<A, NoResult
     unpack(arguments).map_err(NoResult::Arguments)
 }
 
-/// Appends what a method returns to its reply. The client gets it in a format that it knows, which the arguments
-/// show.
-pub fn answer<R: Serialize + DeserializeOwned>(arguments: &[u8], result: &R, reply: &mut Vec<u8>) {
+/// Appends what a method returns to its reply.
+pub fn answer<R: Serialize + DeserializeOwned>(result: &R, reply: &mut Vec<u8>) {
     tell_digest(|| meaning(result, MAX_DEPTH));
-    pack_result(arguments, result, |bytes| read_back::<R>(bytes), reply);
+    reply.extend(or_failed(pack(result, |bytes| read_back::<R>(bytes))));
 }
 
 /// The same for a result that is a `Vec<u8>`, which travels in one piece.
-pub fn answer_bytes(arguments: &[u8], result: &[u8], reply: &mut Vec<u8>) {
+pub fn answer_bytes(result: &[u8], reply: &mut Vec<u8>) {
     let result = as_bytes(result);
     tell_digest(|| meaning(result, MAX_DEPTH));
-    pack_result(arguments, result, |bytes| read_back::<&serde_bytes::Bytes>(bytes), reply);
+    reply.extend(or_failed(pack(result, |bytes| read_back::<&serde_bytes::Bytes>(bytes))));
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::values::pack;
     use std::collections::BTreeMap;
 
     /// Saves a state and loads it again.
@@ -403,13 +401,5 @@ mod tests {
             let problem = Price::try_load(&mut saved.as_slice()).unwrap_err();
             assert!(problem.to_string().contains("comes back changed"), "{problem}");
         }
-    }
-
-    #[test]
-    fn states_of_older_versions_are_loaded() {
-        let saved = r#"{1:(labels:["a"]),2:(labels:[])}"#;
-        let loaded = BTreeMap::<u32, Labels>::load(&mut saved.as_bytes()).unwrap();
-        assert_eq!(loaded[&1].labels, ["a"]);
-        assert_eq!(loaded[&2], Labels::default());
     }
 }

@@ -24,8 +24,6 @@ pub(crate) struct Origin {
 pub(crate) struct PendingQuery {
     pub(crate) origin: Origin,
     pub(crate) body: Bytes,
-    /// An older version of this library has asked it.
-    pub(crate) is_postcard: bool,
     /// When it was asked, in the time of the cluster and by the clock of this machine.
     pub(crate) time: u64,
     pub(crate) since: Instant,

@@ -5,7 +5,7 @@
 
 use crate::state::context::now;
 use crate::state::service::Service;
-use crate::wire::values::{or_failed, pack_untyped};
+use crate::wire::values::packed_unit;
 
 /// At one entry of the log, no more methods are called than this.
 const MOST_CALLS: usize = 100;
@@ -20,11 +20,6 @@ pub(crate) fn call_due<T, E>(
         call(target, method)?;
     }
     Ok(due(target))
-}
-
-/// The arguments of a method that has none.
-pub(crate) fn no_arguments() -> Vec<u8> {
-    or_failed(pack_untyped(&()))
 }
 
 /// Why a method is called again and again.
@@ -58,7 +53,7 @@ pub fn try_timers<S: Service>(
     };
     let call = |state: &mut S, method| {
         called.push(method);
-        state.apply(method, &no_arguments(), &mut Vec::new()).map_err(|unknown| {
+        state.apply(method, &packed_unit(), &mut Vec::new()).map_err(|unknown| {
             format!("`Service::next_timer` names `{method}`, which cannot be called: {unknown:?}")
         })
     };

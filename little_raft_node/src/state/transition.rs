@@ -35,10 +35,6 @@ impl StateMachineTransition for Transition {
 pub enum Item<'a> {
     /// Opens a session. Its result is the number of the session.
     Open,
-    /// A [`Call`](Item::Call) of a client with an older version of this library, which writes arguments and
-    /// results without names.
-    #[serde(borrow)]
-    PostcardCall(SessionCall<'a>),
     /// From now on, a node is reached at this address.
     Address {
         /// The node.
@@ -53,14 +49,13 @@ pub enum Item<'a> {
     },
     /// Every node can do this, so it may be used from now on.
     Enable {
-        /// Names of methods, each [`version`](crate::version) of the program, and, in brackets, abilities of this library.
+        /// Names of methods, and each [`version`](crate::version) of the rules.
         abilities: Vec<&'a str>,
     },
-    /// Calls a method. Older versions of this library cannot read this, so every node must have the ability.
+    /// Calls a method.
     #[serde(borrow)]
     Call(SessionCall<'a>),
-    /// All nodes compare what the calls up to here have returned. Older versions of this library cannot read this
-    /// either.
+    /// All nodes compare what the calls up to here have returned.
     Compare {
         /// The calls after this place in the log are compared.
         since: Index,
@@ -68,8 +63,7 @@ pub enum Item<'a> {
         #[serde(borrow)]
         agreed: Option<Agreed<'a>>,
     },
-    /// Calls a method, unless another client has done the same call already. Older versions of this library cannot
-    /// read this either.
+    /// Calls a method, unless another client has done the same call already.
     KeyedCall {
         /// Identifies the call, whichever client makes it.
         #[serde(borrow)]
@@ -78,8 +72,7 @@ pub enum Item<'a> {
         #[serde(borrow)]
         call: SessionCall<'a>,
     },
-    /// Refuses a call that a node cannot read, unless it was done already. Older versions of this library cannot read
-    /// this either.
+    /// Refuses a call that a node cannot read, unless it was done already.
     RefusedCall {
         /// The key of the call, if it has one.
         #[serde(borrow)]
@@ -96,9 +89,7 @@ impl<'a> Item<'a> {
     /// The call, if this item calls a method.
     pub(crate) fn call(&self) -> Option<SessionCall<'a>> {
         match self {
-            Item::Call(call) | Item::PostcardCall(call) | Item::KeyedCall { call, .. } => {
-                Some(*call)
-            }
+            Item::Call(call) | Item::KeyedCall { call, .. } => Some(*call),
             _ => None,
         }
     }
@@ -139,40 +130,21 @@ pub struct CallKey<'a> {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Directory {
     pub(crate) addresses: BTreeMap<ReplicaID, String>,
-    /// What the program of every node can do, so that it may be used: methods, and abilities of this library.
+    /// What the program of every node can do, so that it may be used: methods, and versions of
+    /// the rules. Empty only until the first leader of a cluster has written its own.
     pub(crate) abilities: BTreeSet<String>,
 }
-
-// What a version of this library can do. These stand among the methods of a program, and no method has such a name.
-
-/// It reads and writes calls and snapshots with the names of fields.
-pub(crate) const NAMES: &str = "(names)";
-/// It compares results.
-pub(crate) const RESULTS: &str = "(results)";
-/// It tells its clock.
-pub(crate) const TIME: &str = "(time)";
-/// It does the calls of a client in their order.
-pub(crate) const ORDER: &str = "(order)";
-/// It calls methods when their time has come.
-pub(crate) const TIMERS: &str = "(timers)";
-/// It knows calls with a key.
-pub(crate) const KEYS: &str = "(keys)";
-/// It says whether it can read a call, and knows refused calls in the log.
-pub(crate) const CHECKS: &str = "(checks)";
-
-/// What this version of the library can do.
-pub(crate) const ABILITIES: [&str; 7] = [NAMES, RESULTS, TIME, ORDER, KEYS, TIMERS, CHECKS];
 
 /// The ability of a program that has this version of its rules.
 fn version_ability(version: u32) -> String {
     format!("version {version} of the rules")
 }
 
-/// What a program can do: its methods, the versions of its rules, and the abilities of this library.
+/// What a program can do: its methods, and the versions of its rules.
 pub fn abilities<S: Service>() -> Vec<String> {
     let methods = S::COMMANDS.iter().map(ToString::to_string);
-    let versions = (2..=S::VERSION).map(version_ability);
-    methods.chain(versions).chain(ABILITIES.map(str::to_string)).collect()
+    let versions = (1..=S::VERSION).map(version_ability);
+    methods.chain(versions).collect()
 }
 
 /// The version of the rules that a cluster follows whose nodes all have these abilities.
@@ -181,8 +153,7 @@ pub(crate) fn version_of(abilities: &BTreeSet<String>) -> u32 {
     (2..).take_while(is_known).last().unwrap_or(1)
 }
 
-/// Reads an item. If it is a call, the number of the call that must be done before follows it. Older clients do not
-/// write this number, and older nodes ignore it.
+/// Reads an item. If it is a call, the number of the call that must be done before follows it.
 pub(crate) fn read_item(bytes: &[u8]) -> postcard::Result<(Item<'_>, Option<u64>)> {
     let (item, rest) = postcard::take_from_bytes(bytes)?;
     Ok((item, postcard::from_bytes(rest).ok()))

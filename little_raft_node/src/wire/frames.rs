@@ -14,9 +14,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
-/// The version of this format. Nodes and clients with different versions do not work together. All
-/// versions of this library so far have the same one.
-pub(crate) const VERSION: u16 = 1;
+/// The protocol version. It is the first value of a handshake in every version, and peers whose
+/// versions differ refuse each other.
+pub(crate) const VERSION: u16 = 2;
 
 /// No frame is longer. A greater length is damage, or an attack.
 pub(crate) const MAX_FRAME: usize = 256 << 20;
@@ -38,9 +38,6 @@ pub(crate) enum Kind {
     /// A call that changes the state, or opens a session: an [`Item`](crate::state::transition::Item) for the
     /// log, and the number of the client's call that must be done first, if there is one.
     Command = 3,
-    /// A [`Query`](Kind::Query) of a client with an older version of this library, which writes arguments and
-    /// results without the names of fields.
-    PostcardQuery = 4,
     /// A request to change the cluster: an [`AdminRequest`].
     Admin = 5,
     /// A request for a part of a snapshot: a [`Fetch`](crate::state::snapshots::Fetch).
@@ -61,7 +58,7 @@ pub(crate) enum Kind {
     /// What time it is, before a message of the protocol: a [`Times`].
     Time = 13,
     /// A node has a copy of the data of another one, and must stop. The tag is the random part of its start,
-    /// and the reason follows as text. Only nodes that send [`NodeHello::start`] know this.
+    /// and the reason follows as text.
     Refusal = 14,
     /// Asks a node with another program whether it can read the items that follow.
     Check = 15,
@@ -114,28 +111,24 @@ pub(crate) struct NodeHello {
     pub(crate) disk: u64,
     /// The disk that the receiver had earlier, if it is a node that this one remembers.
     pub(crate) your_disk: Option<u64>,
-    /// What its program can do: its methods, and the abilities of its version of this library.
+    /// What its program can do: its methods, and the versions of its rules.
     pub(crate) abilities: BTreeSet<String>,
     /// The addresses of the cluster's nodes.
     pub(crate) nodes: BTreeMap<ReplicaID, String>,
     /// The leader, as far as it knows.
     pub(crate) leader: Option<ReplicaID>,
-    /// Every node of the cluster can read calls with the names of fields.
-    pub(crate) uses_names: bool,
     /// The place in the log up to which its state has everything.
     pub(crate) loaded: Index,
     /// Which of its starts this is.
-    pub(crate) start: Option<Start>,
+    pub(crate) start: Start,
     /// The latest start of the receiver with which it has worked.
     pub(crate) your_start: Option<Start>,
-    /// Every node of the cluster knows calls with a key.
-    pub(crate) uses_keys: bool,
     /// While it loads its state: how much of it it has, from 0 to 99.
     pub(crate) loading: Option<u8>,
     /// The checksum of its program.
     pub(crate) program: Option<u32>,
     /// A random number that is never saved. Two copies of a folder may have the same start, but not this.
-    pub(crate) process: Option<u64>,
+    pub(crate) process: u64,
 }
 
 /// How a cluster began. Nodes whose clusters began differently do not talk to each other.
@@ -220,33 +213,24 @@ impl Kind {
     fn of(byte: u8) -> Option<Kind> {
         use Kind::*;
         let kinds = [
-            Hello,
-            Raft,
-            Command,
-            PostcardQuery,
-            Admin,
-            Fetch,
-            Reply,
-            Status,
-            Backup,
-            Query,
-            Opinion,
-            Farewell,
-            Time,
-            Refusal,
-            Check,
-            Checked,
-            Offer,
+            Hello, Raft, Command, Admin, Fetch, Reply, Status, Backup, Query, Opinion, Farewell,
+            Time, Refusal, Check, Checked, Offer,
         ];
         kinds.into_iter().find(|kind| *kind as u8 == byte)
     }
 }
 
 impl Hello {
-    /// Reads a greeting. An older version does not send the last eight fields of [`NodeHello`]. Each of them is read
-    /// from a zero byte then, as 0, false or nothing.
+    /// Reads a handshake. The version comes first, because it decides what the rest means.
     pub(crate) fn read(body: &[u8]) -> Result<Hello, Malformed> {
-        let frame = Frame { kind: Kind::Hello, tag: 0, body: &[body, &[0; 8]].concat() };
+        let frame = Frame { kind: Kind::Hello, tag: 0, body };
+        let version: u16 = frame.decode()?;
+        if version != VERSION {
+            return Err(Malformed(format!(
+                "a handshake of protocol version {version}, but this program speaks version \
+                 {VERSION}: use the same version of little_raft_node everywhere"
+            )));
+        }
         frame.decode()
     }
 }

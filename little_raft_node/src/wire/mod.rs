@@ -6,7 +6,6 @@ pub(crate) mod frames;
 pub(crate) mod nesting;
 pub(crate) mod network;
 pub(crate) mod reminder;
-mod shortcut;
 pub(crate) mod status;
 pub(crate) mod survey;
 #[cfg_attr(not(feature = "tls"), path = "no_tls.rs")]

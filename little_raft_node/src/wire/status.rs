@@ -1,11 +1,9 @@
 //! The status of a node, of its cluster and of the members.
 
-use crate::wire::encoding::encoded;
 use little_raft::ReplicaID;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
-use std::mem::take;
 use std::time::{Duration, SystemTime};
 
 /// The status of a node and of its cluster, as the node sees it.
@@ -27,8 +25,6 @@ pub struct NodeStatus {
     pub snapshot_problem: Option<String>,
     /// Other nodes that have stopped because of a problem, and what it was.
     pub stopped: BTreeMap<ReplicaID, String>,
-    /// For the network, instead of [`MemberState::LoadingState`], which older versions cannot read.
-    pub(crate) loading: BTreeMap<ReplicaID, u8>,
     /// At the leader: nodes that run another version of the program, and what it lacks if it is older. New methods and
     /// rules wait for them.
     pub old_programs: BTreeMap<ReplicaID, String>,
@@ -97,32 +93,6 @@ fn in_words(time: Duration) -> String {
 }
 
 impl NodeStatus {
-    /// Writes the status for the network. Older versions ignore the last fields.
-    pub(crate) fn to_bytes(&self) -> Vec<u8> {
-        let mut status = self.clone();
-        for (id, member) in &mut status.members {
-            if let MemberState::LoadingState { percent } = member.state {
-                status.loading.insert(*id, percent);
-                let leads = self.leader == Some(*id);
-                member.state = if leads { MemberState::Leader } else { MemberState::Follower };
-            }
-        }
-        encoded(&status)
-    }
-
-    /// Reads what [`to_bytes`](Self::to_bytes) has written.
-    pub(crate) fn read(mut bytes: Vec<u8>) -> postcard::Result<NodeStatus> {
-        // An older version does not send `snapshot_problem` and `stopped`, nor what follows. This says that they are empty.
-        bytes.extend([0; 4]);
-        let mut status: NodeStatus = postcard::from_bytes(&bytes)?;
-        for (id, percent) in take(&mut status.loading) {
-            if let Some(member) = status.members.get_mut(&id) {
-                member.state = MemberState::LoadingState { percent };
-            }
-        }
-        Ok(status)
-    }
-
     /// The nodes that vote.
     pub fn voters(&self) -> Vec<ReplicaID> {
         let voters = self.members.iter().filter(|(_, member)| member.is_voter);
@@ -159,25 +129,6 @@ impl ClusterStatus {
             let follows = self.nodes.get(id).is_some_and(|node| node.leader == leader.leader);
             follows && matches!(member.state, MemberState::Leader | MemberState::Follower)
         })
-    }
-
-    /// Lets all nodes say which ones load their state. Those with an older version do not know it, and an operator must
-    /// not take such a node for one that is ready.
-    pub(crate) fn spread_loading(&mut self) {
-        let mut loading = BTreeMap::new();
-        for (id, status) in &self.nodes {
-            let own_state = status.members.get(id).map(|member| member.state);
-            if let Some(state @ MemberState::LoadingState { .. }) = own_state {
-                loading.insert(*id, state);
-            }
-        }
-        for status in self.nodes.values_mut() {
-            for (id, state) in &loading {
-                if let Some(member) = status.members.get_mut(id) {
-                    member.state = *state;
-                }
-            }
-        }
     }
 }
 
@@ -253,44 +204,5 @@ mod tests {
         assert!(text(&node).contains("the cluster is new"));
         node.term = 3;
         assert!(text(&node).contains("a majority of those that vote must be reachable"));
-    }
-
-    #[test]
-    fn older_versions_can_read_the_status_of_a_cluster_that_loads_its_state() {
-        let member = |state| Member { address: "a:1".into(), is_voter: true, state, saved: None };
-        let loading = MemberState::LoadingState { percent: 40 };
-        let members = BTreeMap::from([(1, member(loading)), (2, member(loading))]);
-        let stopped = BTreeMap::from([(3, "its disk is full".to_string())]);
-        let old_programs = BTreeMap::from([(2, "runs an older version".to_string())]);
-        let status = NodeStatus {
-            id: 1,
-            leader: Some(2),
-            members,
-            stopped,
-            old_programs,
-            ..NodeStatus::default()
-        };
-        let bytes = status.to_bytes();
-        assert_eq!(NodeStatus::read(bytes.clone()).unwrap(), status);
-
-        // An older version does not know the last two fields, and ignores them.
-        let mut seen: NodeStatus = postcard::from_bytes(&bytes).unwrap();
-        let states: Vec<_> = seen.members.values().map(|member| member.state).collect();
-        assert_eq!(states, [MemberState::Follower, MemberState::Leader]);
-        assert_eq!(seen.stopped, status.stopped);
-        seen.loading.clear();
-        seen.old_programs.clear();
-
-        // Nor does it send them.
-        let mut sent = encoded(&seen);
-        assert_eq!(sent.split_off(sent.len() - 2), [0, 0], "two empty maps");
-        assert_eq!(NodeStatus::read(sent).unwrap(), seen);
-
-        // It leads, but the other node knows better how that one is.
-        let old = NodeStatus { id: 2, ..seen };
-        let nodes = BTreeMap::from([(1, status), (2, old)]);
-        let mut cluster = ClusterStatus { nodes, ..ClusterStatus::default() };
-        cluster.spread_loading();
-        assert_eq!(cluster.best().unwrap().members[&1].state, loading);
     }
 }

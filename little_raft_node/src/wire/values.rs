@@ -5,10 +5,8 @@
 //! promise that a type can read what it has written.
 
 use crate::wire::frames::{Ending, HEADER, MAX_FRAME};
-use crate::wire::nesting::{check_named, read_postcard};
-use crate::wire::shortcut::read_named;
+use crate::wire::nesting::check_named;
 use crate::wire::survey::{Field, Survey, survey, survey_fields};
-use bytes::Bytes;
 use rmp_serde::config::BytesMode;
 use ron::extensions::Extensions;
 use serde::de::DeserializeOwned;
@@ -32,9 +30,6 @@ const FORGOTTEN: &str = "it got lost on its way, and the nodes have forgotten it
 /// How a value is written. This is the first byte of arguments and results.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Format {
-    /// Postcard, which knows no names. Older versions of this library know nothing else, so it is used as
-    /// long as one of the nodes is that old.
-    Postcard = 0,
     /// MessagePack.
     Named = 1,
     /// RON. It is slow, but keeps `Some(None)` and `None` apart.
@@ -98,6 +93,11 @@ pub(crate) fn pack_untyped<V: Serialize + ?Sized>(value: &V) -> Result<Vec<u8>, 
     pack_surveyed(value, original, |_| Ok(original.digest))
 }
 
+/// `()`: the arguments of a method that has none, or the result of a change of the cluster.
+pub(crate) fn packed_unit() -> Vec<u8> {
+    or_failed(pack_untyped(&()))
+}
+
 fn write_value<V: Serialize + ?Sized>(
     value: &V, format: Format, mode: BytesMode,
 ) -> Result<Vec<u8>, String> {
@@ -116,24 +116,6 @@ fn read_text<'a, V: Deserialize<'a>>(format: ron::Options, text: &'a [u8]) -> Re
     format.from_bytes(text).or_else(|_| with_options.from_bytes(text)).map_err(message)
 }
 
-/// Writes arguments as older versions of this library do.
-///
-/// # Errors
-/// If this is impossible, as with `#[serde(flatten)]`.
-pub(crate) fn pack_postcard<V: Serialize + ?Sized>(value: &V) -> Result<Vec<u8>, String> {
-    postcard::to_extend(value, vec![Format::Postcard as u8]).map_err(message)
-}
-
-/// Appends the result of a call with these arguments. `read_back` reads it as in [`pack`].
-pub(crate) fn pack_result<R: Serialize + ?Sized>(
-    arguments: &[u8], result: &R, read_back: impl Fn(&[u8]) -> Result<u64, String>,
-    to: &mut Vec<u8>,
-) {
-    let is_postcard = as_postcard(arguments).is_some();
-    let packed = if is_postcard { pack_postcard(result) } else { pack(result, read_back) };
-    to.extend(or_failed(packed));
-}
-
 /// If a value could not be written, whoever reads it learns why.
 pub(crate) fn or_failed(packed: Result<Vec<u8>, String>) -> Vec<u8> {
     packed.unwrap_or_else(|problem| [&[Format::Failed as u8], problem.as_bytes()].concat())
@@ -148,40 +130,12 @@ pub(crate) fn within_frame(reply: &[u8]) -> Cow<'_, [u8]> {
     [vec![Ending::Done as u8], or_failed(Err(problem))].concat().into()
 }
 
-/// Marks values that are written as older versions of this library do it, such as arguments of old clients.
-pub(crate) fn mark_postcard(bytes: &[u8]) -> Vec<u8> {
-    [&[Format::Postcard as u8], bytes].concat()
-}
-
-/// What [`mark_postcard`] has marked.
-pub(crate) fn as_postcard(bytes: &[u8]) -> Option<&[u8]> {
-    bytes.strip_prefix(&[Format::Postcard as u8])
-}
-
-/// The reply to a client with an older version: how the call has ended, and the result without its format.
-pub(crate) fn for_older_client(reply: Bytes) -> Bytes {
-    match reply[..] {
-        [ending, format, ..] if ending == Ending::Done as u8 => {
-            // The client cannot read a result that is not there.
-            let result = if format == Format::Postcard as u8 { &reply[2..] } else { &[] };
-            [&[ending], result].concat().into()
-        }
-        _ => reply,
-    }
-}
-
 /// Reads arguments or a result.
 ///
 /// # Errors
 /// If they are not of this type. The text says why.
 pub(crate) fn unpack<'a, V: Deserialize<'a>>(bytes: &'a [u8]) -> Result<V, String> {
     match bytes.split_first() {
-        Some((&format, bytes)) if format == Format::Postcard as u8 => {
-            match read_postcard(bytes).map_err(message)? {
-                (value, []) => Ok(value),
-                _ => Err("something follows it".to_string()),
-            }
-        }
         Some((&format, bytes)) if format == Format::Named as u8 => {
             check_named(bytes, MAX_DEPTH).map_err(message)?;
             let mut from = rmp_serde::Deserializer::from_read_ref(bytes).with_human_readable();
@@ -249,8 +203,7 @@ impl Seal {
     }
 }
 
-/// Writes a state. `as_text` is for nodes with older versions of this library, and for states that cannot be
-/// loaded otherwise.
+/// Writes a state. `as_text` is for states that cannot be loaded from MessagePack.
 pub(crate) fn write_state<S: Serialize + DeserializeOwned>(
     state: &S, as_text: bool, to: &mut dyn Write,
 ) -> io::Result<()> {
@@ -261,7 +214,7 @@ pub(crate) fn write_state<S: Serialize + DeserializeOwned>(
     let mut to = BufWriter::with_capacity(1 << 16, to);
     if as_text || (survey.has_nested_none && !is_same_as_named(state, &seal)) {
         text_format().to_io_writer(&mut to, state).map_err(io::Error::other)?;
-        // Older versions take this for a comment.
+        // RON takes this for a comment.
         let seal = ron::to_string(&seal).map_err(io::Error::other)?;
         writeln!(to, "{SEAL_IN_TEXT}{seal}")?;
         return to.flush();
@@ -336,9 +289,12 @@ pub(crate) fn read_state<S: Serialize + DeserializeOwned>(
     from.read_exact(&mut first)?;
     let invalid = |problem: String| io::Error::new(io::ErrorKind::InvalidData, problem);
     let (state, seal) = if first == [NAMED_STATE] {
-        let (state, mut rest) = read_named(from).map_err(|error| invalid(error.to_string()))?;
+        let mut reader = rmp_serde::Deserializer::new(&mut from).with_human_readable();
+        // The writer has limited the depth.
+        reader.set_max_depth(usize::MAX);
+        let state = S::deserialize(&mut reader).map_err(|error| invalid(error.to_string()))?;
         let mut seal = Vec::new();
-        rest.read_to_end(&mut seal)?;
+        from.read_to_end(&mut seal)?;
         (state, postcard::from_bytes::<Seal>(&seal).ok())
     } else {
         let mut text = String::from_utf8_lossy(&first).into_owned();
@@ -347,7 +303,7 @@ pub(crate) fn read_state<S: Serialize + DeserializeOwned>(
         let seal = text.rsplit_once(SEAL_IN_TEXT).and_then(|(_, seal)| ron::from_str(seal).ok());
         (state, seal)
     };
-    // States of older versions have no seal.
+    // The text that `simulation::text` shows has no seal.
     let Some(seal) = seal else { return Ok(state) };
     let mut lost = lost_fields(&state, &seal).map_err(invalid)?;
     if must_be_same && state_digest(&state).map_err(invalid)? != seal.digest {

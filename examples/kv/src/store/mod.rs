@@ -5,7 +5,6 @@
 //! contents, so cloning takes no time.
 
 mod access;
-mod earlier;
 mod history;
 mod keys;
 mod leases;

@@ -7,7 +7,7 @@ use crate::proto::kv::{self, Record, Summary};
 use crate::store::access::Permissions;
 use crate::store::history::{Change, History};
 use crate::store::keys::{Entry, Key, key_value};
-use crate::store::{Lease, Store, earlier};
+use crate::store::{Lease, Store};
 use bytes::Bytes;
 use little_raft_node::{Capture, State};
 use prost::Message;
@@ -16,8 +16,6 @@ use std::sync::Arc;
 
 /// A snapshot begins with this.
 const MAGIC: &[u8; 16] = b"\xff\xff\xff\xff\xff\xff\xff\xff\xff\xffkv 2\n\0";
-/// Snapshots without a beginning, from before there was one, never have these bytes there.
-const NEVER_BEFORE: &[u8] = &[0xff; 10];
 /// No record is longer: a change has two entries, each from a request of some megabytes.
 const MAX_RECORD: usize = 64 << 20;
 
@@ -40,9 +38,7 @@ impl State for Store {
 
     fn load(from: &mut dyn Read) -> io::Result<Store> {
         let mut from = BufReader::new(from);
-        if let Some(store) = read_start(&mut from)? {
-            return Ok(store);
-        }
+        read_magic(&mut from)?;
         let mut store = Store::new();
         while let Some(content) = read_record(&mut from)? {
             store.add_record(content);
@@ -53,25 +49,19 @@ impl State for Store {
     /// Keeps none of the records. A second store beside the one in use could need more memory than there is.
     fn try_load(from: &mut dyn Read) -> io::Result<()> {
         let mut from = BufReader::new(from);
-        if read_start(&mut from)?.is_none() {
-            while read_record(&mut from)?.is_some() {}
-        }
+        read_magic(&mut from)?;
+        while read_record(&mut from)?.is_some() {}
         Ok(())
     }
 }
 
-/// Reads what stands before the records. Returns the whole store if it is from before there were records.
-fn read_start(from: &mut dyn Read) -> io::Result<Option<Store>> {
-    let mut start = Vec::new();
-    (&mut *from).take(MAGIC.len() as u64).read_to_end(&mut start)?;
-    if start == MAGIC {
-        return Ok(None);
+fn read_magic(from: &mut dyn Read) -> io::Result<()> {
+    let mut start = [0; MAGIC.len()];
+    from.read_exact(&mut start)?;
+    if start != *MAGIC {
+        return Err(invalid("it has another format version; run the version of kv that wrote it"));
     }
-    if start.starts_with(NEVER_BEFORE) {
-        return Err(invalid("it is from a later version of kv; install that one"));
-    }
-    from.read_to_end(&mut start)?;
-    earlier::load(&start).map(Some).map_err(|error| invalid(&error.to_string()))
+    Ok(())
 }
 
 /// Reads the next record, if the store has another one.
@@ -183,7 +173,10 @@ impl Store {
             }
             Content::Key(kv) => {
                 let key = Key::from(kv.key.as_ref());
-                self.add_key(key, read_entry(kv));
+                let entry = read_entry(kv);
+                self.bytes += (key.len() + entry.value.len()) as u64;
+                self.leases.attach(entry.lease, key.clone());
+                self.keys.insert(key, Arc::new(entry));
             }
             Content::Change(change) => {
                 let entry = |kv: Option<KeyValue>| kv.map(read_entry).map(Arc::new);
