@@ -11,18 +11,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
 use std::{fs, thread};
-use support::wait_for;
+use support::{keep_warnings, wait_for, warning_with};
 
 /// Takes as long to clone as a large state.
 #[derive(Default, Serialize, Deserialize)]
 struct Archive {
+    #[serde(default)]
+    bytes: usize,
     files: usize,
 }
 
 impl Clone for Archive {
     fn clone(&self) -> Archive {
         thread::sleep(Duration::from_millis(30));
-        Archive { files: self.files }
+        Archive { ..*self }
     }
 }
 
@@ -40,11 +42,27 @@ impl Archive {
 struct NamedArchive {
     #[serde(default)]
     name: String,
+    bytes: usize,
     files: usize,
 }
 
 #[replicated]
 impl NamedArchive {
+    pub fn add(&mut self, _file: &[u8]) -> usize {
+        self.files += 1;
+        self.files
+    }
+}
+
+/// The previous version of the program. It has the same methods, but lacks a field.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(rename = "Archive")]
+struct OldArchive {
+    files: usize,
+}
+
+#[replicated]
+impl OldArchive {
     pub fn add(&mut self, _file: &[u8]) -> usize {
         self.files += 1;
         self.files
@@ -108,7 +126,27 @@ fn a_program_with_a_new_field_takes_a_snapshot_of_the_old_one() {
 }
 
 #[test]
-fn a_program_without_a_field_takes_a_snapshot_only_if_the_leader_lacks_it_too() {
-    assert!(add_node::<NamedArchive, NamedArchive, Archive>(4).is_err());
+fn a_program_that_has_dropped_a_field_takes_an_earlier_snapshot_and_warns() {
+    keep_warnings();
     assert_eq!(add_node::<NamedArchive, Archive, Archive>(60), Ok(()));
+    assert!(warning_with("the saved state has a field `name` in `Archive`").is_some());
+}
+
+#[test]
+fn a_leader_takes_no_snapshot_of_a_follower_whose_program_lacks_a_field() {
+    keep_warnings();
+    let folder = tempfile::tempdir().unwrap();
+    let folder = folder.path();
+    let addresses: BTreeMap<_, _> = (1..=2).map(|id| (id, free_address())).collect();
+    let leader = Node::<Archive>::open(folder.join("1")).member(1, addresses.clone());
+    let leader = leader.start().unwrap();
+    let follower = Node::<OldArchive>::open(folder.join("2")).member(2, addresses);
+    let _follower = follower.start().unwrap();
+    let archive = leader.client().with_timeout(Duration::from_secs(60));
+    archive.client().make_leader(1).wait().unwrap();
+    wait_for("the leader rejects a snapshot", || {
+        archive.add(&vec![7; 512 << 10]).wait().unwrap();
+        warning_with("cannot load the state of another node: it comes back changed")
+    });
+    assert!(snapshots(folder, 1).is_disjoint(&snapshots(folder, 2)));
 }

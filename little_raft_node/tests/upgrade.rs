@@ -77,7 +77,7 @@ version!(old,);
 version!(new, #[serde(default)] pub urgent: Option<bool>,);
 
 macro_rules! laundry {
-    ($module:ident, $grams:ty, $($variant:tt)*) => {
+    ($module:ident, $grams:ty, [$($variant:tt)*], $($method:tt)*) => {
         mod $module {
             use super::*;
 
@@ -99,13 +99,20 @@ macro_rules! laundry {
                     self.washed.push((fabric, grams));
                     self.washed.len()
                 }
+
+                $($method)*
             }
         }
     };
 }
 
-laundry!(cotton, u16,);
-laundry!(wool, Option<u32>, Wool,);
+laundry!(cotton, u16, [],);
+laundry! {
+    wool, Option<u32>, [Wool,],
+    pub fn wash_any(&mut self, fabric: Fabric, grams: Option<u32>) -> usize {
+        self.wash(fabric, grams)
+    }
+}
 
 /// A state that takes forever to load.
 #[derive(Clone, Serialize, Deserialize)]
@@ -268,7 +275,7 @@ fn a_new_field_loses_nothing_and_the_way_back_is_open() {
 }
 
 #[test]
-fn a_call_that_old_nodes_cannot_read_is_refused_until_all_are_new() {
+fn a_new_variant_in_a_new_method_is_refused_until_all_nodes_are_new() {
     use wool::Fabric::{Cotton, Wool};
     let mut servers = Servers::new("cotton");
     let laundry = wool::LaundryClient::with(servers.client.clone());
@@ -280,39 +287,76 @@ fn a_call_that_old_nodes_cannot_read_is_refused_until_all_are_new() {
         for leader in [3, 1] {
             servers.wait_until_complete();
             servers.client.make_leader(leader).wait().unwrap();
-            let status = servers.client.status().wait().unwrap().to_string();
-            assert!(status.contains("runs another program than the leader"), "{status}");
             for (fabric, grams) in new_arguments.clone() {
                 // The calls around it are done, in their order.
                 let before = laundry.wash(Cotton, Some(1));
-                let new = laundry.wash(fabric, grams);
+                let new = laundry.wash_any(fabric, grams);
                 let after = laundry.wash(Cotton, Some(1));
                 let Err(CallError::NotDone(reason)) = new.wait() else { panic!("{new:?}") };
-                assert!(reason.contains("cannot read the arguments of `wash`"), "{reason}");
+                assert!(reason.contains("`wash_any` cannot be called yet"), "{reason}");
                 assert_eq!(result(&before), Ok(washed + 1));
                 assert_eq!(result(&after), Ok(washed + 2));
                 washed += 2;
             }
         }
     }
-    // An old node that does not answer holds nothing up.
+    // An old leader does not propose what it cannot read.
+    servers.client.make_leader(3).wait().unwrap();
+    for (fabric, grams) in new_arguments.clone() {
+        let new = laundry.wash(fabric, grams);
+        let Err(CallError::NotDone(reason)) = new.wait() else { panic!("{new:?}") };
+        assert!(reason.contains("cannot read the arguments of `wash`"), "{reason}");
+    }
+
+    // An old node that does not answer holds nothing up, and still keeps the new method away.
+    servers.client.make_leader(1).wait().unwrap();
     let frozen = Pid::from_child(&servers.processes[&3]);
     kill_process(frozen, Signal::STOP).unwrap();
     // A signal takes a moment.
     waitpid(Some(frozen), WaitOptions::UNTRACED).unwrap();
     washed += 1;
     assert_eq!(laundry.wash(Cotton, Some(1)).wait(), Ok(washed));
-    let problem = servers.wait("0").unwrap_err();
-    assert!(problem.contains("not reachable"), "{problem}");
+    assert!(matches!(laundry.wash_any(Wool, None).wait(), Err(CallError::NotDone(_))));
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while !servers.wait("0").unwrap_err().contains("not reachable") {
+        assert!(Instant::now() < deadline, "the leader does not notice the frozen node");
+    }
     kill_process(frozen, Signal::CONT).unwrap();
     servers.wait_until_complete();
 
     servers.upgrade(3, "wool");
     servers.wait_until_complete();
+    washed += 1;
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while result(&laundry.wash_any(Wool, None)) != Ok(washed) {
+        assert!(Instant::now() < deadline, "the new method is not enabled");
+    }
     for (fabric, grams) in new_arguments {
         washed += 1;
         assert_eq!(result(&laundry.wash(fabric, grams)), Ok(washed));
     }
+}
+
+#[test]
+fn an_old_node_stops_at_a_variant_that_came_too_early_and_goes_on_with_the_new_program() {
+    use wool::Fabric::{Cotton, Wool};
+    let mut servers = Servers::new("cotton");
+    let laundry = wool::LaundryClient::with(servers.client.clone());
+    assert_eq!(result(&laundry.wash(Cotton, Some(1))), Ok(1));
+    for id in 1..=2 {
+        servers.upgrade(id, "wool");
+        servers.wait_until_complete();
+    }
+    servers.client.make_leader(1).wait().unwrap();
+    assert_eq!(result(&laundry.wash(Wool, Some(1))), Ok(2));
+    assert!(!servers.processes.get_mut(&3).unwrap().wait().unwrap().success());
+    let errors = fs::read_to_string(servers.errors()).unwrap();
+    assert!(errors.contains("`wash` whose arguments this program cannot read"), "{errors}");
+
+    servers.start(3, "wool");
+    servers.wait_until_complete();
+    servers.client.make_leader(3).wait().unwrap();
+    assert_eq!(result(&laundry.wash(Wool, Some(1))), Ok(3));
 }
 
 /// Customers come one after the other, and each wants three seats. Returns how many each has got.

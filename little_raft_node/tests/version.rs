@@ -3,7 +3,7 @@
 #![allow(missing_docs, unreachable_pub)]
 
 use little_raft_node::simulation::{
-    CallKey, Ending, Item, NodeState, SessionCall, arguments, read, session,
+    Ending, Item, NodeState, SessionCall, arguments, read, session,
 };
 use little_raft_node::{at_version, replicated, version};
 use serde::{Deserialize, Serialize};
@@ -73,28 +73,6 @@ fn the_rules_change_at_one_place_in_the_log() {
     let mut old = NodeState::<old::Seats>::new();
     let problem = old.apply(0, &Item::Enable { abilities: vec!["version 2 of the rules"] });
     assert!(problem.unwrap_err().contains("run a newer version"));
-}
-
-#[test]
-fn a_call_that_is_sent_twice_during_an_upgrade_ends_as_it_did_first() {
-    let mut node = NodeState::<old::Seats>::new();
-    node.apply(0, &Item::Enable { abilities: vec!["hold"] }).unwrap();
-    let session = session(result(&node.apply(0, &Item::Open).unwrap())).unwrap();
-    let arguments = &arguments(&());
-    let call = |number| SessionCall { session, number, answered: 1, method: "hold", arguments };
-    let refusal = |number| Item::RefusedCall { key: None, call: call(number), reason: "too new" };
-
-    let done = node.apply(0, &Item::Call(call(1))).unwrap();
-    assert_eq!(node.apply(0, &refusal(1)), Ok(done));
-
-    let refused = node.apply(0, &refusal(2)).unwrap();
-    assert_eq!(Ending::read(&refused), Some((Ending::Refused, &b"too new"[..])));
-    assert_eq!(node.apply(0, &Item::Call(call(2))), Ok(refused));
-
-    let key = CallKey { text: "order 7", keep: 1, arguments: 1, max_bytes: 1 };
-    let done = node.apply(0, &Item::KeyedCall { key, call: call(3) }).unwrap();
-    let again = Item::RefusedCall { key: Some(key), call: call(4), reason: "too new" };
-    assert_eq!(node.apply(0, &again), Ok(done));
 }
 
 #[test]

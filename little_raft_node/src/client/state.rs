@@ -761,7 +761,6 @@ mod tests {
             start: Start::default(),
             your_start: None,
             loading: None,
-            program: None,
             process: 0,
         };
         Hello { version: VERSION, cluster: String::new(), wants_no_answer: true, node: Some(node) }

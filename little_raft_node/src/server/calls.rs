@@ -8,19 +8,20 @@
 //! | another node | [`relay`](Server::relay) | [`relay`](Server::relay) |
 //! | the leader | [`take_command`](Server::take_command) | [`take_query`](Server::take_query) |
 //! | after the latest save | [`propose`](Server::propose) | [`begin_reads`](Server::begin_reads) |
-//! | only during an upgrade | [`begin_check`](Server::begin_check) | |
 //! | when a majority has answered | [`apply`](Server::apply) | [`end_reads`](Server::end_reads) |
 //!
 //! Then the thread of the state does the call, and the reply goes back through the same nodes.
 
-use super::checks::{during_upgrade, refusal};
 use super::{MAX_ENTRY, Server};
 use crate::state::keys::check_key;
 use crate::state::limits::{Backlog, Underway};
+use crate::state::machine::{not_yet_callable, other_arguments};
+use crate::state::service::NoResult;
 use crate::state::tasks::{Origin, PendingQuery, Task};
-use crate::state::transition::{CallKey, Item, Transition, encoded_call, write_item};
+use crate::state::transition::{CallKey, Item, SessionCall, Transition, encoded_call, write_item};
 use crate::wire::encoding::encoded;
 use crate::wire::frames::{Ending, Frame, Kind, write_frame, write_reply};
+use crate::wire::nesting::with_new_arguments;
 use crate::wire::network::MAX_UNREAD;
 use bytes::Bytes;
 use little_raft::{LogId, Read, ReadState};
@@ -34,6 +35,8 @@ use std::time::{Duration, Instant};
 const MORE_QUERIES: usize = 16 << 20;
 /// A transport may lose a message without telling. A command that was passed on through it counts as lost after this time.
 const LOST_AFTER: Duration = Duration::from_secs(10);
+/// The reason for a refusal may quote the arguments. It is cut off after this many characters.
+const MAX_REASON: usize = 1000;
 
 /// The calls that this node has taken in, and not answered yet.
 #[derive(Default)]
@@ -66,10 +69,10 @@ impl Calls {
 
 /// What this node, if it leads, writes into the log next.
 #[derive(Default)]
-pub(super) struct NextEntry {
-    pub(super) items: Vec<u8>,
+struct NextEntry {
+    items: Vec<u8>,
     /// Who waits for each of them.
-    pub(super) origins: Vec<Origin>,
+    origins: Vec<Origin>,
     /// How many bytes their results are expected to have.
     result_bytes: usize,
     /// It is written even if it is empty.
@@ -78,7 +81,7 @@ pub(super) struct NextEntry {
 
 impl NextEntry {
     /// What it counts in the backlog.
-    pub(super) fn bytes(&self) -> usize {
+    fn bytes(&self) -> usize {
         self.items.len() + self.result_bytes
     }
 
@@ -128,22 +131,20 @@ impl Server {
         {
             return self.reply(origin, Ending::Refused, problem.as_bytes());
         }
-        let mut refused = None;
         if let Some(reason) = self.why_unreadable(&item) {
-            // If all nodes run this program, no earlier leader has accepted the call either.
-            if !self.needs_check() {
-                return self.reply(origin, Ending::Refused, reason.as_bytes());
+            // This may be a retry of a call that an earlier leader, with another program, has
+            // proposed. Only a node that has applied all earlier terms knows that it is not.
+            if self.memory.directory_known_in < self.raft.term {
+                return self.reply(origin, Ending::Retry, b"");
             }
-            refused = refusal(bytes, &during_upgrade(&reason, self.identity.id));
+            return self.reply(origin, Ending::Refused, reason.as_bytes());
         }
         if self.memory.calls.next_entry.items.len() + bytes.len() > MAX_ENTRY {
             self.propose();
         }
         let next_entry = &mut self.memory.calls.next_entry;
         next_entry.result_bytes += result_bytes;
-        if let Some(refused) = refused {
-            next_entry.add(origin, &refused);
-        } else if let Item::KeyedCall { key, call } = item {
+        if let Item::KeyedCall { key, call } = item {
             // Only the state knows which keys are new, and all nodes must refuse the same ones.
             let max_bytes = if self.limits.keys_are_full() { 0 } else { u64::MAX };
             let item = Item::KeyedCall { key: CallKey { max_bytes, ..key }, call };
@@ -151,6 +152,22 @@ impl Server {
         } else {
             next_entry.add(origin, bytes);
         }
+    }
+
+    /// Why the program of this node cannot read a call. A node has to stop at such a call in its
+    /// log, so it must not be proposed.
+    fn why_unreadable(&self, item: &Item<'_>) -> Option<String> {
+        let SessionCall { method, arguments, .. } = item.call()?;
+        let check = || (self.settings.check)(method, arguments);
+        // The types of users may panic at what they cannot read.
+        let reason = match with_new_arguments(check) {
+            Ok(Ok(())) => return None,
+            Ok(Err(NoResult::Method)) => not_yet_callable(method),
+            Ok(Err(NoResult::Arguments(error))) => other_arguments(method, &error),
+            Ok(Err(NoResult::NotYet)) => other_arguments(method, "it waits"),
+            Err(_) => other_arguments(method, "their type panicked"),
+        };
+        Some(reason.chars().take(MAX_REASON).collect())
     }
 
     /// Writes something into the log for which no client waits.
@@ -169,20 +186,12 @@ impl Server {
         self.memory.calls.next_entry.is_due = true;
     }
 
-    /// Proposes together all commands that have arrived since the latest save began: now, or after their check.
+    /// Proposes together all commands that have arrived since the latest save began.
     pub(super) fn propose(&mut self) {
         let entry = take(&mut self.memory.calls.next_entry);
         if entry.items.is_empty() && !entry.is_due {
             return;
         }
-        if self.needs_check() {
-            self.begin_check(entry);
-        } else {
-            self.propose_entry(entry);
-        }
-    }
-
-    pub(super) fn propose_entry(&mut self, entry: NextEntry) {
         let underway = self.backlog.add(entry.origins.len(), entry.bytes());
         let NextEntry { items, origins, .. } = entry;
         self.memory.comparison.new_bytes += items.len();
@@ -309,9 +318,6 @@ impl Server {
         }
         for proposed in take(&mut self.memory.calls.proposed).into_values() {
             self.retry(proposed.origins);
-        }
-        for check in take(&mut self.memory.checks) {
-            self.retry(check.entry.origins);
         }
         // These have arrived during a save.
         let next_entry = take(&mut self.memory.calls.next_entry);

@@ -94,7 +94,7 @@ impl Server {
     /// Whether this node leads, and can use the snapshots of another one. Another program might leave fields out.
     fn can_fetch_from(&self, id: ReplicaID) -> bool {
         self.leads()
-            && self.memory.known.get(id).runs(self.settings.program)
+            && self.memory.known.get(id).has_abilities(&self.settings.abilities)
             && self.is_reachable(id)
     }
 
@@ -110,7 +110,7 @@ impl Server {
     /// Tells the leader of a snapshot that this node has written.
     pub(super) fn offer_snapshot(&mut self, snapshot: &Snapshot<SnapshotFile>) {
         if let Some(leader) = self.raft.leader
-            && self.memory.known.get(leader).runs(self.settings.program)
+            && self.memory.known.get(leader).has_abilities(&self.settings.abilities)
             && let Some(output) = self.output_to(leader)
         {
             write_value(output, Kind::Offer, 0, snapshot);
@@ -188,9 +188,10 @@ impl Server {
         let snapshots = self.snapshots.clone();
         let inputs = self.input_sender.clone();
         let try_load = self.settings.try_load;
-        let sender_is_same = self.memory.known.get(from).runs(self.settings.program);
+        // A leader can write its own snapshot, so it need not trust one of another program.
+        let must_be_same = matches!(announcement, Announcement::OfFollower { .. });
         spawn("snapshot", move || {
-            let result = download.finish(&snapshots, try_load, sender_is_same);
+            let result = download.finish(&snapshots, try_load, must_be_same);
             inputs.send(Input::Downloaded { announcement, result });
         })?;
         self.memory.is_checking_snapshot = true;

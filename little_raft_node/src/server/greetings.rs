@@ -58,7 +58,6 @@ impl Server {
             start: self.starts.own,
             your_start: your_disk.and_then(|disk| self.starts.get(disk)),
             loading,
-            program: Some(self.settings.program),
             process: self.starts.process,
         };
         let cluster = self.identity.cluster.clone();

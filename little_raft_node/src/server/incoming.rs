@@ -142,8 +142,6 @@ impl Server {
             Kind::Farewell => self.take_farewell(from, frame.body),
             Kind::Time => self.take_times(from, frame.decode()?),
             Kind::Refusal => self.take_refusal(connection, frame)?,
-            Kind::Check => self.answer_check(connection, frame),
-            Kind::Checked => self.take_checked(from, frame.tag, frame.decode()?),
             Kind::Offer => self.take_offer(from, frame.decode()?)?,
             _ => {}
         }

@@ -7,7 +7,7 @@ use super::time::Reading;
 use crate::state::results::Opinion;
 use crate::wire::frames::NodeHello;
 use little_raft::{Index, ReplicaID};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 /// All nodes about which something is known.
@@ -81,9 +81,9 @@ impl KnownNode {
         self.hello.is_some() && !self.can(ability)
     }
 
-    /// Whether it has greeted, and its program has this checksum.
-    pub(super) fn runs(&self, program: u32) -> bool {
-        self.hello.as_ref().is_some_and(|hello| hello.program == Some(program))
+    /// Whether it has greeted, and its program has exactly these methods and versions of the rules.
+    pub(super) fn has_abilities(&self, abilities: &BTreeSet<String>) -> bool {
+        self.hello.as_ref().is_some_and(|hello| hello.abilities == *abilities)
     }
 
     /// While it loads its state: how much of it it has, from 0 to 99.

@@ -7,7 +7,6 @@
 mod admin;
 mod backups;
 mod calls;
-mod checks;
 mod comparison;
 mod downloads;
 mod greetings;
@@ -44,14 +43,13 @@ use crate::wire::transport::Arrival;
 use admin::PendingCommand;
 use backups::BackupFile;
 use calls::Calls;
-use checks::Check;
 use comparison::Comparison;
 use crossbeam_channel::{Receiver, Sender};
 use downloads::Uploads;
 use greetings::Problem;
 use known_nodes::KnownNodes;
 use little_raft::{Index, Message, Outbox, ReplicaID, Term};
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::mem::{replace, take};
 use std::net::TcpStream;
@@ -115,8 +113,6 @@ pub(crate) struct Memory {
     calls: Calls,
     /// The next entry stays open for one more turn, which must begin at once.
     expects_commands: bool,
-    /// Entries that other nodes must read before they are proposed.
-    checks: VecDeque<Check>,
     /// The bytes of entries that are committed, but not applied. This shrinks without the help of other nodes.
     unapplied: Backlog,
     /// `unapplied` is so large that this node takes in no more from the leader.
@@ -276,7 +272,6 @@ impl Server {
             if !self.memory.expects_commands {
                 self.propose();
             }
-            self.end_checks();
             self.begin_reads();
         }
         if saving_since.is_none() {

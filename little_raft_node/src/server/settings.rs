@@ -1,16 +1,11 @@
 //! The settings of a node.
 
-use crate::state::files::Summing;
 use crate::state::service::NoResult;
 use crate::state::snapshots::TryLoad;
 use crate::wire::tls::Tls;
 use little_raft::ReplicaID;
-use std::any::type_name;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
-use std::io::{self, BufReader};
 use std::path::PathBuf;
-use std::sync::OnceLock;
 use std::time::{Duration, SystemTime};
 
 /// The settings of a node.
@@ -39,8 +34,6 @@ pub(crate) struct Settings {
     pub(crate) max_backlog: usize,
     /// While the keys of calls take more bytes than this, no new ones are accepted. That of the leader counts.
     pub(crate) max_keys: usize,
-    /// See [`program_checksum`].
-    pub(crate) program: u32,
     /// What the program can do.
     pub(crate) abilities: BTreeSet<String>,
     /// A second copy of the state looks for mistakes in its methods.
@@ -56,19 +49,4 @@ impl Settings {
     pub(crate) fn address(&self) -> String {
         self.nodes.get(&self.id).cloned().unwrap_or_default()
     }
-}
-
-/// A checksum of the file of this program, and of the name of its state. Nodes with the same checksum have the same
-/// types. If the file cannot be read, it is a random number, so this program counts as different from all others.
-pub(crate) fn program_checksum<S>() -> u32 {
-    static OF_FILE: OnceLock<u32> = OnceLock::new();
-    let of_file = OF_FILE.get_or_init(|| checksum_of_file().unwrap_or_else(|_| rand::random()));
-    of_file ^ crc32fast::hash(type_name::<S>().as_bytes())
-}
-
-fn checksum_of_file() -> io::Result<u32> {
-    let file = File::open(std::env::current_exe()?)?;
-    let mut sum = Summing::new(io::sink());
-    io::copy(&mut BufReader::with_capacity(1 << 16, file), &mut sum)?;
-    Ok(sum.checksum.finalize())
 }

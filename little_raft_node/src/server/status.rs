@@ -72,10 +72,6 @@ impl Server {
                 Role::Leader { peers, .. } => peers.get(&id).map(|peer| peer.matched),
                 _ => None,
             };
-            if self.leads() && self.must_be_asked(id) {
-                let difference = || "runs another program than the leader".to_string();
-                status.old_programs.entry(id).or_insert_with(difference);
-            }
             let state = self.member_state(id);
             status.members.insert(id, Member { address, is_voter, state, saved });
         }

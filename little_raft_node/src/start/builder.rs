@@ -4,7 +4,7 @@ use crate::server::identity::{Disks, Identity};
 use crate::server::inputs::{Input, Inputs};
 use crate::server::loading::Loading;
 use crate::server::log_writer::{LogWriter, NodeStorage};
-use crate::server::settings::{Settings, program_checksum};
+use crate::server::settings::Settings;
 use crate::server::starts::Starts;
 use crate::server::{ENTRIES_UNDERWAY, Server};
 use crate::start::node::Node;
@@ -72,7 +72,6 @@ impl<S: Service> NodeBuilder<S> {
                 election_timeout: (Duration::from_millis(300), Duration::from_millis(600)),
                 max_backlog: 64 << 20,
                 max_keys: 64 << 20,
-                program: program_checksum::<S>(),
                 abilities: abilities::<S>().into_iter().collect(),
                 has_second_copy: cfg!(debug_assertions),
                 check: S::check,

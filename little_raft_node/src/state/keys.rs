@@ -63,7 +63,7 @@ impl Keys {
     }
 
     /// The reply to a call whose key is known.
-    pub(crate) fn known_reply(&self, method: &str, key: &CallKey<'_>) -> Option<Bytes> {
+    fn known_reply(&self, method: &str, key: &CallKey<'_>) -> Option<Bytes> {
         let first = self.first_calls.get(&name(method, key))?;
         if first.arguments == key.arguments {
             return Some(first.reply.clone());

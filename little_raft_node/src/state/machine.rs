@@ -170,11 +170,6 @@ impl<S: Service> Machine<S> {
                     machine.call_with_key(index, &key, &call)
                 });
             }
-            Item::RefusedCall { key, call, reason } => {
-                let first = key.and_then(|key| self.shared.keys.known_reply(call.method, &key));
-                let reply = first.unwrap_or_else(|| refused(reason));
-                return self.call_once(&call, previous, |_| Ok(reply));
-            }
             Item::Compare { .. } => return Ok(done(&())),
             Item::Address { id, address } => {
                 directory.addresses.insert(id, address.to_string());

@@ -189,9 +189,11 @@ impl Download {
 
     /// Checks the whole, looks whether it can be loaded, and publishes it under its name. This may take long. Until
     /// then, the leader does not count this node as one that has the data, and a new node gets no vote.
-    /// `sender_is_same` says that the other node runs the same program.
+    ///
+    /// A snapshot that another version of the program has written may come back changed, with a new
+    /// field for example. That is an error only if `must_be_same`.
     pub(crate) fn finish(
-        self, snapshots: &Snapshots, try_load: TryLoad, sender_is_same: bool,
+        self, snapshots: &Snapshots, try_load: TryLoad, must_be_same: bool,
     ) -> io::Result<()> {
         if let Err(error) = self.to.sync_all() {
             // Another sync would succeed, although the disk may lack something.
@@ -206,7 +208,7 @@ impl Download {
         }
         let mut from = BufReader::with_capacity(1 << 20, File::open(&self.path)?);
         if let Err(error) = try_load(&mut from)
-            && !is_harmless(&error, sender_is_same)
+            && (must_be_same || !is_changed(&error))
         {
             return Err(invalid(format!(
                 "this program cannot load the state of another node: {error}. Run the same version on both"
@@ -216,9 +218,6 @@ impl Download {
     }
 }
 
-/// A snapshot that another version of the program has written comes back changed, with a new field for example. That is
-/// harmless, unless this node loses a field that the sender may still have.
-fn is_harmless(error: &io::Error, sender_is_same: bool) -> bool {
-    let changed = error.get_ref().and_then(|cause| cause.downcast_ref::<Changed>());
-    changed.is_some_and(|changed| sender_is_same || changed.lost_field.is_none())
+fn is_changed(error: &io::Error) -> bool {
+    error.get_ref().is_some_and(|cause| cause.is::<Changed>())
 }

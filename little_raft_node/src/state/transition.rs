@@ -72,17 +72,6 @@ pub enum Item<'a> {
         #[serde(borrow)]
         call: SessionCall<'a>,
     },
-    /// Refuses a call that a node cannot read, unless it was done already.
-    RefusedCall {
-        /// The key of the call, if it has one.
-        #[serde(borrow)]
-        key: Option<CallKey<'a>>,
-        /// The call, without its arguments.
-        #[serde(borrow)]
-        call: SessionCall<'a>,
-        /// What the client is told.
-        reason: &'a str,
-    },
 }
 
 impl<'a> Item<'a> {

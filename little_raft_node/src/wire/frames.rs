@@ -60,11 +60,7 @@ pub(crate) enum Kind {
     /// A node has a copy of the data of another one, and must stop. The tag is the random part of its start,
     /// and the reason follows as text.
     Refusal = 14,
-    /// Asks a node with another program whether it can read the items that follow.
-    Check = 15,
-    /// The answer to that: which of these items it cannot read, and why.
-    Checked = 16,
-    /// A follower has written this snapshot. Only a leader with the same program gets this.
+    /// A follower has written this snapshot. Only a leader with the same abilities gets this.
     Offer = 17,
 }
 
@@ -125,8 +121,6 @@ pub(crate) struct NodeHello {
     pub(crate) your_start: Option<Start>,
     /// While it loads its state: how much of it it has, from 0 to 99.
     pub(crate) loading: Option<u8>,
-    /// The checksum of its program.
-    pub(crate) program: Option<u32>,
     /// A random number that is never saved. Two copies of a folder may have the same start, but not this.
     pub(crate) process: u64,
 }
@@ -214,7 +208,7 @@ impl Kind {
         use Kind::*;
         let kinds = [
             Hello, Raft, Command, Admin, Fetch, Reply, Status, Backup, Query, Opinion, Farewell,
-            Time, Refusal, Check, Checked, Offer,
+            Time, Refusal, Offer,
         ];
         kinds.into_iter().find(|kind| *kind as u8 == byte)
     }

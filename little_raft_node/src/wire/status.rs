@@ -25,8 +25,8 @@ pub struct NodeStatus {
     pub snapshot_problem: Option<String>,
     /// Other nodes that have stopped because of a problem, and what it was.
     pub stopped: BTreeMap<ReplicaID, String>,
-    /// At the leader: nodes that run another version of the program, and what it lacks if it is older. New methods and
-    /// rules wait for them.
+    /// At the leader: nodes whose program lacks a method or a version of the rules, and which. That
+    /// is enabled when all nodes have it.
     pub old_programs: BTreeMap<ReplicaID, String>,
 }
 

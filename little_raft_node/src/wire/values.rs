@@ -263,7 +263,7 @@ fn text_format() -> ron::Options {
 #[derive(Debug)]
 pub(crate) struct Changed {
     /// A field that was saved, and that this program lacks.
-    pub(crate) lost_field: Option<String>,
+    lost_field: Option<String>,
 }
 
 impl fmt::Display for Changed {

@@ -38,7 +38,7 @@ pub(crate) struct Upgrade<'s> {
 /// How far an upgrade is.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Stage {
-    /// Some nodes have the old program. Calls that they cannot read are refused.
+    /// Some nodes have the old program. Clients send nothing that they cannot read.
     Mixed,
     /// The last old node has stopped. Calls may have new variants, but the old rules still count.
     OldRules,
@@ -48,7 +48,7 @@ enum Stage {
 
 #[derive(Clone)]
 enum Event {
-    /// A client makes a call, at a time in microseconds since 1970. Before the stage that it `needs`, it is refused.
+    /// A client makes a call, at a time in microseconds since 1970. Before the stage that it `needs`, it is left out.
     Call { call: Call, time: u64, needs: Stage },
     /// One of the nodes restarts with the other program.
     Restart,
