@@ -39,6 +39,11 @@ impl Bookings {
         panic!("on purpose");
     }
 
+    pub fn route(&mut self, _stops: Vec<char>) -> u32 {
+        self.count += 1;
+        self.count
+    }
+
     pub fn hold_all(&mut self, _seats: HashMap<u32, String>) -> u32 {
         self.count += 1;
         self.count
@@ -248,6 +253,17 @@ fn the_order_in_a_hash_map_does_not_matter() {
         let seats = (1..20).map(|seat| (seat, "a".to_string())).collect();
         assert_eq!(node.client().with_key("order 7", DAY).hold_all(seats).wait(), Ok(1));
     }
+}
+
+#[test]
+fn the_order_in_a_list_matters() {
+    let folder = tempfile::tempdir().unwrap();
+    let node = Node::<Bookings>::open(folder.path()).member(1, [(1, free_address())]);
+    let node = node.start().unwrap();
+    let bookings = node.client().with_key("order 7", DAY);
+    assert_eq!(bookings.route(vec!['a', 'b']).wait(), Ok(1));
+    assert!(matches!(bookings.route(vec!['b', 'a']).wait(), Err(CallError::Invalid(_))));
+    assert_eq!(bookings.route(vec!['a', 'b']).wait(), Ok(1));
 }
 
 #[test]

@@ -54,6 +54,10 @@ impl Tasks {
     pub fn first(&mut self) -> Option<String> {
         self.names.values().next().cloned()
     }
+
+    pub fn all(&mut self) -> Vec<u32> {
+        self.names.keys().copied().collect()
+    }
 }
 
 #[test]
@@ -66,6 +70,34 @@ fn the_order_of_a_hash_map_is_noticed() {
     });
     assert!(problem.contains("`first()` returned (\"task "), "{problem}");
     assert!(problem.contains("on a copy of the state"), "{problem}");
+}
+
+#[test]
+fn a_result_in_the_order_of_a_hash_map_is_noticed() {
+    let problem = problem::<Tasks>(|tasks, _| {
+        let _ = tasks.add("task").wait();
+        let _ = tasks.all().wait();
+    });
+    assert!(problem.contains("`all()` returned ("), "{problem}");
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub struct Jobs {
+    queue: Vec<u32>,
+}
+
+#[replicated]
+impl Jobs {
+    pub fn enqueue(&mut self) {
+        let jobs: HashMap<u32, ()> = (0..20).map(|job| (job, ())).collect();
+        self.queue = jobs.into_keys().collect();
+    }
+}
+
+#[test]
+fn a_queue_in_the_order_of_a_hash_map_is_noticed() {
+    let problem = problem::<Jobs>(|jobs, _| _ = jobs.enqueue().wait());
+    assert!(problem.contains("after `enqueue()`, the state is not the same"), "{problem}");
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]

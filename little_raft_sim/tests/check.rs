@@ -758,3 +758,21 @@ impl EndsByClock {
 fn a_timer_that_differs_between_nodes_is_found() {
     finds::<EndsByClock>(&["does not do the same on every node.", "(time passes)", "calls end"]);
 }
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct ListsMap {
+    numbers: HashMap<u8, ()>,
+}
+
+#[replicated]
+impl ListsMap {
+    pub fn add(&mut self, number: u8) -> Vec<u8> {
+        self.numbers.insert(number, ());
+        self.numbers.keys().copied().collect()
+    }
+}
+
+#[test]
+fn a_list_in_the_order_of_a_hash_map_is_found() {
+    finds::<ListsMap>(&["`ListsMap::add` does not do the same on every node."]);
+}

@@ -419,3 +419,60 @@ fn a_new_variant_may_arrive_before_the_new_rules_count() {
         "still follow the old rules",
     ]);
 }
+
+/// Two programs that return or keep the same bytes, in another order.
+macro_rules! anagrams {
+    ($old:ident, $new:ident, $type:ty, $before:expr, $after:expr) => {
+        anagrams!($old, $type, $before);
+        anagrams!($new, $type, $after);
+    };
+    ($module:ident, $type:ty, $value:expr) => {
+        mod $module {
+            use super::*;
+
+            #[derive(Clone, Default, Serialize, Deserialize)]
+            pub struct Returns {
+                calls: u32,
+            }
+
+            #[replicated]
+            impl Returns {
+                pub fn get(&mut self) -> $type {
+                    self.calls += 1;
+                    $value
+                }
+            }
+
+            #[derive(Clone, Default, Serialize, Deserialize)]
+            pub struct Keeps {
+                value: $type,
+            }
+
+            #[replicated]
+            impl Keeps {
+                pub fn set(&mut self) {
+                    self.value = $value;
+                }
+            }
+        }
+    };
+}
+
+anagrams!(pair, swapped_pair, (u32, u32), (1, 2), (2, 1));
+anagrams!(twelve, twenty_one, u32, 12, 21);
+anagrams!(list, reversed_list, Vec<u32>, vec![1, 2, 3], vec![3, 2, 1]);
+
+#[test]
+fn a_result_with_its_parts_in_another_order_is_found() {
+    finds::<pair::Returns, swapped_pair::Returns>(&["returns (1, 2)", "returns (2, 1)"]);
+    finds::<twelve::Returns, twenty_one::Returns>(&["returns 12", "returns 21"]);
+    finds::<list::Returns, reversed_list::Returns>(&["returns [1, 2, 3]", "returns [3, 2, 1]"]);
+}
+
+#[test]
+fn a_state_with_its_parts_in_another_order_is_found() {
+    let headline = "`Keeps` is not the same on all nodes after the upgrade.";
+    finds::<pair::Keeps, swapped_pair::Keeps>(&[headline]);
+    finds::<twelve::Keeps, twenty_one::Keeps>(&[headline]);
+    finds::<list::Keeps, reversed_list::Keeps>(&[headline]);
+}

@@ -9,9 +9,8 @@ use crate::client::direct::Cluster;
 use crate::state::keys::check_key;
 use crate::wire::frames::{AdminCommand, check_length};
 use crate::wire::status::ClusterStatus;
-use crate::wire::survey::meaning;
 use crate::wire::tls::Tls;
-use crate::wire::values::{MAX_DEPTH, pack, pack_untyped};
+use crate::wire::values::{pack, pack_untyped, value_digest};
 use call::Slot;
 pub use call::{Call, CallError};
 use little_raft::ReplicaID;
@@ -212,7 +211,7 @@ impl Client {
             changes_state,
             method: method.to_string(),
             arguments: packed,
-            digest: key.as_ref().map_or(0, |_| meaning(arguments, MAX_DEPTH)),
+            digest: key.as_ref().map_or(0, |_| value_digest(arguments)),
             key,
         };
         self.call(Request::Method(call), TIMEOUT)

@@ -2,9 +2,10 @@
 
 use crate::client::Connect;
 use crate::state::context::tell_digest;
-use crate::wire::survey::meaning;
+use crate::wire::survey::Between;
 use crate::wire::values::{
-    MAX_DEPTH, as_bytes, or_failed, pack, read_back, read_state, state_digest, unpack, write_state,
+    as_bytes, or_failed, pack, read_back, read_state, state_digest, unpack, value_digest,
+    write_state,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -148,7 +149,8 @@ pub trait State: Send + 'static {
         None
     }
 
-    /// A number that is the same for equal states, and almost never for others. Only copies need it.
+    /// A number that is the same for equal states, and almost never for others. Without it,
+    /// `little_raft_sim::check` compares the bytes that [`capture`](Self::capture) writes.
     fn digest(&self) -> Option<u64> {
         None
     }
@@ -169,7 +171,9 @@ impl<S: Clone + Default + Serialize + DeserializeOwned + Send + 'static> State f
 
     fn capture_as_text(&self) -> Capture {
         // To clone a state that is nested far too deeply would fill the stack.
-        if let Ok(Err(problem)) = catch_unwind(AssertUnwindSafe(|| state_digest(self))) {
+        if let Ok(Err(problem)) =
+            catch_unwind(AssertUnwindSafe(|| state_digest(self, Between::SameProgram)))
+        {
             return Box::new(|_| Err(io::Error::other(problem)));
         }
         let state = self.clone();
@@ -191,7 +195,7 @@ impl<S: Clone + Default + Serialize + DeserializeOwned + Send + 'static> State f
     }
 
     fn digest(&self) -> Option<u64> {
-        state_digest(self).ok()
+        state_digest(self, Between::SameProgram).ok()
     }
 }
 
@@ -205,14 +209,14 @@ pub fn decode<'a, A: Deserialize<'a>>(arguments: &'a [u8]) -> Result<A, NoResult
 
 /// Appends what a method returns to its reply.
 pub fn answer<R: Serialize + DeserializeOwned>(result: &R, reply: &mut Vec<u8>) {
-    tell_digest(|| meaning(result, MAX_DEPTH));
+    tell_digest(|| value_digest(result));
     reply.extend(or_failed(pack(result, |bytes| read_back::<R>(bytes))));
 }
 
 /// The same for a result that is a `Vec<u8>`, which travels in one piece.
 pub fn answer_bytes(result: &[u8], reply: &mut Vec<u8>) {
     let result = as_bytes(result);
-    tell_digest(|| meaning(result, MAX_DEPTH));
+    tell_digest(|| value_digest(result));
     reply.extend(or_failed(pack(result, |bytes| read_back::<&serde_bytes::Bytes>(bytes))));
 }
 

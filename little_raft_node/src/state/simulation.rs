@@ -11,7 +11,10 @@ use crate::state::service::{Capture, Service, State};
 use crate::state::transition::{Transition, write_item};
 use crate::wire::encoding::encoded;
 use crate::wire::frames::Query;
-use crate::wire::values::{or_failed, pack, pack_untyped, read_back, unpack, without_seal};
+use crate::wire::survey::{Between, survey};
+use crate::wire::values::{
+    MAX_DEPTH, or_failed, pack, pack_untyped, read_back, unpack, without_seal,
+};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -37,7 +40,14 @@ pub fn read<R: DeserializeOwned>(result: &[u8]) -> Result<R, String> {
     unpack(result)
 }
 
-/// A state as text, to compare and to show it. Empty if it cannot be saved.
+/// The structural hash of a result, as a client reads it. Nothing if it cannot be read.
+pub fn result_digest<R: Serialize + DeserializeOwned>(result: &[u8]) -> Option<u64> {
+    let result: R = unpack(result).ok()?;
+    let survey = survey(&result, Between::SameProgram, MAX_DEPTH).ok()?;
+    Some(survey.digest)
+}
+
+/// A state as text, to show it. Empty if it cannot be saved.
 pub fn text(state: &impl State) -> Vec<u8> {
     let mut text = Vec::new();
     let _ = state.capture_as_text()(&mut text);

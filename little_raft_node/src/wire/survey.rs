@@ -1,5 +1,10 @@
-//! Looks through a value without writing it: whether two values are the same, which fields their structs
-//! have, and whether MessagePack would change something.
+//! The structural hash of a value: the one definition of whether two values are the same.
+//!
+//! Sequences and tuples are ordered, and maps are not. Serde writes a set as a sequence, so two
+//! equal `HashSet`s count as different. That error is loud; to ignore the order of every sequence
+//! would hide a divergence.
+//!
+//! The same walk finds the fields of all structs, and what MessagePack would change.
 
 use serde::de::value::Error;
 use serde::ser::{self, Serialize, SerializeMap, SerializeSeq};
@@ -17,8 +22,7 @@ const MAP: u64 = 12;
 /// What there is in a value.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Survey {
-    /// The same for equal values, and almost never for others. The entries of lists and maps count in any
-    /// order, because that of a `HashSet`, which serde writes as a list, changes when it is loaded.
+    /// The same for equal values, and almost never for others.
     pub(crate) digest: u64,
     /// There is nothing in it: it is 0, or an empty list, or the like.
     is_blank: bool,
@@ -28,43 +32,49 @@ pub(crate) struct Survey {
     is_none: bool,
 }
 
+/// Which values a hash is to tell apart.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Between {
+    /// Values of one program. The names of types count.
+    SameProgram,
+    /// Values of two versions of a program. Fields that hold nothing do not count, because one
+    /// version may lack them, nor does the order of fields. `Some(1)` is the same as 1.
+    Versions,
+    /// A value and its copy that was serialized and read again. This only asks whether something
+    /// was lost, so a sequence may come back in another order, as a `HashSet` does.
+    RoundTrip,
+}
+
 /// Looks through a value that is at most so many levels deep.
 ///
 /// # Errors
-/// If it is deeper, or cannot be written.
-pub(crate) fn survey<V: Serialize + ?Sized>(value: &V, depth: usize) -> Result<Survey, String> {
-    value
-        .serialize(Look { depth, entries: usize::MAX, fields: None, is_loose: false })
-        .map_err(|error| error.to_string())
+/// If it is deeper, or cannot be serialized.
+pub(crate) fn survey<V: Serialize + ?Sized>(
+    value: &V, between: Between, depth: usize,
+) -> Result<Survey, String> {
+    let look = Look { between, depth, entries: usize::MAX, fields: None };
+    value.serialize(look).map_err(|error| error.to_string())
 }
 
-/// A digest that is the same for values that mean the same to another version of the program: fields that hold nothing
-/// do not count, because that version may lack them, nor does their order. `Some(1)` is the same as 1.
-pub(crate) fn meaning<V: Serialize + ?Sized>(value: &V, depth: usize) -> u64 {
-    let look = Look { depth, entries: usize::MAX, fields: None, is_loose: true };
-    value.serialize(look).map_or(0, |survey| survey.digest)
-}
-
-/// The same as [`survey`], with the fields of all structs. Of most lists and maps, it looks only at the first
-/// `entries`.
+/// The same for a round trip, with the fields of all structs. Of most lists and maps, it looks only
+/// at the first `entries`.
 pub(crate) fn survey_fields<V: Serialize + ?Sized>(
     value: &V, depth: usize, entries: usize,
 ) -> Result<(Survey, Vec<Field>), String> {
     let fields = RefCell::default();
-    let look = Look { depth, entries, fields: Some(&fields), is_loose: false };
+    let look = Look { between: Between::RoundTrip, depth, entries, fields: Some(&fields) };
     let survey = value.serialize(look).map_err(|error| error.to_string())?;
     Ok((survey, fields.into_inner()))
 }
 
 #[derive(Clone, Copy)]
 struct Look<'a> {
+    between: Between,
     /// How many more levels there may be.
     depth: usize,
     /// How many entries of each list and map it looks at.
     entries: usize,
     fields: Option<&'a RefCell<Vec<Field>>>,
-    /// See [`meaning`].
-    is_loose: bool,
 }
 
 /// A value that has others in it.
@@ -75,6 +85,8 @@ struct Parts<'a> {
     key: u64,
     /// The name of the struct or the variant.
     name: &'static str,
+    /// Entries that hold nothing do not count.
+    skips_blanks: bool,
 }
 
 pub(crate) fn mix(a: u64, b: u64) -> u64 {
@@ -111,7 +123,7 @@ impl<'a> Look<'a> {
     /// Lets the name of the type count. Nothing else may tell two variants of an `untagged` enum apart.
     #[inline]
     fn of_type(self, name: &str, survey: Survey) -> Survey {
-        if self.is_loose {
+        if self.between == Between::Versions {
             return survey;
         }
         Survey { digest: mix(survey.digest, mix_bytes(name.as_bytes())), ..survey }
@@ -129,6 +141,7 @@ impl<'a> Look<'a> {
             survey: self.of_type(name, Survey::new(kind).blank_if(true)),
             key: 0,
             name,
+            skips_blanks: self.between == Between::Versions,
         })
     }
 }
@@ -160,7 +173,7 @@ impl Parts<'_> {
             }
         }
         let name = mix_bytes(name.as_bytes());
-        if self.look.is_loose {
+        if self.look.between == Between::Versions {
             let part = self.look_at(value)?;
             self.in_any_order(name, part);
             return Ok(());
@@ -171,7 +184,7 @@ impl Parts<'_> {
 
     /// Adds an entry of a map, or a field whose place does not matter.
     fn in_any_order(&mut self, name: u64, part: Survey) {
-        if !(self.look.is_loose && part.is_blank) {
+        if !(self.skips_blanks && part.is_blank) {
             self.survey.digest = self.survey.digest.wrapping_add(mix(name, part.digest));
             self.survey.is_blank = false;
         }
@@ -243,7 +256,8 @@ impl<'a> ser::Serializer for Look<'a> {
     fn serialize_some<V: Serialize + ?Sized>(self, value: &V) -> Result<Survey, Error> {
         let inner = value.serialize(self.inside()?)?;
         let has_nested_none = inner.has_nested_none || inner.is_none;
-        let digest = if self.is_loose { inner.digest } else { mix(inner.digest, 5) };
+        let digest =
+            if self.between == Between::Versions { inner.digest } else { mix(inner.digest, 5) };
         Ok(Survey { digest, has_nested_none, ..inner })
     }
 
@@ -293,8 +307,12 @@ impl<'a> ser::Serializer for Look<'a> {
         self.variant(mix(mix_bytes(variant.as_bytes()), 11), "")
     }
 
-    fn serialize_map(self, _: Option<usize>) -> Result<Parts<'a>, Error> {
-        self.parts(MAP, "")
+    fn serialize_map(self, length: Option<usize>) -> Result<Parts<'a>, Error> {
+        let mut parts = self.parts(MAP, "")?;
+        // A struct with `#[serde(flatten)]` is a map without a length. In a real map, a key counts
+        // even if its value is 0.
+        parts.skips_blanks &= length.is_none();
+        Ok(parts)
     }
 
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, list: I) -> Result<Survey, Error> {
@@ -308,8 +326,10 @@ impl<'a> ser::Serializer for Look<'a> {
     fn collect_map<K: Serialize, V: Serialize, I: IntoIterator<Item = (K, V)>>(
         self, map: I,
     ) -> Result<Survey, Error> {
-        let mut parts = self.serialize_map(None)?;
-        for (key, value) in map.into_iter().take(self.entries) {
+        let map = map.into_iter();
+        let (length, _) = map.size_hint();
+        let mut parts = self.serialize_map(Some(length))?;
+        for (key, value) in map.take(self.entries) {
             parts.serialize_entry(&key, &value)?;
         }
         Ok(parts.survey)
@@ -317,7 +337,7 @@ impl<'a> ser::Serializer for Look<'a> {
 
     fn serialize_struct(self, name: &'static str, _: usize) -> Result<Parts<'a>, Error> {
         // With `#[serde(flatten)]`, another version may write a map.
-        self.parts(if self.is_loose { MAP } else { 13 }, name)
+        self.parts(if self.between == Between::Versions { MAP } else { 13 }, name)
     }
 
     fn serialize_struct_variant(
@@ -332,9 +352,12 @@ impl SerializeSeq for Parts<'_> {
     type Error = Error;
 
     fn serialize_element<V: Serialize + ?Sized>(&mut self, value: &V) -> Result<(), Error> {
-        let entry = self.look_at(value)?;
-        self.survey.digest = self.survey.digest.wrapping_add(mix(entry.digest, 2));
         self.survey.is_blank = false;
+        if self.look.between != Between::RoundTrip {
+            return self.in_order(value);
+        }
+        let entry = self.look_at(value)?;
+        self.in_any_order(0, entry);
         Ok(())
     }
 
@@ -411,6 +434,47 @@ named!(SerializeStruct, SerializeStructVariant);
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::collections::{BTreeMap, HashMap, HashSet};
+
+    fn hash(value: &impl Serialize, between: Between) -> u64 {
+        survey(value, between, 9).unwrap().digest
+    }
+
+    #[track_caller]
+    fn assert_different<V: Serialize>(one: V, other: V) {
+        for between in [Between::SameProgram, Between::Versions] {
+            assert_ne!(hash(&one, between), hash(&other, between));
+        }
+    }
+
+    #[test]
+    fn the_same_parts_in_other_places_are_another_value() {
+        assert_different((1, 2), (2, 1));
+        assert_different(12, 21);
+        assert_different(vec![1, 2, 3], vec![3, 2, 1]);
+        assert_different(vec![0, 1], vec![1, 0]);
+        assert_different(vec![vec![1], vec![]], vec![vec![], vec![1]]);
+        assert_different(
+            BTreeMap::from([("a", 1), ("b", 2)]),
+            BTreeMap::from([("a", 2), ("b", 1)]),
+        );
+        assert_different(BTreeMap::from([("a", 0)]), BTreeMap::from([("b", 0)]));
+    }
+
+    #[test]
+    fn maps_are_unordered() {
+        let map = || (0..100).zip(0..).collect::<HashMap<u8, u8>>();
+        for between in [Between::SameProgram, Between::Versions, Between::RoundTrip] {
+            assert_eq!(hash(&map(), between), hash(&map(), between));
+        }
+    }
+
+    #[test]
+    fn hash_sets_differ_but_survive_a_round_trip() {
+        let set = || (0..100).collect::<HashSet<u8>>();
+        assert_different(set(), set());
+        assert_eq!(hash(&set(), Between::RoundTrip), hash(&set(), Between::RoundTrip));
+    }
 
     #[derive(serde::Serialize)]
     struct Order {
@@ -427,14 +491,27 @@ mod tests {
 
     #[test]
     fn a_result_means_the_same_to_another_version() {
-        let order = meaning(&Order { number: 1, name: "a" }, 9);
+        let order = hash(&Order { number: 1, name: "a" }, Between::Versions);
         let next = |number, labels: &[u32]| {
             let next = NextOrder { name: Some("a"), labels: labels.to_vec(), number };
-            meaning(&next, 9)
+            hash(&next, Between::Versions)
         };
         assert_eq!(order, next(1, &[]));
         assert_ne!(order, next(2, &[]));
         assert_ne!(order, next(1, &[0]));
-        assert_ne!(meaning(&Some(0), 9), meaning(&None::<u32>, 9));
+        assert_ne!(hash(&Some(0), Between::Versions), hash(&None::<u32>, Between::Versions));
+    }
+
+    #[test]
+    fn a_flattened_struct_may_get_a_field_too() {
+        #[derive(serde::Serialize)]
+        struct Flattened {
+            #[serde(flatten)]
+            order: Order,
+            is_urgent: bool,
+        }
+        let order = || Order { number: 1, name: "a" };
+        let flattened = Flattened { order: order(), is_urgent: false };
+        assert_eq!(hash(&order(), Between::Versions), hash(&flattened, Between::Versions));
     }
 }

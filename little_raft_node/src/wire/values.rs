@@ -6,7 +6,7 @@
 
 use crate::wire::frames::{Ending, HEADER, MAX_FRAME};
 use crate::wire::nesting::check_named;
-use crate::wire::survey::{Field, Survey, survey, survey_fields};
+use crate::wire::survey::{Between, Field, Survey, survey, survey_fields};
 use rmp_serde::config::BytesMode;
 use ron::extensions::Extensions;
 use serde::de::DeserializeOwned;
@@ -66,7 +66,7 @@ fn write_named<V: Serialize + ?Sized>(
 pub(crate) fn pack<V: Serialize + ?Sized>(
     value: &V, read_back: impl Fn(&[u8]) -> Result<u64, String>,
 ) -> Result<Vec<u8>, String> {
-    pack_surveyed(value, survey(value, MAX_DEPTH)?, read_back)
+    pack_surveyed(value, survey(value, Between::RoundTrip, MAX_DEPTH)?, read_back)
 }
 
 fn pack_surveyed<V: Serialize + ?Sized>(
@@ -86,7 +86,7 @@ fn pack_surveyed<V: Serialize + ?Sized>(
 
 /// Writes arguments whose types at the receiver are not known.
 pub(crate) fn pack_untyped<V: Serialize + ?Sized>(value: &V) -> Result<Vec<u8>, String> {
-    let original = survey(value, MAX_DEPTH)?;
+    let original = survey(value, Between::RoundTrip, MAX_DEPTH)?;
     if original.has_nested_none {
         return write_value(value, Format::Text, BytesMode::Normal);
     }
@@ -170,7 +170,13 @@ pub(crate) fn as_text(bytes: &[u8]) -> String {
 
 /// Reads arguments or a result on trial, and returns a digest of them.
 pub fn read_back<'a, V: Serialize + Deserialize<'a>>(bytes: &'a [u8]) -> Result<u64, String> {
-    Ok(survey(&unpack::<V>(bytes)?, MAX_DEPTH)?.digest)
+    Ok(survey(&unpack::<V>(bytes)?, Between::RoundTrip, MAX_DEPTH)?.digest)
+}
+
+/// The structural hash of arguments or a result, on which all versions of a program agree. It is 0
+/// for what cannot be serialized.
+pub(crate) fn value_digest<V: Serialize + ?Sized>(value: &V) -> u64 {
+    survey(value, Between::Versions, MAX_DEPTH).map_or(0, |survey| survey.digest)
 }
 
 /// Whether an argument can travel. `read_back` reads it as its receiver will.
@@ -251,8 +257,8 @@ pub(crate) fn without_seal(text: &mut Vec<u8>) {
 ///
 /// # Errors
 /// If this state cannot be saved.
-pub(crate) fn state_digest<S: Serialize>(state: &S) -> Result<u64, String> {
-    Ok(survey(state, MAX_STATE_DEPTH)?.digest)
+pub(crate) fn state_digest<S: Serialize>(state: &S, between: Between) -> Result<u64, String> {
+    Ok(survey(state, between, MAX_STATE_DEPTH)?.digest)
 }
 
 fn text_format() -> ron::Options {
@@ -306,7 +312,7 @@ pub(crate) fn read_state<S: Serialize + DeserializeOwned>(
     // The text that `simulation::text` shows has no seal.
     let Some(seal) = seal else { return Ok(state) };
     let mut lost = lost_fields(&state, &seal).map_err(invalid)?;
-    if must_be_same && state_digest(&state).map_err(invalid)? != seal.digest {
+    if must_be_same && state_digest(&state, Between::RoundTrip).map_err(invalid)? != seal.digest {
         return Err(io::Error::new(io::ErrorKind::InvalidData, Changed { lost_field: lost.pop() }));
     }
     for field in lost {

@@ -191,6 +191,15 @@ impl<'s> Instance<'s> {
         bytes
     }
 
+    fn has_same_state(&self, other: &Instance<'_>) -> bool {
+        let digest = |instance: &Instance<'_>| caught(|| instance.state.digest()).ok().flatten();
+        match digest(self) {
+            Some(own) => Some(own) == digest(other),
+            // A state with a format of its own has no structure that could be compared.
+            None => self.saved() == other.saved(),
+        }
+    }
+
     /// Two instances with this state.
     fn two_copies(&self) -> Option<[Instance<'s>; 2]> {
         let bytes = self.saved();
@@ -233,27 +242,12 @@ pub(crate) fn difference(
 pub(crate) fn different_states(
     first: &Instance<'_>, second: &Instance<'_>, at: usize,
 ) -> Option<Failure> {
-    let what = first.saved();
-    let other = second.saved();
-    if is_same(&what, &other) {
+    if first.has_same_state(second) {
         return None;
     }
-    let what = String::from_utf8(what).unwrap_or_default();
-    let other = String::from_utf8(other).unwrap_or_default();
+    let what = String::from_utf8(first.saved()).unwrap_or_default();
+    let other = String::from_utf8(second.saved()).unwrap_or_default();
     Some(Failure { defect: Defect::DifferentStates, at, what, other })
-}
-
-/// Whether two values have the same bytes, in any order: a `HashMap` may be written in any order, which
-/// makes no difference.
-pub(crate) fn is_same(value: &[u8], other: &[u8]) -> bool {
-    if value == other || value.len() != other.len() {
-        return value == other;
-    }
-    let mut value = value.to_vec();
-    let mut other = other.to_vec();
-    value.sort_unstable();
-    other.sort_unstable();
-    value == other
 }
 
 /// Whether a state that is saved and loaded is not the same afterwards.
@@ -275,7 +269,7 @@ fn different_results(
         let Step::Call { call, .. } = step else { continue };
         let reply = &first.replies[at];
         let other = &second.replies[at];
-        if !is_same(reply, other) {
+        if !call.method.is_same_reply(reply, other) {
             let what = call.show_reply(reply);
             let other = call.show_reply(other);
             return Some(Failure { defect, at, what, other });

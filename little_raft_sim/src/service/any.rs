@@ -40,6 +40,8 @@ pub(crate) trait AnyState {
     fn capture(&self) -> Capture;
     /// The state as text, if it has such a format.
     fn text(&self) -> Vec<u8>;
+    /// See [`State::digest`](little_raft_node::State::digest).
+    fn digest(&self) -> Option<u64>;
 }
 
 /// See [`NodeState`].
@@ -113,6 +115,10 @@ impl<S: Service> AnyState for S {
 
     fn text(&self) -> Vec<u8> {
         simulation::text(self)
+    }
+
+    fn digest(&self) -> Option<u64> {
+        little_raft_node::State::digest(self)
     }
 }
 

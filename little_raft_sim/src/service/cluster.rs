@@ -1,7 +1,7 @@
 //! A simulated cluster of nodes with the state of a service, and clients that repeat their calls.
 
 use super::BEGIN;
-use super::alone::{Instance, Step, difference, is_same};
+use super::alone::{Instance, Step, difference};
 use super::any::{AnyNode, AnyService};
 use super::methods::{AllMethods, Call};
 use super::reached::Reached;
@@ -180,7 +180,11 @@ impl StateMachine<Proposal, Saved> for Node<'_> {
             record.applied.push(Applied { proposal, node: self.id, reply });
             return;
         };
-        if !is_same(&first.reply, &reply) {
+        let is_same = match &proposal.request {
+            Request::Call { call, .. } => call.method.is_same_reply(&first.reply, &reply),
+            Request::Enable | Request::Open => first.reply == reply,
+        };
+        if !is_same {
             let what = describe(&proposal.request);
             let problem =
                 format!("node {} and node {} answered {what} differently", first.node, self.id);
@@ -424,7 +428,7 @@ impl History {
         }
         let first = &self.replies[place].reply;
         let is_done = matches!(Ending::read(reply), Some((Ending::Done, _)));
-        if is_done && !is_same(first, reply) {
+        if is_done && !call.method.is_same_reply(first, reply) {
             let first = call.show_reply(first);
             let second = call.show_reply(reply);
             let problem = format!(
@@ -456,7 +460,7 @@ impl History {
             let Step::Call { call, .. } = step else { continue };
             let FirstReply { node, reply } = &self.replies[place];
             let expected = &alone.replies[place];
-            if !is_same(reply, expected) {
+            if !call.method.is_same_reply(reply, expected) {
                 let reply = call.show_reply(reply);
                 let expected = call.show_reply(expected);
                 return Err(format!(

@@ -63,6 +63,8 @@ pub(crate) struct Method {
     try_read: fn(&[u8]) -> Result<(), String>,
     /// Shows a result.
     pub(crate) show: fn(&[u8]) -> String,
+    /// The structural hash of a result.
+    digest: fn(&[u8]) -> Option<u64>,
     /// Adds a result to the values that were seen.
     remember: fn(&[u8], &mut Seen),
 }
@@ -86,6 +88,7 @@ impl Method {
             examples: Vec::new(),
             try_read: |result| simulation::read::<R>(result).map(drop),
             show: show::<R>,
+            digest: simulation::result_digest::<R>,
             remember: remember::<R>,
         }
     }
@@ -94,6 +97,19 @@ impl Method {
         let value = (self.read_example)(&arguments.bytes)?;
         self.examples.push(Example { arguments, value });
         Ok(())
+    }
+
+    /// Whether a client learns the same from two replies. Their bytes may differ, because a
+    /// `HashMap` is written in any order.
+    pub(crate) fn is_same_reply(&self, reply: &[u8], other: &[u8]) -> bool {
+        if reply == other {
+            return true;
+        }
+        let digest = |reply| match Ending::read(reply) {
+            Some((Ending::Done, result)) => (self.digest)(result),
+            _ => None,
+        };
+        digest(reply).is_some_and(|own| Some(own) == digest(other))
     }
 
     /// Whether the user could give an example, and has not.

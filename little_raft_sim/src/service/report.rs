@@ -42,7 +42,7 @@ Each node calls the methods, and all must come to the same state. So they may us
 and their arguments:
 - no clock: call `little_raft_node::now()`, which is the same on every node;
 - no random numbers and no files: let the caller pass them as arguments;
-- not the order of a `HashMap` or a `HashSet`, with any hasher: take a `BTreeMap` or a `BTreeSet`.";
+- not the order of a `HashMap`, and no `HashSet`, with any hasher: take a `BTreeMap` or a `BTreeSet`.";
 
 /// A defect of the service itself. `seen` is how nodes have differed in the cluster.
 pub(crate) fn service(

@@ -4,7 +4,7 @@
 //! calls after it. So each node does all calls, in their order, with one program or the other.
 
 use super::BEGIN;
-use super::alone::{Defect, Failure, Instance, Step, different_states, is_same, shorten};
+use super::alone::{Defect, Failure, Instance, Step, different_states, shorten};
 use super::any::AnyService;
 use super::methods::{Call, Method};
 use super::reached::Reached;
@@ -240,9 +240,13 @@ impl Upgrade<'_> {
         // Clients with both programs must read the same.
         let new = self.new.methods().get(call.method.name);
         for method in [Some(&*call.method), new].into_iter().flatten() {
-            let what = outcome(&what, method);
-            let other = outcome(&other, method);
-            if !is_same(what.as_bytes(), other.as_bytes()) {
+            let is_same = match (&what, &other) {
+                (Ok(reply), Ok(other)) => method.is_same_reply(reply, other),
+                _ => false,
+            };
+            if !is_same {
+                let what = outcome(&what, method);
+                let other = outcome(&other, method);
                 return Some(Failure { defect: Defect::DifferentResults, at: place, what, other });
             }
         }
