@@ -1118,6 +1118,86 @@ fn a_reply_does_not_wait_until_the_state_has_nothing_to_do() {
     assert_eq!(await_call(&mut call), Ok(1));
 }
 
+/// Code of the user that runs until the node has stopped listening, and a while longer.
+fn outlast_node(address: &str, has_ended: &AtomicBool) {
+    wait_for("the node closes its port", || TcpStream::connect(address).err());
+    // A `stop` that does not wait for this thread returns meanwhile.
+    thread::sleep(Duration::from_millis(200));
+    has_ended.store(true, Ordering::SeqCst);
+}
+
+#[test]
+fn stop_waits_for_the_apply_thread_and_drops_its_further_tasks() {
+    let mut cluster = Cluster::new(1, None);
+    let node = cluster.nodes.remove(&1).unwrap();
+    let address = node.address().to_string();
+    let has_ended = Arc::new(AtomicBool::new(false));
+    let flag = has_ended.clone();
+    let (tell_begun, has_begun) = mpsc::channel();
+    let tell_next_begun = tell_begun.clone();
+    node.watch(move |_| {
+        tell_begun.send(()).unwrap();
+        outlast_node(&address, &flag);
+        ControlFlow::Break(())
+    });
+    has_begun.recv().unwrap();
+    node.watch(move |_| {
+        tell_next_begun.send(()).unwrap();
+        ControlFlow::Break(())
+    });
+    node.stop().unwrap();
+    assert!(has_ended.load(Ordering::SeqCst));
+    assert_eq!(has_begun.try_recv(), Err(mpsc::TryRecvError::Disconnected));
+}
+
+/// A state whose snapshot is still being written when its node stops.
+struct SlowWriter {
+    address: String,
+}
+
+static WRITER_HAS_BEGUN: AtomicBool = AtomicBool::new(false);
+static WRITER_HAS_ENDED: AtomicBool = AtomicBool::new(false);
+
+impl State for SlowWriter {
+    fn create() -> SlowWriter {
+        SlowWriter { address: String::new() }
+    }
+
+    fn capture(&self) -> Capture {
+        let address = self.address.clone();
+        Box::new(move |_| {
+            WRITER_HAS_BEGUN.store(true, Ordering::SeqCst);
+            outlast_node(&address, &WRITER_HAS_ENDED);
+            Ok(())
+        })
+    }
+
+    fn load(_: &mut dyn Read) -> io::Result<SlowWriter> {
+        Ok(SlowWriter::create())
+    }
+}
+
+#[replicated]
+impl SlowWriter {
+    pub fn fill_log(&mut self, address: &str, _bytes: &[u8]) {
+        self.address = address.to_string();
+    }
+}
+
+#[test]
+fn stop_waits_for_a_snapshot_that_is_being_written() {
+    let folder = tempfile::tempdir().unwrap();
+    let node = Node::<SlowWriter>::open(folder.path()).member(1, [(1, free_address())]);
+    let node = node.start().unwrap();
+    let client = node.client();
+    wait_for("a snapshot", || {
+        client.fill_log(node.address(), &vec![0; 1 << 20]).wait().unwrap();
+        WRITER_HAS_BEGUN.load(Ordering::SeqCst).then_some(())
+    });
+    node.stop().unwrap();
+    assert!(WRITER_HAS_ENDED.load(Ordering::SeqCst));
+}
+
 /// The names of the snapshots in the folder of a node.
 fn snapshots(folder: &Path) -> BTreeSet<String> {
     let files = fs::read_dir(folder.join("snapshots")).unwrap();

@@ -6,7 +6,7 @@
 use super::incoming::{FrameError, malformed};
 use super::{DOWNLOAD, RaftMessage, Server};
 use crate::server::inputs::{Announcement, Input};
-use crate::state::files::spawn;
+use crate::state::files::{Joined, spawn};
 use crate::state::snapshots::{Download, Fetch, index_in_name};
 use crate::state::tasks::Task;
 use crate::state::transition::SnapshotFile;
@@ -135,7 +135,7 @@ impl Server {
     }
 
     fn fetch(&mut self, file: SnapshotFile, announcement: Announcement) -> io::Result<()> {
-        if !self.memory.is_checking_snapshot {
+        if self.memory.snapshot_check.is_none() {
             let download = Download::open(&self.snapshots, file)?;
             self.memory.download = Some((download, announcement));
             self.fetch_part();
@@ -190,11 +190,11 @@ impl Server {
         let try_load = self.settings.try_load;
         // A leader can write its own snapshot, so it need not trust one of another program.
         let must_be_same = matches!(announcement, Announcement::OfFollower { .. });
-        spawn("snapshot", move || {
+        let thread = spawn("snapshot", move || {
             let result = download.finish(&snapshots, try_load, must_be_same);
             inputs.send(Input::Downloaded { announcement, result });
         })?;
-        self.memory.is_checking_snapshot = true;
+        self.memory.snapshot_check = Some(Joined::new(thread));
         Ok(())
     }
 

@@ -31,6 +31,7 @@ use crate::server::loading::Loading;
 use crate::server::log_writer::LogWriter;
 use crate::server::settings::Settings;
 use crate::server::starts::Starts;
+use crate::state::files::Joined;
 use crate::state::limits::{Backlog, Limits};
 use crate::state::metrics::Metrics;
 use crate::state::snapshots::{Download, Snapshots};
@@ -159,8 +160,8 @@ pub(crate) struct Memory {
     can_fetch_snapshots: bool,
     /// The next snapshot that a follower offers is fetched.
     wants_snapshot: bool,
-    /// A snapshot has arrived, and is being checked.
-    is_checking_snapshot: bool,
+    /// The thread that checks a snapshot which has arrived.
+    snapshot_check: Option<Joined>,
     /// A leader whose latest greeting says that this one is not a member.
     removed_by: Option<ReplicaID>,
     /// What the nodes say about the results of the latest calls.
@@ -368,7 +369,7 @@ impl Server {
                 }
             }
             Input::Downloaded { announcement, result } => {
-                self.memory.is_checking_snapshot = false;
+                self.memory.snapshot_check = None;
                 match result {
                     Ok(()) => self.end_download(announcement),
                     Err(error) => self.memory.warnings.lost_snapshots.warn(&error.to_string()),

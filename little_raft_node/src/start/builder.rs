@@ -239,7 +239,7 @@ impl<S: Service> NodeBuilder<S> {
         let progress = Progress::default();
         let loading = Loading::new(&raft, progress.clone());
         let snapshots = folder.snapshots;
-        let applier = Applier::<S>::start(
+        let apply_thread = Applier::<S>::start(
             snapshots.clone(),
             settings.has_second_copy,
             metrics.clone(),
@@ -247,6 +247,7 @@ impl<S: Service> NodeBuilder<S> {
             progress,
             report,
         )?;
+        let applier = apply_thread.tasks.clone();
         let (sender, first_event) = unbounded();
         let ended = sender.clone();
         if let Some(snapshot) = raft.take_restore() {
@@ -297,6 +298,7 @@ impl<S: Service> NodeBuilder<S> {
             inputs,
             status,
             thread,
+            apply_thread: Some(apply_thread),
             applier,
             snapshots,
             service: PhantomData,

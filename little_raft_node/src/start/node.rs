@@ -3,6 +3,7 @@
 use crate::client::{Client, Connect};
 use crate::server::inputs::{Input, Inputs};
 use crate::server::settings::Settings;
+use crate::state::applier::ApplyThread;
 use crate::state::files::write_file;
 use crate::state::service::Service;
 use crate::state::snapshots::Snapshots;
@@ -27,6 +28,7 @@ pub struct Node<S> {
     pub(crate) inputs: Inputs,
     pub(crate) status: Arc<Mutex<NodeStatus>>,
     pub(crate) thread: Option<JoinHandle<io::Result<()>>>,
+    pub(crate) apply_thread: Option<ApplyThread>,
     pub(crate) applier: Sender<Task>,
     pub(crate) snapshots: Snapshots,
     pub(crate) service: PhantomData<fn() -> S>,
@@ -161,18 +163,29 @@ impl<S: Service> Node<S> {
 
     /// Stops the node. If it leads, it hands the leadership over first.
     ///
+    /// This waits for a method or a watcher that is running, and for a snapshot that is being
+    /// written, so do not call it in one of them. Afterwards no code of the state runs, and the
+    /// data directory may be opened again.
+    ///
     /// # Errors
     /// If the node had already stopped because of an error, such as a full disk.
     pub fn stop(self) -> io::Result<()> {
         self.end(Input::Stop)
     }
 
-    /// Stops the node at once, without handing anything over: like a crash, for tests.
+    /// Stops the node at once, without handing anything over: like a crash, for tests. It waits for
+    /// the same threads as [`stop`](Self::stop).
     ///
     /// # Errors
     /// If the node had already stopped because of an error.
     pub fn halt(self) -> io::Result<()> {
         self.end(Input::Halt)
+    }
+
+    /// Stops the node of a process that is about to exit, which a hanging method must not prevent.
+    pub(crate) fn stop_before_exit(mut self) -> io::Result<()> {
+        self.apply_thread = None;
+        self.stop()
     }
 
     fn end(mut self, how: Input) -> io::Result<()> {
@@ -181,7 +194,11 @@ impl<S: Service> Node<S> {
     }
 
     fn join(&mut self) -> io::Result<()> {
-        match self.thread.take().map(JoinHandle::join) {
+        let ended = self.thread.take().map(JoinHandle::join);
+        if let Some(apply_thread) = self.apply_thread.take() {
+            apply_thread.stop();
+        }
+        match ended {
             Some(Ok(result)) => result,
             Some(Err(_)) => Err(io::Error::other("the node panicked: please report this")),
             None => Ok(()),

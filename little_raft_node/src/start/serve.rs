@@ -229,7 +229,7 @@ fn run_node<S: Service>(
         }
     }
     let has_ended = has_ended();
-    node.stop().map_err(|error| error.to_string())?;
+    node.stop_before_exit().map_err(|error| error.to_string())?;
     match beside {
         Some(beside) if has_ended => {
             beside.join().unwrap_or_else(|_| Err("what runs beside the node has panicked".into()))

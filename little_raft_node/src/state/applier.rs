@@ -22,7 +22,9 @@ use std::any::Any;
 use std::io;
 use std::mem::{replace, take};
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 /// Replies are handed over when they are this long together, or when there is nothing else to do.
@@ -33,6 +35,24 @@ const LONGEST_ROUND: Duration = Duration::from_millis(10);
 const LONGEST_WAIT: Duration = Duration::from_secs(10);
 /// They may also wait for a time, so the state is asked again this often, even without a change.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
+
+/// The apply thread. If this is dropped, the thread ends when the channel of its tasks is closed.
+#[derive(Debug)]
+pub(crate) struct ApplyThread {
+    pub(crate) tasks: Sender<Task>,
+    is_stopping: Arc<AtomicBool>,
+    thread: JoinHandle<()>,
+}
+
+impl ApplyThread {
+    /// Waits for the present task, and for snapshots that are being written. Later tasks are
+    /// dropped: their entries are in the log.
+    pub(crate) fn stop(self) {
+        self.is_stopping.store(true, Ordering::Relaxed);
+        let _ = self.tasks.send(Task::Wake);
+        let _ = self.thread.join();
+    }
+}
 
 /// Everything that the thread holds.
 pub(crate) struct Applier<S> {
@@ -49,6 +69,7 @@ pub(crate) struct Applier<S> {
     metrics: Metrics,
     snapshots: Snapshots,
     tasks: Receiver<Task>,
+    is_stopping: Arc<AtomicBool>,
     report: Reporter,
     replies: Replies,
     saver: Saver,
@@ -59,12 +80,14 @@ pub(crate) struct Applier<S> {
 }
 
 impl<S: Service> Applier<S> {
-    /// Starts the thread. It ends when the channel of its tasks is closed.
+    /// Starts the thread.
     pub(crate) fn start(
         snapshots: Snapshots, has_second_copy: bool, metrics: Metrics, limits: Limits,
         progress: Progress, report: Reporter,
-    ) -> io::Result<Sender<Task>> {
+    ) -> io::Result<ApplyThread> {
         let (sender, tasks) = unbounded();
+        let stop = Arc::new(AtomicBool::new(false));
+        let is_stopping = stop.clone();
         let saver = Saver::new(snapshots.clone(), metrics.clone(), report.clone());
         let run = move || {
             let Ok(mut machine) = catch_unwind(Machine::<S>::new) else {
@@ -84,6 +107,7 @@ impl<S: Service> Applier<S> {
                 metrics,
                 snapshots,
                 tasks,
+                is_stopping,
                 replies: Replies::new(report.clone()),
                 report,
                 saver,
@@ -98,8 +122,8 @@ impl<S: Service> Applier<S> {
                 ));
             }
         };
-        spawn("state", run)?;
-        Ok(sender)
+        let thread = spawn("state", run)?;
+        Ok(ApplyThread { tasks: sender, is_stopping: stop, thread })
     }
 
     fn run(mut self) {
@@ -111,6 +135,9 @@ impl<S: Service> Applier<S> {
             };
             let began = Instant::now();
             while let Some(task) = next {
+                if self.is_stopping.load(Ordering::Relaxed) {
+                    return;
+                }
                 if let Err(problem) = self.perform(task) {
                     return (self.report)(Report::Failed(problem));
                 }
@@ -182,6 +209,7 @@ impl<S: Service> Applier<S> {
             Task::Confirm { term } => {
                 (self.report)(Report::Confirmed { term, time: self.machine.time() });
             }
+            Task::Wake => {}
             Task::CanFetchSnapshots(can_fetch) => self.saver.can_fetch = can_fetch,
             Task::FetchedSnapshot { size } => self.saver.count_from(size),
             Task::Backup { name, done } => {

@@ -72,6 +72,28 @@ pub(crate) fn spawn<R: Send + 'static>(
     thread::Builder::new().name(name.to_string()).stack_size(256 << 20).spawn(run)
 }
 
+/// A thread that is joined when this is dropped.
+#[derive(Debug)]
+pub(crate) struct Joined(Option<JoinHandle<()>>);
+
+impl Joined {
+    pub(crate) fn new(thread: JoinHandle<()>) -> Joined {
+        Joined(Some(thread))
+    }
+
+    pub(crate) fn is_finished(&self) -> bool {
+        self.0.as_ref().is_none_or(JoinHandle::is_finished)
+    }
+}
+
+impl Drop for Joined {
+    fn drop(&mut self) {
+        if let Some(thread) = self.0.take() {
+            let _ = thread.join();
+        }
+    }
+}
+
 /// Counts the bytes that are read or written through it, and computes their checksum.
 pub(crate) struct Summing<I> {
     pub(crate) inner: I,

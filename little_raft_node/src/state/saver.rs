@@ -1,6 +1,6 @@
 //! Writes snapshots and backups of the state, each in a thread of its own, and looks whether they can be loaded.
 
-use crate::state::files::spawn;
+use crate::state::files::{Joined, spawn};
 use crate::state::machine::Machine;
 use crate::state::metrics::Metrics;
 use crate::state::service::Service;
@@ -44,6 +44,8 @@ pub(crate) struct Saver {
     snapshots: Snapshots,
     metrics: Metrics,
     report: Reporter,
+    /// The threads that may still write. Dropping the saver waits for them.
+    threads: Vec<Joined>,
     /// Each thread tells when it ends.
     ended: Receiver<Ended>,
     ended_sender: Sender<Ended>,
@@ -74,6 +76,7 @@ impl Saver {
             snapshots,
             metrics,
             report,
+            threads: Vec::new(),
             ended,
             ended_sender,
             needs_text: false,
@@ -217,8 +220,12 @@ impl Saver {
         };
         // The thread gets the purpose when it runs. If it cannot be started, whoever waits must learn that.
         let (sender, receiver) = unbounded();
-        match (spawn("saver", move || receiver.recv().map(run)), purpose) {
-            (Ok(_), purpose) => _ = sender.send(purpose),
+        self.threads.retain(|thread| !thread.is_finished());
+        match (spawn("saver", move || _ = receiver.recv().map(run)), purpose) {
+            (Ok(thread), purpose) => {
+                let _ = sender.send(purpose);
+                self.threads.push(Joined::new(thread));
+            }
             (Err(error), Purpose::Backup { done, .. }) => done(Err(error)),
             (Err(error), Purpose::Snapshot { .. }) => {
                 let problem = format!("cannot start a thread: {error}");

@@ -56,6 +56,8 @@ pub(crate) enum Task {
     FetchedSnapshot { size: u64 },
     /// Write a backup into a file with this name.
     Backup { name: String, done: BackupDone },
+    /// Do nothing, but notice that the node stops.
+    Wake,
 }
 
 /// Looks at the user's state after each change, until it returns `Break`.
