@@ -1118,6 +1118,31 @@ fn a_reply_does_not_wait_until_the_state_has_nothing_to_do() {
     assert_eq!(await_call(&mut call), Ok(1));
 }
 
+#[test]
+fn entries_that_wait_for_the_apply_thread_do_not_count_as_applied() {
+    let cluster = Cluster::new(1, None);
+    let node = &cluster.nodes[&1];
+    let client = cluster.client();
+    client.draw("a").wait().unwrap();
+    let (tell_held, is_held) = mpsc::channel();
+    let (go_on, may_go_on) = mpsc::channel::<()>();
+    node.watch(move |_| {
+        tell_held.send(()).unwrap();
+        let _ = may_go_on.recv();
+        ControlFlow::Break(())
+    });
+    is_held.recv().unwrap();
+    let status = || client.client().status().wait().unwrap().nodes[&1].clone();
+    let before = status();
+    let call = client.draw("b");
+    let held =
+        wait_for("a commit", || Some(status()).filter(|now| now.committed > before.committed));
+    assert_eq!(status().applied, before.applied);
+    drop(go_on);
+    assert_eq!(call.wait(), Ok(2));
+    wait_for("it is applied", || (status().applied >= held.committed).then_some(()));
+}
+
 /// Code of the user that runs until the node has stopped listening, and a while longer.
 fn outlast_node(address: &str, has_ended: &AtomicBool) {
     wait_for("the node closes its port", || TcpStream::connect(address).err());

@@ -56,7 +56,7 @@ impl Server {
             leader: self.raft.leader,
             term: self.raft.term,
             committed: self.raft.commit,
-            applied: self.raft.applied,
+            applied: self.loading.loaded(),
             snapshot_problem: snapshot_problem.cloned(),
             old_programs: self.memory.old_programs.clone(),
             stopped: self.memory.known.iter().filter_map(stopped).collect(),

@@ -19,7 +19,7 @@ pub struct NodeStatus {
     pub members: BTreeMap<ReplicaID, Member>,
     /// The place in the log up to which everything is decided.
     pub committed: usize,
-    /// The place in the log up to which it was handed to the state of this node.
+    /// The log index up to which this node has applied all entries to its state.
     pub applied: usize,
     /// Why this node could write no snapshot that can be loaded again. Meanwhile its log grows.
     pub snapshot_problem: Option<String>,
