@@ -4,8 +4,7 @@ use crate::state::transition::SessionCall;
 use crate::wire::frames::{Ending, refused};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A session that has not been used for this long is forgotten, in microseconds.
 const LIFETIME: u64 = 24 * 3600 * 1_000_000;
@@ -20,10 +19,18 @@ const FORGOTTEN: Bytes = Bytes::from_static(&[Ending::Done as u8]);
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Sessions {
     sessions: BTreeMap<u64, Session>,
+    /// Each session once, the least recently used first.
+    by_use: BTreeSet<LastUse>,
     latest: u64,
     /// After so many more bytes of large results, old ones are forgotten.
     #[serde(skip)]
     room: usize,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+struct LastUse {
+    at: u64,
+    session: u64,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -38,17 +45,17 @@ struct Session {
 impl Sessions {
     /// Opens a session. Forgets old ones, the same on every node, because the time comes from the log.
     pub(crate) fn open(&mut self, now: u64) -> u64 {
-        self.sessions.retain(|_, session| session.used_at + LIFETIME > now);
-        if self.sessions.len() >= MAX_SESSIONS {
-            let oldest = self.sessions.iter().min_by_key(|(_, session)| session.used_at);
-            if let Some(oldest) = oldest.map(|(id, _)| *id) {
-                self.sessions.remove(&oldest);
-            }
+        while let Some(&oldest) = self.by_use.first()
+            && (oldest.at + LIFETIME <= now || self.sessions.len() >= MAX_SESSIONS)
+        {
+            self.by_use.remove(&oldest);
+            self.sessions.remove(&oldest.session);
         }
         // Numbers are not used again, not even by a cluster that begins anew or from a backup: a client
         // of the old cluster may still ask for its session.
         self.latest = now.max(self.latest + 1);
         self.sessions.insert(self.latest, Session { used_at: now, ..Session::default() });
+        self.by_use.insert(LastUse { at: now, session: self.latest });
         self.latest
     }
 
@@ -57,7 +64,12 @@ impl Sessions {
         let Some(session) = self.sessions.get_mut(&call.session) else {
             return Some(Bytes::from_static(&[Ending::Expired as u8]));
         };
-        session.used_at = now;
+        // The calls of one entry have the same time, so this is rare under load.
+        if session.used_at != now {
+            self.by_use.remove(&LastUse { at: session.used_at, session: call.session });
+            self.by_use.insert(LastUse { at: now, session: call.session });
+            session.used_at = now;
+        }
         if call.answered > session.answered {
             session.answered = call.answered;
             while let Some(oldest) = session.results.first_entry()
@@ -98,10 +110,9 @@ impl Sessions {
             return;
         }
         self.room = limit;
-        let mut sessions: Vec<&mut Session> = self.sessions.values_mut().collect();
-        sessions.sort_by_key(|session| Reverse(session.used_at));
         let mut left_for_all = limit.saturating_mul(2);
-        for session in sessions {
+        for last_use in self.by_use.iter().rev() {
+            let Some(session) = self.sessions.get_mut(&last_use.session) else { continue };
             let kept = session.keep_results(limit.min(left_for_all));
             left_for_all = left_for_all.saturating_sub(kept.min(limit));
         }
@@ -132,6 +143,7 @@ fn is_large(reply: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::time::{Duration, Instant};
 
     const RESULT: Bytes = Bytes::from_static(&[Ending::Done as u8; 1000]);
     const LIMIT: usize = 2000;
@@ -148,6 +160,41 @@ mod tests {
 
     fn sizes(sessions: &Sessions, id: u64) -> Vec<usize> {
         sessions.sessions[&id].results.values().map(Bytes::len).collect()
+    }
+
+    /// Uses a session at this time. Returns whether the cluster still knows it.
+    fn touch(sessions: &mut Sessions, session: u64, now: u64) -> bool {
+        let call = SessionCall { session, number: 1, answered: 1, method: "", arguments: &[] };
+        sessions.reply(&call, now).is_none()
+    }
+
+    #[test]
+    fn a_session_expires_a_day_after_its_last_use() {
+        let mut sessions = Sessions::default();
+        let used = sessions.open(1);
+        let unused = sessions.open(2);
+        assert!(touch(&mut sessions, used, 3));
+        sessions.open(LIFETIME + 2);
+        assert!(touch(&mut sessions, used, LIFETIME + 2));
+        assert!(!touch(&mut sessions, unused, LIFETIME + 2));
+    }
+
+    #[test]
+    fn opening_a_session_evicts_the_least_recently_used_without_a_scan() {
+        // This takes a second or two. With a scan for each new session, it takes many minutes.
+        let deadline = Instant::now() + Duration::from_secs(60);
+        let mut sessions = Sessions::default();
+        let used = sessions.open(1);
+        let unused = sessions.open(2);
+        let end = 2 * MAX_SESSIONS as u64;
+        for now in 3..end {
+            assert!(touch(&mut sessions, used, now));
+            sessions.open(now);
+            assert!(Instant::now() < deadline, "only {now} sessions were opened");
+        }
+        assert_eq!(sessions.sessions.len(), MAX_SESSIONS);
+        assert_eq!(sessions.by_use.len(), MAX_SESSIONS);
+        assert!(!touch(&mut sessions, unused, end));
     }
 
     #[test]
