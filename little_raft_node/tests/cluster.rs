@@ -480,6 +480,41 @@ fn a_newer_request_for_a_node_replaces_the_older_one() {
     assert!(!members.contains_key(&4), "{members:?}");
 }
 
+static DISKS_HANG: AtomicBool = AtomicBool::new(false);
+
+fn hang_if_told() {
+    wait_for("the disks work again", || (!DISKS_HANG.load(Ordering::SeqCst)).then_some(()));
+}
+
+#[test]
+fn a_removal_that_is_given_up_before_it_commits_is_unknown_and_then_happens() {
+    let mut cluster = Cluster::prepare(4, None);
+    for id in 1..=4 {
+        let node = cluster.builder(id).before_save(hang_if_told).start().unwrap();
+        cluster.nodes.insert(id, node);
+    }
+    let tickets = cluster.client();
+    tickets.draw("a").wait().unwrap();
+    let leader = cluster.leader();
+    let removed = leader % 4 + 1;
+    let voters = || cluster.nodes[&leader].status().voters();
+
+    DISKS_HANG.store(true, Ordering::SeqCst);
+    let replaced = tickets.client().with_timeout(Duration::from_secs(60)).remove_node(removed);
+    wait_for("the change is appended", || (!voters().contains(&removed)).then_some(()));
+    let hasty = tickets.client().with_timeout(Duration::from_secs(1));
+    let timed_out = hasty.remove_node(removed);
+    assert_eq!(timed_out.wait(), Err(CallError::Unknown));
+    let newer = hasty.add_learner(removed, &cluster.addresses[&removed]);
+    assert_eq!(replaced.wait(), Err(CallError::Unknown));
+    assert_eq!(newer.wait(), Err(CallError::Unknown));
+
+    DISKS_HANG.store(false, Ordering::SeqCst);
+    let has_left = || !cluster.nodes[&leader].status().members.contains_key(&removed);
+    wait_for("the removal completes", || has_left().then_some(()));
+    assert_eq!(replaced.wait(), Ok(()), "the caller may ask again");
+}
+
 #[test]
 fn clients_forget_the_addresses_of_nodes_that_were_removed() {
     let mut cluster = Cluster::new(3, None);

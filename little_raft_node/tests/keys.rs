@@ -109,7 +109,7 @@ fn a_key_with_other_arguments_is_refused() {
     let mut node = new_node();
     assert_eq!(call(&mut node, 1, "hold", "order 7", 5), done(1));
     let (ending, reason) = call(&mut node, 1, "hold", "order 7", 6);
-    assert_eq!(ending, Ending::Refused);
+    assert_eq!(ending, Ending::Invalid);
     assert!(reason.contains("with the key \"order 7\" before, and with other arguments"));
     assert_eq!(call(&mut node, 1, "hold", "order 8", 6), done(2));
 }

@@ -12,7 +12,7 @@ use std::fmt::Debug;
 use std::net::IpAddr;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
-use support::wait_for;
+use support::{keep_warnings, wait_for, warning_with};
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(tag = "kind")]
@@ -278,8 +278,10 @@ fn a_node_that_cannot_load_the_state_gets_no_vote() {
     let new = Node::<changed::Shelf>::open(folder.path().join("2"));
     let new = new.member(2, [(2, new_address.clone())]).join().start().unwrap();
     let client = shelf.0.with_timeout(Duration::from_secs(3));
-    let refused = client.add_node(2, new_address).wait().unwrap_err().to_string();
-    assert!(refused.contains("node 2 is getting the data"), "{refused}");
+    keep_warnings();
+    // The node is a learner by then, so the change has begun.
+    assert_eq!(client.add_node(2, new_address).wait(), Err(CallError::Unknown));
+    assert!(warning_with("node 2 is getting the data").is_some());
     assert_eq!(node.status().voters(), [1]);
     drop(new);
 }

@@ -1,7 +1,6 @@
 //! A call that is underway: to be waited for, or awaited in any async runtime.
 
 use super::Handle;
-use crate::state::keys::OTHER_ARGUMENTS;
 use crate::wire::values::unpack;
 use serde::de::DeserializeOwned;
 use std::fmt;
@@ -42,6 +41,9 @@ pub enum CallError {
     Panicked,
     /// No answer came in time: the method may have been called, or not. Wait for the same [`Call`] again
     /// to find out: that asks again, and the method is still called only once.
+    ///
+    /// A change of the cluster also ends so if the leader gives it up after a step of it has been
+    /// taken. The client logs why, and the status shows how far it has come.
     Unknown,
     /// The call had to be sent again, but the cluster has forgotten this client meanwhile: after a day, or after 100,000
     /// newer clients. Or the time of the call had run out, and the client has made 10,000 others since. The method may
@@ -92,16 +94,6 @@ impl fmt::Debug for CallError {
 }
 
 impl std::error::Error for CallError {}
-
-impl CallError {
-    /// What a node says about a call that it has not done.
-    pub(super) fn refused(reason: String) -> CallError {
-        if reason.contains(OTHER_ARGUMENTS) {
-            return CallError::Invalid(reason);
-        }
-        CallError::NotDone(reason)
-    }
-}
 
 /// Where the result of a call arrives.
 #[derive(Debug, Default)]

@@ -446,9 +446,19 @@ impl State {
             return self.take_session(ending, text);
         }
         let Some(call) = self.calls.get_mut(&frame.tag) else { return ending != Ending::Retry };
+        let reason = || String::from_utf8_lossy(text).into_owned();
         let result = match ending {
             Ending::Done => Ok(text.to_vec()),
-            Ending::Refused => Err(CallError::refused(String::from_utf8_lossy(text).into_owned())),
+            Ending::Refused => Err(CallError::NotDone(reason())),
+            Ending::Invalid => Err(CallError::Invalid(reason())),
+            Ending::Unknown => {
+                log::warn!("the change may still complete, so look at the status: {}", reason());
+                // The call stays, because the caller may ask again.
+                if call.deadline.is_some() {
+                    self.expire(frame.tag, results);
+                }
+                return true;
+            }
             Ending::Panicked => Err(CallError::Panicked),
             Ending::Expired => {
                 self.expire_session(frame.tag, results);
@@ -468,7 +478,7 @@ impl State {
                 return true;
             }
             Ending::Underway => {
-                log::info!("still waiting: {}", String::from_utf8_lossy(text));
+                log::info!("still waiting: {}", reason());
                 return true;
             }
         };

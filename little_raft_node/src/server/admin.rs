@@ -2,7 +2,7 @@
 
 use super::upkeep::describe_lack;
 use super::{Memory, Server};
-use crate::server::members::Step;
+use crate::server::members::{Step, is_changing_members, is_handing_over};
 use crate::state::tasks::Origin;
 use crate::state::transition::Item;
 use crate::wire::frames::{AdminCommand, AdminRequest, Ending};
@@ -32,6 +32,8 @@ pub(super) struct PendingCommand {
     deadline: Instant,
     /// When the client was last told what the change waits for.
     told_at: Instant,
+    /// This leader has taken a step of it. Steps are never taken back.
+    has_begun: bool,
 }
 
 impl Server {
@@ -43,7 +45,7 @@ impl Server {
         };
         for old in self.memory.admin_commands.extract_if(.., is_replaced).collect::<Vec<_>>() {
             if old.origin != origin {
-                self.reply(old.origin, Ending::Refused, b"a newer request has replaced this one");
+                self.give_up(&old, "a newer request has replaced this one");
             }
         }
         if let AdminCommand::Add { id, .. } = &command {
@@ -59,6 +61,7 @@ impl Server {
             unobstructed_at: now,
             deadline,
             told_at: now,
+            has_begun: false,
         });
     }
 
@@ -104,26 +107,53 @@ impl Server {
                     continue;
                 }
                 Step::Refuse(reason) => {
-                    self.reply(origin, Ending::Refused, reason.as_bytes());
+                    self.give_up(&pending, reason);
                     continue;
                 }
                 Step::Wait(reason) => reason,
                 _ => "the change is not complete",
             };
             if Instant::now() >= pending.deadline {
-                let reason = format!(
-                    "it took too long: {reason}. A step that has begun is not taken back, so look at the status"
-                );
-                self.reply(origin, Ending::Refused, reason.as_bytes());
+                self.give_up(&pending, &format!("it took too long: {reason}"));
                 continue;
             }
             if pending.told_at.elapsed() > TELL_AFTER {
                 self.reply(origin, Ending::Underway, reason.as_bytes());
                 pending.told_at = Instant::now();
             }
+            pending.has_begun |= self.changes_cluster(&pending.command, &step);
             self.take_step(&pending.command, step);
             self.memory.admin_commands.push(pending);
         }
+    }
+
+    fn changes_cluster(&self, command: &AdminCommand, step: &Step) -> bool {
+        match (step, command) {
+            (Step::Wait(_), _) => false,
+            // The log lacks the addresses of the first members. To record one changes nothing.
+            (Step::SetAddress, AdminCommand::Add { id, address, .. }) => {
+                self.addresses().get(id) != Some(address)
+            }
+            _ => true,
+        }
+    }
+
+    /// Tells a client that this node takes no further step of its change. That is a refusal only if
+    /// the change can no longer happen.
+    fn give_up(&mut self, pending: &PendingCommand, reason: &str) {
+        // The client may have sent the same request to an earlier leader, whose steps show only in
+        // the log.
+        let is_in_flight = match &pending.command {
+            AdminCommand::Add { id, .. } => {
+                let is_learner = self.raft.log.membership().learners.contains(id);
+                is_learner || is_changing_members(&self.raft)
+            }
+            AdminCommand::Remove { .. } => is_changing_members(&self.raft),
+            AdminCommand::Transfer { .. } => is_handing_over(&self.raft),
+        };
+        let may_happen = pending.has_begun || is_in_flight;
+        let ending = if may_happen { Ending::Unknown } else { Ending::Refused };
+        self.reply(pending.origin, ending, reason.as_bytes());
     }
 
     /// Why a change must wait, if there is a reason. A node that is added must have answered, because otherwise the

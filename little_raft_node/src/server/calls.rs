@@ -129,7 +129,7 @@ impl Server {
         if let Item::KeyedCall { key, .. } = &item
             && let Err(problem) = check_key(key.text, Duration::from_micros(key.keep))
         {
-            return self.reply(origin, Ending::Refused, problem.as_bytes());
+            return self.reply(origin, Ending::Invalid, problem.as_bytes());
         }
         if let Some(reason) = self.why_unreadable(&item) {
             // This may be a retry of a call that an earlier leader, with another program, has

@@ -79,7 +79,7 @@ impl Server {
             && !self.memory.node_of.contains_key(&connection)
         {
             used += HEADER + length;
-            self.reply(Origin { connection, tag }, Ending::Refused, problem.as_bytes());
+            self.reply(Origin { connection, tag }, Ending::Invalid, problem.as_bytes());
         }
         self.network.put_back(connection, input, used);
         Ok(())
@@ -161,7 +161,7 @@ impl Server {
             return Err(FrameError::NoRoom);
         }
         if let Err(problem) = check_length(frame.body.len().saturating_sub(MAX_METHOD)) {
-            self.reply(origin, Ending::Refused, problem.as_bytes());
+            self.reply(origin, Ending::Invalid, problem.as_bytes());
         } else if !self.leads() {
             self.relay(origin, frame, result_bytes);
         } else if let Some((item, previous)) = command {

@@ -50,10 +50,7 @@ impl AdminCommand {
         let members = raft.log.membership();
         let mut voters = members.voters.clone();
         let mut learners = members.learners.clone();
-        // The members may change again when the latest change is committed.
-        let is_committed = raft.log.membership_at(raft.commit) == members;
-        let is_changing =
-            !is_committed || raft.commit < raft.term_start || !members.outgoing.is_empty();
+        let is_changing = is_changing_members(raft);
         let wait_for_change = || Step::Wait("another change of the members is not complete".into());
         let leads_and_leaves = match self {
             AdminCommand::Add { id, votes, .. } => !votes && *id == raft.id,
@@ -131,6 +128,14 @@ fn transfer(raft: &NodeRaft, to: ReplicaID) -> Step {
         return Step::Wait("the leadership is being handed over".into());
     }
     Step::Request(Request::TransferLeadership(to))
+}
+
+/// Whether a change of the members may be in flight. A new leader knows that none is only when an
+/// entry of its own term is committed.
+pub(super) fn is_changing_members(raft: &NodeRaft) -> bool {
+    let members = raft.log.membership();
+    let is_committed = raft.log.membership_at(raft.commit) == members;
+    !is_committed || raft.commit < raft.term_start || !members.outgoing.is_empty()
 }
 
 /// Whether this node leads, and is handing the leadership over.

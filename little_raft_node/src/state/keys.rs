@@ -2,7 +2,7 @@
 
 use crate::state::transition::CallKey;
 use crate::wire::encoding::encoded;
-use crate::wire::frames::{Ending, refused};
+use crate::wire::frames::{Ending, invalid_request, refused};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,8 +14,6 @@ const LONGEST_KEY: usize = 256;
 const LONGEST_KEEP: Duration = Duration::from_secs(30 * 24 * 3600);
 /// What a key takes beside its text and its result, roughly, in bytes.
 const OVERHEAD: usize = 300;
-/// Clients know by these words why a call was refused.
-pub(crate) const OTHER_ARGUMENTS: &str = "before, and with other arguments";
 
 /// The keys that are not over yet. Most of it is shared with its clones, so a snapshot costs little.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -68,9 +66,10 @@ impl Keys {
         if first.arguments == key.arguments {
             return Some(first.reply.clone());
         }
-        Some(refused(&format!(
-            "`{method}` was done with the key {:?} {OTHER_ARGUMENTS}: give each call that is to be done a key of its \
-             own, and send the same arguments again with the same key",
+        Some(invalid_request(&format!(
+            "`{method}` was done with the key {:?} before, and with other arguments: give each \
+             call that is to be done a key of its own, and send the same arguments again with the \
+             same key",
             key.text
         )))
     }

@@ -7,9 +7,9 @@ use crate::state::service::Service;
 use crate::state::snapshots::Snapshots;
 use crate::state::tasks::{BackupDone, Report, Reporter};
 use crate::state::transition::SnapshotFile;
-use crate::wire::survey::TOO_DEEP;
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use little_raft::{LogId, Snapshot};
+use std::io::{self, ErrorKind};
 use std::time::{Duration, Instant};
 
 /// The log may grow by this many bytes, or by the size of the latest snapshot if that is more, before
@@ -34,7 +34,7 @@ enum Ended {
     /// A snapshot was written.
     Snapshot(Snapshot<SnapshotFile>),
     /// None could be written, for this reason.
-    NoSnapshot(String),
+    NoSnapshot(io::Error),
     /// What was written cannot be loaded. It must be written again, as text.
     NeedsText(Purpose),
 }
@@ -165,12 +165,12 @@ impl Saver {
                     self.latest_size = snapshot.data.size;
                     self.written = Some(snapshot);
                 }
-                Ended::NoSnapshot(problem) => {
+                Ended::NoSnapshot(error) => {
                     self.is_writing = false;
                     // If text does not help either, perhaps the disk was full. But a state that is too deep must not be
                     // cloned any more, and only `capture_as_text` looks at that first.
-                    self.needs_text = problem.contains(TOO_DEEP);
-                    (self.report)(Report::NoSnapshot(problem));
+                    self.needs_text = error.kind() == ErrorKind::InvalidInput;
+                    (self.report)(Report::NoSnapshot(error.to_string()));
                 }
                 Ended::NeedsText(Purpose::Snapshot { .. }) => {
                     self.needs_text = true;
@@ -204,8 +204,8 @@ impl Saver {
                     Err(_) if !as_text => {
                         let _ = ended.send(Ended::NeedsText(purpose));
                     }
-                    Err(problem) => {
-                        let _ = ended.send(Ended::NoSnapshot(problem.to_string()));
+                    Err(error) => {
+                        let _ = ended.send(Ended::NoSnapshot(error));
                     }
                 }
             }
@@ -228,8 +228,8 @@ impl Saver {
             }
             (Err(error), Purpose::Backup { done, .. }) => done(Err(error)),
             (Err(error), Purpose::Snapshot { .. }) => {
-                let problem = format!("cannot start a thread: {error}");
-                let _ = self.ended_sender.send(Ended::NoSnapshot(problem));
+                let error = io::Error::other(format!("cannot start a thread: {error}"));
+                let _ = self.ended_sender.send(Ended::NoSnapshot(error));
             }
         }
     }

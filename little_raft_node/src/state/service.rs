@@ -4,8 +4,8 @@ use crate::client::Connect;
 use crate::state::context::tell_digest;
 use crate::wire::survey::Between;
 use crate::wire::values::{
-    as_bytes, or_failed, pack, read_back, read_state, state_digest, unpack, value_digest,
-    write_state,
+    as_bytes, or_failed, pack, read_back, read_state, state_digest, unpack, unserializable,
+    value_digest, write_state,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -174,7 +174,7 @@ impl<S: Clone + Default + Serialize + DeserializeOwned + Send + 'static> State f
         if let Ok(Err(problem)) =
             catch_unwind(AssertUnwindSafe(|| state_digest(self, Between::SameProgram)))
         {
-            return Box::new(|_| Err(io::Error::other(problem)));
+            return Box::new(|_| Err(unserializable(problem)));
         }
         let state = self.clone();
         Box::new(move |to| write_state(&state, true, to))

@@ -81,6 +81,11 @@ pub enum Ending {
     MethodWaits = 6,
     /// The method has panicked. It may have changed something before.
     Panicked = 7,
+    /// It was not done, and the same request can never succeed. The reason follows, as text.
+    Invalid = 8,
+    /// The node has given up a change of the cluster that may still complete. The reason follows,
+    /// as text.
+    Unknown = 9,
 }
 
 /// A greeting: the first frame in each direction.
@@ -234,7 +239,8 @@ impl Ending {
     pub fn read(body: &[u8]) -> Option<(Ending, &[u8])> {
         use Ending::*;
         let (byte, rest) = body.split_first()?;
-        let endings = [Done, Retry, Refused, Panicked, Expired, Underway, MethodWaits];
+        let endings =
+            [Done, Retry, Refused, Panicked, Expired, Underway, MethodWaits, Invalid, Unknown];
         let ending = endings.into_iter().find(|ending| *ending as u8 == *byte)?;
         Some((ending, rest))
     }
@@ -331,4 +337,9 @@ pub(crate) fn write_reply(to: &mut Vec<u8>, tag: u64, ending: Ending, text: &[u8
 /// The reply, without its tag, to something that was not done.
 pub(crate) fn refused(reason: &str) -> Bytes {
     [&[Ending::Refused as u8], reason.as_bytes()].concat().into()
+}
+
+/// The same for a request that can never succeed.
+pub(crate) fn invalid_request(reason: &str) -> Bytes {
+    [&[Ending::Invalid as u8], reason.as_bytes()].concat().into()
 }

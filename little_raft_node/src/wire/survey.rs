@@ -13,9 +13,6 @@ use std::cell::RefCell;
 /// A struct or a variant, and one of its fields.
 pub(crate) type Field = (&'static str, &'static str);
 
-/// Why a value with too many levels cannot be written.
-pub(crate) const TOO_DEEP: &str = "it is nested too deeply";
-
 /// The digest of each kind of value begins with a number of its own. This is that of maps.
 const MAP: u64 = 12;
 
@@ -116,7 +113,7 @@ impl Survey {
 impl<'a> Look<'a> {
     fn inside(self) -> Result<Look<'a>, Error> {
         let depth = self.depth.checked_sub(1);
-        let depth = depth.ok_or_else(|| ser::Error::custom(TOO_DEEP))?;
+        let depth = depth.ok_or_else(|| ser::Error::custom("it is nested too deeply"))?;
         Ok(Look { depth, ..self })
     }
 

@@ -214,7 +214,7 @@ pub(crate) fn write_state<S: Serialize + DeserializeOwned>(
     state: &S, as_text: bool, to: &mut dyn Write,
 ) -> io::Result<()> {
     let (survey, fields) =
-        survey_fields(state, MAX_STATE_DEPTH, usize::MAX).map_err(io::Error::other)?;
+        survey_fields(state, MAX_STATE_DEPTH, usize::MAX).map_err(unserializable)?;
     let seal = Seal::new(survey, fields);
     // Most writes and reads are small.
     let mut to = BufWriter::with_capacity(1 << 16, to);
@@ -227,6 +227,11 @@ pub(crate) fn write_state<S: Serialize + DeserializeOwned>(
     }
     write_named_state(state, &seal, &mut to)?;
     to.flush()
+}
+
+/// The error of a state that no format can hold, for example because it is nested too deeply.
+pub(crate) fn unserializable(reason: String) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidInput, reason)
 }
 
 fn write_named_state<S: Serialize>(state: &S, seal: &Seal, to: &mut impl Write) -> io::Result<()> {
