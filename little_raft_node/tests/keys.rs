@@ -39,6 +39,11 @@ impl Bookings {
         panic!("on purpose");
     }
 
+    pub fn route(&mut self, _stops: Vec<char>) -> u32 {
+        self.count += 1;
+        self.count
+    }
+
     pub fn hold_all(&mut self, _seats: HashMap<u32, String>) -> u32 {
         self.count += 1;
         self.count
@@ -104,7 +109,7 @@ fn a_key_with_other_arguments_is_refused() {
     let mut node = new_node();
     assert_eq!(call(&mut node, 1, "hold", "order 7", 5), done(1));
     let (ending, reason) = call(&mut node, 1, "hold", "order 7", 6);
-    assert_eq!(ending, Ending::Refused);
+    assert_eq!(ending, Ending::Invalid);
     assert!(reason.contains("with the key \"order 7\" before, and with other arguments"));
     assert_eq!(call(&mut node, 1, "hold", "order 8", 6), done(2));
 }
@@ -148,20 +153,6 @@ fn keys_are_in_snapshots() {
     assert_eq!(call(&mut loaded, KEEP, "hold", "order 7", 5), done(1));
     assert_eq!(call_with_limit(&mut loaded, KEEP, "hold", "order 8", 5, 1).0, Ending::Refused);
     assert_eq!(call_with_limit(&mut loaded, 1 + KEEP, "hold", "order 8", 5, 1), done(2));
-}
-
-#[test]
-fn snapshots_of_an_older_version_have_no_keys() {
-    let saved = save(&new_node());
-    // First comes the length of what is not the state of the user. It ends with three empty fields for the keys.
-    let (length, rest) = saved.split_first_chunk::<8>().unwrap();
-    let length = u64::from_le_bytes(*length) as usize;
-    assert_eq!(rest[length - 3..length], [0; 3]);
-    let older_length = (length as u64 - 3).to_le_bytes();
-    let older = [&older_length, &rest[..length - 3], &rest[length..]].concat();
-    let mut loaded = NodeState::load(&mut older.as_slice()).unwrap();
-    assert_eq!(call(&mut loaded, 1, "hold", "order 7", 5), done(1));
-    assert_eq!(call(&mut loaded, 1, "hold", "order 7", 5), done(1));
 }
 
 #[test]
@@ -265,6 +256,17 @@ fn the_order_in_a_hash_map_does_not_matter() {
 }
 
 #[test]
+fn the_order_in_a_list_matters() {
+    let folder = tempfile::tempdir().unwrap();
+    let node = Node::<Bookings>::open(folder.path()).member(1, [(1, free_address())]);
+    let node = node.start().unwrap();
+    let bookings = node.client().with_key("order 7", DAY);
+    assert_eq!(bookings.route(vec!['a', 'b']).wait(), Ok(1));
+    assert!(matches!(bookings.route(vec!['b', 'a']).wait(), Err(CallError::Invalid(_))));
+    assert_eq!(bookings.route(vec!['a', 'b']).wait(), Ok(1));
+}
+
+#[test]
 fn keys_that_cannot_be_used_are_not_sent() {
     // There is no such node.
     let bookings = BookingsClient::connect(["127.0.0.1:1"]);
@@ -291,7 +293,7 @@ fn without_a_leader_a_call_with_a_key_says_so() {
 }
 
 #[test]
-fn a_call_waits_for_a_node_that_has_just_started_and_does_not_know_yet_who_knows_keys() {
+fn a_call_with_a_key_waits_until_there_is_a_leader_again() {
     let mut cluster = Cluster::new(3, None);
     let client = cluster.client();
     client.draw("Ann").wait().unwrap();

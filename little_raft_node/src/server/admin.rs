@@ -2,11 +2,12 @@
 
 use super::upkeep::describe_lack;
 use super::{Memory, Server};
-use crate::server::members::{Step, request};
+use crate::server::members::{Step, rejected};
 use crate::state::tasks::Origin;
 use crate::state::transition::Item;
 use crate::wire::frames::{AdminCommand, AdminRequest, Ending};
-use little_raft::{Index, ReplicaID};
+use crate::wire::values::packed_unit;
+use little_raft::{Index, ReplicaID, Role};
 use std::collections::BTreeMap;
 use std::mem::take;
 use std::time::{Duration, Instant};
@@ -31,6 +32,8 @@ pub(super) struct PendingCommand {
     deadline: Instant,
     /// When the client was last told what the change waits for.
     told_at: Instant,
+    /// This leader has taken a step of it. Steps are never taken back.
+    has_begun: bool,
 }
 
 impl Server {
@@ -42,7 +45,7 @@ impl Server {
         };
         for old in self.memory.admin_commands.extract_if(.., is_replaced).collect::<Vec<_>>() {
             if old.origin != origin {
-                self.reply(old.origin, Ending::Refused, b"a newer request has replaced this one");
+                self.give_up(&old, "a newer request has replaced this one");
             }
         }
         if let AdminCommand::Add { id, .. } = &command {
@@ -58,6 +61,7 @@ impl Server {
             unobstructed_at: now,
             deadline,
             told_at: now,
+            has_begun: false,
         });
     }
 
@@ -99,36 +103,68 @@ impl Server {
             };
             let step = match step {
                 Step::Request(next) if Instant::now() < pending.deadline => {
-                    request(&mut self.raft, next)
+                    match self.raft.request(next.clone()) {
+                        Ok(()) => Step::Request(next),
+                        Err(reason) => rejected(&self.raft, next, reason),
+                    }
                 }
                 step => step,
             };
             let reason = match &step {
                 Step::Done => {
-                    self.reply(origin, Ending::Done, b"");
+                    self.reply(origin, Ending::Done, &packed_unit());
                     continue;
                 }
                 Step::Refuse(reason) => {
-                    self.reply(origin, Ending::Refused, reason.as_bytes());
+                    self.give_up(&pending, reason);
                     continue;
                 }
                 Step::Wait(reason) => reason,
                 _ => "the change is not complete",
             };
             if Instant::now() >= pending.deadline {
-                let reason = format!(
-                    "it took too long: {reason}. A step that has begun is not taken back, so look at the status"
-                );
-                self.reply(origin, Ending::Refused, reason.as_bytes());
+                self.give_up(&pending, &format!("it took too long: {reason}"));
                 continue;
             }
             if pending.told_at.elapsed() > TELL_AFTER {
                 self.reply(origin, Ending::Underway, reason.as_bytes());
                 pending.told_at = Instant::now();
             }
+            pending.has_begun |= self.changes_cluster(&pending.command, &step);
             self.take_step(&pending.command, step);
             self.memory.admin_commands.push(pending);
         }
+    }
+
+    fn changes_cluster(&self, command: &AdminCommand, step: &Step) -> bool {
+        match (step, command) {
+            (Step::Wait(_), _) => false,
+            // The log lacks the addresses of the first members. To record one changes nothing.
+            (Step::SetAddress, AdminCommand::Add { id, address, .. }) => {
+                self.addresses().get(id) != Some(address)
+            }
+            _ => true,
+        }
+    }
+
+    /// Tells a client that this node takes no further step of its change. That is a refusal only if
+    /// the change can no longer happen.
+    fn give_up(&mut self, pending: &PendingCommand, reason: &str) {
+        // The client may have sent the same request to an earlier leader, whose steps show only in
+        // the log.
+        let is_in_flight = match &pending.command {
+            AdminCommand::Add { id, .. } => {
+                let is_learner = self.raft.log.membership().learners.contains(id);
+                is_learner || self.raft.status().is_changing
+            }
+            AdminCommand::Remove { .. } => self.raft.status().is_changing,
+            AdminCommand::Transfer { .. } => {
+                matches!(self.raft.role, Role::Leader { transferee: Some(_), .. })
+            }
+        };
+        let may_happen = pending.has_begun || is_in_flight;
+        let ending = if may_happen { Ending::Unknown } else { Ending::Refused };
+        self.reply(pending.origin, ending, reason.as_bytes());
     }
 
     /// Why a change must wait, if there is a reason. A node that is added must have answered, because otherwise the

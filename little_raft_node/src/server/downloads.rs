@@ -6,7 +6,7 @@
 use super::incoming::{FrameError, malformed};
 use super::{DOWNLOAD, RaftMessage, Server};
 use crate::server::inputs::{Announcement, Input};
-use crate::state::files::spawn;
+use crate::state::files::{Joined, spawn};
 use crate::state::snapshots::{Download, Fetch, index_in_name};
 use crate::state::tasks::Task;
 use crate::state::transition::SnapshotFile;
@@ -94,7 +94,7 @@ impl Server {
     /// Whether this node leads, and can use the snapshots of another one. Another program might leave fields out.
     fn can_fetch_from(&self, id: ReplicaID) -> bool {
         self.leads()
-            && self.memory.known.get(id).runs(self.settings.program)
+            && self.memory.known.get(id).has_abilities(&self.settings.abilities)
             && self.is_reachable(id)
     }
 
@@ -110,7 +110,7 @@ impl Server {
     /// Tells the leader of a snapshot that this node has written.
     pub(super) fn offer_snapshot(&mut self, snapshot: &Snapshot<SnapshotFile>) {
         if let Some(leader) = self.raft.leader
-            && self.memory.known.get(leader).runs(self.settings.program)
+            && self.memory.known.get(leader).has_abilities(&self.settings.abilities)
             && let Some(output) = self.output_to(leader)
         {
             write_value(output, Kind::Offer, 0, snapshot);
@@ -135,7 +135,7 @@ impl Server {
     }
 
     fn fetch(&mut self, file: SnapshotFile, announcement: Announcement) -> io::Result<()> {
-        if !self.memory.is_checking_snapshot {
+        if self.memory.snapshot_check.is_none() {
             let download = Download::open(&self.snapshots, file)?;
             self.memory.download = Some((download, announcement));
             self.fetch_part();
@@ -188,12 +188,13 @@ impl Server {
         let snapshots = self.snapshots.clone();
         let inputs = self.input_sender.clone();
         let try_load = self.settings.try_load;
-        let sender_is_same = self.memory.known.get(from).runs(self.settings.program);
-        spawn("snapshot", move || {
-            let result = download.finish(&snapshots, try_load, sender_is_same);
+        // A leader can write its own snapshot, so it need not trust one of another program.
+        let must_be_same = matches!(announcement, Announcement::OfFollower { .. });
+        let thread = spawn("snapshot", move || {
+            let result = download.finish(&snapshots, try_load, must_be_same);
             inputs.send(Input::Downloaded { announcement, result });
         })?;
-        self.memory.is_checking_snapshot = true;
+        self.memory.snapshot_check = Some(Joined::new(thread));
         Ok(())
     }
 

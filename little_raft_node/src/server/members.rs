@@ -117,11 +117,8 @@ impl AdminCommand {
     }
 }
 
-/// Makes a request. Returns what the command waits for now, or why it is refused.
-pub(super) fn request(raft: &mut NodeRaft, request: Request) -> Step {
-    let Err(reason) = raft.request(request.clone()) else {
-        return Step::Wait("the change is not complete".into());
-    };
+/// What a command waits for, or why it is refused, if the protocol has rejected its request.
+pub(super) fn rejected(raft: &NodeRaft, request: Request, reason: RejectionReason) -> Step {
     match (reason, request) {
         (RejectionReason::InvalidTransferee, Request::TransferLeadership(to)) => {
             Step::Refuse(format!("node {to} does not vote, so it cannot lead"))

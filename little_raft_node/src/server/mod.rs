@@ -7,7 +7,6 @@
 mod admin;
 mod backups;
 mod calls;
-mod checks;
 mod comparison;
 mod downloads;
 mod greetings;
@@ -32,11 +31,12 @@ use crate::server::loading::Loading;
 use crate::server::log_writer::LogWriter;
 use crate::server::settings::Settings;
 use crate::server::starts::Starts;
+use crate::state::files::Joined;
 use crate::state::limits::{Backlog, Limits};
 use crate::state::metrics::Metrics;
 use crate::state::snapshots::{Download, Snapshots};
 use crate::state::tasks::{Report, Task};
-use crate::state::transition::{Directory, NAMES, NodeRaft, SnapshotFile, Transition};
+use crate::state::transition::{Directory, NodeRaft, SnapshotFile, Transition};
 use crate::wire::network::{MAX_UNREAD, Network};
 use crate::wire::reminder::{Reminder, Routine};
 use crate::wire::status::NodeStatus;
@@ -44,14 +44,13 @@ use crate::wire::transport::Arrival;
 use admin::PendingCommand;
 use backups::BackupFile;
 use calls::Calls;
-use checks::Check;
 use comparison::Comparison;
 use crossbeam_channel::{Receiver, Sender};
 use downloads::Uploads;
 use greetings::Problem;
 use known_nodes::KnownNodes;
 use little_raft::{Index, Message, ReplicaID, Term};
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::mem::{replace, take};
 use std::net::TcpStream;
@@ -117,8 +116,6 @@ pub(crate) struct Memory {
     calls: Calls,
     /// The next entry stays open for one more turn, which must begin at once.
     expects_commands: bool,
-    /// Entries that other nodes must read before they are proposed.
-    checks: VecDeque<Check>,
     /// The bytes of entries that are committed, but not applied. This shrinks without the help of other nodes.
     unapplied: Backlog,
     /// `unapplied` is so large that this node takes in no more from the leader.
@@ -165,8 +162,8 @@ pub(crate) struct Memory {
     can_fetch_snapshots: bool,
     /// The next snapshot that a follower offers is fetched.
     wants_snapshot: bool,
-    /// A snapshot has arrived, and is being checked.
-    is_checking_snapshot: bool,
+    /// The thread that checks a snapshot which has arrived.
+    snapshot_check: Option<Joined>,
     /// A leader whose latest greeting says that this one is not a member.
     removed_by: Option<ReplicaID>,
     /// What the nodes say about the results of the latest calls.
@@ -281,7 +278,6 @@ impl Server {
             if !self.memory.expects_commands {
                 self.propose();
             }
-            self.end_checks();
             self.begin_reads();
         }
         if saving_since.is_none() {
@@ -378,7 +374,7 @@ impl Server {
                 }
             }
             Input::Downloaded { announcement, result } => {
-                self.memory.is_checking_snapshot = false;
+                self.memory.snapshot_check = None;
                 match result {
                     Ok(()) => self.end_download(announcement),
                     Err(error) => self.memory.warnings.lost_snapshots.warn(&error.to_string()),
@@ -406,9 +402,6 @@ impl Server {
                 drop(taken);
             }
             Report::Directory(directory) => {
-                if directory.abilities.contains(NAMES) {
-                    self.identity.set_uses_names()?;
-                }
                 self.memory.directory = directory;
                 self.say_hello_to_all();
             }

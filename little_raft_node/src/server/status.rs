@@ -2,9 +2,9 @@
 
 use super::Server;
 use super::known_nodes::KnownNode;
-
 use crate::wire::status::{Member, MemberState, NodeStatus};
 use little_raft::{Progress, ReplicaID, Role};
+use std::collections::BTreeMap;
 use std::mem::replace;
 use std::time::SystemTime;
 
@@ -55,11 +55,11 @@ impl Server {
             leader: self.raft.leader,
             term: self.raft.term,
             committed: self.raft.commit,
-            applied: self.raft.applied,
+            applied: self.loading.loaded(),
             snapshot_problem: snapshot_problem.cloned(),
             old_programs: self.memory.old_programs.clone(),
             stopped: self.memory.known.iter().filter_map(stopped).collect(),
-            ..NodeStatus::default()
+            members: BTreeMap::new(),
         };
         let membership = self.raft.log.membership();
         let mut addresses = self.addresses();
@@ -71,10 +71,6 @@ impl Server {
                 Role::Leader { peers, .. } => peers.get(&id).map(|peer| peer.matched),
                 _ => None,
             };
-            if self.leads() && self.must_be_asked(id) {
-                let difference = || "runs another program than the leader".to_string();
-                status.old_programs.entry(id).or_insert_with(difference);
-            }
             let state = self.member_state(id);
             status.members.insert(id, Member { address, is_voter, state, saved });
         }

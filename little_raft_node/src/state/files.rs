@@ -6,6 +6,10 @@ use std::io::{self, BufWriter, ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
 use std::thread::{self, JoinHandle};
 
+/// The format version of data directories, with their logs and snapshots, and of backups. Any other
+/// version is refused.
+pub(crate) const FORMAT: u32 = 2;
+
 /// Writes a file that appears under its name when it is complete and durable.
 pub(crate) fn write_file(
     path: &Path, write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
@@ -66,6 +70,28 @@ pub(crate) fn spawn<R: Send + 'static>(
     name: &str, run: impl FnOnce() -> R + Send + 'static,
 ) -> io::Result<JoinHandle<R>> {
     thread::Builder::new().name(name.to_string()).stack_size(256 << 20).spawn(run)
+}
+
+/// A thread that is joined when this is dropped.
+#[derive(Debug)]
+pub(crate) struct Joined(Option<JoinHandle<()>>);
+
+impl Joined {
+    pub(crate) fn new(thread: JoinHandle<()>) -> Joined {
+        Joined(Some(thread))
+    }
+
+    pub(crate) fn is_finished(&self) -> bool {
+        self.0.as_ref().is_none_or(JoinHandle::is_finished)
+    }
+}
+
+impl Drop for Joined {
+    fn drop(&mut self) {
+        if let Some(thread) = self.0.take() {
+            let _ = thread.join();
+        }
+    }
 }
 
 /// Counts the bytes that are read or written through it, and computes their checksum.

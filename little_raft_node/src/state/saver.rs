@@ -1,15 +1,15 @@
 //! Writes snapshots and backups of the state, each in a thread of its own, and looks whether they can be loaded.
 
-use crate::state::files::spawn;
+use crate::state::files::{Joined, spawn};
 use crate::state::machine::Machine;
 use crate::state::metrics::Metrics;
 use crate::state::service::Service;
 use crate::state::snapshots::Snapshots;
 use crate::state::tasks::{BackupDone, Report, Reporter};
 use crate::state::transition::SnapshotFile;
-use crate::wire::survey::TOO_DEEP;
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use little_raft::{LogId, Snapshot};
+use std::io::{self, ErrorKind};
 use std::time::{Duration, Instant};
 
 /// The log may grow by this many bytes, or by the size of the latest snapshot if that is more, before
@@ -20,9 +20,6 @@ const LEAST_GROWTH: u64 = 16 << 20;
 const SLOW_CAPTURE: Duration = Duration::from_millis(20);
 /// After a start, a state counts as that slow if its snapshot has more bytes than this.
 const LARGE_STATE: u64 = 8 << 20;
-
-/// This long after the latest call without names, a snapshot is written.
-const POSTCARD_CALLS_STAY: Duration = Duration::from_secs(5);
 
 /// What a state is written for.
 enum Purpose {
@@ -37,7 +34,7 @@ enum Ended {
     /// A snapshot was written.
     Snapshot(Snapshot<SnapshotFile>),
     /// None could be written, for this reason.
-    NoSnapshot(String),
+    NoSnapshot(io::Error),
     /// What was written cannot be loaded. It must be written again, as text.
     NeedsText(Purpose),
 }
@@ -47,6 +44,8 @@ pub(crate) struct Saver {
     snapshots: Snapshots,
     metrics: Metrics,
     report: Reporter,
+    /// The threads that may still write. Dropping the saver waits for them.
+    threads: Vec<Joined>,
     /// Each thread tells when it ends.
     ended: Receiver<Ended>,
     ended_sender: Sender<Ended>,
@@ -68,8 +67,6 @@ pub(crate) struct Saver {
     is_writing: bool,
     /// A snapshot that was written, but a majority has not agreed yet on what it contains.
     written: Option<Snapshot<SnapshotFile>>,
-    /// The latest call without names before the latest snapshot.
-    saved_postcard_call: Option<Instant>,
 }
 
 impl Saver {
@@ -79,6 +76,7 @@ impl Saver {
             snapshots,
             metrics,
             report,
+            threads: Vec::new(),
             ended,
             ended_sender,
             needs_text: false,
@@ -91,7 +89,6 @@ impl Saver {
             latest_size: 0,
             is_writing: false,
             written: None,
-            saved_postcard_call: None,
         };
         saver.start_counting();
         saver
@@ -140,7 +137,6 @@ impl Saver {
     fn write_snapshot<S: Service>(&mut self, machine: &Machine<S>) {
         if !self.is_writing {
             self.is_writing = true;
-            self.saved_postcard_call = machine.postcard_call_at;
             self.start_counting();
             self.write(Purpose::Snapshot { last: self.last }, self.needs_text, machine);
         }
@@ -169,12 +165,12 @@ impl Saver {
                     self.latest_size = snapshot.data.size;
                     self.written = Some(snapshot);
                 }
-                Ended::NoSnapshot(problem) => {
+                Ended::NoSnapshot(error) => {
                     self.is_writing = false;
                     // If text does not help either, perhaps the disk was full. But a state that is too deep must not be
                     // cloned any more, and only `capture_as_text` looks at that first.
-                    self.needs_text = problem.contains(TOO_DEEP);
-                    (self.report)(Report::NoSnapshot(problem));
+                    self.needs_text = error.kind() == ErrorKind::InvalidInput;
+                    (self.report)(Report::NoSnapshot(error.to_string()));
                 }
                 Ended::NeedsText(Purpose::Snapshot { .. }) => {
                     self.needs_text = true;
@@ -188,20 +184,10 @@ impl Saver {
             self.is_writing = false;
             (self.report)(Report::Snapshot(snapshot));
         }
-        // A program whose types have changed could not read calls without names. So they must not stay in the log
-        // when all nodes and clients have this version of the library.
-        if machine.postcard_call_at != self.saved_postcard_call
-            && machine.postcard_call_at.is_some_and(|at| at.elapsed() > POSTCARD_CALLS_STAY)
-            && machine.uses_names()
-        {
-            self.write_snapshot(machine);
-        }
     }
 
     /// Captures the state, and has a thread write it.
-    fn write<S: Service>(&mut self, purpose: Purpose, needs_text: bool, machine: &Machine<S>) {
-        // Nodes with an older version of this library know nothing else.
-        let as_text = needs_text || !machine.uses_names();
+    fn write<S: Service>(&mut self, purpose: Purpose, as_text: bool, machine: &Machine<S>) {
         let began = Instant::now();
         let capture = machine.capture(as_text);
         self.capture_is_slow = began.elapsed() > SLOW_CAPTURE;
@@ -218,8 +204,8 @@ impl Saver {
                     Err(_) if !as_text => {
                         let _ = ended.send(Ended::NeedsText(purpose));
                     }
-                    Err(problem) => {
-                        let _ = ended.send(Ended::NoSnapshot(problem.to_string()));
+                    Err(error) => {
+                        let _ = ended.send(Ended::NoSnapshot(error));
                     }
                 }
             }
@@ -234,12 +220,16 @@ impl Saver {
         };
         // The thread gets the purpose when it runs. If it cannot be started, whoever waits must learn that.
         let (sender, receiver) = unbounded();
-        match (spawn("saver", move || receiver.recv().map(run)), purpose) {
-            (Ok(_), purpose) => _ = sender.send(purpose),
+        self.threads.retain(|thread| !thread.is_finished());
+        match (spawn("saver", move || _ = receiver.recv().map(run)), purpose) {
+            (Ok(thread), purpose) => {
+                let _ = sender.send(purpose);
+                self.threads.push(Joined::new(thread));
+            }
             (Err(error), Purpose::Backup { done, .. }) => done(Err(error)),
             (Err(error), Purpose::Snapshot { .. }) => {
-                let problem = format!("cannot start a thread: {error}");
-                let _ = self.ended_sender.send(Ended::NoSnapshot(problem));
+                let error = io::Error::other(format!("cannot start a thread: {error}"));
+                let _ = self.ended_sender.send(Ended::NoSnapshot(error));
             }
         }
     }
@@ -249,8 +239,6 @@ impl Saver {
 mod tests {
     use super::*;
     use crate::NoResult;
-    use crate::state::transition::{Item, NAMES, Transition, write_item};
-    use crate::wire::encoding::encoded;
     use serde::{Deserialize, Serialize};
     use std::fs;
     use std::sync::Arc;
@@ -292,11 +280,7 @@ mod tests {
 
     #[test]
     fn after_a_problem_with_the_disk_snapshots_have_the_usual_format_again() {
-        let mut machine = Machine::<Empty>::new();
-        let mut items = Vec::new();
-        write_item(&mut items, &encoded(&Item::Enable { abilities: vec![NAMES] }));
-        machine.apply(1, &Transition { id: 1, time: 1, items: items.into() }, |_| ()).unwrap();
-
+        let machine = Machine::<Empty>::new();
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("snapshots");
         let (reports, reported) = unbounded();

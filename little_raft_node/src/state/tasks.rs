@@ -24,8 +24,6 @@ pub(crate) struct Origin {
 pub(crate) struct PendingQuery {
     pub(crate) origin: Origin,
     pub(crate) body: Bytes,
-    /// An older version of this library has asked it.
-    pub(crate) is_postcard: bool,
     /// When it was asked, in the time of the cluster and by the clock of this machine.
     pub(crate) time: u64,
     pub(crate) since: Instant,
@@ -58,6 +56,8 @@ pub(crate) enum Task {
     FetchedSnapshot { size: u64 },
     /// Write a backup into a file with this name.
     Backup { name: String, done: BackupDone },
+    /// Do nothing, but notice that the node stops.
+    Wake,
 }
 
 /// Looks at the user's state after each change, until it returns `Break`.
