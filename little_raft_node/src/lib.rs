@@ -18,37 +18,47 @@
 //! [monitoring](guide::monitoring), [upgrades](guide::upgrading), [tests](guide::testing) and
 //! [security](guide::security).
 
-// To read the code, follow a call: `wire/frames` says what travels, `wire/values` and `wire/survey` in which formats,
-// and `wire/network` how. `state/transition` is what the log holds. `server/mod` has the loop of a node, `server/calls`
-// takes the call in, and `state/tasks`, `state/applier`, `state/machine` and `state/sessions` do it. Then come the rest
-// of `wire`, `server` and `state`, `client`, and `start`, which puts all of it together.
+// `docs/node.md` in the repository explains these modules, and which may import which.
+mod cli;
 mod client;
+mod codec;
+mod config;
+mod error;
+mod fsm;
+mod metrics;
+mod net;
+mod proto;
+mod runtime;
 mod server;
-mod start;
-mod state;
-mod wire;
+mod session;
+#[doc(hidden)]
+pub mod simulation;
+mod storage;
+mod time;
 
-pub use client::{Call, CallError, Client, Connect};
+pub use cli::{serve, serve_while, serve_with};
+pub use client::{Call, Client, Connect};
+pub use config::NodeID;
+pub use error::{CallError, Error, ErrorKind};
+pub use fsm::context::{at, at_version, now, version};
+pub use fsm::service::{Capture, Methods, NoResult, Service, State, answer, decode};
+pub use fsm::timers::run_timers;
 pub use little_raft::ReplicaID;
 pub use little_raft_macros::replicated;
-pub use start::builder::NodeBuilder;
-pub use start::node::Node;
-pub use start::serve::{serve, serve_while, serve_with};
-pub use start::stopping::told_to_stop;
-pub use state::context::{at, at_version, now, version};
-pub use state::service::{Capture, Methods, NoResult, Service, State, answer, decode};
-pub use state::simulation;
-pub use state::timers::run_timers;
-pub use wire::status::{ClusterStatus, Member, MemberState, NodeStatus};
 #[cfg(feature = "tls")]
-pub use wire::tls::Tls;
-pub use wire::transport::{Arrivals, MemoryNetwork, Transport};
+pub use net::tls::Tls;
+pub use net::transport::{Arrivals, MemoryNetwork, Transport};
+pub use proto::frame::ConnectionID;
+pub use proto::status::{ClusterStatus, Member, MemberState, NodeStatus};
+pub use runtime::builder::NodeBuilder;
+pub use runtime::node::Node;
+pub use runtime::signals::told_to_stop;
 
 /// For the code that `#[replicated]` writes.
 #[doc(hidden)]
 pub mod macros {
-    pub use crate::state::service::answer_bytes;
-    pub use crate::wire::values::{as_bytes, read_back, try_argument};
+    pub use crate::codec::values::{as_bytes, read_back, try_argument};
+    pub use crate::fsm::service::answer_bytes;
     pub use serde_bytes::Bytes;
     use std::time::SystemTime;
 

@@ -1,7 +1,8 @@
 //! A call that is underway: to be waited for, or awaited in any async runtime.
 
 use super::Handle;
-use crate::wire::values::unpack;
+use crate::codec::values::unpack;
+use crate::error::CallError;
 use serde::de::DeserializeOwned;
 use std::fmt;
 use std::future::Future;
@@ -26,74 +27,6 @@ pub struct Call<R> {
     client: Arc<Handle>,
     result: PhantomData<fn() -> R>,
 }
-
-/// Why a call has no result.
-#[derive(Clone, PartialEq, Eq)]
-pub enum CallError {
-    /// The method was not called, and will not be, unless you wait for the same [`Call`] again. The text says why. Later,
-    /// the same may succeed.
-    NotDone(String),
-    /// The method was not called, and the same call can never succeed. Its arguments are too large or cannot travel, its
-    /// key is too long, or its key was used before, for a call with other arguments. The text says which.
-    Invalid(String),
-    /// The method was called, and has panicked. What it had changed before stays changed. The log of the nodes
-    /// shows the panic.
-    Panicked,
-    /// No answer came in time: the method may have been called, or not. Wait for the same [`Call`] again
-    /// to find out: that asks again, and the method is still called only once.
-    ///
-    /// A change of the cluster also ends so if the leader gives it up after a step of it has been
-    /// taken. The client logs why, and the status shows how far it has come.
-    Unknown,
-    /// The call had to be sent again, but the cluster has forgotten this client meanwhile: after a day, or after 100,000
-    /// newer clients. Or the time of the call had run out, and the client has made 10,000 others since. The method may
-    /// have been called, or not. Further calls work.
-    Expired,
-    /// The method was called, but its result cannot be read here. The text says why. Perhaps the nodes run
-    /// another version of the program, where it has another type. Or it was large, got lost on its way, and the nodes
-    /// have forgotten it.
-    Unreadable(String),
-}
-
-impl fmt::Display for CallError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            CallError::NotDone(reason) | CallError::Invalid(reason) => {
-                write!(f, "the call was not done: {reason}")
-            }
-            CallError::Panicked => {
-                write!(
-                    f,
-                    "the method has panicked, as the log of the nodes shows; what it had changed before stays changed"
-                )
-            }
-            CallError::Unknown => {
-                write!(
-                    f,
-                    "no answer in time: if the call changes something, it may have been done or not"
-                )
-            }
-            CallError::Expired => {
-                write!(
-                    f,
-                    "the cluster has forgotten this client or call: it may have been done or not"
-                )
-            }
-            CallError::Unreadable(reason) => {
-                write!(f, "the call was done, but its result cannot be read: {reason}")
-            }
-        }
-    }
-}
-
-/// The same text, because this is what a `main` that returns an error shows.
-impl fmt::Debug for CallError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
-    }
-}
-
-impl std::error::Error for CallError {}
 
 /// Where the result of a call arrives.
 #[derive(Debug, Default)]
@@ -154,7 +87,7 @@ impl<R: DeserializeOwned> Call<R> {
     pub fn wait(&self) -> Result<R, CallError> {
         self.ask_again();
         if self.slot.lock().result.is_none() {
-            self.client.shared.flush();
+            self.client.driver.flush();
         }
         let mut progress = self.slot.lock();
         loop {
@@ -180,7 +113,7 @@ impl<R: DeserializeOwned> Call<R> {
         let result = self.slot.lock().result.take_if(may_be_renewed);
         let Some(Err(error)) = result else { return };
         // If the client does not know a call any more that may have been done, its result is on its way to the slot.
-        if !self.client.shared.renew(self.tag) && error != CallError::Unknown {
+        if !self.client.driver.renew(self.tag) && error != CallError::Unknown {
             self.slot.end(Err(error));
         }
     }
@@ -198,7 +131,7 @@ impl<R: DeserializeOwned> Future for Call<R> {
         }
         progress.waker = Some(context.waker().clone());
         drop(progress);
-        self.client.shared.flush();
+        self.client.driver.flush();
         Poll::Pending
     }
 }
@@ -223,7 +156,7 @@ impl<R> Drop for Call<R> {
         drop(progress);
         drop(waker);
         if !is_answered {
-            self.client.shared.forget(self.tag);
+            self.client.driver.lock().session.forget(self.tag);
         }
     }
 }
@@ -232,8 +165,8 @@ impl<R> Drop for Call<R> {
 mod tests {
     use super::*;
     use crate::client::direct::Cluster;
-    use crate::client::state::Shared;
-    use crate::wire::values::pack_untyped;
+    use crate::client::driver::Driver;
+    use crate::codec::values::pack_untyped;
     use std::thread;
 
     #[test]
@@ -241,7 +174,7 @@ mod tests {
         let slot = Arc::new(Slot::default());
         slot.end(Err(CallError::Unknown));
         // This client does not know the call, as if its result had just arrived.
-        let client = Arc::new(Handle { shared: Arc::new(Shared::new(Cluster::default())) });
+        let client = Arc::new(Handle { driver: Arc::new(Driver::new(Cluster::default())) });
         let call: Call<u8> = Call::new(slot.clone(), 1, client);
         assert_eq!(call.wait(), Err(CallError::Unknown));
         let result = thread::spawn(move || call.wait());

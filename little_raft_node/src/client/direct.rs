@@ -1,14 +1,14 @@
 //! A short connection to one node, for questions that each node answers for itself.
 
-use crate::client::state::malformed;
-use crate::state::backup::Backup;
-use crate::state::files::write_checked_file;
-use crate::state::snapshots::Fetch;
-use crate::wire::connection::Connection;
-use crate::wire::frames::{Ending, Frame, Hello, Kind, write_client_hello, write_value};
-use crate::wire::status::{ClusterStatus, NodeStatus};
-use crate::wire::tls::Tls;
-use little_raft::ReplicaID;
+use crate::config::{NodeID, Timeouts};
+use crate::net::connection::Connection;
+use crate::net::tls::Tls;
+use crate::proto::frame::{Code, Frame, Kind, Malformed, write_value};
+use crate::proto::handshake::Handshake;
+use crate::proto::message::Fetch;
+use crate::proto::status::{ClusterStatus, NodeStatus};
+use crate::storage::backup::Backup;
+use crate::storage::files::write_checked_file;
 use mio::{Events, Poll, Token};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -19,7 +19,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 /// A node that has sent nothing for this long counts as unreachable.
-const PATIENCE: Duration = Duration::from_secs(3);
+const PATIENCE: Duration = Timeouts::DEFAULT.request;
 
 /// How to reach a cluster.
 #[derive(Clone, Debug, Default)]
@@ -30,14 +30,14 @@ pub(crate) struct Cluster {
     pub(crate) addresses: Vec<String>,
     pub(crate) tls: Option<Tls>,
     /// For nodes that accept only the clients of their own process.
-    pub(crate) password: String,
+    pub(crate) secret: String,
 }
 
 /// The connection.
 struct DirectConnection {
     connection: Connection,
     poll: Poll,
-    password: String,
+    secret: String,
     next_tag: u64,
 }
 
@@ -47,23 +47,28 @@ impl DirectConnection {
         let poll = Poll::new()?;
         let tls = cluster.tls.as_ref();
         let connection = Connection::open(address, tls, poll.registry(), Token(0))?;
-        let password = cluster.password.clone();
-        let mut connection = DirectConnection { connection, poll, password, next_tag: 1 };
-        connection.greet();
-        let hello = Hello::read(&connection.receive(Kind::Hello)?).map_err(malformed)?;
+        let secret = cluster.secret.clone();
+        let mut connection = DirectConnection { connection, poll, secret, next_tag: 1 };
+        connection.ping();
+        let frame =
+            Frame { kind: Kind::Handshake, tag: 0, body: &connection.receive(Kind::Handshake)? };
+        let malformed = |Malformed(what)| io::Error::other(format!("the node sent {what}"));
+        let Handshake::Server(info) = Handshake::read(frame).map_err(malformed)? else {
+            return Err(unreadable());
+        };
         connection.connection.is_known = true;
         if let Some(name) = &cluster.name
-            && *name != hello.cluster
+            && *name != info.cluster_name
         {
-            let problem = format!("it belongs to the cluster {:?}, not {name:?}", hello.cluster);
-            return Err(io::Error::other(problem));
+            let error = format!("it belongs to the cluster {:?}, not {name:?}", info.cluster_name);
+            return Err(io::Error::other(error));
         }
         Ok(connection)
     }
 
-    /// Writes a greeting. A node answers it at any time, even while it works on another answer.
-    fn greet(&mut self) {
-        write_client_hello(&mut self.connection.output, &self.password);
+    /// Writes a handshake. A node answers it at any time, even while it works on another answer.
+    fn ping(&mut self) {
+        Handshake::Client { secret: self.secret.clone() }.write(&mut self.connection.output);
     }
 
     /// Asks for something, and returns the answer.
@@ -72,9 +77,9 @@ impl DirectConnection {
         self.next_tag += 1;
         write_value(&mut self.connection.output, kind, tag, question);
         let reply = self.receive(Kind::Reply)?;
-        match Ending::read(&reply) {
-            Some((Ending::Done, answer)) => Ok(answer.to_vec()),
-            Some((Ending::Retry, _)) => {
+        match Code::read(&reply) {
+            Some((Code::Done, answer)) => Ok(answer.to_vec()),
+            Some((Code::Retry, _)) => {
                 Err(io::Error::other("it has just lost the leadership: try again"))
             }
             Some((_, reason)) => Err(io::Error::other(String::from_utf8_lossy(reason))),
@@ -90,9 +95,9 @@ impl DirectConnection {
             self.connection.send()?;
             let has_more = self.connection.receive()?;
             let input = &mut self.connection.input;
-            while let Some((frame, length)) = Frame::read(input).map_err(|_| unreadable())? {
+            while let Some(frame) = Frame::read(input).map_err(|_| unreadable())? {
                 let body = (frame.kind == kind).then(|| frame.body.to_vec());
-                input.drain(..length);
+                input.drain(..frame.length());
                 if let Some(body) = body {
                     return Ok(body);
                 }
@@ -109,7 +114,7 @@ impl DirectConnection {
                 return Err(io::Error::other("it accepts connections, but does not answer"));
             }
             if events.is_empty() {
-                self.greet();
+                self.ping();
             }
         }
     }
@@ -117,7 +122,7 @@ impl DirectConnection {
 
 impl Cluster {
     /// Asks all nodes how they are. Also returns where each has answered, which need not be where the others reach it.
-    pub(crate) fn status(&self) -> (ClusterStatus, BTreeMap<ReplicaID, String>) {
+    pub(crate) fn status(&self) -> (ClusterStatus, BTreeMap<NodeID, String>) {
         let mut reached_at = BTreeMap::new();
         let mut result = ClusterStatus::default();
         let mut asked = BTreeSet::new();
@@ -143,8 +148,8 @@ impl Cluster {
             underway -= 1;
             match status {
                 Ok(status) => {
-                    // Other nodes do not accept the password, and must not get it.
-                    if self.password.is_empty() {
+                    // Other nodes do not accept the secret, and must not get it.
+                    if self.secret.is_empty() {
                         next.extend(status.members.values().map(|member| member.address.clone()));
                     }
                     reached_at.insert(status.id, address);

@@ -1,22 +1,25 @@
 //! The client: finds the leader, and sends each call until there is an answer.
 
 mod call;
-pub(crate) mod direct;
-mod state;
+mod direct;
+mod driver;
 mod thread;
 
-use crate::client::direct::Cluster;
-use crate::state::keys::check_key;
-use crate::wire::frames::{AdminCommand, check_length};
-use crate::wire::status::ClusterStatus;
-use crate::wire::tls::Tls;
-use crate::wire::values::{pack, pack_untyped, value_digest};
+use crate::codec::values::{pack, pack_untyped, value_digest};
+use crate::config::NodeID;
+use crate::error::CallError;
+use crate::net::tls::Tls;
+use crate::proto::frame::check_length;
+use crate::proto::log::check_key;
+use crate::proto::message::AdminRequest;
+use crate::proto::status::ClusterStatus;
+use crate::session::{Key, Request};
+pub use call::Call;
 use call::Slot;
-pub use call::{Call, CallError};
-use little_raft::ReplicaID;
+use direct::Cluster;
+use driver::Driver;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use state::{MethodCall, Request, Shared};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,21 +46,13 @@ pub struct Client {
     handle: Arc<Handle>,
     /// How long calls wait, if not for the usual time.
     timeout: Option<Duration>,
-    key: Option<ChosenKey>,
-}
-
-/// A key that the caller has chosen for a call.
-#[derive(Clone, Debug)]
-struct ChosenKey {
-    text: String,
-    /// How long the cluster remembers the result.
-    keep: Duration,
+    key: Option<Key>,
 }
 
 /// Ends the connection when the last clone and the last call are gone.
 #[derive(Debug)]
 struct Handle {
-    shared: Arc<Shared>,
+    driver: Arc<Driver>,
 }
 
 /// A client with typed methods, as `#[replicated]` writes it.
@@ -119,12 +114,12 @@ impl Client {
 
     /// A client of the cluster with this name.
     pub(crate) fn connect_to(
-        cluster: Option<String>, tls: Option<Tls>, password: String,
+        cluster: Option<String>, tls: Option<Tls>, secret: String,
         addresses: impl IntoIterator<Item = impl Into<String>>,
     ) -> Client {
         let addresses = addresses.into_iter().map(Into::into).collect();
-        let shared = Arc::new(Shared::new(Cluster { name: cluster, addresses, tls, password }));
-        Client { handle: Arc::new(Handle { shared }), timeout: None, key: None }
+        let driver = Arc::new(Driver::new(Cluster { name: cluster, addresses, tls, secret }));
+        Client { handle: Arc::new(Handle { driver }), timeout: None, key: None }
     }
 
     /// The same client, whose calls wait for this long, or up to a tenth of a second longer. Without this,
@@ -157,7 +152,7 @@ impl Client {
     /// [`max_keys`](crate::NodeBuilder::max_keys)). A call that was not done does not use up its
     /// key. Calls that only read ignore it.
     pub fn with_key(&self, key: impl Into<String>, keep: Duration) -> Client {
-        Client { key: Some(ChosenKey { text: key.into(), keep }), ..self.clone() }
+        Client { key: Some(Key { text: key.into(), ttl: keep, arguments: 0 }), ..self.clone() }
     }
 
     /// Calls a method that changes the state.
@@ -180,12 +175,12 @@ impl Client {
         read_back: impl Fn(&[u8]) -> Result<u64, String>,
         problems: impl FnOnce() -> [(&'static str, Result<(), String>); ARGUMENTS],
     ) -> Call<R> {
-        let packed = pack(arguments, read_back).map_err(|problem| {
+        let packed = pack(arguments, read_back).map_err(|error| {
             let mut problems = problems().into_iter();
             let found = problems.find_map(|(name, result)| Some((name, result.err()?)));
             match found {
-                Some((name, problem)) => format!("`{name}` cannot travel: {problem}"),
-                None => format!("the arguments cannot travel: {problem}"),
+                Some((name, error)) => format!("`{name}` cannot travel: {error}"),
+                None => format!("the arguments cannot travel: {error}"),
             }
         });
         self.call_method(method, changes_state, arguments, packed)
@@ -196,63 +191,69 @@ impl Client {
         packed: Result<Vec<u8>, String>,
     ) -> Call<R> {
         let key = if changes_state { self.key.clone() } else { None };
-        let checked_key = key.as_ref().map_or(Ok(()), |key| check_key(&key.text, key.keep));
+        let checked_key = key.as_ref().map_or(Ok(()), |key| check_key(&key.text, key.ttl));
         let packed = checked_key.and(packed);
         let packed = packed.and_then(|packed| check_length(packed.len()).map(|()| packed));
         let packed = match packed {
             Ok(packed) => packed,
-            Err(problem) => {
+            Err(error) => {
                 let slot = Arc::new(Slot::default());
-                slot.end(Err(CallError::Invalid(format!("in the call of `{method}`, {problem}"))));
+                slot.end(Err(CallError::Invalid(format!("in the call of `{method}`, {error}"))));
                 return Call::new(slot, NO_TAG, self.handle.clone());
             }
         };
-        let call = MethodCall {
-            changes_state,
-            method: method.to_string(),
-            arguments: packed,
-            digest: key.as_ref().map_or(0, |_| value_digest(arguments)),
-            key,
-        };
-        self.call(Request::Method(call), TIMEOUT)
+        let method = method.to_string();
+        let key = key.map(|key| Key { arguments: value_digest(arguments), ..key });
+        if changes_state {
+            self.call(Request::Command { method, arguments: packed, key }, TIMEOUT)
+        } else {
+            self.call(Request::Query { method, arguments: packed }, TIMEOUT)
+        }
     }
 
-    /// Adds a node to the cluster, changes the address of one, or makes a learner a voter. A new node must
-    /// have been started with [`join`](crate::NodeBuilder::join). It first gets all data, and then votes. The
-    /// call ends when the node votes. Until then, the client logs what the call waits for.
-    pub fn add_node(&self, id: ReplicaID, address: impl Into<String>) -> Call<()> {
+    /// Makes the node at this address a voter. It may be new, a learner, a member that has moved,
+    /// or an empty replacement for a lost member with the same ID. Start a new node with
+    /// [`join`](crate::NodeBuilder::join). It catches up as a learner, and the call ends when it
+    /// votes. Until then, the client logs what it waits for.
+    pub fn add_node(&self, id: NodeID, address: impl Into<String>) -> Call<()> {
         let address = address.into();
-        self.call(Request::Admin(AdminCommand::Add { id, address, votes: true }), LONG_TIMEOUT)
+        self.call(
+            Request::Admin(AdminRequest::Add { node: id, address, votes: true }),
+            LONG_TIMEOUT,
+        )
     }
 
     /// Like [`add_node`](Self::add_node), but the node never votes: it is a copy to read from, and the
     /// cluster does not need it. If the node votes, its vote is taken away.
-    pub fn add_learner(&self, id: ReplicaID, address: impl Into<String>) -> Call<()> {
+    pub fn add_learner(&self, id: NodeID, address: impl Into<String>) -> Call<()> {
         let address = address.into();
-        self.call(Request::Admin(AdminCommand::Add { id, address, votes: false }), LONG_TIMEOUT)
+        self.call(
+            Request::Admin(AdminRequest::Add { node: id, address, votes: false }),
+            LONG_TIMEOUT,
+        )
     }
 
     /// Removes a node from the cluster for good. The call ends when the cluster has forgotten it.
-    pub fn remove_node(&self, id: ReplicaID) -> Call<()> {
-        self.call(Request::Admin(AdminCommand::Remove { id }), LONG_TIMEOUT)
+    pub fn remove_node(&self, id: NodeID) -> Call<()> {
+        self.call(Request::Admin(AdminRequest::Remove { node: id }), LONG_TIMEOUT)
     }
 
     /// Makes a node the leader.
-    pub fn make_leader(&self, id: ReplicaID) -> Call<()> {
-        self.call(Request::Admin(AdminCommand::Transfer { to: id }), TIMEOUT)
+    pub fn make_leader(&self, id: NodeID) -> Call<()> {
+        self.call(Request::Admin(AdminRequest::Transfer { to: id }), TIMEOUT)
     }
 
     /// The status of the cluster, as each node that can be reached sees it. This works without a leader, too.
     pub fn status(&self) -> Call<ClusterStatus> {
-        let shared = self.handle.shared.clone();
+        let driver = self.handle.driver.clone();
         self.work(move |cluster| {
             let (status, _) = cluster.status();
             // The nodes whose addresses the client has may be gone the next time.
-            if cluster.password.is_empty()
+            if cluster.secret.is_empty()
                 && let Some(best) = status.best()
             {
                 let members = best.members.iter().map(|(id, member)| (*id, member.address.clone()));
-                shared.lock().learn(members.collect(), best.leader == Some(best.id));
+                driver.lock().session.learn(members.collect(), best.leader == Some(best.id));
             }
             Ok(status)
         })
@@ -282,7 +283,7 @@ impl Client {
     ) -> Call<R> {
         let slot = Arc::new(Slot::default());
         let call = Call::new(slot.clone(), NO_TAG, self.handle.clone());
-        let cluster = self.handle.shared.lock().cluster.clone();
+        let cluster = self.handle.driver.cluster();
         std::thread::spawn(move || {
             let result = work(&cluster).and_then(|result| pack_untyped(&result));
             slot.end(result.map_err(CallError::NotDone));
@@ -293,13 +294,13 @@ impl Client {
     fn call<R: DeserializeOwned>(&self, request: Request, usual_timeout: Duration) -> Call<R> {
         let timeout = self.timeout.unwrap_or(usual_timeout);
         let slot = Arc::new(Slot::default());
-        let tag = self.handle.shared.begin(slot.clone(), request, timeout);
+        let tag = self.handle.driver.begin(slot.clone(), request, timeout);
         Call::new(slot, tag, self.handle.clone())
     }
 }
 
 impl Drop for Handle {
     fn drop(&mut self) {
-        self.shared.close();
+        self.driver.close();
     }
 }

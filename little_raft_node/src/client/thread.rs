@@ -1,9 +1,10 @@
 //! The thread that all clients of a process share: it waits for replies, and for the time when something is due.
 
-use super::call::{CallError, Slot};
-use super::state::Shared;
-use crate::wire::connection::Connection;
-use crate::wire::tls::Tls;
+use super::call::Slot;
+use super::driver::Driver;
+use crate::net::connection::Connection;
+use crate::net::tls::Tls;
+use crate::session::Outcome;
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use mio::{Events, Poll, Registry, Token, Waker};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -16,15 +17,13 @@ use std::time::{Duration, Instant};
 /// No client has this number.
 const WAKER: Token = Token(usize::MAX);
 
-/// The calls that have ended, and their results.
-pub(super) type Results = Vec<(Arc<Slot>, Result<Vec<u8>, CallError>)>;
-
 /// What the thread does when it has looked at all clients that have news.
 #[derive(Default)]
 pub(super) struct Afterwards {
-    pub(super) results: Results,
+    /// The calls that have ended.
+    pub(super) results: Vec<(Arc<Slot>, Outcome)>,
     /// The clients with something to send.
-    pub(super) senders: Vec<Arc<Shared>>,
+    pub(super) senders: Vec<Arc<Driver>>,
 }
 
 /// How others reach the thread.
@@ -32,7 +31,7 @@ pub(super) struct Afterwards {
 pub(super) struct ClientThread {
     registry: Registry,
     waker: Waker,
-    clients: Sender<Arc<Shared>>,
+    clients: Sender<Arc<Driver>>,
 }
 
 impl ClientThread {
@@ -46,7 +45,7 @@ impl ClientThread {
     }
 
     /// Makes the thread look at a client: it has calls again, or another connection, or it is closed.
-    pub(super) fn look_at(&self, client: &Arc<Shared>) {
+    pub(super) fn look_at(&self, client: &Arc<Driver>) {
         let _ = self.clients.send(client.clone());
         if let Err(error) = self.waker.wake() {
             log::warn!("cannot wake the thread of all clients: {error}");
@@ -70,7 +69,7 @@ fn start() -> io::Result<ClientThread> {
     Ok(ClientThread { registry, waker, clients: sender })
 }
 
-fn run(mut poll: Poll, arrivals: &Receiver<Arc<Shared>>) {
+fn run(mut poll: Poll, arrivals: &Receiver<Arc<Driver>>) {
     let mut events = Events::with_capacity(1024);
     let mut clients = HashMap::new();
     // Some may be outdated. Then a client is looked at too early, which does no harm.

@@ -1,237 +1,207 @@
-//! Changes of the cluster that clients wait for.
+//! Membership changes (§6) and leadership transfers (thesis §3.10), as clients ask for them.
+//!
+//! The server keeps nothing about a request. The request says what must hold at the end, whichever
+//! node leads takes the next step that is missing, and the client asks again.
 
-use super::upkeep::describe_lack;
-use super::{Memory, Server};
-use crate::server::members::{Step, rejected};
-use crate::state::tasks::Origin;
-use crate::state::transition::Item;
-use crate::wire::frames::{AdminCommand, AdminRequest, Ending};
-use crate::wire::values::packed_unit;
-use little_raft::{Index, ReplicaID, Role};
-use std::collections::BTreeMap;
-use std::mem::take;
-use std::time::{Duration, Instant};
+use super::peers::{Peers, Probe};
+use super::rosters::Rosters;
+use super::upgrade::Upgrade;
+use crate::config::NodeID;
+use crate::proto::log::{Endpoint, NodeRaft};
+use crate::proto::message::AdminRequest;
+use little_raft::{Membership, RejectionReason, ReplicaID, Request, Role};
+use std::collections::BTreeSet;
+use std::time::Duration;
 
-/// When something has kept a change from happening for this long, the change is refused.
-const LONGEST_OBSTACLE: Duration = Duration::from_secs(60);
-/// A client that waits for a change is told this often what the change waits for.
-const TELL_AFTER: Duration = Duration::from_secs(3);
-
-/// No change of the cluster is tried for longer.
-const LONGEST_COMMAND: Duration = Duration::from_secs(3600);
-
-/// A change of the cluster that is not complete.
-pub(super) struct PendingCommand {
-    pub(super) origin: Origin,
-    command: AdminCommand,
-    /// A new node gets no vote before it has applied everything that was decided when this was asked for.
-    must_have_loaded: Index,
-    /// When there was last no obstacle to the change, or when it was asked for.
-    unobstructed_at: Instant,
-    /// After this time, the client does not wait for it any more.
-    deadline: Instant,
-    /// When the client was last told what the change waits for.
-    told_at: Instant,
-    /// This leader has taken a step of it. Steps are never taken back.
-    has_begun: bool,
+/// Why a change is not complete.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Incomplete {
+    /// A step has been taken, so it may complete without this client.
+    InProgress(String),
+    /// The next step is impossible at the moment.
+    Blocked(String),
+    /// The next step is impossible.
+    Refused(String),
 }
 
-impl Server {
-    pub(super) fn take_admin_request(&mut self, origin: Origin, request: AdminRequest) {
-        let AdminRequest { command, timeout } = request;
-        // Two clients may ask for the same change. Both get an answer.
-        let is_replaced = |old: &mut PendingCommand| {
-            old.origin == origin || (old.command.is_replaced_by(&command) && old.command != command)
+use Incomplete::{Blocked, InProgress, Refused};
+
+/// What the leader needs for one step.
+pub(super) struct Admin<'a> {
+    pub(super) now: Duration,
+    pub(super) raft: &'a mut NodeRaft,
+    pub(super) rosters: &'a mut Rosters,
+    pub(super) peers: &'a mut Peers,
+    pub(super) upgrade: &'a Upgrade,
+}
+
+impl Admin<'_> {
+    /// Takes the next step, unless the change is complete.
+    pub(super) fn step(&mut self, request: &AdminRequest) -> Result<(), Incomplete> {
+        // What the next step is depends on the outcome of earlier ones, of earlier leaders too.
+        if self.raft.term_start > self.raft.commit {
+            return Err(Blocked("the leader is new".into()));
+        }
+        if self.raft.status().is_changing || self.rosters.latest_index() > self.raft.commit {
+            return Err(Blocked("a membership change is not committed yet".into()));
+        }
+        match request {
+            AdminRequest::Add { node, address, votes } => self.add(*node, address, *votes),
+            AdminRequest::Remove { node } => self.remove(*node),
+            AdminRequest::Transfer { to } => self.transfer(*to),
+        }
+    }
+
+    fn add(&mut self, node: NodeID, address: &str, votes: bool) -> Result<(), Incomplete> {
+        let member = self.rosters.replica_of(self.raft, node);
+        let endpoint = Endpoint { node, address: address.into() };
+        let mut next = Membership::clone(self.raft.log.membership());
+        // A voter need not answer to lose its vote.
+        let is_unmoved_voter =
+            |id: &ReplicaID| self.rosters.get(*id) == Some(&endpoint) && next.voters.contains(id);
+        let replica = match member.filter(is_unmoved_voter) {
+            Some(voter) if !votes || voter == self.raft.id => voter,
+            _ => self.identify(&endpoint, member, votes)?,
         };
-        for old in self.memory.admin_commands.extract_if(.., is_replaced).collect::<Vec<_>>() {
-            if old.origin != origin {
-                self.give_up(&old, "a newer request has replaced this one");
+        if self.rosters.get(replica) != Some(&endpoint) {
+            self.rosters.propose(self.raft, replica, endpoint);
+            return Err(InProgress("the address is not committed yet".into()));
+        }
+        if votes && next.voters.contains(&replica) {
+            return Ok(());
+        }
+        if next.learners.contains(&replica) {
+            // It may have the log, and be unable to apply it.
+            let is_current = self.peers.info(replica).is_some_and(|peer| peer.is_current);
+            if !is_current || !self.raft.is_caught_up(replica) {
+                return Err(InProgress(format!("node {node} is catching up")));
             }
+            if !votes {
+                return Ok(());
+            }
+            next.learners.remove(&replica);
+            next.voters.insert(replica);
+        } else {
+            // One joint change also takes out a lost replica with this node ID.
+            next.voters.retain(|id| Some(*id) != member);
+            next.learners.retain(|id| Some(*id) != member);
+            next.learners.insert(replica);
         }
-        if let AdminCommand::Add { id, .. } = &command {
-            // The problem may have been solved.
-            self.memory.known.get_mut(*id).problem = None;
-        }
-        let now = Instant::now();
-        let deadline = now + timeout.min(LONGEST_COMMAND);
-        self.memory.admin_commands.push(PendingCommand {
-            origin,
-            command,
-            must_have_loaded: self.raft.commit,
-            unobstructed_at: now,
-            deadline,
-            told_at: now,
-            has_begun: false,
-        });
+        self.change(next)
     }
 
-    /// The addresses of nodes that are to be added. They must answer before that.
-    pub(super) fn nodes_to_add(&self) -> BTreeMap<ReplicaID, String> {
-        let members = self.raft.log.membership().members();
-        let mut nodes = BTreeMap::new();
-        for pending in &self.memory.admin_commands {
-            if let AdminCommand::Add { id, address, .. } = &pending.command
-                && !members.contains(id)
-            {
-                nodes.insert(*id, address.clone());
-            }
-        }
-        nodes
-    }
-
-    /// Takes the next step of each change of the cluster.
-    pub(super) fn take_steps(&mut self) {
-        for mut pending in take(&mut self.memory.admin_commands) {
-            let origin = pending.origin;
-            if !self.network.is_open(origin.connection) {
-                continue;
-            }
-            let step = match self.obstacle(&pending.command) {
-                Some(Step::Wait(reason))
-                    if pending.unobstructed_at.elapsed() > LONGEST_OBSTACLE =>
-                {
-                    Step::Refuse(reason)
-                }
-                Some(step) => step,
-                None => {
-                    pending.unobstructed_at = Instant::now();
-                    self.wait_for_loading(&pending).unwrap_or_else(|| {
-                        let Memory { directory, known, .. } = &self.memory;
-                        pending.command.next_step(&self.raft, directory, known)
-                    })
-                }
-            };
-            let step = match step {
-                Step::Request(next) if Instant::now() < pending.deadline => {
-                    match self.raft.request(next.clone()) {
-                        Ok(()) => Step::Request(next),
-                        Err(reason) => rejected(&self.raft, next, reason),
-                    }
-                }
-                step => step,
-            };
-            let reason = match &step {
-                Step::Done => {
-                    self.reply(origin, Ending::Done, &packed_unit());
-                    continue;
-                }
-                Step::Refuse(reason) => {
-                    self.give_up(&pending, reason);
-                    continue;
-                }
-                Step::Wait(reason) => reason,
-                _ => "the change is not complete",
-            };
-            if Instant::now() >= pending.deadline {
-                self.give_up(&pending, &format!("it took too long: {reason}"));
-                continue;
-            }
-            if pending.told_at.elapsed() > TELL_AFTER {
-                self.reply(origin, Ending::Underway, reason.as_bytes());
-                pending.told_at = Instant::now();
-            }
-            pending.has_begun |= self.changes_cluster(&pending.command, &step);
-            self.take_step(&pending.command, step);
-            self.memory.admin_commands.push(pending);
-        }
-    }
-
-    fn changes_cluster(&self, command: &AdminCommand, step: &Step) -> bool {
-        match (step, command) {
-            (Step::Wait(_), _) => false,
-            // The log lacks the addresses of the first members. To record one changes nothing.
-            (Step::SetAddress, AdminCommand::Add { id, address, .. }) => {
-                self.addresses().get(id) != Some(address)
-            }
-            _ => true,
-        }
-    }
-
-    /// Tells a client that this node takes no further step of its change. That is a refusal only if
-    /// the change can no longer happen.
-    fn give_up(&mut self, pending: &PendingCommand, reason: &str) {
-        // The client may have sent the same request to an earlier leader, whose steps show only in
-        // the log.
-        let is_in_flight = match &pending.command {
-            AdminCommand::Add { id, .. } => {
-                let is_learner = self.raft.log.membership().learners.contains(id);
-                is_learner || self.raft.status().is_changing
-            }
-            AdminCommand::Remove { .. } => self.raft.status().is_changing,
-            AdminCommand::Transfer { .. } => {
-                matches!(self.raft.role, Role::Leader { transferee: Some(_), .. })
-            }
+    /// The replica that answers at an address, if it can take the place of `member`.
+    fn identify(
+        &mut self, endpoint: &Endpoint, member: Option<ReplicaID>, votes: bool,
+    ) -> Result<ReplicaID, Incomplete> {
+        let Endpoint { node, address } = endpoint;
+        self.peers.begin_probe(self.now, *node, address);
+        let peer = match self.peers.probe(*node, address) {
+            Probe::Found(peer) => peer,
+            Probe::Pending(reason) => return Err(Blocked(reason)),
+            Probe::Mismatch(reason) => return Err(Refused(reason)),
         };
-        let may_happen = pending.has_begun || is_in_flight;
-        let ending = if may_happen { Ending::Unknown } else { Ending::Refused };
-        self.reply(pending.origin, ending, reason.as_bytes());
-    }
-
-    /// Why a change must wait, if there is a reason. A node that is added must have answered, because otherwise the
-    /// cluster could wait for a node that does not exist, or that belongs to another cluster.
-    fn obstacle(&self, command: &AdminCommand) -> Option<Step> {
-        // Before the state of a leader is loaded, it does not know all addresses and methods of the nodes.
-        let needs_directory = !matches!(command, AdminCommand::Transfer { .. });
-        if needs_directory && self.memory.directory_known_in < self.raft.term {
-            return Some(Step::Wait("the node that leads still loads its state".into()));
+        let running = match member {
+            Some(member) if member == self.raft.id => Some(self.peers.own()),
+            Some(member) => self.peers.info(member),
+            None => None,
+        };
+        if running.is_some_and(|it| it.identity.incarnation() != peer.identity.incarnation()) {
+            return Err(Refused(format!(
+                "node {node} is a member and runs, but another process answers at {address}: give \
+                 a new node an ID of its own, or stop the old one first"
+            )));
         }
-        let AdminCommand::Add { id, address, votes } = command else { return None };
-        let members = self.raft.log.membership();
-        if *votes
-            && !members.voters.contains(id)
-            && let Some(missing) = self.missing_method(*id)
-        {
-            return Some(Step::Wait(format!("node {id} {}", describe_lack(missing))));
+        let replica = peer.identity.replica;
+        if member != Some(replica) && self.raft.log.membership().members().contains(&replica) {
+            return Err(Refused(format!(
+                "the data directory of node {node} has the replica ID of a member: start it with \
+                 an empty one"
+            )));
         }
-        if members.members().contains(id) {
-            let is_complete = *votes
-                && members.voters.contains(id)
-                && self.memory.directory.addresses.get(id) == Some(address);
-            let is_silent = !self.is_reachable(*id);
-            let problem = format!(
-                "node {id} is a member, but does not answer at {address}: start it, or remove it if its data \
-                 is lost"
-            );
-            // If the change is not complete, the new address may be what helps.
-            return (is_complete && is_silent).then_some(Step::Wait(problem));
+        if votes && !self.upgrade.is_past_barrier(self.raft) {
+            return Err(Blocked("the leader still loads its state".into()));
         }
-        let connection = self.memory.known.connection(*id);
-        if connection.is_some_and(|connection| self.memory.node_of.get(&connection) == Some(id)) {
-            return None;
-        }
-        match &self.memory.known.get(*id).problem {
-            Some(problem) if problem.is_lasting => Some(Step::Refuse(problem.text.clone())),
-            Some(problem) => Some(Step::Wait(problem.text.clone())),
-            None => Some(Step::Wait(format!("node {id} at {address} has not answered yet"))),
+        match self.upgrade.lack_of(peer).filter(|_| votes) {
+            Some(lack) => Err(Blocked(format!("node {node} {lack}"))),
+            None => Ok(replica),
         }
     }
 
-    /// Whether a learner that will vote still loads its state. It may have the log, and be unable to apply it.
-    fn wait_for_loading(&self, pending: &PendingCommand) -> Option<Step> {
-        let AdminCommand::Add { id, votes: true, .. } = &pending.command else { return None };
-        let loaded = self.memory.known.get(*id).hello.as_ref().map_or(0, |hello| hello.loaded);
-        let is_learner = self.raft.log.membership().learners.contains(id);
-        (is_learner && loaded < pending.must_have_loaded)
-            .then(|| Step::Wait(format!("node {id} is getting the data")))
+    fn remove(&mut self, node: NodeID) -> Result<(), Incomplete> {
+        let Some(replica) = self.rosters.replica_of(self.raft, node) else { return Ok(()) };
+        let mut next = Membership::clone(self.raft.log.membership());
+        next.voters.remove(&replica);
+        next.learners.remove(&replica);
+        self.change(next)
     }
 
-    /// A method that is in use, but which the program of a node lacks. The node would stop at a call of it.
-    fn missing_method(&self, id: ReplicaID) -> Option<&String> {
-        let node = self.memory.known.get(id);
-        let in_use = &self.memory.directory.abilities;
-        self.settings.abilities.intersection(in_use).find(|method| node.lacks(method))
-    }
-
-    fn take_step(&mut self, command: &AdminCommand, step: Step) {
-        let is_proposed = self.has_just_proposed();
-        match (step, command) {
-            (Step::SetAddress, AdminCommand::Add { id, address, .. }) if !is_proposed => {
-                self.propose_item(&Item::Address { id: *id, address });
+    fn change(&mut self, next: Membership) -> Result<(), Incomplete> {
+        let Membership { voters, learners, .. } = next;
+        if voters.is_empty() {
+            let node = self.peers.own().identity.node;
+            return Err(Refused(format!("node {node} is the only voter: add another one first")));
+        }
+        // A leader does not take its own vote away. The next one does.
+        if !voters.contains(&self.raft.id) {
+            if !hand_over(self.raft, self.peers) {
+                return Err(Blocked("no other node can take the leadership over".into()));
             }
-            (Step::Forget, AdminCommand::Remove { id }) if !is_proposed => {
-                self.propose_item(&Item::Forget { id: *id });
+            return Err(Blocked("the leadership is being transferred".into()));
+        }
+        match self.raft.request(Request::ChangeMembers { voters: voters.clone(), learners }) {
+            Ok(()) => Err(InProgress("the membership is not committed yet".into())),
+            Err(RejectionReason::NoQuorum) => {
+                let all = self.nodes(voters.iter());
+                let ready = self.nodes(voters.iter().filter(|id| self.raft.is_caught_up(**id)));
+                Err(Blocked(format!(
+                    "the nodes {all:?} would vote then, but only {ready:?} answer and have the data"
+                )))
             }
-            _ => {}
+            Err(_) => Err(Blocked("the leadership is being transferred".into())),
         }
     }
+
+    fn nodes<'a>(&self, replicas: impl Iterator<Item = &'a ReplicaID>) -> BTreeSet<NodeID> {
+        replicas.filter_map(|replica| Some(self.rosters.get(*replica)?.node)).collect()
+    }
+
+    fn transfer(&mut self, to: NodeID) -> Result<(), Incomplete> {
+        let voters = &self.raft.log.membership().voters;
+        let Some(replica) = self.rosters.replica_of(self.raft, to).filter(|id| voters.contains(id))
+        else {
+            return Err(Refused(format!("node {to} does not vote, so it cannot lead")));
+        };
+        if replica == self.raft.id {
+            return Ok(());
+        }
+        // The core would wait for the transferee to catch up, and accept no commands meanwhile.
+        if !self.raft.is_caught_up(replica) || self.peers.connection_to(replica).is_none() {
+            return Err(Blocked(format!("node {to} does not answer, or lacks data")));
+        }
+        match self.raft.request(Request::TransferLeadership(replica)) {
+            Ok(()) => Err(InProgress("the leadership is being transferred".into())),
+            Err(_) => Err(Blocked("the leadership is being transferred".into())),
+        }
+    }
+}
+
+/// The voter that could take over from this leader with the least delay: it answers, and has the
+/// most of the log. One that still loads its state is the last choice.
+pub(super) fn successor(raft: &NodeRaft, peers: &Peers) -> Option<ReplicaID> {
+    let Role::Leader { peers: progress, .. } = &raft.role else { return None };
+    let recently = raft.now.saturating_sub(*raft.election_timeout.start());
+    let rank = |id: &ReplicaID| {
+        let progress = progress.get(id).filter(|progress| progress.active_at >= recently)?;
+        Some((peers.info(*id)?.loading.is_none(), progress.matched, *id))
+    };
+    raft.log.membership().voters.iter().filter_map(rank).max().map(|(_, _, id)| id)
+}
+
+/// Transfers the leadership to the [`successor`]. Returns whether there is one.
+pub(super) fn hand_over(raft: &mut NodeRaft, peers: &Peers) -> bool {
+    let Some(next) = successor(raft, peers) else { return false };
+    // This is rejected while a transfer is in progress.
+    let _ = raft.request(Request::TransferLeadership(next));
+    true
 }

@@ -1,175 +1,198 @@
-//! The identity of a node, and the disks of the others, so that a node that has lost its disk does not vote.
+//! The identity of this replica, its incarnations, and the founding of a cluster.
 //!
-//! A vote is a promise that must survive. A node that has lost its disk has forgotten its promises, and
-//! the cluster could lose data if it went on as if nothing had happened. So each disk gets a random
-//! number at the first start, and the other nodes remember it.
-//!
-//! Nodes also remember how their cluster began. So they recognize a node that has begun another one by
-//! mistake.
+//! Invariant: peers are told only what is durable. So a replica never forgets a cluster that it has
+//! joined, or an incarnation from which it has taken messages.
 
-use crate::state::files::{FORMAT, damaged, invalid, read_file, write_file};
-use crate::wire::frames::Beginning;
-use little_raft::ReplicaID;
-use std::collections::{BTreeMap, BTreeSet};
-use std::io;
-use std::path::{Path, PathBuf};
+use super::io::{Action, Outbox};
+use crate::config::Config;
+use crate::error::{Error, ErrorKind};
+use crate::proto::handshake::{Identity, Incarnation, Metadata, Restored, Seed};
+use crate::proto::log::{
+    Batch, ClusterID, FOUNDING, NodeSnapshot, NodeUpdate, Roster, SnapshotHeader,
+};
+use little_raft::{Entry, LogId, Membership, ReplicaID};
+use rand::{Rng, RngExt};
+use std::mem::take;
+use std::sync::Arc;
 
-/// The identity of a node, in the file `node` of its folder.
-#[derive(Clone, Debug)]
-pub(crate) struct Identity {
-    path: PathBuf,
-    pub(crate) id: ReplicaID,
-    pub(crate) cluster: String,
-    /// A random number that the disk was given at the first start.
-    pub(crate) disk: u64,
-    /// How the cluster began. `None` at a node that joins, until it was added.
-    pub(crate) beginning: Option<Beginning>,
+/// So many incarnations are kept. A peer that remembers an older one proves nothing.
+const MAX_HISTORY: usize = 64;
+
+/// What a data directory holds at a start.
+#[derive(Clone, Debug, Default)]
+pub struct Stored {
+    /// Nothing if the directory is new.
+    pub metadata: Option<Metadata>,
+    /// The content of the WAL.
+    pub log: Option<NodeUpdate>,
+    /// The latest [`Action::RecordCommit`] that has survived.
+    pub commit: LogId,
 }
 
-/// The disks of the other nodes, in the file `disks`.
-#[derive(Debug)]
-pub(crate) struct Disks {
-    path: PathBuf,
-    disks: BTreeMap<ReplicaID, u64>,
-}
-
-impl Identity {
-    /// Reads the identity, or creates one if the folder has none.
-    pub(crate) fn open(folder: &Path, id: ReplicaID, cluster: &str) -> io::Result<Identity> {
-        let path = folder.join("node");
-        let identity = match read_file(&path)? {
-            Some(text) => {
-                let text =
-                    text.strip_prefix(title().as_bytes()).ok_or_else(|| other_format(folder))?;
-                Identity::read(&path, text).ok_or_else(|| damaged(&path))?
-            }
-            None => {
-                let cluster = cluster.to_string();
-                let disk = rand::random();
-                let new = Identity { path, id, cluster, disk, beginning: None };
-                new.save()?;
-                new
-            }
-        };
-        if identity.id != id || identity.cluster != cluster {
-            return Err(invalid(format!(
-                "{} belongs to node {} of the cluster {:?}, not to node {id} of {cluster:?}",
-                folder.display(),
-                identity.id,
-                identity.cluster
-            )));
-        }
-        Ok(identity)
+impl Stored {
+    /// Whether no node has ever started with this.
+    pub fn is_new(&self) -> bool {
+        self.metadata.is_none() && self.log.as_ref().is_none_or(|log| log.term == 0)
     }
 
-    /// Reads what follows the title: `ID DISK CLUSTER`, and `NODE,NODE BACKUP` in the next line.
-    fn read(path: &Path, text: &[u8]) -> Option<Identity> {
-        let mut lines = str::from_utf8(text).ok()?.lines();
-        let mut words = lines.next()?.splitn(3, ' ');
-        let id = words.next()?.parse().ok()?;
-        let disk = u64::from_str_radix(words.next()?, 16).ok()?;
-        let cluster = words.next()?.to_string();
-        let mut beginning = None;
-        if let Some(line) = lines.next() {
-            let (first_nodes, backup) = line.split_once(' ')?;
-            let mut nodes = BTreeSet::new();
-            for node in first_nodes.split(',') {
-                nodes.insert(node.parse().ok()?);
-            }
-            let backup = match backup {
-                "-" => None,
-                number => Some(u64::from_str_radix(number, 16).ok()?),
+    /// Begins the next incarnation. If the directory is new, this creates a replica, and returns
+    /// the first update of its WAL. Persist that, and then the metadata, before the server starts.
+    /// So metadata without a WAL always means that the WAL was lost.
+    ///
+    /// # Errors
+    /// If the directory belongs to another node, or a part of it is missing.
+    pub fn next_incarnation(
+        &mut self, config: &Config, restored: Option<Restored>, random: &mut impl Rng,
+    ) -> Result<Option<NodeUpdate>, Error> {
+        let mut first_update = None;
+        if self.is_new() {
+            let identity = Identity {
+                cluster_name: config.cluster.clone(),
+                node: config.node,
+                replica: random.random::<u32>() as ReplicaID,
+                ..Identity::default()
             };
-            beginning = Some(Beginning { nodes, backup });
+            self.metadata = Some(Metadata { identity, restored, stale: None });
+            first_update = Some(empty_update());
+            self.log.clone_from(&first_update);
         }
-        Some(Identity { path: path.to_path_buf(), id, cluster, disk, beginning })
-    }
-
-    /// Remembers how the cluster began.
-    pub(crate) fn set_beginning(&mut self, beginning: Option<Beginning>) -> io::Result<()> {
-        self.beginning = beginning;
-        self.save()
-    }
-
-    fn save(&self) -> io::Result<()> {
-        let mut text = title();
-        text += &format!("{} {:016x} {}\n", self.id, self.disk, self.cluster);
-        if let Some(beginning) = &self.beginning {
-            let nodes: Vec<String> = beginning.nodes.iter().map(ToString::to_string).collect();
-            let backup = beginning.backup.map_or("-".into(), |number| format!("{number:016x}"));
-            text += &format!("{} {backup}\n", nodes.join(","));
+        let dir = config.data_dir.display();
+        let (Some(metadata), Some(_)) = (&mut self.metadata, &self.log) else {
+            let missing = if self.log.is_none() { "log" } else { "file `node`" };
+            let text =
+                format!("the {missing} is missing in {dir}: put it back. {}", replace(config));
+            return Err(Error::new(ErrorKind::Corrupt, text));
+        };
+        let Identity { node, cluster_name, history, .. } = &mut metadata.identity;
+        if *node != config.node || *cluster_name != config.cluster {
+            let text = format!(
+                "{dir} belongs to node {node} of the cluster {cluster_name:?}, not to node {} of {:?}",
+                config.node, config.cluster
+            );
+            return Err(Error::new(ErrorKind::InvalidConfig, text));
         }
-        write_file(&self.path, |to| to.write_all(text.as_bytes()))
+        if let Some(proof) = &metadata.stale {
+            return Err(Error::new(ErrorKind::StaleData, proof));
+        }
+        let counter = history.last().map_or(1, |latest| latest.counter.saturating_add(1));
+        history.push(Incarnation { counter, token: random.random() });
+        history.drain(..history.len().saturating_sub(MAX_HISTORY));
+        Ok(first_update)
     }
 }
 
-/// The first line of the file `node`. It names the format of the whole data directory.
-fn title() -> String {
-    format!("little_raft_node data {FORMAT}\n")
+/// What to do with a data directory that is lost.
+pub(super) fn replace(config: &Config) -> String {
+    let node = config.node;
+    format!("To replace it, start node {node} with an empty data directory, and `add` it again")
 }
 
-fn other_format(dir: &Path) -> io::Error {
-    invalid(format!(
-        "{} is not a data directory of format version {FORMAT}, and was left unchanged: run the \
-         version of little_raft_node that wrote it",
-        dir.display()
-    ))
+fn empty_update() -> NodeUpdate {
+    NodeUpdate {
+        term: 0,
+        voted_for: None,
+        base: LogId::default(),
+        membership: Arc::default(),
+        first: 1,
+        entries: Vec::new(),
+        snapshot: None,
+    }
 }
 
-impl Disks {
-    pub(crate) fn open(folder: &Path) -> io::Result<Disks> {
-        let path = folder.join("disks");
-        let text = read_file(&path)?.unwrap_or_default();
-        let disks = Disks::read(&text).ok_or_else(|| damaged(&path))?;
-        Ok(Disks { path, disks })
+/// The metadata of this replica, as it is on the disk and as it will be.
+#[derive(Debug)]
+pub(super) struct Registry {
+    durable: Metadata,
+    next: Metadata,
+    is_dirty: bool,
+    in_flight: Option<Metadata>,
+}
+
+impl Registry {
+    pub(super) fn new(metadata: Metadata) -> Registry {
+        Registry { durable: metadata.clone(), next: metadata, is_dirty: false, in_flight: None }
     }
 
-    /// Reads lines of `ID DISK`.
-    fn read(text: &[u8]) -> Option<BTreeMap<ReplicaID, u64>> {
-        let mut disks = BTreeMap::new();
-        for line in str::from_utf8(text).ok()?.lines() {
-            let (id, disk) = line.split_once(' ')?;
-            disks.insert(id.parse().ok()?, u64::from_str_radix(disk, 16).ok()?);
+    pub(super) fn identity(&self) -> &Identity {
+        &self.durable.identity
+    }
+
+    /// Whether this replica belongs to no cluster, and is not about to.
+    pub(super) fn is_empty(&self) -> bool {
+        self.next.identity.cluster.is_none()
+    }
+
+    /// What this node would found a cluster with.
+    pub(super) fn seed(&self, config: &Config) -> Option<Seed> {
+        if config.joins || self.identity().cluster.is_some() {
+            return None;
         }
-        Some(disks)
+        let backup = self.durable.restored.as_ref().map(|restored| restored.backup);
+        Some(Seed { nodes: config.seeds.keys().copied().collect(), backup })
     }
 
-    /// The disk that a node had when it last greeted.
-    pub(crate) fn get(&self, id: ReplicaID) -> Option<u64> {
-        self.disks.get(&id).copied()
+    /// The first update of each replica with which a cluster is founded.
+    pub(super) fn founding_update(&self, roster: Roster) -> NodeUpdate {
+        let voters = roster.replicas.keys().copied().collect();
+        let membership = Arc::new(Membership { voters, ..Membership::default() });
+        let roster = Arc::new(roster);
+        let term = FOUNDING.term;
+        let Some(Restored { file, .. }) = self.durable.restored.clone() else {
+            let transitions = Arc::new(vec![Batch { roster: Some(roster), ..Batch::default() }]);
+            let entries = vec![Entry { term, transitions, membership: Some(membership) }];
+            return NodeUpdate { term, entries, ..empty_update() };
+        };
+        let snapshot = Some(NodeSnapshot {
+            last_included_index: FOUNDING.index,
+            last_included_term: term,
+            data: SnapshotHeader { file, roster },
+        });
+        let first = FOUNDING.index + 1;
+        NodeUpdate { term, base: FOUNDING, membership, first, snapshot, ..empty_update() }
     }
 
-    /// Whether one of the nodes has this disk.
-    pub(crate) fn contain(&self, disk: u64) -> bool {
-        self.disks.values().any(|known| *known == disk)
+    /// This replica belongs to this cluster, for good.
+    pub(super) fn join(&mut self, cluster: ClusterID) {
+        self.is_dirty |= self.next.identity.cluster.replace(cluster) != Some(cluster);
     }
 
-    /// Remembers the disk of a node. Returns false if it is a member that had another one.
-    pub(crate) fn remember(
-        &mut self, id: ReplicaID, disk: u64, is_member: bool,
-    ) -> io::Result<bool> {
-        if let Some(known) = self.get(id)
-            && (known == disk || is_member)
-        {
-            return Ok(known == disk);
+    /// Remembers the present incarnation of a peer. Returns whether that is durable.
+    pub(super) fn remember(&mut self, peer: &Identity) -> bool {
+        let incarnation = peer.incarnation();
+        let previous = self.next.identity.peers.insert(peer.replica, incarnation);
+        self.is_dirty |= previous != Some(incarnation);
+        self.identity().peers.get(&peer.replica) == Some(&incarnation)
+    }
+
+    /// Whether a peer runs from an older copy of its data directory.
+    pub(super) fn finds_stale(&self, peer: &Identity) -> bool {
+        peer.is_stale_to(&self.next.identity)
+    }
+
+    /// Stops the node, and keeps the proof: at a later start, the witness may be down.
+    pub(super) fn stop_as_stale(&mut self, proof: &str, config: &Config, io: &mut Outbox) -> Error {
+        let text = format!(
+            "{} is an older copy of the data directory of node {}: {proof}. It may have forgotten \
+             votes and writes, so it must not be used. {}",
+            config.data_dir.display(),
+            config.node,
+            replace(config)
+        );
+        self.next.stale = Some(text.clone());
+        io.push(Action::PersistMetadata(self.next.clone()));
+        Error::new(ErrorKind::StaleData, text)
+    }
+
+    pub(super) fn persist(&mut self, io: &mut Outbox) {
+        if self.in_flight.is_none() && take(&mut self.is_dirty) {
+            self.in_flight = Some(self.next.clone());
+            io.push(Action::PersistMetadata(self.next.clone()));
         }
-        self.disks.insert(id, disk);
-        self.save()?;
-        Ok(true)
     }
 
-    /// Forgets all nodes for which the function returns false: they may come back with another disk.
-    pub(crate) fn retain(&mut self, keep: impl Fn(ReplicaID) -> bool) -> io::Result<()> {
-        let before = self.disks.len();
-        self.disks.retain(|id, _| keep(*id));
-        if self.disks.len() < before { self.save() } else { Ok(()) }
-    }
-
-    fn save(&self) -> io::Result<()> {
-        let mut text = String::new();
-        for (id, disk) in &self.disks {
-            text += &format!("{id} {disk:016x}\n");
+    pub(super) fn persisted(&mut self) {
+        if let Some(metadata) = self.in_flight.take() {
+            self.durable = metadata;
         }
-        write_file(&self.path, |to| to.write_all(text.as_bytes()))
     }
 }

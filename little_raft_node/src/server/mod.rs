@@ -1,448 +1,1035 @@
-//! The loop of a node: one thread that serves all connections and runs the protocol.
+//! Everything that a node decides, without clocks, files, sockets or threads.
 //!
-//! Each turn takes in everything that has arrived, and sends all output with one write to each connection.
-//! Two other threads do what may take long: one writes the log, see `log_writer`, and one has the replicated
-//! state, see `applier`.
+//! Give a [`Server`] the bytes and the [`Event`]s that have arrived, then call
+//! [`poll`](Server::poll), and execute the [`Action`]s that it returns. Each component has a file,
+//! owns its fields, and states its invariant there. This file only connects them.
+//!
+//! | Where | A command | A query |
+//! |---|---|---|
+//! | a follower | `forwarder` | `forwarder` |
+//! | the leader | `proposals` | `reads` |
+//! | when a quorum has answered | `Task::Apply` | `Task::Query` |
 
 mod admin;
 mod backups;
-mod calls;
-mod comparison;
-mod downloads;
-mod greetings;
+mod bootstrap;
+mod clock;
+mod compaction;
+mod divergence;
+mod download;
+mod forwarder;
 pub(crate) mod identity;
-mod incoming;
-pub(crate) mod inputs;
-mod known_nodes;
-mod links;
-pub(crate) mod loading;
-pub(crate) mod log_writer;
-mod members;
-mod messages;
-pub(crate) mod settings;
-pub(crate) mod starts;
+pub(crate) mod io;
+mod peers;
+mod proposals;
+mod reads;
+mod recovery;
+mod replication;
+mod rosters;
 mod status;
-mod time;
-mod upkeep;
+pub(crate) mod upgrade;
+mod wal;
 
-use crate::server::identity::{Disks, Identity};
-use crate::server::inputs::{Announcement, Input, Inputs};
-use crate::server::loading::Loading;
-use crate::server::log_writer::LogWriter;
-use crate::server::settings::Settings;
-use crate::server::starts::Starts;
-use crate::state::files::Joined;
-use crate::state::limits::{Backlog, Limits};
-use crate::state::metrics::Metrics;
-use crate::state::snapshots::{Download, Snapshots};
-use crate::state::tasks::{Report, Task};
-use crate::state::transition::{Directory, NodeRaft, SnapshotFile, Transition};
-use crate::wire::network::{MAX_UNREAD, Network};
-use crate::wire::reminder::{Reminder, Routine};
-use crate::wire::status::NodeStatus;
-use crate::wire::transport::Arrival;
-use admin::PendingCommand;
-use backups::BackupFile;
-use calls::Calls;
-use comparison::Comparison;
-use crossbeam_channel::{Receiver, Sender};
-use downloads::Uploads;
-use greetings::Problem;
-use known_nodes::KnownNodes;
-use little_raft::{Index, Message, ReplicaID, Term};
-use std::collections::{BTreeMap, HashMap};
-use std::io;
-use std::mem::{replace, take};
-use std::net::TcpStream;
-use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
-use time::ClusterTime;
+use crate::codec::encoding::encoded;
+use crate::codec::values::packed_unit;
+use crate::config::Config;
+use crate::error::{Error, ErrorKind};
+use crate::fsm::shared::Shared;
+use crate::fsm::tasks::{Report, Task};
+use crate::proto::frame::{
+    Code, ConnectionID, Frame, HEADER, Header, Kind, MAX_UNREAD, Malformed, Origin, append,
+    check_length, is_tls, write_value,
+};
+use crate::proto::handshake::{Handshake, PeerInfo, ServerInfo, VERSION};
+use crate::proto::log::{
+    Command, IdempotencyKey, NodeRaft, NodeSnapshot, NodeUpdate, RaftMessage, SnapshotFile,
+    SnapshotHeader, check_key,
+};
+use crate::proto::message::{AdminRequest, Fetch, PeerMessage};
+use crate::proto::status::NodeStatus;
+use crate::time::{Interval, Now, Warning};
+use admin::{Admin, Incomplete, hand_over, successor};
+use backups::Backups;
+use bootstrap::Bootstrap;
+use clock::Clock;
+use compaction::Compaction;
+use divergence::Divergence;
+use download::{Download, FETCH_TAG, Purpose};
+use forwarder::Forwarder;
+use identity::{Registry, Stored};
+use io::{Action, Event, Outbox, Party};
+use little_raft::{Body, Hint, LogId, ReplicaID, Term};
+use peers::Peers;
+use proposals::Proposals;
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::{RngExt, SeedableRng};
+use reads::Reads;
+use recovery::Recovery;
+use rosters::Rosters;
+use status::{Members, Publisher};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+use upgrade::{Program, Upgrade};
+use wal::Wal;
 
-type RaftMessage = Message<Transition, SnapshotFile>;
+/// At most this many entries are in flight to a follower.
+const MAX_INFLIGHT: usize = 64;
+/// The name of the method, the key and the numbers of a call have at most so many bytes together.
+const MAX_CALL_HEADER: usize = 1 << 10;
+/// A command whose result is expected to have more bytes waits while its client does not read.
+const LARGE_RESULT: usize = 1 << 10;
 
-/// One entry of the log holds no more bytes than this, unless a single call is larger.
-const MAX_ENTRY: usize = 4 << 20;
-/// An entry with this many commands is proposed even if more keep arriving.
-const ENOUGH_COMMANDS: usize = 200;
-/// At most this many entries are on their way to a node.
-pub(crate) const MAX_INFLIGHT: usize = 64;
-/// What arrives during a save waits for the next one. But when a save takes longer than this, it goes to the other
-/// nodes at once: their disks may be faster.
-const LONG_SAVE: Duration = Duration::from_millis(100);
-/// A node stops sending when its disk has been behind those of a majority for this long. So another one can lead.
-const LONGEST_LAG: Duration = Duration::from_millis(1500);
-/// A disk that needs longer for a save is taken for one that hangs.
-const SLOWEST_SAVE: Duration = Duration::from_secs(3);
-/// How often the loop looks after changes of the cluster and lost connections.
-const TICK: Duration = Duration::from_millis(20);
-/// The deadline of the protocol stays in the past while a node is silent on purpose. It must not spin then.
-const MIN_WAIT: Duration = Duration::from_millis(1);
-/// The tag of a request for a part of a snapshot is this bit, together with the place of the part in the file.
-const DOWNLOAD: u64 = 1 << 63;
-
-/// Everything that the thread of a node holds.
-pub(crate) struct Server {
-    pub(crate) settings: Settings,
-    pub(crate) identity: Identity,
-    pub(crate) disks: Disks,
-    pub(crate) starts: Starts,
-    pub(crate) raft: NodeRaft,
-    /// The log was committed at least up to here before this start.
-    pub(crate) committed_before: Index,
-    /// The protocol counts its time from here.
-    pub(crate) began: Instant,
-    pub(crate) log_writer: LogWriter,
-    pub(crate) network: Network,
-    pub(crate) snapshots: Snapshots,
-    pub(crate) applier: Sender<Task>,
-    pub(crate) inputs: Receiver<Input>,
-    pub(crate) input_sender: Inputs,
-    pub(crate) status: Arc<Mutex<NodeStatus>>,
-    pub(crate) metrics: Metrics,
-    /// The bytes of all calls that were taken in, and are not done yet.
-    pub(crate) backlog: Backlog,
-    pub(crate) limits: Limits,
-    /// How much of its state this node has loaded.
-    pub(crate) loading: Loading,
-    /// A node with an empty disk may have been a member before, and have lost its disk. So it takes no part
-    /// in anything until more than half of the others have greeted it and know no earlier disk of it.
-    pub(crate) may_have_lost_disk: bool,
-    pub(crate) memory: Memory,
+/// A node, as a state machine.
+#[derive(Debug)]
+pub struct Server {
+    config: Config,
+    now: Now,
+    random: Xoshiro256PlusPlus,
+    io: Outbox,
+    shared: Shared,
+    phase: Phase,
+    raft: NodeRaft,
+    wal: Wal,
+    registry: Registry,
+    rosters: Rosters,
+    peers: Peers,
+    proposals: Proposals,
+    reads: Reads,
+    forwarder: Forwarder,
+    recovery: Recovery,
+    compaction: Compaction,
+    download: Download,
+    backups: Backups,
+    divergence: Divergence,
+    upgrade: Upgrade,
+    clock: Clock,
+    publisher: Publisher,
+    schedule: Schedule,
 }
 
-/// What the loop remembers from one turn to the next.
-#[derive(Default)]
-pub(crate) struct Memory {
-    calls: Calls,
-    /// The next entry stays open for one more turn, which must begin at once.
-    expects_commands: bool,
-    /// The bytes of entries that are committed, but not applied. This shrinks without the help of other nodes.
-    unapplied: Backlog,
-    /// `unapplied` is so large that this node takes in no more from the leader.
-    is_full: bool,
-    known: KnownNodes,
-    /// The nodes at the other end of connections.
-    node_of: HashMap<u64, ReplicaID>,
-    /// What this node has last said through each connection about its own state.
-    told_percent: HashMap<u64, Option<u8>>,
-    /// Since when this node has been loading its state.
-    loading_since: Option<Instant>,
-    directory: Directory,
-    /// The latest term in which this node was the leader and has asked its state to say when it has applied
-    /// all earlier terms.
-    directory_asked_in: Term,
-    /// The latest term for which that was answered. Since then, `directory` has all that earlier leaders have
-    /// written.
-    directory_known_in: Term,
-    /// The save that is in progress.
-    saving: Option<Saving>,
-    /// How long the latest one took.
-    latest_save: Duration,
-    /// When the disk of this node last had everything that those of a majority have.
-    kept_up_at: Option<Instant>,
-    /// The last index of the latest snapshot that was saved since the start.
-    saved_snapshot: Index,
-    /// Why the latest snapshot could not be used.
-    snapshot_problem: Option<String>,
-    /// At the leader: nodes whose program lacks something that it has itself, and what they run instead.
-    old_programs: BTreeMap<ReplicaID, String>,
-    time: ClusterTime,
-    /// When the state needs an entry, for example to call a method by itself, in microseconds since 1970.
+#[derive(Debug)]
+enum Phase {
+    /// It belongs to no cluster. The text says what it waits for.
+    Empty(String),
+    /// This first update of a new cluster is being persisted.
+    Founding(NodeUpdate),
+    /// It takes part in its cluster.
+    Member,
+    /// It has founded a cluster by mistake, and serves nothing. The text says so.
+    Fenced(String),
+    /// It has returned [`Action::Stop`].
+    Stopped,
+}
+
+/// What is due when.
+#[derive(Debug, Default)]
+struct Schedule {
+    tick_at: Duration,
+    /// Commands keep arriving, so the next poll must follow at once.
+    is_batching: bool,
+    /// The leader and the term at the previous poll.
+    leadership: (Option<ReplicaID>, Term),
+    /// The cluster time at which the state needs an entry.
     timer: Option<u64>,
-    /// The timer for which this node has last written an entry, and when.
-    woken: Option<(u64, Instant)>,
-    /// This node led at the latest tick.
-    has_led: bool,
-    /// Changes of the cluster that are not complete.
-    admin_commands: Vec<PendingCommand>,
-    /// The snapshot that is being fetched.
-    download: Option<(Download, Announcement)>,
-    uploads: Uploads,
-    /// The latest [`Task::CanFetchSnapshots`].
-    can_fetch_snapshots: bool,
-    /// The next snapshot that a follower offers is fetched.
-    wants_snapshot: bool,
-    /// The thread that checks a snapshot which has arrived.
-    snapshot_check: Option<Joined>,
-    /// A leader whose latest greeting says that this one is not a member.
-    removed_by: Option<ReplicaID>,
-    /// What the nodes say about the results of the latest calls.
-    comparison: Comparison,
-    /// When this node last gave its start a new number, see `starts`.
-    start_renewed_at: Option<Instant>,
-    /// Backups that are being written or fetched.
-    backups: Vec<BackupFile>,
-    /// When this node last wrote something of its own into the log.
-    proposed_at: Option<Instant>,
-    ticks: Routine,
-    /// Looks whether the certificate of this node expires.
-    certificate_checks: Routine,
-    /// Tells clients whose requests have to wait that this node is there.
-    reassurances: Routine,
-    warnings: Warnings,
-    stopping_since: Option<Instant>,
-    is_stopped: bool,
+    timer_entries: Interval,
+    /// When the state was last seen not to be loading.
+    loaded_at: Duration,
+    shutdown_at: Option<Duration>,
+    receiving: Interval,
+    malformed: Warning,
+    notices: Warning,
 }
 
-/// Warnings that could repeat without end.
-#[derive(Default)]
-struct Warnings {
-    /// Connections that were closed because of what they sent.
-    malformed: Reminder,
-    /// Methods that wait for a node with an old version of the program.
-    old_program: Reminder,
-    /// Snapshots of other nodes that could not be stored.
-    lost_snapshots: Reminder,
-    /// A second copy of another node was refused.
-    copies: Reminder,
-    /// This node was removed from the cluster.
-    removed: Reminder,
-    /// A new node does nothing yet.
-    still_new: Reminder,
-    clocks_differ: Reminder,
-    expires_soon: Reminder,
-    has_expired: Reminder,
+/// What [`Server::receive`] has done with the bytes of a connection.
+#[derive(Clone, Copy, Debug)]
+pub struct Received {
+    /// So many are used. If that is more than there were, skip the rest when it arrives.
+    pub used: usize,
+    /// The next frame has to wait. Offer it again when there is [budget](Server::budget).
+    pub is_paused: bool,
+    /// Who is at the other end.
+    pub party: Party,
 }
 
-/// What to do when a save is complete.
-struct Saving {
-    began: Instant,
-    /// Messages to send then. They promise that the save is complete.
-    messages: Vec<RaftMessage>,
-    /// The last index of the snapshot that is saved, if there is a new one.
-    snapshot: Option<Index>,
+/// Why a frame was not handled.
+enum Unhandled {
+    NoBudget,
+    Malformed(Malformed),
+}
+
+impl From<Malformed> for Unhandled {
+    fn from(malformed: Malformed) -> Unhandled {
+        Unhandled::Malformed(malformed)
+    }
+}
+
+fn malformed<V>(what: impl Into<String>) -> Result<V, Unhandled> {
+    Err(Malformed(what.into()).into())
+}
+
+/// The core, as it was when the node stopped. `commit` counts as applied: the caller replays it.
+fn load_raft(
+    config: &Config, replica: ReplicaID, log: Option<NodeUpdate>, commit: LogId, seed: u64,
+) -> Result<NodeRaft, Error> {
+    let timeouts = &config.timeouts;
+    let election = timeouts.min_election..=timeouts.max_election;
+    let noop = Default::default();
+    let mut raft =
+        NodeRaft::new(replica, BTreeSet::new(), noop, timeouts.heartbeat, election, seed);
+    raft.max_inflight = MAX_INFLIGHT;
+    raft.max_batch = MAX_INFLIGHT;
+    if raft.load(log, commit.index).is_err() || !raft.log.contains_or_compacted(commit) {
+        let text = format!(
+            "the log in {} is inconsistent, or lacks entry {}, which this node has applied. {}",
+            config.data_dir.display(),
+            commit.index,
+            identity::replace(config)
+        );
+        return Err(Error::new(ErrorKind::Corrupt, text));
+    }
+    Ok(raft)
 }
 
 impl Server {
-    /// Runs the node until it is told to stop.
+    /// Starts with a data directory whose [next incarnation](Stored::next_incarnation) is durable.
+    /// The monotonic clock must begin at zero now.
     ///
     /// # Errors
-    /// If the disk fails, or the node must not go on for another reason.
-    pub(crate) fn run(&mut self) -> io::Result<()> {
-        let result = self.serve();
-        if let Err(problem) = &result {
-            self.say_farewell(&problem.to_string());
+    /// If the log contradicts itself or the commit position.
+    pub fn new(
+        config: Config, program: Program, stored: Stored, shared: Shared, seed: u64,
+    ) -> Result<Server, Error> {
+        let no_metadata = || Error::new(ErrorKind::Corrupt, "the data directory has no metadata");
+        let mut registry = Registry::new(stored.metadata.ok_or_else(no_metadata)?);
+        let mut random = Xoshiro256PlusPlus::seed_from_u64(seed);
+        let replica = registry.identity().replica;
+        let raft = load_raft(&config, replica, stored.log, stored.commit, random.random())?;
+        let rosters = Rosters::of(&raft);
+        // A crash may have come between the founding entry and the metadata.
+        if let Some(roster) = rosters.latest() {
+            registry.join(roster.cluster);
         }
-        result
+        let mut server = Server {
+            now: Now::default(),
+            random,
+            io: Outbox::default(),
+            phase: if registry.is_empty() { Phase::Empty(String::new()) } else { Phase::Member },
+            wal: Wal::new(config.timeouts),
+            registry,
+            rosters,
+            peers: Peers::new(config.timeouts),
+            proposals: Proposals::default(),
+            reads: Reads::default(),
+            forwarder: Forwarder::default(),
+            recovery: Recovery::new(&raft, shared.progress.clone()),
+            compaction: Compaction::default(),
+            download: Download::default(),
+            backups: Backups::default(),
+            divergence: Divergence::default(),
+            upgrade: Upgrade::new(program),
+            clock: Clock::default(),
+            publisher: Publisher::default(),
+            schedule: Schedule::default(),
+            raft,
+            shared,
+            config,
+        };
+        server.compaction.restored(0, &server.config, &mut server.random);
+        server.replay();
+        server.publish();
+        Ok(server)
     }
 
-    fn serve(&mut self) -> io::Result<()> {
-        // Late replies to requests from before a restart must not answer new ones.
-        self.memory.calls.latest_tag = rand::random::<u32>().into();
-        while !self.memory.is_stopped {
-            self.network.room = self.room();
-            let until_deadline = self.raft.deadline().saturating_sub(self.began.elapsed());
-            let mut timeout = until_deadline.clamp(MIN_WAIT, TICK);
-            if take(&mut self.memory.expects_commands) {
-                timeout = Duration::ZERO;
-            }
-            let earlier_commands = self.memory.calls.unproposed();
-            for connection in self.network.wait(timeout)? {
-                self.take_frames(connection)?;
-            }
-            for input in self.inputs.try_iter().collect::<Vec<_>>() {
-                self.take_input(input)?;
-            }
-            if self.memory.ticks.is_due(TICK) {
-                self.tick()?;
-            }
-            if !self.may_have_lost_disk {
-                self.end_turn(earlier_commands);
-            }
-            self.network.flush();
+    /// Gives the applier all that the core counts as applied at the start.
+    fn replay(&mut self) {
+        let last = self.raft.log.snapshot_last().index;
+        if let Some(snapshot) = self.raft.log.snapshot.clone().filter(|_| self.raft.applied >= last)
+        {
+            self.restore(snapshot);
         }
-        Ok(())
-    }
-
-    /// How many more bytes the calls that are not done yet may take.
-    fn room(&self) -> usize {
-        let backlog = self.backlog.bytes() + self.memory.calls.unproposed_bytes();
-        self.settings.max_backlog.saturating_sub(backlog)
-    }
-
-    /// Sends, saves and applies the results of this turn. `earlier_commands` waited to be proposed before it.
-    fn end_turn(&mut self, earlier_commands: usize) {
-        if self.raft.commit <= self.raft.log.durable {
-            self.memory.kept_up_at = Some(Instant::now());
-        }
-        let is_behind = self.memory.kept_up_at.is_some_and(|at| at.elapsed() > LONGEST_LAG);
-        let saving_since = self.memory.saving.as_ref().map(|saving| saving.began);
-        if saving_since.is_none() {
-            self.restore_snapshot();
-        }
-        if saving_since.is_none_or(|began| began.elapsed() > LONG_SAVE) {
-            // An entry costs each node a save, however small it is. So it stays open while commands keep arriving.
-            let commands = self.memory.calls.unproposed();
-            let several_are_new = commands >= earlier_commands + 2;
-            self.memory.expects_commands = several_are_new && commands < ENOUGH_COMMANDS;
-            if !self.memory.expects_commands {
-                self.propose();
-            }
-            self.begin_reads();
-        }
-        if saving_since.is_none() {
-            self.save();
-        } else if !is_behind {
-            // A leader whose disk is behind sends nothing, so that another one is elected.
-            // During a save, `ready` has only `before_persist`.
-            let ready = self.raft.ready(self.began.elapsed());
-            self.send(ready.before_persist);
-        }
-        self.apply();
-        self.end_reads();
-    }
-
-    /// Hands a snapshot of the leader to the thread of the state, if there is one that is saved.
-    fn restore_snapshot(&mut self) {
-        if let Some(snapshot) = self.raft.take_restore() {
-            self.retry_replaced(snapshot.last());
-            self.loading.begin_again(&self.raft);
-            let _ = self.applier.send(Task::Restore(snapshot));
+        for index in last + 1..=self.raft.applied {
+            self.apply(index, true);
         }
     }
 
-    /// Begins the next save, if there is anything to save.
-    fn save(&mut self) {
-        let ready = self.raft.ready(self.began.elapsed());
-        self.send(ready.before_persist);
-        let Some(change) = ready.update else { return self.send(ready.after_persist) };
-        self.memory.saving = Some(Saving {
-            began: Instant::now(),
-            messages: ready.after_persist,
-            snapshot: change.snapshot.as_ref().map(|new| new.last_included_index),
-        });
-        self.log_writer.save(change);
+    /// The core, to look at.
+    pub fn raft(&self) -> &NodeRaft {
+        &self.raft
     }
 
-    /// A save has ended. Keeps what was promised for this moment.
-    fn end_save(&mut self) -> io::Result<()> {
-        self.starts.remember_log()?;
-        let Some(saving) = self.memory.saving.take() else { return Ok(()) };
-        self.memory.latest_save = saving.began.elapsed();
-        self.adapt_election_timeout();
-        self.raft.persisted();
-        self.send(saving.messages);
-        if let Some(index) = saving.snapshot {
-            // Other nodes may still be fetching the previous snapshot. And the state may have yet to load older ones.
-            let previous = replace(&mut self.memory.saved_snapshot, index);
-            self.snapshots.delete_before(previous.min(self.loading.loaded()));
-        }
-        Ok(())
+    /// The status, as of the latest tick.
+    pub fn status(&self) -> &NodeStatus {
+        self.publisher.status()
     }
 
-    /// An election has to wait for two saves, that of the candidate and then those of the voters (§5.6). So nodes with
-    /// slow disks wait longer. A leader does not: it still has to notice soon that it is cut off.
-    fn adapt_election_timeout(&mut self) {
-        let (least, greatest) = self.settings.election_timeout;
-        let mut save = self.memory.latest_save.min(SLOWEST_SAVE);
-        if self.leads() {
-            save = Duration::ZERO;
+    /// How many more bytes of requests may be read from clients.
+    pub fn budget(&self) -> usize {
+        self.config.max_backlog.saturating_sub(self.proposals.bytes())
+    }
+
+    /// When [`poll`](Self::poll) must be called next, on the monotonic clock.
+    pub fn deadline(&self) -> Duration {
+        if self.schedule.is_batching {
+            return Duration::ZERO;
         }
-        self.raft.election_timeout = least + 2 * save..=greatest + 6 * save;
+        let deadline = self.schedule.tick_at.min(self.peers.deadline());
+        let is_silent = !self.is_member() || self.wal.is_lagging(self.now.monotonic);
+        if is_silent { deadline } else { deadline.min(self.raft.deadline()) }
+    }
+
+    fn is_member(&self) -> bool {
+        matches!(self.phase, Phase::Member)
+    }
+
+    fn leader(&self) -> Option<ReplicaID> {
+        self.raft.leader.filter(|_| self.is_member())
     }
 
     fn leads(&self) -> bool {
-        self.raft.leader == Some(self.raft.id)
+        self.leader() == Some(self.raft.id)
     }
 
-    /// The buffer for frames to another node, if there is a connection.
-    fn output_to(&mut self, id: ReplicaID) -> Option<&mut Vec<u8>> {
-        self.network.output(self.memory.known.connection(id)?)
-    }
-
-    fn take_input(&mut self, input: Input) -> io::Result<()> {
-        match input {
-            Input::Saved(result) => {
-                result?;
-                self.end_save()?;
+    /// Handles an event.
+    pub fn handle(&mut self, now: Now, event: Event) {
+        self.now = now;
+        let now = now.monotonic;
+        match event {
+            Event::Accepted { connection, remote, may_be_peer } => {
+                self.io.open(connection, remote, may_be_peer);
             }
-            Input::Report(report) => self.take_report(report)?,
-            Input::BackupWritten { name, origin, result } => {
-                self.end_backup(&name, origin, result);
-            }
-            Input::Dialed { to, address, stream } => self.end_dialing(to, &address, stream),
-            Input::Transported(Arrival::Frames { from, bytes }) => {
-                let known = self.memory.known.connection(from);
-                if let Some(connection) = known.or_else(|| self.connect_back(from, &bytes)) {
-                    self.network.arrive(connection, &bytes);
-                    self.take_frames(connection)?;
+            Event::Closed { connection, reason, is_refused } => {
+                self.io.forget(connection);
+                let replica = self.peers.handle_closed(now, connection, &reason);
+                if let Some(replica) = replica.filter(|_| is_refused) {
+                    self.raft.hint(now, Hint::Down(replica));
+                    self.follow_leadership();
                 }
             }
-            Input::Transported(Arrival::Loss { node }) => {
-                if let Some(connection) = self.memory.known.connection(node) {
-                    self.retry_relayed(|through| through == connection);
+            Event::Unsent { connection, bytes } => self.io.set_unsent(connection, bytes),
+            // Clients leave a node that is silent.
+            Event::Throttled(client) => self.publisher.send_handshake(client, &mut self.io),
+            Event::LogPersisted => self.handle_log_persisted(),
+            Event::MetadataPersisted => {
+                self.registry.persisted();
+                self.publish();
+            }
+            Event::Report(report) => self.handle_report(report),
+            Event::SnapshotWritten { result, capture_time } => {
+                let result = result.map(|(last, file)| NodeSnapshot {
+                    last_included_index: last.index,
+                    last_included_term: last.term,
+                    // There is none only if a newer snapshot has come. Then this one is not used.
+                    data: SnapshotHeader {
+                        file,
+                        roster: self.rosters.at(last.index).cloned().unwrap_or_default(),
+                    },
+                });
+                self.compaction.written(result, capture_time, &self.config);
+            }
+            Event::BackupWritten { origin, result } => {
+                self.backups.end(origin, result, &mut self.io)
+            }
+            Event::ChunkRead { origin, chunk } => match chunk {
+                Some(chunk) => self.io.reply(origin, Code::Done, chunk),
+                None => self.io.reply(origin, Code::Refused, "the file is gone: begin again"),
+            },
+            Event::ChunkStored(result) => {
+                match self.download.stored(now, result, &self.peers, &mut self.io) {
+                    Some(Purpose::Install(message)) => self.step(message),
+                    Some(Purpose::Compact(snapshot)) => {
+                        self.compaction.fetched();
+                        self.accept_snapshot(snapshot);
+                    }
+                    None => {}
                 }
             }
-            Input::Downloaded { announcement, result } => {
-                self.memory.snapshot_check = None;
-                match result {
-                    Ok(()) => self.end_download(announcement),
-                    Err(error) => self.memory.warnings.lost_snapshots.warn(&error.to_string()),
-                }
-            }
-            Input::Stop => self.memory.stopping_since = Some(Instant::now()),
-            Input::Halt => self.memory.is_stopped = true,
+            Event::Failed(error) => self.stop(Err(error)),
+            Event::Shutdown => drop(self.schedule.shutdown_at.get_or_insert(now)),
         }
-        Ok(())
     }
 
-    /// Takes in what the thread of the state reports.
-    fn take_report(&mut self, report: Report) -> io::Result<()> {
+    fn handle_log_persisted(&mut self) {
+        if let Phase::Founding(update) = &self.phase {
+            let update = Some(update.clone());
+            let seed = self.random.random();
+            match load_raft(&self.config, self.raft.id, update, LogId::default(), seed) {
+                Ok(raft) => self.raft = raft,
+                Err(error) => return self.stop(Err(error)),
+            }
+            self.rosters = Rosters::of(&self.raft);
+            self.phase = Phase::Member;
+            if let Some(roster) = self.rosters.latest() {
+                self.registry.join(roster.cluster);
+            }
+        } else if let Some(write) = self.wal.persisted(self.now.monotonic, &mut self.raft) {
+            self.send(write.messages);
+            if let Some(index) = write.snapshot {
+                self.compaction.persisted(index, self.shared.progress.applied(), &mut self.io);
+            }
+        }
+    }
+
+    fn handle_report(&mut self, report: Report) {
         match report {
-            Report::Replies { replies, taken } => {
+            Report::Replies(replies) => {
                 for (connection, frames) in replies {
-                    if let Some(output) = self.network.output(connection) {
-                        output.extend(frames);
-                    }
-                    if self.network.unsent(connection) > MAX_UNREAD {
-                        self.limits.unread.insert(connection);
+                    self.io.write(connection, |to| append(to, frames));
+                    if self.io.unsent(connection) > MAX_UNREAD {
+                        self.shared.limits.unread.insert(connection);
                     }
                 }
-                // The thread of the state may go on.
-                drop(taken);
             }
-            Report::Directory(directory) => {
-                self.memory.directory = directory;
-                self.say_hello_to_all();
+            Report::Enabled(enabled) => self.upgrade.set_enabled(enabled),
+            Report::Barrier { term, time } => {
+                self.upgrade.reach_barrier(term);
+                self.clock.see(self.now.monotonic, time);
             }
-            Report::Confirmed { term, time } => {
-                self.memory.directory_known_in = term;
-                self.memory.time.see(time, Instant::now());
+            Report::Timer(timer) => {
+                self.schedule.timer = timer;
+                self.schedule.timer_entries = Interval::default();
             }
-            Report::Timer(timer) => self.memory.timer = timer,
-            Report::Opinion(opinion, digest_bytes) => self.tell_opinion(opinion, digest_bytes),
-            Report::Snapshot(snapshot) => {
-                self.offer_snapshot(&snapshot);
-                self.cut_log(snapshot);
+            Report::Digests { report, digest_bytes } => {
+                self.divergence.set_own_report(self.raft.id, report, digest_bytes);
+                if let Some(leader) = self.leader() {
+                    self.peers.send(leader, &PeerMessage::Digests(report), &mut self.io);
+                }
             }
-            Report::WantsSnapshot => self.memory.wants_snapshot = true,
-            Report::NoSnapshot(problem) => {
-                log::error!(
-                    "the state cannot be saved and loaded again, so the log stays and grows: {problem}"
-                );
-                self.memory.snapshot_problem = Some(problem);
+        }
+    }
+
+    /// Handles the frames at the beginning of what has arrived through a connection. Call it again
+    /// with the rest when more has arrived.
+    pub fn receive(&mut self, now: Now, connection: ConnectionID, input: &[u8]) -> Received {
+        self.now = now;
+        let mut used = 0;
+        let result = self.handle_frames(connection, input, &mut used);
+        let party = self.io.party(connection);
+        if party == Party::Peer {
+            self.peers.heard(now.monotonic, connection);
+        }
+        match &result {
+            Ok(()) => used += self.handle_partial_frame(connection, &input[used..]),
+            Err(Unhandled::NoBudget) => {}
+            Err(Unhandled::Malformed(Malformed(what))) => {
+                let remote = self.io.get(connection).map_or("", |open| &open.remote);
+                let text = format!("closed a connection with {remote} that sent {what}");
+                self.schedule.malformed.warn(now.monotonic, &text);
+                self.io.close(connection);
+                self.peers.handle_closed(now.monotonic, connection, &format!("it sent {what}"));
             }
-            Report::Failed(problem) => return Err(io::Error::other(problem)),
+        }
+        Received { used, is_paused: matches!(result, Err(Unhandled::NoBudget)), party }
+    }
+
+    fn handle_frames(
+        &mut self, connection: ConnectionID, input: &[u8], used: &mut usize,
+    ) -> Result<(), Unhandled> {
+        if !self.io.is_open(connection) {
+            *used = input.len();
+        } else if self.io.party(connection) == Party::Unknown && is_tls(input) {
+            return malformed("TLS, but this node was started without certificates");
+        }
+        while let Some(frame) = Frame::read(&input[*used..])? {
+            if !matches!(self.phase, Phase::Stopped) {
+                self.handle_frame(connection, frame)?;
+            }
+            *used += frame.length();
         }
         Ok(())
     }
 
-    /// An attempt to reach a node has ended.
-    fn end_dialing(&mut self, to: ReplicaID, address: &str, stream: io::Result<TcpStream>) {
-        let connection = match stream.and_then(|stream| self.network.add(stream)) {
-            Ok(connection) => Some(connection),
-            Err(error) => {
-                let problem = format!("node {to} cannot be reached at {address}: {error}");
-                self.tell_problem(to, Problem::passing(problem));
-                None
+    /// Looks at a frame that is still arriving. Returns how many bytes to skip.
+    fn handle_partial_frame(&mut self, connection: ConnectionID, bytes: &[u8]) -> usize {
+        let now = self.now.monotonic;
+        let Some(Header { kind, tag, body_length }) = Header::read(bytes) else { return 0 };
+        if self.io.party(connection) != Party::Peer {
+            // It would fill the memory before it is complete.
+            let Err(error) = check_length(body_length.saturating_sub(MAX_CALL_HEADER)) else {
+                return 0;
+            };
+            self.io.reply(Origin { connection, tag }, Code::Invalid, error);
+            return HEADER + body_length;
+        }
+        // A long Append is a sign of life, in both directions.
+        if kind == Some(Kind::Raft)
+            && tag == self.raft.term as u64
+            && let Some(leader) = self.peers.sender(connection)
+            && self.schedule.receiving.is_due(now, self.config.timeouts.heartbeat)
+        {
+            self.raft.hint(now, Hint::Streaming(leader));
+            self.peers.send(leader, &PeerMessage::Receiving, &mut self.io);
+        }
+        0
+    }
+
+    fn handle_frame(
+        &mut self, connection: ConnectionID, frame: Frame<'_>,
+    ) -> Result<(), Unhandled> {
+        let origin = Origin { connection, tag: frame.tag };
+        match (frame.kind, self.io.party(connection)) {
+            (Kind::Handshake, _) => self.handle_handshake(connection, frame)?,
+            (_, Party::Unknown) => return malformed("something before its handshake"),
+            (Kind::Raft | Kind::Peer | Kind::Reply, Party::Client) => {
+                return malformed("something that only nodes may send");
             }
-        };
-        let is_wanted = self.memory.known.dialed(to, address, connection);
-        let Some(connection) = connection else { return };
-        if is_wanted {
-            self.greet(connection, Some(to));
-        } else {
-            self.network.close(connection);
+            (Kind::Raft, _) => self.handle_raft(connection, frame.decode()?)?,
+            (Kind::Peer, _) => self.handle_peer_message(connection, frame.decode()?)?,
+            (Kind::Reply, _) if frame.tag & FETCH_TAG != 0 => {
+                self.download.handle_reply(frame, &mut self.io);
+            }
+            (Kind::Reply, _) => self.forwarder.handle_reply(frame, &mut self.io),
+            (Kind::Command, party) => self.handle_command(origin, party, frame)?,
+            (Kind::Query, _) => self.handle_query(origin, frame),
+            (Kind::Admin, _) => self.handle_admin(origin, frame, &frame.decode()?),
+            (Kind::Fetch, party) => self.handle_fetch(origin, party, &frame.decode()?),
+            (Kind::Status, _) => {
+                self.publish();
+                self.io.reply(origin, Code::Done, encoded(self.publisher.status()));
+            }
+            (Kind::Backup, _) => match self.backups.begin(origin, &mut self.io) {
+                // Like a query, it must contain all that was committed before.
+                Some(write) if self.leads() => self.reads.add(write),
+                Some(write) => self.io.push(write),
+                None => {}
+            },
+        }
+        Ok(())
+    }
+
+    fn handle_handshake(&mut self, id: ConnectionID, frame: Frame<'_>) -> Result<(), Unhandled> {
+        let is_dialed = self.peers.is_dialed(id);
+        let handshake = Handshake::read(frame).inspect_err(|_| {
+            // So the other side can say why the connection is closed.
+            self.io.write(id, |to| write_value(to, Kind::Handshake, 0, &VERSION));
+        })?;
+        let Some(connection) = self.io.get(id) else { return Ok(()) };
+        match (handshake, connection.party) {
+            (Handshake::Client { secret }, Party::Unknown | Party::Client) if !is_dialed => {
+                if self.config.client_secret.as_ref().is_some_and(|own| *own != secret) {
+                    return malformed("a handshake without the secret of this process");
+                }
+                connection.party = Party::Client;
+                self.publisher.send_handshake(id, &mut self.io);
+            }
+            (Handshake::Peer(peer), Party::Unknown | Party::Peer) if connection.may_be_peer => {
+                connection.party = Party::Peer;
+                self.handle_peer_info(id, is_dialed, *peer);
+            }
+            _ => return malformed("the handshake of a node, but it is accepted only as a client"),
+        }
+        Ok(())
+    }
+
+    fn handle_peer_info(&mut self, connection: ConnectionID, is_dialed: bool, peer: PeerInfo) {
+        let (own, other) = (self.registry.identity(), &peer.identity);
+        // Anybody may dial this node. So only those that it has dialed can prove anything.
+        if is_dialed && own.is_stale_to(other) {
+            return self.stop_as_stale(&format!("node {} has met a later start of it", other.node));
+        }
+        if is_dialed && other.replica == own.replica && other.incarnation() != own.incarnation() {
+            let text = format!(
+                "node {} runs twice: another process with a copy of {} answers at its address in \
+                 the cluster. Only that one is heard. To move the node, stop that one first",
+                own.node,
+                self.config.data_dir.display()
+            );
+            return self.stop(Err(Error::new(ErrorKind::StaleData, text)));
+        }
+        if self.is_member()
+            && let Some(conflict) = bootstrap::conflict(&self.config, self.peers.own(), &peer)
+        {
+            log::error!("this node {conflict}");
+            self.phase = Phase::Fenced(conflict);
+            self.follow_leadership();
+        }
+        if is_dialed {
+            self.publisher.clear_stopped(peer.identity.node, &self.shared.metrics);
+        }
+        self.peers.handle_handshake(self.now.monotonic, connection, peer, &mut self.io);
+        self.bootstrap();
+    }
+
+    fn handle_peer_message(
+        &mut self, connection: ConnectionID, message: PeerMessage,
+    ) -> Result<(), Unhandled> {
+        let now = self.now.monotonic;
+        match (message, self.peers.sender(connection)) {
+            (PeerMessage::Subscribe, _) => self.peers.handle_subscribe(connection),
+            (PeerMessage::Keepalive, _) | (_, None) => {}
+            (PeerMessage::Clock { wall, cluster_time }, Some(from)) => {
+                self.clock.set_reading(now, from, wall);
+                self.clock.see(now, cluster_time);
+            }
+            (PeerMessage::Receiving, Some(from)) if self.leads() => {
+                self.raft.hint(now, Hint::Streaming(from));
+            }
+            (PeerMessage::Receiving, _) => {}
+            (PeerMessage::Digests(report), Some(from)) => self.divergence.set_report(from, report),
+            (PeerMessage::Offer(snapshot), Some(from)) => {
+                check_name(&snapshot)?;
+                let is_new = snapshot.last() > self.raft.log.snapshot_last();
+                if is_new && self.compaction.wants_offer() && self.can_fetch_from(from) {
+                    let file = snapshot.data.file.clone();
+                    self.download.begin(from, file, Purpose::Compact(snapshot), &mut self.io);
+                }
+            }
+            (PeerMessage::LostEntries { acknowledged }, Some(_)) => self.stop_as_stale(&format!(
+                "the leader knows that it had acknowledged the log up to index {acknowledged}"
+            )),
+            (PeerMessage::Stopped(error), Some(from)) => {
+                if let Some(peer) = self.peers.info(from) {
+                    self.publisher.set_stopped(peer.identity.node, error, &self.shared.metrics);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn handle_raft(
+        &mut self, connection: ConnectionID, mut message: RaftMessage,
+    ) -> Result<(), Unhandled> {
+        let from = message.from_id;
+        let is_for_us =
+            self.peers.sender(connection) == Some(from) && message.to_id == self.raft.id;
+        if !is_for_us || !self.is_member() {
+            return Ok(());
+        }
+        if let Some(index) = replication::conflict(&self.raft, &message) {
+            let text = format!(
+                "the leader's log conflicts with committed entry {index} in {}, so acknowledged \
+                 writes are only here. Was the data directory of another node rolled back? Keep \
+                 this one. To go on without those writes, start node {} with an empty data \
+                 directory, and `add` it again",
+                self.config.data_dir.display(),
+                self.config.node
+            );
+            self.stop(Err(Error::new(ErrorKind::LogConflict, text)));
+            return Ok(());
+        }
+        if let Some(acknowledged) = replication::lost_entries(&self.raft, &message) {
+            self.peers.send(from, &PeerMessage::LostEntries { acknowledged }, &mut self.io);
+            return Ok(());
+        }
+        if let Body::InstallSnapshot { snapshot, .. } = &message.body
+            && message.term >= self.raft.term
+            && !self.raft.log.contains_or_compacted(snapshot.last())
+        {
+            check_name(snapshot)?;
+            let file = snapshot.data.file.clone();
+            self.download.begin(from, file, Purpose::Install(message), &mut self.io);
+            return Ok(());
+        }
+        if self.proposals.is_full(self.config.max_backlog) {
+            replication::drop_entries(&self.raft, &mut message);
+        }
+        self.step(message);
+        Ok(())
+    }
+
+    fn step(&mut self, message: RaftMessage) {
+        self.recovery.observe(&message);
+        self.raft.step(self.now.monotonic, message);
+        self.rosters.scan(&self.raft);
+        self.follow_leadership();
+    }
+
+    fn send(&mut self, messages: Vec<RaftMessage>) {
+        let clock = self.clock.message(self.now);
+        for message in messages {
+            if let Some(connection) = self.peers.connection_to(message.to_id) {
+                replication::send(message, &clock, connection, &mut self.io);
+            }
         }
     }
+
+    /// Acts on a change of the leader or the term.
+    fn follow_leadership(&mut self) {
+        let (previous, _) = self.schedule.leadership;
+        let leadership = (self.leader(), self.raft.term);
+        if self.schedule.leadership != leadership {
+            self.schedule.leadership = leadership;
+            self.schedule.tick_at = Duration::ZERO;
+            if previous == Some(self.raft.id) {
+                self.proposals.abandon(&mut self.io);
+                self.upgrade.abandon();
+                self.io.push(Action::Apply(Task::RetryQueries));
+                for origin in self.reads.abandon() {
+                    self.backups.cancel(origin);
+                    self.io.retry([origin]);
+                }
+            }
+        }
+        let through = self.leader().and_then(|leader| self.peers.connection_to(leader));
+        self.forwarder.set_leader(through, &mut self.io);
+    }
+
+    fn handle_command(
+        &mut self, origin: Origin, party: Party, frame: Frame<'_>,
+    ) -> Result<(), Unhandled> {
+        let (command, previous) = match Command::read(frame.body) {
+            Ok(read @ (Command::Open | Command::Call(_) | Command::KeyedCall { .. }, _)) => read,
+            _ => return malformed("a command that only the leader may write"),
+        };
+        let call = command.call();
+        let result_bytes =
+            call.map_or(0, |call| self.shared.limits.result_sizes.expected(call.method));
+        let stays_unread =
+            result_bytes > LARGE_RESULT && self.io.unsent(origin.connection) > MAX_UNREAD;
+        // Peers are always read. One that forwards a command has had budget for it itself.
+        if party == Party::Client && (self.budget() == 0 || stays_unread) {
+            return Err(Unhandled::NoBudget);
+        }
+        let mut checked = check_length(frame.body.len().saturating_sub(MAX_CALL_HEADER));
+        if let Command::KeyedCall { key, .. } = &command {
+            checked = checked.and(check_key(key.text, Duration::from_micros(key.ttl)));
+        }
+        if let Err(error) = checked {
+            self.io.reply(origin, Code::Invalid, error);
+        } else if !self.leads() {
+            let reservation = self.proposals.backlog().reserve(1, frame.body.len() + result_bytes);
+            self.forwarder.forward(origin, frame, Some(reservation), &mut self.io);
+        } else if !self.upgrade.has_methods() {
+            self.io.retry([origin]);
+        } else if let Some(reason) = call.and_then(|call| self.upgrade.program.refusal(&call)) {
+            // An earlier leader with another program may have proposed this very call.
+            let is_final = self.upgrade.is_past_barrier(&self.raft);
+            self.io.reply(origin, if is_final { Code::Refused } else { Code::Retry }, reason);
+        } else {
+            if !self.proposals.has_room_for(frame.body.len()) {
+                self.propose();
+            }
+            if let Command::KeyedCall { key, call } = command {
+                let key =
+                    IdempotencyKey { must_be_known: self.shared.limits.keys_are_full(), ..key };
+                let bytes = Command::KeyedCall { key, call }.to_bytes(previous);
+                self.proposals.add(origin, &bytes, result_bytes);
+            } else {
+                self.proposals.add(origin, frame.body, result_bytes);
+            }
+        }
+        Ok(())
+    }
+
+    fn handle_query(&mut self, origin: Origin, frame: Frame<'_>) {
+        if let Err(error) = check_length(frame.body.len().saturating_sub(MAX_CALL_HEADER)) {
+            self.io.reply(origin, Code::Invalid, error);
+        } else if self.leads() {
+            let backlog = self.proposals.backlog();
+            self.reads.add_query(
+                origin,
+                frame.body,
+                backlog,
+                self.config.max_backlog,
+                &mut self.io,
+            );
+        } else {
+            self.forwarder.forward(origin, frame, None, &mut self.io);
+        }
+    }
+
+    fn handle_admin(&mut self, origin: Origin, frame: Frame<'_>, request: &AdminRequest) {
+        if !self.leads() {
+            return self.forwarder.forward(origin, frame, None, &mut self.io);
+        }
+        let Server { raft, rosters, peers, upgrade, .. } = self;
+        let mut admin = Admin { now: self.now.monotonic, raft, rosters, peers, upgrade };
+        match admin.step(request) {
+            Ok(()) => self.io.reply(origin, Code::Done, packed_unit()),
+            Err(Incomplete::InProgress(reason)) => self.io.reply(origin, Code::InProgress, reason),
+            Err(Incomplete::Blocked(reason)) => self.io.reply(origin, Code::Blocked, reason),
+            Err(Incomplete::Refused(reason)) => self.io.reply(origin, Code::Refused, reason),
+        }
+        self.publish();
+    }
+
+    fn handle_fetch(&mut self, origin: Origin, party: Party, fetch: &Fetch<'_>) {
+        if party == Party::Client && self.io.unsent(origin.connection) > MAX_UNREAD {
+            return self.io.reply(origin, Code::Refused, "read the earlier chunks first");
+        }
+        if let Some(replica) = self.peers.sender(origin.connection) {
+            self.compaction.set_uploaded(self.now.monotonic, replica, fetch.offset);
+        }
+        self.io.push(Action::ReadChunk { origin, name: fetch.name.into(), offset: fetch.offset });
+    }
+
+    /// Acts on all that has arrived, and on the timers. Returns what to do.
+    pub fn poll(&mut self, now: Now) -> Vec<Action> {
+        self.now = now;
+        if now.monotonic >= self.schedule.tick_at && !matches!(self.phase, Phase::Stopped) {
+            self.schedule.tick_at = now.monotonic + self.config.timeouts.tick;
+            self.tick();
+        }
+        if !matches!(self.phase, Phase::Stopped) {
+            self.peers.poll(now.monotonic, &self.config, &mut self.registry, &mut self.io);
+            self.registry.persist(&mut self.io);
+        }
+        if self.is_member() {
+            self.replicate();
+        }
+        self.io.take_actions()
+    }
+
+    /// One iteration of the core: proposes, sends, persists and applies.
+    fn replicate(&mut self) {
+        let now = self.now.monotonic;
+        self.schedule.is_batching = false;
+        if self.wal.admits_entries(now) {
+            self.schedule.is_batching = self.proposals.is_growing();
+            if !self.schedule.is_batching {
+                self.propose();
+            }
+            if self.reads.has_new() {
+                let time = self.clock.advance(self.now, &self.raft);
+                self.reads.begin(now, time, &mut self.raft);
+            }
+        }
+        if self.wal.is_idle()
+            && let Some(snapshot) = self.raft.take_restore()
+        {
+            self.restore(snapshot);
+        }
+        let messages = self.wal.poll(now, &mut self.raft, &mut self.io);
+        self.send(messages);
+        self.rosters.scan(&self.raft);
+        self.follow_leadership();
+        let is_loading = self.recovery.percent(&self.raft).is_some();
+        while self.raft.next_to_apply().is_some() {
+            let id = self.raft.entry_applied();
+            self.apply(id.index, is_loading);
+        }
+        self.recovery.poll(&self.raft, &mut self.io);
+        if self.leads() {
+            self.upgrade.poll(&self.raft, &mut self.io);
+        }
+        // Another node may lead before the state is loaded. Then the clients ask there.
+        if !is_loading {
+            self.reads.poll(&self.raft, &mut self.io);
+        }
+    }
+
+    fn propose(&mut self) {
+        if self.proposals.has_next() {
+            let time = self.clock.advance(self.now, &self.raft);
+            self.proposals.propose(self.now.monotonic, time, &mut self.raft, &mut self.io);
+        }
+    }
+
+    fn restore(&mut self, snapshot: NodeSnapshot) {
+        let size = snapshot.data.file.size;
+        self.shared.metrics.snapshot_bytes.set(size as f64);
+        self.recovery.begin_loading(&self.raft);
+        self.compaction.restored(size, &self.config, &mut self.random);
+        self.io.push(Action::Restore(snapshot));
+    }
+
+    fn apply(&mut self, index: usize, is_replay: bool) {
+        let Some(entry) = self.raft.log.entry(index) else { return };
+        let id = LogId { term: entry.term, index };
+        // An entry has one batch, or changes the membership.
+        let batch = entry.transitions.first().cloned().unwrap_or_default();
+        self.compaction.count(batch.commands.len());
+        self.divergence.count(batch.commands.len());
+        let metrics = &self.shared.metrics;
+        self.proposals.apply(self.now.monotonic, id, batch, is_replay, metrics, &mut self.io);
+    }
+
+    /// What is done periodically, and at once when the leader changes.
+    fn tick(&mut self) {
+        let now = self.now.monotonic;
+        self.peers.tick(now, &self.registry, &mut self.io);
+        self.download.tick(&self.io);
+        self.backups.tick(&mut self.io);
+        self.wal.record_commit(now, &self.raft, &mut self.io);
+        self.bootstrap();
+        self.compact();
+        if self.recovery.percent(&self.raft).is_none() {
+            self.schedule.loaded_at = now;
+        }
+        if self.leads() {
+            self.lead();
+        }
+        let has_read = |connection| self.io.unsent(connection) <= MAX_UNREAD / 2;
+        for connection in self.shared.limits.unread.remove_if(has_read) {
+            let is_open = self.io.is_open(connection);
+            self.io.push(Action::Apply(Task::Resume { connection, is_open }));
+        }
+        self.publish();
+        if let Some(notice) = &self.publisher.status().notice
+            && now > self.config.timeouts.peer_silence
+        {
+            self.schedule.notices.remind(now, &format!("this node {notice}"));
+        }
+        // Clients need not wait for an election if the leadership is transferred first.
+        if let Some(since) = self.schedule.shutdown_at {
+            let has_time = now - since < 2 * self.config.timeouts.max_election;
+            if !has_time || !hand_over(&mut self.raft, &self.peers) {
+                self.stop(Ok(()));
+            }
+        }
+    }
+
+    /// What only the leader does periodically.
+    fn lead(&mut self) {
+        let now = self.now.monotonic;
+        let Server { raft, peers, rosters, proposals, config: Config { timeouts, .. }, .. } = self;
+        self.upgrade.enable(now, raft, peers, rosters, timeouts, proposals);
+        if self.upgrade.is_past_barrier(raft)
+            && self.divergence.tick(now, raft, timeouts, proposals)
+        {
+            log::error!(
+                "this node leads, but has diverged from a quorum: it hands the leadership over"
+            );
+            hand_over(raft, peers);
+        }
+        let skew = self.clock.check_skew(self.now, raft, rosters, timeouts.max_clock_skew);
+        self.shared.metrics.clock_skew.set(skew.as_secs_f64());
+        // The next leader goes on from the cluster time in the latest heartbeat.
+        let time = self.clock.advance(self.now, raft);
+        if self.schedule.timer.is_some_and(|timer| timer <= time)
+            && self.schedule.timer_entries.is_due(now, timeouts.propose_again)
+        {
+            proposals.force();
+        }
+        // A leader answers nothing before its state is loaded.
+        if now - self.schedule.loaded_at > timeouts.max_loading
+            && let Some(next) = successor(raft, peers).and_then(|next| peers.info(next))
+            && next.loading.is_none()
+        {
+            hand_over(raft, peers);
+        }
+    }
+
+    fn bootstrap(&mut self) {
+        let Phase::Empty(_) = self.phase else { return };
+        let seed = self.registry.seed(&self.config);
+        let own = self.registry.identity();
+        match bootstrap::next_step(
+            &self.config,
+            own,
+            seed.as_ref(),
+            &self.peers,
+            self.random.random(),
+        ) {
+            Bootstrap::Found(roster) => {
+                let update = self.registry.founding_update(roster);
+                self.io.push(Action::PersistLog(update.clone()));
+                self.phase = Phase::Founding(update);
+            }
+            Bootstrap::Join(cluster) => {
+                self.registry.join(cluster);
+                self.phase = Phase::Member;
+            }
+            Bootstrap::Wait(reason) => self.phase = Phase::Empty(reason),
+        }
+    }
+
+    fn compact(&mut self) {
+        if let Some(snapshot) = self.compaction.take_confirmed(self.shared.progress.agreed()) {
+            if let Some(leader) = self.leader() {
+                self.peers.send(leader, &PeerMessage::Offer(snapshot.clone()), &mut self.io);
+            }
+            self.accept_snapshot(snapshot);
+        }
+        self.compaction.tick(self.now.monotonic, &mut self.raft, &self.config);
+        let can_fetch = self.peers.own().members.keys().any(|id| self.can_fetch_from(*id));
+        self.compaction.poll(can_fetch, &mut self.io);
+    }
+
+    fn accept_snapshot(&mut self, snapshot: NodeSnapshot) {
+        self.shared.metrics.snapshot_bytes.set(snapshot.data.file.size as f64);
+        self.compaction.accept(snapshot, &self.config, &mut self.random, &mut self.io);
+    }
+
+    /// Whether this node leads, and can use a peer's snapshots. Another program may omit fields.
+    fn can_fetch_from(&self, replica: ReplicaID) -> bool {
+        self.leads() && self.upgrade.is_same_program(self.peers.info(replica))
+    }
+
+    /// Tells peers, clients and the program what has changed.
+    fn publish(&mut self) {
+        let own = PeerInfo {
+            identity: self.registry.identity().clone(),
+            seed: self.registry.seed(&self.config),
+            members: self.rosters.members(&self.raft),
+            are_founders: self.rosters.are_founders(&self.raft),
+            is_leader: self.leads(),
+            capabilities: self.upgrade.program.capabilities.clone(),
+            loading: self.recovery.percent(&self.raft),
+            is_current: self.shared.is_current(),
+        };
+        self.peers.announce(own, &mut self.io);
+        let status = self.current_status();
+        let mut info = ServerInfo {
+            cluster_name: self.config.cluster.clone(),
+            node: self.config.node,
+            leader: None,
+            addresses: BTreeMap::new(),
+        };
+        // Clients that only this node accepts must not look for the leader.
+        if self.config.client_secret.is_none() {
+            info.leader = status.leader;
+            info.addresses.extend(status.members.iter().map(|(id, it)| (*id, it.address.clone())));
+        }
+        self.shared.metrics.backlog.set(self.proposals.bytes() as f64);
+        self.publisher.publish(status, info, &self.shared.metrics, &mut self.io);
+    }
+
+    fn current_status(&self) -> NodeStatus {
+        let Server { raft, rosters, peers, compaction, .. } = self;
+        let leader = self.leader().and_then(|leader| match rosters.get(leader) {
+            Some(member) => Some(member.node),
+            None => peers.info(leader).map(|peer| peer.identity.node),
+        });
+        let notice = match &self.phase {
+            Phase::Empty(notice) | Phase::Fenced(notice) => Some(notice.clone()),
+            // Only the leader certainly knows the present members.
+            _ if leader.is_none() && peers.knows_leader_without(raft.id) => {
+                Some("was removed from the cluster: stop it".into())
+            }
+            _ => None,
+        };
+        NodeStatus {
+            id: self.config.node,
+            leader,
+            term: raft.term,
+            members: Members { now: self.now.monotonic, raft, rosters, peers, compaction }
+                .describe(),
+            committed: raft.commit,
+            applied: self.shared.progress.applied(),
+            is_current: self.shared.is_current() && self.is_member(),
+            notice,
+            // If the nodes disagree about results, no snapshot counts either.
+            snapshot_error: compaction.error().or(self.divergence.disagreement()).cloned(),
+            stopped: self.publisher.stopped().clone(),
+            old_programs: self.upgrade.old_programs().clone(),
+        }
+    }
+
+    fn stop_as_stale(&mut self, proof: &str) {
+        let error = self.registry.stop_as_stale(proof, &self.config, &mut self.io);
+        self.stop(Err(error));
+    }
+
+    fn stop(&mut self, result: Result<(), Error>) {
+        if matches!(self.phase, Phase::Stopped) {
+            return;
+        }
+        self.phase = Phase::Stopped;
+        if let Err(error) = &result {
+            self.peers.broadcast(&PeerMessage::Stopped(error.to_string()), &mut self.io);
+        }
+        if let Some(position) = self.raft.log.id(self.raft.applied) {
+            self.io.push(Action::RecordCommit(position));
+        }
+        self.io.stop(result);
+    }
+}
+
+/// The name of a snapshot comes from the network, and becomes that of a file.
+fn check_name(snapshot: &NodeSnapshot) -> Result<(), Unhandled> {
+    let name = &snapshot.data.file.name;
+    if SnapshotFile::index_in(name) != Some(snapshot.last_included_index) {
+        return malformed(format!("a snapshot with the name {name:?}"));
+    }
+    Ok(())
 }

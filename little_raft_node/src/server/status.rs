@@ -1,129 +1,148 @@
-//! How this node and the others are.
+//! What a node reports about itself and the members.
 
-use super::Server;
-use super::known_nodes::KnownNode;
-use crate::wire::status::{Member, MemberState, NodeStatus};
-use little_raft::{Progress, ReplicaID, Role};
+use super::compaction::Compaction;
+use super::io::{Action, Outbox};
+use super::peers::Peers;
+use super::rosters::Rosters;
+use crate::config::NodeID;
+use crate::metrics::Metrics;
+use crate::proto::frame::ConnectionID;
+use crate::proto::handshake::{Handshake, ServerInfo};
+use crate::proto::log::NodeRaft;
+use crate::proto::status::{Member, MemberState, NodeStatus};
+use little_raft::{ReplicaID, Role};
 use std::collections::BTreeMap;
-use std::mem::replace;
-use std::time::SystemTime;
+use std::time::Duration;
 
-impl Server {
-    pub(super) fn report_status(&mut self) {
-        self.forget_removed();
-        let status = self.current_status();
-        self.metrics.set_status(&status, self.network.len());
-        self.metrics.backlog.set(self.backlog.bytes() as f64);
-        let mut shared = self.status.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
-        let before = replace(&mut *shared, status.clone());
-        drop(shared);
-        if !before.members.keys().eq(status.members.keys()) {
-            self.say_hello_to_all();
+/// What was last published to the program and to the clients.
+#[derive(Debug, Default)]
+pub(super) struct Publisher {
+    status: NodeStatus,
+    server_info: ServerInfo,
+    /// Peers that have stopped, and why.
+    stopped: BTreeMap<NodeID, String>,
+}
+
+impl Publisher {
+    pub(super) fn status(&self) -> &NodeStatus {
+        &self.status
+    }
+
+    pub(super) fn stopped(&self) -> &BTreeMap<NodeID, String> {
+        &self.stopped
+    }
+
+    pub(super) fn set_stopped(&mut self, node: NodeID, error: String, metrics: &Metrics) {
+        log::error!("node {node} has stopped: {error}");
+        self.clear_stopped(node, metrics);
+        metrics.set_stopped(node, &error, true);
+        self.stopped.insert(node, error);
+    }
+
+    pub(super) fn clear_stopped(&mut self, node: NodeID, metrics: &Metrics) {
+        if let Some(error) = self.stopped.remove(&node) {
+            metrics.set_stopped(node, &error, false);
         }
-        if before.voters() != status.voters() {
+    }
+
+    pub(super) fn send_handshake(&self, client: ConnectionID, io: &mut Outbox) {
+        io.write(client, |to| Handshake::Server(self.server_info.clone()).write(to));
+    }
+
+    pub(super) fn publish(
+        &mut self, status: NodeStatus, info: ServerInfo, metrics: &Metrics, io: &mut Outbox,
+    ) {
+        // Clients get the addresses of new members before the old ones leave.
+        let has_new_addresses = self.server_info.addresses != info.addresses;
+        self.server_info = info;
+        if has_new_addresses {
+            for client in io.clients() {
+                self.send_handshake(client, io);
+            }
+        }
+        metrics.set_status(&status, io.len());
+        if self.status == status {
+            return;
+        }
+        for node in status.stopped.keys().filter(|node| !status.members.contains_key(node)) {
+            self.clear_stopped(*node, metrics);
+        }
+        if self.status.voters() != status.voters() {
             log::info!("these nodes vote: {:?}", status.voters());
         }
-        if before.leader != status.leader {
-            match status.leader {
-                // The protocol has logged that already.
-                Some(leader) if leader == status.id => {}
-                Some(leader) => log::info!("node {leader} leads term {}", status.term),
-                None => log::info!("there is no leader; waiting for an election"),
-            }
+        match status.leader {
+            leader if leader == self.status.leader => {}
+            Some(leader) => log::info!("node {leader} leads term {}", status.term),
+            None => log::info!("there is no leader; waiting for an election"),
         }
+        self.status = status.clone();
+        io.push(Action::Publish(status));
     }
+}
 
-    /// Nobody needs to know any more why a node has stopped that was removed.
-    fn forget_removed(&mut self) {
-        let members = self.raft.log.membership().members();
-        for (id, node) in self.memory.known.iter_mut() {
-            if !members.contains(&id)
-                && let Some(problem) = node.stopped.take()
-            {
-                self.metrics.set_stopped(id, &problem, false);
-            }
-        }
-    }
+/// What the states of the members are derived from.
+pub(super) struct Members<'a> {
+    pub(super) now: Duration,
+    pub(super) raft: &'a NodeRaft,
+    pub(super) rosters: &'a Rosters,
+    pub(super) peers: &'a Peers,
+    pub(super) compaction: &'a Compaction,
+}
 
-    pub(super) fn current_status(&self) -> NodeStatus {
-        // If the nodes disagree about results, no snapshot counts either.
-        let disagreement = self.memory.comparison.disagreement.as_ref();
-        let snapshot_problem = self.memory.snapshot_problem.as_ref().or(disagreement);
-        let stopped = |(id, node): (_, &KnownNode)| Some((id, node.stopped.clone()?));
-        let mut status = NodeStatus {
-            id: self.identity.id,
-            leader: self.raft.leader,
-            term: self.raft.term,
-            committed: self.raft.commit,
-            applied: self.loading.loaded(),
-            snapshot_problem: snapshot_problem.cloned(),
-            old_programs: self.memory.old_programs.clone(),
-            stopped: self.memory.known.iter().filter_map(stopped).collect(),
-            members: BTreeMap::new(),
-        };
+impl Members<'_> {
+    pub(super) fn describe(&self) -> BTreeMap<NodeID, Member> {
         let membership = self.raft.log.membership();
-        let mut addresses = self.addresses();
-        for id in membership.members() {
-            let address = addresses.remove(&id).unwrap_or_default();
-            let is_voter = membership.voters.contains(&id);
+        let mut members = BTreeMap::new();
+        // During a replacement, two replicas have one node ID. The new one comes last, and counts.
+        for &replica in
+            membership.outgoing.iter().chain(&membership.voters).chain(&membership.learners)
+        {
+            let Some(endpoint) = self.rosters.get(replica) else { continue };
+            let address = self.peers.address(replica).unwrap_or(&endpoint.address).clone();
+            let is_voter = membership.voters.contains(&replica);
             let saved = match &self.raft.role {
-                Role::Leader { .. } if id == self.identity.id => Some(self.raft.log.durable),
-                Role::Leader { peers, .. } => peers.get(&id).map(|peer| peer.matched),
+                Role::Leader { .. } if replica == self.raft.id => Some(self.raft.log.durable),
+                Role::Leader { peers, .. } => peers.get(&replica).map(|peer| peer.matched),
                 _ => None,
             };
-            let state = self.member_state(id);
-            status.members.insert(id, Member { address, is_voter, state, saved });
+            let state = self.state(replica);
+            members.insert(endpoint.node, Member { replica, address, is_voter, state, saved });
         }
-        status
+        members
     }
 
-    pub(super) fn member_state(&self, id: ReplicaID) -> MemberState {
-        let state = self.state_in_protocol(id);
-        match self.percent_loaded(id) {
-            Some(percent) if !matches!(state, MemberState::Unreachable { .. }) => {
-                MemberState::LoadingState { percent }
-            }
-            _ => state,
+    fn state(&self, replica: ReplicaID) -> MemberState {
+        let raft = self.raft;
+        let progress = match &raft.role {
+            Role::Leader { peers, .. } => peers.get(&replica),
+            _ => None,
+        };
+        let silence = progress.map(|progress| raft.now.saturating_sub(progress.active_at));
+        let silence = silence.filter(|silence| silence > raft.election_timeout.end());
+        let outage = self.peers.down_since(replica).map(|since| self.now - since);
+        if let Some(duration) = outage.max(silence) {
+            // In whole seconds, so that the status does not change all the time.
+            return MemberState::Unreachable { duration: Duration::from_secs(duration.as_secs()) };
         }
-    }
-
-    pub(super) fn is_reachable(&self, id: ReplicaID) -> bool {
-        !matches!(self.state_in_protocol(id), MemberState::Unreachable { .. })
-    }
-
-    fn state_in_protocol(&self, id: ReplicaID) -> MemberState {
-        if self.raft.leader == Some(id) {
+        let info =
+            if replica == raft.id { Some(self.peers.own()) } else { self.peers.info(replica) };
+        if let Some(percent) = info.and_then(|info| info.loading) {
+            return MemberState::LoadingState { percent: percent.min(99) };
+        }
+        if raft.leader == Some(replica) {
             return MemberState::Leader;
         }
-        if id == self.identity.id {
+        let Some(progress) = progress.filter(|_| !raft.is_caught_up(replica)) else {
             return MemberState::Follower;
+        };
+        let (part, whole) = match &raft.log.snapshot {
+            Some(snapshot) if progress.matched < raft.log.base.index => {
+                (self.compaction.uploaded(replica), snapshot.data.file.size)
+            }
+            _ => (progress.matched as u64, raft.commit as u64),
+        };
+        MemberState::GettingData {
+            percent: (part.saturating_mul(100) / whole.max(1)).min(99) as u8,
         }
-        if let Some(since) = self.memory.known.silent_since(id) {
-            return MemberState::Unreachable { since };
-        }
-        let Role::Leader { peers, .. } = &self.raft.role else { return MemberState::Follower };
-        let Some(peer) = peers.get(&id) else { return MemberState::Follower };
-        let silence = self.raft.now.saturating_sub(peer.active_at);
-        if silence > *self.raft.election_timeout.end() {
-            return MemberState::Unreachable { since: SystemTime::now() - silence };
-        }
-        if !self.raft.is_caught_up(id) {
-            return MemberState::GettingData { percent: self.percent_of_data(id, peer) };
-        }
-        MemberState::Follower
-    }
-
-    /// The part of the data that a node has.
-    fn percent_of_data(&self, id: ReplicaID, peer: &Progress) -> u8 {
-        let mut part = peer.matched as u64;
-        let mut whole = self.raft.commit as u64;
-        // A snapshot comes first.
-        if peer.matched < self.raft.log.base.index
-            && let Some(snapshot) = &self.raft.log.snapshot
-        {
-            part = self.memory.known.get(id).fetched;
-            whole = snapshot.data.size;
-        }
-        (100 * part / whole.max(1)).min(99) as u8
     }
 }

@@ -3,7 +3,7 @@
 use super::any::{AnyService, AnyState};
 use super::methods::Call;
 use super::panics::caught;
-use little_raft_node::simulation::{Ending, time as time_of};
+use little_raft_node::simulation::{Code, system_time as time as time_of};
 use little_raft_node::{NoResult, at, at_version};
 
 /// How often two instances do the same, to see whether they differ. A `HashMap` with two entries has the
@@ -132,7 +132,7 @@ impl<'s> Instance<'s> {
     pub(crate) fn call(
         &mut self, place: usize, call: &Call, time: u64,
     ) -> Result<Vec<u8>, Failure> {
-        let mut reply = vec![Ending::Done as u8];
+        let mut reply = vec![Code::Done as u8];
         let run = || {
             let name = call.method.name;
             if call.method.changes_state {
@@ -144,7 +144,7 @@ impl<'s> Instance<'s> {
         let run = || at_version(self.rules.version(), || caught(run));
         match at(time_of(time), run) {
             Err(panic) => Err(Failure::new(Defect::Panics, place, panic)),
-            Ok(Err(NoResult::NotYet)) => Ok(vec![Ending::MethodWaits as u8]),
+            Ok(Err(NoResult::NotYet)) => Ok(vec![Code::NotYet as u8]),
             Ok(Err(NoResult::Method)) => {
                 Err(Failure::new(Defect::UnreadableArguments, place, "there is no such method"))
             }

@@ -3,7 +3,7 @@
 use super::Check;
 use super::draw::short_name;
 use super::methods::{AllMethods, Call};
-use little_raft_node::simulation::{self, Item, NodeState};
+use little_raft_node::simulation::{self, Command, NodeState};
 use little_raft_node::{Capture, NoResult, Service};
 use std::any::type_name;
 use std::io::{Read, Result};
@@ -46,7 +46,7 @@ pub(crate) trait AnyState {
 
 /// See [`NodeState`].
 pub(crate) trait AnyNode {
-    fn apply(&mut self, time: u64, item: &Item<'_>) -> std::result::Result<Vec<u8>, String>;
+    fn apply(&mut self, time: u64, item: &Command<'_>) -> std::result::Result<Vec<u8>, String>;
     fn query(&self, method: &str, arguments: &[u8]) -> Vec<u8>;
     fn next_timer(&self) -> Option<u64>;
     fn capture(&self) -> Capture;
@@ -62,7 +62,7 @@ impl<S: Service> AnyService for Check<S> {
     }
 
     fn abilities(&self) -> Vec<String> {
-        simulation::abilities::<S>()
+        simulation::capabilities::<S>().into_iter().collect()
     }
 
     fn version(&self) -> u32 {
@@ -123,7 +123,7 @@ impl<S: Service> AnyState for S {
 }
 
 impl<S: Service> AnyNode for NodeState<S> {
-    fn apply(&mut self, time: u64, item: &Item<'_>) -> std::result::Result<Vec<u8>, String> {
+    fn apply(&mut self, time: u64, item: &Command<'_>) -> std::result::Result<Vec<u8>, String> {
         NodeState::apply(self, time, item).map(|reply| reply.to_vec())
     }
 

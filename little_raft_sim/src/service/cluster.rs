@@ -9,7 +9,7 @@ use super::seen::Seen;
 use crate::durable::Map;
 use crate::{Ending as ProposalEnding, MemoryStorage, Random, Subject};
 use little_raft::{ReplicaID, Snapshot, StateMachine, StateMachineTransition, TransitionState};
-use little_raft_node::simulation::{self, Ending, Item, SessionCall};
+use little_raft_node::simulation::{self, Code, Command, SessionCall};
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use std::cell::RefCell;
@@ -145,10 +145,10 @@ impl Node<'_> {
         let item = match &proposal.request {
             Request::Enable => {
                 abilities = self.service.abilities();
-                Item::Enable { abilities: abilities.iter().map(String::as_str).collect() }
+                Command::Enable { capabilities: abilities.iter().map(String::as_str).collect() }
             }
-            Request::Open => Item::Open,
-            Request::Call { session, number, answered, call } => Item::Call(SessionCall {
+            Request::Open => Command::Open,
+            Request::Call { session, number, answered, call } => Command::Call(SessionCall {
                 session: *session,
                 number: *number,
                 answered: *answered,
@@ -170,7 +170,7 @@ impl StateMachine<Proposal, Saved> for Node<'_> {
 
     fn apply_transition(&mut self, proposal: Proposal) {
         // In a real cluster, the leader refuses a call that nodes cannot read before it is in the log.
-        let refused = |problem: String| [&[Ending::Refused as u8], problem.as_bytes()].concat();
+        let refused = |problem: String| [&[Code::Refused as u8], problem.as_bytes()].concat();
         let reply = self.apply(&proposal).unwrap_or_else(refused);
         self.reply = reply.clone();
         let place = self.position;
@@ -278,11 +278,11 @@ impl Client {
     /// Takes in the reply to a request. Returns what is wrong with it. The cluster may have forgotten the client if
     /// all have slept for a day, because a timer was so far ahead.
     fn take_reply(&mut self, request: &Request, reply: &[u8], has_slept: bool) -> Option<String> {
-        let ending = Ending::read(reply);
+        let ending = Code::read(reply);
         match request {
             Request::Enable => {}
             Request::Open => {
-                if let Some((Ending::Done, session)) = ending
+                if let Some((Code::Done, session)) = ending
                     && self.session.is_none()
                 {
                     self.session = simulation::session(session);
@@ -290,13 +290,13 @@ impl Client {
             }
             Request::Call { number, call, .. } => {
                 self.underway.remove(number)?;
-                if has_slept && matches!(ending, Some((Ending::Expired, _))) {
+                if has_slept && matches!(ending, Some((Code::Expired, _))) {
                     self.session = None;
                     self.underway.clear();
                     return None;
                 }
                 self.answered.push(request.clone());
-                if !matches!(ending, Some((Ending::Done, _))) {
+                if !matches!(ending, Some((Code::Done, _))) {
                     let reply = call.show_reply(reply);
                     return Some(format!(
                         "`{call}` was done, but its client got no result: {reply}."
@@ -417,7 +417,7 @@ impl History {
             self.replies.push(FirstReply { node: *node, reply: Vec::new() });
         }
         let Request::Call { session, number, call, .. } = &proposal.request else { return };
-        if matches!(Ending::read(reply), Some((Ending::Expired, _))) {
+        if matches!(Code::read(reply), Some((Code::Expired, _))) {
             return;
         }
         let place = *self.places.entry((*session, *number)).or_insert(self.steps.len());
@@ -427,7 +427,7 @@ impl History {
             return;
         }
         let first = &self.replies[place].reply;
-        let is_done = matches!(Ending::read(reply), Some((Ending::Done, _)));
+        let is_done = matches!(Code::read(reply), Some((Code::Done, _)));
         if is_done && !call.method.is_same_reply(first, reply) {
             let first = call.show_reply(first);
             let second = call.show_reply(reply);
@@ -641,7 +641,7 @@ pub(crate) mod tests {
         increase(&mut cluster, &mut leader);
         let mut record = cluster.record.borrow_mut();
         let proposal = record.applied[2].proposal.clone();
-        record.applied.push(Applied { proposal, node: 0, reply: vec![Ending::Done as u8, 2] });
+        record.applied.push(Applied { proposal, node: 0, reply: vec![Code::Done as u8, 2] });
         drop(record);
         let problem = cluster.verdict().unwrap_err();
         assert!(problem.contains("`increase()` was done twice"), "{problem}");
@@ -656,7 +656,7 @@ pub(crate) mod tests {
             &mut random,
             &mut Seen::default(),
         );
-        let reply = [&[Ending::Refused as u8], "forgotten".as_bytes()].concat();
+        let reply = [&[Code::Refused as u8], "forgotten".as_bytes()].concat();
         let problem = client.take_reply(&request, &reply, false).unwrap();
         assert!(problem.contains("its client got no result: forgotten"), "{problem}");
     }

@@ -3,7 +3,7 @@
 use super::draw::{Refusal, draw, draw_like, short_name};
 use super::seen::{Seen, Value};
 use crate::Random;
-use little_raft_node::simulation::{self, Ending};
+use little_raft_node::simulation::{self, Code};
 use little_raft_node::{Methods, NoResult, decode};
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
@@ -105,8 +105,8 @@ impl Method {
         if reply == other {
             return true;
         }
-        let digest = |reply| match Ending::read(reply) {
-            Some((Ending::Done, result)) => (self.digest)(result),
+        let digest = |reply| match Code::read(reply) {
+            Some((Code::Done, result)) => (self.digest)(result),
             _ => None,
         };
         digest(reply).is_some_and(|own| Some(own) == digest(other))
@@ -194,18 +194,18 @@ impl Call {
 
     /// The client has this reply. What it says may become an argument of later calls.
     pub(crate) fn remember(&self, reply: &[u8], seen: &mut Seen) {
-        if let Some((Ending::Done, result)) = Ending::read(reply) {
+        if let Some((Code::Done, result)) = Code::read(reply) {
             (self.method.remember)(result, seen);
         }
     }
 
     /// What a client learns from a reply.
     pub(crate) fn show_reply(&self, reply: &[u8]) -> String {
-        match Ending::read(reply) {
-            Some((Ending::Done, result)) => (self.method.show)(result),
-            Some((Ending::MethodWaits, _)) => "nothing yet".into(),
-            Some((Ending::Refused, reason)) => String::from_utf8_lossy(reason).into_owned(),
-            Some((Ending::Expired, _)) => "the error \"session expired\"".into(),
+        match Code::read(reply) {
+            Some((Code::Done, result)) => (self.method.show)(result),
+            Some((Code::NotYet, _)) => "nothing yet".into(),
+            Some((Code::Refused, reason)) => String::from_utf8_lossy(reason).into_owned(),
+            Some((Code::Expired, _)) => "the error \"session expired\"".into(),
             _ => "something unreadable".into(),
         }
     }

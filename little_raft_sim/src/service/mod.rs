@@ -16,7 +16,7 @@ use alone::diagnose;
 use any::AnyService;
 use cluster::Cluster;
 use little_raft_node::Service;
-use little_raft_node::simulation::time;
+use little_raft_node::simulation::system_time;
 use methods::AllMethods;
 use panics::caught;
 use rand::{RngExt, SeedableRng};
@@ -180,7 +180,7 @@ impl<S: Service> Check<S> {
     pub fn new() -> Check<S> {
         let mut methods = AllMethods::default();
         for minutes in [10, 24 * 60] {
-            methods.seen.add(&time(BEGIN + minutes * 60_000_000));
+            methods.seen.add(&system_time(BEGIN + minutes * 60_000_000));
         }
         S::list_methods(&mut methods);
         Check { methods, service: PhantomData }

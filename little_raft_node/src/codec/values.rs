@@ -1,0 +1,370 @@
+//! The values of users as bytes: arguments, results, and the state.
+//!
+//! They are written with the names of their fields and variants, so that a new version of a program can read
+//! what an old one has written. Each is read again on trial by the one who writes it, because serde cannot
+//! promise that a type can read what it has written.
+
+use crate::codec::nesting::check_named;
+use crate::codec::survey::{Between, Field, Survey, survey, survey_fields};
+use rmp_serde::config::BytesMode;
+use ron::extensions::Extensions;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::borrow::Cow;
+use std::fmt;
+use std::io::{self, BufReader, BufWriter, Read, Write};
+
+/// Arguments and results may be nested this deep. A type that contains itself could otherwise fill the stack.
+pub(crate) const MAX_DEPTH: usize = 128;
+/// The same for states, whose threads have more stack, see [`spawn`](crate::storage::files::spawn).
+const MAX_STATE_DEPTH: usize = 50_000;
+
+/// Most arguments and results have fewer bytes.
+const USUAL_SIZE: usize = 64;
+
+/// Why a reply has no result at all.
+const FORGOTTEN: &str = "it got lost on its way, and the nodes have forgotten it since, because newer results needed \
+                         the memory. With a greater --max-backlog, they keep more";
+
+/// How a value is written. This is the first byte of arguments and results.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Format {
+    /// MessagePack.
+    Named = 1,
+    /// RON. It is slow, but keeps `Some(None)` and `None` apart.
+    Text = 2,
+    /// None of them can hold the result of a call. The reason follows.
+    Failed = 3,
+}
+
+/// The ways to write arguments and results, in the order in which they are tried. The first one writes bytes in one
+/// piece, which is fast. Some types cannot read that.
+const ATTEMPTS: [(Format, BytesMode); 3] = [
+    (Format::Named, BytesMode::ForceIterables),
+    (Format::Named, BytesMode::Normal),
+    (Format::Text, BytesMode::Normal),
+];
+
+fn message(error: impl ToString) -> String {
+    error.to_string()
+}
+
+fn write_named<V: Serialize + ?Sized>(
+    value: &V, mode: BytesMode, to: &mut impl Write,
+) -> Result<(), String> {
+    // Serde reads enums with a `tag` as human-readable, so write everything so.
+    let to = rmp_serde::Serializer::new(to).with_struct_map().with_human_readable();
+    value.serialize(&mut to.with_bytes(mode)).map_err(message)
+}
+
+/// Writes arguments or a result, so that the receiver reads the same value. `read_back` reads them as the
+/// receiver will, and returns the digest of what it has read.
+///
+/// # Errors
+/// If this is impossible. The text says why.
+pub(crate) fn pack<V: Serialize + ?Sized>(
+    value: &V, read_back: impl Fn(&[u8]) -> Result<u64, String>,
+) -> Result<Vec<u8>, String> {
+    pack_surveyed(value, survey(value, Between::RoundTrip, MAX_DEPTH)?, read_back)
+}
+
+fn pack_surveyed<V: Serialize + ?Sized>(
+    value: &V, original: Survey, read_back: impl Fn(&[u8]) -> Result<u64, String>,
+) -> Result<Vec<u8>, String> {
+    let mut first_error = None;
+    for (format, mode) in ATTEMPTS {
+        let written = write_value(value, format, mode);
+        match written.and_then(|bytes| Ok((read_back(&bytes)?, bytes))) {
+            Ok((copy, bytes)) if copy == original.digest => return Ok(bytes),
+            Ok(_) => first_error = first_error.or(Some("it would arrive changed".to_string())),
+            Err(error) => first_error = first_error.or(Some(error)),
+        }
+    }
+    Err(first_error.unwrap_or_default())
+}
+
+/// Writes arguments whose types at the receiver are not known.
+pub(crate) fn pack_untyped<V: Serialize + ?Sized>(value: &V) -> Result<Vec<u8>, String> {
+    let original = survey(value, Between::RoundTrip, MAX_DEPTH)?;
+    if original.has_nested_none {
+        return write_value(value, Format::Text, BytesMode::Normal);
+    }
+    pack_surveyed(value, original, |_| Ok(original.digest))
+}
+
+/// `()`: the arguments of a method that has none, or the result of a change of the cluster.
+pub(crate) fn packed_unit() -> Vec<u8> {
+    or_failed(pack_untyped(&()))
+}
+
+fn write_value<V: Serialize + ?Sized>(
+    value: &V, format: Format, mode: BytesMode,
+) -> Result<Vec<u8>, String> {
+    let mut bytes = Vec::with_capacity(USUAL_SIZE);
+    bytes.push(format as u8);
+    match format {
+        Format::Text => ron::Options::default().to_io_writer(&mut bytes, value).map_err(message)?,
+        _ => write_named(value, mode, &mut bytes)?,
+    }
+    Ok(bytes)
+}
+
+/// Reads text. If that fails, a field may have become an `Option` since it was written.
+fn read_text<'a, V: Deserialize<'a>>(format: ron::Options, text: &'a [u8]) -> Result<V, String> {
+    let with_options = format.clone().with_default_extension(Extensions::IMPLICIT_SOME);
+    format.from_bytes(text).or_else(|_| with_options.from_bytes(text)).map_err(message)
+}
+
+/// If a value could not be written, whoever reads it learns why.
+pub(crate) fn or_failed(packed: Result<Vec<u8>, String>) -> Vec<u8> {
+    packed.unwrap_or_else(|error| [&[Format::Failed as u8], error.as_bytes()].concat())
+}
+
+/// A result, or one that says that it has `limit` bytes or more.
+pub(crate) fn within_limit(result: &[u8], limit: usize) -> Cow<'_, [u8]> {
+    if result.len() < limit {
+        return result.into();
+    }
+    let megabytes = limit.div_ceil(1 << 20);
+    or_failed(Err(format!("it has {megabytes} MB or more: return it in parts"))).into()
+}
+
+/// Reads arguments or a result.
+///
+/// # Errors
+/// If they are not of this type. The text says why.
+pub(crate) fn unpack<'a, V: Deserialize<'a>>(bytes: &'a [u8]) -> Result<V, String> {
+    match bytes.split_first() {
+        Some((&format, bytes)) if format == Format::Named as u8 => {
+            check_named(bytes, MAX_DEPTH).map_err(message)?;
+            let mut from = rmp_serde::Deserializer::from_read_ref(bytes).with_human_readable();
+            from.set_max_depth(MAX_DEPTH);
+            V::deserialize(&mut from).map_err(message)
+        }
+        Some((&format, bytes)) if format == Format::Text as u8 => {
+            read_text(ron::Options::default(), bytes)
+        }
+        Some((&format, error)) if format == Format::Failed as u8 => {
+            Err(String::from_utf8_lossy(error).into_owned())
+        }
+        None => Err(FORGOTTEN.to_string()),
+        _ => Err("it has an unknown format".to_string()),
+    }
+}
+
+/// Arguments or a result as text, for people.
+pub(crate) fn as_text(bytes: &[u8]) -> String {
+    let Ok(value) = unpack::<ron::Value>(bytes) else { return "…".to_string() };
+    let text = ron::to_string(&value).unwrap_or_default();
+    // The caller writes `method(…)` around arguments, so they need no brackets of their own.
+    match value {
+        ron::Value::Unit => String::new(),
+        ron::Value::Seq(_) => {
+            let inside = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
+            inside.unwrap_or(&text).to_string()
+        }
+        _ => text,
+    }
+}
+
+/// Reads arguments or a result on trial, and returns a digest of them.
+pub fn read_back<'a, V: Serialize + Deserialize<'a>>(bytes: &'a [u8]) -> Result<u64, String> {
+    Ok(survey(&unpack::<V>(bytes)?, Between::RoundTrip, MAX_DEPTH)?.digest)
+}
+
+/// The structural hash of arguments or a result, on which all versions of a program agree. It is 0
+/// for what cannot be serialized.
+pub(crate) fn value_digest<V: Serialize + ?Sized>(value: &V) -> u64 {
+    survey(value, Between::Versions, MAX_DEPTH).map_or(0, |survey| survey.digest)
+}
+
+/// Whether an argument can travel. `read_back` reads it as its receiver will.
+pub fn try_argument<V: Serialize + ?Sized>(
+    value: &V, read_back: impl Fn(&[u8]) -> Result<u64, String>,
+) -> Result<(), String> {
+    pack(value, read_back).map(drop)
+}
+
+/// Bytes that are written in one piece.
+pub fn as_bytes(bytes: &[u8]) -> &serde_bytes::Bytes {
+    serde_bytes::Bytes::new(bytes)
+}
+
+/// A state that is written with names begins with this byte. No text begins with it.
+const NAMED_STATE: u8 = 0xc1;
+
+/// Follows a state, so that one can see later whether it is still the same.
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+struct Seal {
+    digest: u64,
+    /// The names of all structs and variants, with their fields.
+    fields: Vec<(String, String)>,
+}
+
+impl Seal {
+    fn new(survey: Survey, fields: Vec<Field>) -> Seal {
+        let owned = |(name, field): Field| (name.to_string(), field.to_string());
+        Seal { digest: survey.digest, fields: fields.into_iter().map(owned).collect() }
+    }
+}
+
+/// Writes a state. `as_text` is for states that cannot be loaded from MessagePack.
+pub(crate) fn write_state<S: Serialize + DeserializeOwned>(
+    state: &S, as_text: bool, to: &mut dyn Write,
+) -> io::Result<()> {
+    let (survey, fields) =
+        survey_fields(state, MAX_STATE_DEPTH, usize::MAX).map_err(unserializable)?;
+    let seal = Seal::new(survey, fields);
+    // Most writes and reads are small.
+    let mut to = BufWriter::with_capacity(1 << 16, to);
+    if as_text || (survey.has_nested_none && !is_same_as_named(state, &seal)) {
+        text_format().to_io_writer(&mut to, state).map_err(io::Error::other)?;
+        // RON takes this for a comment.
+        let seal = ron::to_string(&seal).map_err(io::Error::other)?;
+        writeln!(to, "{SEAL_IN_TEXT}{seal}")?;
+        return to.flush();
+    }
+    write_named_state(state, &seal, &mut to)?;
+    to.flush()
+}
+
+/// The error of a state that no format can hold, for example because it is nested too deeply.
+pub(crate) fn unserializable(reason: String) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidInput, reason)
+}
+
+fn write_named_state<S: Serialize>(state: &S, seal: &Seal, to: &mut impl Write) -> io::Result<()> {
+    to.write_all(&[NAMED_STATE])?;
+    write_named(state, BytesMode::Normal, to).map_err(io::Error::other)?;
+    to.write_all(&postcard::to_stdvec(seal).map_err(io::Error::other)?)
+}
+
+/// Types that are made for JSON keep `Some(None)` and `None` apart by themselves, and cannot be read from text.
+fn is_same_as_named<S: Serialize + DeserializeOwned>(state: &S, seal: &Seal) -> bool {
+    let mut saved = Vec::new();
+    write_named_state(state, seal, &mut saved).is_ok()
+        && read_state::<S>(&mut saved.as_slice(), true).is_ok()
+}
+
+/// The seal of a text is in its last line, after this.
+const SEAL_IN_TEXT: &str = "\n// ";
+
+/// Removes the seal of a text.
+pub(crate) fn without_seal(text: &mut Vec<u8>) {
+    let seal = SEAL_IN_TEXT.as_bytes();
+    if let Some(end) = text.windows(seal.len()).rposition(|part| part == seal) {
+        text.truncate(end);
+    }
+}
+
+/// A number that is the same for equal states.
+///
+/// # Errors
+/// If this state cannot be saved.
+pub(crate) fn state_digest<S: Serialize>(state: &S, between: Between) -> Result<u64, String> {
+    Ok(survey(state, between, MAX_STATE_DEPTH)?.digest)
+}
+
+fn text_format() -> ron::Options {
+    ron::Options::default().without_recursion_limit()
+}
+
+/// The error of a state that can be loaded, but is not the same then.
+#[derive(Debug)]
+pub(crate) struct Changed {
+    /// A field that was saved, and that this program lacks.
+    lost_field: Option<String>,
+}
+
+impl fmt::Display for Changed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.lost_field {
+            Some(field) => write!(f, "it comes back changed, without the field {field}"),
+            None => f.write_str("it comes back changed"),
+        }
+    }
+}
+
+impl std::error::Error for Changed {}
+
+/// Loads a state.
+///
+/// # Errors
+/// If it cannot be loaded, or if `must_be_same` and it comes back changed.
+pub(crate) fn read_state<S: Serialize + DeserializeOwned>(
+    from: &mut dyn Read, must_be_same: bool,
+) -> io::Result<S> {
+    let mut from = BufReader::with_capacity(1 << 16, from);
+    let mut first = [0];
+    from.read_exact(&mut first)?;
+    let invalid = |error: String| io::Error::new(io::ErrorKind::InvalidData, error);
+    let (state, seal) = if first == [NAMED_STATE] {
+        let mut reader = rmp_serde::Deserializer::new(&mut from).with_human_readable();
+        // The writer has limited the depth.
+        reader.set_max_depth(usize::MAX);
+        let state = S::deserialize(&mut reader).map_err(|error| invalid(error.to_string()))?;
+        let mut seal = Vec::new();
+        from.read_to_end(&mut seal)?;
+        (state, postcard::from_bytes::<Seal>(&seal).ok())
+    } else {
+        let mut text = String::from_utf8_lossy(&first).into_owned();
+        from.read_to_string(&mut text)?;
+        let state = read_text(text_format(), text.as_bytes()).map_err(invalid)?;
+        let seal = text.rsplit_once(SEAL_IN_TEXT).and_then(|(_, seal)| ron::from_str(seal).ok());
+        (state, seal)
+    };
+    // The text that `simulation::text` shows has no seal.
+    let Some(seal) = seal else { return Ok(state) };
+    let mut lost = lost_fields(&state, &seal).map_err(invalid)?;
+    if must_be_same && state_digest(&state, Between::RoundTrip).map_err(invalid)? != seal.digest {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, Changed { lost_field: lost.pop() }));
+    }
+    for field in lost {
+        log::warn!(
+            "the saved state has a field {field} that this version of the program lacks, so this node loses its \
+             content. If a newer version has saved it, stop the node, and start the newer version"
+        );
+    }
+    Ok(state)
+}
+
+/// The fields that another version of the program has written, and this one lacks.
+fn lost_fields<S: Serialize>(state: &S, written: &Seal) -> Result<Vec<String>, String> {
+    let mut lost: Vec<_> = written.fields.iter().collect();
+    // Usually the first entries of each list show that nothing is lost.
+    for entries in [100, usize::MAX] {
+        let (_, fields) = survey_fields(state, MAX_STATE_DEPTH, entries)?;
+        for (name, field) in &fields {
+            // A struct with a new name may be one that has gone.
+            let is_new = written.fields.iter().all(|(old, _)| old != name);
+            let has_gone = |old: &str| fields.iter().all(|(present, _)| *present != old);
+            let is_same = |old: &str| old == *name || (is_new && has_gone(old));
+            lost.retain(|(old, old_field)| !(old_field == field && is_same(old)));
+        }
+        if lost.is_empty() {
+            break;
+        }
+    }
+    Ok(lost.into_iter().map(|(name, field)| format!("`{field}` in `{name}`")).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_caller_learns_that_a_result_was_forgotten() {
+        assert!(unpack::<String>(&[]).is_err_and(|reason| reason.contains("forgotten")));
+    }
+
+    #[test]
+    fn the_caller_learns_that_a_result_is_too_large() {
+        let large = vec![0; MAX_FRAME];
+        let reply = within_frame(&large);
+        let Some((Code::Done, result)) = Code::read(&reply) else { panic!("it was done") };
+        assert_eq!(
+            unpack::<String>(result),
+            Err("it has 256 MB or more: return it in parts".into())
+        );
+    }
+}

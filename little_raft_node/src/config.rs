@@ -1,0 +1,196 @@
+//! The configuration of a node, with all timeouts and limits.
+
+use crate::error::{Error, ErrorKind};
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// The name of a node for operators, such as 1, 2 or 3. It may be used again for a replacement.
+/// Raft does not see it: each data directory has a random [`ReplicaID`](crate::ReplicaID).
+pub type NodeID = usize;
+
+/// The configuration of a node. [`NodeBuilder`](crate::NodeBuilder) explains the public part.
+#[derive(Clone, Debug)]
+pub struct Config {
+    /// The data directory. The logic only names it in messages.
+    pub data_dir: PathBuf,
+    /// The name of the cluster.
+    pub cluster: String,
+    /// This node.
+    pub node: NodeID,
+    /// The addresses of nodes, this one included. They seed an empty data directory. Later they are
+    /// a fallback for the addresses in the log.
+    pub seeds: BTreeMap<NodeID, String>,
+    /// The node never founds a cluster.
+    pub joins: bool,
+    /// Clients must present this secret, which only the node's own process has.
+    pub client_secret: Option<String>,
+    /// While requests in flight take more bytes than this, no more are admitted.
+    pub max_backlog: usize,
+    /// While idempotency keys take more bytes than this, the leader accepts no new ones.
+    pub max_keys: usize,
+    /// The log grows by this many bytes before the next snapshot, or by the size of the latest
+    /// snapshot if that is more. So snapshots cost no more than the log does.
+    pub snapshot_growth: u64,
+    /// All timeouts.
+    pub timeouts: Timeouts,
+}
+
+/// All timeouts and periods of nodes and clients. Safety depends on none of them.
+#[derive(Clone, Copy, Debug)]
+pub struct Timeouts {
+    /// Between two heartbeats of the leader.
+    pub heartbeat: Duration,
+    /// The least time without a leader before a node campaigns.
+    pub min_election: Duration,
+    /// The greatest one.
+    pub max_election: Duration,
+    /// The period of all that is not urgent: timers, the status, compaction.
+    pub tick: Duration,
+    /// The pause after a failed attempt to dial a peer. It doubles with each further one.
+    pub min_backoff: Duration,
+    /// The longest such pause.
+    pub max_backoff: Duration,
+    /// An address that does not answer for this long is given up.
+    pub connect: Duration,
+    /// Each connection between peers carries a message at least this often.
+    pub keepalive: Duration,
+    /// A connection between peers on which nothing arrives for this long is closed.
+    pub peer_silence: Duration,
+    /// A client must send its handshake within this time, and not pause longer within a frame.
+    pub frame: Duration,
+    /// Commands that arrive during an fsync wait for the next one. If it takes longer than this,
+    /// they go to the followers at once, whose disks may be faster.
+    pub slow_fsync: Duration,
+    /// A node whose WAL trails the commit index for this long falls silent, so that another leads.
+    pub max_disk_lag: Duration,
+    /// Election timeouts grow with the duration of an fsync, up to this one.
+    pub max_fsync: Duration,
+    /// How often the commit position is recorded.
+    pub record_commit: Duration,
+    /// What a leader has proposed by itself is proposed again if it has no effect for this long.
+    pub propose_again: Duration,
+    /// A leader that still loads its state after this time transfers the leadership.
+    pub max_loading: Duration,
+    /// A leader leaves snapshots to its followers if capturing the state takes longer than this.
+    pub slow_capture: Duration,
+    /// A leader keeps its log for a follower that has fetched a chunk within this time.
+    pub chunk: Duration,
+    /// The period of the divergence check.
+    pub compare: Duration,
+    /// The check begins again if digests are missing for this long.
+    pub digests: Duration,
+    /// The leader warns if clocks differ by more.
+    pub max_clock_skew: Duration,
+    /// A blocking query is run again this often even without a change: it may wait for a time.
+    pub query_again: Duration,
+    /// Its client must ask again after this time. So queries of clients that are gone end.
+    pub blocking_query: Duration,
+    /// How often a node tells clients which it throttles that it is still there.
+    pub throttled: Duration,
+    /// A client's pause before it sends a call again, or dials the next node.
+    pub retry: Duration,
+    /// A client looks after its calls at least this often.
+    pub client_tick: Duration,
+    /// A client leaves a node that has sent no handshake, or could not help, for this long. It
+    /// pings a node that is silent for this long, and leaves it after three times as long.
+    pub unhelpful: Duration,
+    /// A client asks for a session again after this time.
+    pub open_session: Duration,
+    /// A client replaces a session that was not used for this long. The cluster keeps it for a day.
+    pub idle_session: Duration,
+    /// A client gives up a membership change that is blocked for this long.
+    pub blocked: Duration,
+    /// How long a status request or a backup waits for a silent node, a caller for a node to take
+    /// its bytes, and a local read for the state to become current.
+    pub request: Duration,
+}
+
+impl Timeouts {
+    /// The defaults.
+    pub const DEFAULT: Timeouts = Timeouts {
+        heartbeat: Duration::from_millis(50),
+        min_election: Duration::from_millis(300),
+        max_election: Duration::from_millis(600),
+        tick: Duration::from_millis(20),
+        min_backoff: Duration::from_millis(2),
+        max_backoff: Duration::from_secs(1),
+        connect: Duration::from_secs(2),
+        keepalive: Duration::from_secs(1),
+        peer_silence: Duration::from_secs(5),
+        frame: Duration::from_secs(10),
+        slow_fsync: Duration::from_millis(100),
+        max_disk_lag: Duration::from_millis(1500),
+        max_fsync: Duration::from_secs(3),
+        record_commit: Duration::from_millis(100),
+        propose_again: Duration::from_secs(1),
+        max_loading: Duration::from_secs(1),
+        slow_capture: Duration::from_millis(20),
+        chunk: Duration::from_secs(30),
+        compare: Duration::from_secs(1),
+        digests: Duration::from_secs(5),
+        max_clock_skew: Duration::from_secs(5),
+        query_again: Duration::from_secs(1),
+        blocking_query: Duration::from_secs(10),
+        throttled: Duration::from_millis(200),
+        retry: Duration::from_millis(10),
+        client_tick: Duration::from_millis(100),
+        unhelpful: Duration::from_millis(300),
+        open_session: Duration::from_secs(1),
+        idle_session: Duration::from_secs(12 * 3600),
+        blocked: Duration::from_secs(60),
+        request: Duration::from_secs(3),
+    };
+}
+
+impl Default for Config {
+    /// A cluster of one node on this machine.
+    fn default() -> Config {
+        Config {
+            data_dir: PathBuf::new(),
+            cluster: "little-raft".into(),
+            node: 1,
+            seeds: BTreeMap::from([(1, "127.0.0.1:7000".to_string())]),
+            joins: false,
+            client_secret: None,
+            max_backlog: 64 << 20,
+            max_keys: 64 << 20,
+            snapshot_growth: 16 << 20,
+            timeouts: Timeouts::DEFAULT,
+        }
+    }
+}
+
+impl Config {
+    /// Checks that a node can run with this.
+    ///
+    /// # Errors
+    /// [`ErrorKind::InvalidConfig`], with what is wrong.
+    pub fn validate(&self) -> Result<(), Error> {
+        let invalid = |text: String| Err(Error::new(ErrorKind::InvalidConfig, text));
+        if !self.seeds.contains_key(&self.node) {
+            let node = self.node;
+            return invalid(format!("the list of nodes must contain this one: {node}=ADDRESS"));
+        }
+        let mut addresses = BTreeSet::new();
+        for address in self.seeds.values() {
+            if !addresses.insert(address) {
+                return invalid(format!("two nodes have the address {address}: give each its own"));
+            }
+        }
+        let Timeouts { heartbeat, min_election, max_election, .. } = self.timeouts;
+        let is_ordered = heartbeat < min_election && min_election <= max_election;
+        if heartbeat.is_zero() || !is_ordered || max_election > Duration::from_secs(3600) {
+            return invalid(format!(
+                "the heartbeat is {heartbeat:?}, and the election timeout {min_election:?} to \
+                 {max_election:?}: they must grow in this order, from above zero to at most an hour"
+            ));
+        }
+        Ok(())
+    }
+
+    /// The address of this node in its own list.
+    pub(crate) fn address(&self) -> &str {
+        self.seeds.get(&self.node).map_or("", String::as_str)
+    }
+}

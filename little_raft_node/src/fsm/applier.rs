@@ -1,0 +1,291 @@
+//! Does the server's tasks with the replicated state. The runtime gives it a thread of its own, so
+//! that the user's methods may take as long as they like.
+
+use crate::codec::values::within_limit;
+use crate::config::Timeouts;
+use crate::error::Error;
+use crate::fsm::machine::Machine;
+use crate::fsm::service::{Capture, Service};
+use crate::fsm::shadow::{MAX_SHADOW_STATE, Stopwatch};
+use crate::fsm::shared::Shared;
+use crate::fsm::tasks::{PendingQuery, Report, Task};
+use crate::proto::frame::{
+    Code, ConnectionID, HEADER, Kind, MAX_FRAME, MAX_UNREAD, Origin, write_frame,
+};
+use crate::proto::log::{Batch, NodeSnapshot};
+use crate::proto::message::Query;
+use crate::time::Interval;
+use little_raft::LogId;
+use std::any::Any;
+use std::collections::BTreeMap;
+use std::io::{self, Read};
+use std::mem::{replace, take};
+use std::ops::ControlFlow;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Duration;
+
+/// Replies are reported when they have this many bytes, or when there is nothing else to do.
+const REPLY_BATCH: usize = 64 << 10;
+
+/// Looks at the user's state after each change, until it returns `Break`.
+pub type Watch = Box<dyn FnMut(&dyn Any) -> ControlFlow<()> + Send>;
+
+/// Takes the reports of an applier. It may block, to slow the applier down.
+pub type Reporter = Box<dyn FnMut(Report)>;
+
+/// An [`Applier`] of any service. `now` is always the monotonic time of the server.
+pub trait Fsm {
+    /// Does a task.
+    ///
+    /// # Errors
+    /// If the node must stop: its program cannot apply an entry, or has diverged.
+    fn perform(&mut self, now: Duration, task: Task) -> Result<(), Error>;
+
+    /// Runs blocking queries, and reports all replies. Call it after a series of tasks, and at
+    /// least each [`Timeouts::query_again`].
+    fn flush(&mut self, now: Duration);
+
+    /// Replaces the state by that of a snapshot. `from` is read to its end first.
+    ///
+    /// # Errors
+    /// If it cannot be read. The state is unchanged then.
+    fn restore(&mut self, snapshot: &NodeSnapshot, from: &mut dyn Read) -> io::Result<()>;
+
+    /// Captures the state, and returns the last entry that it contains.
+    fn capture(&self, as_text: bool) -> (LogId, Capture);
+
+    /// The user's state.
+    fn state(&self) -> &dyn Any;
+
+    /// Shows the state to a function as soon as it is current, and after each change.
+    fn watch(&mut self, watch: Watch);
+}
+
+/// The replicated state of a service, and the requests that wait for it.
+pub struct Applier<S> {
+    machine: Machine<S>,
+    /// The last entry that the state contains.
+    last: LogId,
+    /// If there is one, a shadow state checks that methods are deterministic.
+    stopwatch: Option<Stopwatch>,
+    watches: Vec<Watch>,
+    /// Blocking queries, and queries of clients that have not read their earlier replies.
+    parked: Vec<PendingQuery>,
+    /// Something has changed since these were last run.
+    has_news: bool,
+    reruns: Interval,
+    replies: Replies,
+    /// The latest [`Report::Timer`].
+    timer: Option<u64>,
+    timeouts: Timeouts,
+    shared: Shared,
+}
+
+/// Replies that were not reported yet.
+struct Replies {
+    frames: BTreeMap<ConnectionID, Vec<u8>>,
+    bytes: usize,
+    report: Reporter,
+}
+
+impl Replies {
+    fn add(&mut self, origin: Origin, reply: &[u8]) {
+        let Some((code, result)) = reply.split_first() else { return };
+        let result = within_limit(result, MAX_FRAME - HEADER);
+        let frames = self.frames.entry(origin.connection).or_default();
+        write_frame(frames, Kind::Reply, origin.tag, |to| {
+            to.push(*code);
+            to.extend_from_slice(&result);
+        });
+        self.bytes += reply.len();
+    }
+
+    fn flush_above(&mut self, bytes: usize) {
+        if self.bytes > bytes {
+            self.bytes = 0;
+            (self.report)(Report::Replies(take(&mut self.frames)));
+        }
+    }
+}
+
+impl<S: Service> Applier<S> {
+    /// Begins with the state of a new cluster. With a stopwatch, there is a shadow state.
+    pub fn new(
+        shared: Shared, timeouts: Timeouts, stopwatch: Option<Stopwatch>, report: Reporter,
+    ) -> Applier<S> {
+        let mut machine = Machine::new();
+        machine.limits = shared.limits.clone();
+        if let Some(stopwatch) = stopwatch {
+            machine.add_shadow(stopwatch);
+        }
+        Applier {
+            machine,
+            last: LogId::default(),
+            stopwatch,
+            watches: Vec::new(),
+            parked: Vec::new(),
+            has_news: false,
+            reruns: Interval::default(),
+            replies: Replies { frames: BTreeMap::new(), bytes: 0, report },
+            timer: None,
+            timeouts,
+            shared,
+        }
+    }
+
+    fn apply(&mut self, id: LogId, batch: &Batch, origins: Vec<Origin>) -> Result<(), Error> {
+        let mut origins = origins.into_iter();
+        let mut count = 0;
+        self.machine.apply(id.index, batch, |reply| {
+            count += 1;
+            if let Some(origin) = origins.next() {
+                self.replies.add(origin, &reply);
+            }
+            // The results of one entry may be larger than the memory.
+            self.replies.flush_above(MAX_UNREAD);
+        })?;
+        self.shared.metrics.commands.increment(count);
+        if let Some((report, digest_bytes)) = self.machine.take_digests() {
+            (self.replies.report)(Report::Digests { report, digest_bytes });
+        }
+        self.shared.progress.add_bytes(batch.commands.len());
+        self.publish(id);
+        Ok(())
+    }
+
+    /// Answers a query, or parks it.
+    fn answer(&mut self, now: Duration, query: PendingQuery) {
+        if self.shared.limits.unread.contains(query.origin.connection) {
+            return self.parked.push(query);
+        }
+        let time = query.time + now.saturating_sub(query.since).as_micros() as u64;
+        let reply = match postcard::from_bytes::<Query<'_>>(&query.body) {
+            Ok(call) => self.machine.query(&call, time),
+            Err(_) => Code::Refused.with("the query cannot be read"),
+        };
+        if reply[..] == [Code::NotYet as u8] {
+            return self.parked.push(query);
+        }
+        self.shared.metrics.queries.increment(1);
+        self.replies.add(query.origin, &reply);
+        self.replies.flush_above(REPLY_BATCH);
+    }
+
+    /// Tells everyone who wants to know what an entry or a snapshot has changed.
+    fn publish(&mut self, last: LogId) {
+        let key_bytes = self.machine.key_bytes();
+        self.shared.metrics.key_bytes.set(key_bytes as f64);
+        self.shared.limits.set_key_bytes(key_bytes);
+        if let Some(enabled) = self.machine.take_enabled() {
+            (self.replies.report)(Report::Enabled(enabled));
+        }
+        if self.machine.take_has_changed() {
+            self.has_news = true;
+            self.call_watches();
+        }
+        self.last = last;
+        self.shared.progress.set_applied(last.index, self.machine.agreed_index(last.index));
+    }
+
+    fn call_watches(&mut self) {
+        if self.shared.progress.is_current() {
+            let state = self.machine.state();
+            self.watches.retain_mut(|watch| wants_more(watch, state));
+        }
+    }
+}
+
+impl<S: Service> Fsm for Applier<S> {
+    fn perform(&mut self, now: Duration, task: Task) -> Result<(), Error> {
+        match task {
+            Task::Apply { id, batch, origins, reservations: _held } => {
+                self.apply(id, &batch, origins)?;
+            }
+            // Its time is that of its ReadIndex, which a quorum has been told.
+            Task::Query { query, reservation: _held } => self.answer(query.since, query),
+            Task::Resume { connection, is_open } => {
+                self.parked.retain(|query| is_open || query.origin.connection != connection);
+                self.has_news = true;
+            }
+            Task::RetryQueries => {
+                for query in take(&mut self.parked) {
+                    self.replies.add(query.origin, &[Code::Retry as u8]);
+                }
+            }
+            Task::Barrier { term } => {
+                (self.replies.report)(Report::Barrier { term, time: self.machine.time() });
+            }
+            Task::MarkCurrent => {
+                self.shared.progress.mark_current();
+                self.call_watches();
+            }
+        }
+        if self.replies.bytes > REPLY_BATCH {
+            self.flush(now);
+        }
+        Ok(())
+    }
+
+    fn flush(&mut self, now: Duration) {
+        let is_due = self.reruns.is_due(now, self.timeouts.query_again);
+        if take(&mut self.has_news) || is_due {
+            for query in take(&mut self.parked) {
+                if now.saturating_sub(query.since) > self.timeouts.blocking_query {
+                    self.replies.add(query.origin, &[Code::NotYet as u8]);
+                } else {
+                    self.answer(now, query);
+                }
+            }
+        }
+        self.replies.flush_above(0);
+        let method = self.machine.next_timer().map(|(time, _)| time);
+        // Keys expire only when an entry is applied, and until then the leader refuses new ones.
+        let key = self.machine.next_key_expiry().filter(|_| self.shared.limits.keys_are_full());
+        let timer = method.into_iter().chain(key).min();
+        if replace(&mut self.timer, timer) != timer {
+            (self.replies.report)(Report::Timer(timer));
+        }
+    }
+
+    fn restore(&mut self, snapshot: &NodeSnapshot, from: &mut dyn Read) -> io::Result<()> {
+        let mut from = self.shared.progress.count(from);
+        let machine = Machine::load(snapshot.last_included_index, &mut from);
+        // A file shows at its end that it is corrupt, which explains any other error.
+        io::copy(&mut from, &mut io::sink())?;
+        drop(from);
+        self.machine = machine?;
+        self.machine.limits = self.shared.limits.clone();
+        if let Some(stopwatch) = self.stopwatch
+            && snapshot.data.file.size < MAX_SHADOW_STATE
+        {
+            self.machine.add_shadow(stopwatch);
+        }
+        self.publish(snapshot.last());
+        Ok(())
+    }
+
+    fn capture(&self, as_text: bool) -> (LogId, Capture) {
+        (self.last, self.machine.capture(as_text))
+    }
+
+    fn state(&self) -> &dyn Any {
+        self.machine.state()
+    }
+
+    fn watch(&mut self, mut watch: Watch) {
+        if !self.shared.progress.is_current() || wants_more(&mut watch, self.machine.state()) {
+            self.watches.push(watch);
+        }
+    }
+}
+
+/// Shows the state to a function. Returns whether it wants to see the next one as well.
+fn wants_more(watch: &mut Watch, state: &dyn Any) -> bool {
+    match catch_unwind(AssertUnwindSafe(|| watch(state))) {
+        Ok(next) => next.is_continue(),
+        Err(_) => {
+            log::error!("a function that watches the state panicked; it is not called again");
+            false
+        }
+    }
+}

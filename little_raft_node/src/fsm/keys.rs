@@ -1,0 +1,105 @@
+//! Exactly once beyond one client: the replicated state remembers what the first call with each key has returned.
+
+use crate::codec::encoding::encoded;
+use crate::proto::frame::Code;
+use crate::proto::log::IdempotencyKey;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// What a key takes beside its text and its result, roughly, in bytes.
+const OVERHEAD: usize = 300;
+
+/// The keys that are not over yet. Most of it is shared with its clones, so a snapshot costs little.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Keys {
+    /// The first call with each key, by [`name`].
+    first_calls: BTreeMap<Bytes, FirstCall>,
+    /// When each key is forgotten, in microseconds since 1970, and its name.
+    ends: BTreeSet<(u64, Bytes)>,
+    /// The memory that all this takes, roughly.
+    bytes: u64,
+}
+
+/// The first call with a key.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct FirstCall {
+    /// A digest of its arguments.
+    arguments: u64,
+    reply: Bytes,
+}
+
+/// A key belongs to a method, so two methods can use the same order number.
+fn name(method: &str, key: &IdempotencyKey<'_>) -> Bytes {
+    encoded(&(method, key.text)).into()
+}
+
+/// The memory that a key and its result take. After a restart, `first_calls` and `ends` do not share the name any more.
+fn size(name: &Bytes, reply: &Bytes) -> u64 {
+    (2 * name.len() + reply.len() + OVERHEAD) as u64
+}
+
+impl Keys {
+    /// Forgets the keys whose time is over.
+    pub(crate) fn forget_old(&mut self, now: u64) {
+        while self.ends.first().is_some_and(|(end, _)| *end <= now) {
+            let Some((_, name)) = self.ends.pop_first() else { return };
+            if let Some(first) = self.first_calls.remove(&name) {
+                self.bytes = self.bytes.saturating_sub(size(&name, &first.reply));
+            }
+        }
+    }
+
+    /// When the next key is forgotten.
+    pub(crate) fn next_expiry(&self) -> Option<u64> {
+        self.ends.first().map(|(end, _)| *end)
+    }
+
+    /// The reply to a call whose key is known.
+    fn known_reply(&self, method: &str, key: &IdempotencyKey<'_>) -> Option<Bytes> {
+        let first = self.first_calls.get(&name(method, key))?;
+        if first.arguments == key.arguments {
+            return Some(first.reply.clone());
+        }
+        Some(Code::Invalid.with(&format!(
+            "`{method}` was done with the key {:?} before, and with other arguments: give each \
+             call that is to be done a key of its own, and send the same arguments again with the \
+             same key",
+            key.text
+        )))
+    }
+
+    /// The reply to a call that must not be done: its key is known, or there is no room for another one.
+    pub(crate) fn reply(&self, method: &str, key: &IdempotencyKey<'_>) -> Option<Bytes> {
+        if let Some(reply) = self.known_reply(method, key) {
+            return Some(reply);
+        }
+        if !key.must_be_known {
+            return None;
+        }
+        Some(Code::Refused.with(&format!(
+            "the results of calls with a key take {} MB of memory, and no more is allowed: start all nodes with a \
+             greater --max-keys, or have your program keep keys for a shorter time",
+            self.bytes >> 20
+        )))
+    }
+
+    /// Remembers what the first call with a key has returned, if it may have changed the state.
+    pub(crate) fn remember(
+        &mut self, method: &str, key: &IdempotencyKey<'_>, reply: &Bytes, now: u64,
+    ) {
+        if !matches!(Code::read(reply), Some((Code::Done | Code::Panicked, _))) {
+            return;
+        }
+        let name = name(method, key);
+        self.bytes += size(&name, reply);
+        self.ends.insert((now.saturating_add(key.ttl), name.clone()));
+        let first = FirstCall { arguments: key.arguments, reply: reply.clone() };
+        self.first_calls.insert(name, first);
+    }
+
+    /// The memory that the keys and their results take, roughly.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+}

@@ -1,0 +1,440 @@
+//! The replicated state: the user's, and the sessions, idempotency keys and capabilities around it.
+
+use crate::codec::encoding::encode;
+use crate::codec::nesting::with_new_arguments;
+use crate::codec::survey::mix_bytes;
+use crate::codec::values::packed_unit;
+use crate::error::{Error, ErrorKind};
+use crate::fsm::context::{at, at_version, with_digest};
+use crate::fsm::keys::Keys;
+use crate::fsm::results::{Difference, Results};
+use crate::fsm::service::{Capture, NoResult, Service, version_capability};
+use crate::fsm::sessions::Sessions;
+use crate::fsm::shadow::{Returned, Shadow, Stopwatch};
+use crate::fsm::shared::Limits;
+use crate::fsm::timers::{call_due, stays_due};
+use crate::proto::frame::Code;
+use crate::proto::log::{Agreed, Batch, Command, IdempotencyKey, SessionCall};
+use crate::proto::message::{DigestReport, Query};
+use crate::time::{Warning, microseconds, system_time};
+use bytes::Bytes;
+use little_raft::Index;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::io::{self, Read};
+use std::mem::{replace, take};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Duration;
+
+/// The replicated state of a cluster.
+pub(crate) struct Machine<S> {
+    state: S,
+    system: System,
+    /// The cluster version.
+    version: u32,
+    shadow: Option<Shadow<S>>,
+    /// Digests of what the latest calls have returned. The results for clients are in the sessions.
+    results: Results,
+    /// The answer to the latest `Command::Compare`, until it is taken.
+    digests: Option<(DigestReport, Vec<u8>)>,
+    /// Capabilities were enabled since they were last taken.
+    has_enabled: bool,
+    /// A method was called that may have changed the state, since this was last taken.
+    has_changed: bool,
+    stays_due: Warning,
+    keys_are_full: Warning,
+    pub(crate) limits: Limits,
+}
+
+/// The part of the replicated state that is not the user's.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+struct System {
+    sessions: Sessions,
+    /// What the program of every member can do. Empty until the first leader has written its own.
+    enabled: BTreeSet<String>,
+    /// The cluster time of the latest entry.
+    now: u64,
+    keys: Keys,
+}
+
+impl<S: Service> Machine<S> {
+    /// The state of a new cluster.
+    pub(crate) fn new() -> Machine<S> {
+        Machine::with(S::create(), System::default(), 1, Results::default())
+    }
+
+    fn with(state: S, system: System, version: u32, results: Results) -> Machine<S> {
+        Machine {
+            state,
+            system,
+            version,
+            shadow: None,
+            results,
+            digests: None,
+            has_enabled: false,
+            has_changed: false,
+            stays_due: Warning::default(),
+            keys_are_full: Warning::default(),
+            limits: Limits::default(),
+        }
+    }
+
+    /// Looks for mistakes in the methods from now on.
+    pub(crate) fn add_shadow(&mut self, stopwatch: Stopwatch) {
+        self.shadow = Shadow::new(&self.state, stopwatch);
+    }
+
+    /// The capabilities that are enabled, if they have changed since the last call.
+    pub(crate) fn take_enabled(&mut self) -> Option<BTreeSet<String>> {
+        take(&mut self.has_enabled).then(|| self.system.enabled.clone())
+    }
+
+    /// Whether the state may have changed since the last call.
+    pub(crate) fn take_has_changed(&mut self) -> bool {
+        take(&mut self.has_changed)
+    }
+
+    /// What this node says about the latest results, if an entry has asked for it since it was last taken.
+    pub(crate) fn take_digests(&mut self) -> Option<(DigestReport, Vec<u8>)> {
+        self.digests.take()
+    }
+
+    /// The index up to which a quorum has had the same results, if `applied` is the last one.
+    pub(crate) fn agreed_index(&self, applied: Index) -> Index {
+        self.results.agreed_index(applied)
+    }
+
+    /// The cluster time, for rate-limited warnings.
+    fn clock(&self) -> Duration {
+        Duration::from_micros(self.system.now)
+    }
+
+    /// Applies the entry at this log index. Calls `reply` with the result of each of its commands, in their
+    /// order.
+    ///
+    /// # Errors
+    /// If this program does not have a method that the cluster has already called, cannot read its arguments, or
+    /// does something else than the other nodes. The node must stop then.
+    pub(crate) fn apply(
+        &mut self, index: Index, batch: &Batch, mut reply: impl FnMut(Bytes),
+    ) -> Result<(), Error> {
+        // A new leader may not know yet how far the time was.
+        self.system.now = self.system.now.max(batch.time);
+        self.system.keys.forget_old(self.system.now);
+        self.call_timers(index)?;
+        let mut comparison = None;
+        for command in batch.commands() {
+            let (command, previous) = Command::read(command).map_err(|error| {
+                incompatible(format!(
+                    "the log has an entry that this program cannot read ({error}): run a newer \
+                     version of it on this node"
+                ))
+            })?;
+            if let Command::Compare { since, agreed } = command {
+                comparison = Some((since, agreed));
+            }
+            reply(self.apply_command(index, command, previous)?);
+        }
+        // Only now, because the calls after that command have the same log index.
+        if let Some((since, agreed)) = comparison {
+            self.compare(agreed)?;
+            self.digests = Some(self.results.report(since, index));
+        }
+        Ok(())
+    }
+
+    fn compare(&mut self, agreed: Option<Agreed<'_>>) -> Result<(), Error> {
+        let Some(Difference { index, method }) =
+            agreed.and_then(|agreed| self.results.compare(&agreed).err())
+        else {
+            return Ok(());
+        };
+        let method = method.and_then(|method| S::COMMANDS.get(method)).unwrap_or(&"a method");
+        Err(Error::new(
+            ErrorKind::Diverged,
+            format!(
+                "`{method}` has returned something else on this node than on the others, at log index {index}. \
+             So this node has stopped; no data is lost. If its program is a new version, start the previous one \
+             again, and change the rules as docs/upgrading.md says. If that one stops as well, the wrong data is in \
+             a snapshot already: replace this node, see docs/dead-node.md. If all nodes have the same program, \
+             `{method}` uses more than the state and its arguments, or the state is damaged: replace the node, too"
+            ),
+        ))
+    }
+
+    fn apply_command(
+        &mut self, index: Index, command: Command<'_>, previous: Option<u64>,
+    ) -> Result<Bytes, Error> {
+        match command {
+            Command::Open => return Ok(done(&self.system.sessions.open(self.system.now))),
+            Command::Call(call) => {
+                return self.call_once(&call, previous, |machine| {
+                    machine.call(index, call.method, call.arguments)
+                });
+            }
+            Command::KeyedCall { key, call } => {
+                return self.call_once(&call, previous, |machine| {
+                    machine.call_with_key(index, &key, &call)
+                });
+            }
+            Command::Compare { .. } => return Ok(done(&())),
+            Command::Enable { capabilities } => {
+                self.system.enabled.extend(capabilities.into_iter().map(str::to_string));
+                let version = usable_version::<S>(&self.system.enabled)?;
+                if replace(&mut self.version, version) != version {
+                    log::info!(
+                        "the cluster follows version {version} of the rules since log index {index}"
+                    );
+                }
+            }
+        }
+        self.has_enabled = true;
+        Ok(done(&()))
+    }
+
+    /// Does a call, unless it was done already, or the call before it was not done yet.
+    fn call_once(
+        &mut self, call: &SessionCall<'_>, previous: Option<u64>,
+        run: impl FnOnce(&mut Self) -> Result<Bytes, Error>,
+    ) -> Result<Bytes, Error> {
+        if let Some(reply) = self.system.sessions.reply(call, self.system.now) {
+            return Ok(reply);
+        }
+        // The previous call got lost, so the client sends both again.
+        if self.must_wait(call.session, previous) {
+            return Ok(Bytes::from_static(&[Code::Retry as u8]));
+        }
+        let reply = run(self)?;
+        self.system.sessions.remember(call.session, call.number, reply.clone());
+        if let Some(limit) = self.limits.max_results {
+            self.system.sessions.limit_results(limit);
+        }
+        Ok(reply)
+    }
+
+    /// Whether the previous call of a session must still be done.
+    fn must_wait(&self, session: u64, previous: Option<u64>) -> bool {
+        previous.is_some_and(|previous| !self.system.sessions.is_over(session, previous))
+    }
+
+    /// Calls the methods whose time has come.
+    fn call_timers(&mut self, index: Index) -> Result<(), Error> {
+        let due = |machine: &Self| {
+            let (at, method) = machine.next_timer()?;
+            (at <= machine.system.now).then_some(method)
+        };
+        let call =
+            |machine: &mut Self, method| machine.call(index, method, &packed_unit()).map(drop);
+        if let Some(method) = call_due(self, due, call)? {
+            self.stays_due.remind(self.clock(), &stays_due(method));
+        }
+        Ok(())
+    }
+
+    /// The next time at which the cluster calls a method by itself, in microseconds since 1970, and its name. A timer
+    /// counts when the log says that all nodes have it.
+    pub(crate) fn next_timer(&self) -> Option<(u64, &'static str)> {
+        let enabled = &self.system.enabled;
+        let is_enabled = |method: &str| enabled.contains(method);
+        let ask = || catch_unwind(AssertUnwindSafe(|| self.state.next_timer(&is_enabled)));
+        let next = at(system_time(self.system.now), || at_version(self.version, ask));
+        // A panic happens on all nodes alike.
+        let (time, method) = next.unwrap_or_default()?;
+        Some((microseconds(time), method))
+    }
+
+    /// Does a call, unless it is known what the first one with its key has returned.
+    fn call_with_key(
+        &mut self, index: Index, key: &IdempotencyKey<'_>, call: &SessionCall<'_>,
+    ) -> Result<Bytes, Error> {
+        if let Some(reply) = self.system.keys.reply(call.method, key) {
+            if key.must_be_known {
+                self.keys_are_full.warn(self.clock(),
+                    "calls with new keys are refused, because the results of earlier ones take all the memory that \
+                     --max-keys allows",
+                );
+            }
+            return Ok(reply);
+        }
+        let reply = self.call(index, call.method, call.arguments)?;
+        self.system.keys.remember(call.method, key, &reply, self.system.now);
+        Ok(reply)
+    }
+
+    fn call(&mut self, index: Index, method: &str, arguments: &[u8]) -> Result<Bytes, Error> {
+        if !self.system.enabled.contains(method) {
+            return Ok(Code::Refused.with(&not_yet_callable(method)));
+        }
+        self.has_changed = true;
+        let now = system_time(self.system.now);
+        let version = self.version;
+        let run = |state: &mut S| {
+            let mut reply = vec![Code::Done as u8];
+            let apply = || state.apply(method, arguments, &mut reply);
+            // A panic happens on every node alike, so the states stay the same. What the method has changed before
+            // stays changed.
+            let apply = || catch_unwind(AssertUnwindSafe(apply));
+            let (called, digest) = with_digest(|| at(now, || at_version(version, apply)));
+            match called {
+                Ok(called) => {
+                    let digest = Some(digest.unwrap_or_else(|| mix_bytes(&reply)));
+                    Returned { called, reply, digest }
+                }
+                Err(_) => {
+                    Returned { called: Ok(()), reply: vec![Code::Panicked as u8], digest: None }
+                }
+            }
+        };
+        let returned = run(&mut self.state);
+        if returned.reply == [Code::Panicked as u8] {
+            log::error!(
+                "`{method}` has panicked, see above; what it had changed before stays changed"
+            );
+        }
+        if let Some(mut second) = self.shadow.take() {
+            let on_copy = run(&mut second.copy);
+            let next = second.compare(&self.state, method, arguments, &returned, &on_copy);
+            self.shadow = next.map_err(|text| Error::new(ErrorKind::Diverged, text))?;
+        }
+        let place = S::COMMANDS.iter().position(|name| *name == method).unwrap_or(usize::MAX);
+        self.results.add(index, place, returned.digest.unwrap_or_default());
+        self.limits.result_sizes.record(method, returned.reply.len());
+        match returned.called {
+            Ok(()) => Ok(returned.reply.into()),
+            // The leader has read them before the call entered the log. So this program has other types.
+            Err(NoResult::Arguments(error)) => Err(incompatible(format!(
+                "the log has a call of `{method}` whose arguments this program cannot read: {error}. Nothing \
+                 is lost: run the version of the program that made the call on this node"
+            ))),
+            Err(NoResult::NotYet) => Ok(Code::Refused.with(&format!("`{method}` must not wait"))),
+            Err(NoResult::Method) => Err(incompatible(format!(
+                "the cluster uses the method `{method}`, which this program does not have: run a \
+                 newer version of it on this node"
+            ))),
+        }
+    }
+
+    /// The time of the latest entry.
+    pub(crate) fn time(&self) -> u64 {
+        self.system.now
+    }
+
+    /// The memory that the keys of calls take, and what is remembered for them, in bytes.
+    pub(crate) fn key_bytes(&self) -> u64 {
+        self.system.keys.bytes()
+    }
+
+    /// When the next key is forgotten, in microseconds since 1970.
+    pub(crate) fn next_key_expiry(&self) -> Option<u64> {
+        self.system.keys.next_expiry()
+    }
+
+    pub(crate) fn state(&self) -> &S {
+        &self.state
+    }
+
+    /// Answers a query with the present state. `now` is the time of the cluster.
+    pub(crate) fn query(&self, query: &Query<'_>, now: u64) -> Bytes {
+        let Query { method, arguments } = query;
+        let mut result = vec![Code::Done as u8];
+        let query = || self.state.query(method, arguments, &mut result);
+        // A query must not see an earlier time than a call that was applied before it.
+        let now = system_time(now.max(self.system.now));
+        let called = at(now, || at_version(self.version, || with_new_arguments(query)));
+        let Ok(called) = called else { return Code::Refused.with(&format!("`{method}` panicked")) };
+        match called {
+            Ok(()) => result.into(),
+            Err(NoResult::Arguments(error)) => Code::Refused.with(&other_arguments(method, &error)),
+            Err(NoResult::NotYet) => Bytes::from_static(&[Code::NotYet as u8]),
+            Err(NoResult::Method) => Code::Refused
+                .with(&format!("the leader runs a version of the program without `{method}`")),
+        }
+    }
+
+    /// Loads the state of a backup, with which another cluster begins.
+    pub(crate) fn restore(from: &mut dyn Read) -> io::Result<Machine<S>> {
+        let mut machine = Machine::<S>::load(0, from)?;
+        // Its nodes may have another program.
+        machine.system.enabled.clear();
+        machine.state.restored();
+        Ok(machine)
+    }
+
+    /// Captures everything, to be written by another thread.
+    pub(crate) fn capture(&self, as_text: bool) -> Capture {
+        let system = self.system.clone();
+        let state = if as_text { self.state.capture_as_text() } else { self.state.capture() };
+        Box::new(move |to| {
+            let system = postcard::to_stdvec(&system).map_err(io::Error::other)?;
+            to.write_all(&(system.len() as u64).to_le_bytes())?;
+            to.write_all(&system)?;
+            let written = catch_unwind(AssertUnwindSafe(|| state(to)));
+            written.unwrap_or_else(|_| {
+                Err(io::Error::other("the state panicked while it was written"))
+            })
+        })
+    }
+
+    /// Loads what [`capture`](Self::capture) has written at this log index.
+    pub(crate) fn load(index: Index, from: &mut dyn Read) -> io::Result<Machine<S>> {
+        let system = load_system(from)?;
+        let version = usable_version::<S>(&system.enabled).map_err(io::Error::other)?;
+        let results = Results::starting_at(index);
+        let mut machine = Machine::with(S::load(from)?, system, version, results);
+        machine.has_enabled = true;
+        machine.has_changed = true;
+        Ok(machine)
+    }
+
+    /// Looks whether [`load`](Self::load) can load this without changing anything.
+    pub(crate) fn try_load(from: &mut dyn Read) -> io::Result<()> {
+        load_system(from)?;
+        catch_unwind(AssertUnwindSafe(|| S::try_load(from)))
+            .unwrap_or_else(|_| Err(io::Error::other("the state panicked while it was loaded")))
+    }
+}
+
+/// The version of the rules that the cluster follows.
+///
+/// # Errors
+/// If this program does not have it.
+fn usable_version<S: Service>(enabled: &BTreeSet<String>) -> Result<u32, Error> {
+    let is_enabled = |version: &u32| enabled.contains(&version_capability(*version));
+    let version = (2..).take_while(is_enabled).last().unwrap_or(1);
+    if version > S::VERSION {
+        return Err(incompatible(format!(
+            "the cluster follows version {version} of the rules, and this program has only version {}: run a \
+             newer version of it on this node",
+            S::VERSION
+        )));
+    }
+    Ok(version)
+}
+
+fn incompatible(text: String) -> Error {
+    Error::new(ErrorKind::IncompatibleProgram, text)
+}
+
+fn load_system(from: &mut dyn Read) -> io::Result<System> {
+    let mut length = [0; 8];
+    from.read_exact(&mut length)?;
+    let mut system = Vec::new();
+    from.take(u64::from_le_bytes(length)).read_to_end(&mut system)?;
+    postcard::from_bytes(&system).map_err(io::Error::other)
+}
+
+fn done(value: &impl Serialize) -> Bytes {
+    let mut result = vec![Code::Done as u8];
+    encode(value, &mut result);
+    result.into()
+}
+
+/// Why a method was not called: the arguments are not those that it takes.
+pub(crate) fn other_arguments(method: &str, error: &str) -> String {
+    format!("the nodes cannot read the arguments of `{method}`: {error}")
+}
+
+/// Why a method was not called: not all nodes have it.
+pub(crate) fn not_yet_callable(method: &str) -> String {
+    format!("`{method}` cannot be called yet: a node runs a version of the program without it")
+}

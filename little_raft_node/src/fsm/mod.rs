@@ -1,0 +1,14 @@
+//! The replicated state machine: the user's state, the sessions of the clients, idempotency keys,
+//! timers and result digests.
+
+pub(crate) mod applier;
+pub(crate) mod context;
+mod keys;
+pub(crate) mod machine;
+mod results;
+pub(crate) mod service;
+mod sessions;
+pub(crate) mod shadow;
+pub(crate) mod shared;
+pub(crate) mod tasks;
+pub(crate) mod timers;

@@ -1,0 +1,7 @@
+//! Sockets, TLS and other transports. They move bytes, and decide nothing about them.
+
+pub(crate) mod connection;
+pub(crate) mod network;
+#[cfg_attr(not(feature = "tls"), path = "no_tls.rs")]
+pub(crate) mod tls;
+pub(crate) mod transport;

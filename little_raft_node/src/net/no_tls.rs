@@ -1,0 +1,59 @@
+//! What stands in for `tls` in programs that are built without it: a type without values.
+
+use std::io::{self, Read, Write};
+use std::path::Path;
+use std::time::SystemTime;
+
+#[derive(Clone, Debug)]
+pub(crate) enum Tls {}
+
+#[derive(Debug)]
+pub(crate) enum TlsSession {}
+
+impl Tls {
+    pub(crate) fn open(
+        _authority: impl AsRef<Path>, _certificate: impl AsRef<Path>, _key: impl AsRef<Path>,
+    ) -> io::Result<Tls> {
+        let error = "this program was built without TLS: add `features = [\"tls\"]` to \
+                       `little_raft_node` in Cargo.toml";
+        Err(io::Error::new(io::ErrorKind::Unsupported, error))
+    }
+
+    pub(crate) fn check_node(&self) -> io::Result<()> {
+        match *self {}
+    }
+
+    pub(crate) fn expires_at(&self) -> Option<SystemTime> {
+        match *self {}
+    }
+
+    pub(crate) fn accept(&self) -> io::Result<TlsSession> {
+        match *self {}
+    }
+
+    pub(crate) fn connect(&self) -> io::Result<TlsSession> {
+        match *self {}
+    }
+}
+
+impl TlsSession {
+    pub(crate) fn read(
+        &mut self, _socket: &mut (impl Read + Write), _to: &mut [u8],
+    ) -> io::Result<usize> {
+        match *self {}
+    }
+
+    pub(crate) fn write(
+        &mut self, _socket: &mut (impl Read + Write), _bytes: &[u8],
+    ) -> io::Result<usize> {
+        match *self {}
+    }
+
+    pub(crate) fn flush(&mut self, _socket: &mut impl Write) -> io::Result<()> {
+        match *self {}
+    }
+
+    pub(crate) fn is_node(&self) -> bool {
+        match *self {}
+    }
+}

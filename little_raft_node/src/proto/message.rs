@@ -1,0 +1,68 @@
+//! The bodies of requests, and what peers send each other beside Raft messages.
+
+use crate::config::NodeID;
+use crate::proto::log::NodeSnapshot;
+use little_raft::Index;
+use serde::{Deserialize, Serialize};
+
+/// A call of a method that reads the state.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Query<'a> {
+    pub(crate) method: &'a str,
+    #[serde(with = "serde_bytes")]
+    pub(crate) arguments: &'a [u8],
+}
+
+/// A change of the cluster, as what must hold at its end. So it may be sent any number of times.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs)] // The variants explain their fields.
+pub enum AdminRequest {
+    /// The replica at this address is the member with this node ID, and votes or not.
+    Add { node: NodeID, address: String, votes: bool },
+    /// No member has this node ID.
+    Remove { node: NodeID },
+    /// This node leads.
+    Transfer { to: NodeID },
+}
+
+/// Asks for a chunk of a snapshot or a backup.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Fetch<'a> {
+    pub(crate) name: &'a str,
+    pub(crate) offset: u64,
+}
+
+/// What a node tells a peer.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum PeerMessage {
+    /// The dialer has accepted this incarnation, and takes its messages from now on.
+    Subscribe,
+    /// Keeps an idle connection open.
+    Keepalive,
+    /// The sender's wall clock, and the latest cluster time that it knows, in microseconds since
+    /// 1970. This precedes each Raft message.
+    Clock { wall: u64, cluster_time: u64 },
+    /// The sender is receiving a long Append.
+    Receiving,
+    /// For the leader's divergence check.
+    Digests(DigestReport),
+    /// The sender has written this snapshot, which the leader may fetch.
+    Offer(NodeSnapshot),
+    /// The leader has proof that the receiver has lost entries which it had acknowledged.
+    LostEntries { acknowledged: Index },
+    /// The sender stops because of this error.
+    Stopped(String),
+}
+
+/// What the calls in a part of the log have returned on one node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DigestReport {
+    /// It is about the results after this index,
+    pub(crate) since: Index,
+    /// and up to this one, which is that of a `Command::Compare`.
+    pub(crate) at: Index,
+    /// A digest of all these results. Nothing if the node does not know all.
+    pub(crate) digest: Option<u64>,
+    /// The node knows all results after this index.
+    pub(crate) known_since: Index,
+}

@@ -1,0 +1,353 @@
+//! Starts a node with its configuration and its data directory.
+
+use super::apply_thread::ApplyQueue;
+use super::event_loop::{Disk, EventLoop, Host, Input, Inputs, Wal};
+use super::node::Node;
+use crate::config::{Config, NodeID};
+use crate::error::{Error, ErrorKind};
+use crate::fsm::applier::{Applier, Fsm};
+use crate::fsm::machine::Machine;
+use crate::fsm::service::Service;
+use crate::fsm::shadow::Stopwatch;
+use crate::fsm::shared::Shared;
+use crate::net::network::Network;
+use crate::net::tls::Tls;
+use crate::net::transport::{Arrivals, Transport};
+use crate::proto::frame::MAX_ARGUMENTS;
+use crate::proto::handshake::Restored;
+use crate::proto::log::FOUNDING;
+use crate::server::Server;
+use crate::server::identity::Stored;
+use crate::server::io::Event;
+use crate::server::upgrade::Program;
+use crate::storage::backup::Backup;
+use crate::storage::data_dir::{read_commit, read_metadata, write_metadata};
+use crate::storage::files::{explained, spawn};
+use crate::storage::snapshots::Snapshots;
+use crossbeam_channel::unbounded;
+use little_raft::Storage;
+use std::marker::PhantomData;
+use std::net::ToSocketAddrs;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, LazyLock, Mutex};
+use std::time::{Duration, Instant, SystemTime};
+use std::{fs, io, thread};
+
+/// A node that is not started yet.
+#[derive(Debug)]
+pub struct NodeBuilder<S> {
+    pub(crate) config: Config,
+    pub(crate) host: Host,
+    has_shadow: bool,
+    transport: Option<Box<dyn Transport>>,
+    /// The state of the new cluster.
+    backup: Option<PathBuf>,
+    service: PhantomData<fn() -> S>,
+}
+
+impl<S: Service> Node<S> {
+    /// A node with this data directory. An empty one, or one that does not exist, is a new replica.
+    pub fn open(data_dir: impl Into<PathBuf>) -> NodeBuilder<S> {
+        NodeBuilder {
+            config: Config { data_dir: data_dir.into(), ..Config::default() },
+            host: Host { listen: None, tls: None, clock: SystemTime::now, before_fsync: || {} },
+            has_shadow: cfg!(debug_assertions),
+            transport: None,
+            backup: None,
+            service: PhantomData,
+        }
+    }
+}
+
+impl<S: Service> NodeBuilder<S> {
+    /// This node has this ID, and these are the nodes of the cluster, with their addresses.
+    ///
+    /// A cluster is founded when all nodes of the list run, are empty, and have the same IDs in
+    /// their lists. After that, the log says who the members are and where, and the list is only a
+    /// fallback for addresses that fail.
+    pub fn member(
+        mut self, id: NodeID, nodes: impl IntoIterator<Item = (NodeID, impl Into<String>)>,
+    ) -> Self {
+        self.config.node = id;
+        self.config.seeds = nodes.into_iter().map(|(id, address)| (id, address.into())).collect();
+        self
+    }
+
+    /// The name of the cluster. Nodes of clusters with different names do not talk to each other.
+    pub fn cluster(mut self, name: impl Into<String>) -> Self {
+        self.config.cluster = name.into();
+        self
+    }
+
+    /// Listens at this address, if it is not the one at which the others reach this node.
+    pub fn listen(mut self, address: impl Into<String>) -> Self {
+        self.host.listen = Some(address.into());
+        self
+    }
+
+    /// The node is new in a cluster that exists already. It waits until it is added.
+    pub fn join(mut self) -> Self {
+        self.config.joins = true;
+        self
+    }
+
+    /// Begins a new cluster with the state of a backup. Start each of its nodes with the same file and an
+    /// empty folder. The addresses and ids need not be those of the old cluster.
+    ///
+    /// When the node is restarted later, this changes nothing.
+    pub fn restore(mut self, backup: impl Into<PathBuf>) -> Self {
+        self.backup = Some(backup.into());
+        self
+    }
+
+    /// Encrypts all connections, and accepts only those with a certificate of the same authority.
+    #[cfg(feature = "tls")]
+    pub fn tls(self, tls: Tls) -> Self {
+        self.encrypted(tls)
+    }
+
+    pub(crate) fn encrypted(mut self, tls: Tls) -> Self {
+        self.host.tls = Some(tls);
+        self
+    }
+
+    /// Connects this node to the others by this instead of TCP. Clients still use TCP.
+    pub fn transport(mut self, transport: impl Transport) -> Self {
+        self.transport = Some(Box::new(transport));
+        self
+    }
+
+    /// Accepts only the clients of [`Node::client`]. They stay connected to this node, which passes their
+    /// calls on to the leader. This is for programs with an interface of their own, and with a
+    /// [`transport`](Self::transport) whose addresses clients cannot use. Let such a node
+    /// [`listen`](Self::listen) at `127.0.0.1:0`.
+    pub fn only_own_clients(mut self) -> Self {
+        self.config.client_secret = Some(format!("{:032x}", rand::random::<u128>()));
+        self
+    }
+
+    /// Sets the time between two heartbeats of the leader, and the shortest and the longest time without one
+    /// after which a node starts an election. The defaults are 50 ms, and 300 to 600 ms.
+    pub fn timeouts(mut self, heartbeat: Duration, election: (Duration, Duration)) -> Self {
+        self.config.timeouts.heartbeat = heartbeat;
+        (self.config.timeouts.min_election, self.config.timeouts.max_election) = election;
+        self
+    }
+
+    /// Uses this clock instead of that of the machine, to test what happens when it is wrong.
+    pub fn clock(mut self, clock: fn() -> SystemTime) -> Self {
+        self.host.clock = clock;
+        self
+    }
+
+    /// Calls this function before each save of the log, to test what happens when the disk is slow or hangs.
+    pub fn before_save(mut self, wait: fn()) -> Self {
+        self.host.before_fsync = wait;
+        self
+    }
+
+    /// While the calls that are not done yet, with the results that are expected of them, take more memory than this,
+    /// in bytes, the node takes in no more, and clients have to wait. The default is 64 MB. The limits for calls that
+    /// are still arriving, and for results that are kept, follow from it: see `docs/large-state.md`.
+    pub fn max_backlog(mut self, bytes: usize) -> Self {
+        // With 0, the node would never take in anything.
+        self.config.max_backlog = bytes.max(1);
+        self
+    }
+
+    /// While the results that are remembered for calls [with a key](crate::Connect::with_key) take more memory than
+    /// this, in bytes, calls with new keys are refused. No key is forgotten before its time. The default is 64 MB. Give
+    /// all nodes the same, because that of the leader counts.
+    pub fn max_keys(mut self, bytes: usize) -> Self {
+        self.config.max_keys = bytes;
+        self
+    }
+
+    /// In debug builds, a node has a second copy of its state, which does the same calls. If something differs, the
+    /// node stops, and says which method would do something else on another node. This switches it off, for example
+    /// if a method must not run twice.
+    pub fn without_check(mut self) -> Self {
+        self.has_shadow = false;
+        self
+    }
+
+    /// Creates the data directory, and [restores](Self::restore) the backup if there is one. The
+    /// node does not start. Later, it does not need the backup any more.
+    ///
+    /// # Errors
+    /// Those of [`start`](Self::start) that concern files.
+    pub fn init(self) -> Result<(), Error> {
+        self.open_data_dir().map(drop)
+    }
+
+    /// Starts the node, and waits until its latest snapshot is loaded. Meanwhile, the node already
+    /// takes part in the cluster, and its [status](crate::MemberState::LoadingState) says how far
+    /// it is.
+    ///
+    /// # Errors
+    /// If the configuration is invalid, if the data directory belongs to another node or is
+    /// corrupt, if its state cannot be loaded, or if the address is in use.
+    pub fn start(self) -> Result<Node<S>, Error> {
+        let (stored, wal, snapshots) = self.open_data_dir()?;
+        let NodeBuilder { config, host, has_shadow, transport, .. } = self;
+        let mut network = listen(&config, &host)?;
+        let address = network.local_address()?.to_string();
+        let (sender, receiver) = unbounded();
+        let inputs = Inputs { sender, waker: network.waker()? };
+        if let Some(mut transport) = transport {
+            let inputs = inputs.clone();
+            let take = Arc::new(move |id, arrival| inputs.send(Input::Transport(id, arrival)));
+            transport.start(Arrivals { ids: network.accepted_ids.clone(), take });
+            network.transport = Some(transport);
+        }
+        let shared = Shared::new(&config, S::COMMANDS);
+        let snapshot = stored.log.as_ref().and_then(|log| log.snapshot.as_ref());
+        let must_load = snapshot.map_or(0, |snapshot| snapshot.last_included_index);
+        let server = Server::new(
+            config.clone(),
+            Program::of::<S>(),
+            stored,
+            shared.clone(),
+            rand::random(),
+        )?;
+        let began = Instant::now();
+
+        let (counters, reports, failures) = (shared.clone(), inputs.clone(), inputs.clone());
+        let timeouts = config.timeouts;
+        let create = move || -> Box<dyn Fsm> {
+            let report = Box::new(move |report| reports.report(report));
+            Box::new(Applier::<S>::new(counters, timeouts, has_shadow.then_some(STOPWATCH), report))
+        };
+        let fail = move |error| failures.event(Event::Failed(error));
+        let (apply, apply_thread) =
+            ApplyQueue::start(create, snapshots.clone(), began, timeouts, fail)?;
+        let created = apply.run(|_| ());
+
+        let status = Arc::new(Mutex::new(server.status().clone()));
+        let event_loop = EventLoop {
+            server,
+            config: config.clone(),
+            host: host.clone(),
+            began,
+            network,
+            apply: apply.clone(),
+            inputs: inputs.clone(),
+            receiver,
+            status: status.clone(),
+            metrics: shared.metrics.clone(),
+            disk: Disk::start(wal, &snapshots)?,
+        };
+        let thread = thread::Builder::new().name("node".into()).spawn(|| event_loop.run())?;
+        let node = Node {
+            config,
+            tls: host.tls,
+            address,
+            inputs,
+            status,
+            shared,
+            thread: Some(thread),
+            apply_thread: Some(apply_thread),
+            apply,
+            snapshots,
+            service: PhantomData,
+        };
+        let is_created = created.recv().is_ok();
+        while node.is_running() {
+            if is_created && node.shared.progress.applied() >= must_load {
+                return Ok(node);
+            }
+            thread::sleep(timeouts.min_backoff);
+        }
+        node.wait()?;
+        Err(Error::new(ErrorKind::Stopped, "the node has stopped before its state was loaded"))
+    }
+
+    /// Opens the data directory, and makes the next incarnation durable.
+    fn open_data_dir(&self) -> Result<(Stored, Wal, Snapshots), Error> {
+        let config = &self.config;
+        let dir = &config.data_dir;
+        config.validate()?;
+        if let Some(tls) = &self.host.tls {
+            tls.check_node()?;
+        }
+        if self.backup.is_some() && config.joins {
+            let text =
+                "a node that joins a cluster gets its data from there: do not restore a backup";
+            return Err(Error::new(ErrorKind::InvalidConfig, text));
+        }
+        // A file that cannot be restored must leave no data directory behind.
+        if let Some(backup) = self.backup.as_ref().filter(|_| !dir.exists()) {
+            Backup::number(backup)?;
+        }
+        fs::create_dir_all(dir)
+            .map_err(|error| explained(&error, format!("cannot create {}", dir.display())))?;
+        // A directory of another format must stay as it is.
+        read_metadata(dir)?;
+        // This fails if the node runs already, so it comes before all that changes existing files.
+        let mut wal = Wal::open(dir.join("log"))?;
+        let snapshots = Snapshots::open(dir.join("snapshots"), Machine::<S>::try_load)?;
+        let mut stored =
+            Stored { metadata: read_metadata(dir)?, log: wal.load()?, commit: read_commit(dir)? };
+        let mut restored = None;
+        if let Some(backup) = &self.backup {
+            if stored.is_new() {
+                restored = Some(restore::<S>(backup, &snapshots)?);
+            } else {
+                check_restored(&stored, backup, dir)?;
+            }
+        }
+        if let Some(first_update) = stored.next_incarnation(config, restored, &mut rand::rng())? {
+            wal.persist(first_update)?;
+        }
+        if let Some(metadata) = &stored.metadata {
+            write_metadata(dir, metadata)?;
+        }
+        Ok((stored, wal, snapshots))
+    }
+}
+
+const STOPWATCH: Stopwatch = || {
+    static BEGAN: LazyLock<Instant> = LazyLock::new(Instant::now);
+    BEGAN.elapsed()
+};
+
+fn listen(config: &Config, host: &Host) -> io::Result<Network> {
+    let address = host.listen.as_deref().unwrap_or(config.address());
+    let cannot_listen = |error| explained(&error, format!("cannot listen at {address}"));
+    let socket = address.to_socket_addrs().map_err(cannot_listen)?.next();
+    let socket = socket.ok_or_else(|| cannot_listen(io::ErrorKind::AddrNotAvailable.into()))?;
+    let mut network = Network::listen(socket, host.tls.clone()).map_err(cannot_listen)?;
+    network.max_large = (config.max_backlog / MAX_ARGUMENTS).max(1);
+    Ok(network)
+}
+
+/// Makes the first snapshot of a new cluster from a backup.
+fn restore<S: Service>(path: &Path, snapshots: &Snapshots) -> io::Result<Restored> {
+    let backup = Backup::open(path)?;
+    log::info!("the cluster begins with the backup {}", path.display());
+    let snapshots = snapshots.clone();
+    let thread = spawn("restore", move || {
+        let machine = backup.read(Machine::<S>::restore).map_err(|error| {
+            let name = backup.path.display();
+            explained(&error, format!("this program cannot read the state in {name}"))
+        })?;
+        let write = |as_text| snapshots.write(FOUNDING, machine.capture(as_text));
+        // Some states can be loaded only from text.
+        let file = write(false).or_else(|_| write(true))?;
+        Ok(Restored { backup: backup.number, file })
+    })?;
+    thread.join().map_err(|_| io::Error::other("the state panicked while it was loaded"))?
+}
+
+/// Checks that a data directory was restored from this backup, unless its file is gone.
+fn check_restored(stored: &Stored, backup: &Path, dir: &Path) -> Result<(), Error> {
+    let restored = stored.metadata.as_ref().and_then(|metadata| metadata.restored.as_ref());
+    if Backup::number(backup).is_ok_and(|id| restored.is_none_or(|it| it.backup != id)) {
+        let (dir, backup) = (dir.display(), backup.display());
+        let text = format!(
+            "{dir} has other data than the backup {backup}: restore it into an empty directory"
+        );
+        return Err(Error::new(ErrorKind::InvalidConfig, text));
+    }
+    Ok(())
+}

@@ -1,0 +1,8 @@
+//! The threads and clocks that run a [`Server`](crate::server::Server) on a machine.
+
+mod apply_thread;
+pub(crate) mod builder;
+mod event_loop;
+pub(crate) mod node;
+pub(crate) mod signals;
+mod worker;

@@ -1,0 +1,39 @@
+//! Threads that do what may block, so that the event loop never does.
+
+use crate::storage::files::spawn;
+use crossbeam_channel::{Sender, unbounded};
+use std::io;
+use std::thread::JoinHandle;
+
+type Job<C> = Box<dyn FnOnce(&mut C) + Send>;
+
+/// A thread that owns a `C`, and runs jobs with it in their order. Dropping it waits for them all.
+#[derive(Debug)]
+pub(super) struct Worker<C> {
+    /// `None` ends the thread.
+    jobs: Option<Sender<Job<C>>>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl<C: Send + 'static> Worker<C> {
+    pub(super) fn start(name: &str, mut context: C) -> io::Result<Worker<C>> {
+        let (sender, jobs) = unbounded::<Job<C>>();
+        let thread = spawn(name, move || jobs.into_iter().for_each(|job| job(&mut context)))?;
+        Ok(Worker { jobs: Some(sender), thread: Some(thread) })
+    }
+
+    pub(super) fn run(&self, job: impl FnOnce(&mut C) + Send + 'static) {
+        if let Some(jobs) = &self.jobs {
+            let _ = jobs.send(Box::new(job));
+        }
+    }
+}
+
+impl<C> Drop for Worker<C> {
+    fn drop(&mut self) {
+        self.jobs = None;
+        if let Some(thread) = self.thread.take() {
+            let _ = thread.join();
+        }
+    }
+}

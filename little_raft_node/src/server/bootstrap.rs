@@ -1,0 +1,93 @@
+//! How an empty replica comes to belong to a cluster.
+//!
+//! A cluster is founded once: by the node with the lowest ID, when *all* nodes of its list are
+//! empty and have the same list. Any other replica waits until a roster lists its replica ID.
+
+use super::peers::{Peers, Probe};
+use crate::config::Config;
+use crate::proto::handshake::{Identity, PeerInfo, Seed};
+use crate::proto::log::{ClusterID, Endpoint, Roster};
+use std::collections::BTreeMap;
+
+/// What an empty replica does next.
+#[derive(Debug)]
+pub(super) enum Bootstrap {
+    /// It is one of the first replicas of this cluster.
+    Found(Roster),
+    /// It was added to this cluster.
+    Join(ClusterID),
+    /// It waits. The text completes "node 1 ...".
+    Wait(String),
+}
+
+/// `new_cluster` is the ID for a cluster that this node founds.
+pub(super) fn next_step(
+    config: &Config, own: &Identity, seed: Option<&Seed>, peers: &Peers, new_cluster: ClusterID,
+) -> Bootstrap {
+    for peer in peers.inbound() {
+        if let Some(cluster) = peer.identity.cluster
+            && peer.identity.cluster_name == own.cluster_name
+            && peer.members.contains_key(&own.replica)
+        {
+            if peer.are_founders {
+                return Bootstrap::Found(Roster { cluster, replicas: peer.members.clone() });
+            }
+            return Bootstrap::Join(cluster);
+        }
+    }
+    let add = format!("add {}={}", config.node, config.address());
+    let Some(seed) = seed else {
+        return Bootstrap::Wait(format!("is empty, and waits to be added: `{add}`"));
+    };
+    let mut replicas = BTreeMap::new();
+    let mut obstacle = None;
+    for (&node, address) in &config.seeds {
+        let replica = match peers.probe(node, address) {
+            _ if node == config.node => Ok(own.replica),
+            Probe::Found(peer) if peer.identity.cluster.is_some() => {
+                return Bootstrap::Wait(format!(
+                    "is empty, and node {node} belongs to a cluster that does not list this data \
+                     directory. To make it a member, in the place of a lost one too: `{add}`"
+                ));
+            }
+            Probe::Found(peer) if peer.seed.as_ref() == Some(seed) => Ok(peer.identity.replica),
+            Probe::Found(_) => Err(format!("node {node} has other --nodes, --restore or --join")),
+            Probe::Pending(reason) | Probe::Mismatch(reason) => Err(reason),
+        };
+        match replica {
+            Ok(replica) => {
+                drop(replicas.insert(replica, Endpoint { node, address: address.clone() }))
+            }
+            Err(reason) => obstacle = Some(reason),
+        }
+    }
+    let reason = match obstacle {
+        Some(reason) => reason,
+        None if replicas.len() < seed.nodes.len() => "two have the same replica ID".into(),
+        None if seed.nodes.first() != Some(&config.node) => "the first one has not done so".into(),
+        None => return Bootstrap::Found(Roster { cluster: new_cluster, replicas }),
+    };
+    Bootstrap::Wait(format!(
+        "is empty. A cluster is founded when all nodes of the list answer and agree, but {reason}"
+    ))
+}
+
+/// A node that is alone in its list founds a cluster at once, also if it has only lost its disk.
+/// Returns why it must not serve, if a peer shows that. The text completes "node 1 ...".
+pub(super) fn conflict(config: &Config, own: &PeerInfo, peer: &PeerInfo) -> Option<String> {
+    let endpoint = own.members.get(&own.identity.replica).filter(|_| own.members.len() == 1)?;
+    let is_other_cluster = peer.identity.cluster_name == own.identity.cluster_name
+        && peer.identity.cluster != own.identity.cluster;
+    if !is_other_cluster || !peer.members.values().any(|member| member == endpoint) {
+        return None;
+    }
+    Some(format!(
+        "has stopped serving: it has founded a cluster of its own, but node {} belongs to another \
+         one that has node {} at this address. If this node has lost its data, stop it, move {} \
+         away, start it with --join, and `add` it. Otherwise stop the other cluster, and restart \
+         this node",
+        peer.identity.node,
+        config.node,
+        config.data_dir.display()
+    ))
+}

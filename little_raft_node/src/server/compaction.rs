@@ -1,0 +1,173 @@
+//! When to take a snapshot, and when to compact the log (§7).
+//!
+//! Invariant: the log is compacted only up to a snapshot that is durable, can be loaded, and holds
+//! no result that the divergence check has not confirmed.
+//!
+//! Calls wait while the state is captured. So a leader with a large state fetches its snapshots
+//! from followers.
+
+use super::io::{Action, Outbox};
+use crate::config::Config;
+use crate::proto::log::{NodeRaft, NodeSnapshot};
+use little_raft::{Index, ReplicaID, Role};
+use rand::{Rng, RngExt};
+use std::collections::BTreeMap;
+use std::mem::replace;
+use std::time::Duration;
+
+/// After a start, a state counts as slow to capture if its snapshot has more bytes than this.
+const LARGE_STATE: u64 = 8 << 20;
+/// While followers fetch its snapshot, a leader puts off compaction for so many bytes of log, or
+/// for as many as its state has.
+const MORE_LOG: u64 = 256 << 20;
+
+#[derive(Debug, Default)]
+pub(super) struct Compaction {
+    /// The bytes that were committed since the latest snapshot began.
+    growth: u64,
+    /// The next one begins at this growth.
+    threshold: u64,
+    is_capture_slow: bool,
+    /// A snapshot is being written, or is `unconfirmed`.
+    is_writing: bool,
+    /// It was written, and waits for the divergence check.
+    unconfirmed: Option<NodeSnapshot>,
+    /// It is ready, and waits for followers that fetch the previous one.
+    deferred: Option<NodeSnapshot>,
+    /// The bytes that were committed since compaction was first put off.
+    deferred_growth: u64,
+    uploads: BTreeMap<ReplicaID, Upload>,
+    /// The last index of the latest snapshot that the WAL has got since the start.
+    persisted: Index,
+    /// Why the latest snapshot has failed.
+    error: Option<String>,
+}
+
+/// The latest chunk that a peer has fetched.
+#[derive(Debug)]
+struct Upload {
+    offset: u64,
+    at: Duration,
+}
+
+impl Compaction {
+    pub(super) fn error(&self) -> Option<&String> {
+        self.error.as_ref()
+    }
+
+    /// The state is loaded from a snapshot of this size.
+    pub(super) fn restored(&mut self, size: u64, config: &Config, random: &mut impl Rng) {
+        self.is_capture_slow = size > LARGE_STATE;
+        self.growth = 0;
+        self.set_threshold(size, config, random);
+    }
+
+    /// The threshold is random, so that the nodes do not all write a snapshot at the same moment.
+    fn set_threshold(&mut self, size: u64, config: &Config, random: &mut impl Rng) {
+        let growth = config.snapshot_growth.max(size).min(u64::MAX / 8);
+        self.threshold = growth + random.random_range(0..=growth / 2);
+    }
+
+    /// An entry with so many bytes was committed.
+    pub(super) fn count(&mut self, bytes: usize) {
+        self.growth += bytes as u64;
+        self.deferred_growth += bytes as u64;
+    }
+
+    /// Whether a snapshot that a follower offers is fetched. Followers write theirs at other times,
+    /// so one that comes early is good as well.
+    pub(super) fn wants_offer(&self) -> bool {
+        self.is_capture_slow && !self.is_writing && self.growth >= self.threshold / 2
+    }
+
+    /// Begins a snapshot if the log has grown enough. `can_fetch` says if followers can write it.
+    pub(super) fn poll(&mut self, can_fetch: bool, io: &mut Outbox) {
+        if self.is_writing || self.growth < self.threshold {
+            return;
+        }
+        // If no offer comes, the log must not grow for ever.
+        if self.is_capture_slow && self.growth < 3 * self.threshold && can_fetch {
+            return;
+        }
+        self.is_writing = true;
+        self.growth = 0;
+        io.push(Action::WriteSnapshot);
+    }
+
+    pub(super) fn written(
+        &mut self, result: Result<NodeSnapshot, String>, capture_time: Duration, config: &Config,
+    ) {
+        self.is_capture_slow = capture_time > config.timeouts.slow_capture;
+        match result {
+            Ok(snapshot) => self.unconfirmed = Some(snapshot),
+            Err(error) => {
+                log::error!("a snapshot has failed, so log compaction is suspended: {error}");
+                self.error = Some(error);
+                self.is_writing = false;
+            }
+        }
+    }
+
+    /// The snapshot that was written, as soon as a quorum has had the same results up to its end.
+    pub(super) fn take_confirmed(&mut self, agreed: Index) -> Option<NodeSnapshot> {
+        let snapshot =
+            self.unconfirmed.take_if(|snapshot| snapshot.last_included_index <= agreed)?;
+        self.is_writing = false;
+        Some(snapshot)
+    }
+
+    /// A snapshot from a follower is here.
+    pub(super) fn fetched(&mut self) {
+        self.growth = 0;
+    }
+
+    /// Compacts the log up to this snapshot, at a later tick.
+    pub(super) fn accept(
+        &mut self, snapshot: NodeSnapshot, config: &Config, random: &mut impl Rng, io: &mut Outbox,
+    ) {
+        self.error = None;
+        self.set_threshold(snapshot.data.file.size, config, random);
+        match self.deferred.replace(snapshot) {
+            Some(unused) => io.push(Action::DeleteFile(unused.data.file.name)),
+            None => self.deferred_growth = 0,
+        }
+    }
+
+    pub(super) fn tick(&mut self, now: Duration, raft: &mut NodeRaft, config: &Config) {
+        self.uploads.retain(|_, upload| now - upload.at < config.timeouts.chunk);
+        let Some(snapshot) = &self.deferred else { return };
+        let index = snapshot.last_included_index;
+        let has_room = self.deferred_growth < MORE_LOG.max(snapshot.data.file.size);
+        if raft.applied < index || (has_room && self.is_needed_by_upload(raft, index)) {
+            return;
+        }
+        // The leader may have sent a newer one meanwhile.
+        if let Some(snapshot) =
+            self.deferred.take().filter(|it| it.last() > raft.log.snapshot_last())
+        {
+            raft.compact(snapshot);
+        }
+    }
+
+    /// Whether a follower that fetches a snapshot, or has just done so, still lacks this entry.
+    fn is_needed_by_upload(&self, raft: &NodeRaft, index: Index) -> bool {
+        let Role::Leader { peers, .. } = &raft.role else { return false };
+        self.uploads.keys().filter_map(|id| peers.get(id)).any(|peer| peer.matched < index)
+    }
+
+    pub(super) fn set_uploaded(&mut self, now: Duration, replica: ReplicaID, offset: u64) {
+        self.uploads.insert(replica, Upload { offset, at: now });
+    }
+
+    /// How many bytes of a snapshot a peer has fetched.
+    pub(super) fn uploaded(&self, replica: ReplicaID) -> u64 {
+        self.uploads.get(&replica).map_or(0, |upload| upload.offset)
+    }
+
+    /// The WAL has a new snapshot. Peers may still fetch the previous one, and the state may have
+    /// yet to load older ones.
+    pub(super) fn persisted(&mut self, index: Index, applied: Index, io: &mut Outbox) {
+        let previous = replace(&mut self.persisted, index);
+        io.push(Action::DeleteSnapshotsBefore(previous.min(applied)));
+    }
+}

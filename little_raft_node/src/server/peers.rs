@@ -1,0 +1,456 @@
+//! The connections between this node and its peers.
+//!
+//! Each node dials each peer, and takes messages only from connections that it has dialed. So a
+//! replica is the process that answers at its address, and a clone elsewhere is never heard.
+//!
+//! Invariant: a [`Route`] leads to one incarnation of a replica of this cluster. That incarnation
+//! follows all that this node has met before, and is durable in its metadata.
+
+use super::identity::Registry;
+use super::io::Outbox;
+use crate::config::{Config, NodeID, Timeouts};
+use crate::proto::frame::{ConnectionID, Kind, write_value};
+use crate::proto::handshake::{Handshake, PeerInfo};
+use crate::proto::log::Endpoint;
+use crate::proto::message::PeerMessage;
+use crate::time::{Interval, Warning};
+use little_raft::ReplicaID;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+#[derive(Debug)]
+pub(super) struct Peers {
+    /// What this node has told all peers.
+    own: PeerInfo,
+    /// The addresses that this node dials.
+    links: BTreeMap<String, Link>,
+    /// The connections that peers have dialed.
+    inbound: BTreeMap<ConnectionID, Inbound>,
+    routes: BTreeMap<ReplicaID, Route>,
+    /// Addresses that are dialed for a while, although no member has them.
+    probes: BTreeMap<String, (NodeID, Duration)>,
+    /// The members without a route.
+    outages: BTreeMap<ReplicaID, Outage>,
+    /// This node has dialed its own address, and found itself and no clone.
+    has_found_itself: bool,
+    /// Something has changed that may change the routes.
+    is_dirty: bool,
+    keepalives: Interval,
+    clones: Warning,
+    timeouts: Timeouts,
+}
+
+/// An address that this node dials, again and again if need be.
+#[derive(Debug, Default)]
+struct Link {
+    connection: Option<ConnectionID>,
+    /// The handshake of whoever answers there.
+    peer: Option<PeerInfo>,
+    is_subscribed: bool,
+    heard_at: Duration,
+    dial_at: Duration,
+    backoff: Duration,
+    /// Why the latest connection has ended, unless a later one has worked.
+    error: Option<String>,
+    /// Who has last answered there.
+    last_replica: Option<ReplicaID>,
+}
+
+#[derive(Debug)]
+struct Inbound {
+    peer: PeerInfo,
+    is_subscribed: bool,
+    heard_at: Duration,
+}
+
+/// The way to a replica and back.
+#[derive(Debug)]
+struct Route {
+    address: String,
+    /// The connection that this node has dialed. The replica's messages arrive through it.
+    receive: ConnectionID,
+    /// The one that the same incarnation has dialed. Messages to it leave through it.
+    send: Option<ConnectionID>,
+}
+
+#[derive(Debug)]
+struct Outage {
+    since: Duration,
+    warning: Warning,
+}
+
+/// What is at an address.
+#[derive(Debug)]
+pub(super) enum Probe<'a> {
+    /// The expected node. It belongs to this cluster, or to none.
+    Found(&'a PeerInfo),
+    /// Nobody has answered, for this reason.
+    Pending(String),
+    /// Somebody else has answered.
+    Mismatch(String),
+}
+
+impl Peers {
+    pub(super) fn new(timeouts: Timeouts) -> Peers {
+        Peers {
+            own: PeerInfo::default(),
+            links: BTreeMap::new(),
+            inbound: BTreeMap::new(),
+            routes: BTreeMap::new(),
+            probes: BTreeMap::new(),
+            outages: BTreeMap::new(),
+            has_found_itself: false,
+            is_dirty: true,
+            keepalives: Interval::default(),
+            clones: Warning::default(),
+            timeouts,
+        }
+    }
+
+    pub(super) fn own(&self) -> &PeerInfo {
+        &self.own
+    }
+
+    /// The handshake of a replica to which there is a route.
+    pub(super) fn info(&self, replica: ReplicaID) -> Option<&PeerInfo> {
+        self.links.get(&self.routes.get(&replica)?.address)?.peer.as_ref()
+    }
+
+    /// The handshakes of all nodes that have dialed this one. They may be anybody.
+    pub(super) fn inbound(&self) -> impl Iterator<Item = &PeerInfo> {
+        self.inbound.values().map(|inbound| &inbound.peer)
+    }
+
+    /// The connection for messages to a replica.
+    pub(super) fn connection_to(&self, replica: ReplicaID) -> Option<ConnectionID> {
+        self.routes.get(&replica)?.send
+    }
+
+    /// The replica whose messages are taken from this connection.
+    pub(super) fn sender(&self, connection: ConnectionID) -> Option<ReplicaID> {
+        let mut routes = self.routes.iter();
+        routes.find(|(_, route)| route.receive == connection).map(|(replica, _)| *replica)
+    }
+
+    /// Where a replica is reached at the moment.
+    pub(super) fn address(&self, replica: ReplicaID) -> Option<&String> {
+        self.routes.get(&replica).map(|route| &route.address)
+    }
+
+    /// Since when a member has been unreachable.
+    pub(super) fn down_since(&self, replica: ReplicaID) -> Option<Duration> {
+        self.outages.get(&replica).map(|outage| outage.since)
+    }
+
+    /// Whether a peer leads, and does not have this replica among its members.
+    pub(super) fn knows_leader_without(&self, replica: ReplicaID) -> bool {
+        let mut peers = self.routes.keys().filter_map(|peer| self.info(*peer));
+        peers.any(|peer| peer.is_leader && !peer.members.contains_key(&replica))
+    }
+
+    pub(super) fn is_dialed(&self, connection: ConnectionID) -> bool {
+        self.links.values().any(|link| link.connection == Some(connection))
+    }
+
+    pub(super) fn send(&self, to: ReplicaID, message: &PeerMessage, io: &mut Outbox) {
+        if let Some(connection) = self.connection_to(to) {
+            io.write(connection, |to| write_value(to, Kind::Peer, 0, message));
+        }
+    }
+
+    pub(super) fn broadcast(&self, message: &PeerMessage, io: &mut Outbox) {
+        for connection in self.connections() {
+            io.write(connection, |to| write_value(to, Kind::Peer, 0, message));
+        }
+    }
+
+    fn connections(&self) -> impl Iterator<Item = ConnectionID> {
+        let dialed = self.links.values().filter_map(|link| link.connection);
+        dialed.chain(self.inbound.keys().copied())
+    }
+
+    fn send_handshake(&self, connection: ConnectionID, io: &mut Outbox) {
+        io.write(connection, |to| Handshake::Peer(Box::new(self.own.clone())).write(to));
+    }
+
+    /// Tells all peers what this node is now, if that has changed.
+    pub(super) fn announce(&mut self, own: PeerInfo, io: &mut Outbox) {
+        if self.own != own {
+            self.own = own;
+            self.is_dirty = true;
+            for connection in self.connections() {
+                self.send_handshake(connection, io);
+            }
+        }
+    }
+
+    /// Dials an address for a while, to see what is there.
+    pub(super) fn begin_probe(&mut self, now: Duration, node: NodeID, address: &str) {
+        let until = now + self.timeouts.peer_silence;
+        self.is_dirty |= self.probes.insert(address.into(), (node, until)).is_none();
+    }
+
+    /// What was found at an address where this node is expected.
+    pub(super) fn probe(&self, node: NodeID, address: &str) -> Probe<'_> {
+        let link = self.links.get(address);
+        let Some(peer) = link.and_then(|link| link.peer.as_ref()) else {
+            return Probe::Pending(match link.and_then(|link| link.error.as_ref()) {
+                Some(error) => format!("node {node} cannot be reached at {address}: {error}"),
+                None => format!("node {node} at {address} has not answered yet"),
+            });
+        };
+        let (own, found) = (&self.own.identity, &peer.identity);
+        let is_other_cluster = own.cluster.zip(found.cluster).is_some_and(|(a, b)| a != b);
+        Probe::Mismatch(if found.cluster_name != own.cluster_name {
+            let (name, own) = (&found.cluster_name, &own.cluster_name);
+            format!("the node at {address} belongs to the cluster {name:?}, not to {own:?}")
+        } else if found.node != node {
+            format!(
+                "node {} answers at {address}, not node {node}: correct that address",
+                found.node
+            )
+        } else if is_other_cluster {
+            format!(
+                "node {node} at {address} belongs to another cluster of the same name. If it is to \
+                 join this one, stop it, move its data directory away, and start it with --join"
+            )
+        } else {
+            return Probe::Found(peer);
+        })
+    }
+
+    /// Bytes have arrived.
+    pub(super) fn heard(&mut self, now: Duration, connection: ConnectionID) {
+        if let Some(inbound) = self.inbound.get_mut(&connection) {
+            inbound.heard_at = now;
+        } else if let Some(link) = self.link_mut(connection) {
+            link.heard_at = now;
+        }
+    }
+
+    fn link_mut(&mut self, connection: ConnectionID) -> Option<&mut Link> {
+        self.links.values_mut().find(|link| link.connection == Some(connection))
+    }
+
+    pub(super) fn handle_handshake(
+        &mut self, now: Duration, connection: ConnectionID, peer: PeerInfo, io: &mut Outbox,
+    ) {
+        self.is_dirty = true;
+        let is_itself = peer.identity.incarnation() == self.own.identity.incarnation();
+        if let Some(link) = self.link_mut(connection) {
+            link.last_replica = Some(peer.identity.replica);
+            link.peer = Some(peer);
+            link.error = None;
+            link.backoff = Duration::ZERO;
+            self.has_found_itself |= is_itself;
+        } else if let Some(inbound) = self.inbound.get_mut(&connection) {
+            inbound.peer = peer;
+        } else {
+            // A peer has started, so there is no need to wait any longer.
+            for link in self.links.values_mut() {
+                link.dial_at = now;
+            }
+            self.inbound.insert(connection, Inbound { peer, is_subscribed: false, heard_at: now });
+            self.send_handshake(connection, io);
+        }
+    }
+
+    pub(super) fn handle_subscribe(&mut self, connection: ConnectionID) {
+        if let Some(inbound) = self.inbound.get_mut(&connection) {
+            inbound.is_subscribed = true;
+            self.is_dirty = true;
+        }
+    }
+
+    /// A connection has ended. Returns the replica that has last answered at its address.
+    pub(super) fn handle_closed(
+        &mut self, now: Duration, connection: ConnectionID, reason: &str,
+    ) -> Option<ReplicaID> {
+        let Timeouts { min_backoff, max_backoff, .. } = self.timeouts;
+        self.is_dirty |= self.inbound.remove(&connection).is_some();
+        let link = self.link_mut(connection)?;
+        link.connection = None;
+        link.peer = None;
+        link.is_subscribed = false;
+        link.error = Some(reason.into());
+        link.dial_at = now + link.backoff;
+        link.backoff = (2 * link.backoff).clamp(min_backoff, max_backoff);
+        let last_replica = link.last_replica;
+        self.is_dirty = true;
+        last_replica
+    }
+
+    /// When the next address is dialed.
+    pub(super) fn deadline(&self) -> Duration {
+        let idle = self.links.values().filter(|link| link.connection.is_none());
+        let dial_at = idle.map(|link| link.dial_at).min().unwrap_or(Duration::MAX);
+        if self.is_dirty { Duration::ZERO } else { dial_at }
+    }
+
+    /// Keeps connections alive, closes those that are silent, and warns of what lasts.
+    pub(super) fn tick(&mut self, now: Duration, registry: &Registry, io: &mut Outbox) {
+        if !self.keepalives.is_due(now, self.timeouts.keepalive) {
+            return;
+        }
+        self.broadcast(&PeerMessage::Keepalive, io);
+        let dialed = self.links.values().filter_map(|link| Some((link.connection?, link.heard_at)));
+        let inbound = self.inbound.iter().map(|(id, inbound)| (*id, inbound.heard_at));
+        for (connection, heard_at) in dialed.chain(inbound).collect::<Vec<_>>() {
+            if now - heard_at > self.timeouts.peer_silence {
+                io.close(connection);
+                self.handle_closed(now, connection, "it does not answer");
+            }
+        }
+        self.probes.retain(|_, (_, until)| now < *until);
+        self.is_dirty = true;
+        self.warn_of_outages(now, registry);
+        self.warn_of_clones(now);
+    }
+
+    fn warn_of_outages(&mut self, now: Duration, registry: &Registry) {
+        for (replica, Endpoint { node, address }) in &self.own.members {
+            let Some(since) = self.down_since(*replica) else { continue };
+            let text = match self.probe(*node, address) {
+                Probe::Mismatch(text) => text,
+                // A node that is being restarted is back after a few seconds.
+                _ if now - since < self.timeouts.peer_silence => continue,
+                Probe::Pending(text) => text,
+                Probe::Found(peer) if peer.identity.replica != *replica => format!(
+                    "node {node} at {address} runs with another data directory than the member \
+                     with that ID. If the old one is lost: `add {node}={address}`"
+                ),
+                Probe::Found(peer) if registry.finds_stale(&peer.identity) => {
+                    format!(
+                        "node {node} at {address} runs with an older copy of its data directory"
+                    )
+                }
+                Probe::Found(_) => format!("node {node} at {address} does not connect to this one"),
+            };
+            if let Some(outage) = self.outages.get_mut(replica) {
+                outage.warning.remind(now, &text);
+            }
+        }
+    }
+
+    fn warn_of_clones(&mut self, now: Duration) {
+        let is_clone = |peer: &&PeerInfo| {
+            let original = self.info(peer.identity.replica);
+            original.is_some_and(|it| it.identity.incarnation() != peer.identity.incarnation())
+        };
+        let clone = self.inbound().find(is_clone).map(|peer| peer.identity.node);
+        if let Some(node) = clone {
+            let text = format!("a clone of node {node} runs at another address: it is ignored");
+            self.clones.remind(now, &text);
+        }
+    }
+
+    /// Where each replica may be, the best address first.
+    fn candidates(&self, config: &Config) -> BTreeMap<ReplicaID, Vec<Endpoint>> {
+        let mut candidates: BTreeMap<ReplicaID, Vec<Endpoint>> = BTreeMap::new();
+        for (replica, endpoint) in &self.own.members {
+            candidates.insert(*replica, vec![endpoint.clone()]);
+        }
+        // The log of this node may be too old to show the present leader, or its address.
+        for PeerInfo { identity, members, .. } in self.inbound() {
+            if identity.cluster == self.own.identity.cluster
+                && let Some(endpoint) = members.get(&identity.replica)
+            {
+                candidates.entry(identity.replica).or_default().push(endpoint.clone());
+            }
+        }
+        for endpoints in candidates.values_mut() {
+            let node = endpoints[0].node;
+            let seed = config.seeds.get(&node).cloned();
+            endpoints.extend(seed.map(|address| Endpoint { node, address }));
+        }
+        candidates.remove(&self.own.identity.replica);
+        candidates
+    }
+
+    /// Chooses a route to each replica, and opens and closes connections, if anything has changed.
+    pub(super) fn poll(
+        &mut self, now: Duration, config: &Config, registry: &mut Registry, io: &mut Outbox,
+    ) {
+        if now < self.deadline() {
+            return;
+        }
+        self.is_dirty = false;
+        let mut wanted = BTreeMap::new();
+        self.routes.clear();
+        for (replica, endpoints) in self.candidates(config) {
+            for Endpoint { node, address } in endpoints {
+                let is_last = self.try_route(replica, &address, registry, io);
+                wanted.insert(address, node);
+                if is_last {
+                    break;
+                }
+            }
+        }
+        wanted.extend(self.probes.iter().map(|(address, (node, _))| (address.clone(), *node)));
+        if self.own.seed.is_some() {
+            let others = config.seeds.iter().filter(|(node, _)| **node != config.node);
+            wanted.extend(others.map(|(node, address)| (address.clone(), *node)));
+        }
+        if let Some(own) = self.own.members.get(&self.own.identity.replica)
+            && !self.has_found_itself
+        {
+            wanted.insert(own.address.clone(), own.node);
+        }
+        self.dial(now, &wanted, io);
+        let mut outages = BTreeMap::new();
+        for replica in self.own.members.keys().copied() {
+            if replica != self.own.identity.replica && self.connection_to(replica).is_none() {
+                let new = Outage { since: now, warning: Warning::default() };
+                outages.insert(replica, self.outages.remove(&replica).unwrap_or(new));
+            }
+        }
+        self.outages = outages;
+    }
+
+    /// Makes an address the route to a replica, if that answers there. Returns false if the address
+    /// has failed, so that the next one is tried.
+    fn try_route(
+        &mut self, replica: ReplicaID, address: &str, registry: &mut Registry, io: &mut Outbox,
+    ) -> bool {
+        let Some(link) = self.links.get_mut(address) else { return true };
+        let (Some(receive), Some(PeerInfo { identity, .. })) = (link.connection, &link.peer) else {
+            return link.error.is_none();
+        };
+        let is_member =
+            identity.replica == replica && identity.cluster == self.own.identity.cluster;
+        if !is_member || registry.finds_stale(identity) {
+            return false;
+        }
+        if !registry.remember(identity) {
+            return true;
+        }
+        if !link.is_subscribed {
+            link.is_subscribed = true;
+            io.write(receive, |to| write_value(to, Kind::Peer, 0, &PeerMessage::Subscribe));
+        }
+        let send = self.inbound.iter().rev().find(|(_, inbound)| {
+            inbound.is_subscribed && inbound.peer.identity.incarnation() == identity.incarnation()
+        });
+        let send = send.map(|(connection, _)| *connection);
+        self.routes.insert(replica, Route { address: address.into(), receive, send });
+        true
+    }
+
+    /// Keeps a connection to each of these addresses, and to no other.
+    fn dial(&mut self, now: Duration, wanted: &BTreeMap<String, NodeID>, io: &mut Outbox) {
+        for (_, link) in self.links.extract_if(.., |address, _| !wanted.contains_key(address)) {
+            if let Some(connection) = link.connection {
+                io.close(connection);
+            }
+        }
+        for (address, node) in wanted {
+            let link = self.links.entry(address.clone()).or_default();
+            if link.connection.is_none() && now >= link.dial_at {
+                let connection = io.dial(*node, address);
+                link.connection = Some(connection);
+                link.heard_at = now;
+                self.send_handshake(connection, io);
+            }
+        }
+    }
+}

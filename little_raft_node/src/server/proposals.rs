@@ -1,0 +1,149 @@
+//! Commands at the leader, from their arrival until the applier gets them.
+//!
+//! Invariant: each origin gets exactly one reply. The applier sends it if this very entry is
+//! committed while this node leads. Otherwise it is `Retry`, and the session deduplicates.
+
+use super::io::{Action, Outbox};
+use crate::fsm::shared::{Backlog, Reservation};
+use crate::fsm::tasks::Task;
+use crate::metrics::Metrics;
+use crate::proto::frame::Origin;
+use crate::proto::log::{Batch, Command, NodeRaft};
+use little_raft::LogId;
+use std::collections::BTreeMap;
+use std::mem::{replace, take};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// An entry has no more bytes than this, unless a single command is larger.
+pub(super) const MAX_ENTRY: usize = 4 << 20;
+/// An entry with this many commands is proposed even if more keep arriving.
+const ENOUGH_COMMANDS: usize = 200;
+/// The origin of the leader's own commands. No connection has this ID.
+const NOBODY: Origin = Origin { connection: 0, tag: 0 };
+
+#[derive(Debug, Default)]
+pub(super) struct Proposals {
+    next: NextEntry,
+    /// How many commands that had at the previous poll.
+    earlier_commands: usize,
+    in_flight: BTreeMap<LogId, Proposed>,
+    /// The bytes of all requests that are admitted and not done.
+    backlog: Backlog,
+    /// The bytes of entries that are committed and not applied.
+    unapplied: Backlog,
+    /// `unapplied` is so large that this node takes no more entries from the leader.
+    is_full: bool,
+}
+
+#[derive(Debug, Default)]
+struct NextEntry {
+    commands: Vec<u8>,
+    /// Who waits for each of them.
+    origins: Vec<Origin>,
+    /// How many bytes their results are expected to have.
+    result_bytes: usize,
+    /// It is proposed even if it is empty.
+    is_due: bool,
+}
+
+#[derive(Debug)]
+struct Proposed {
+    at: Duration,
+    origins: Vec<Origin>,
+    reservation: Reservation,
+}
+
+impl Proposals {
+    /// Counts other requests, too, until they are done.
+    pub(super) fn backlog(&self) -> &Backlog {
+        &self.backlog
+    }
+
+    /// The bytes of all requests that are not done.
+    pub(super) fn bytes(&self) -> usize {
+        self.backlog.bytes() + self.next.commands.len() + self.next.result_bytes
+    }
+
+    /// Whether the applier is so slow that this follower must take no more entries.
+    pub(super) fn is_full(&mut self, max_backlog: usize) -> bool {
+        // As many as `max_backlog` wait at the leader, too. So this begins at twice as many.
+        let waiting = self.unapplied.bytes();
+        self.is_full = waiting / 2 > max_backlog || (self.is_full && waiting > max_backlog);
+        self.is_full
+    }
+
+    pub(super) fn has_room_for(&self, bytes: usize) -> bool {
+        self.next.commands.len() + bytes <= MAX_ENTRY
+    }
+
+    /// Adds a client's command to the next entry.
+    pub(super) fn add(&mut self, origin: Origin, command: &[u8], result_bytes: usize) {
+        Batch::push(&mut self.next.commands, command);
+        self.next.origins.push(origin);
+        self.next.result_bytes += result_bytes;
+    }
+
+    /// Adds a command for which no client waits.
+    pub(super) fn add_own(&mut self, command: &Command<'_>) {
+        self.add(NOBODY, &command.to_bytes(None), 0);
+    }
+
+    /// Proposes the next entry even if it is empty.
+    pub(super) fn force(&mut self) {
+        self.next.is_due = true;
+    }
+
+    pub(super) fn has_next(&self) -> bool {
+        !self.next.origins.is_empty() || self.next.is_due
+    }
+
+    /// Whether the next entry should stay open for one more poll, because commands keep arriving.
+    /// Each entry costs every node an fsync, however small it is.
+    pub(super) fn is_growing(&mut self) -> bool {
+        let commands = self.next.origins.len();
+        let earlier = replace(&mut self.earlier_commands, commands);
+        commands >= earlier + 2 && commands < ENOUGH_COMMANDS
+    }
+
+    /// Proposes the next entry, with this cluster time.
+    pub(super) fn propose(
+        &mut self, now: Duration, time: u64, raft: &mut NodeRaft, io: &mut Outbox,
+    ) {
+        let NextEntry { commands, origins, result_bytes, .. } = take(&mut self.next);
+        self.earlier_commands = 0;
+        let reservation = self.backlog.reserve(origins.len(), commands.len() + result_bytes);
+        let batch = Batch { time, commands: commands.into(), roster: None };
+        match raft.propose(Arc::new(vec![batch])) {
+            Some(id) => drop(self.in_flight.insert(id, Proposed { at: now, origins, reservation })),
+            None => io.retry(origins),
+        }
+    }
+
+    /// Hands a committed entry to the applier. Entries that are replayed cost no budget: the
+    /// cluster may need this node to persist more meanwhile.
+    pub(super) fn apply(
+        &mut self, now: Duration, id: LogId, batch: Batch, is_replay: bool, metrics: &Metrics,
+        io: &mut Outbox,
+    ) {
+        let bytes = if is_replay { 0 } else { batch.commands.len() };
+        let (origins, reservation) = match self.in_flight.remove(&id) {
+            Some(Proposed { at, origins, reservation }) => {
+                metrics.commit_seconds.record(now - at);
+                (origins, reservation)
+            }
+            // Another node has admitted these commands, but they wait here as well.
+            None => (Vec::new(), self.backlog.reserve(0, bytes)),
+        };
+        let reservations = [reservation, self.unapplied.reserve(0, bytes)];
+        io.push(Action::Apply(Task::Apply { id, batch, origins, reservations }));
+    }
+
+    /// This node has stopped leading.
+    pub(super) fn abandon(&mut self, io: &mut Outbox) {
+        for proposed in take(&mut self.in_flight).into_values() {
+            io.retry(proposed.origins);
+        }
+        io.retry(take(&mut self.next).origins);
+    }
+}

@@ -1,0 +1,92 @@
+//! How the state comes back after a start: it loads the latest snapshot, and replays the log.
+//!
+//! Meanwhile the node votes and persists what the leader sends, because that needs only the log.
+//!
+//! Invariant: the state is marked as current only when it is no older than any that this replica
+//! has shown before. Those were all in the log that it found at its start, and were committed.
+
+use super::io::{Action, Outbox};
+use crate::fsm::shared::Progress;
+use crate::fsm::tasks::Task;
+use crate::proto::log::{NodeRaft, RaftMessage};
+use little_raft::{Body, Index, LogId};
+
+#[derive(Debug)]
+pub(super) struct Recovery {
+    progress: Progress,
+    /// The last index of the log at the start. Nothing if it was empty.
+    found: Option<Index>,
+    /// The term and the commit index of the first Append from the latest leader.
+    leader_commit: LogId,
+    is_marked: bool,
+    /// The last index of the log when the loading began.
+    last: Index,
+    /// The bytes of the snapshot, and of the entries after it.
+    size: u64,
+    /// The bytes that the state had taken in before.
+    earlier: u64,
+}
+
+impl Recovery {
+    pub(super) fn new(raft: &NodeRaft, progress: Progress) -> Recovery {
+        let found = Some(raft.log.last().index).filter(|last| *last > 0);
+        let leader_commit = LogId::default();
+        let mut recovery = Recovery {
+            progress,
+            found,
+            leader_commit,
+            is_marked: false,
+            last: 0,
+            size: 0,
+            earlier: 0,
+        };
+        recovery.begin_loading(raft);
+        recovery
+    }
+
+    /// The state must load the latest snapshot, if there is one, and the log after it.
+    pub(super) fn begin_loading(&mut self, raft: &NodeRaft) {
+        let log = &raft.log;
+        self.last = log.last().index;
+        self.earlier = self.progress.bytes();
+        self.size = log.snapshot.as_ref().map_or(0, |snapshot| snapshot.data.file.size);
+        let entries = (log.snapshot_last().index + 1..=self.last).filter_map(|at| log.entry(at));
+        for batch in entries.flat_map(|entry| entry.transitions.iter()) {
+            self.size += batch.commands.len() as u64;
+        }
+    }
+
+    /// While the state is loading: how much it has, from 0 to 99.
+    pub(super) fn percent(&self, raft: &NodeRaft) -> Option<u8> {
+        if self.progress.applied() >= self.last.min(raft.commit) {
+            return None;
+        }
+        let done = self.progress.bytes() - self.earlier;
+        Some((100 * done / self.size.max(1)).min(99) as u8)
+    }
+
+    pub(super) fn observe(&mut self, message: &RaftMessage) {
+        if let Body::Append { commit, .. } = message.body
+            && message.term > self.leader_commit.term
+        {
+            self.leader_commit = LogId { term: message.term, index: commit };
+        }
+    }
+
+    /// Marks the state as current, after the entries that the applier has got so far.
+    pub(super) fn poll(&mut self, raft: &NodeRaft, io: &mut Outbox) {
+        if self.is_marked {
+            return;
+        }
+        // An entry of the present term covers what earlier leaders have committed (§5.4.2), and the
+        // commit index of the present one covers the rest.
+        let has_term = raft.log.id(raft.applied).is_some_and(|id| id.term == raft.term);
+        let has_commit = raft.leader == Some(raft.id)
+            || (self.leader_commit.term == raft.term && raft.applied >= self.leader_commit.index);
+        let has_caught_up = raft.leader.is_some() && has_term && has_commit;
+        if has_caught_up || self.found.is_some_and(|found| raft.applied >= found) {
+            self.is_marked = true;
+            io.push(Action::Apply(Task::MarkCurrent));
+        }
+    }
+}

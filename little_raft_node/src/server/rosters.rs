@@ -1,0 +1,91 @@
+//! The rosters in the log: who the members are, and where.
+//!
+//! A roster takes effect when it is appended, like a membership (§6), and ends if that entry is
+//! truncated. It is always appended before the first membership with a replica that it introduces.
+
+use crate::config::NodeID;
+use crate::proto::log::{Batch, Endpoint, FOUNDING, NodeRaft, Roster};
+use little_raft::{Index, LogId, ReplicaID};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+#[derive(Debug)]
+pub(super) struct Rosters {
+    /// That of the latest snapshot and all later ones, each by the index from which it is in force.
+    by_index: BTreeMap<Index, Arc<Roster>>,
+    /// The log was searched up to this entry.
+    scanned: LogId,
+}
+
+impl Rosters {
+    pub(super) fn of(raft: &NodeRaft) -> Rosters {
+        let mut rosters = Rosters { by_index: BTreeMap::new(), scanned: raft.log.snapshot_last() };
+        if let Some(snapshot) = &raft.log.snapshot {
+            rosters.by_index.insert(snapshot.last_included_index, snapshot.data.roster.clone());
+        }
+        rosters.scan(raft);
+        rosters
+    }
+    /// Takes in what has changed in the log.
+    pub(super) fn scan(&mut self, raft: &NodeRaft) {
+        let log = &raft.log;
+        if !log.contains(self.scanned) {
+            // The log was truncated, or replaced by a snapshot.
+            *self = Rosters::of(raft);
+        }
+        for index in self.scanned.index + 1..=log.last().index {
+            let batch = log.entry(index).and_then(|entry| entry.transitions.first());
+            if let Some(roster) = batch.and_then(|batch| batch.roster.clone()) {
+                self.by_index.insert(index, roster);
+            }
+        }
+        self.scanned = log.last();
+    }
+
+    /// The roster that was in force at an index.
+    pub(super) fn at(&self, index: Index) -> Option<&Arc<Roster>> {
+        self.by_index.range(..=index).next_back().map(|(_, roster)| roster)
+    }
+
+    pub(super) fn latest(&self) -> Option<&Arc<Roster>> {
+        self.at(Index::MAX)
+    }
+
+    /// The index from which the latest roster is in force.
+    pub(super) fn latest_index(&self) -> Index {
+        self.by_index.last_key_value().map_or(0, |(index, _)| *index)
+    }
+
+    /// Whether no replica was added or removed since the founding.
+    pub(super) fn are_founders(&self, raft: &NodeRaft) -> bool {
+        let count = self.latest().map_or(0, |roster| roster.replicas.len());
+        self.latest_index() == FOUNDING.index && raft.log.membership().voters.len() == count
+    }
+
+    pub(super) fn get(&self, replica: ReplicaID) -> Option<&Endpoint> {
+        self.latest()?.replicas.get(&replica)
+    }
+
+    /// The replicas that may still count. The latest membership may never be committed, so those
+    /// before it are included.
+    pub(super) fn members(&self, raft: &NodeRaft) -> BTreeMap<ReplicaID, Endpoint> {
+        let replicas = raft.log.memberships_from(raft.commit).flat_map(|one| one.members());
+        replicas.filter_map(|replica| Some((replica, self.get(replica)?.clone()))).collect()
+    }
+
+    /// The voter or learner with this node ID. There is at most one.
+    pub(super) fn replica_of(&self, raft: &NodeRaft, node: NodeID) -> Option<ReplicaID> {
+        let membership = raft.log.membership();
+        let mut replicas = membership.voters.iter().chain(&membership.learners).copied();
+        replicas.find(|replica| self.get(*replica).is_some_and(|member| member.node == node))
+    }
+
+    /// At the leader: appends a roster with this replica, and without those that have left.
+    pub(super) fn propose(&mut self, raft: &mut NodeRaft, replica: ReplicaID, endpoint: Endpoint) {
+        let Some(latest) = self.latest() else { return };
+        let mut roster = Roster { cluster: latest.cluster, replicas: self.members(raft) };
+        roster.replicas.insert(replica, endpoint);
+        raft.propose(Arc::new(vec![Batch { roster: Some(Arc::new(roster)), ..Batch::default() }]));
+        self.scan(raft);
+    }
+}

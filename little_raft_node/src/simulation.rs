@@ -1,0 +1,119 @@
+//! The logic of a node and of a client, for simulators such as `little_raft_sim`, which take the
+//! place of threads, disks and the network. It may change in any version.
+
+pub use crate::config::{Config, Timeouts};
+pub use crate::fsm::applier::{Applier, Fsm, Reporter, Watch};
+pub use crate::fsm::service::capabilities;
+pub use crate::fsm::shadow::Stopwatch;
+pub use crate::fsm::shared::{Reservation, Shared};
+pub use crate::fsm::tasks::{PendingQuery, Report, Task};
+pub use crate::fsm::timers::try_timers;
+pub use crate::proto::frame::{Code, Origin};
+pub use crate::proto::handshake::{Metadata, Restored};
+pub use crate::proto::log::{
+    Agreed, Batch, Command, FOUNDING, IdempotencyKey, NodeRaft, NodeSnapshot, NodeUpdate,
+    SessionCall, SnapshotFile, SnapshotHeader,
+};
+pub use crate::proto::message::{AdminRequest, DigestReport};
+pub use crate::server::identity::Stored;
+pub use crate::server::io::{Action, Event, Party};
+pub use crate::server::upgrade::Program;
+pub use crate::server::{Received, Server};
+pub use crate::session::{Key, Outcome, Request, Session};
+pub use crate::time::{Now, system_time};
+
+use crate::codec::survey::{Between, survey};
+use crate::codec::values::{
+    MAX_DEPTH, or_failed, pack, pack_untyped, read_back, unpack, without_seal,
+};
+use crate::fsm::machine::Machine;
+use crate::fsm::service::{Capture, Service, State};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::io::{self, Read};
+
+/// Arguments as a client sends them.
+pub fn arguments<A: Serialize + Deserialize<'static>>(arguments: &A) -> Vec<u8> {
+    // What is read on trial may borrow from the bytes, so they stay in memory. They are few.
+    or_failed(pack(arguments, |bytes| read_back::<A>(bytes.to_vec().leak())))
+}
+
+/// Arguments as a client sends them that does not know the types of the method.
+pub fn untyped_arguments(arguments: &impl Serialize) -> Vec<u8> {
+    or_failed(pack_untyped(arguments))
+}
+
+/// Reads the result of a call as a client does.
+///
+/// # Errors
+/// If it cannot be read. The text says why.
+pub fn read<R: DeserializeOwned>(result: &[u8]) -> Result<R, String> {
+    unpack(result)
+}
+
+/// The structural hash of a result, as a client reads it. Nothing if it cannot be read.
+pub fn result_digest<R: Serialize + DeserializeOwned>(result: &[u8]) -> Option<u64> {
+    let result: R = unpack(result).ok()?;
+    let survey = survey(&result, Between::SameProgram, MAX_DEPTH).ok()?;
+    Some(survey.digest)
+}
+
+/// A state as text, to show it. Empty if it cannot be serialized.
+pub fn text(state: &impl State) -> Vec<u8> {
+    let mut text = Vec::new();
+    let _ = state.capture_as_text()(&mut text);
+    without_seal(&mut text);
+    text
+}
+
+/// Checks that a snapshot can be loaded, and comes back unchanged.
+///
+/// # Errors
+/// If not.
+pub fn try_load<S: Service>(from: &mut dyn Read) -> io::Result<()> {
+    Machine::<S>::try_load(from)
+}
+
+/// Captures the first snapshot of a cluster that is restored from this state.
+///
+/// # Errors
+/// If the state cannot be loaded.
+pub fn restore<S: Service>(from: &mut dyn Read) -> io::Result<Capture> {
+    Ok(Machine::<S>::restore(from)?.capture(false))
+}
+
+/// Transitional.
+pub struct NodeState<S>(Machine<S>);
+#[allow(missing_docs)]
+impl<S: Service> NodeState<S> {
+    pub fn new() -> NodeState<S> {
+        NodeState(Machine::new())
+    }
+    pub fn apply(&mut self, time: u64, item: &Command<'_>) -> Result<bytes::Bytes, String> {
+        let mut commands = Vec::new();
+        Batch::push(&mut commands, &item.to_bytes(None));
+        let mut result = bytes::Bytes::new();
+        self.0
+            .apply(0, &Batch { time, commands: commands.into(), roster: None }, |reply| {
+                result = reply
+            })
+            .map_err(|e| e.to_string())?;
+        Ok(result)
+    }
+    pub fn query(&self, method: &str, arguments: &[u8]) -> bytes::Bytes {
+        self.0.query(&crate::proto::message::Query { method, arguments }, 0)
+    }
+    pub fn next_timer(&self) -> Option<u64> {
+        self.0.next_timer().map(|(time, _)| time)
+    }
+    pub fn capture(&self) -> Capture {
+        self.0.capture(false)
+    }
+    pub fn load(from: &mut dyn Read) -> io::Result<NodeState<S>> {
+        Machine::load(0, from).map(NodeState)
+    }
+}
+/// Transitional.
+pub fn session(result: &[u8]) -> Option<u64> {
+    postcard::from_bytes(result).ok()
+}
