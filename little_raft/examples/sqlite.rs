@@ -19,7 +19,7 @@ use std::{env, io};
 
 type Result<V> = std::result::Result<V, Box<dyn Error + Send + Sync>>;
 
-/// Keeps the log of one replica. Each save is one transaction of the database.
+/// Keeps the log of one replica. Each update is one transaction of the database.
 struct SqliteStorage {
     connection: Connection,
 }
@@ -37,7 +37,7 @@ impl SqliteStorage {
         Ok(SqliteStorage { connection })
     }
 
-    /// The latest change, without its entries, or the latest snapshot.
+    /// The latest update, without its entries, or the latest snapshot.
     fn latest<V: DeserializeOwned>(&self, name: &str) -> Result<Option<V>> {
         let sql = "SELECT value FROM latest WHERE name = ?";
         let text: Option<String> =
@@ -46,30 +46,30 @@ impl SqliteStorage {
     }
 
     fn read<T: DeserializeOwned>(&self) -> Result<Option<LogUpdate<T>>> {
-        let Some(mut saved) = self.latest::<LogUpdate<T>>("change")? else { return Ok(None) };
-        saved.snapshot = self.latest("snapshot")?;
-        saved.first = saved.base.index + 1;
+        let Some(mut stored) = self.latest::<LogUpdate<T>>("update")? else { return Ok(None) };
+        stored.snapshot = self.latest("snapshot")?;
+        stored.first = stored.base.index + 1;
         let mut statement = self.connection.prepare("SELECT entry FROM log ORDER BY place")?;
         for text in statement.query_map([], |row| row.get::<_, String>(0))? {
-            saved.entries.push(serde_json::from_str(&text?)?);
+            stored.entries.push(serde_json::from_str(&text?)?);
         }
-        Ok(Some(saved))
+        Ok(Some(stored))
     }
 
-    fn write<T: Serialize>(&mut self, mut change: LogUpdate<T>) -> Result<()> {
+    fn write<T: Serialize>(&mut self, mut update: LogUpdate<T>) -> Result<()> {
         let transaction = self.connection.transaction()?;
         // Old entries stay if they are after the new base, and before the new entries.
         let delete = "DELETE FROM log WHERE place <= ? OR place >= ?";
-        transaction.execute(delete, params![change.base.index, change.first])?;
-        for (place, entry) in (change.first..).zip(change.entries.drain(..)) {
+        transaction.execute(delete, params![update.base.index, update.first])?;
+        for (place, entry) in (update.first..).zip(update.entries.drain(..)) {
             let insert = "INSERT INTO log VALUES (?, ?)";
             transaction.execute(insert, params![place, serde_json::to_string(&entry)?])?;
         }
         let replace = "INSERT OR REPLACE INTO latest VALUES (?, ?)";
-        if let Some(snapshot) = change.snapshot.take() {
+        if let Some(snapshot) = update.snapshot.take() {
             transaction.execute(replace, ["snapshot", &serde_json::to_string(&snapshot)?])?;
         }
-        transaction.execute(replace, ["change", &serde_json::to_string(&change)?])?;
+        transaction.execute(replace, ["update", &serde_json::to_string(&update)?])?;
         Ok(transaction.commit()?)
     }
 }
@@ -79,8 +79,8 @@ impl<T: Serialize + DeserializeOwned> Storage<T> for SqliteStorage {
         self.read().map_err(io::Error::other)
     }
 
-    fn persist(&mut self, change: LogUpdate<T>) -> io::Result<()> {
-        self.write(change).map_err(io::Error::other)
+    fn persist(&mut self, update: LogUpdate<T>) -> io::Result<()> {
+        self.write(update).map_err(io::Error::other)
     }
 }
 
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn it_loads_what_was_saved() {
+    fn it_loads_what_was_persisted() {
         check::<Folder>(|| Folder(tempfile::tempdir().expect("a folder")));
     }
 }

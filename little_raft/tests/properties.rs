@@ -133,7 +133,7 @@ proptest! {
 /// Replica 3 of three, with its storage.
 struct Driver {
     raft: Replica,
-    saved: Option<LogUpdate<Write, ()>>,
+    persisted: Option<LogUpdate<Write, ()>>,
     now: Duration,
     /// All entries that were ever committed here.
     committed: BTreeMap<Index, Entry<Write>>,
@@ -146,7 +146,12 @@ fn new_raft() -> Replica {
 
 impl Driver {
     fn new() -> Driver {
-        Driver { raft: new_raft(), saved: None, now: Duration::ZERO, committed: BTreeMap::new() }
+        Driver {
+            raft: new_raft(),
+            persisted: None,
+            now: Duration::ZERO,
+            committed: BTreeMap::new(),
+        }
     }
 
     /// Takes in a message and ends the turn, like the loop in `Replica`. Returns what is sent.
@@ -155,7 +160,7 @@ impl Driver {
         self.raft.step(self.now, Message { from_id, to_id: 3, term, body });
         let ready = self.raft.ready(self.now);
         if let Some(change) = ready.update {
-            append(&mut self.saved, change);
+            append(&mut self.persisted, change);
         }
         self.raft.persisted();
         self.raft.take_restore();
@@ -244,7 +249,7 @@ proptest! {
         for part in &all_parts {
             let term = follower.raft.term;
             let last = follower.raft.log.last().index;
-            let answers = if part.of_new_leader {
+            let responses = if part.of_new_leader {
                 follower.step(2, 2, part_of(&new_log, new_committed, last, part))
             } else {
                 follower.step(1, 1, part_of(&old_log, committed, last, part))
@@ -257,8 +262,8 @@ proptest! {
             if follower.raft.term > term {
                 acknowledged = LogId::default();
             }
-            for answer in answers {
-                if let Body::AppendResponse { success: true, last, .. } = answer {
+            for response in responses {
+                if let Body::AppendResponse { success: true, last, .. } = response {
                     acknowledged = acknowledged.max(last);
                 }
             }
@@ -305,7 +310,7 @@ fn any_body() -> impl Strategy<Value = Body<Write, ()>> {
     let request = (any_id(), any::<bool>(), any::<bool>());
     let append = (any_id(), vec(any_entry(), 0..5), any_number(), any_time());
     let install = (any_id(), any_members(), any_time());
-    let answer = (any::<bool>(), any_id(), any_number(), any_time());
+    let response = (any::<bool>(), any_id(), any_number(), any_time());
     prop_oneof![
         1 => request.prop_map(|(last, pre_vote, early)| Body::RequestVote {
             last,
@@ -324,7 +329,7 @@ fn any_body() -> impl Strategy<Value = Body<Write, ()>> {
             membership,
             sent_at
         }),
-        4 => answer.prop_map(|(success, last, commit, sent_at)| Body::AppendResponse {
+        4 => response.prop_map(|(success, last, commit, sent_at)| Body::AppendResponse {
             success, last,
             commit,
             sent_at
@@ -368,7 +373,7 @@ proptest! {
                 _ => driver.raft.term,
             };
             driver.step(from_id, term, body);
-            new_raft().load(driver.saved.clone(), driver.raft.applied).unwrap();
+            new_raft().load(driver.persisted.clone(), driver.raft.applied).unwrap();
         }
     }
 }

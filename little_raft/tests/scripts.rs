@@ -145,18 +145,18 @@ fn a_read_from_before_the_election_waits_for_an_entry_of_the_new_term() {
 }
 
 #[test]
-fn only_answers_to_messages_that_were_sent_confirm_a_read() {
+fn only_responses_to_messages_that_were_sent_confirm_a_read() {
     let mut turns = Turns::candidate();
     turns.receive(1, Body::Vote { pre_vote: false });
     turns.end();
     let read = turns.raft.read_index();
     turns.end();
     let last = turns.raft.log.last();
-    let answer = |sent_at| Body::AppendResponse { success: true, last, commit: 0, sent_at };
-    turns.receive(1, answer(turns.now + Duration::from_millis(1)));
+    let response = |sent_at| Body::AppendResponse { success: true, last, commit: 0, sent_at };
+    turns.receive(1, response(turns.now + Duration::from_millis(1)));
     turns.end();
     assert_eq!(turns.raft.read_state(read), None);
-    turns.receive(1, answer(turns.now));
+    turns.receive(1, response(turns.now));
     turns.end();
     assert_eq!(turns.raft.read_state(read), Some(ReadState::Ready));
 }

@@ -42,7 +42,7 @@ impl Log for Logger {
 fn a_slow_method_causes_a_warning() {
     log::set_logger(&LOGGER).unwrap();
     log::set_max_level(LevelFilter::Warn);
-    for method in ["apply_transition", "create_snapshot", "set_snapshot", "save"] {
+    for method in ["apply_transition", "create_snapshot", "set_snapshot", "persist"] {
         let event = Some((method, Event::Sleep(HEARTBEAT * 2)));
         let first = Snapshot { last_included_index: 0, last_included_term: 0, data: vec![5] };
         let first_snapshot = Some(first);

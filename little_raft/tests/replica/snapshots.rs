@@ -54,9 +54,9 @@ fn a_restarted_replica_continues_from_its_snapshot() {
         expected.extend([NOOP, number]);
         assert_eq!(run(&storage, None, number), expected);
     }
-    let saved = storage.load().unwrap().unwrap();
-    assert!(saved.snapshot.is_some());
-    assert!(saved.entries.len() < 10, "the log is kept short: {:?}", saved.entries);
+    let persisted = storage.load().unwrap().unwrap();
+    assert!(persisted.snapshot.is_some());
+    assert!(persisted.entries.len() < 10, "the log is kept short: {:?}", persisted.entries);
 }
 
 /// A state machine may write its snapshots in a thread of its own.

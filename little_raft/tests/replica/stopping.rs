@@ -65,12 +65,12 @@ fn a_storage_that_has_failed_is_not_used_again() {
         let error = replica.start(never(), never()).expect_err("it was started before");
         assert!(error.to_string().contains("once"), "{error}");
         let user = lock(&user);
-        assert_eq!(user.count("load") + user.count("save"), successes + 1);
+        assert_eq!(user.count("load") + user.count("persist"), successes + 1);
     }
 }
 
-/// What replica 1 has saved after two entries.
-fn saved_state() -> LogUpdate<Write, Data> {
+/// What replica 1 has persisted after two entries.
+fn stored_state() -> LogUpdate<Write, Data> {
     let transitions = Arc::new(vec![Write(7)]);
     let entry = Entry { term: 1, transitions, membership: None };
     LogUpdate {
@@ -85,12 +85,12 @@ fn saved_state() -> LogUpdate<Write, Data> {
 }
 
 #[test]
-fn an_impossible_saved_state_is_refused_and_not_changed() {
-    let possible = saved_state();
-    let gap = LogUpdate { first: 2, ..saved_state() };
-    let entries_of_the_future = LogUpdate { term: 0, ..saved_state() };
+fn an_impossible_stored_state_is_refused_and_not_changed() {
+    let possible = stored_state();
+    let gap = LogUpdate { first: 2, ..stored_state() };
+    let entries_of_the_future = LogUpdate { term: 0, ..stored_state() };
     let snapshot = Snapshot { last_included_index: 3, last_included_term: 1, data: vec![] };
-    let snapshot_after_the_log = LogUpdate { snapshot: Some(snapshot), ..saved_state() };
+    let snapshot_after_the_log = LogUpdate { snapshot: Some(snapshot), ..stored_state() };
     let cases = [
         (possible.clone(), 2, true),
         (possible, 3, false),
@@ -98,42 +98,42 @@ fn an_impossible_saved_state_is_refused_and_not_changed() {
         (entries_of_the_future, 0, false),
         (snapshot_after_the_log, 0, false),
     ];
-    for (saved, applied_index, is_possible) in cases {
+    for (persisted, applied_index, is_possible) in cases {
         let user = Arc::new(Mutex::new(User { applied_index, ..User::default() }));
-        let storage = Preloaded { saved: saved.clone(), user: user.clone() };
+        let storage = Preloaded { persisted: persisted.clone(), user: user.clone() };
         let mut replica = Running::start(&user, new_replica(&user).with_storage(storage));
         if is_possible {
             replica.wait_until("leadership", User::leads);
             replica.stop().unwrap();
         } else {
-            let error = replica.join().expect_err("the saved state is impossible");
-            assert!(error.to_string().contains("the log is inconsistent"), "{saved:?}");
-            assert_eq!(replica.user().count("save"), 0, "{saved:?}");
+            let error = replica.join().expect_err("the persisted state is impossible");
+            assert!(error.to_string().contains("the log is inconsistent"), "{persisted:?}");
+            assert_eq!(replica.user().count("persist"), 0, "{persisted:?}");
         }
     }
 }
 
-/// A storage that returns this, whatever is saved.
+/// A storage that returns this, whatever is persisted.
 struct Preloaded {
-    saved: LogUpdate<Write, Data>,
+    persisted: LogUpdate<Write, Data>,
     user: Arc<Mutex<User>>,
 }
 
 impl Storage<Write, Data> for Preloaded {
     fn load(&mut self) -> io::Result<Option<LogUpdate<Write, Data>>> {
-        Ok(Some(self.saved.clone()))
+        Ok(Some(self.persisted.clone()))
     }
 
     fn persist(&mut self, _change: LogUpdate<Write, Data>) -> io::Result<()> {
-        lock(&self.user).call("save");
+        lock(&self.user).call("persist");
         Ok(())
     }
 }
 
 #[test]
-fn a_transition_that_is_not_saved_is_not_applied() {
+fn a_transition_that_is_not_persisted_is_not_applied() {
     let user = Arc::default();
-    // The first call loads, and the others save the vote and the no-op.
+    // The first call loads, and the others persist the vote and the no-op.
     let mut replica = Running::start(&user, new_replica_with_small_disk(&user, 3));
     replica.wait_until("leadership", User::leads);
     replica.write(7);
@@ -142,7 +142,7 @@ fn a_transition_that_is_not_saved_is_not_applied() {
 }
 
 #[test]
-fn a_vote_that_is_not_saved_is_not_sent() {
+fn a_vote_that_is_not_persisted_is_not_sent() {
     let user = Arc::default();
     let mut replica = Running::start(&user, new_replica_with_small_disk(&user, 1).joining());
     let body = Body::RequestVote { last: LogId::default(), pre_vote: false, early: false };

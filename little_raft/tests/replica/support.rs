@@ -252,7 +252,7 @@ impl Storage<Write, Data> for TestStorage {
     }
 
     fn persist(&mut self, change: LogUpdate<Write, Data>) -> io::Result<()> {
-        self.call("save")?;
+        self.call("persist")?;
         self.memory.persist(change)
     }
 }

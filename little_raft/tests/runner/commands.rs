@@ -3,10 +3,10 @@
 //! ```text
 //! cluster n1 n2 n3 [limit=2]   starts a new cluster; `limit` is `max_batch` and `max_inflight`
 //! join n4                      starts a replica without any data that waits to be added
-//! saved n1 n2 [1@1..4@1 5@2=a] [term=2] [vote=n1] [base=2] [snapshot=4]
+//! persisted n1 n2 [1@1..4@1 5@2=a] [term=2] [vote=n1] [base=2] [snapshot=4]
 //!                              restarts these replicas with this on their disks
-//! crash n1, restart n1         a replica stops; it starts from what it has saved
-//! wipe n1                      a replica stops and loses what it has saved
+//! crash n1, restart n1         a replica stops; it starts from what it has persisted
+//! wipe n1                      a replica stops and loses what it has persisted
 //!
 //! timeout n1                   n1 has heard no leader for an election timeout
 //! heartbeat n1                 n1, a leader, sends heartbeats
@@ -32,8 +32,8 @@
 //! cut n1-n2,n3 n2->n3          these links lose all messages, in both directions or in one
 //! heal                         all links work again
 //!
-//! slow-save n1, end-save n1    from now on a save takes until it is ended
-//! hang n1                      the same, and n1 sends nothing during the save
+//! slow-fsync n1, end-fsync n1  from now on an fsync takes until it is ended
+//! hang n1                      the same, and n1 sends nothing during the fsync
 //! slow-apply n1, apply n1      from now on committed entries wait; they are applied
 //!
 //! status [n1]                  whether a replica leads, follows or asks for votes
@@ -83,7 +83,7 @@ impl Cluster {
                     self.command_to(id, &words);
                 }
             }
-            "saved" | "status" | "log" | "state" | "join" | "crash" | "restart" | "wipe" => {
+            "persisted" | "status" | "log" | "state" | "join" | "crash" | "restart" | "wipe" => {
                 for id in replicas {
                     self.command_to(id, &words);
                 }
@@ -99,7 +99,7 @@ impl Cluster {
                 self.nodes.insert(id, Node::default());
                 self.start(id);
             }
-            "saved" => self.start_from(id, words),
+            "persisted" => self.start_from(id, words),
             "crash" => self.stop(id),
             "restart" => self.start(id),
             "wipe" => {
@@ -128,13 +128,13 @@ impl Cluster {
             "down" => self.hint(id, Hint::Down(parse_replica(words.get(2)))),
             "streaming" => self.hint(id, Hint::Streaming(parse_replica(words.get(2)))),
             "snapshot" => self.take_snapshot(id),
-            "slow-save" => self.node(id).saves_slowly = true,
+            "slow-fsync" => self.node(id).persists_slowly = true,
             "hang" => {
-                self.node(id).saves_slowly = true;
+                self.node(id).persists_slowly = true;
                 self.node(id).hangs = true;
             }
-            "end-save" => {
-                self.end_save(id);
+            "end-fsync" => {
+                self.end_fsync(id);
                 self.turn(id);
             }
             "slow-apply" => self.node(id).applies_slowly = true,
@@ -183,7 +183,7 @@ impl Cluster {
         }
         let state = self.laws.state_at(snapshot).expect("the log begins at index 1");
         let last = ids[snapshot];
-        let saved = LogUpdate {
+        let persisted = LogUpdate {
             term: words.value("term").map_or(ids[entries.len()].term, parse),
             voted_for: words.value("vote").map(parse_replica),
             base: ids[base],
@@ -197,7 +197,7 @@ impl Cluster {
             }),
         };
         self.stop(id);
-        self.node(id).disk = Disk { saved: Some(saved) };
+        self.node(id).disk = Disk { persisted: Some(persisted) };
         self.start(id);
     }
 

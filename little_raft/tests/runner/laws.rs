@@ -15,11 +15,11 @@ struct Committed {
 #[derive(Default)]
 pub(crate) struct Laws {
     leaders: BTreeMap<Term, ReplicaID>,
-    /// Every vote that was ever saved, by term and voter.
+    /// Every vote that was ever persisted, by term and voter.
     votes: BTreeMap<(Term, ReplicaID), ReplicaID>,
     committed: BTreeMap<Index, Committed>,
-    /// Every entry that was ever saved, with the one before it.
-    saved: BTreeMap<LogId, (LogId, Entry)>,
+    /// Every entry that was ever persisted, with the one before it.
+    persisted: BTreeMap<LogId, (LogId, Entry)>,
 }
 
 impl Laws {
@@ -49,29 +49,29 @@ impl Laws {
 
     /// A replica votes once in each term (§5.2). Entries with the same index and term are the same, and
     /// so are all before them (§5.3).
-    pub(crate) fn saves(&mut self, id: ReplicaID, last_term: Term, disk: &Disk) {
+    pub(crate) fn persists(&mut self, id: ReplicaID, last_term: Term, disk: &Disk) {
         assert!(disk.term() >= last_term, "law: the term of n{id} never falls");
         if let Some(vote) = disk.voted_for() {
             let first_vote = *self.votes.entry((disk.term(), id)).or_insert(vote);
             assert_eq!(first_vote, vote, "law: n{id} votes once in term {}", disk.term());
         }
-        let Some(saved) = &disk.saved else { return };
-        let mut prev = saved.base;
-        for (index, entry) in (saved.first..).zip(&saved.entries) {
+        let Some(persisted) = &disk.persisted else { return };
+        let mut prev = persisted.base;
+        for (index, entry) in (persisted.first..).zip(&persisted.entries) {
             let id = LogId { term: entry.term, index };
             assert!(prev.term <= id.term, "law: terms never fall along a log");
-            let known = self.saved.entry(id).or_insert((prev, entry.clone()));
+            let known = self.persisted.entry(id).or_insert((prev, entry.clone()));
             assert_eq!(*known, (prev, entry.clone()), "law: logs are the same up to {id:?}");
             prev = id;
         }
     }
 
-    /// A message leaves only after everything is saved that it promises.
+    /// A message leaves only after everything is persisted that it promises.
     pub(crate) fn sends(&self, message: &Message, disk: &Disk) {
         let Message { from_id: from, to_id, term, body } = message;
         let term = *term;
         let is_present = term == disk.term();
-        let is_saved = match body {
+        let is_durable = match body {
             Body::RequestVote { pre_vote: false, .. } if is_present => {
                 disk.voted_for() == Some(*from)
             }
@@ -80,7 +80,7 @@ impl Laws {
             _ => term <= disk.term(),
         };
         let body = show_body(body);
-        assert!(is_saved, "law: n{from} saves first, and then sends {body} in term {term}");
+        assert!(is_durable, "law: n{from} persists first, and then sends {body} in term {term}");
     }
 
     /// Checks a replica after each turn.
@@ -94,25 +94,33 @@ impl Laws {
             self.commits(id, entry, raft.term);
             if is_news && let Role::Leader { .. } = raft.role {
                 let has_saved = |voter| nodes.get(&voter).is_some_and(|node| node.disk.holds(id));
-                let is_saved = is_true_of_majority(raft.log.membership(), has_saved);
-                assert!(is_saved, "law: a majority has saved {}, which is committed", show_id(id));
+                let is_durable = is_true_of_majority(raft.log.membership(), has_saved);
+                assert!(
+                    is_durable,
+                    "law: a majority has persisted {}, which is committed",
+                    show_id(id)
+                );
             }
         }
         let state = self.state_at(raft.applied);
         let is_right = state.is_none_or(|state| state == node.state);
         assert!(is_right, "law: n{id} applies each committed entry once, but has {:?}", node.state);
         let last = node.disk.last_index();
-        assert!(raft.applied <= last, "law: n{id} applies {}, but has saved {last}", raft.applied);
-        if raft.log.durable == raft.log.last().index && node.disk.saved.is_some() {
-            let saved = node.disk.membership();
+        assert!(
+            raft.applied <= last,
+            "law: n{id} applies {}, but has persisted {last}",
+            raft.applied
+        );
+        if raft.log.durable == raft.log.last().index && node.disk.persisted.is_some() {
+            let persisted = node.disk.membership();
             let used = Some(&**raft.log.membership());
-            assert_eq!(saved, used, "law: the last configuration in the log is in force");
+            assert_eq!(persisted, used, "law: the last configuration in the log is in force");
         }
         self.check_leader(id, nodes);
     }
 
     /// A term has at most one leader (§5.2). It has everything that was committed before (§5.4), and
-    /// counts for each other replica only what that has saved.
+    /// counts for each other replica only what that has persisted.
     fn check_leader(&mut self, id: ReplicaID, nodes: &BTreeMap<ReplicaID, Node>) {
         let Some(raft) = &nodes[&id].raft else { return };
         let Role::Leader { peers, .. } = &raft.role else { return };
@@ -134,8 +142,12 @@ impl Laws {
             else {
                 continue;
             };
-            let is_saved = raft.log.id(peer.matched).is_none_or(|id| node.disk.holds(id));
-            assert!(is_saved, "law: n{peer_id} has not saved {}, but counts for it", peer.matched);
+            let is_durable = raft.log.id(peer.matched).is_none_or(|id| node.disk.holds(id));
+            assert!(
+                is_durable,
+                "law: n{peer_id} has not persisted {}, but counts for it",
+                peer.matched
+            );
         }
     }
 }

@@ -1,5 +1,5 @@
 //! A cluster of [`Raft`]s in one thread. The script decides when messages arrive, when time passes and
-//! how long a save takes.
+//! how long an fsync takes.
 
 mod commands;
 mod disk;
@@ -33,12 +33,12 @@ struct Node {
     clock: Duration,
     disk: Disk,
     has_lost_data: bool,
-    /// Saves take until the script ends them.
-    saves_slowly: bool,
-    /// It sends nothing during a save.
+    /// Fsyncs take until the script ends them.
+    persists_slowly: bool,
+    /// It sends nothing during an fsync.
     hangs: bool,
-    /// The save that is in progress.
-    saving: Option<Ready>,
+    /// The fsync that is in progress.
+    persisting: Option<Ready>,
     /// Committed entries wait until the script applies them.
     applies_slowly: bool,
     state: State,
@@ -97,7 +97,7 @@ impl Cluster {
         self.output.push(text);
     }
 
-    /// Starts a replica from what it has saved.
+    /// Starts a replica from what it has persisted.
     fn start(&mut self, id: ReplicaID) {
         let limit = self.limit;
         let node = self.node(id);
@@ -110,7 +110,7 @@ impl Cluster {
         let mut raft = Raft::new(id, node.voters.clone(), noop, heartbeat, election, seed);
         raft.max_batch = limit.unwrap_or(raft.max_batch);
         raft.max_inflight = limit.unwrap_or(raft.max_inflight);
-        raft.load(node.disk.saved.clone(), 0).expect("what was saved is consistent");
+        raft.load(node.disk.persisted.clone(), 0).expect("what was persisted is consistent");
         node.raft = Some(raft);
         node.state = State::new();
         self.update_state(id);
@@ -119,7 +119,7 @@ impl Cluster {
     fn stop(&mut self, id: ReplicaID) {
         let node = self.node(id);
         node.raft = None;
-        node.saving = None;
+        node.persisting = None;
         node.reads.clear();
         node.was_leader = false;
     }
@@ -134,7 +134,7 @@ impl Cluster {
     /// Ends a turn of a replica, as [`little_raft::Replica`] does it.
     fn turn(&mut self, id: ReplicaID) {
         let now = self.now(id);
-        if self.node(id).saving.is_some() {
+        if self.node(id).persisting.is_some() {
             if self.node(id).hangs {
                 return;
             }
@@ -143,20 +143,21 @@ impl Cluster {
         }
         let mut ready = self.raft(id).ready(now);
         self.send(id, take(&mut ready.before_persist));
-        self.node(id).saving = Some(ready);
-        if !self.node(id).saves_slowly {
-            self.end_save(id);
+        self.node(id).persisting = Some(ready);
+        if !self.node(id).persists_slowly {
+            self.end_fsync(id);
         }
         self.report(id);
     }
 
-    fn end_save(&mut self, id: ReplicaID) {
+    fn end_fsync(&mut self, id: ReplicaID) {
         let node = self.node(id);
-        let ready = node.saving.take().unwrap_or_else(|| panic!("n{id} does not save anything"));
+        let ready =
+            node.persisting.take().unwrap_or_else(|| panic!("n{id} does not persist anything"));
         if let Some(change) = ready.update {
             let last_term = node.disk.term();
-            node.disk.save(change);
-            self.laws.saves(id, last_term, &self.nodes[&id].disk);
+            node.disk.persist(change);
+            self.laws.persists(id, last_term, &self.nodes[&id].disk);
         }
         self.raft(id).persisted();
         self.send(id, ready.after_persist);

@@ -24,7 +24,7 @@ impl Cluster {
         for (id, node) in &self.nodes {
             replicas.push(match &node.raft {
                 Some(raft) => ReplicaView::of(raft, text),
-                None => ReplicaView::of_saved(*id, node.disk.saved.as_ref(), text),
+                None => ReplicaView::of_saved(*id, node.disk.persisted.as_ref(), text),
             });
         }
         let mut packets = Vec::new();

@@ -243,8 +243,8 @@ pub(crate) fn show_body(body: &Body) -> String {
             format!("InstallSnapshot {last} [{data}] {}", show_membership(membership))
         }
         Body::AppendResponse { success, last, commit, .. } => {
-            let answer = if *success { "accepts" } else { "rejects" };
-            format!("AppendResponse {answer} last={} commit={commit}", show_id(*last))
+            let response = if *success { "accepts" } else { "rejects" };
+            format!("AppendResponse {response} last={} commit={commit}", show_id(*last))
         }
         Body::TimeoutNow => "TimeoutNow".into(),
         Body::NewerTerm => "NewerTerm".into(),
