@@ -50,7 +50,7 @@ struct Mailbox<T, D> {
     hints: Vec<Hint>,
     requests: Vec<(Request, Sender<RequestResult>)>,
     leader: Option<ReplicaID>,
-    status: Option<Status>,
+    status: Option<Arc<Status>>,
     should_halt: bool,
     is_dropped: bool,
 }
@@ -121,7 +121,7 @@ impl<T, D> Cluster<T, D> for Endpoint<T, D> {
     }
 
     fn register_status(&mut self, status: Status) {
-        lock(&self.remote.shared.mailbox).status = Some(status);
+        lock(&self.remote.shared.mailbox).status = Some(Arc::new(status));
         self.remote.shared.changed.notify_all();
         for (result, requester) in self.results.drain(..).zip(self.requesters.drain(..)) {
             let _ = requester.send(result);
@@ -188,7 +188,7 @@ impl<T, D> Remote<T, D> {
 
     /// The replica's latest status. `None` before its first one, and when it has stopped.
     pub fn status(&self) -> Option<Status> {
-        lock(&self.shared.mailbox).status.clone()
+        lock(&self.shared.mailbox).status.as_deref().cloned()
     }
 
     /// Gives the replica a request. The channel is closed if the replica stops without a result.
@@ -198,16 +198,32 @@ impl<T, D> Remote<T, D> {
         result
     }
 
-    /// Waits for a status that fulfils a condition.
+    /// Waits for a status that fulfils a condition. No lock is held while the condition runs.
     pub(crate) fn wait_for(
         &self, deadline: Instant, condition: impl Fn(&Status) -> bool,
     ) -> Result<Status, Error> {
+        let mut status = self.next_status(deadline, None)?;
+        while !condition(&status) {
+            if Instant::now() >= deadline {
+                return Err(Error::Timeout);
+            }
+            status = self.next_status(deadline, Some(&status))?;
+        }
+        Ok(Arc::unwrap_or_clone(status))
+    }
+
+    /// Waits for a status other than the one that was `seen`.
+    fn next_status(
+        &self, deadline: Instant, seen: Option<&Arc<Status>>,
+    ) -> Result<Arc<Status>, Error> {
         let mut mailbox = lock(&self.shared.mailbox);
         loop {
             if mailbox.is_dropped {
                 return Err(Error::Stopped);
             }
-            if let Some(status) = mailbox.status.as_ref().filter(|status| condition(status)) {
+            if let Some(status) = &mailbox.status
+                && seen.is_none_or(|seen| !Arc::ptr_eq(seen, status))
+            {
                 return Ok(status.clone());
             }
             let left = deadline.checked_duration_since(Instant::now()).ok_or(Error::Timeout)?;

@@ -44,9 +44,13 @@ where
 {
     /// Starts the [founders](Config::founders), with any state machine. `new_machine` is called at
     /// each start of a replica, and `noop` is the transition that changes nothing.
+    ///
+    /// # Panics
+    /// If there are no founders.
     pub fn start(
         config: Config, new_machine: impl Fn(ReplicaID) -> S + Send + Sync + 'static, noop: T,
     ) -> Self {
+        assert!(!config.founders.is_empty(), "the cluster has no replicas: set Config::founders");
         let mut cluster = TestCluster {
             config,
             new_machine: Box::new(new_machine),

@@ -182,6 +182,12 @@ fn without_a_quorum_calls_time_out() {
 }
 
 #[test]
+fn a_condition_may_call_the_replica_that_it_waits_for() {
+    let replica = alone(MemoryStorage::default()).unwrap();
+    replica.wait_for(|_| replica.submit_then(1, |sum| sum.value) == Ok(3)).unwrap();
+}
+
+#[test]
 fn the_leader_can_be_removed() {
     let (mut cluster, old) = steady();
     cluster.submit(5).unwrap();

@@ -137,6 +137,21 @@ fn a_connection_that_sends_nonsense_or_nothing_is_closed() {
     wait_until("the right message", || second.receive_messages() == [message(1, 2, 1)]);
 }
 
+#[test]
+fn a_peer_that_responds_with_nonsense_is_left() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let (network, _endpoint) = TcpNetwork::<Bytes>::bind(1, "127.0.0.1:0").unwrap();
+    network.set_peer(2, listener.local_addr().unwrap().to_string());
+    const ALIVE: u8 = 1;
+    // Instead of the first report, and after it.
+    for nonsense in [&b"S"[..], &[ALIVE, b'S']] {
+        let (mut stream, _) = listener.accept().unwrap();
+        stream.write_all(nonsense).unwrap();
+        // Silence would end the connection too.
+        wait_until("the end of the connection", || stream.write_all(&[ALIVE]).is_err());
+    }
+}
+
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Sum {
     value: i64,

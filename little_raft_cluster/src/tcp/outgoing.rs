@@ -1,6 +1,6 @@
 //! The connection to one peer: a thread that writes, and one that hears what comes back.
 
-use super::{MAX_MESSAGE, STREAMING, TIMEOUT, handshake};
+use super::{ALIVE, MAX_MESSAGE, STREAMING, TIMEOUT, handshake};
 use crate::Remote;
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded, select};
 use little_raft::{Hint, Message, ReplicaID};
@@ -92,8 +92,9 @@ impl<T: Serialize + Send + Sync, D: Serialize + Send> Writer<T, D> {
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(TIMEOUT))?;
         stream.write_all(&handshake(self.from, self.to))?;
-        let accepted = stream.read_exact(&mut [0]);
-        accepted.map_err(|_| io::Error::other("what listens there is not that replica"))?;
+        if read_report(&stream) != Some(ALIVE) {
+            return Err(io::Error::other("what listens there is not that replica"));
+        }
         Ok(stream)
     }
 
@@ -131,15 +132,23 @@ impl<T: Serialize + Send + Sync, D: Serialize + Send> Writer<T, D> {
         }
     }
 
-    /// Takes in the peer's reports, until it closes the connection or falls silent.
-    fn listen(&self, mut stream: &TcpStream) {
-        let mut report = [0];
-        while stream.read_exact(&mut report).is_ok() {
-            if report == [STREAMING] {
-                self.remote.hint(Hint::Streaming(self.to));
+    /// Takes in the peer's reports, until it closes the connection, falls silent or sends nonsense.
+    fn listen(&self, stream: &TcpStream) {
+        loop {
+            match read_report(stream) {
+                Some(ALIVE) => {}
+                Some(STREAMING) => self.remote.hint(Hint::Streaming(self.to)),
+                _ => return,
             }
         }
     }
+}
+
+/// The next byte from the peer. `None` if the connection has ended, or is silent.
+fn read_report(mut stream: &TcpStream) -> Option<u8> {
+    let mut report = [0];
+    stream.read_exact(&mut report).ok()?;
+    Some(report[0])
 }
 
 /// A message with its length in front.
