@@ -23,10 +23,10 @@ pub(crate) fn create_folder(folder: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Makes the names of the files in a folder durable.
+/// Makes the names of the files in a directory durable.
 ///
 /// # Errors
-/// If the folder cannot be opened or synced.
+/// If the directory cannot be opened or fsynced.
 pub fn sync_folder(folder: &Path) -> io::Result<()> {
     if cfg!(windows) {
         // Windows does not open folders, and needs no sync for them.

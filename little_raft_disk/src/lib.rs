@@ -1,4 +1,4 @@
-//! A fast, durable log for [`little_raft`]: each save appends one record to a file and syncs it once.
+//! A write-ahead log for [`little_raft`]: each `persist` appends one record to a file, with one fsync.
 //!
 //! ```no_run
 //! # use little_raft::*;
@@ -15,13 +15,13 @@
 //!
 //! # Files
 //!
-//! Saves are numbered. `N.segment` has the records of save N and of those after it. When a segment is full,
-//! the next one is begun, in a file whose entries are not needed any more, if there is one: writing over
-//! a file is faster than making it longer. `N.snapshot` is the snapshot that came with save N. Only the
-//! latest one is kept.
+//! Records are numbered. `N.segment` has record N and those after it. When a segment is full, the
+//! next one is begun, in a file whose entries are all compacted, if there is one: writing over a
+//! file is faster than making it longer. `N.snapshot` is the snapshot that came with record N. Only
+//! the latest one is kept.
 //!
-//! A save that was interrupted by a crash is ignored. It was never acknowledged. Any damage to an
-//! acknowledged save is an error.
+//! A torn write, which a crash has interrupted, is discarded. It was never acknowledged. A corrupt
+//! record is an error. The README lists the losses that cannot be noticed.
 
 mod files;
 mod record;
@@ -72,15 +72,15 @@ struct Save<T, D> {
 }
 
 impl<T, D> DiskStorage<T, D> {
-    /// Opens a folder, which is created if it does not exist.
+    /// Opens a data directory, which is created if it does not exist.
     ///
     /// # Errors
-    /// If the folder is in use, or cannot be read or written.
+    /// If the directory is in use, or cannot be read or written.
     pub fn open(folder: impl AsRef<Path>) -> io::Result<DiskStorage<T, D>> {
         DiskStorage::with_segment_size(folder, SEGMENT_SIZE)
     }
 
-    /// Opens a folder with segments of another size. Small ones are good for tests.
+    /// Opens a data directory with segments of another size. Small ones are good for tests.
     ///
     /// # Errors
     /// Those of [`open`](Self::open).

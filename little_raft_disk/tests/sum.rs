@@ -4,12 +4,12 @@
 #[path = "../examples/sum.rs"]
 mod sum;
 
-use crossbeam_channel::{Receiver, unbounded};
 use little_raft_sim::free_address;
 use std::env;
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Child, ChildStdin, Command, Stdio};
+use std::sync::mpsc::{Receiver, channel};
 use std::thread;
 use std::time::Duration;
 
@@ -39,7 +39,7 @@ impl Process {
         command.env(ADDRESSES, addresses).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.spawn().unwrap();
         let output = BufReader::new(child.stdout.take().unwrap());
-        let (sender, lines) = unbounded();
+        let (sender, lines) = channel();
         thread::spawn(move || {
             for line in output.lines().map_while(Result::ok) {
                 let _ = sender.send(line);
