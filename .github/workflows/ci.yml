@@ -16,6 +16,5 @@ jobs:
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
-      - run: rustup toolchain install 1.88 1.90 --profile minimal
-      - run: cargo +1.88 check --package little_raft --all-features
-      - run: cargo +1.90 check --workspace --all-features
+      - run: rustup toolchain install 1.91 --profile minimal
+      - run: cargo +1.91 check --workspace --all-features
