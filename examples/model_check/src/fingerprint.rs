@@ -304,8 +304,9 @@ fn describe_peer(peer: &Progress, now: Duration) -> impl Hash {
     let Progress { matched, next, acked_at, active_at, updated_at: _, snapshot_sent_at } = *peer;
     // After many heartbeats, a snapshot is sent again.
     let waited = snapshot_sent_at.map(|at| (now - at).as_nanos() / HEARTBEAT.as_nanos());
-    let silence = [acked_at, active_at].map(|time| heartbeats_since(time, now));
-    ("peer", matched, next, silence, waited)
+    // Zero stands for no response yet. Its age would be that of the clock, which decides nothing.
+    let acked = (!acked_at.is_zero()).then(|| heartbeats_since(acked_at, now));
+    ("peer", matched, next, acked, heartbeats_since(active_at, now), waited)
 }
 
 /// How many heartbeats ago something was. More than two are as good as two.

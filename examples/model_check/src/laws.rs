@@ -101,6 +101,9 @@ pub(crate) fn properties(model: &ClusterModel) -> Vec<Property<ClusterModel>> {
         Property::always("State Machine Safety", |_, state| keeps(state, Law::StateMachineSafety)),
         Property::always("committed entries stay saved by a majority", committed_is_durable),
         Property::always("one vote in each term", |_, state| keeps(state, Law::OneVote)),
+        Property::always("a leader has the votes of a quorum", |_, state| {
+            leaders_have_votes(state)
+        }),
         Property::always("no replica panics", |_, state| keeps(state, Law::NoPanic)),
     ];
     let budget = &model.bounds.budget;
@@ -227,6 +230,27 @@ pub fn leaders_are_complete(state: &State) -> bool {
         let Some(raft) = replica.leader() else { continue };
         for (place, committed) in state.history.committed.iter().enumerate() {
             if committed.term < raft.term && !replica.has_saved(place + 1, &committed.entry) {
+                return false;
+            }
+        }
+    }
+    true
+}
+
+/// A quorum of the voters that a leader began with has durably voted for it (§5.2). A voter in a
+/// later term may have done so.
+fn leaders_have_votes(state: &State) -> bool {
+    for raft in state.replicas.iter().filter_map(|replica| replica.leader()) {
+        // Its first entry repeats that membership, unless it is compacted.
+        let Some(first) = raft.log.entry(raft.term_start) else { continue };
+        let Some(membership) = &first.membership else { return false };
+        let has_voted = |id: &&ReplicaID| {
+            let disk = &state.replicas[**id].disk;
+            disk.term > raft.term || (disk.term == raft.term && disk.voted_for == Some(raft.id))
+        };
+        for voters in [&membership.voters, &membership.outgoing] {
+            let votes = voters.iter().filter(has_voted).count();
+            if !voters.is_empty() && votes * 2 <= voters.len() {
                 return false;
             }
         }

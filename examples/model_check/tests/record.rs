@@ -11,6 +11,7 @@ fn a_path_becomes_a_trace() {
         heartbeats: 0,
         drops: 0,
         duplicates: 0,
+        misdeliveries: 0,
         crashes: 0,
         proposals: 1,
         transfers: 0,
