@@ -3,7 +3,7 @@
 use super::any::{AnyService, AnyState};
 use super::methods::Call;
 use super::panics::caught;
-use little_raft_node::simulation::{Code, system_time as time as time_of};
+use little_raft_node::simulation::{Code, system_time as time_of};
 use little_raft_node::{NoResult, at, at_version};
 
 /// How often two instances do the same, to see whether they differ. A `HashMap` with two entries has the
