@@ -223,12 +223,13 @@ impl<T: Clone> Session<T> {
         self.cluster_name.as_ref()
     }
 
-    pub(crate) fn addresses(&self) -> &[String] {
+    /// Where the nodes may be.
+    pub fn addresses(&self) -> &[String] {
         &self.addresses.all
     }
 
     /// Remembers where the members are, and forgets those that were removed.
-    pub(crate) fn learn(&mut self, members: BTreeMap<NodeID, String>, is_from_leader: bool) {
+    pub fn learn(&mut self, members: BTreeMap<NodeID, String>, is_from_leader: bool) {
         self.addresses.learn(members, is_from_leader);
     }
 

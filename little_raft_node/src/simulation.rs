@@ -81,39 +81,3 @@ pub fn try_load<S: Service>(from: &mut dyn Read) -> io::Result<()> {
 pub fn restore<S: Service>(from: &mut dyn Read) -> io::Result<Capture> {
     Ok(Machine::<S>::restore(from)?.capture(false))
 }
-
-/// Transitional.
-pub struct NodeState<S>(Machine<S>);
-#[allow(missing_docs)]
-impl<S: Service> NodeState<S> {
-    pub fn new() -> NodeState<S> {
-        NodeState(Machine::new())
-    }
-    pub fn apply(&mut self, time: u64, item: &Command<'_>) -> Result<bytes::Bytes, String> {
-        let mut commands = Vec::new();
-        Batch::push(&mut commands, &item.to_bytes(None));
-        let mut result = bytes::Bytes::new();
-        self.0
-            .apply(0, &Batch { time, commands: commands.into(), roster: None }, |reply| {
-                result = reply
-            })
-            .map_err(|e| e.to_string())?;
-        Ok(result)
-    }
-    pub fn query(&self, method: &str, arguments: &[u8]) -> bytes::Bytes {
-        self.0.query(&crate::proto::message::Query { method, arguments }, 0)
-    }
-    pub fn next_timer(&self) -> Option<u64> {
-        self.0.next_timer().map(|(time, _)| time)
-    }
-    pub fn capture(&self) -> Capture {
-        self.0.capture(false)
-    }
-    pub fn load(from: &mut dyn Read) -> io::Result<NodeState<S>> {
-        Machine::load(0, from).map(NodeState)
-    }
-}
-/// Transitional.
-pub fn session(result: &[u8]) -> Option<u64> {
-    postcard::from_bytes(result).ok()
-}

@@ -30,7 +30,8 @@
 //!
 //! # Your own struct, replicated with `little_raft_node`
 //!
-//! [`check`] tests it with one line, and [`check_upgrade`] tests a new version of it.
+//! [`check`] tests it with one line, and [`check_upgrade`] tests a new version of it. They run on
+//! [`node`], which simulates whole nodes and their clients.
 //!
 //! # Your own state machine and storage
 //!
@@ -69,6 +70,8 @@ mod laws;
 pub mod linearizability;
 
 mod network;
+#[cfg(feature = "node")]
+pub mod node;
 mod record;
 mod registers;
 #[cfg(feature = "node")]

@@ -28,7 +28,7 @@ use std::time::Duration;
 const REPLY_BATCH: usize = 64 << 10;
 
 /// Looks at the user's state after each change, until it returns `Break`.
-pub type Watch = Box<dyn FnMut(&dyn Any) -> ControlFlow<()> + Send>;
+pub type Watch = Box<dyn FnMut(&dyn Any) -> ControlFlow<()>>;
 
 /// Takes the reports of an applier. It may block, to slow the applier down.
 pub type Reporter = Box<dyn FnMut(Report)>;

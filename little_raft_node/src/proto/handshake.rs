@@ -100,6 +100,13 @@ pub struct Restored {
     pub file: SnapshotFile,
 }
 
+impl Metadata {
+    /// Whether the owner of `witness` can prove that this is of an older copy of a data directory.
+    pub fn is_stale_to(&self, witness: &Metadata) -> bool {
+        self.identity.is_stale_to(&witness.identity)
+    }
+}
+
 impl Identity {
     /// The incarnation of the running process.
     pub(crate) fn incarnation(&self) -> Incarnation {

@@ -3,7 +3,8 @@
 use super::Check;
 use super::draw::short_name;
 use super::methods::{AllMethods, Call};
-use little_raft_node::simulation::{self, Command, NodeState};
+use crate::node::Binary;
+use little_raft_node::simulation;
 use little_raft_node::{Capture, NoResult, Service};
 use std::any::type_name;
 use std::io::{Read, Result};
@@ -13,16 +14,13 @@ pub(crate) trait AnyService: Sync {
     /// Its name, without its module.
     fn name(&self) -> String;
     fn methods(&self) -> &AllMethods;
-    /// The methods that change the state, and the versions of the rules.
-    fn abilities(&self) -> Vec<String>;
     /// The latest version of the rules.
     fn version(&self) -> u32;
     /// Whether a node with this program can do a call.
     fn accepts(&self, call: &Call) -> bool;
     fn create(&self) -> Box<dyn AnyState>;
     fn load(&self, from: &mut dyn Read) -> Result<Box<dyn AnyState>>;
-    fn create_node(&self) -> Box<dyn AnyNode>;
-    fn load_node(&self, from: &mut dyn Read) -> Result<Box<dyn AnyNode>>;
+    fn binary(&self) -> Binary;
 }
 
 /// See [`Service`].
@@ -44,14 +42,6 @@ pub(crate) trait AnyState {
     fn digest(&self) -> Option<u64>;
 }
 
-/// See [`NodeState`].
-pub(crate) trait AnyNode {
-    fn apply(&mut self, time: u64, item: &Command<'_>) -> std::result::Result<Vec<u8>, String>;
-    fn query(&self, method: &str, arguments: &[u8]) -> Vec<u8>;
-    fn next_timer(&self) -> Option<u64>;
-    fn capture(&self) -> Capture;
-}
-
 impl<S: Service> AnyService for Check<S> {
     fn name(&self) -> String {
         short_name(type_name::<S>())
@@ -59,10 +49,6 @@ impl<S: Service> AnyService for Check<S> {
 
     fn methods(&self) -> &AllMethods {
         &self.methods
-    }
-
-    fn abilities(&self) -> Vec<String> {
-        simulation::capabilities::<S>().into_iter().collect()
     }
 
     fn version(&self) -> u32 {
@@ -81,12 +67,8 @@ impl<S: Service> AnyService for Check<S> {
         Ok(Box::new(S::load(from)?))
     }
 
-    fn create_node(&self) -> Box<dyn AnyNode> {
-        Box::new(NodeState::<S>::new())
-    }
-
-    fn load_node(&self, from: &mut dyn Read) -> Result<Box<dyn AnyNode>> {
-        Ok(Box::new(NodeState::<S>::load(from)?))
+    fn binary(&self) -> Binary {
+        Binary::of::<S>()
     }
 }
 
@@ -119,23 +101,5 @@ impl<S: Service> AnyState for S {
 
     fn digest(&self) -> Option<u64> {
         little_raft_node::State::digest(self)
-    }
-}
-
-impl<S: Service> AnyNode for NodeState<S> {
-    fn apply(&mut self, time: u64, item: &Command<'_>) -> std::result::Result<Vec<u8>, String> {
-        NodeState::apply(self, time, item).map(|reply| reply.to_vec())
-    }
-
-    fn query(&self, method: &str, arguments: &[u8]) -> Vec<u8> {
-        NodeState::query(self, method, arguments).to_vec()
-    }
-
-    fn next_timer(&self) -> Option<u64> {
-        NodeState::next_timer(self)
-    }
-
-    fn capture(&self) -> Capture {
-        NodeState::capture(self)
     }
 }

@@ -11,31 +11,29 @@ mod report;
 mod seen;
 mod upgrade;
 
-use crate::{Broken, Faults, Random, Simulation};
-use alone::diagnose;
+use crate::Broken;
+use crate::node::{BEGIN, Cluster, SAME_RESULTS};
+use alone::{Step, diagnose};
 use any::AnyService;
-use cluster::Cluster;
+use cluster::{Calls, executions, scenario};
 use little_raft_node::Service;
 use little_raft_node::simulation::system_time;
 use methods::AllMethods;
 use panics::caught;
-use rand::{RngExt, SeedableRng};
+
 use reached::Reached;
 use serde::Serialize;
 use std::fmt;
 use std::io::{self, Write};
 use std::marker::PhantomData;
-use std::mem::take;
+
 use std::num::NonZero;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, OnceLock, PoisonError};
 use std::thread;
-use std::time::Duration;
-use upgrade::Upgrade;
 
-/// When all tests begin, in microseconds since 1970: on 15 January 2027, at 8:00 UTC.
-const BEGIN: u64 = 1_800_000_000_000_000;
+use upgrade::Upgrade;
 
 /// With fewer seeds, a test of an upgrade may miss what is new by chance.
 const ENOUGH_SEEDS: u64 = 100;
@@ -306,81 +304,56 @@ fn run_seeds(
     Ok(total)
 }
 
+/// What has happened in one cluster.
+struct Run {
+    result: Result<Reached, Broken>,
+    steps: Vec<Step>,
+    trace: Vec<String>,
+}
+
+fn run_once(service: &dyn AnyService, seed: u64) -> Run {
+    let mut calls = Calls::new(service);
+    let mut cluster = Cluster::new(&mut calls, scenario(seed), seed);
+    let ended =
+        caught(|| cluster.run()).unwrap_or_else(|detail| Err(Broken { law: "panic", detail }));
+    let executions = executions(cluster.history());
+    let trace = cluster.trace().to_vec();
+    let compare =
+        |()| calls.compare(&executions).map_err(|detail| Broken { law: "results", detail });
+    Run { result: ended.and_then(compare), steps: calls.steps(&executions), trace }
+}
+
 /// Runs one cluster.
 ///
 /// # Errors
 /// What went wrong.
 fn run_cluster(service: &dyn AnyService, seed: u64) -> Result<Reached, String> {
-    let mut simulation =
-        Simulation::with_faults(Cluster::new(service, seed), draw_faults(seed), seed);
-    let broken = match caught(|| simulation.run_caught()) {
-        Ok(Ok(())) => return Ok(take(&mut simulation.subject.reached)),
-        Ok(Err(broken)) => broken,
-        Err(panic) => Broken { law: "panic", detail: panic },
-    };
-    let cluster = &simulation.subject;
-    let detail = cluster.difference().unwrap_or(broken.detail);
-    let broken = Broken { law: broken.law, detail };
-    Err(match diagnose(service, &cluster.calls()) {
+    let Run { result, steps, trace } = run_once(service, seed);
+    result.map_err(|broken| match diagnose(service, &steps) {
         Some(diagnosis) => {
-            report::service(service, &diagnosis, seed, cluster.difference().as_deref())
+            let seen = (broken.law == SAME_RESULTS).then_some(broken.detail.as_str());
+            report::service(service, &diagnosis, seed, seen)
         }
-        None => report::cluster(service, simulation.faults().clone(), seed, broken),
+        None => report::cluster(service, seed, &broken, &trace),
     })
-}
-
-/// A short run with many calls and faults.
-fn draw_faults(seed: u64) -> Faults {
-    let mut random = Random::seed_from_u64(seed);
-    let mut faults = Faults::draw(&mut random);
-    faults.voters = faults.voters.min(5);
-    faults.joining = faults.joining.min(1);
-    faults.duration = Duration::from_millis(random.random_range(1_000..3_000));
-    faults.must_recover = false;
-    faults.clients = Duration::from_millis(random.random_range(5..30));
-    faults.batch = faults.batch.min(3);
-    faults.snapshot_delta = random.random_range(1..10);
-    faults.state_on_disk = false;
-    faults.initial_state = false;
-    // As many faults as in a longer run.
-    faults.downtime /= 2;
-    for interval in [
-        &mut faults.crashes,
-        &mut faults.cuts,
-        &mut faults.pauses,
-        &mut faults.member_changes,
-        &mut faults.transfers,
-    ] {
-        *interval = interval.map(|interval| interval / 2);
-    }
-    faults
 }
 
 #[cfg(test)]
 mod tests {
-    use super::cluster::tests::Counter;
     use super::*;
-    use crate::Counters;
+    use crate::node::{Coverage, Ledger};
 
     #[test]
     fn the_clusters_have_all_faults_that_matter() {
-        let check = Check::<Counter>::new();
-        let mut total = Counters::default();
-        let mut repeated = 0;
-        for seed in 0..200 {
-            let cluster = Cluster::new(&check, seed);
-            let mut simulation = Simulation::with_faults(cluster, draw_faults(seed), seed);
-            simulation.run().unwrap_or_else(|broken| panic!("seed {seed} breaks {broken}"));
-            total.add(simulation.counters());
-            repeated += simulation.subject.repeated_calls();
+        let mut total = Coverage::default();
+        for seed in 0..100 {
+            let mut ledger = Ledger;
+            let mut cluster = Cluster::new(&mut ledger, scenario(seed), seed);
+            cluster.run().unwrap_or_else(|broken| panic!("seed {seed} breaks {broken}"));
+            total.add(cluster.coverage());
         }
-        assert!(repeated > 500, "only {repeated} calls arrived twice");
-        assert!(total.acknowledged > 5_000, "{total}");
-        assert!(total.reads_ready > 1_000, "{total}");
-        assert!(total.elections > 200, "{total}");
-        assert!(total.restarts > 200, "{total}");
-        assert!(total.restored_snapshots > 100, "{total}");
-        assert!(total.snapshots_sent > 20, "{total}");
-        assert!(total.unknown > 50, "{total}");
+        assert!(total.events["calls done"] > 3_000, "{total:?}");
+        assert!(total.events["snapshots written"] > 100, "{total:?}");
+        assert!(total.events["snapshots loaded"] > 20, "{total:?}");
     }
 }

@@ -2,10 +2,8 @@
 
 use super::alone::{Defect, Diagnosis, Failure, Instance, Step};
 use super::any::AnyService;
-use super::cluster::Cluster;
-use super::panics::caught;
-use crate::{Broken, Faults, Simulation, shrink};
-use std::collections::BTreeSet;
+
+use crate::Broken;
 
 /// How many lines of a run are shown.
 const LINES: usize = 40;
@@ -193,56 +191,23 @@ pub(crate) fn failing_results(failure: &Failure) -> Vec<String> {
 
 /// Something went wrong in the cluster, although the service alone has no defect.
 pub(crate) fn cluster(
-    service: &dyn AnyService, faults: Faults, seed: u64, broken: Broken,
+    service: &dyn AnyService, seed: u64, broken: &Broken, trace: &[String],
 ) -> String {
     let name = service.name();
     let repeat = repeat(seed);
-    let subject = || Cluster::new(service, seed);
-    let shorter = caught(|| shrink(subject, faults, seed, 10)).ok().flatten();
-    let Some((faults, shown_seed, broken)) = shorter else {
+    let Broken { law, detail } = broken;
+    if super::run_once(service, seed).result.err().as_ref() != Some(broken) {
         // The simulator repeats a run exactly, so the difference comes from the service.
         return format!(
-            "`{name}` does not do the same on every node.\n\n{}\n\n\
-             This did not happen again with the same seed.\n\n{DETERMINISM_ADVICE}\n\n{repeat}",
-            broken.detail
+            "`{name}` does not do the same on every node.\n\n{detail}\n\n\
+             This did not happen again with the same seed.\n\n{DETERMINISM_ADVICE}\n\n{repeat}"
         );
-    };
-    let mut simulation = Simulation::with_faults(subject(), faults, shown_seed).traced();
-    let _ = caught(|| simulation.run_caught());
-    let mut lines = Vec::new();
-    let mut received = BTreeSet::new();
-    for line in simulation.trace() {
-        let Some((time, event)) = line.trim_start().split_once(' ') else { continue };
-        let Some(mut event) = in_words(event) else { continue };
-        // A client may send a call again, to the same or to another node.
-        if let Some((_, call)) = event.split_once(" receives call ")
-            && !received.insert(call.to_string())
-        {
-            event += ", again";
-        }
-        lines.push(format!("    {time}  {event}"));
     }
-    let end = lines[lines.len().saturating_sub(LINES)..].join("\n");
-    let Broken { law, detail } = broken;
+    let end = trace[trace.len().saturating_sub(LINES)..].join("\n");
     format!(
         "The cluster did something wrong, and `{name}` is not the cause. This is a bug in Little Raft.\n\
          Please report it with this text.\n\n{detail}\n\n\
-         The end of the shortest run that shows it, with the time in seconds:\n\n{end}\n\n\
-         This breaks the law \"{law}\".\n{repeat}"
+         The end of the run, with the time in seconds:\n\n{end}\n\n\
+         This violates the invariant \"{law}\".\n{repeat}"
     )
-}
-
-/// An event of a trace in words. Leaves out what happens all the time.
-fn in_words(event: &str) -> Option<String> {
-    if let Some(request) = event.strip_prefix("user -> ") {
-        let (node, request) = request.split_once(": ")?;
-        return Some(format!("node {node} receives {request}"));
-    }
-    let is_message = event.contains(" -> ") && !event.starts_with("the link ");
-    if is_message || event.contains(" saves ") || event.contains("has applied LogId") {
-        return None;
-    }
-    let event = event.replace("has applied its own", "has done");
-    let begins_with_id = event.starts_with(|first: char| first.is_ascii_digit());
-    Some(if begins_with_id { format!("node {event}") } else { event })
 }

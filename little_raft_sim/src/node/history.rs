@@ -1,0 +1,194 @@
+//! What clients have asked and seen, what the nodes have executed, and the invariants between them.
+
+use super::Workload;
+use super::traced::Execution;
+use crate::laws::{Broken, broken};
+use little_raft::{LogId, ReplicaID, Term};
+use little_raft_node::simulation::Outcome;
+use little_raft_node::{CallError, NodeID};
+use std::collections::BTreeMap;
+
+pub(crate) const SAME_RESULTS: &str = "same commands, same results";
+
+/// A call of a method.
+#[derive(Clone, Debug)]
+pub struct Call {
+    /// The name of the method.
+    pub method: &'static str,
+    /// Its arguments, as [`arguments`](little_raft_node::simulation::arguments) writes them.
+    pub arguments: Vec<u8>,
+    /// Whether the method changes the state.
+    pub is_command: bool,
+}
+
+#[derive(Debug)]
+struct Record {
+    call: Call,
+    /// The greatest position that any client had seen when it was made.
+    floor: u64,
+    /// The command of the same client before it.
+    previous: Option<usize>,
+    /// It has an idempotency key, so several clients may make it.
+    has_key: bool,
+    position: Option<u64>,
+    /// It has ended without a result, so it has lost its place in its client's order.
+    has_failed: bool,
+    is_not_done: bool,
+}
+
+/// All calls of a run. The ID of a call counts from 0, in the order of [`Workload::next_call`].
+#[derive(Debug, Default)]
+pub struct History {
+    records: Vec<Record>,
+    /// The commands, in the order in which all nodes have executed them.
+    pub commands: Vec<Execution>,
+    /// The queries that clients have seen answered.
+    pub queries: Vec<Execution>,
+    /// The greatest position that any client has seen.
+    pub(super) seen: u64,
+    committed: BTreeMap<usize, Term>,
+    leaders: BTreeMap<Term, ReplicaID>,
+}
+
+impl History {
+    /// The call with this ID.
+    pub fn call(&self, id: usize) -> &Call {
+        &self.records[id].call
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.records.len()
+    }
+
+    pub(super) fn begin(&mut self, call: Call, previous: Option<usize>, has_key: bool) -> usize {
+        let floor = self.seen;
+        let (position, has_failed, is_not_done) = (None, false, false);
+        self.records.push(Record {
+            call,
+            floor,
+            previous,
+            has_key,
+            position,
+            has_failed,
+            is_not_done,
+        });
+        self.records.len() - 1
+    }
+
+    pub(super) fn leads(&mut self, replica: ReplicaID, term: Term) -> Result<(), Broken> {
+        match self.leaders.insert(term, replica) {
+            Some(other) if other != replica => broken(
+                "one leader per term",
+                format!("{other} and {replica} both lead term {term}"),
+            ),
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn applies(&mut self, node: NodeID, id: LogId) -> Result<(), Broken> {
+        match self.committed.insert(id.index, id.term) {
+            Some(term) if term != id.term => broken(
+                "committed entries stay",
+                format!("node {node} applies {id:?}, but that index was committed in term {term}"),
+            ),
+            _ => Ok(()),
+        }
+    }
+
+    /// A node has executed a command, perhaps again after a restart.
+    pub(super) fn executes(
+        &mut self, node: NodeID, execution: Execution, workload: &dyn Workload,
+    ) -> Result<(), Broken> {
+        let Execution { position, call, time, .. } = execution;
+        if let Some(first) = self.commands.get(position as usize - 1) {
+            if self.is_same(first, &execution, workload) {
+                return Ok(());
+            }
+            let what = call.map_or("a timer", |call| self.call(call).method);
+            let detail = format!("node {node} and another one answered `{what}` differently");
+            return broken(SAME_RESULTS, detail);
+        }
+        if self.commands.last().is_some_and(|last| time < last.time) {
+            return broken("cluster time", format!("it goes back at position {position}"));
+        }
+        self.commands.push(execution);
+        let Some(id) = call else { return Ok(()) };
+        let record = &mut self.records[id];
+        if let Some(earlier) = record.position.replace(position) {
+            return broken("at most once", format!("call {id} is at {earlier}, and at {position}"));
+        }
+        if record.is_not_done {
+            return broken("not done means not done", format!("call {id} is at {position}"));
+        }
+        match record.previous.map(|previous| &self.records[previous]) {
+            Some(previous) if previous.position.is_none() && !previous.has_failed => {
+                broken("a client's order", format!("call {id} has overtaken the one before it"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn is_same(&self, one: &Execution, other: &Execution, workload: &dyn Workload) -> bool {
+        let is_same_result = match (one.call, &one.result, &other.result) {
+            (Some(call), Some(one), Some(other)) => workload.is_same_result(call, one, other),
+            // Nobody reads what a timer returns.
+            (_, one, other) => one.is_some() == other.is_some(),
+        };
+        one.call == other.call && one.time == other.time && is_same_result
+    }
+
+    /// A client has got this outcome. Returns the result, if there is one.
+    pub(super) fn ends(
+        &mut self, id: usize, outcome: Outcome, workload: &dyn Workload,
+    ) -> Result<Option<Vec<u8>>, Broken> {
+        let record = &mut self.records[id];
+        let bytes = match outcome {
+            Ok(bytes) => bytes,
+            Err(error) => {
+                record.has_failed = true;
+                record.is_not_done = matches!(error, CallError::NotDone(_)) && !record.has_key;
+                return match error {
+                    _ if record.is_not_done && record.position.is_some() => broken(
+                        "not done means not done",
+                        format!("call {id} was executed: {error}"),
+                    ),
+                    CallError::Invalid(_) | CallError::Panicked | CallError::Unreadable(_) => {
+                        broken("calls have results", format!("`{}`: {error}", record.call.method))
+                    }
+                    _ => Ok(None),
+                };
+            }
+        };
+        let Some(seen) = Execution::read(id, &bytes) else {
+            return broken("calls have results", format!("call {id} has an empty result"));
+        };
+        let Record { call, floor, position, .. } = &self.records[id];
+        let executed = position.and_then(|position| self.commands.get(position as usize - 1));
+        if call.is_command && !executed.is_some_and(|it| self.is_same(it, &seen, workload)) {
+            return broken(
+                "linearizability",
+                format!("call {id} returns {seen:?}, not {executed:?}"),
+            );
+        }
+        if seen.position < floor + u64::from(call.is_command) {
+            let (method, position) = (call.method, seen.position);
+            let detail = format!("`{method}` is at {position}, after a client had seen {floor}");
+            return broken("linearizability", detail);
+        }
+        self.seen = self.seen.max(seen.position);
+        let result = seen.result.clone();
+        if !call.is_command {
+            self.queries.push(seen);
+        }
+        Ok(result)
+    }
+
+    /// A new cluster begins with a backup that has so many commands.
+    pub(super) fn restore(&mut self, position: u64) {
+        self.commands.truncate(position as usize);
+        self.queries.retain(|query| query.position <= position);
+        self.seen = self.seen.min(position);
+        self.committed.clear();
+        self.leaders.clear();
+    }
+}

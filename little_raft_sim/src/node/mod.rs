@@ -1,0 +1,603 @@
+//! Simulated clusters of [`little_raft_node`]. They run its real server, applier and client session.
+//! Only threads, clocks, disks and sockets are models. A seed repeats a run exactly.
+//!
+//! ```
+//! use little_raft_sim::node::{Cluster, Ledger, Scenario};
+//!
+//! let seed = 7;
+//! Cluster::new(&mut Ledger, Scenario::draw(seed), seed).run().unwrap();
+//! ```
+//!
+//! [`Fault`] lists what goes wrong. These invariants are checked:
+//!
+//! | Invariant | |
+//! | --- | --- |
+//! | one leader per term, committed entries stay | as in the core |
+//! | same commands, same results | all nodes execute the same commands at the same cluster time, with the same results |
+//! | linearizability | a call takes effect after all that clients had seen when it was made, so nothing acknowledged is lost |
+//! | at most once | also if a call is sent again, or several clients make it with one idempotency key |
+//! | not done means not done | a call that ends as `NotDone` is never executed |
+//! | a client's order | commands of one client are executed in their order |
+//! | calls have results | no call is invalid, and no method panics |
+//! | cluster time | it never goes back |
+//! | local reads | a node never shows an older state than before, not after a restart either |
+//! | healthy nodes run | a node stops itself, or does not start, only if its disk or its program is at fault |
+//! | liveness | when the faults end, the operator's change completes, calls succeed, and all members catch up |
+
+mod history;
+mod host;
+mod ledger;
+mod nemesis;
+mod network;
+mod operator;
+mod scenario;
+mod traced;
+
+pub(crate) use history::SAME_RESULTS;
+pub use history::{Call, History};
+pub use ledger::Ledger;
+pub use scenario::{Fault, Scenario};
+pub use traced::{Binary, Execution};
+
+use crate::Random;
+use crate::laws::{Broken, broken};
+use host::{Host, Input, Output};
+use little_raft_node::simulation::{Action, Config, Event, Key, Now, Request, Session};
+use little_raft_node::{ConnectionID, NodeID};
+use network::{Network, Packet, Place, Socket};
+use operator::{Operator, Role};
+use rand::{RngExt, SeedableRng};
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::Duration;
+
+/// When all runs begin, in microseconds since 1970: on 15 January 2027, at 8:00 UTC.
+pub(crate) const BEGIN: u64 = 1_800_000_000_000_000;
+/// The cluster must recover within this time after the last fault.
+const RECOVERY: Duration = Duration::from_secs(90);
+/// A process or a client does nothing twice within this time.
+const STEP: Duration = Duration::from_micros(10);
+/// How many calls a client has in flight at most.
+const IN_FLIGHT: usize = 4;
+
+/// The programs of a cluster, and the calls of its clients.
+pub trait Workload {
+    /// The versions of the program, the oldest first.
+    fn binaries(&self) -> Vec<Binary>;
+
+    /// Draws the next call. Its ID is the number of those before it.
+    fn next_call(&mut self, random: &mut Random) -> Option<Call>;
+
+    /// A client has got this result.
+    fn observe(&mut self, _call: usize, _result: &[u8]) {}
+
+    /// Whether a client learns the same from two results of a call.
+    fn is_same_result(&self, _call: usize, one: &[u8], other: &[u8]) -> bool {
+        one == other
+    }
+}
+
+/// How often things have happened. It shows what runs have really tested.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Coverage {
+    /// The time that has passed in the clusters.
+    pub simulated: Duration,
+    /// How often each fault was injected.
+    pub faults: BTreeMap<Fault, u64>,
+    /// How often other things have happened, by name.
+    pub events: BTreeMap<&'static str, u64>,
+}
+
+impl Coverage {
+    fn count(&mut self, event: &'static str) {
+        *self.events.entry(event).or_default() += 1;
+    }
+
+    /// Adds that of another run.
+    pub fn add(&mut self, other: &Coverage) {
+        self.simulated += other.simulated;
+        for (fault, count) in &other.faults {
+            *self.faults.entry(*fault).or_default() += count;
+        }
+        for (event, count) in &other.events {
+            *self.events.entry(event).or_default() += count;
+        }
+    }
+}
+
+/// What happens at a time.
+#[derive(Clone, Copy, Debug)]
+enum Due {
+    Run(Place),
+    /// A packet from this socket may have arrived.
+    Packet(Socket),
+    /// An attempt to connect has timed out.
+    Unreachable(Socket),
+    Start(usize),
+    NextCall(usize),
+    Fault,
+    Heal,
+    Operator,
+}
+
+/// A client, with the real session logic. The last one is the operator's.
+struct Client {
+    session: Session<usize>,
+    socket: Option<Socket>,
+    input: Vec<u8>,
+    in_flight: usize,
+    latest_command: Option<usize>,
+}
+
+/// A cluster, its clients, and all that happens to them.
+pub struct Cluster<'w> {
+    workload: &'w mut dyn Workload,
+    scenario: Scenario,
+    random: Random,
+    now: Duration,
+    /// How far the true wall clock has jumped, in microseconds.
+    jumped: u64,
+    /// The latest cluster time at which a state has wanted an entry.
+    timer: u64,
+    agenda: BTreeMap<(Duration, u64), Due>,
+    /// When each process and client runs next.
+    wakeups: BTreeMap<Place, Duration>,
+    /// Numbers everything that must be unique.
+    counter: u64,
+    network: Network,
+    misroutes_until: Duration,
+    hosts: Vec<Host>,
+    clients: Vec<Client>,
+    operator: Operator,
+    /// A call with an idempotency key, which other clients repeat.
+    keyed_call: Option<usize>,
+    /// The first call that was made after the last fault, and whether such a call has succeeded.
+    first_calm_call: Option<usize>,
+    has_recovered: bool,
+    history: History,
+    coverage: Coverage,
+    trace: Vec<String>,
+}
+
+fn address(host: usize) -> String {
+    format!("host{host}")
+}
+
+impl<'w> Cluster<'w> {
+    /// A cluster whose nodes are empty, and about to start.
+    pub fn new(workload: &'w mut dyn Workload, scenario: Scenario, seed: u64) -> Cluster<'w> {
+        let mut cluster = Cluster {
+            operator: Operator::new(workload.binaries()),
+            workload,
+            random: Random::seed_from_u64(seed),
+            now: Duration::ZERO,
+            jumped: 0,
+            timer: 0,
+            agenda: BTreeMap::new(),
+            wakeups: BTreeMap::new(),
+            counter: 0,
+            network: Network::new(scenario.max_latency, scenario.bandwidth),
+            misroutes_until: Duration::ZERO,
+            hosts: Vec::new(),
+            clients: Vec::new(),
+            keyed_call: None,
+            first_calm_call: None,
+            has_recovered: false,
+            history: History::default(),
+            coverage: Coverage::default(),
+            trace: Vec::new(),
+            scenario,
+        };
+        cluster.found();
+        for client in 0..cluster.scenario.clients {
+            cluster.schedule(Duration::ZERO, Due::NextCall(client));
+        }
+        cluster.schedule(Duration::ZERO, Due::Operator);
+        cluster.schedule_within(2 * cluster.scenario.fault_interval, Due::Fault);
+        cluster
+    }
+
+    /// Runs until the cluster has recovered from the last fault.
+    ///
+    /// # Errors
+    /// The first invariant that is violated.
+    pub fn run(&mut self) -> Result<(), Broken> {
+        traced::take_executions();
+        while let Some(((at, _), due)) = self.agenda.pop_first() {
+            self.now = at;
+            self.coverage.simulated = at;
+            match due {
+                Due::Run(place) if self.wakeups.get(&place) == Some(&at) => {
+                    self.run_place(place)?
+                }
+                Due::Run(_) => {}
+                Due::Packet(from) => self.deliver(from),
+                Due::Unreachable(socket) => self.notify_closed(socket, false),
+                Due::Start(host) => self.start(host)?,
+                Due::NextCall(client) => self.call(client),
+                Due::Fault => self.inject_fault(),
+                Due::Heal => self.network.heal(at),
+                Due::Operator => {
+                    self.operate();
+                    match self.obstacle() {
+                        None => return Ok(()),
+                        Some(why) if at > self.scenario.duration + RECOVERY => {
+                            return broken("liveness", why);
+                        }
+                        Some(_) => self.schedule(at + Duration::from_millis(100), Due::Operator),
+                    }
+                }
+            }
+            for (at, socket) in std::mem::take(&mut self.network.due) {
+                self.schedule(at, Due::Packet(socket));
+            }
+        }
+        Ok(())
+    }
+
+    /// What clients have asked, and nodes have executed.
+    pub fn history(&self) -> &History {
+        &self.history
+    }
+
+    /// What the run has tested.
+    pub fn coverage(&self) -> &Coverage {
+        &self.coverage
+    }
+
+    /// The faults, the operator's steps, and the starts and stops of nodes, one in each line.
+    pub fn trace(&self) -> &[String] {
+        &self.trace
+    }
+
+    fn note(&mut self, what: fmt::Arguments<'_>) {
+        self.trace.push(format!("{:8.3}  {what}", self.now.as_secs_f64()));
+    }
+
+    fn unique(&mut self) -> u64 {
+        self.counter += 1;
+        self.counter
+    }
+
+    fn schedule(&mut self, at: Duration, due: Due) {
+        let number = self.unique();
+        self.agenda.insert((at.max(self.now), number), due);
+    }
+
+    fn within(&mut self, limit: Duration) -> Duration {
+        self.now + limit.mul_f64(self.random.random())
+    }
+
+    fn schedule_within(&mut self, limit: Duration, due: Due) {
+        let at = self.within(limit);
+        self.schedule(at, due);
+    }
+
+    fn wake(&mut self, place: Place, at: Duration) {
+        let at = at.max(self.now + STEP);
+        if at < self.wakeups.get(&place).copied().unwrap_or(Duration::MAX) {
+            self.wakeups.insert(place, at);
+            self.schedule(at, Due::Run(place));
+        }
+    }
+
+    fn wall(&self) -> u64 {
+        BEGIN + self.jumped + self.now.as_micros() as u64
+    }
+
+    /// Adds a machine, which starts soon. `others` is its list without itself.
+    fn add_host(&mut self, node: NodeID, others: BTreeMap<NodeID, String>, role: Role) -> usize {
+        let number = self.hosts.len();
+        let Scenario { max_backlog, snapshot_growth, max_fsync, tick, .. } = self.scenario;
+        let mut config =
+            Config { node, seeds: others, max_backlog, snapshot_growth, ..Config::default() };
+        config.seeds.insert(node, address(number));
+        config.timeouts.tick = tick;
+        let mut host = Host::new(config, self.operator.binary(), max_fsync);
+        host.clock_rate = self.random.random_range(0.95..1.05);
+        self.hosts.push(host);
+        self.operator.roles.push(role);
+        self.schedule_within(Duration::from_millis(100), Due::Start(number));
+        number
+    }
+
+    /// Adds the machines of a new cluster, and replaces all clients. Returns the machines.
+    fn found(&mut self) -> Vec<usize> {
+        let first = self.hosts.len();
+        let list: BTreeMap<_, _> =
+            (0..self.scenario.founders).map(|at| (at + 1, address(first + at))).collect();
+        let new_client = |_| Client {
+            session: Session::new(list.values().cloned().collect(), None, String::new()),
+            socket: None,
+            input: Vec::new(),
+            in_flight: 0,
+            latest_command: None,
+        };
+        self.clients = (0..=self.scenario.clients).map(new_client).collect();
+        self.keyed_call = None;
+        list.keys().map(|node| self.add_host(*node, list.clone(), Role::Member)).collect()
+    }
+
+    fn start(&mut self, host: usize) -> Result<(), Broken> {
+        if self.hosts[host].process.is_some() || self.operator.roles[host] == Role::Retired {
+            return Ok(());
+        }
+        let number = self.unique();
+        let node = self.hosts[host].config.node;
+        self.note(format_args!("node {node} starts on host{host}"));
+        match self.hosts[host].start(self.now, number, &mut self.random) {
+            Ok(()) => self.wake(Place::Host(host), self.now),
+            Err(error) => self.stopped(host, Err(error))?,
+        }
+        Ok(())
+    }
+
+    /// Ends a process. Unless the power is lost, the system closes its connections.
+    fn kill(&mut self, host: usize, loses_power: bool) {
+        let Some(process) = self.hosts[host].kill(loses_power, &mut self.random) else { return };
+        if !loses_power {
+            for connection in process.inputs.into_keys() {
+                let socket =
+                    Socket { place: Place::Host(host), process: process.number, connection };
+                self.send(socket, Packet::Close);
+            }
+        }
+    }
+
+    fn send(&mut self, from: Socket, packet: Packet) {
+        self.network.send(self.now, from, packet, &mut self.random);
+    }
+
+    /// Opens a connection. Bytes that are sent before it is accepted follow it.
+    fn dial(&mut self, from: Socket, address: &str) {
+        let mut host = address.strip_prefix("host").and_then(|it| it.parse().ok()).unwrap_or(0);
+        if self.now < self.misroutes_until && self.random.random_ratio(1, 3) {
+            let other = self.random.random_range(0..self.hosts.len());
+            // Only the operator may put a clone in the place of its original.
+            host = if self.operator.roles[other] == Role::Clone { host } else { other };
+        }
+        let place = Place::Host(host);
+        let cuts = &self.network.cuts;
+        let is_cut = cuts.contains(&(from.place, place)) || cuts.contains(&(place, from.place));
+        // The documents say that such a node may acknowledge writes which are lost.
+        let is_doomed =
+            matches!(from.place, Place::Client(_)) && self.operator.roles[host] == Role::Rogue;
+        if is_cut || is_doomed || !self.hosts[host].has_power {
+            return self.schedule(self.now + Duration::from_secs(2), Due::Unreachable(from));
+        }
+        let process = self.hosts[host].process.as_ref().map_or(0, |process| process.number);
+        let to = Socket { place, process, connection: 2 * self.unique() };
+        self.network.join(from, to);
+        self.send(from, Packet::Connect);
+    }
+
+    fn deliver(&mut self, from: Socket) {
+        while let Some((to, packet)) = self.network.take(self.now, from) {
+            match (packet, to.place) {
+                (Packet::Close, _) => self.notify_closed(to, false),
+                (Packet::Refused, _) => self.notify_closed(to, true),
+                (packet, Place::Host(host)) => self.deliver_to_host(host, to, packet),
+                (packet, Place::Client(number)) => {
+                    let client = &mut self.clients[number];
+                    match packet {
+                        _ if client.socket != Some(to) => continue,
+                        Packet::Bytes(bytes) => client.input.extend(bytes),
+                        _ => client.session.connected(self.now, false),
+                    }
+                    self.wake(to.place, self.now);
+                }
+            }
+        }
+    }
+
+    fn deliver_to_host(&mut self, host: usize, to: Socket, packet: Packet) {
+        let Host { process, has_power, .. } = &mut self.hosts[host];
+        let Some(process) = process.as_mut().filter(|process| process.number == to.process) else {
+            if *has_power {
+                self.send(
+                    to,
+                    if let Packet::Connect = packet { Packet::Refused } else { Packet::Close },
+                );
+            }
+            return;
+        };
+        let connection: ConnectionID = to.connection;
+        match packet {
+            Packet::Bytes(bytes) => process.inbox.push(Input::Bytes(connection, bytes)),
+            // The answer to a dial of its own.
+            _ if connection % 2 == 1 => return,
+            _ => {
+                process.inputs.insert(connection, Vec::new());
+                let accepted =
+                    Event::Accepted { connection, remote: String::new(), may_be_peer: true };
+                process.inbox.push(Input::Event(accepted));
+                self.send(to, Packet::Connect);
+            }
+        }
+        self.wake(to.place, self.now);
+    }
+
+    fn notify_closed(&mut self, socket: Socket, is_refused: bool) {
+        let reason = "the connection has ended".to_string();
+        match socket.place {
+            Place::Host(host) => {
+                let process = self.hosts[host].process.as_mut();
+                let Some(process) = process.filter(|it| it.number == socket.process) else {
+                    return;
+                };
+                let connection = socket.connection;
+                process.inbox.push(Input::Event(Event::Closed { connection, reason, is_refused }));
+            }
+            Place::Client(client) => {
+                let client = &mut self.clients[client];
+                if client.socket.take_if(|own| *own == socket).is_some() {
+                    client.session.disconnected(self.now, &reason);
+                }
+            }
+        }
+        self.wake(socket.place, self.now);
+    }
+
+    fn run_place(&mut self, place: Place) -> Result<(), Broken> {
+        self.wakeups.remove(&place);
+        match place {
+            Place::Host(host) => self.run_host(host),
+            Place::Client(client) => self.run_client(client),
+        }
+    }
+
+    fn run_host(&mut self, number: usize) -> Result<(), Broken> {
+        let mut outputs = Vec::new();
+        let wall = self.wall();
+        let host = &mut self.hosts[number];
+        let next = host.run(self.now, wall, &mut self.random, &mut outputs);
+        let Some(process) = &host.process else { return Ok(()) };
+        let (node, raft) = (host.config.node, process.server.raft());
+        let (place, process) = (Place::Host(number), process.number);
+        let counts = self.operator.roles[number] != Role::Rogue;
+        if counts && raft.leader == Some(raft.id) {
+            self.history.leads(raft.id, raft.term)?;
+        }
+        self.wake(place, next);
+        for output in outputs {
+            let socket = |connection| Socket { place, process, connection };
+            match output {
+                Output::Network(Action::Dial { connection, address, .. }) => {
+                    self.dial(socket(connection), &address);
+                }
+                Output::Network(Action::Send { connection, bytes }) => {
+                    self.send(socket(connection), Packet::Bytes(bytes));
+                }
+                Output::Network(Action::Close(connection)) => {
+                    self.send(socket(connection), Packet::Close)
+                }
+                Output::Applied(id) if counts => self.history.applies(node, id)?,
+                Output::Executed(execution) => {
+                    if execution.call.is_none() {
+                        self.coverage.count("timers");
+                    }
+                    self.history.executes(node, execution, self.workload)?;
+                }
+                Output::Timer(time) => self.timer = time,
+                Output::SnapshotWritten => self.coverage.count("snapshots written"),
+                Output::SnapshotLoaded => self.coverage.count("snapshots loaded"),
+                Output::SnapshotFetched => self.coverage.count("snapshots fetched"),
+                Output::WentBack(shown, before) => {
+                    let detail = format!("node {node} shows position {shown}, after {before}");
+                    return broken("local reads", detail);
+                }
+                Output::Stopped(result) => self.stopped(number, result)?,
+                Output::Network(_) | Output::Applied(_) => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn call(&mut self, number: usize) {
+        self.schedule_within(2 * self.scenario.call_interval, Due::NextCall(number));
+        if self.clients[number].in_flight >= IN_FLIGHT {
+            return;
+        }
+        // Keys would expire when the time jumps.
+        let uses_keys = !self.scenario.faults.contains(&Fault::TimeJump);
+        let has_key = uses_keys && self.random.random_ratio(1, 6);
+        let client = &mut self.clients[number];
+        let id = match self.keyed_call.filter(|_| has_key && self.random.random()) {
+            Some(id) => id,
+            None => {
+                let Some(call) = self.workload.next_call(&mut self.random) else { return };
+                let is_ordered = call.is_command && !has_key;
+                let id =
+                    self.history.begin(call, client.latest_command.filter(|_| is_ordered), has_key);
+                client.latest_command = if is_ordered { Some(id) } else { client.latest_command };
+                id
+            }
+        };
+        let call = self.history.call(id);
+        let (method, arguments) = (call.method.to_string(), traced::with_id(id, &call.arguments));
+        let request = if call.is_command {
+            self.keyed_call = if has_key { Some(id) } else { self.keyed_call };
+            let key = Key { text: id.to_string(), ttl: Duration::from_secs(86_400), arguments: 0 };
+            Request::Command { method, arguments, key: has_key.then_some(key) }
+        } else {
+            Request::Query { method, arguments }
+        };
+        let timeout = scenario::pick(
+            &[300, 2_000, if call.is_command { 10_000 } else { 500 }],
+            &mut self.random,
+        );
+        client.in_flight += 1;
+        self.begin(number, id, request, Duration::from_millis(timeout));
+    }
+
+    fn begin(&mut self, client: usize, id: usize, request: Request, timeout: Duration) {
+        let now = Now { monotonic: self.now, wall: self.wall() };
+        let session = &mut self.clients[client].session;
+        let tag = session.begin(now, id, request, timeout);
+        // Nobody asks again after the time has run out.
+        if self.random.random() {
+            self.clients[client].session.forget(tag);
+        }
+        self.wake(Place::Client(client), self.now);
+    }
+
+    fn run_client(&mut self, number: usize) -> Result<(), Broken> {
+        let place = Place::Client(number);
+        let Client { session, input, socket, .. } = &mut self.clients[number];
+        let was_connected = session.is_connected();
+        if !input.is_empty() && was_connected {
+            let used = session.receive(self.now, input);
+            input.drain(..used);
+        }
+        let address = session.poll(self.now);
+        let (output, ended) =
+            (std::mem::take(&mut session.output), std::mem::take(&mut session.ended));
+        let next = session.deadline();
+        if let Some(open) = *socket {
+            if was_connected && !session.is_connected() {
+                *socket = None;
+                self.send(open, Packet::Close);
+            } else if !output.is_empty() {
+                self.send(open, Packet::Bytes(output));
+            }
+        }
+        if let Some(address) = address {
+            let socket = Socket { place, process: 0, connection: self.unique() };
+            self.clients[number].socket = Some(socket);
+            self.clients[number].input.clear();
+            self.dial(socket, &address);
+            // The real client gives up on a machine that has lost its power meanwhile.
+            self.schedule(self.now + RECOVERY / 9, Due::Unreachable(socket));
+        }
+        self.wake(place, next.unwrap_or(Duration::MAX));
+        for (id, outcome) in ended {
+            if number == self.scenario.clients {
+                self.change_ended(outcome);
+                continue;
+            }
+            self.clients[number].in_flight -= 1;
+            self.coverage.count(if outcome.is_ok() {
+                "calls done"
+            } else {
+                "calls without a result"
+            });
+            if let Some(result) = self.history.ends(id, outcome, self.workload)? {
+                self.workload.observe(id, &result);
+                self.has_recovered |= self.first_calm_call.is_some_and(|first| id >= first);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The status of each node.
+impl fmt::Debug for Cluster<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut hosts = f.debug_map();
+        for (number, (host, role)) in self.hosts.iter().zip(&self.operator.roles).enumerate() {
+            let status = host.process.as_ref().map(|process| process.server.status());
+            hosts.entry(&address(number), &format_args!("{role:?} {status:?}"));
+        }
+        hosts.finish()
+    }
+}

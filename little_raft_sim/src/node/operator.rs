@@ -1,0 +1,348 @@
+//! The operator: changes the members, and replaces nodes whose data is lost, as the documents say.
+//!
+//! A quorum of sound data directories must remain. So there is one change at a time, and a
+//! directory is harmed only if all others are sound, and there are at least three voters.
+
+use super::host::Disk;
+use super::scenario::pick;
+use super::{Binary, Cluster, Due, Fault, address};
+use crate::laws::{Broken, broken};
+use little_raft_node::simulation::{AdminRequest, FOUNDING, Outcome, Request, Restored};
+use little_raft_node::{Error, ErrorKind, MemberState, NodeID, NodeStatus};
+use rand::RngExt;
+use std::collections::BTreeMap;
+use std::io;
+use std::time::Duration;
+
+/// The cluster grows no further.
+const MAX_MEMBERS: usize = 6;
+
+/// What a machine is to the operator.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Role {
+    /// It is a member, or is to become one, and must not stop by itself.
+    Member,
+    /// It was removed, but still runs.
+    Removed,
+    /// Its data directory was rolled back, or it diverges. It must stop by itself.
+    Unsound,
+    /// It has lost its data, and is alone in its list. It founds a cluster, and must stop serving.
+    Rogue,
+    /// It has a copy of another machine's data directory.
+    Clone,
+    /// It never runs again.
+    Retired,
+}
+
+/// The change that the operator works on.
+#[derive(Clone, Debug)]
+enum Change {
+    /// Wait until this machine has stopped serving, then wipe it and add it again.
+    Replace(usize),
+    /// Ask for this until it is done.
+    Request(AdminRequest),
+}
+
+pub(super) struct Operator {
+    /// Of each machine.
+    pub(super) roles: Vec<Role>,
+    binaries: Vec<Binary>,
+    /// The version that new machines get.
+    version: usize,
+    change: Option<Change>,
+    is_asking: bool,
+    /// Why the latest request has failed.
+    error: String,
+    /// An earlier copy of a machine's data directory.
+    images: BTreeMap<usize, Disk>,
+    next_node: NodeID,
+}
+
+impl Operator {
+    pub(super) fn new(binaries: Vec<Binary>) -> Operator {
+        Operator {
+            roles: Vec::new(),
+            binaries,
+            version: 0,
+            change: None,
+            is_asking: false,
+            error: String::new(),
+            images: BTreeMap::new(),
+            next_node: 10,
+        }
+    }
+
+    pub(super) fn binary(&self) -> Binary {
+        self.binaries[self.version].clone()
+    }
+}
+
+impl Cluster<'_> {
+    fn status(&self, host: usize) -> Option<&NodeStatus> {
+        self.hosts[host].process.as_ref().map(|process| process.server.status())
+    }
+
+    fn members(&self) -> Vec<usize> {
+        (0..self.hosts.len()).filter(|host| self.operator.roles[*host] == Role::Member).collect()
+    }
+
+    /// The machine of the leader with the latest term.
+    pub(super) fn leader(&self) -> Option<usize> {
+        let term_led = |host: &usize| {
+            let status = self.status(*host).filter(|status| status.leader == Some(status.id))?;
+            Some((status.term, *host))
+        };
+        self.members().iter().filter_map(term_led).max().map(|(_, host)| host)
+    }
+
+    /// Begins what an operator does, or must repair. Returns whether that is possible now.
+    pub(super) fn try_change(&mut self, fault: Fault, host: usize) -> bool {
+        if self.operator.roles[host] != Role::Member {
+            return false;
+        }
+        if fault == Fault::Upgrade {
+            self.operator.version = self.operator.binaries.len() - 1;
+            self.hosts[host].binary = self.operator.binary();
+            self.crash(host, false, self.now);
+            return true;
+        }
+        let leader = self.leader().filter(|_| self.operator.change.is_none());
+        let Some(status) = leader.and_then(|leader| self.status(leader)) else { return false };
+        let (voters, members) = (status.voters().len(), status.members.len());
+        let node = self.hosts[host].config.node;
+        let votes = status.members.get(&node).is_some_and(|member| member.is_voter);
+        // The others must have got as far as to know that they are a quorum without this one.
+        let may_fail = voters >= 3 && self.is_settled();
+        let add = |host| AdminRequest::Add { node, address: address(host), votes };
+        let change = match fault {
+            Fault::Transfer if votes => Change::Request(AdminRequest::Transfer { to: node }),
+            Fault::Add if members < MAX_MEMBERS => self.add_node(),
+            Fault::Remove if voters > 1 || !votes => Change::Request(AdminRequest::Remove { node }),
+            Fault::Wipe if may_fail => self.wipe(host),
+            Fault::Rollback if may_fail => match self.roll_back(host) {
+                Some(change) => change,
+                None => return false,
+            },
+            Fault::Diverge if may_fail => {
+                self.hosts[host].diverges = true;
+                self.operator.roles[host] = Role::Unsound;
+                Change::Replace(host)
+            }
+            Fault::Move if may_fail => {
+                self.kill(host, false);
+                self.operator.roles[host] = Role::Retired;
+                Change::Request(add(self.copy_host(host, Role::Member)))
+            }
+            Fault::Clone if may_fail => {
+                self.copy_host(host, Role::Clone);
+                return true;
+            }
+            Fault::Restore => return self.restore(host),
+            _ => return false,
+        };
+        self.operator.change = Some(change);
+        true
+    }
+
+    /// Whether all members have the same membership, and know that it is committed.
+    fn is_settled(&self) -> bool {
+        let status =
+            |host: &usize| Some(self.hosts[*host].process.as_ref()?.server.raft().status());
+        let all: Option<Vec<_>> = self.members().iter().map(status).collect();
+        all.is_some_and(|all| {
+            let membership = &all[0].membership;
+            membership.members().len() == all.len()
+                && all.iter().all(|it| !it.is_changing && it.membership == *membership)
+        })
+    }
+
+    fn add_node(&mut self) -> Change {
+        let node = self.operator.next_node;
+        self.operator.next_node += 1;
+        let host = self.add_host(node, BTreeMap::new(), Role::Member);
+        self.hosts[host].config.joins = true;
+        let votes = self.random.random_ratio(3, 4);
+        Change::Request(AdminRequest::Add { node, address: address(host), votes })
+    }
+
+    /// Deletes a data directory. The node restarts with the same arguments.
+    fn wipe(&mut self, number: usize) -> Change {
+        let until = self.within(self.scenario.max_outage);
+        self.crash(number, false, until);
+        self.operator.images.remove(&number);
+        let host = &mut self.hosts[number];
+        host.disk = Disk::default();
+        host.restored = None;
+        host.diverges = false;
+        if host.config.seeds.len() == 1 && !host.config.joins {
+            self.operator.roles[number] = Role::Rogue;
+            return Change::Replace(number);
+        }
+        self.operator.roles[number] = Role::Member;
+        let node = host.config.node;
+        Change::Request(AdminRequest::Add { node, address: address(number), votes: true })
+    }
+
+    /// The first time, this copies a data directory. Later it puts the copy back, if each other
+    /// member has met a later start. Otherwise nobody could notice.
+    fn roll_back(&mut self, host: usize) -> Option<Change> {
+        let Some(image) = self.operator.images.get(&host) else {
+            self.operator.images.insert(host, self.hosts[host].disk.clone());
+            self.crash(host, false, self.now);
+            return None;
+        };
+        let copy = image.stored.metadata.as_ref()?;
+        let is_witness = |other: &usize| {
+            let metadata = self.hosts[*other].disk.stored.metadata.as_ref();
+            *other == host || metadata.is_some_and(|witness| copy.is_stale_to(witness))
+        };
+        if !self.members().iter().all(is_witness) {
+            return None;
+        }
+        self.crash(host, false, self.now);
+        self.hosts[host].disk = self.operator.images.remove(&host)?;
+        self.operator.roles[host] = Role::Unsound;
+        Some(Change::Replace(host))
+    }
+
+    /// Starts a copy of a data directory on a new machine, whose own address is in its list.
+    fn copy_host(&mut self, original: usize, role: Role) -> usize {
+        let config = self.hosts[original].config.clone();
+        let copy = self.add_host(config.node, config.seeds, role);
+        self.hosts[copy].config.joins = config.joins;
+        self.hosts[copy].binary = self.hosts[original].binary.clone();
+        self.hosts[copy].disk = self.hosts[original].disk.clone();
+        copy
+    }
+
+    /// Takes a backup of a node, destroys the cluster, and restores a new one on other machines.
+    fn restore(&mut self, source: usize) -> bool {
+        let host = &self.hosts[source];
+        let Some(process) = &host.process else { return false };
+        let position = (host.binary.position)(process.fsm.state());
+        let (mut backup, mut snapshot) = (Vec::new(), Vec::new());
+        let written = process.fsm.capture(false).1(&mut backup)
+            .and_then(|()| (self.operator.binary().restore)(&mut &backup[..])?(&mut snapshot));
+        if written.is_err() {
+            return false;
+        }
+        for host in 0..self.hosts.len() {
+            self.kill(host, false);
+            self.operator.roles[host] = Role::Retired;
+        }
+        self.history.restore(position);
+        let backup = self.unique();
+        for host in self.found() {
+            let host = &mut self.hosts[host];
+            let file = host.disk.add_snapshot(FOUNDING, snapshot.clone(), self.random.random());
+            host.restored = Some(Restored { backup, file });
+        }
+        true
+    }
+
+    /// A node has stopped by itself, or does not start.
+    pub(super) fn stopped(&mut self, host: usize, result: Result<(), Error>) -> Result<(), Broken> {
+        self.kill(host, false);
+        let node = self.hosts[host].config.node;
+        self.note(format_args!("node {node} on host{host} stops: {result:?}"));
+        match (result.as_ref().map_err(Error::kind), self.operator.roles[host]) {
+            (Ok(()) | Err(ErrorKind::Io(io::ErrorKind::StorageFull)), _) => {
+                self.schedule_within(self.scenario.max_outage, Due::Start(host));
+            }
+            (Err(ErrorKind::StaleData | ErrorKind::Diverged), Role::Unsound) => {
+                self.coverage.count("unsound nodes stopped");
+                self.operator.change = Some(self.wipe(host));
+            }
+            (Err(ErrorKind::StaleData), Role::Clone) => {
+                self.coverage.count("clones stopped");
+                self.operator.roles[host] = Role::Retired;
+            }
+            _ => return broken("healthy nodes run", format!("node {node} stops: {result:?}")),
+        }
+        Ok(())
+    }
+
+    /// Takes the next step of the present change.
+    pub(super) fn operate(&mut self) {
+        match self.operator.change.clone() {
+            Some(Change::Replace(host)) => {
+                let is_fenced = self
+                    .status(host)
+                    .is_some_and(|status| status.notice.is_some() && !status.members.is_empty());
+                if self.operator.roles[host] == Role::Rogue && is_fenced {
+                    self.coverage.count("second clusters fenced");
+                    self.hosts[host].config.joins = true;
+                    self.operator.change = Some(self.wipe(host));
+                }
+            }
+            Some(Change::Request(request)) if !self.operator.is_asking => {
+                self.operator.is_asking = true;
+                self.note(format_args!("the operator asks for {request:?}"));
+                // With a short timeout, the change is interrupted, and asked for again.
+                let timeout = Duration::from_millis(pick(&[30, 500, 10_000], &mut self.random));
+                self.begin(self.scenario.clients, 0, Request::Admin(request), timeout);
+            }
+            _ => {}
+        }
+        // Users learn where the cluster is, if all nodes that they know have left.
+        let addresses: BTreeMap<_, _> = self
+            .members()
+            .into_iter()
+            .map(|host| (self.hosts[host].config.node, address(host)))
+            .collect();
+        for client in &mut self.clients {
+            if !client
+                .session
+                .addresses()
+                .iter()
+                .any(|known| addresses.values().any(|it| it == known))
+            {
+                client.session.learn(addresses.clone(), false);
+            }
+        }
+    }
+
+    pub(super) fn change_ended(&mut self, outcome: Outcome) {
+        self.operator.is_asking = false;
+        self.note(format_args!("the change ends as {:?}", outcome.as_ref().map(drop)));
+        if let Err(error) = outcome {
+            self.operator.error = error.to_string();
+            return;
+        }
+        self.coverage.count("changes done");
+        if let Some(Change::Request(AdminRequest::Remove { node })) = self.operator.change.take() {
+            for host in self.members() {
+                if self.hosts[host].config.node == node {
+                    self.operator.roles[host] =
+                        pick(&[Role::Removed, Role::Retired], &mut self.random);
+                    if self.operator.roles[host] == Role::Retired {
+                        self.kill(host, false);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Why the run cannot end yet.
+    pub(super) fn obstacle(&self) -> Option<String> {
+        if self.first_calm_call.is_none() {
+            return Some(String::new());
+        }
+        if !self.has_recovered {
+            return Some("no call succeeds".into());
+        }
+        if let Some(change) = &self.operator.change {
+            return Some(format!("{change:?} does not complete: {}", self.operator.error));
+        }
+        let Some(leader) = self.leader().and_then(|leader| self.status(leader)) else {
+            return Some("no node leads".into());
+        };
+        self.members().into_iter().find_map(|host| {
+            let node = self.hosts[host].config.node;
+            let state = leader.members.get(&node).map(|member| member.state);
+            let follows = matches!(state, Some(MemberState::Leader | MemberState::Follower));
+            let is_current = self.status(host).is_some_and(|status| status.is_current);
+            (!follows || !is_current).then(|| format!("node {node} does not catch up: {state:?}"))
+        })
+    }
+}

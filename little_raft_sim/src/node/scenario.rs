@@ -1,0 +1,150 @@
+//! What a run is made of. Each seed leaves out other kinds of faults, so that the rest reach deeper.
+
+use crate::Random;
+use rand::seq::IndexedRandom;
+use rand::{RngExt, SeedableRng};
+use std::time::Duration;
+
+/// Something that goes wrong, or that an operator does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Fault {
+    /// A connection ends, and loses what is in flight.
+    Reset,
+    /// Packets between some machines wait, in one direction or in both.
+    Partition,
+    /// For a while, connections may lead to another node than the one that was dialed.
+    Misrouting,
+    /// Fsyncs and methods become slow on one node.
+    SlowNode,
+    /// The disk of a node hangs for a while.
+    HangingDisk,
+    /// The disk of a node is full for a while.
+    FullDisk,
+    /// A process is killed, and restarted with the same arguments.
+    Crash,
+    /// The same for its machine: nobody is told, and unsynced writes are lost.
+    PowerLoss,
+    /// The same for all machines at once.
+    Blackout,
+    /// A process is stopped gracefully, and restarted.
+    Restart,
+    /// A process is paused.
+    Pause,
+    /// The wall clock of a node is set wrong.
+    WrongClock,
+    /// All wall clocks jump ahead by minutes, or to the next timer.
+    TimeJump,
+    /// A data directory is lost, and the node restarted with the same arguments. It is replaced.
+    Wipe,
+    /// A data directory is rolled back to before its latest start. The node is replaced.
+    Rollback,
+    /// A copy of a data directory runs on another machine.
+    Clone,
+    /// A node reports other results than the others. It must stop, and is replaced.
+    Diverge,
+    /// A node is added, as a voter or a learner.
+    Add,
+    /// A node is removed.
+    Remove,
+    /// A node moves to another address.
+    Move,
+    /// The leadership is transferred.
+    Transfer,
+    /// A node is restarted with the next version of the program.
+    Upgrade,
+    /// The cluster is destroyed, and a new one is restored from a backup.
+    Restore,
+}
+
+impl Fault {
+    /// All kinds.
+    pub const ALL: [Fault; 23] = {
+        use Fault::*;
+        [
+            Reset,
+            Partition,
+            Misrouting,
+            SlowNode,
+            HangingDisk,
+            FullDisk,
+            Crash,
+            PowerLoss,
+            Blackout,
+            Restart,
+            Pause,
+            WrongClock,
+            TimeJump,
+            Wipe,
+            Rollback,
+            Clone,
+            Diverge,
+            Add,
+            Remove,
+            Move,
+            Transfer,
+            Upgrade,
+            Restore,
+        ]
+    };
+}
+
+/// The parameters of a run.
+#[derive(Clone, Debug)]
+pub struct Scenario {
+    /// How many nodes found the cluster.
+    pub founders: usize,
+    /// How many clients call it.
+    pub clients: usize,
+    /// The mean time between two calls of a client.
+    pub call_interval: Duration,
+    /// How long there are faults. Afterwards the cluster must recover.
+    pub duration: Duration,
+    /// The faults to choose from.
+    pub faults: Vec<Fault>,
+    /// The mean time between two of them.
+    pub fault_interval: Duration,
+    /// The longest that one of them lasts.
+    pub max_outage: Duration,
+    /// The greatest latency of the network, in one direction.
+    pub max_latency: Duration,
+    /// The bytes a second of each connection, if they are few.
+    pub bandwidth: Option<u64>,
+    /// The longest fsync of a healthy disk.
+    pub max_fsync: Duration,
+    /// The bytes of log between two snapshots.
+    pub snapshot_growth: u64,
+    /// The budget for requests, in bytes.
+    pub max_backlog: usize,
+    /// The period of a node's ticks.
+    pub tick: Duration,
+}
+
+impl Scenario {
+    /// The scenario of a seed.
+    pub fn draw(seed: u64) -> Scenario {
+        let random = &mut Random::seed_from_u64(seed);
+        let mut faults = Fault::ALL.to_vec();
+        faults.retain(|fault| random.random_ratio(1, if *fault == Fault::Restore { 8 } else { 2 }));
+        let millis =
+            |choices: &[u64], random: &mut Random| Duration::from_millis(pick(choices, random));
+        Scenario {
+            founders: pick(&[1, 2, 3, 3, 3, 3, 4, 5], random),
+            clients: random.random_range(1..=3),
+            call_interval: millis(&[20, 100, 300], random),
+            duration: millis(&[5_000, 15_000, 40_000], random),
+            faults,
+            fault_interval: millis(&[200, 700, 2_000], random),
+            max_outage: millis(&[100, 1_000, 3_000, 12_000], random),
+            max_latency: millis(&[1, 1, 5, 30], random),
+            bandwidth: pick(&[None, None, None, Some(100_000)], random),
+            max_fsync: millis(&[1, 1, 10, 40], random),
+            snapshot_growth: pick(&[300, 3_000, 1 << 20], random),
+            max_backlog: pick(&[1_000, 64 << 20, 64 << 20], random),
+            tick: Duration::from_millis(20),
+        }
+    }
+}
+
+pub(super) fn pick<T: Copy>(choices: &[T], random: &mut Random) -> T {
+    *choices.choose(random).expect("there is a choice")
+}
