@@ -30,7 +30,7 @@ pub struct Lesson {
     pub replicas: usize,
     /// The replicas whose timers end first.
     pub first_candidates: &'static [ReplicaID],
-    /// See [`Raft::limit`].
+    /// See [`Raft::max_batch`] and [`Raft::max_inflight`].
     pub limit: usize,
     /// Its parts.
     pub steps: &'static [Step],
