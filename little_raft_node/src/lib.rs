@@ -18,6 +18,10 @@
 //! [monitoring](guide::monitoring), [upgrades](guide::upgrading), [tests](guide::testing) and
 //! [security](guide::security).
 
+// For the code that `#[replicated]` writes in unit tests.
+#[cfg(test)]
+extern crate self as little_raft_node;
+
 // `docs/node.md` in the repository explains these modules, and which may import which.
 mod cli;
 mod client;

@@ -5,17 +5,18 @@
 mod support;
 
 use little_raft_node::{
-    Arrivals, CallError, Connect, MemoryNetwork, Node, ReplicaID, Transport, replicated,
+    Arrivals, CallError, Connect, ConnectionID, MemoryNetwork, Node, NodeID, Transport, replicated,
 };
 use little_raft_sim::free_address;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::io;
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
 use std::thread;
 use std::time::Duration;
-use support::{Cluster, Tickets, TicketsClient, wait_for};
+use support::{Cluster, Tickets, TicketsClient, error_of, wait_for};
 
 #[test]
 fn any_node_answers() {
@@ -271,17 +272,6 @@ fn nodes_are_added_and_removed() {
     assert!(!members.contains_key(&leader), "{members:?}");
 }
 
-#[test]
-fn a_node_that_lost_its_disk_says_so() {
-    let mut cluster = Cluster::new(3, None);
-    cluster.client().draw("a").wait().unwrap();
-    cluster.halt(2);
-    std::fs::remove_dir_all(cluster.folder(2)).unwrap();
-    let node = cluster.builder(2).start().unwrap();
-    wait_for("the node stops", || (!node.is_running()).then_some(()));
-    let error = node.wait().unwrap_err().to_string();
-    assert!(error.contains("If its data was lost"), "{error}");
-}
 
 mod upgraded {
     use super::*;
@@ -354,9 +344,7 @@ fn a_node_stops_at_a_call_in_its_log_that_it_cannot_read() {
     assert_eq!(cluster.client().draw("a").wait(), Ok(1));
     cluster.halt(1);
     let node = Node::<changed::Tickets>::open(cluster.folder(1));
-    let node = node.member(1, cluster.addresses.clone()).start().unwrap();
-    wait_for("the node stops", || (!node.is_running()).then_some(()));
-    let error = node.wait().unwrap_err().to_string();
+    let error = error_of(node.member(1, cluster.addresses.clone()).start()).to_string();
     assert!(error.contains("a call of `draw` whose arguments this program cannot read"), "{error}");
     // The program that made the call still has everything.
     cluster.start(1);
@@ -467,18 +455,6 @@ fn a_node_with_an_older_program_gets_no_vote() {
     assert!(refused.contains("older version of the program, without `give_back`"), "{refused}");
 }
 
-#[test]
-fn a_newer_request_for_a_node_replaces_the_older_one() {
-    let cluster = Cluster::new(3, None);
-    let client = cluster.client();
-    client.draw("a").wait().unwrap();
-    // No node listens there.
-    let wrong = client.client().add_node(4, free_address());
-    client.client().remove_node(4).wait().unwrap();
-    assert!(matches!(wrong.wait(), Err(CallError::NotDone(_))));
-    let members = cluster.nodes[&cluster.leader()].status().members;
-    assert!(!members.contains_key(&4), "{members:?}");
-}
 
 static DISKS_HANG: AtomicBool = AtomicBool::new(false);
 
@@ -500,19 +476,14 @@ fn a_removal_that_is_given_up_before_it_commits_is_unknown_and_then_happens() {
     let voters = || cluster.nodes[&leader].status().voters();
 
     DISKS_HANG.store(true, Ordering::SeqCst);
-    let replaced = tickets.client().with_timeout(Duration::from_secs(60)).remove_node(removed);
+    let removal = tickets.client().with_timeout(Duration::from_secs(1)).remove_node(removed);
     wait_for("the change is appended", || (!voters().contains(&removed)).then_some(()));
-    let hasty = tickets.client().with_timeout(Duration::from_secs(1));
-    let timed_out = hasty.remove_node(removed);
-    assert_eq!(timed_out.wait(), Err(CallError::Unknown));
-    let newer = hasty.add_learner(removed, &cluster.addresses[&removed]);
-    assert_eq!(replaced.wait(), Err(CallError::Unknown));
-    assert_eq!(newer.wait(), Err(CallError::Unknown));
+    assert_eq!(removal.wait(), Err(CallError::Unknown));
 
     DISKS_HANG.store(false, Ordering::SeqCst);
     let has_left = || !cluster.nodes[&leader].status().members.contains_key(&removed);
     wait_for("the removal completes", || has_left().then_some(()));
-    assert_eq!(replaced.wait(), Ok(()), "the caller may ask again");
+    wait_for("the caller may ask again", || removal.wait().ok());
 }
 
 #[test]
@@ -534,13 +505,15 @@ fn clients_forget_the_addresses_of_nodes_that_were_removed() {
     }
 }
 
-/// Loses what it should send for a while.
+const LOST: &str = "this call gets lost";
+
+/// Breaks the connection that first carries [`LOST`].
 struct Lossy {
     tells_losses: bool,
     network: Box<dyn Transport>,
     arrivals: Option<Arrivals>,
-    is_broken: Arc<AtomicBool>,
-    lost: Arc<AtomicU64>,
+    broken: Option<ConnectionID>,
+    has_lost: Arc<AtomicBool>,
 }
 
 impl Transport for Lossy {
@@ -549,21 +522,34 @@ impl Transport for Lossy {
         self.network.start(arrivals);
     }
 
-    fn send(&mut self, to: ReplicaID, address: &str, bytes: Vec<u8>) {
-        if !self.is_broken.load(Ordering::Relaxed) {
-            return self.network.send(to, address, bytes);
+    fn connect(&mut self, connection: ConnectionID, node: NodeID, address: &str) {
+        self.network.connect(connection, node, address);
+    }
+
+    fn send(&mut self, connection: ConnectionID, bytes: Vec<u8>) {
+        let is_call = bytes.windows(LOST.len()).any(|window| window == LOST.as_bytes());
+        if is_call && !self.has_lost.swap(true, Ordering::Relaxed) {
+            self.broken = Some(connection);
+            if self.tells_losses {
+                self.network.close(connection);
+                let reason = io::ErrorKind::ConnectionReset.into();
+                self.arrivals.as_ref().unwrap().closed(connection, reason);
+            }
         }
-        self.lost.fetch_add(1, Ordering::Relaxed);
-        if self.tells_losses {
-            self.arrivals.as_ref().unwrap().lost(to);
+        if self.broken != Some(connection) {
+            self.network.send(connection, bytes);
         }
+    }
+
+    fn close(&mut self, connection: ConnectionID) {
+        self.network.close(connection);
     }
 }
 
 #[test]
 fn a_call_that_a_transport_has_lost_is_made_again() {
     // This is over before the node would notice the loss by itself.
-    lose_a_call(true, Duration::from_secs(9));
+    lose_a_call(true, Duration::from_secs(4));
 }
 
 #[test]
@@ -577,26 +563,21 @@ fn lose_a_call(tells_losses: bool, timeout: Duration) {
     let first = cluster.client();
     first.client().make_leader(1).wait().unwrap();
     cluster.halt(2);
-    let is_broken = Arc::new(AtomicBool::new(false));
-    let lost = Arc::new(AtomicU64::new(0));
+    let has_lost = Arc::new(AtomicBool::new(false));
     let transport = Lossy {
         tells_losses,
         network: Box::new(network.transport(2)),
         arrivals: None,
-        is_broken: is_broken.clone(),
-        lost: lost.clone(),
+        broken: None,
+        has_lost: has_lost.clone(),
     };
     // Its clients stay connected to node 2, which passes their calls on to the leader.
     let node = cluster.builder(2).only_own_clients().transport(transport);
     let node = node.max_backlog(1).start().unwrap();
     let tickets = node.client().with_timeout(timeout);
     assert_eq!(tickets.draw("a").wait(), Ok(1));
-    is_broken.store(true, Ordering::Relaxed);
-    let call = tickets.draw("b");
-    // The node also tries to answer the leader.
-    wait_for("the call to get lost", || (lost.load(Ordering::Relaxed) > 20).then_some(()));
-    is_broken.store(false, Ordering::Relaxed);
-    assert_eq!(call.wait(), Ok(2));
+    assert_eq!(tickets.draw(LOST).wait(), Ok(2));
+    assert!(has_lost.load(Ordering::Relaxed));
 }
 
 #[test]

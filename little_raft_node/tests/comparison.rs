@@ -2,7 +2,9 @@
 
 #![allow(missing_docs, unreachable_pub)]
 
-use little_raft_node::{Connect, Node, ReplicaID, replicated};
+mod support;
+
+use little_raft_node::{Connect, Node, NodeID, replicated};
 use little_raft_sim::free_address;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -10,7 +12,8 @@ use std::path::Path;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use support::{error_of, wait_for};
 
 static LATEST: AtomicU32 = AtomicU32::new(0);
 /// The number of the state that gives wrong answers.
@@ -38,29 +41,18 @@ impl Calculator {
     }
 }
 
-type Nodes = BTreeMap<ReplicaID, Node<Calculator>>;
+type Nodes = BTreeMap<NodeID, Node<Calculator>>;
 
 fn start(folder: &Path, count: usize) -> Nodes {
     let addresses: Vec<_> = (1..=count).map(|id| (id, free_address())).collect();
-    let start = |id: ReplicaID| {
+    let start = |id: NodeID| {
         let node = Node::open(folder.join(id.to_string())).member(id, addresses.clone());
         (id, node.start().unwrap())
     };
     (1..=count).map(start).collect()
 }
 
-fn wait_for<R>(what: &str, mut look: impl FnMut() -> Option<R>) -> R {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    loop {
-        if let Some(found) = look() {
-            return found;
-        }
-        assert!(Instant::now() < deadline, "no {what}");
-        thread::sleep(Duration::from_millis(5));
-    }
-}
-
-fn leader(nodes: &Nodes) -> ReplicaID {
+fn leader(nodes: &Nodes) -> NodeID {
     let leads = |node: &Node<_>| node.status().leader == Some(node.status().id);
     wait_for("leader", || nodes.iter().find(|(_, node)| leads(node)).map(|(id, _)| *id))
 }
@@ -104,7 +96,7 @@ fn two_nodes_that_differ_go_on_and_say_so() {
     WRONG.store(nodes[&1].read(|calculator| calculator.number).unwrap(), Ordering::Relaxed);
     client.double(2).wait().unwrap();
     let problem =
-        wait_for("problem", || nodes.values().find_map(|node| node.status().snapshot_problem));
+        wait_for("problem", || nodes.values().find_map(|node| node.status().snapshot_error));
     assert!(problem.contains("no majority agrees"), "{problem}");
     assert!(nodes.values().all(Node::is_running));
     client.double(2).wait().unwrap();
@@ -147,9 +139,7 @@ fn a_node_alone_compares_with_its_log() {
     node.halt().unwrap();
 
     let next = Node::<next_version::Calculator>::open(folder.path()).member(1, [(1, &address)]);
-    let next = next.start().unwrap();
-    wait_for("end of the new program", || (!next.is_running()).then_some(()));
-    let problem = next.stop().unwrap_err().to_string();
+    let problem = error_of(next.start()).to_string();
     assert!(problem.contains("`double` has returned something else"), "{problem}");
 
     let node = Node::<Calculator>::open(folder.path()).member(1, [(1, &address)]).start().unwrap();

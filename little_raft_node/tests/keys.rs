@@ -4,9 +4,6 @@
 
 mod support;
 
-use little_raft_node::simulation::{
-    CallKey, Ending, Item, NodeState, SessionCall, abilities, arguments, read, session,
-};
 use little_raft_node::{CallError, Connect, Node, replicated};
 use little_raft_sim::free_address;
 use serde::{Deserialize, Serialize};
@@ -29,16 +26,6 @@ impl Bookings {
         self.count
     }
 
-    pub fn pay(&mut self, _seat: u32) -> u32 {
-        self.count += 1;
-        self.count
-    }
-
-    pub fn fail(&mut self, _seat: u32) {
-        self.count += 1;
-        panic!("on purpose");
-    }
-
     pub fn route(&mut self, _stops: Vec<char>) -> u32 {
         self.count += 1;
         self.count
@@ -48,111 +35,6 @@ impl Bookings {
         self.count += 1;
         self.count
     }
-}
-
-/// How long the results are kept in the tests of the state alone.
-const KEEP: u64 = 100;
-
-fn enable(node: &mut NodeState<Bookings>) {
-    let abilities = abilities::<Bookings>();
-    let abilities = abilities.iter().map(String::as_str).collect();
-    node.apply(0, &Item::Enable { abilities }).unwrap();
-}
-
-fn new_node() -> NodeState<Bookings> {
-    let mut node = NodeState::new();
-    enable(&mut node);
-    node
-}
-
-/// A new client makes a call at this time. Returns how it has ended, and the result or the reason.
-fn call_with_limit(
-    node: &mut NodeState<Bookings>, time: u64, method: &str, key: &str, seat: u32, max_bytes: u64,
-) -> (Ending, String) {
-    let opened = node.apply(time, &Item::Open).unwrap();
-    let session = session(Ending::read(&opened).unwrap().1).unwrap();
-    let key = CallKey { text: key, keep: KEEP, arguments: seat.into(), max_bytes };
-    let arguments = &arguments(&(seat,));
-    let call = SessionCall { session, number: 1, answered: 1, method, arguments };
-    let reply = node.apply(time, &Item::KeyedCall { key, call }).unwrap();
-    let (ending, text) = Ending::read(&reply).unwrap();
-    let text = match ending {
-        Ending::Done => read::<u32>(text).unwrap().to_string(),
-        _ => String::from_utf8(text.to_vec()).unwrap(),
-    };
-    (ending, text)
-}
-
-fn call(
-    node: &mut NodeState<Bookings>, time: u64, method: &str, key: &str, seat: u32,
-) -> (Ending, String) {
-    call_with_limit(node, time, method, key, seat, u64::MAX)
-}
-
-fn done(result: u32) -> (Ending, String) {
-    (Ending::Done, result.to_string())
-}
-
-#[test]
-fn a_key_brings_the_first_result_until_its_time_is_over() {
-    let mut node = new_node();
-    assert_eq!(call(&mut node, 1, "hold", "order 7", 5), done(1));
-    assert_eq!(call(&mut node, KEEP, "hold", "order 7", 5), done(1));
-    assert_eq!(call(&mut node, KEEP, "hold", "order 8", 5), done(2));
-    assert_eq!(call(&mut node, KEEP, "pay", "order 7", 5), done(3), "the method is another one");
-    assert_eq!(call(&mut node, KEEP + 1, "hold", "order 7", 5), done(4));
-    assert_eq!(call(&mut node, KEEP + 1, "hold", "order 8", 5), done(2));
-}
-
-#[test]
-fn a_key_with_other_arguments_is_refused() {
-    let mut node = new_node();
-    assert_eq!(call(&mut node, 1, "hold", "order 7", 5), done(1));
-    let (ending, reason) = call(&mut node, 1, "hold", "order 7", 6);
-    assert_eq!(ending, Ending::Invalid);
-    assert!(reason.contains("with the key \"order 7\" before, and with other arguments"));
-    assert_eq!(call(&mut node, 1, "hold", "order 8", 6), done(2));
-}
-
-#[test]
-fn a_panic_uses_up_the_key_and_a_refusal_does_not() {
-    let mut node = NodeState::new();
-    let (ending, reason) = call(&mut node, 1, "hold", "order 7", 5);
-    assert_eq!(ending, Ending::Refused, "the method is not enabled");
-    assert!(reason.contains("`hold` cannot be called yet"), "{reason}");
-    enable(&mut node);
-    assert_eq!(call(&mut node, 1, "hold", "order 7", 5), done(1));
-
-    assert_eq!(call(&mut node, 1, "fail", "order 7", 5).0, Ending::Panicked);
-    assert_eq!(call(&mut node, 1, "fail", "order 7", 5).0, Ending::Panicked);
-    assert_eq!(call(&mut node, 1, "pay", "order 7", 5), done(3), "`fail` has counted once");
-}
-
-#[test]
-fn no_key_is_forgotten_early_when_there_is_no_room() {
-    let mut node = new_node();
-    assert_eq!(call_with_limit(&mut node, 1, "hold", "order 7", 5, 100), done(1));
-    let (ending, reason) = call_with_limit(&mut node, 1, "hold", "order 8", 5, 100);
-    assert_eq!(ending, Ending::Refused);
-    assert!(reason.contains("a greater --max-keys"), "{reason}");
-    assert_eq!(call_with_limit(&mut node, 1, "hold", "order 7", 5, 100), done(1));
-    assert_eq!(call_with_limit(&mut node, 1 + KEEP, "hold", "order 8", 5, 100), done(2));
-}
-
-fn save(node: &NodeState<Bookings>) -> Vec<u8> {
-    let mut saved = Vec::new();
-    node.capture()(&mut saved).unwrap();
-    saved
-}
-
-#[test]
-fn keys_are_in_snapshots() {
-    let mut node = new_node();
-    assert_eq!(call(&mut node, 1, "hold", "order 7", 5), done(1));
-    let mut loaded = NodeState::load(&mut save(&node).as_slice()).unwrap();
-    assert_eq!(call(&mut loaded, KEEP, "hold", "order 7", 5), done(1));
-    assert_eq!(call_with_limit(&mut loaded, KEEP, "hold", "order 8", 5, 1).0, Ending::Refused);
-    assert_eq!(call_with_limit(&mut loaded, 1 + KEEP, "hold", "order 8", 5, 1), done(2));
 }
 
 #[test]

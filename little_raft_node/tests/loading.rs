@@ -5,7 +5,7 @@
 mod support;
 
 use little_raft_node::{
-    Capture, Client, ClusterStatus, Connect, MemberState, Node, NodeBuilder, ReplicaID, State,
+    Capture, Client, ClusterStatus, Connect, Error, ErrorKind, MemberState, Node, NodeBuilder, NodeID, State,
     replicated,
 };
 use little_raft_sim::free_address;
@@ -87,7 +87,7 @@ impl Counter {
 struct Nodes {
     cluster: u8,
     folder: tempfile::TempDir,
-    addresses: BTreeMap<ReplicaID, String>,
+    addresses: BTreeMap<NodeID, String>,
 }
 
 impl Nodes {
@@ -110,15 +110,12 @@ impl Nodes {
         nodes
     }
 
-    fn folder(&self, id: ReplicaID) -> PathBuf {
+    fn folder(&self, id: NodeID) -> PathBuf {
         self.folder.path().join(id.to_string())
     }
 
-    fn builder(&self, id: ReplicaID) -> NodeBuilder<Counter> {
-        // Nodes greet each other again after a hundred of the longest timeouts. No test must wait for that.
-        let election = (Duration::from_millis(300), Duration::from_millis(900));
-        let node = Node::open(self.folder(id)).member(id, self.addresses.clone());
-        node.timeouts(Duration::from_millis(50), election)
+    fn builder(&self, id: NodeID) -> NodeBuilder<Counter> {
+        Node::open(self.folder(id)).member(id, self.addresses.clone())
     }
 
     /// The next state that is loaded waits until the sender is dropped.
@@ -129,7 +126,7 @@ impl Nodes {
     }
 
     /// Starts a node whose state is loaded when the sender is dropped.
-    fn start_slowly(&self, id: ReplicaID) -> (Sender<()>, JoinHandle<io::Result<Node<Counter>>>) {
+    fn start_slowly(&self, id: NodeID) -> (Sender<()>, JoinHandle<Result<Node<Counter>, Error>>) {
         let sender = self.close_gate();
         // The memory for calls is full as soon as one waits for the state.
         let builder = self.builder(id).max_backlog(1);
@@ -140,23 +137,23 @@ impl Nodes {
         (sender, start)
     }
 
-    fn client(&self, ids: &[ReplicaID]) -> CounterClient {
+    fn client(&self, ids: &[NodeID]) -> CounterClient {
         let client = Client::connect(ids.iter().map(|id| self.addresses[id].clone()));
         CounterClient::with(client.with_timeout(Duration::from_secs(60)))
     }
 
-    fn status(&self, asked: ReplicaID) -> ClusterStatus {
+    fn status(&self, asked: NodeID) -> ClusterStatus {
         self.client(&[asked]).client().status().wait().unwrap()
     }
 
     /// What a node says about itself.
-    fn state(&self, id: ReplicaID) -> Option<MemberState> {
+    fn state(&self, id: NodeID) -> Option<MemberState> {
         Some(self.status(id).nodes.get(&id)?.members.get(&id)?.state)
     }
 }
 
 /// What another node says about a node.
-fn state_of(id: ReplicaID, asked: &Node<Counter>) -> Option<MemberState> {
+fn state_of(id: NodeID, asked: &Node<Counter>) -> Option<MemberState> {
     Some(asked.status().members.get(&id)?.state)
 }
 
@@ -206,14 +203,15 @@ fn the_status_says_how_much_of_its_state_a_node_has_loaded() {
 }
 
 #[test]
-fn a_node_that_does_not_know_yet_what_is_committed_is_not_ready() {
+fn a_node_that_does_not_know_yet_what_is_committed_is_not_current() {
     let nodes = Nodes::new(5);
+    // As after a power cut: this file is not synced.
+    fs::write(nodes.folder(1).join("commit"), "torn").unwrap();
     let first = nodes.builder(1).start().unwrap();
-    wait_for("the node has calls to do", || {
-        nodes.state(1).filter(|state| matches!(state, MemberState::LoadingState { .. }))
-    });
+    assert!(!nodes.status(1).nodes[&1].is_current);
+    assert_eq!(first.read(|state| state.count).unwrap_err().kind(), ErrorKind::NotCurrent);
     let _second = nodes.builder(2).start().unwrap();
-    wait_for("the node is ready", || nodes.state(1).filter(is_ready));
+    wait_for("the node is current", || first.status().is_current.then_some(()));
     assert_eq!(first.read(|state| state.count).unwrap(), 1);
 }
 
@@ -269,6 +267,7 @@ fn a_node_whose_state_cannot_be_loaded_does_not_start() {
         *snapshot.last_mut().unwrap() += 1;
         fs::write(path, snapshot).unwrap();
     }
-    let problem = nodes.builder(1).start().err().unwrap().to_string();
-    assert!(problem.contains("is damaged; replace this node"), "{problem}");
+    let error = nodes.builder(1).start().err().unwrap();
+    assert_eq!(error.kind(), ErrorKind::Corrupt, "{error}");
+    assert!(error.to_string().contains("replace this node"), "{error}");
 }

@@ -4,10 +4,10 @@
 
 mod support;
 
-use little_raft_node::simulation::{CallKey, Ending, Item, SessionCall, arguments};
+use little_raft_node::simulation::{Code, Command, IdempotencyKey, SessionCall, arguments};
 use little_raft_node::{
-    Arrivals, Call, CallError, Capture, Client, Connect, MemberState, MemoryNetwork, Node,
-    ReplicaID, State, Transport, now, replicated, serve_with,
+    Arrivals, Call, CallError, Capture, Client, Connect, ConnectionID, MemberState, MemoryNetwork, Node,
+    NodeID, State, Transport, now, replicated, serve_with,
 };
 use little_raft_sim::free_address;
 use serde::de::DeserializeOwned;
@@ -115,7 +115,7 @@ fn questions_that_wait_do_not_fill_the_memory() {
     let text = "x".repeat(3 << 20);
     let mut waiting: Vec<_> = (0..7).map(|_| page.wait_for_text(&text)).collect();
     let refused = waiting.pop().unwrap().wait().unwrap_err().to_string();
-    assert!(refused.contains("too many questions"), "{refused}");
+    assert!(refused.contains("too many queries"), "{refused}");
     page.set(&text).wait().unwrap();
     wait_for("room for questions", || page.wait_for_text(&text).wait().ok());
 }
@@ -207,7 +207,7 @@ fn a_new_cluster_begins_with_a_backup() {
     for backup in [fetched, written] {
         // Other ids, other addresses, and fewer nodes.
         let addresses = BTreeMap::from([(7, free_address()), (8, free_address())]);
-        let start = |id: ReplicaID| {
+        let start = |id: NodeID| {
             let node = Node::<Tickets>::open(backup.with_extension(id.to_string()));
             node.member(id, addresses.clone()).restore(&backup).start().unwrap()
         };
@@ -432,8 +432,8 @@ fn a_client_can_ask_for_the_status_without_a_leader() {
 #[test]
 fn adding_a_node_that_does_not_answer_ends_with_the_reason() {
     let mut cluster = Cluster::new(3, None);
-    // Before the end, the leader says several times what it waits for.
-    let client = cluster.client().client().with_timeout(Duration::from_secs(8));
+    cluster.client().draw("a").wait().unwrap();
+    let client = cluster.client().client().with_timeout(Duration::from_secs(3));
     let address = free_address();
     let error = client.add_node(4, &address).wait().unwrap_err().to_string();
     assert!(error.contains(&format!("node 4 cannot be reached at {address}")), "{error}");
@@ -449,396 +449,7 @@ fn adding_a_node_that_does_not_answer_ends_with_the_reason() {
     });
     let client = cluster.client().client().with_timeout(Duration::from_secs(3));
     let error = client.add_node(down, &cluster.addresses[&down]).wait().unwrap_err().to_string();
-    assert!(error.contains(&format!("node {down} is a member, but does not answer")), "{error}");
-}
-
-#[test]
-fn a_node_that_has_begun_a_cluster_of_its_own_is_not_added() {
-    let mut cluster = Cluster::new(3, None);
-    let address = free_address();
-    let folder = cluster.folder(4);
-    let open = || Node::<Tickets>::open(&folder).member(4, [(4, address.clone())]);
-    let lone = open().start().unwrap();
-    assert_eq!(lone.client().draw("alone").wait(), Ok(1));
-    let began = Instant::now();
-    let error = cluster.client().client().add_node(4, &address).wait().unwrap_err().to_string();
-    assert!(error.contains("--join"), "{error}");
-    assert!(began.elapsed() < Duration::from_secs(30), "it took {:?}", began.elapsed());
-    // Joining with that data is refused, too.
-    lone.halt().unwrap();
-    let error = open().join().start().err().unwrap().to_string();
-    assert!(error.contains("delete the folder"), "{error}");
-    // The advice works.
-    fs::remove_dir_all(&folder).unwrap();
-    cluster.nodes.insert(4, open().join().start().unwrap());
-    cluster.client().client().add_node(4, &address).wait().unwrap();
-    assert_eq!(cluster.nodes[&4].client().draw("together").wait(), Ok(1));
-}
-
-#[test]
-fn a_node_that_was_given_another_list_of_nodes_stops_with_advice() {
-    let mut cluster = Cluster::new(0, None);
-    let right: BTreeMap<ReplicaID, String> = (1..=3).map(|id| (id, free_address())).collect();
-    cluster.addresses = right.clone();
-    cluster.addresses.remove(&2);
-    cluster.start(3);
-    cluster.addresses = right;
-    cluster.start(1);
-    cluster.start(2);
-    wait_for("node 3 stops", || (!cluster.nodes[&3].is_running()).then_some(()));
-    let error = cluster.nodes.remove(&3).unwrap().stop().unwrap_err().to_string();
-    assert!(error.contains("give all nodes the same --nodes"), "{error}");
-    // The others wait for it, because they cannot know yet that the cluster is new.
-    fs::remove_dir_all(cluster.folder(3)).unwrap();
-    cluster.start(3);
-    assert_eq!(cluster.nodes[&1].client().draw("a").wait(), Ok(1));
-}
-
-#[test]
-fn two_of_three_nodes_without_data_begin_no_new_cluster() {
-    let mut cluster = Cluster::new(3, None);
-    assert_eq!(cluster.client().draw("a").wait(), Ok(1));
-    for id in 1..=3 {
-        cluster.halt(id);
-    }
-    for id in 2..=3 {
-        fs::remove_dir_all(cluster.folder(id)).unwrap();
-        cluster.start(id);
-    }
-    // A node that waits to join knows nothing about their disks.
-    cluster.addresses.insert(4, free_address());
-    let _joining = cluster.builder(4).join().start().unwrap();
-    cluster.addresses.remove(&4);
-    let client = cluster.nodes[&2].client().client().with_timeout(Duration::from_secs(2));
-    let lost = TicketsClient::with(client).draw("b").wait();
-    assert!(matches!(lost, Err(CallError::NotDone(_))), "{lost:?}");
-    // The node that has data refuses them.
-    cluster.start(1);
-    wait_for("nodes 2 and 3 stop", || {
-        (!cluster.nodes[&2].is_running() && !cluster.nodes[&3].is_running()).then_some(())
-    });
-}
-
-#[test]
-fn two_of_three_nodes_do_not_go_back_to_a_backup_when_they_are_restarted() {
-    let old = Cluster::new(1, None);
-    old.client().draw("a").wait().unwrap();
-    let backup = old.folder.path().join("backup");
-    old.nodes[&1].backup(&backup).unwrap();
-    // Node 1 is down, and may be the only one that has not lost its disk.
-    let cluster = Cluster::prepare(3, None);
-    let start = |id| cluster.builder(id).restore(&backup).start().unwrap();
-    let _nodes = [2, 3].map(|id| {
-        start(id).halt().unwrap();
-        start(id)
-    });
-    let lost = cluster.client().with_timeout(Duration::from_secs(3)).draw("b").wait();
-    assert!(matches!(lost, Err(CallError::NotDone(_))), "{lost:?}");
-    let _first = start(1);
-    assert_eq!(cluster.client().draw("b").wait(), Ok(2));
-}
-
-#[test]
-fn a_node_that_was_told_to_begin_another_cluster_stops_with_advice() {
-    let cluster = Cluster::new(3, None);
-    cluster.client().draw("a").wait().unwrap();
-    let mut addresses = cluster.addresses.clone();
-    addresses.insert(4, free_address());
-    let node = Node::<Tickets>::open(cluster.folder(4)).member(4, addresses).start().unwrap();
-    wait_for("the node stops", || (!node.is_running()).then_some(()));
-    let error = node.stop().unwrap_err().to_string();
-    assert!(error.contains("--join"), "{error}");
-}
-
-/// Copies a folder in which no node runs.
-fn copy(from: &Path, to: &Path) {
-    fs::create_dir_all(to).unwrap();
-    for entry in fs::read_dir(from).unwrap() {
-        let entry = entry.unwrap();
-        let target = to.join(entry.file_name());
-        if entry.file_type().unwrap().is_dir() {
-            copy(&entry.path(), &target);
-        } else {
-            fs::copy(entry.path(), target).unwrap();
-        }
-    }
-}
-
-/// Waits until a node stops because of a problem.
-fn problem_of(node: Node<Tickets>) -> String {
-    wait_for("the node stops", || (!node.is_running()).then_some(()));
-    assert!(node.read(|_| ()).is_err(), "its state may be wrong");
-    assert!(node.write_backup(&mut io::sink()).is_err(), "its state may be wrong");
-    node.stop().unwrap_err().to_string()
-}
-
-/// Waits until a node knows that another one remembers its latest start. Until then, the next start is the same one.
-fn wait_until_known(folder: &Path) {
-    wait_for("another node remembers the start", || {
-        let starts = fs::read(folder.join("starts")).unwrap();
-        let ((_number, _random, is_known), _) =
-            postcard::take_from_bytes::<(u64, u64, bool)>(&starts).unwrap();
-        is_known.then_some(())
-    });
-}
-
-/// A cluster that has done one call, and whose nodes remember each other.
-fn cluster_in_use() -> Cluster {
-    let cluster = Cluster::new(3, None);
-    cluster.client().draw("a").wait().unwrap();
-    for id in 1..=3 {
-        wait_until_known(&cluster.folder(id));
-    }
-    cluster
-}
-
-#[test]
-fn a_second_copy_of_a_node_is_refused() {
-    let mut cluster = Cluster::new(3, None);
-    let tickets = cluster.client();
-    tickets.draw("a").wait().unwrap();
-    let folder = cluster.folder(3);
-    let copied = cluster.folder(4);
-    let mut addresses = cluster.addresses.clone();
-    addresses.insert(3, free_address());
-    let start_copy = || Node::<Tickets>::open(&copied).member(3, addresses.clone()).start();
-    wait_until_known(&folder);
-    cluster.halt(3);
-    copy(&folder, &copied);
-    cluster.start(3);
-    wait_until_known(&folder);
-
-    let problem = problem_of(start_copy().unwrap());
-    assert!(problem.contains("has worked with a later start of it"), "{problem}");
-    // It is refused for good.
-    assert_eq!(start_copy().err().unwrap().to_string(), problem);
-
-    // This copy is newer than the latest start of the original.
-    fs::copy(folder.join("starts"), copied.join("starts")).unwrap();
-    let problem = problem_of(start_copy().unwrap());
-    assert!(problem.contains("works with the original, which still runs"), "{problem}");
-
-    // The cluster works with the original, and needs it now.
-    cluster.halt(2);
-    assert_eq!(tickets.draw("b").wait(), Ok(2));
-    // A restart is no second copy.
-    cluster.halt(3);
-    cluster.start(3);
-    assert_eq!(tickets.draw("c").wait(), Ok(3));
-}
-
-#[test]
-fn a_copy_with_the_same_start_as_the_original_is_refused() {
-    let mut cluster = Cluster::new(3, None);
-    cluster.client().draw("a").wait().unwrap();
-    let folder = cluster.folder(3);
-    wait_until_known(&folder);
-    for id in 1..=3 {
-        cluster.halt(id);
-    }
-    // No other node learns of this start, so the next one is the same.
-    cluster.start(3);
-    cluster.halt(3);
-    copy(&folder, &cluster.folder(4));
-    cluster.start(1);
-    cluster.start(3);
-    assert_eq!(cluster.client().draw("b").wait(), Ok(2));
-    let mut addresses = cluster.addresses.clone();
-    addresses.insert(3, free_address());
-    let second = Node::<Tickets>::open(cluster.folder(4)).member(3, addresses).start();
-    let problem = second.map_or_else(|error| error.to_string(), problem_of);
-    assert!(problem.contains("works with the original, which still runs"), "{problem}");
-    assert_eq!(cluster.client().draw("c").wait(), Ok(3));
-}
-
-#[test]
-fn an_image_of_a_running_node_is_refused_later() {
-    an_image_is_refused(None);
-}
-
-#[test]
-fn an_image_is_refused_when_the_nodes_use_a_transport() {
-    an_image_is_refused(Some(MemoryNetwork::default()));
-}
-
-fn an_image_is_refused(network: Option<MemoryNetwork>) {
-    let mut cluster = Cluster::prepare(3, network);
-    // A node gets a new number after 100 of these timeouts.
-    let heartbeat = Duration::from_millis(10);
-    let election = (Duration::from_millis(30), Duration::from_millis(60));
-    let start = |cluster: &mut Cluster, id: ReplicaID| {
-        let node = cluster.builder(id).timeouts(heartbeat, election).start().unwrap();
-        cluster.nodes.insert(id, node);
-    };
-    for id in 1..=3 {
-        start(&mut cluster, id);
-    }
-    cluster.client().draw("a").wait().unwrap();
-    let folder = cluster.folder(3);
-    wait_until_known(&folder);
-    cluster.halt(3);
-    let image = cluster.folder(4);
-    copy(&folder, &image);
-    start(&mut cluster, 3);
-    wait_until_known(&folder);
-    fs::copy(folder.join("starts"), image.join("starts")).unwrap();
-    let number = |folder: &Path| fs::read(folder.join("starts")).unwrap()[0];
-    wait_for("a new number", || (number(&folder) > number(&image)).then_some(()));
-    wait_until_known(&folder);
-    cluster.halt(3);
-    fs::remove_dir_all(&folder).unwrap();
-    fs::rename(&image, &folder).unwrap();
-    start(&mut cluster, 3);
-    let problem = problem_of(cluster.nodes.remove(&3).unwrap());
-    assert!(problem.contains("has worked with a later start of it"), "{problem}");
-}
-
-#[test]
-fn a_node_stops_when_the_leader_has_lost_what_was_complete() {
-    the_leader_has_lost_calls(false);
-}
-
-#[test]
-fn a_node_that_was_restarted_notices_that_too() {
-    the_leader_has_lost_calls(true);
-}
-
-fn the_leader_has_lost_calls(is_restarted: bool) {
-    let network = MemoryNetwork::default();
-    let mut cluster = Cluster::new(3, Some(network.clone()));
-    let tickets = cluster.client();
-    tickets.draw("a").wait().unwrap();
-    // So no other node leads in the latest term that node 1 knows.
-    tickets.client().make_leader(1).wait().unwrap();
-    cluster.halt(2);
-    let older = cluster.folder(4);
-    copy(&cluster.folder(2).join("log"), &older);
-    cluster.start(2);
-    cluster.halt(3);
-    for number in 2..=9 {
-        assert_eq!(tickets.draw("a").wait(), Ok(number));
-    }
-    wait_for("node 1 knows that this is complete", || {
-        cluster.nodes[&1].read(|tickets| tickets.latest == 9).unwrap().then_some(())
-    });
-    if is_restarted {
-        // Beside the calls, the log gets comparisons of results. Each shows that the one before is complete.
-        let committed = || tickets.client().status().wait().unwrap().nodes[&1].committed;
-        let mut without_comparisons = committed();
-        wait_for("some comparisons", || {
-            tickets.draw("a").wait().unwrap();
-            without_comparisons += 1;
-            (committed() >= without_comparisons + 4).then_some(())
-        });
-        cluster.halt(1);
-        network.isolate(1);
-        cluster.start(1);
-    }
-    // Meanwhile the disk of node 2 is put back to an older state.
-    network.isolate(1);
-    cluster.halt(2);
-    fs::remove_dir_all(cluster.folder(2).join("log")).unwrap();
-    copy(&older, &cluster.folder(2).join("log"));
-    cluster.start(2);
-    cluster.start(3);
-    assert_eq!(cluster.nodes[&3].client().draw("b").wait(), Ok(2));
-    network.heal();
-
-    let problem = problem_of(cluster.nodes.remove(&1).unwrap());
-    assert!(problem.contains("has lost calls that were complete"), "{problem}");
-    // A restart does not delete what only this node has.
-    assert_eq!(cluster.builder(1).start().err().unwrap().to_string(), problem);
-    assert_eq!(cluster.nodes[&3].client().draw("b").wait(), Ok(3));
-}
-
-#[test]
-fn a_node_that_has_lost_what_it_had_confirmed_stops() {
-    let mut cluster = Cluster::prepare(3, None);
-    // Another leader would not know what the node has confirmed.
-    let election = (Duration::from_secs(5), Duration::from_secs(6));
-    for id in 1..=3 {
-        let node = cluster.builder(id).timeouts(Duration::from_millis(50), election);
-        cluster.nodes.insert(id, node.start().unwrap());
-    }
-    let tickets = cluster.client().with_timeout(Duration::from_secs(60));
-    tickets.draw("a").wait().unwrap();
-    tickets.client().make_leader(1).wait().unwrap();
-    cluster.halt(2);
-    let log = cluster.folder(2).join("log");
-    let older = cluster.folder(4);
-    copy(&log, &older);
-    cluster.start(2);
-    tickets.draw("b").wait().unwrap();
-    let committed = wait_for("the leader reports it", || {
-        let status = tickets.client().status().wait().unwrap();
-        Some(status.nodes.get(&1)?.committed)
-    });
-    wait_for("node 2 has confirmed it", || {
-        (cluster.nodes[&1].status().members[&2].saved >= Some(committed)).then_some(())
-    });
-    cluster.halt(2);
-    fs::remove_dir_all(&log).unwrap();
-    copy(&older, &log);
-    let problem = cluster.builder(2).start().map_or_else(|error| error.to_string(), problem_of);
-    assert!(problem.contains("had saved more than it has now"), "{problem}");
-    assert_eq!(tickets.draw("c").wait(), Ok(3));
-}
-
-#[test]
-fn another_cluster_with_a_wrong_address_stops_no_node_and_causes_no_wrong_advice() {
-    keep_warnings();
-    let mut cluster = cluster_in_use();
-    let mut other = cluster_in_use();
-    // After a power cut, node 3 comes back first.
-    for id in 1..=3 {
-        cluster.halt(id);
-        other.halt(id);
-    }
-    cluster.start(3);
-    other.addresses.insert(3, cluster.addresses[&3].clone());
-    other.start(1);
-    other.start(2);
-    for id in 1..=2 {
-        let stranger = format!("node {id} at {} remembers", other.addresses[&id]);
-        wait_for("node 3 has met it", || warning_with(&stranger));
-    }
-    cluster.start(1);
-    assert_eq!(cluster.client().draw("b").wait(), Ok(2), "this needs node 3");
-
-    // A node of an empty cluster has the id of one that runs.
-    let mut addresses = cluster.addresses.clone();
-    addresses.insert(1, free_address());
-    addresses.insert(2, free_address());
-    let stranger = format!("the node at {} has the id 1", addresses[&1]);
-    let _empty = Node::<Tickets>::open(other.folder(9)).member(1, addresses).start();
-    let advice = wait_for("advice", || warning_with(&stranger));
-    assert!(advice.contains("correct the addresses") && !advice.contains("remove"), "{advice}");
-}
-
-#[test]
-fn a_node_without_its_log_does_not_start() {
-    let mut cluster = Cluster::new(3, None);
-    cluster.client().draw("a").wait().unwrap();
-    cluster.halt(2);
-    fs::remove_dir_all(cluster.folder(2).join("log")).unwrap();
-    let problem = cluster.builder(2).start().err().unwrap().to_string();
-    assert!(problem.contains("the log is missing"), "{problem}");
-}
-
-#[test]
-fn a_node_with_the_folder_of_another_cluster_stops_alone() {
-    let mut cluster = cluster_in_use();
-    let mut other = cluster_in_use();
-    cluster.halt(3);
-    other.halt(3);
-    let wrong = Node::<Tickets>::open(other.folder(3)).member(3, cluster.addresses.clone());
-    let problem = problem_of(wrong.start().unwrap());
-    assert!(problem.contains("had other data"), "{problem}");
-    assert_eq!(cluster.client().draw("b").wait(), Ok(2));
-    assert!(cluster.nodes.values().all(Node::is_running));
-    cluster.start(3);
-    cluster.halt(1);
-    assert_eq!(cluster.client().draw("b").wait(), Ok(3));
+    assert!(error.contains(&format!("node {down} cannot be reached")), "{error}");
 }
 
 /// A state that cannot be written.
@@ -958,8 +569,8 @@ fn a_call_that_is_too_large_is_not_sent() {
     assert!(reason.contains("4 MB are allowed: use several calls"), "{reason}");
 }
 
-/// The handshake of a client: the protocol version, and three empty fields.
-const CLIENT_HELLO: &[u8] = &[2, 0, 0, 0];
+/// The handshake of a client: the protocol version, its variant, and an empty secret.
+const CLIENT_HELLO: &[u8] = &[3, 0, 0];
 
 /// Sends a frame: its length, kind and tag, and the body.
 fn send_frame(to: &mut impl Write, kind: u8, body: &[u8]) {
@@ -991,7 +602,7 @@ fn a_node_refuses_a_call_that_is_too_large() {
     send_frame(&mut stream, 1, CLIENT_HELLO);
     let arguments = &vec![0; 5 << 20];
     let call = SessionCall { session: 1, number: 1, answered: 1, method: "set", arguments };
-    send_frame(&mut stream, 3, &postcard::to_stdvec(&Item::Call(call)).unwrap());
+    send_frame(&mut stream, 3, &postcard::to_stdvec(&Command::Call(call)).unwrap());
     read_until(&mut stream, "4 MB are allowed");
     assert!(node.read(|page| page.text == "small").unwrap());
 }
@@ -1002,10 +613,10 @@ fn a_node_refuses_a_key_that_the_client_has_not_checked() {
     cluster.client().draw("a").wait().unwrap();
     let mut stream = TcpStream::connect(&cluster.addresses[&1]).unwrap();
     send_frame(&mut stream, 1, CLIENT_HELLO);
-    let key = CallKey { text: "", keep: 1, arguments: 1, max_bytes: 0 };
+    let key = IdempotencyKey { text: "", ttl: 1, arguments: 1, must_be_known: false };
     let arguments = &arguments(&("b",));
     let call = SessionCall { session: 1, number: 1, answered: 1, method: "draw", arguments };
-    send_frame(&mut stream, 3, &postcard::to_stdvec(&Item::KeyedCall { key, call }).unwrap());
+    send_frame(&mut stream, 3, &postcard::to_stdvec(&Command::KeyedCall { key, call }).unwrap());
     read_until(&mut stream, "the key is empty");
 }
 
@@ -1018,7 +629,7 @@ fn a_peer_of_another_protocol_version_is_refused_and_told_the_version() {
     send_frame(&mut stream, 1, &[1, 0xff]);
     assert_eq!(read_frame(&mut stream)[9..], CLIENT_HELLO[..1]);
     assert_eq!(stream.read(&mut [0]).unwrap(), 0, "the connection is closed");
-    wait_for("a warning", || warning_with("protocol version 1, but this program speaks version 2"));
+    wait_for("a warning", || warning_with("protocol version 1, but this program speaks version 3"));
     assert_eq!(cluster.client().draw("a").wait(), Ok(1));
 }
 
@@ -1028,9 +639,9 @@ fn a_client_says_that_a_node_has_another_protocol_version() {
     let client = Client::connect([listener.local_addr().unwrap().to_string()]);
     let status = client.status();
     let (mut stream, _) = listener.accept().unwrap();
-    send_frame(&mut stream, 1, &[3]);
+    send_frame(&mut stream, 1, &[4]);
     let status = status.wait().unwrap().to_string();
-    assert!(status.contains("protocol version 3, but this program speaks version 2"), "{status}");
+    assert!(status.contains("protocol version 4, but this program speaks version 3"), "{status}");
 }
 
 /// All files below a directory, with their contents.
@@ -1053,13 +664,13 @@ fn a_data_directory_of_another_format_version_is_refused_and_unchanged() {
     cluster.client().draw("a").wait().unwrap();
     cluster.halt(1);
     let path = cluster.folder(1).join("node");
-    let identity = fs::read_to_string(&path).unwrap();
-    let (_, without_title) = identity.split_once('\n').unwrap();
-    for title in ["", "little_raft_node data 3\n"] {
-        fs::write(&path, format!("{title}{without_title}")).unwrap();
+    let metadata = fs::read(&path).unwrap();
+    let without_title = metadata.strip_prefix(b"little_raft_node data 3\n").unwrap();
+    for title in ["", "little_raft_node data 2\n"] {
+        fs::write(&path, [title.as_bytes(), without_title].concat()).unwrap();
         let before = files_in(&cluster.folder(1));
         let error = cluster.builder(1).start().err().unwrap().to_string();
-        assert!(error.contains("is not a data directory of format version 2"), "{error}");
+        assert!(error.contains("is not a data directory of format version 3"), "{error}");
         assert_eq!(files_in(&cluster.folder(1)), before);
     }
 }
@@ -1070,7 +681,7 @@ fn a_backup_of_another_format_version_is_refused_and_leaves_nothing() {
     let backup = cluster.folder.path().join("backup");
     fs::write(&backup, "little_raft_node backup 1\nand a state of that version").unwrap();
     let error = cluster.builder(1).restore(&backup).start().err().unwrap().to_string();
-    assert!(error.contains("is not a backup of format version 2"), "{error}");
+    assert!(error.contains("is not a backup of format version 3"), "{error}");
     assert!(!cluster.folder(1).exists());
 }
 
@@ -1234,13 +845,13 @@ fn snapshots(folder: &Path) -> BTreeSet<String> {
 fn a_new_node_gets_the_state_when_the_log_does_not_begin_at_the_start() {
     let folder = tempfile::tempdir().unwrap();
     let addresses = [free_address(), free_address()];
-    let open = |id: ReplicaID| {
+    let open = |id: NodeID| {
         let node = Node::<Page>::open(folder.path().join(id.to_string()));
         node.member(id, [(id, addresses[id - 1].clone())])
     };
     let first = open(1).start().unwrap();
     let page = first.client();
-    let snapshots = |id: ReplicaID| snapshots(&folder.path().join(id.to_string()));
+    let snapshots = |id: NodeID| snapshots(&folder.path().join(id.to_string()));
     // When the first snapshot is deleted, the log begins after the second one.
     let mut seen = BTreeSet::new();
     let mut text = String::new();
@@ -1367,7 +978,7 @@ fn commands_with_large_results_wait_at_a_follower_too() {
 }
 
 /// Asks this node for 100 parcels at once. Node 1 leads.
-fn take_parcels_without_reading(asked: ReplicaID) {
+fn take_parcels_without_reading(asked: NodeID) {
     let cluster = Cluster::prepare(2, None);
     let nodes = [1, 2].map(|id| {
         let node = Node::<Depot>::open(cluster.folder(id)).member(id, cluster.addresses.clone());
@@ -1380,12 +991,12 @@ fn take_parcels_without_reading(asked: ReplicaID) {
 
     let mut stream = TcpStream::connect(&cluster.addresses[&asked]).unwrap();
     send_frame(&mut stream, 1, CLIENT_HELLO);
-    send_frame(&mut stream, 3, &postcard::to_stdvec(&Item::Open).unwrap());
+    send_frame(&mut stream, 3, &postcard::to_stdvec(&Command::Open).unwrap());
     let session = postcard::from_bytes(&read_result(&mut stream)).unwrap();
     let take = |stream: &mut TcpStream, number| {
         let arguments = &arguments(&());
         let call = SessionCall { session, number, answered: 1, method: "take", arguments };
-        send_frame(stream, 3, &postcard::to_stdvec(&Item::Call(call)).unwrap());
+        send_frame(stream, 3, &postcard::to_stdvec(&Command::Call(call)).unwrap());
     };
     for number in 1..=100 {
         take(&mut stream, number);
@@ -1421,14 +1032,14 @@ fn a_client_that_reads_no_parts_of_a_backup_gets_no_more_of_them() {
     }
     stream.write_all(&requests).unwrap();
     let mut replies = (0..100).map(|_| read_frame(&mut stream));
-    assert!(replies.any(|reply| reply.ends_with(b"read the earlier parts first")));
+    assert!(replies.any(|reply| reply.ends_with(b"read the earlier chunks first")));
 }
 
 /// What the next reply says. It must be that of a request that was done.
 fn read_result(from: &mut TcpStream) -> Vec<u8> {
     let reply = iter::repeat_with(|| read_frame(from)).find(|frame| frame[0] == 7).unwrap();
-    let (ending, result) = Ending::read(&reply[9..]).unwrap();
-    assert_eq!(ending, Ending::Done);
+    let (code, result) = Code::read(&reply[9..]).unwrap();
+    assert_eq!(code, Code::Done);
     result.to_vec()
 }
 
@@ -1576,11 +1187,12 @@ fn a_node_can_refuse_the_clients_of_other_programs() {
     node.stop().unwrap();
 }
 
-/// A slow connection: after the first part of a snapshot, no further ones arrive for a while.
+/// A slow connection: after the first chunk of a snapshot, the next one only trickles.
 struct SlowConnection<T> {
     transport: T,
     parts: Arc<AtomicUsize>,
     is_slow: Arc<AtomicBool>,
+    stalled: BTreeMap<ConnectionID, Vec<Vec<u8>>>,
 }
 
 impl<T: Transport> Transport for SlowConnection<T> {
@@ -1588,15 +1200,32 @@ impl<T: Transport> Transport for SlowConnection<T> {
         self.transport.start(arrivals);
     }
 
-    fn send(&mut self, to: ReplicaID, address: &str, bytes: Vec<u8>) {
+    fn connect(&mut self, connection: ConnectionID, node: NodeID, address: &str) {
+        self.transport.connect(connection, node, address);
+    }
+
+    fn send(&mut self, connection: ConnectionID, bytes: Vec<u8>) {
+        let is_slow = self.is_slow.load(Ordering::Relaxed);
         // The calls of this test are longer.
-        if (900_000..2_000_000).contains(&bytes.len()) {
-            if self.is_slow.load(Ordering::Relaxed) && self.parts.load(Ordering::Relaxed) > 0 {
-                return;
-            }
-            self.parts.fetch_add(1, Ordering::Relaxed);
+        let is_chunk = (900_000..2_000_000).contains(&bytes.len());
+        if is_chunk && self.parts.fetch_add(1, Ordering::Relaxed) > 0 && is_slow {
+            self.stalled.entry(connection).or_default();
         }
-        self.transport.send(to, address, bytes);
+        let Some(stalled) = self.stalled.get_mut(&connection) else {
+            return self.transport.send(connection, bytes);
+        };
+        // A byte now and then shows that the connection is alive.
+        stalled.push(bytes);
+        if is_slow {
+            return self.transport.send(connection, vec![stalled[0].remove(0)]);
+        }
+        for bytes in self.stalled.remove(&connection).unwrap() {
+            self.transport.send(connection, bytes);
+        }
+    }
+
+    fn close(&mut self, connection: ConnectionID) {
+        self.transport.close(connection);
     }
 }
 
@@ -1605,7 +1234,7 @@ fn a_slow_node_gets_a_snapshot_although_newer_ones_are_written() {
     let folder = tempfile::tempdir().unwrap();
     let addresses = [free_address(), free_address()];
     let network = MemoryNetwork::default();
-    let open = |id: ReplicaID| {
+    let open = |id: NodeID| {
         let node = Node::<Page>::open(folder.path().join(id.to_string()));
         let node = node.member(id, [(id, addresses[id - 1].clone())]);
         // The leader announces a snapshot again after 100 heartbeats.
@@ -1618,12 +1247,13 @@ fn a_slow_node_gets_a_snapshot_although_newer_ones_are_written() {
         transport: network.transport(1),
         parts: parts.clone(),
         is_slow: is_slow.clone(),
+        stalled: BTreeMap::new(),
     };
     let first = open(1).transport(transport).start().unwrap();
     let page = first.client();
     // It has three parts.
     let text = "x".repeat(3_000_000);
-    let of_node = |id: ReplicaID| snapshots(&folder.path().join(id.to_string()));
+    let of_node = |id: NodeID| snapshots(&folder.path().join(id.to_string()));
     let write_snapshot = || {
         let before = of_node(1);
         wait_for("a newer snapshot", || {
@@ -1662,7 +1292,7 @@ fn a_slow_node_gets_a_snapshot_although_newer_ones_are_written() {
 #[test]
 fn a_node_can_be_added_while_the_log_grows_fast() {
     let cluster = Cluster::prepare(2, None);
-    let open = |id: ReplicaID| {
+    let open = |id: NodeID| {
         let node = Node::<Depot>::open(cluster.folder(id)).without_check();
         node.member(id, [(id, cluster.addresses[&id].clone())])
     };

@@ -3,11 +3,10 @@
 #![cfg(debug_assertions)]
 #![allow(missing_docs, unreachable_pub)]
 
-use little_raft_node::{Connect, Node, Service, now, replicated};
+use little_raft_node::{Connect, Error, Node, Service, now, replicated};
 use little_raft_sim::free_address;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
-use std::io;
 use std::thread;
 use std::time::{Duration, SystemTime};
 
@@ -16,7 +15,7 @@ const PATIENT: Duration = Duration::from_secs(30);
 /// Calls a method until the node stops, or often. Returns how the node has ended.
 fn run<S: Service>(
     is_checked: bool, timeout: Duration, call: impl Fn(&S::Client, u32),
-) -> io::Result<()> {
+) -> Result<(), Error> {
     let folder = tempfile::tempdir().unwrap();
     let mut node = Node::<S>::open(folder.path()).member(1, [(1, free_address())]);
     if !is_checked {

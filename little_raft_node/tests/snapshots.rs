@@ -4,7 +4,7 @@
 
 mod support;
 
-use little_raft_node::{CallError, Connect, Node, ReplicaID, Service, replicated};
+use little_raft_node::{CallError, Connect, Node, NodeID, Service, replicated};
 use little_raft_sim::free_address;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -70,7 +70,7 @@ impl OldArchive {
 }
 
 /// The names of the snapshots of a node. Each has a random part, from the node that has written it.
-fn snapshots(folder: &Path, id: ReplicaID) -> BTreeSet<String> {
+fn snapshots(folder: &Path, id: NodeID) -> BTreeSet<String> {
     let files = fs::read_dir(folder.join(format!("{id}/snapshots"))).unwrap();
     let names = files.map(|file| file.unwrap().file_name().into_string().unwrap());
     names.filter(|name| name.ends_with(".snapshot")).collect()
@@ -81,7 +81,7 @@ fn a_leader_whose_state_is_slow_to_clone_fetches_its_snapshots_from_followers() 
     let folder = tempfile::tempdir().unwrap();
     let folder = folder.path();
     let addresses: BTreeMap<_, _> = (1..=2).map(|id| (id, free_address())).collect();
-    let start = |id: ReplicaID| {
+    let start = |id: NodeID| {
         let node = Node::<Archive>::open(folder.join(id.to_string()));
         node.member(id, addresses.clone()).start().unwrap()
     };

@@ -2,7 +2,7 @@
 
 #![allow(missing_docs, unreachable_pub)]
 
-use little_raft_node::{Connect, Node, ReplicaID, now, replicated};
+use little_raft_node::{Connect, Node, NodeID, now, replicated};
 use little_raft_sim::free_address;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -62,10 +62,10 @@ impl Diary {
 }
 
 struct Cluster {
-    clocks: BTreeMap<ReplicaID, fn() -> SystemTime>,
-    addresses: BTreeMap<ReplicaID, String>,
+    clocks: BTreeMap<NodeID, fn() -> SystemTime>,
+    addresses: BTreeMap<NodeID, String>,
     folder: TempDir,
-    nodes: BTreeMap<ReplicaID, Node<Diary>>,
+    nodes: BTreeMap<NodeID, Node<Diary>>,
 }
 
 impl Cluster {
@@ -82,7 +82,7 @@ impl Cluster {
         cluster
     }
 
-    fn start(&mut self, id: ReplicaID) {
+    fn start(&mut self, id: NodeID) {
         let node = Node::open(self.folder.path().join(id.to_string()))
             .member(id, self.addresses.clone())
             .clock(self.clocks[&id])

@@ -4,7 +4,7 @@
 
 mod support;
 
-use little_raft_node::{Client, Connect, Node, NodeBuilder, ReplicaID, Tls};
+use little_raft_node::{Client, Connect, Node, NodeBuilder, NodeID, Tls};
 use little_raft_sim::free_address;
 use metrics_exporter_prometheus::PrometheusBuilder;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair, date_time_ymd};
@@ -65,7 +65,7 @@ impl Authority {
 
 struct Nodes {
     folder: tempfile::TempDir,
-    addresses: BTreeMap<ReplicaID, String>,
+    addresses: BTreeMap<NodeID, String>,
     nodes: Vec<Node<Tickets>>,
 }
 

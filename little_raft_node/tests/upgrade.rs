@@ -6,7 +6,7 @@
 #[path = "support/seats.rs"]
 mod seats;
 
-use little_raft_node::{Call, CallError, Client, Connect, ReplicaID, replicated, serve_with};
+use little_raft_node::{Call, CallError, Client, Connect, NodeID, replicated, serve_with};
 use little_raft_sim::free_address;
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 use seats::{three, three_by_mistake, two};
@@ -154,8 +154,8 @@ fn node() {
 /// Three nodes, each in a process of its own.
 struct Servers {
     folder: TempDir,
-    addresses: BTreeMap<ReplicaID, String>,
-    processes: BTreeMap<ReplicaID, Child>,
+    addresses: BTreeMap<NodeID, String>,
+    processes: BTreeMap<NodeID, Child>,
     client: Client,
 }
 
@@ -171,7 +171,7 @@ impl Servers {
         servers
     }
 
-    fn start(&mut self, id: ReplicaID, version: &str) {
+    fn start(&mut self, id: NodeID, version: &str) {
         let nodes = self.addresses.iter().map(|(id, address)| format!("{id}={address}"));
         let nodes = nodes.collect::<Vec<_>>().join(",");
         let data = self.folder.path().join(id.to_string());
@@ -192,7 +192,7 @@ impl Servers {
     }
 
     /// Stops a node as an operator does, and starts another version of the program.
-    fn upgrade(&mut self, id: ReplicaID, version: &str) {
+    fn upgrade(&mut self, id: NodeID, version: &str) {
         let process = self.processes.get_mut(&id).unwrap();
         kill_process(Pid::from_child(process), Signal::TERM).unwrap();
         process.wait().unwrap();
@@ -213,7 +213,7 @@ impl Servers {
     }
 
     /// Waits until the status names this node, which runs an older program than the others.
-    fn wait_for_old_program(&self, old: ReplicaID) {
+    fn wait_for_old_program(&self, old: NodeID) {
         let deadline = Instant::now() + Duration::from_secs(60);
         loop {
             // Only a leader with the new program knows what the old one lacks.

@@ -1,17 +1,16 @@
 //! A call that is underway: to be waited for, or awaited in any async runtime.
 
-use super::Handle;
-use crate::codec::values::unpack;
+use super::driver::Handle;
+use super::slot::Slot;
 use crate::error::CallError;
 use serde::de::DeserializeOwned;
 use std::fmt;
 use std::future::Future;
 use std::marker::PhantomData;
 use std::mem::take;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::Pin;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard};
-use std::task::{Context, Poll, Waker};
+use std::sync::Arc;
+use std::task::{Context, Poll};
 
 /// A call that is underway. It is done at most once, even if it has to be sent several times.
 ///
@@ -26,53 +25,6 @@ pub struct Call<R> {
     /// The connection stays open as long as there is a call, even if the client is gone.
     client: Arc<Handle>,
     result: PhantomData<fn() -> R>,
-}
-
-/// Where the result of a call arrives.
-#[derive(Debug, Default)]
-pub(crate) struct Slot {
-    progress: Mutex<Progress>,
-    changed: Condvar,
-}
-
-#[derive(Debug, Default)]
-struct Progress {
-    result: Option<Result<Vec<u8>, CallError>>,
-    waker: Option<Waker>,
-    /// A thread waits for the result. If there is none, waking it would still cost a call of the system.
-    has_waiting_thread: bool,
-    /// The caller has got the result. If it waits again, it wants to ask again.
-    was_returned: bool,
-}
-
-impl Progress {
-    /// The result for the caller, if there is one.
-    fn hand_out<R: DeserializeOwned>(&mut self) -> Option<Result<R, CallError>> {
-        let result = decode(self.result.as_ref()?);
-        self.was_returned = true;
-        Some(result)
-    }
-}
-
-impl Slot {
-    fn lock(&self) -> MutexGuard<'_, Progress> {
-        self.progress.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
-    }
-
-    /// Ends the call.
-    pub(crate) fn end(&self, result: Result<Vec<u8>, CallError>) {
-        let mut progress = self.lock();
-        progress.result = Some(result);
-        let waker = progress.waker.take();
-        if take(&mut progress.has_waiting_thread) {
-            self.changed.notify_all();
-        }
-        drop(progress);
-        if let Some(waker) = waker {
-            // A waker belongs to the user. If it panics, the other callers still get their results.
-            let _ = catch_unwind(AssertUnwindSafe(|| waker.wake()));
-        }
-    }
 }
 
 impl<R: DeserializeOwned> Call<R> {
@@ -136,10 +88,6 @@ impl<R: DeserializeOwned> Future for Call<R> {
     }
 }
 
-fn decode<R: DeserializeOwned>(result: &Result<Vec<u8>, CallError>) -> Result<R, CallError> {
-    let bytes = result.as_ref().map_err(CallError::clone)?;
-    unpack(bytes).map_err(CallError::Unreadable)
-}
 
 impl<R> fmt::Debug for Call<R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -166,6 +114,7 @@ mod tests {
     use super::*;
     use crate::client::direct::Cluster;
     use crate::client::driver::Driver;
+    use crate::client::thread::shared_thread;
     use crate::codec::values::pack_untyped;
     use std::thread;
 
@@ -174,7 +123,8 @@ mod tests {
         let slot = Arc::new(Slot::default());
         slot.end(Err(CallError::Unknown));
         // This client does not know the call, as if its result had just arrived.
-        let client = Arc::new(Handle { driver: Arc::new(Driver::new(Cluster::default())) });
+        let driver = Arc::new(Driver::new(Cluster::default(), shared_thread(0)));
+        let client = Arc::new(Handle { driver });
         let call: Call<u8> = Call::new(slot.clone(), 1, client);
         assert_eq!(call.wait(), Err(CallError::Unknown));
         let result = thread::spawn(move || call.wait());

@@ -1,18 +1,18 @@
 //! Runs a [`Session`] with a socket and the clock.
 
-use super::call::Slot;
 use super::direct::Cluster;
-use super::thread::{Afterwards, ClientThread};
+use super::slot::Slot;
 use crate::config::Timeouts;
 use crate::net::connection::Connection;
 use crate::proto::frame::append;
-use crate::session::{Request, Session};
+use crate::session::{Outcome, Request, Session};
 use crate::time::{Now, microseconds};
-use std::io;
+use crossbeam_channel::Sender;
+use mio::{Registry, Token, Waker};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant, SystemTime};
-use std::{process, thread};
+use std::{io, thread};
 
 /// More output than this is sent at once, even if no caller waits yet.
 const LARGE_OUTPUT: usize = 64 << 10;
@@ -39,8 +39,47 @@ pub(super) struct State {
     pub(super) is_closed: bool,
 }
 
+/// Ends the connection when the last clone and the last call are gone.
+#[derive(Debug)]
+pub(super) struct Handle {
+    pub(super) driver: Arc<Driver>,
+}
+
+impl Drop for Handle {
+    fn drop(&mut self) {
+        self.driver.close();
+    }
+}
+
+/// What the thread of all clients does when it has looked at all clients that have news.
+#[derive(Default)]
+pub(super) struct Afterwards {
+    /// The calls that have ended.
+    pub(super) results: Vec<(Arc<Slot>, Outcome)>,
+    /// The clients with something to send.
+    pub(super) senders: Vec<Arc<Driver>>,
+}
+
+/// The way to the thread of all clients.
+#[derive(Debug)]
+pub(super) struct ClientThread {
+    pub(super) registry: Registry,
+    pub(super) waker: Waker,
+    pub(super) clients: Sender<Arc<Driver>>,
+}
+
+impl ClientThread {
+    /// Makes the thread look at a client: it has calls again, or another connection, or it is closed.
+    fn look_at(&self, client: &Arc<Driver>) {
+        let _ = self.clients.send(client.clone());
+        if let Err(error) = self.waker.wake() {
+            log::warn!("cannot wake the thread of all clients: {error}");
+        }
+    }
+}
+
 impl Driver {
-    pub(super) fn new(cluster: Cluster) -> Driver {
+    pub(super) fn new(cluster: Cluster, thread: Arc<ClientThread>) -> Driver {
         static CLIENTS: AtomicUsize = AtomicUsize::new(0);
         let Cluster { addresses, name, secret, .. } = cluster.clone();
         let state = State {
@@ -53,7 +92,7 @@ impl Driver {
         Driver {
             number: CLIENTS.fetch_add(1, Ordering::Relaxed),
             cluster,
-            thread: ClientThread::of(process::id()),
+            thread,
             state: Mutex::new(state),
         }
     }
@@ -128,7 +167,7 @@ impl Driver {
     }
 
     /// The last clone of the client, and the last of its calls, are gone.
-    pub(super) fn close(self: &Arc<Self>) {
+    fn close(self: &Arc<Self>) {
         // No caller waits for these calls. A node still does those for which it has budget.
         self.send_until(0);
         self.lock().is_closed = true;
@@ -164,8 +203,8 @@ impl Driver {
     fn dial(self: &Arc<Self>, address: String, state: &mut State) {
         let client = self.clone();
         let thread = thread::Builder::new().spawn(move || {
-            let result =
-                client.thread.connect(client.number, &address, client.cluster.tls.as_ref());
+            let tls = client.cluster.tls.as_ref();
+            let result = Connection::open(&address, tls, &client.thread.registry, Token(client.number));
             client.lock().dialed(result);
             client.thread.look_at(&client);
         });

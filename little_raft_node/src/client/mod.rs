@@ -3,6 +3,7 @@
 mod call;
 mod direct;
 mod driver;
+mod slot;
 mod thread;
 
 use crate::codec::values::{pack, pack_untyped, value_digest};
@@ -15,14 +16,16 @@ use crate::proto::message::AdminRequest;
 use crate::proto::status::ClusterStatus;
 use crate::session::{Key, Request};
 pub use call::Call;
-use call::Slot;
 use direct::Cluster;
-use driver::Driver;
+use driver::{Driver, Handle};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use slot::Slot;
 use std::path::PathBuf;
+use std::process;
 use std::sync::Arc;
 use std::time::Duration;
+use thread::shared_thread;
 
 /// How long a call waits for its result, unless [`Client::with_timeout`] says otherwise.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -47,12 +50,6 @@ pub struct Client {
     /// How long calls wait, if not for the usual time.
     timeout: Option<Duration>,
     key: Option<Key>,
-}
-
-/// Ends the connection when the last clone and the last call are gone.
-#[derive(Debug)]
-struct Handle {
-    driver: Arc<Driver>,
 }
 
 /// A client with typed methods, as `#[replicated]` writes it.
@@ -118,7 +115,8 @@ impl Client {
         addresses: impl IntoIterator<Item = impl Into<String>>,
     ) -> Client {
         let addresses = addresses.into_iter().map(Into::into).collect();
-        let driver = Arc::new(Driver::new(Cluster { name: cluster, addresses, tls, secret }));
+        let cluster = Cluster { name: cluster, addresses, tls, secret };
+        let driver = Arc::new(Driver::new(cluster, shared_thread(process::id())));
         Client { handle: Arc::new(Handle { driver }), timeout: None, key: None }
     }
 
@@ -296,11 +294,5 @@ impl Client {
         let slot = Arc::new(Slot::default());
         let tag = self.handle.driver.begin(slot.clone(), request, timeout);
         Call::new(slot, tag, self.handle.clone())
-    }
-}
-
-impl Drop for Handle {
-    fn drop(&mut self) {
-        self.driver.close();
     }
 }

@@ -1,12 +1,8 @@
 //! The thread that all clients of a process share: it waits for replies, and for the time when something is due.
 
-use super::call::Slot;
-use super::driver::Driver;
-use crate::net::connection::Connection;
-use crate::net::tls::Tls;
-use crate::session::Outcome;
-use crossbeam_channel::{Receiver, Sender, unbounded};
-use mio::{Events, Poll, Registry, Token, Waker};
+use super::driver::{Afterwards, ClientThread, Driver};
+use crossbeam_channel::{Receiver, unbounded};
+use mio::{Events, Poll, Token, Waker};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io::{self, ErrorKind};
 use std::mem::replace;
@@ -17,47 +13,13 @@ use std::time::{Duration, Instant};
 /// No client has this number.
 const WAKER: Token = Token(usize::MAX);
 
-/// What the thread does when it has looked at all clients that have news.
-#[derive(Default)]
-pub(super) struct Afterwards {
-    /// The calls that have ended.
-    pub(super) results: Vec<(Arc<Slot>, Outcome)>,
-    /// The clients with something to send.
-    pub(super) senders: Vec<Arc<Driver>>,
-}
-
-/// How others reach the thread.
-#[derive(Debug)]
-pub(super) struct ClientThread {
-    registry: Registry,
-    waker: Waker,
-    clients: Sender<Arc<Driver>>,
-}
-
-impl ClientThread {
-    /// The thread of this process. The first client starts it. Without calls, it rests.
-    pub(super) fn of(process: u32) -> Arc<ClientThread> {
-        // A process that was forked has a copy of this, but not the thread.
-        static THREADS: Mutex<BTreeMap<u32, Arc<ClientThread>>> = Mutex::new(BTreeMap::new());
-        let mut threads = THREADS.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
-        let start = || Arc::new(start().expect("cannot start the thread of all clients"));
-        threads.entry(process).or_insert_with(start).clone()
-    }
-
-    /// Makes the thread look at a client: it has calls again, or another connection, or it is closed.
-    pub(super) fn look_at(&self, client: &Arc<Driver>) {
-        let _ = self.clients.send(client.clone());
-        if let Err(error) = self.waker.wake() {
-            log::warn!("cannot wake the thread of all clients: {error}");
-        }
-    }
-
-    /// Connects the client with this number to a node. This may take seconds.
-    pub(super) fn connect(
-        &self, client: usize, address: &str, tls: Option<&Tls>,
-    ) -> io::Result<Connection> {
-        Connection::open(address, tls, &self.registry, Token(client))
-    }
+/// The thread of this process. The first client starts it. Without calls, it rests.
+pub(super) fn shared_thread(process: u32) -> Arc<ClientThread> {
+    // A process that was forked has a copy of this, but not the thread.
+    static THREADS: Mutex<BTreeMap<u32, Arc<ClientThread>>> = Mutex::new(BTreeMap::new());
+    let mut threads = THREADS.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
+    let start = || Arc::new(start().expect("cannot start the thread of all clients"));
+    threads.entry(process).or_insert_with(start).clone()
 }
 
 fn start() -> io::Result<ClientThread> {
@@ -120,8 +82,8 @@ mod tests {
 
     #[test]
     fn a_process_that_was_forked_has_a_thread_of_its_own() {
-        let parent = ClientThread::of(1);
-        assert!(Arc::ptr_eq(&parent, &ClientThread::of(1)));
-        assert!(!Arc::ptr_eq(&parent, &ClientThread::of(2)));
+        let parent = shared_thread(1);
+        assert!(Arc::ptr_eq(&parent, &shared_thread(1)));
+        assert!(!Arc::ptr_eq(&parent, &shared_thread(2)));
     }
 }

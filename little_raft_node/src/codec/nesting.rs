@@ -5,9 +5,9 @@
 
 use serde::Deserialize;
 use serde::de::IgnoredAny;
+use std::any::Any;
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::thread;
 
 thread_local! {
     /// Whether this thread is within [`with_new_arguments`].
@@ -16,7 +16,7 @@ thread_local! {
 
 /// Runs code of the user that reads arguments which come from a client, and catches its panics. The
 /// limit applies only in here: what is in the log has passed it already.
-pub(crate) fn with_new_arguments<R>(read: impl FnOnce() -> R) -> thread::Result<R> {
+pub(crate) fn with_new_arguments<R>(read: impl FnOnce() -> R) -> Result<R, Box<dyn Any + Send>> {
     IS_LIMITED.set(true);
     let result = catch_unwind(AssertUnwindSafe(read));
     IS_LIMITED.set(false);

@@ -11,4 +11,6 @@ mod sessions;
 pub(crate) mod shadow;
 pub(crate) mod shared;
 pub(crate) mod tasks;
+#[cfg(test)]
+mod tests;
 pub(crate) mod timers;

@@ -9,7 +9,7 @@
 mod network;
 mod nodes;
 
-use little_raft_node::{CallError, Connect, ReplicaID, replicated, serve_with};
+use little_raft_node::{CallError, Connect, NodeID, replicated, serve_with};
 use nodes::Nodes;
 use rustix::process::{Pid, Resource, Rlimit, Signal, setrlimit};
 use serde::{Deserialize, Serialize};
@@ -135,7 +135,7 @@ fn disturb(nodes: &mut Nodes, end: Instant, written: &AtomicU64) {
     for round in 0.. {
         let ids = nodes.ids();
         let id = ids[rand::random_range(0..ids.len())];
-        match round % 10 {
+        match round % 11 {
             0 | 5 => nodes.crash(&[id]),
             1 => {
                 nodes.signal(id, Signal::STOP);
@@ -166,13 +166,14 @@ fn disturb(nodes: &mut Nodes, end: Instant, written: &AtomicU64) {
                 nodes.restart(id);
             }
             8 => fill_disk(nodes, id),
+            9 => nodes.wipe_and_add(id),
             _ => nodes.wipe_and_replace(id),
         }
         for node in nodes.nodes.values() {
             node.proxy.break_off();
         }
         wait_for_progress(written);
-        if Instant::now() > end && round >= 9 {
+        if Instant::now() > end && round >= 10 {
             break;
         }
     }
@@ -184,7 +185,7 @@ fn pause() {
 }
 
 /// A node cannot write any more. It must stop, and go on when there is space.
-fn fill_disk(nodes: &mut Nodes, id: ReplicaID) {
+fn fill_disk(nodes: &mut Nodes, id: NodeID) {
     #[cfg(target_os = "linux")]
     {
         use rustix::process::prlimit;

@@ -1,7 +1,7 @@
 //! The processes of a cluster.
 
 use crate::network::Proxy;
-use little_raft_node::{Client, ReplicaID};
+use little_raft_node::{Client, NodeID};
 use rustix::process::{Pid, Signal, kill_process};
 use std::collections::BTreeMap;
 use std::env;
@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 
 pub struct Nodes {
     folder: tempfile::TempDir,
-    pub nodes: BTreeMap<ReplicaID, NodeProcess>,
-    latest_id: ReplicaID,
+    pub nodes: BTreeMap<NodeID, NodeProcess>,
+    latest_id: NodeID,
 }
 
 pub struct NodeProcess {
@@ -27,7 +27,7 @@ impl Nodes {
     pub fn start() -> Nodes {
         let folder = tempfile::tempdir().unwrap();
         let mut nodes = Nodes { folder, nodes: BTreeMap::new(), latest_id: 3 };
-        let proxies: BTreeMap<ReplicaID, Proxy> = (1..=3).map(|id| (id, Proxy::new())).collect();
+        let proxies: BTreeMap<NodeID, Proxy> = (1..=3).map(|id| (id, Proxy::new())).collect();
         let addresses = proxies.iter().map(|(id, proxy)| (*id, proxy.address.clone())).collect();
         for (id, proxy) in proxies {
             let process = nodes.run(id, &proxy, &addresses, false);
@@ -36,25 +36,25 @@ impl Nodes {
         nodes
     }
 
-    pub fn addresses(&self) -> BTreeMap<ReplicaID, String> {
+    pub fn addresses(&self) -> BTreeMap<NodeID, String> {
         self.nodes.iter().map(|(id, node)| (*id, node.proxy.address.clone())).collect()
     }
 
-    pub fn ids(&self) -> Vec<ReplicaID> {
+    pub fn ids(&self) -> Vec<NodeID> {
         self.nodes.keys().copied().collect()
     }
 
-    fn data(&self, id: ReplicaID) -> PathBuf {
+    fn data(&self, id: NodeID) -> PathBuf {
         self.folder.path().join(id.to_string())
     }
 
     /// What a node has logged.
-    pub fn log(&self, id: ReplicaID) -> String {
+    pub fn log(&self, id: NodeID) -> String {
         fs::read_to_string(self.folder.path().join(format!("{id}.log"))).unwrap()
     }
 
     fn run(
-        &self, id: ReplicaID, proxy: &Proxy, addresses: &BTreeMap<ReplicaID, String>, joins: bool,
+        &self, id: NodeID, proxy: &Proxy, addresses: &BTreeMap<NodeID, String>, joins: bool,
     ) -> Child {
         let mut nodes = Vec::new();
         for (id, address) in addresses {
@@ -80,14 +80,14 @@ impl Nodes {
     }
 
     /// Starts a node again that has ended.
-    pub fn restart(&mut self, id: ReplicaID) {
+    pub fn restart(&mut self, id: NodeID) {
         let node = &self.nodes[&id];
         let process = self.run(id, &node.proxy, &self.addresses(), node.joins);
         self.nodes.get_mut(&id).unwrap().process = process;
     }
 
     /// `kill -9`, and a new start.
-    pub fn crash(&mut self, ids: &[ReplicaID]) {
+    pub fn crash(&mut self, ids: &[NodeID]) {
         for id in ids {
             let process = &mut self.nodes.get_mut(id).unwrap().process;
             process.kill().unwrap();
@@ -99,12 +99,12 @@ impl Nodes {
         }
     }
 
-    pub fn signal(&self, id: ReplicaID, signal: Signal) {
+    pub fn signal(&self, id: NodeID, signal: Signal) {
         kill_process(Pid::from_child(&self.nodes[&id].process), signal).unwrap();
     }
 
     /// Waits until a process has ended by itself.
-    pub fn wait_for_end(&mut self, id: ReplicaID) -> ExitStatus {
+    pub fn wait_for_end(&mut self, id: NodeID) -> ExitStatus {
         let deadline = Instant::now() + Duration::from_secs(60);
         let process = &mut self.nodes.get_mut(&id).unwrap().process;
         loop {
@@ -116,18 +116,28 @@ impl Nodes {
         }
     }
 
-    /// A node loses its disk. It must stop with advice. Another one takes its place.
-    pub fn wipe_and_replace(&mut self, id: ReplicaID) {
+    /// A node loses its disk. It comes back with the same arguments, and is added again.
+    pub fn wipe_and_add(&mut self, id: NodeID) {
+        self.wipe(id);
+        self.restart(id);
+        self.client().add_node(id, &self.nodes[&id].proxy.address).wait().unwrap();
+    }
+
+    fn wipe(&mut self, id: NodeID) {
         let process = &mut self.nodes.get_mut(&id).unwrap().process;
         process.kill().unwrap();
         process.wait().unwrap();
         fs::remove_dir_all(self.data(id)).unwrap();
-        self.restart(id);
-        assert_eq!(self.wait_for_end(id).code(), Some(1));
-        assert!(self.log(id).contains("If its data was lost"), "node {id} does not say so");
+    }
 
-        let client = Client::connect(self.addresses().into_values());
-        let client = client.with_timeout(Duration::from_secs(60));
+    fn client(&self) -> Client {
+        Client::connect(self.addresses().into_values()).with_timeout(Duration::from_secs(60))
+    }
+
+    /// A node loses its disk. One with another ID and address takes its place.
+    pub fn wipe_and_replace(&mut self, id: NodeID) {
+        self.wipe(id);
+        let client = self.client();
         client.remove_node(id).wait().unwrap();
         self.nodes.remove(&id);
         self.latest_id += 1;

@@ -2,11 +2,12 @@
 
 #![allow(dead_code)] // No test needs all of it.
 
-use little_raft_node::{MemoryNetwork, Node, NodeBuilder, ReplicaID, replicated};
+use little_raft_node::{Error, MemoryNetwork, Node, NodeBuilder, NodeID, Service, replicated};
 use little_raft_sim::free_address;
 use log::{LevelFilter, Log, Metadata, Record};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::io;
 use std::path::PathBuf;
 use std::sync::Mutex;
 use std::task::Poll;
@@ -48,9 +49,9 @@ impl Tickets {
 /// A cluster whose nodes can be stopped and started.
 pub struct Cluster {
     pub folder: tempfile::TempDir,
-    pub addresses: BTreeMap<ReplicaID, String>,
+    pub addresses: BTreeMap<NodeID, String>,
     pub network: Option<MemoryNetwork>,
-    pub nodes: BTreeMap<ReplicaID, Node<Tickets>>,
+    pub nodes: BTreeMap<NodeID, Node<Tickets>>,
 }
 
 impl Cluster {
@@ -72,11 +73,11 @@ impl Cluster {
         Cluster { folder, addresses, network, nodes: BTreeMap::new() }
     }
 
-    pub fn folder(&self, id: ReplicaID) -> PathBuf {
+    pub fn folder(&self, id: NodeID) -> PathBuf {
         self.folder.path().join(id.to_string())
     }
 
-    pub fn builder(&self, id: ReplicaID) -> NodeBuilder<Tickets> {
+    pub fn builder(&self, id: NodeID) -> NodeBuilder<Tickets> {
         let builder = Node::open(self.folder(id)).member(id, self.addresses.clone());
         match &self.network {
             Some(network) => builder.transport(network.transport(id)),
@@ -84,12 +85,12 @@ impl Cluster {
         }
     }
 
-    pub fn start(&mut self, id: ReplicaID) {
+    pub fn start(&mut self, id: NodeID) {
         let node = self.builder(id).start().unwrap();
         self.nodes.insert(id, node);
     }
 
-    pub fn halt(&mut self, id: ReplicaID) {
+    pub fn halt(&mut self, id: NodeID) {
         self.nodes.remove(&id).unwrap().halt().unwrap();
     }
 
@@ -97,7 +98,7 @@ impl Cluster {
         TicketsClient::connect(self.addresses.values().cloned())
     }
 
-    pub fn leader(&self) -> ReplicaID {
+    pub fn leader(&self) -> NodeID {
         wait_for("a leader", || {
             self.nodes
                 .values()
@@ -116,6 +117,18 @@ pub fn wait_for<R>(what: &str, mut look: impl FnMut() -> Option<R>) -> R {
         thread::sleep(Duration::from_millis(5));
     }
     panic!("{what}: waited for a minute");
+}
+
+/// Why a node does not start, or stops by itself.
+pub fn error_of<S: Service>(started: Result<Node<S>, Error>) -> Error {
+    let node = match started {
+        Ok(node) => node,
+        Err(error) => return error,
+    };
+    wait_for("the node stops", || (!node.is_running()).then_some(()));
+    assert!(node.read(|_| ()).is_err(), "its state may be wrong");
+    assert!(node.write_backup(&mut io::sink()).is_err(), "its state may be wrong");
+    node.wait().unwrap_err()
 }
 
 struct Warnings(Mutex<Vec<String>>);

@@ -1,0 +1,61 @@
+//! Hands the result of a call from the thread of all clients to its caller.
+
+use crate::codec::values::unpack;
+use crate::error::CallError;
+use serde::de::DeserializeOwned;
+use std::mem::take;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::{Condvar, Mutex, MutexGuard};
+use std::task::Waker;
+
+/// Where the result of a call arrives.
+#[derive(Debug, Default)]
+pub(crate) struct Slot {
+    progress: Mutex<Progress>,
+    pub(super) changed: Condvar,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Progress {
+    pub(super) result: Option<Result<Vec<u8>, CallError>>,
+    pub(super) waker: Option<Waker>,
+    /// A thread waits for the result. If there is none, waking it would still cost a call of the system.
+    pub(super) has_waiting_thread: bool,
+    /// The caller has got the result. If it waits again, it wants to ask again.
+    pub(super) was_returned: bool,
+}
+
+impl Progress {
+    /// The result for the caller, if there is one.
+    pub(super) fn hand_out<R: DeserializeOwned>(&mut self) -> Option<Result<R, CallError>> {
+        let result = decode(self.result.as_ref()?);
+        self.was_returned = true;
+        Some(result)
+    }
+}
+
+impl Slot {
+    pub(super) fn lock(&self) -> MutexGuard<'_, Progress> {
+        self.progress.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+    }
+
+    /// Ends the call.
+    pub(crate) fn end(&self, result: Result<Vec<u8>, CallError>) {
+        let mut progress = self.lock();
+        progress.result = Some(result);
+        let waker = progress.waker.take();
+        if take(&mut progress.has_waiting_thread) {
+            self.changed.notify_all();
+        }
+        drop(progress);
+        if let Some(waker) = waker {
+            // A waker belongs to the user. If it panics, the other callers still get their results.
+            let _ = catch_unwind(AssertUnwindSafe(|| waker.wake()));
+        }
+    }
+}
+
+fn decode<R: DeserializeOwned>(result: &Result<Vec<u8>, CallError>) -> Result<R, CallError> {
+    let bytes = result.as_ref().map_err(CallError::clone)?;
+    unpack(bytes).map_err(CallError::Unreadable)
+}

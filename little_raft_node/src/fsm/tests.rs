@@ -1,0 +1,189 @@
+//! Idempotency keys and cluster versions, with entries that are applied by hand.
+
+#![allow(unreachable_pub)]
+
+use super::machine::Machine;
+use super::service::Service;
+use crate::codec::values::{pack_untyped, unpack};
+use crate::error::Error;
+use crate::proto::frame::Code;
+use crate::proto::log::{Batch, Command, IdempotencyKey, SessionCall};
+use bytes::Bytes;
+use little_raft_node::{at_version, replicated, version};
+use serde::{Deserialize, Serialize};
+
+/// How long results are kept.
+const KEEP: u64 = 100;
+const VERSION_2: &str = "version 2 of the rules";
+
+/// Counts what is done.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Bookings {
+    count: u32,
+}
+
+#[replicated]
+impl Bookings {
+    pub fn hold(&mut self, _seat: u32) -> u32 {
+        self.count += 1;
+        self.count
+    }
+
+    pub fn pay(&mut self, seat: u32) -> u32 {
+        self.hold(seat)
+    }
+
+    pub fn fail(&mut self, seat: u32) {
+        self.hold(seat);
+        panic!("on purpose");
+    }
+}
+
+/// The next version of the program.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(rename = "Bookings")]
+struct NewBookings {
+    count: u32,
+}
+
+#[replicated(version = 2)]
+impl NewBookings {
+    pub fn hold(&mut self, _seat: u32) -> u32 {
+        if version() >= 2 { 15 } else { 10 }
+    }
+}
+
+fn apply<S: Service>(node: &mut Machine<S>, time: u64, command: &Command<'_>) -> Result<Bytes, Error> {
+    let mut commands = Vec::new();
+    Batch::push(&mut commands, &command.to_bytes(None));
+    let batch = Batch { time, commands: commands.into(), roster: None };
+    let mut result = Bytes::new();
+    node.apply(0, &batch, |reply| result = reply)?;
+    Ok(result)
+}
+
+fn enable<S: Service>(node: &mut Machine<S>, capabilities: &[&str]) -> Result<Bytes, Error> {
+    apply(node, 0, &Command::Enable { capabilities: capabilities.to_vec() })
+}
+
+fn new_node() -> Machine<Bookings> {
+    let mut node = Machine::new();
+    enable(&mut node, &["hold", "pay", "fail"]).unwrap();
+    node
+}
+
+/// A new client makes a call at this time. Returns its code, and the result or the reason.
+fn call_with<S: Service>(
+    node: &mut Machine<S>, time: u64, method: &str, text: &str, seat: u32, must_be_known: bool,
+) -> (Code, String) {
+    let opened = apply(node, time, &Command::Open).unwrap();
+    let session = postcard::from_bytes(&opened[1..]).unwrap();
+    let key = IdempotencyKey { text, ttl: KEEP, arguments: seat.into(), must_be_known };
+    let arguments = &pack_untyped(&(seat,)).unwrap();
+    let call = SessionCall { session, number: 1, answered: 1, method, arguments };
+    let reply = apply(node, time, &Command::KeyedCall { key, call }).unwrap();
+    match Code::read(&reply).unwrap() {
+        (Code::Done, result) => done(unpack(result).unwrap()),
+        (code, reason) => (code, String::from_utf8(reason.to_vec()).unwrap()),
+    }
+}
+
+fn call<S: Service>(node: &mut Machine<S>, time: u64, method: &str, key: &str, seat: u32) -> (Code, String) {
+    call_with(node, time, method, key, seat, false)
+}
+
+/// The leader has found that keys take too much memory.
+fn call_when_full(node: &mut Machine<Bookings>, time: u64, method: &str, key: &str, seat: u32) -> (Code, String) {
+    call_with(node, time, method, key, seat, true)
+}
+
+fn done(result: u32) -> (Code, String) {
+    (Code::Done, result.to_string())
+}
+
+#[test]
+fn a_key_brings_the_first_result_until_its_time_is_over() {
+    let mut node = new_node();
+    assert_eq!(call(&mut node, 1, "hold", "order 7", 5), done(1));
+    assert_eq!(call(&mut node, KEEP, "hold", "order 7", 5), done(1));
+    assert_eq!(call(&mut node, KEEP, "hold", "order 8", 5), done(2));
+    assert_eq!(call(&mut node, KEEP, "pay", "order 7", 5), done(3), "the method is another one");
+    assert_eq!(call(&mut node, KEEP + 1, "hold", "order 7", 5), done(4));
+    assert_eq!(call(&mut node, KEEP + 1, "hold", "order 8", 5), done(2));
+}
+
+#[test]
+fn a_key_with_other_arguments_is_refused() {
+    let mut node = new_node();
+    assert_eq!(call(&mut node, 1, "hold", "order 7", 5), done(1));
+    let (code, reason) = call(&mut node, 1, "hold", "order 7", 6);
+    assert_eq!(code, Code::Invalid);
+    assert!(reason.contains("with the key \"order 7\" before, and with other arguments"));
+    assert_eq!(call(&mut node, 1, "hold", "order 8", 6), done(2));
+}
+
+#[test]
+fn a_panic_uses_up_the_key_and_a_refusal_does_not() {
+    let mut node = Machine::<Bookings>::new();
+    let (code, reason) = call(&mut node, 1, "hold", "order 7", 5);
+    assert_eq!(code, Code::Refused, "the method is not enabled");
+    assert!(reason.contains("`hold` cannot be called yet"), "{reason}");
+    enable(&mut node, &["hold", "pay", "fail"]).unwrap();
+    assert_eq!(call(&mut node, 1, "hold", "order 7", 5), done(1));
+
+    assert_eq!(call(&mut node, 1, "fail", "order 7", 5).0, Code::Panicked);
+    assert_eq!(call(&mut node, 1, "fail", "order 7", 5).0, Code::Panicked);
+    assert_eq!(call(&mut node, 1, "pay", "order 7", 5), done(3), "`fail` has counted once");
+}
+
+#[test]
+fn no_key_is_forgotten_early_when_there_is_no_room() {
+    let mut node = new_node();
+    assert_eq!(call(&mut node, 1, "hold", "order 7", 5), done(1));
+    let (code, reason) = call_when_full(&mut node, 1, "hold", "order 8", 5);
+    assert_eq!(code, Code::Refused);
+    assert!(reason.contains("a greater --max-keys"), "{reason}");
+    assert_eq!(call_when_full(&mut node, 1, "hold", "order 7", 5), done(1));
+    assert_eq!(call(&mut node, 1 + KEEP, "hold", "order 8", 5), done(2));
+}
+
+fn save<S: Service>(node: &Machine<S>) -> Vec<u8> {
+    let mut saved = Vec::new();
+    node.capture(false)(&mut saved).unwrap();
+    saved
+}
+
+#[test]
+fn keys_are_in_snapshots() {
+    let mut node = new_node();
+    assert_eq!(call(&mut node, 1, "hold", "order 7", 5), done(1));
+    let mut loaded = Machine::<Bookings>::load(0, &mut save(&node).as_slice()).unwrap();
+    assert_eq!(call(&mut loaded, KEEP, "hold", "order 7", 5), done(1));
+    assert_eq!(call_when_full(&mut loaded, KEEP, "hold", "order 8", 5).0, Code::Refused);
+    assert_eq!(call(&mut loaded, 1 + KEEP, "hold", "order 7", 5), done(2));
+}
+
+#[test]
+fn the_cluster_version_changes_at_one_log_index() {
+    let mut node = Machine::<NewBookings>::new();
+    enable(&mut node, &["hold"]).unwrap();
+    assert_eq!(call(&mut node, 1, "hold", "order 1", 5), done(10));
+    enable(&mut node, &[VERSION_2]).unwrap();
+    assert_eq!(call(&mut node, 1, "hold", "order 2", 5), done(15));
+
+    let saved = save(&node);
+    let mut loaded = Machine::<NewBookings>::load(0, &mut saved.as_slice()).unwrap();
+    assert_eq!(call(&mut loaded, 1, "hold", "order 3", 5), done(15));
+
+    // An older program can neither load the snapshot nor apply the entry.
+    let error = Machine::<Bookings>::load(0, &mut saved.as_slice()).err().unwrap();
+    assert!(error.to_string().contains("follows version 2 of the rules"), "{error}");
+    let error = enable(&mut new_node(), &[VERSION_2]).unwrap_err();
+    assert!(error.to_string().contains("run a newer version"), "{error}");
+}
+
+#[test]
+fn outside_of_a_node_the_latest_version_counts() {
+    assert_eq!(NewBookings::default().hold(5), 15);
+    assert_eq!(at_version(1, || NewBookings::default().hold(5)), 10);
+}
