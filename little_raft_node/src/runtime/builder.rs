@@ -1,7 +1,7 @@
 //! Starts a node with its configuration and its data directory.
 
 use super::apply_thread::ApplyQueue;
-use super::event_loop::{Disk, EventLoop, Host, Input, Inputs, Wal};
+use super::event_loop::{Disk, EventLoop, Host, Input, Inputs, StatusObserver, Wal};
 use super::node::Node;
 use crate::config::{Config, NodeID};
 use crate::error::{Error, ErrorKind};
@@ -16,6 +16,7 @@ use crate::net::transport::{Arrivals, Transport};
 use crate::proto::frame::MAX_ARGUMENTS;
 use crate::proto::handshake::Restored;
 use crate::proto::log::FOUNDING;
+use crate::proto::status::NodeStatus;
 use crate::server::Server;
 use crate::server::identity::Stored;
 use crate::server::io::Event;
@@ -40,6 +41,7 @@ pub struct NodeBuilder<S> {
     pub(crate) host: Host,
     has_shadow: bool,
     transport: Option<Box<dyn Transport>>,
+    observer: Option<StatusObserver>,
     /// The state of the new cluster.
     backup: Option<PathBuf>,
     service: PhantomData<fn() -> S>,
@@ -53,6 +55,7 @@ impl<S: Service> Node<S> {
             host: Host { listen: None, tls: None, clock: SystemTime::now, before_fsync: || {} },
             has_shadow: cfg!(debug_assertions),
             transport: None,
+            observer: None,
             backup: None,
             service: PhantomData,
         }
@@ -114,6 +117,13 @@ impl<S: Service> NodeBuilder<S> {
     /// Connects this node to the others by this instead of TCP. Clients still use TCP.
     pub fn transport(mut self, transport: impl Transport) -> Self {
         self.transport = Some(Box::new(transport));
+        self
+    }
+
+    /// Calls a function with each new [status](Node::status): at once if the leader changes. It
+    /// runs on the event loop, so it must not block. It is dropped when the node stops.
+    pub fn on_status(mut self, observe: impl FnMut(&NodeStatus) + Send + 'static) -> Self {
+        self.observer = Some(StatusObserver(Box::new(observe)));
         self
     }
 
@@ -189,7 +199,7 @@ impl<S: Service> NodeBuilder<S> {
     /// corrupt, if its state cannot be loaded, or if the address is in use.
     pub fn start(self) -> Result<Node<S>, Error> {
         let (stored, wal, snapshots) = self.open_data_dir()?;
-        let NodeBuilder { config, host, has_shadow, transport, .. } = self;
+        let NodeBuilder { config, host, has_shadow, transport, observer, .. } = self;
         let mut network = listen(&config, &host)?;
         let address = network.local_address()?.to_string();
         let (sender, receiver) = unbounded();
@@ -234,6 +244,7 @@ impl<S: Service> NodeBuilder<S> {
             inputs: inputs.clone(),
             receiver,
             status: status.clone(),
+            observer,
             metrics: shared.metrics.clone(),
             disk: Disk::start(wal, &snapshots)?,
         };

@@ -26,7 +26,7 @@ use std::net::TcpStream;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
-use std::{io, thread};
+use std::{fmt, io, thread};
 
 /// After replies with this many bytes, the apply thread waits until the loop has taken them.
 const LARGE_REPLIES: usize = 1 << 20;
@@ -86,6 +86,15 @@ pub(crate) struct Host {
     pub(super) before_fsync: fn(),
 }
 
+/// A function of the program that sees each new status.
+pub(super) struct StatusObserver(pub(super) Box<dyn FnMut(&NodeStatus) + Send>);
+
+impl fmt::Debug for StatusObserver {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("StatusObserver")
+    }
+}
+
 /// The threads that use the disk.
 #[derive(Debug)]
 pub(super) struct Disk {
@@ -125,6 +134,7 @@ pub(super) struct EventLoop {
     pub(super) inputs: Inputs,
     pub(super) receiver: Receiver<Input>,
     pub(super) status: Arc<Mutex<NodeStatus>>,
+    pub(super) observer: Option<StatusObserver>,
     pub(super) metrics: Metrics,
     pub(super) disk: Disk,
 }
@@ -222,7 +232,10 @@ impl EventLoop {
             Action::Apply(task) => self.apply.send(Job::Task(task)),
             Action::Restore(snapshot) => self.apply.send(Job::Restore(snapshot)),
             Action::Publish(status) => {
-                *self.status.lock().unwrap_or_else(PoisonError::into_inner) = status;
+                *self.status.lock().unwrap_or_else(PoisonError::into_inner) = status.clone();
+                if let Some(StatusObserver(observe)) = &mut self.observer {
+                    observe(&status);
+                }
             }
             Action::Stop(result) => return Some(result),
             action => self.use_disk(action),
