@@ -70,7 +70,7 @@ fn main() -> Result<(), Box<dyn Error>> {
 /// Starts the node of a guest. Its id is the place of its address among all addresses.
 fn seat(own: &str, addresses: &BTreeSet<String>, directory: &Path) -> io::Result<Node<Table>> {
     let id = 1 + addresses.iter().take_while(|address| *address != own).count();
-    Node::open(directory).member(id, (1..).zip(addresses)).start()
+    Ok(Node::open(directory).member(id, (1..).zip(addresses)).start()?)
 }
 
 /// Seats all guests in this process. Each names a place, and hears those of all.
@@ -125,7 +125,7 @@ fn talk(own: &str, guest: Node<Table>) -> io::Result<()> {
         }
     }
     // This says why it does not run.
-    guest.stop()
+    Ok(guest.stop()?)
 }
 
 /// Says something once, as soon as a majority of the guests is there.

@@ -14,9 +14,9 @@ use crate::store::{Store, StoreClient};
 use crate::transport::{Grpc, GrpcTransport, ReportStatus};
 use aws_lc_rs::digest;
 use bytes::Bytes;
+use futures_util::FutureExt;
 use little_raft_node::{
-    Call, CallError, Client, Connect, MemoryNetwork, Node, NodeBuilder, NodeStatus, ReplicaID,
-    State,
+    Call, CallError, Client, Connect, Error, Node, NodeBuilder, NodeID, NodeStatus,
 };
 use prost::Message;
 use std::io;
@@ -30,7 +30,7 @@ use tokio::time::{Instant, timeout};
 /// A call gets no further writes when it has this many bytes. With the last one, it must have less than the 4 MB that a
 /// node takes in.
 const MAX_BATCH: usize = 1 << 20;
-/// How often this node looks for a new leader.
+/// How often this node looks whether it must make a call of its own.
 const TICK: Duration = Duration::from_millis(50);
 /// While leases exist, the leader lets no more time pass without a call. The store counts a second at most.
 const LONGEST_SILENCE: Duration = Duration::from_millis(300);
@@ -47,8 +47,8 @@ pub struct Database {
     /// For changes of the cluster, which may take long.
     cluster: Client,
     grpc: Grpc,
-    store: watch::Receiver<Arc<Store>>,
-    leader: watch::Sender<Leader>,
+    store: Stores,
+    role: watch::Receiver<Role>,
     writes: mpsc::UnboundedSender<Write>,
     reads: mpsc::UnboundedSender<Reply<Arc<Store>>>,
 }
@@ -56,13 +56,58 @@ pub struct Database {
 /// Where a request waits for its answer.
 type Reply<T> = oneshot::Sender<Result<T, Failure>>;
 
-/// Who leads.
+/// The latest store of this node. None until the state of the node is current.
+type Stores = watch::Receiver<Option<Arc<Store>>>;
+
+/// What requests need of the status of the node.
 #[derive(Clone, Copy, Debug)]
-struct Leader {
+struct Role {
     /// None if this node knows no leader.
-    id: Option<ReplicaID>,
+    leader: Option<NodeID>,
     term: u64,
+    /// When the leader has last changed.
     since: Instant,
+    /// The node takes no part in a cluster, so its store must not be shown.
+    is_fenced: bool,
+}
+
+/// Keeps the [`Role`] up to date. The node drops it when it stops.
+struct RolePublisher {
+    role: watch::Sender<Role>,
+    store: watch::Sender<Option<Arc<Store>>>,
+}
+
+impl RolePublisher {
+    fn publish(&self, status: &NodeStatus) {
+        let is_fenced = !status.is_current && status.notice.is_some();
+        self.role.send_if_modified(|role| {
+            let has_new_leader = role.leader != status.leader;
+            let since = if has_new_leader { Instant::now() } else { role.since };
+            *role = Role { leader: status.leader, term: status.term as u64, since, is_fenced };
+            has_new_leader
+        });
+        // Those who follow the store must learn that it is not valid any more.
+        self.store.send_if_modified(|store| is_fenced && store.is_some());
+    }
+}
+
+impl Drop for RolePublisher {
+    fn drop(&mut self) {
+        self.role.send_modify(|role| role.leader = None);
+    }
+}
+
+/// Tells when the [store](Database::store) has changed.
+pub struct Changes(Stores);
+
+impl Changes {
+    /// Waits for the next change.
+    ///
+    /// # Errors
+    /// If the node has stopped.
+    pub async fn changed(&mut self) -> Result<(), Failure> {
+        self.0.changed().await.map_err(|_| Failure::Stopped)
+    }
 }
 
 /// A command that waits for its outcome.
@@ -82,6 +127,9 @@ pub enum Failure {
     OutcomeUnknown,
     /// The node is being stopped, or has failed. Nothing was done.
     Stopped,
+    /// The store of this node may be older than one that it has shown before, or belong to another
+    /// cluster. Nothing was done.
+    NotCurrent,
     /// Nothing was done for this reason. It may work later.
     NotDone(String),
     /// The cluster refuses it for this reason. Nothing was done.
@@ -106,13 +154,17 @@ impl Database {
         let own = config.node(name).map_err(io::Error::other)?.clone();
         let transport = GrpcTransport::listen(&config, &own)?;
         let grpc = transport.grpc();
+        let (publish, store) = watch::channel(None);
+        let unknown = Role { leader: None, term: 0, since: Instant::now(), is_fenced: false };
+        let (publish_role, role) = watch::channel(unknown);
+        let publisher = RolePublisher { role: publish_role, store: publish.clone() };
         let builder = open(&config, &own).transport(transport);
+        let builder = builder.on_status(move |status| publisher.publish(status));
         let starting = tokio::task::spawn_blocking(move || builder.start());
         let node = starting.await.map_err(io::Error::other)??;
 
-        let (publish, store) = watch::channel(Arc::new(Store::create()));
         node.watch(move |state: &Store| {
-            publish.send_replace(Arc::new(state.clone()));
+            publish.send_replace(Some(Arc::new(state.clone())));
             ControlFlow::Continue(())
         });
         let cluster = node.client().client().clone();
@@ -135,11 +187,10 @@ impl Database {
             cluster,
             grpc,
             store,
-            leader: watch::Sender::new(Leader { id: None, term: 0, since: Instant::now() }),
+            role,
             writes,
             reads,
         });
-        tokio::spawn(follow_leader(database.clone()));
         tokio::spawn(make_own_calls(database.clone()));
         Ok(database)
     }
@@ -169,13 +220,42 @@ impl Database {
     }
 
     /// The latest store of this node. It may be a little older than that of the cluster.
-    pub fn store(&self) -> Arc<Store> {
-        self.store.borrow().clone()
+    ///
+    /// # Errors
+    /// If the state of the node is not [current](NodeStatus::is_current).
+    pub fn store(&self) -> Result<Arc<Store>, Failure> {
+        if self.role.borrow().is_fenced {
+            return Err(Failure::NotCurrent);
+        }
+        self.store.borrow().clone().ok_or(Failure::NotCurrent)
     }
 
-    /// Follows the changes of the store.
-    pub fn follow(&self) -> watch::Receiver<Arc<Store>> {
-        self.store.clone()
+    /// Like [`store`](Self::store), but gives a node that has just started time to catch up.
+    ///
+    /// # Errors
+    /// If the state is not current in time, or cannot become so because there is no leader.
+    pub async fn wait_for_store(&self) -> Result<Arc<Store>, Failure> {
+        match self.store() {
+            Ok(store) => Ok(store),
+            // This is rare, and without the box it would enlarge the future of each request.
+            Err(_) => Box::pin(self.catch_up()).await,
+        }
+    }
+
+    async fn catch_up(&self) -> Result<Arc<Store>, Failure> {
+        let mut store = self.store.clone();
+        let is_loaded = store.wait_for(Option::is_some).map(drop);
+        tokio::select! {
+            _ = timeout(self.config.request_timeout, is_loaded) => self.store(),
+            () = self.lost_leader() => self.store().or(Err(Failure::NoLeader)),
+        }
+    }
+
+    /// Follows the changes of the store from now on.
+    pub fn follow(&self) -> Changes {
+        let mut store = self.store.clone();
+        store.mark_unchanged();
+        Changes(store)
     }
 
     /// A store that contains everything that was acknowledged before this call.
@@ -196,7 +276,7 @@ impl Database {
     pub(crate) async fn write(&self, command: &Command) -> Result<Answer, Failure> {
         self.wait_for_leader().await?;
         let (reply, outcome) = oneshot::channel();
-        let size = command.encoded_len() + answer_bytes(command, &self.store.borrow());
+        let size = command.encoded_len() + answer_bytes(command, &*self.wait_for_store().await?);
         let command = command.encode_to_vec().into();
         let _ = self.writes.send(Write { command, size, outcome: reply });
         let outcome = outcome.await.unwrap_or(Err(Failure::Stopped))?;
@@ -207,15 +287,15 @@ impl Database {
     /// Waits while an election may be underway. If there has been no leader for longer than that, clients learn
     /// at once that nothing was done, and can ask another node.
     async fn wait_for_leader(&self) -> Result<(), Failure> {
-        let Leader { id, since, .. } = *self.leader.borrow();
-        if id.is_some() {
+        let Role { leader, since, .. } = *self.role.borrow();
+        if leader.is_some() {
             return Ok(());
         }
-        let mut leader = self.leader.subscribe();
+        let mut role = self.role.clone();
         let patience = (2 * self.config.election_timeout.1).saturating_sub(since.elapsed());
-        match timeout(patience, leader.wait_for(|leader| leader.id.is_some())).await {
+        match timeout(patience, role.wait_for(|role| role.leader.is_some())).await {
             Ok(Ok(_)) => Ok(()),
-            _ if self.is_running() => Err(Failure::NoLeader),
+            Err(_) if self.is_running() => Err(Failure::NoLeader),
             _ => Err(Failure::Stopped),
         }
     }
@@ -227,13 +307,13 @@ impl Database {
     }
 
     /// The leader. Without one, no requests are carried out.
-    pub fn leader(&self) -> Option<ReplicaID> {
-        self.leader.borrow().id
+    pub fn leader(&self) -> Option<NodeID> {
+        self.role.borrow().leader
     }
 
     /// The term in which the leader was seen.
     pub(crate) fn term(&self) -> u64 {
-        self.leader.borrow().term
+        self.role.borrow().term
     }
 
     /// Returns when this node has known no leader for longer than an election takes.
@@ -278,11 +358,11 @@ impl Database {
         self.stop_with(Node::halt).await
     }
 
-    async fn stop_with(&self, stop: fn(Node<Store>) -> io::Result<()>) -> io::Result<()> {
+    async fn stop_with(&self, stop: fn(Node<Store>) -> Result<(), Error>) -> io::Result<()> {
         let node = self.node.write().unwrap_or_else(PoisonError::into_inner).take();
         let Some(node) = node else { return Ok(()) };
         let stopped = tokio::task::spawn_blocking(move || stop(node)).await;
-        stopped.map_err(io::Error::other)?
+        Ok(stopped.map_err(io::Error::other)??)
     }
 }
 
@@ -337,14 +417,11 @@ pub fn restore_backup(config: &Config, name: &str, backup: &Path) -> io::Result<
         let problem = format!("it is not new; move {} away first", folder.display());
         return Err(io::Error::other(problem));
     }
-    // This network does not lead to the other nodes, so this one does not take part in the cluster yet.
-    let network = MemoryNetwork::default().transport(own.id);
     let content = std::fs::read(backup)?;
     std::fs::create_dir_all(&config.data_directory)?;
     let plain = tempfile::NamedTempFile::new_in(&config.data_directory)?;
     std::fs::write(plain.path(), without_trailer(&content))?;
-    let node = open(config, own).restore(plain.path()).transport(network).start()?;
-    node.halt()
+    Ok(open(config, own).restore(plain.path()).init()?)
 }
 
 /// About how many bytes the answer to a command has. It travels between the nodes, so it counts for the size of a call.
@@ -416,11 +493,11 @@ async fn answer_writes(call: Call<Vec<Bytes>>, waiting: Vec<Reply<Bytes>>) {
 /// arrived before the question.
 async fn answer_reads(
     mut reads: Batches<Reply<Arc<Store>>>, client: StoreClient,
-    mut store: watch::Receiver<Arc<Store>>, patience: Duration,
+    mut store: Stores, patience: Duration,
 ) {
     while reads.gather().await {
         let began = Instant::now();
-        let result = timeout(patience, latest_store(|| client.position(), &mut store)).await;
+        let result = timeout(patience, latest_store(&client, &mut store)).await;
         let is_behind = || {
             Failure::NotDone(
                 "this node is far behind the others, or does not reach the leader".into(),
@@ -435,43 +512,12 @@ async fn answer_reads(
 }
 
 /// Waits until the store of this node has the position that the leader tells.
-async fn latest_store<F: Future<Output = Result<u64, CallError>>>(
-    ask_leader: impl Fn() -> F, store: &mut watch::Receiver<Arc<Store>>,
-) -> Result<Arc<Store>, Failure> {
-    let position = ask_leader().await.map_err(|_| Failure::NoLeader)?;
-    loop {
-        // This node learns what is committed from the next message of the leader. Another question makes the leader send
-        // one. A call leaves as soon as it is made, so it is made only when this is awaited.
-        let ask_again = async { ask_leader().await };
-        tokio::select! {
-            biased;
-            store = store.wait_for(|store| store.position() >= position) => {
-                return store.map(|store| store.clone()).map_err(|_| Failure::Stopped);
-            }
-            result = ask_again => result.map_err(|_| Failure::NoLeader)?,
-        };
-    }
-}
-
-/// Keeps `leader` up to date while the node runs.
-async fn follow_leader(database: Arc<Database>) {
-    let mut is_running = true;
-    while is_running {
-        let status = database.node_status();
-        is_running = status.is_some();
-        let term = status.as_ref().map_or(0, |status| status.term as u64);
-        let id = status.and_then(|status| status.leader);
-        database.leader.send_if_modified(|known| {
-            let is_new = known.id != id;
-            if is_new {
-                known.since = Instant::now();
-            }
-            known.id = id;
-            known.term = term;
-            is_new
-        });
-        tokio::time::sleep(TICK).await;
-    }
+async fn latest_store(client: &StoreClient, store: &mut Stores) -> Result<Arc<Store>, Failure> {
+    let position = client.position().await.map_err(|_| Failure::NoLeader)?;
+    let has_position =
+        |store: &Option<Arc<Store>>| store.as_ref().is_some_and(|it| it.position() >= position);
+    let latest = store.wait_for(has_position).await.map_err(|_| Failure::Stopped)?;
+    latest.clone().ok_or(Failure::NotCurrent)
 }
 
 /// Makes the calls that do not come from clients, while the node runs: it announces this node, and lets the clock of
@@ -485,7 +531,7 @@ async fn make_own_calls(database: Arc<Database>) {
     while let Some(status) = database.node_status() {
         tokio::time::sleep(TICK).await;
         let Some(leader) = status.leader else { continue };
-        let store = database.store();
+        let Ok(store) = database.store() else { continue };
         if store.position() != latest_call {
             latest_call = store.position();
             latest_at = Instant::now();
@@ -501,23 +547,5 @@ async fn make_own_calls(database: Arc<Database>) {
         if is_call_due || !commands.is_empty() {
             let _ = database.client.apply(commands).await;
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use std::cell::Cell;
-
-    #[tokio::test]
-    async fn a_node_that_is_up_to_date_asks_the_leader_once() {
-        let (_publish, mut store) = watch::channel(Arc::new(Store::new()));
-        let questions = Cell::new(0);
-        let ask_leader = || {
-            questions.set(questions.get() + 1);
-            std::future::ready(Ok(0))
-        };
-        assert!(latest_store(ask_leader, &mut store).await.is_ok());
-        assert_eq!(questions.get(), 1);
     }
 }

@@ -1,5 +1,6 @@
 //! The status of a node.
 
+use crate::api::NOT_CURRENT;
 use crate::database::Database;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
@@ -31,6 +32,8 @@ pub struct NodeReport {
     pub name: String,
     /// `leader`, `follower`, `candidate`, `learner`, `not a member` or `stopped`.
     pub role: String,
+    /// Why the node serves nothing, and what to do.
+    pub notice: Option<String>,
     /// The id of the leader, if there is one.
     pub leader: Option<usize>,
     /// The term.
@@ -41,7 +44,7 @@ pub struct NodeReport {
     pub committed: usize,
     /// The last index of the log that the node has applied.
     pub applied: usize,
-    /// The latest write that the node has applied.
+    /// The latest write that the node has applied. Like the next three, 0 while it is not current.
     pub revision: i64,
     /// The number of keys.
     pub keys: usize,
@@ -123,21 +126,25 @@ impl Status {
     /// The report, with the seconds of the past from this one on.
     pub(crate) fn report(&self, since: Option<u64>) -> NodeReport {
         let database = &self.database;
-        let store = database.store();
         let own = database.own();
         let mut report = NodeReport {
             cluster: database.config().cluster.clone(),
             id: own.id,
             name: own.name.clone(),
             role: "stopped".into(),
-            revision: store.revision(),
-            keys: store.len(),
-            bytes: store.bytes(),
-            leases: store.leases().count(),
             uptime_seconds: self.started.elapsed().as_secs(),
             memory_bytes: memory_bytes(),
             ..NodeReport::default()
         };
+        match database.store() {
+            Ok(store) => {
+                report.revision = store.revision();
+                report.keys = store.len();
+                report.bytes = store.bytes();
+                report.leases = store.leases().count();
+            }
+            Err(_) => report.notice = Some(NOT_CURRENT.into()),
+        }
         if let Some(since) = since {
             let past = self.past.lock().unwrap_or_else(PoisonError::into_inner);
             report.past = past.iter().filter(|row| row.second >= since).cloned().collect();
@@ -158,6 +165,9 @@ impl Status {
             (Some(_), None) => "candidate",
         };
         report.role = role.into();
+        if let Some(notice) = node.notice {
+            report.notice = Some(format!("this node {notice}"));
+        }
         report.leader = node.leader;
         report.term = node.term;
         report.committed = node.committed;
@@ -172,7 +182,8 @@ impl Status {
         if let Some(node) = database.config().nodes.iter().find(|node| node.id == id) {
             return (node.name.clone(), node.http.clone());
         }
-        match database.store().nodes().get(&(id as u64)) {
+        let store = database.store().ok();
+        match store.as_ref().and_then(|store| store.nodes().get(&(id as u64))) {
             Some(node) => (node.name.clone(), node.http.clone()),
             None => (format!("node{id}"), String::new()),
         }

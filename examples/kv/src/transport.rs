@@ -1,33 +1,35 @@
-//! Carries the messages between nodes by gRPC, with TLS if the configuration has certificates.
+//! Carries each connection between two nodes as one bidirectional gRPC stream, with TLS if the
+//! configuration has certificates.
 
 use crate::cause;
 use crate::config::{Config, NodeConfig, Tls};
 use crate::proto::kv::node_client::NodeClient;
 use crate::proto::kv::node_server::{Node, NodeServer};
-use crate::proto::kv::{Closed, Envelope, StatusRequest, StatusResponse};
-use little_raft_node::{Arrivals, ReplicaID, Transport};
-use std::collections::HashMap;
+use crate::proto::kv::{Envelope, StatusRequest, StatusResponse};
+use futures_util::stream::{BoxStream, StreamExt};
+use little_raft_node::{Arrivals, ConnectionID, NodeID, Transport};
+use std::collections::BTreeMap;
+use std::error::Error;
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
-use std::time::{Duration, Instant};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::net::TcpListener;
 use tokio::runtime::{self, Runtime};
-use tokio::sync::mpsc;
+use tokio::sync::mpsc::{self, error::TrySendError};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::ServerTlsConfig;
 use tonic::transport::server::TcpIncoming;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity, Server};
 use tonic::{Request, Response, Status, Streaming};
 
-/// How many messages can wait to be sent to one node. With more, the stream ends, and a new one begins.
+/// How many messages can wait in one connection. With more, it ends, and the node dials again.
 const QUEUE: usize = 4096;
+/// The metadata with the id of the node that opens a stream.
+const FROM: &str = "kv-from";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// The pause after the first failed attempt to connect. It doubles with each further one.
-const FIRST_PAUSE: Duration = Duration::from_millis(50);
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 /// How often a silent connection is checked.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(4);
@@ -42,7 +44,7 @@ pub(crate) type ReportStatus = Arc<dyn Fn(Option<u64>) -> String + Send + Sync>;
 /// The connections to the other nodes. The thread of the node serves them between its turns, so that heartbeats do not
 /// wait for clients, and no message waits for another thread.
 pub(crate) struct GrpcTransport {
-    own_id: ReplicaID,
+    own_id: NodeID,
     tls: Option<ClientTlsConfig>,
     grpc: Grpc,
     /// Becomes readable when the node has something to do.
@@ -51,17 +53,26 @@ pub(crate) struct GrpcTransport {
     runtime: Option<Runtime>,
 }
 
-/// How other threads use the connections: the nodes ask each other for their status.
+/// The open connections, and the service that other nodes call.
+///
+/// Invariant: the node is told once of the end of each connection that it has not closed itself.
 #[derive(Clone, Default)]
 pub(crate) struct Grpc {
-    peers: Arc<Mutex<HashMap<ReplicaID, Peer>>>,
-    service: Service,
+    connections: Arc<Mutex<BTreeMap<ConnectionID, Connection>>>,
+    arrivals: Arc<OnceLock<Arrivals>>,
+    status: Arc<OnceLock<ReportStatus>>,
 }
 
-/// The connection to one node.
-struct Peer {
-    address: String,
-    queue: Arc<Queue>,
+/// When this is dropped, its stream ends after what is queued.
+struct Connection {
+    queue: mpsc::Sender<Envelope>,
+    /// None if the other node has opened the connection.
+    dialed: Option<Dialed>,
+}
+
+/// The channel of a connection that this node has opened. It also carries requests for the status.
+struct Dialed {
+    node: NodeID,
     channel: Channel,
 }
 
@@ -90,7 +101,7 @@ impl GrpcTransport {
         }
         let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
         let grpc = Grpc::default();
-        let service = NodeServer::new(grpc.service.clone()).max_decoding_message_size(usize::MAX);
+        let service = NodeServer::new(grpc.clone()).max_decoding_message_size(usize::MAX);
         let serve = async move {
             let incoming = TcpIncoming::from(TcpListener::from_std(listener)?);
             let incoming = incoming.with_nodelay(Some(true));
@@ -111,11 +122,11 @@ impl GrpcTransport {
         self.grpc.clone()
     }
 
-    /// Prepares the connection to a node, which is opened in the background.
-    fn connect(&self, to: ReplicaID, address: &str) -> Result<Peer, String> {
+    /// A channel that connects with its first call.
+    fn channel(&self, address: &str) -> io::Result<Channel> {
         let scheme = if self.tls.is_some() { "https" } else { "http" };
         let mut endpoint = Endpoint::from_shared(format!("{scheme}://{address}"))
-            .map_err(|error| format!("{address:?} is not an address: {error}"))?
+            .map_err(|error| io::Error::other(format!("{address:?} is not an address: {error}")))?
             .connect_timeout(CONNECT_TIMEOUT)
             .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
             .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
@@ -124,29 +135,21 @@ impl GrpcTransport {
             .initial_connection_window_size(WINDOW)
             .tcp_nodelay(true);
         if let Some(tls) = &self.tls {
-            endpoint = endpoint.tls_config(tls.clone()).map_err(|error| cause(&error))?;
+            endpoint = endpoint.tls_config(tls.clone()).map_err(|error| io_error(&error))?;
         }
-        let runtime = self.runtime.as_ref().ok_or("this node is being stopped")?;
-        let _entered = runtime.enter();
-        let channel = endpoint.connect_lazy();
-        let client = NodeClient::new(channel.clone()).max_encoding_message_size(usize::MAX);
-        let queue = Arc::new(Mutex::new(closed_queue()));
-        let service = self.grpc.service.clone();
-        runtime.spawn(exchange(client, Arc::downgrade(&queue), service, self.own_id, to));
-        Ok(Peer { address: address.to_string(), queue, channel })
+        Ok(endpoint.connect_lazy())
     }
 }
 
 impl Grpc {
     /// Sets the function that answers when another node asks for the status.
     pub(crate) fn report_status(&self, report: ReportStatus) {
-        let _ = self.service.status.set(report);
+        let _ = self.status.set(report);
     }
 
     /// Asks another node for its status.
-    pub(crate) async fn status(&self, id: ReplicaID, since: Option<u64>) -> Result<String, String> {
-        let channel = lock(&self.peers).get(&id).map(|peer| peer.channel.clone());
-        let channel = channel.ok_or("There is no connection to it yet.")?;
+    pub(crate) async fn status(&self, id: NodeID, since: Option<u64>) -> Result<String, String> {
+        let channel = self.channel_to(id).ok_or("There is no connection to it.")?;
         let mut client = NodeClient::new(channel);
         let asking = client.status(StatusRequest { since });
         match tokio::time::timeout(STATUS_TIMEOUT, asking).await {
@@ -155,28 +158,90 @@ impl Grpc {
             Err(_) => Err(format!("It did not answer in {} s.", STATUS_TIMEOUT.as_secs())),
         }
     }
+
+    fn channel_to(&self, node: NodeID) -> Option<Channel> {
+        let connections = lock(&self.connections);
+        let mut dialed = connections.values().filter_map(|connection| connection.dialed.as_ref());
+        dialed.find(|dialed| dialed.node == node).map(|dialed| dialed.channel.clone())
+    }
+
+    /// Registers a connection. Returns what the node sends through it.
+    fn open(&self, connection: ConnectionID, dialed: Option<Dialed>) -> ReceiverStream<Envelope> {
+        let (queue, outgoing) = mpsc::channel(QUEUE);
+        lock(&self.connections).insert(connection, Connection { queue, dialed });
+        ReceiverStream::new(outgoing)
+    }
+
+    /// Ends a connection, and tells the node.
+    fn end(&self, connection: ConnectionID, reason: io::Error) {
+        let was_open = lock(&self.connections).remove(&connection).is_some();
+        if was_open && let Some(arrivals) = self.arrivals.get() {
+            arrivals.closed(connection, reason);
+        }
+    }
+
+    /// Opens the stream of a connection, and receives from it until it ends.
+    async fn dial(
+        self, connection: ConnectionID, channel: Channel, request: Request<ReceiverStream<Envelope>>,
+    ) {
+        let mut client = NodeClient::new(channel).max_decoding_message_size(usize::MAX);
+        let error = match client.exchange(request).await {
+            Ok(response) => return self.receive(connection, response.into_inner()).await,
+            Err(status) => io_error(&status),
+        };
+        let reason = format!(
+            "{error}; check that it runs, and that either both nodes have `tls` in their \
+             configuration or neither"
+        );
+        self.end(connection, io::Error::new(error.kind(), reason));
+    }
+
+    /// Gives the node what arrives, until the stream ends.
+    async fn receive(self, connection: ConnectionID, mut incoming: Streaming<Envelope>) {
+        let Some(arrivals) = self.arrivals.get() else { return };
+        let reason = loop {
+            match incoming.message().await {
+                Ok(Some(envelope)) => arrivals.receive(connection, envelope.messages.into()),
+                Ok(None) => break io::Error::other("it has closed the connection"),
+                Err(status) => break io_error(&status),
+            }
+        };
+        self.end(connection, reason);
+    }
 }
 
 impl Transport for GrpcTransport {
     fn start(&mut self, arrivals: Arrivals) {
-        let _ = self.grpc.service.arrivals.set(arrivals);
+        let _ = self.grpc.arrivals.set(arrivals);
     }
 
-    fn send(&mut self, to: ReplicaID, address: &str, bytes: Vec<u8>) {
-        let mut peers = lock(&self.grpc.peers);
-        if peers.get(&to).is_none_or(|peer| peer.address != address) {
-            match self.connect(to, address) {
-                Ok(peer) => drop(peers.insert(to, peer)),
-                Err(problem) => return log::warn!("cannot reach node {to}: {problem}"),
-            }
+    fn connect(&mut self, connection: ConnectionID, node: NodeID, address: &str) {
+        let Some(runtime) = &self.runtime else { return };
+        let Some(arrivals) = self.grpc.arrivals.get() else { return };
+        let _entered = runtime.enter();
+        let channel = match self.channel(address) {
+            Ok(channel) => channel,
+            Err(error) => return arrivals.closed(connection, error),
+        };
+        let outgoing = self.grpc.open(connection, Some(Dialed { node, channel: channel.clone() }));
+        let mut request = Request::new(outgoing);
+        request.metadata_mut().insert(FROM, self.own_id.into());
+        runtime.spawn(self.grpc.clone().dial(connection, channel, request));
+    }
+
+    fn send(&mut self, connection: ConnectionID, bytes: Vec<u8>) {
+        let sent = match lock(&self.grpc.connections).get(&connection) {
+            Some(open) => open.queue.try_send(Envelope { messages: bytes.into() }),
+            None => return,
+        };
+        // If the queue is closed, the stream has ended, and the task that receives knows why.
+        if let Err(TrySendError::Full(_)) = sent {
+            self.grpc.end(connection, io::Error::other("it does not read what is sent"));
         }
-        if let Some(peer) = peers.get(&to)
-            && lock(&peer.queue).try_send(Envelope { messages: bytes.into() }).is_err()
-        {
-            // The other node may wait for a reply in this message. It learns of the loss when the stream ends.
-            *lock(&peer.queue) = closed_queue();
-            self.grpc.service.tell_loss(to);
-        }
+    }
+
+    fn close(&mut self, connection: ConnectionID) {
+        lock(&self.grpc.connections).remove(&connection);
     }
 
     fn wait(&mut self, node: BorrowedFd<'_>, timeout: Duration) -> bool {
@@ -206,7 +271,7 @@ impl Transport for GrpcTransport {
 
 impl Drop for GrpcTransport {
     fn drop(&mut self) {
-        lock(&self.grpc.peers).clear();
+        lock(&self.grpc.connections).clear();
         // A name that is being looked up must not keep the node from stopping.
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
@@ -220,92 +285,28 @@ fn register(file: BorrowedFd<'_>) -> io::Result<AsyncFd<OwnedFd>> {
     AsyncFd::with_interest(file.try_clone_to_owned()?, Interest::READABLE)
 }
 
-/// Where messages to a node enter its stream. The sender is replaced when the stream breaks.
-type Queue = Mutex<mpsc::Sender<Envelope>>;
-
-/// A queue that takes no messages.
-fn closed_queue() -> mpsc::Sender<Envelope> {
-    mpsc::channel(1).0
-}
-
-/// Keeps a stream to a node open until the queue is dropped.
-async fn exchange(
-    mut client: NodeClient<Channel>, queue: Weak<Queue>, service: Service, own_id: ReplicaID,
-    to: ReplicaID,
-) {
-    let mut pause = FIRST_PAUSE;
-    let mut latest_problem = None;
-    loop {
-        let (sender, messages) = mpsc::channel(QUEUE);
-        match queue.upgrade() {
-            Some(queue) => *lock(&queue) = sender,
-            None => return,
-        }
-        // What entered the previous stream may not have arrived.
-        service.tell_loss(to);
-        let mut request = Request::new(ReceiverStream::new(messages));
-        request.metadata_mut().insert("kv-from", own_id.into());
-        let started = Instant::now();
-        let problem = match client.exchange(request).await {
-            Ok(_) => "it has closed the connection".to_string(),
-            Err(status) => cause(&status),
-        };
-        if started.elapsed() > 2 * LONGEST_PAUSE {
-            pause = FIRST_PAUSE;
-            latest_problem = None;
-        }
-        if latest_problem.as_ref() != Some(&problem) && queue.strong_count() > 0 {
-            log::info!(
-                "no connection to node {to}: {problem}; check that it runs, and that either both \
-                 nodes have `tls` in their configuration or neither"
-            );
-            latest_problem = Some(problem);
-        }
-        tokio::time::sleep(pause).await;
-        pause = (2 * pause).min(LONGEST_PAUSE);
-    }
-}
-
-/// The service that other nodes call.
-#[derive(Clone, Default)]
-struct Service {
-    arrivals: Arc<OnceLock<Arrivals>>,
-    status: Arc<OnceLock<ReportStatus>>,
-}
-
-impl Service {
-    /// Messages from or to this node may have got lost. So requests that were passed on to it are sent again.
-    fn tell_loss(&self, node: ReplicaID) {
-        if let Some(arrivals) = self.arrivals.get() {
-            arrivals.lost(node);
-        }
-    }
+/// The root cause of an error, with the kind of the I/O error among its sources. The node needs the
+/// kind: a refused connection shows that a leader is down.
+fn io_error(error: &(dyn Error + 'static)) -> io::Error {
+    let sources = std::iter::successors(Some(error), |&error| error.source());
+    let innermost = sources.filter_map(|error| error.downcast_ref::<io::Error>()).last();
+    io::Error::new(innermost.map_or(io::ErrorKind::Other, io::Error::kind), cause(error))
 }
 
 #[tonic::async_trait]
-impl Node for Service {
+impl Node for Grpc {
+    type ExchangeStream = BoxStream<'static, Result<Envelope, Status>>;
+
     async fn exchange(
         &self, request: Request<Streaming<Envelope>>,
-    ) -> Result<Response<Closed>, Status> {
-        let from =
-            request.metadata().get("kv-from").and_then(|from| from.to_str().ok()?.parse().ok());
-        let from = from.ok_or(Status::invalid_argument("kv-from must be the id of a node"))?;
-        // What that node has sent since its previous stream has not arrived.
-        self.tell_loss(from);
-        let mut messages = request.into_inner();
-        let result = loop {
-            match messages.message().await {
-                Ok(Some(envelope)) => {
-                    if let Some(arrivals) = self.arrivals.get() {
-                        arrivals.take(from, envelope.messages.into());
-                    }
-                }
-                Ok(None) => break Ok(Response::new(Closed {})),
-                Err(status) => break Err(status),
-            }
-        };
-        self.tell_loss(from);
-        result
+    ) -> Result<Response<Self::ExchangeStream>, Status> {
+        let arrivals = self.arrivals.get().ok_or(Status::unavailable("the node is starting"))?;
+        let from = request.metadata().get(FROM).and_then(|from| from.to_str().ok());
+        // This runs on the thread of the node, which cannot send before the connection is open.
+        let connection = arrivals.accept(format!("node {}", from.unwrap_or("?")));
+        let outgoing = self.open(connection, None);
+        tokio::spawn(self.clone().receive(connection, request.into_inner()));
+        Ok(Response::new(outgoing.map(Ok).boxed()))
     }
 
     async fn status(
@@ -350,20 +351,30 @@ mod tests {
     use std::io::Write;
     use std::os::fd::AsFd;
     use std::os::unix::net::UnixStream;
+    use std::time::Instant;
 
     #[tokio::test]
     async fn a_stream_whose_queue_is_full_ends_instead_of_skipping_a_message() {
-        let (sender, mut stream) = mpsc::channel(1);
-        let queue = Arc::new(Mutex::new(sender));
-        let channel = Endpoint::from_static("http://two:1").connect_lazy();
         let grpc = Grpc::default();
-        lock(&grpc.peers).insert(2, Peer { address: "two:1".into(), queue, channel });
+        let mut stream = grpc.open(1, None);
         let mut transport = GrpcTransport { own_id: 1, tls: None, grpc, node: None, runtime: None };
-        transport.send(2, "two:1", b"fits".into());
-        transport.send(2, "two:1", b"is lost".into());
-        assert_eq!(stream.try_recv().unwrap().messages, "fits");
-        transport.send(2, "two:1", b"must not follow".into());
-        assert_eq!(stream.try_recv(), Err(mpsc::error::TryRecvError::Disconnected));
+        for _ in 0..QUEUE {
+            transport.send(1, b"fits".into());
+        }
+        transport.send(1, b"is lost".into());
+        assert_eq!(stream.next().await.unwrap().messages, "fits");
+        transport.send(1, b"must not follow".into());
+        assert_eq!(stream.count().await, QUEUE - 1);
+    }
+
+    #[tokio::test]
+    async fn a_refused_connection_is_reported_as_such() -> io::Result<()> {
+        let unused = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?;
+        let transport = GrpcTransport { own_id: 1, tls: None, grpc: Grpc::default(), node: None, runtime: None };
+        let mut client = NodeClient::new(transport.channel(&unused.to_string())?);
+        let status = client.exchange(transport.grpc.open(1, None)).await.unwrap_err();
+        assert_eq!(io_error(&status).kind(), io::ErrorKind::ConnectionRefused);
+        Ok(())
     }
 
     #[test]

@@ -343,14 +343,13 @@ async fn a_reply_of_the_leader_that_got_lost_is_asked_for_again() {
     processes.make_first_lead().await;
     processes.wait_until_writable(1).await;
     let line = &processes.lines[&(0, 1)];
-    line.send_replace(Line::IsBroken);
-    // These writes end the stream to the follower, which notices that before it has a call underway.
-    for _ in 0..20 {
-        processes.wait_until_writable(0).await;
-    }
+    line.send_replace(Line::Hangs);
     let repair = async {
         let is_done = async || send(leader, "GET", "/kv/a", &[], "").await.status == 200;
         eventually("the leader has done the write", is_done).await;
+        // The reply gets lost with the stream.
+        line.send_replace(Line::IsBroken);
+        processes.wait_until_writable(0).await;
         line.send_replace(Line::Works);
     };
     let (answer, ()) = tokio::join!(send(follower, "PUT", "/kv/a", &[], "1"), repair);
@@ -445,7 +444,7 @@ async fn a_node_that_was_put_back_from_a_copy_stops() {
     std::fs::rename(image, folder).unwrap();
     processes.spawn(2);
     assert_eq!(processes.wait(2), Some(5), "{}", processes.logs());
-    assert!(processes.logs().contains("Delete this copy"), "{}", processes.logs());
+    assert!(processes.logs().contains("with an empty data directory"), "{}", processes.logs());
     processes.wait_until_writable(0).await;
 }
 
@@ -461,13 +460,13 @@ async fn a_cloned_machine_does_not_take_the_place_of_the_original() {
     std::fs::create_dir(&data).unwrap();
     copy_third_node(&processes, &data);
     clone.spawn(2);
-    eventually("a warning", async || processes.logs().contains("refused a second node 3")).await;
+    assert_eq!(clone.wait(2), Some(5), "{}", clone.logs());
+    assert!(clone.logs().contains("node 3 runs twice"), "{}", clone.logs());
 
     // Only the first node and the original have this write. Then only the original and the second one run.
     processes.kill(1);
     processes.wait_until_writable(0).await;
     common::send(&processes.http[0], "PUT", "/kv/fruit", &[], "apple").await.ok();
-    drop(clone);
     processes.kill(0);
     processes.spawn(1);
     processes.wait_until_writable(1).await;
@@ -483,7 +482,56 @@ async fn a_node_can_move_to_another_address() {
     processes.raft[2] = free_address();
     processes.write_config(2, 3);
     processes.spawn(2);
+    change_members(&processes, &["add", "node3", "--id", "3", "--raft", &processes.raft[2]]).await;
     // The cluster needs it now.
     processes.kill(1);
     processes.wait_until_writable(2).await;
+}
+
+/// Runs `kv members` at the first node.
+async fn change_members(processes: &Processes, arguments: &[&str]) {
+    processes.wait_until_writable(0).await;
+    let mut command = Command::new(env!("CARGO_BIN_EXE_kv"));
+    command.arg("members").args(arguments).env("KV_NODES", &processes.http[0]);
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{output:?}\n{}", processes.logs());
+}
+
+/// Starts a node again with an empty disk, and waits until it says what to do.
+async fn wipe(processes: &mut Processes, place: usize, notice: &str) {
+    processes.kill(place);
+    let name = format!("node{}", place + 1);
+    std::fs::remove_dir_all(processes.folder.path().join("data").join(name)).unwrap();
+    processes.spawn(place);
+    let http = &processes.http[place];
+    eventually("the notice", async || {
+        let answer = try_send(http, "GET", "/readyz", &[], "", TIMEOUT).await;
+        answer.is_ok_and(|answer| answer.text().contains(notice))
+    })
+    .await;
+    assert_eq!(send(http, "GET", "/kv/ready?consistency=stale", &[], "").await.status, 503);
+}
+
+#[tokio::test]
+async fn a_node_that_has_lost_its_disk_serves_nothing_until_it_is_added() {
+    let mut processes = Processes::start(3, SETTINGS).await;
+    for change in [&["add", "node3"][..], &["replace", "node3", "node3"]] {
+        processes.wait_until_writable(2).await;
+        wipe(&mut processes, 2, "does not list this data directory").await;
+        change_members(&processes, change).await;
+    }
+    // The cluster needs it now.
+    processes.kill(1);
+    processes.wait_until_writable(2).await;
+}
+
+#[tokio::test]
+async fn a_node_that_has_founded_a_second_cluster_serves_nothing() {
+    let mut processes = Processes::prepare(2, SETTINGS);
+    for place in 0..2 {
+        processes.write_config(place, 1);
+        processes.spawn(place);
+    }
+    change_members(&processes, &["add", "node2", "--id", "2", "--raft", &processes.raft[1]]).await;
+    wipe(&mut processes, 0, "has founded a cluster of its own").await;
 }

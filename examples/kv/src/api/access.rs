@@ -105,7 +105,7 @@ impl Server {
         if self.is_root_token(token) {
             return Ok(Some(Caller::Root(true)));
         }
-        let store = self.database.store();
+        let store = self.database.wait_for_store().await?;
         let users_count = |store: &Store| is_protected || store.access().is_enabled;
         if users_count(&store)
             && let Some(caller) = user_of(&store, token)

@@ -1,6 +1,6 @@
 //! For operators: members, status, leadership, snapshots and health.
 
-use crate::api::{Answer, Answers, Server};
+use crate::api::{Answer, Answers, NO_LEADER, Server};
 use crate::database::backup_trailer;
 use crate::proto::etcdserverpb::cluster_server::Cluster;
 use crate::proto::etcdserverpb::maintenance_server::Maintenance;
@@ -120,6 +120,7 @@ fn address(urls: &[String]) -> Result<String, Status> {
 impl Cluster for Arc<Server> {
     /// Clients ask for this before they have a token, as they do for the status.
     async fn member_list(&self, request: Request<Empty>) -> Answer<MembersResponse> {
+        self.database.wait_for_store().await?;
         let mut answer = self.members_response();
         let agent = request.metadata().get("user-agent");
         if agent.is_some_and(|agent| agent.as_bytes().starts_with(b"grpc-go/")) {
@@ -254,19 +255,24 @@ impl Maintenance for Arc<Server> {
     }
 
     async fn status(&self, _: Request<Empty>) -> Answer<StatusResponse> {
-        let store = self.own_store().await;
+        // A node that is not current reports that, with revision 0.
+        let _ = self.own_store().await;
         let report = self.status.report(None);
-        let size = store.bytes() + KEY_OVERHEAD * (store.len() as u64 + 1);
-        let has_leader = report.leader.is_some();
+        let size = report.bytes + KEY_OVERHEAD * (report.keys as u64 + 1);
+        let mut errors = Vec::new();
+        if report.leader.is_none() {
+            errors.push(NO_LEADER.to_string());
+        }
+        errors.extend(report.notice);
         Ok(Response::new(StatusResponse {
-            header: self.header(store.revision()),
+            header: self.header(report.revision),
             version: VERSION.to_string(),
             db_size: size as i64,
             leader: report.leader.unwrap_or_default() as u64,
             raft_index: report.committed as u64,
             raft_term: report.term as u64,
             raft_applied_index: report.applied as u64,
-            errors: if has_leader { Vec::new() } else { vec![super::NO_LEADER.to_string()] },
+            errors,
             db_size_in_use: size as i64,
             is_learner: report.role == "learner",
         }))
@@ -322,7 +328,7 @@ impl Maintenance for Arc<Server> {
         let client = self.database.cluster().with_timeout(self.database.config().request_timeout);
         let id = member.id as usize;
         finish(tokio::spawn(async move { client.make_leader(id).await })).await?;
-        Ok(Response::new(Done { header: self.header(self.database.store().revision()) }))
+        Ok(Response::new(Done { header: self.header(self.database.store()?.revision()) }))
     }
 }
 

@@ -1,7 +1,7 @@
 //! Locks and elections. They are keys with leases: who has created the oldest one with a prefix holds the lock, or leads.
 
 use crate::api::{Answer, Answers, Server, wrong_answer};
-use crate::database::Failure;
+use crate::database::{Changes, Failure};
 use crate::http::ClientConnection;
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::proto::etcdserverpb::request_op::Request as Op;
@@ -23,7 +23,7 @@ use futures_util::stream::{self, StreamExt};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 use tokio::time::sleep;
 use tonic::{Request, Response, Status};
 
@@ -187,7 +187,7 @@ impl Server {
         // The youngest of the older keys. As long as it exists, nothing else needs to be looked at.
         let mut before: Option<(Key, i64)> = None;
         loop {
-            let store = changes.borrow_and_update().clone();
+            let store = self.database.store()?;
             if store.revision() >= created {
                 if store.get(key).filter(is_own).is_none() {
                     return Err(Status::unknown(NO_LEASE));
@@ -206,7 +206,7 @@ impl Server {
                 }
             }
             tokio::select! {
-                changed = changes.changed() => changed.map_err(|_| Failure::Stopped)?,
+                changed = changes.changed() => changed?,
                 status = &mut stopped => return Err(status),
             }
         }
@@ -255,7 +255,7 @@ impl Server {
 impl Lock for Arc<Server> {
     async fn lock(&self, request: Request<LockRequest>) -> Answer<LockResponse> {
         let (LeaderKey { key, .. }, _) = self.obtain(request, None).await?;
-        let header = self.header(self.database.store().revision());
+        let header = self.header(self.database.store()?.revision());
         Ok(Response::new(LockResponse { header, key }))
     }
 
@@ -340,7 +340,7 @@ impl Election for Arc<Server> {
 /// A client that observes an election.
 struct Observer {
     server: Arc<Server>,
-    changes: watch::Receiver<Arc<Store>>,
+    changes: Changes,
     name: Bytes,
     /// The key that it was last told.
     latest: Option<KeyValue>,
@@ -349,7 +349,7 @@ struct Observer {
 impl Observer {
     async fn next(&mut self) -> Result<LeaderResponse, Status> {
         loop {
-            let store = self.changes.borrow_and_update().clone();
+            let store = self.server.database.store()?;
             let present = leader(&store, &self.name);
             if present != self.latest {
                 let proclaimed = self.next_value(&store);
@@ -361,7 +361,7 @@ impl Observer {
                 }
             }
             tokio::select! {
-                changed = self.changes.changed() => changed.map_err(|_| Failure::Stopped)?,
+                changed = self.changes.changed() => changed?,
                 status = self.server.stopped() => return Err(status),
             }
         }

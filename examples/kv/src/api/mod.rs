@@ -52,6 +52,8 @@ pub const NO_LEADER: &str = "etcdserver: no leader";
 /// A change may have been made or not.
 pub const TIMED_OUT: &str = "etcdserver: request timed out";
 const STOPPED: &str = "etcdserver: server stopped";
+pub(crate) const NOT_CURRENT: &str =
+    "the data of this node is not current; ask another node, or try again when it has caught up";
 const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 
 /// What answers the clients of a node.
@@ -79,6 +81,7 @@ impl From<Failure> for Status {
             Failure::NoLeader => Status::unavailable(NO_LEADER),
             Failure::OutcomeUnknown => Status::unavailable(TIMED_OUT),
             Failure::Stopped => Status::unavailable(STOPPED),
+            Failure::NotCurrent => Status::unavailable(NOT_CURRENT),
             Failure::NotDone(reason) => {
                 Status::unavailable(format!("nothing was done: {reason}; try again"))
             }
@@ -187,8 +190,8 @@ impl Server {
 
     /// The store of this node, which needs no leader. A follower answers a write before its own store has it. So it
     /// catches up first, if it can do that soon: a client that stays at one node expects to see its own writes.
-    async fn own_store(&self) -> Arc<Store> {
-        if self.database.store().revision() < self.answered.load(Ordering::Relaxed) {
+    async fn own_store(&self) -> Result<Arc<Store>, Failure> {
+        if self.database.store()?.revision() < self.answered.load(Ordering::Relaxed) {
             let (shortest_timeout, _) = self.database.config().election_timeout;
             let _ = timeout(shortest_timeout, self.database.read()).await;
         }
@@ -198,7 +201,10 @@ impl Server {
     /// The store that answers a read.
     async fn store(&self, is_serializable: bool) -> Result<Arc<Store>, Status> {
         match is_serializable {
-            true => Ok(self.own_store().await),
+            true => {
+                self.database.wait_for_store().await?;
+                Ok(self.own_store().await?)
+            }
             false => Ok(self.database.read().await?),
         }
     }
@@ -254,7 +260,7 @@ impl Server {
             store.access().check_transaction(caller.as_ref(), &txn)?;
             store.look(txn)?
         } else {
-            self.check_space(&txn)?;
+            self.check_space(&txn, &*self.database.wait_for_store().await?)?;
             let Outcome::Txn(answer) = self.change(caller, Action::Txn(txn)).await? else {
                 return Err(wrong_answer());
             };
@@ -296,8 +302,8 @@ impl Server {
     }
 
     /// Refuses to put keys before the disk is full, because a node cannot run without space.
-    fn check_space(&self, txn: &TxnRequest) -> Result<(), Status> {
-        let is_full = self.database.store().bytes() >= self.database.config().limits.quota_bytes
+    fn check_space(&self, txn: &TxnRequest, store: &Store) -> Result<(), Status> {
+        let is_full = store.bytes() >= self.database.config().limits.quota_bytes
             || self.is_disk_full.load(Ordering::Relaxed);
         if is_full && puts(txn) {
             return Err(Status::resource_exhausted(NO_SPACE));

@@ -95,7 +95,7 @@ impl Watch for Arc<Server> {
 
 impl Watches {
     async fn run(mut self, mut requests: Streaming<WatchRequest>) -> Result<(), Status> {
-        let mut store = self.server.database.follow();
+        let mut changes = self.server.database.follow();
         let mut has_requests = true;
         loop {
             let progress_at = self.next_progress();
@@ -105,9 +105,9 @@ impl Watches {
                     Ok(None) => has_requests = false,
                     Err(status) => return Err(status),
                 },
-                changed = store.changed() => {
-                    changed.map_err(|_| Failure::Stopped)?;
-                    let latest = store.borrow_and_update().clone();
+                changed = changes.changed() => {
+                    changed?;
+                    let latest = self.server.database.store()?;
                     self.send_events(&latest).await?;
                 }
                 () = sleep_until(progress_at) => self.send_progress().await?,

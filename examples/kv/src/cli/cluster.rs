@@ -5,6 +5,7 @@ use crate::cli::failure::{Failure, Kind};
 use crate::cli::output::{Output, spinner, table};
 use aws_lc_rs::digest::{Context, SHA256};
 use clap::{Args, Subcommand};
+use kv::api::NO_LEADER;
 use kv::proto::etcdserverpb::cluster_client::ClusterClient;
 use kv::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use kv::proto::etcdserverpb::{
@@ -54,11 +55,13 @@ pub(crate) async fn status(client: &Client, output: Output) -> Result<(), Failur
     let end = end.map(|status| status.raft_index).max().unwrap_or_default();
     let mut rows = Vec::new();
     let mut report = Vec::new();
+    let mut notices = String::new();
     let mut has_leader = false;
     for (member, status) in &nodes {
         let mut row = vec![member.name.clone(), member.id.to_string()];
         let mut role = "no answer";
         let mut numbers = [0; 4];
+        let mut notice = None;
         if let Some(status) = status {
             has_leader |= status.leader != 0;
             role = match status.leader {
@@ -67,6 +70,7 @@ pub(crate) async fn status(client: &Client, output: Output) -> Result<(), Failur
                 _ if member.is_learner => "learner",
                 _ => "follower",
             };
+            notice = status.errors.iter().find(|error| *error != NO_LEADER);
             let applied = status.raft_applied_index;
             let revision = status.header.map_or(0, |header| header.revision) as u64;
             numbers = [status.raft_term, applied, end.saturating_sub(applied), revision];
@@ -79,12 +83,16 @@ pub(crate) async fn status(client: &Client, output: Output) -> Result<(), Failur
         report.push(json!({
             "name": member.name, "id": member.id, "role": role, "term": term, "applied": applied,
             "behind": behind, "revision": revision, "address": member.client_ur_ls.first(),
+            "notice": notice,
         }));
+        if let Some(notice) = notice {
+            notices += &format!("\n{}: {notice}", member.name);
+        }
         row.push(member.client_ur_ls.first().cloned().unwrap_or_default());
         rows.push(row);
     }
     let headings = ["node", ">id", "role", ">term", ">applied", ">behind", ">revision", "address"];
-    output.print(&json!({ "nodes": report }), || table(&headings, &rows))?;
+    output.print(&json!({ "nodes": report }), || table(&headings, &rows) + &notices)?;
     if !has_leader {
         let message = "there is no leader; a majority of the nodes must run and reach each other";
         return Err(Failure::new(Kind::Unavailable, "no_leader", message));
@@ -133,7 +141,7 @@ pub(crate) struct Members {
 
 #[derive(Subcommand)]
 enum Change {
-    /// Add a node, which votes as soon as it has all data
+    /// Add a node, which votes as soon as it has all data, or take back one that has lost its disk
     Add {
         #[command(flatten)]
         node: NewNode,
@@ -159,7 +167,7 @@ enum Change {
 struct NewNode {
     /// Its name
     name: String,
-    /// Its id, which no other node has ever had; not needed if it is a learner that is to vote
+    /// Its id; not needed for a member: a learner that is to vote, or one that has lost its disk
     #[arg(long, requires = "raft")]
     id: Option<u64>,
     /// Where the other nodes reach it
@@ -174,22 +182,22 @@ fn find(members: Vec<Member>, name: &str) -> Result<Member, Failure> {
     found.ok_or_else(|| Failure::usage(format!("{name} is not a member; see `kv members`")))
 }
 
-async fn add(client: &Client, node: &NewNode, is_learner: bool) -> Result<(), Failure> {
-    let (Some(id), Some(raft)) = (node.id, &node.raft) else {
-        let change =
-            MemberChange { id: find(list(client).await?, &node.name)?.id, peer_ur_ls: Vec::new() };
-        return client
-            .call(Repeat::No, change, ClusterClient::new, ClusterClient::member_promote)
-            .await
-            .map(drop);
+/// Returns the id of the node.
+async fn add(client: &Client, node: &NewNode, is_learner: bool) -> Result<u64, Failure> {
+    let (id, peer_ur_ls) = match (node.id, &node.raft) {
+        (Some(id), Some(raft)) => (id, vec![raft.clone()]),
+        _ => {
+            let member = find(list(client).await?, &node.name)?;
+            (member.id, member.peer_ur_ls)
+        }
     };
-    let request = MemberAddRequest { peer_ur_ls: vec![raft.clone()], is_learner, id };
+    let request = MemberAddRequest { peer_ur_ls, is_learner, id };
     let progress = spinner("{spinner} {msg}");
     progress.set_message(format!("{} gets the data", node.name));
     let added =
         client.call(Repeat::No, request, ClusterClient::new, ClusterClient::member_add).await;
     progress.finish_and_clear();
-    added.map(drop)
+    added.map(|_| id)
 }
 
 async fn remove(client: &Client, name: &str) -> Result<MembersResponse, Failure> {
@@ -211,8 +219,14 @@ pub(crate) async fn members(
         }
         Some(Change::Remove { name }) => remove(&patient, &name).await?.members,
         Some(Change::Replace { old, node }) => {
-            add(&patient, &node, false).await?;
-            remove(&patient, &old).await?.members
+            let old = find(list(client).await?, &old)?;
+            let new = add(&patient, &node, false).await?;
+            // A node with the same id has taken the place of the old one already.
+            if new == old.id {
+                list(client).await?
+            } else {
+                remove(&patient, &old.id.to_string()).await?.members
+            }
         }
     };
     let mut rows = Vec::new();

@@ -251,7 +251,7 @@ async fn check_regularly(server: &Server, connections: &Connections) {
         connections.close_idle();
         if let Ok(disk) = rustix::fs::statvfs(&database.config().data_directory) {
             let free = disk.f_bavail * disk.f_frsize;
-            let is_full = free < FREE_SPACE + database.store().bytes();
+            let is_full = free < FREE_SPACE + database.store().map_or(0, |store| store.bytes());
             server.is_disk_full.store(is_full, Ordering::Relaxed);
         }
         tokio::time::sleep(10 * TICK).await;

@@ -208,6 +208,9 @@ impl Port {
         if *self.server.is_stopping.borrow() || report.role == "stopped" {
             return Err(Status::unavailable("this node is being stopped, or has failed"));
         }
+        if let Some(notice) = report.notice {
+            return Err(Status::unavailable(notice));
+        }
         if report.role == "not a member" {
             let message = "this node is not a member; add it with `kv members add`";
             return Err(Status::unavailable(message));

@@ -1,6 +1,6 @@
 //! Clusters of processes, which can be killed, paused and cut off.
 
-use super::proxy::{Line, Proxy};
+use super::proxy::{Line, Lines, Proxy};
 use super::{PATIENCE, eventually, send, try_send};
 use little_raft_sim::free_address;
 use std::collections::BTreeMap;
@@ -35,12 +35,17 @@ impl Processes {
     /// Starts a cluster whose nodes can be cut off from each other.
     pub(crate) async fn start_with_proxies(nodes: usize, settings: &'static str) -> Processes {
         let mut processes = Processes::prepare(nodes, settings);
+        for from in 0..nodes {
+            for to in 0..nodes {
+                processes.lines.insert((from, to), watch::Sender::new(Line::Works));
+            }
+        }
         for to in 0..nodes {
             let mut proxy = Proxy { node: processes.raft[to].clone(), lines: BTreeMap::new() };
             for from in 0..nodes {
-                let (line, present) = watch::channel(Line::Works);
-                processes.lines.insert((from, to), line);
-                proxy.lines.insert((from + 1).to_string(), present);
+                let inbound = processes.lines[&(from, to)].subscribe();
+                let outbound = processes.lines[&(to, from)].subscribe();
+                proxy.lines.insert((from + 1).to_string(), Lines { inbound, outbound });
             }
             proxy.start();
         }

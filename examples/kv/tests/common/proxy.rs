@@ -1,8 +1,9 @@
 //! Streams between nodes that can be interrupted.
 
+use futures_util::stream::{BoxStream, StreamExt};
 use kv::proto::kv::node_client::NodeClient;
 use kv::proto::kv::node_server::{Node, NodeServer};
-use kv::proto::kv::{Closed, Envelope, StatusRequest, StatusResponse};
+use kv::proto::kv::{Envelope, StatusRequest, StatusResponse};
 use std::collections::BTreeMap;
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
@@ -20,12 +21,19 @@ pub(crate) enum Line {
     IsBroken,
 }
 
-/// Stands in front of a node. A node tells the others its address, so they all use the same proxy.
+/// Stands in front of a node. The log has one address for each node, so all use the same proxy.
 pub(crate) struct Proxy {
     /// Where the node listens.
     pub(crate) node: String,
-    /// By the id of the sender.
-    pub(crate) lines: BTreeMap<String, watch::Receiver<Line>>,
+    /// By the id of the node that dials.
+    pub(crate) lines: BTreeMap<String, Lines>,
+}
+
+/// Both directions between the node of a proxy and another one.
+#[derive(Clone)]
+pub(crate) struct Lines {
+    pub(crate) inbound: watch::Receiver<Line>,
+    pub(crate) outbound: watch::Receiver<Line>,
 }
 
 impl Proxy {
@@ -43,6 +51,13 @@ impl Proxy {
     }
 }
 
+/// What arrives at the other end of a line.
+fn through(from: Streaming<Envelope>, line: watch::Receiver<Line>) -> ReceiverStream<Envelope> {
+    let (to, arriving) = mpsc::channel(1);
+    tokio::spawn(pass_on(from, to, line));
+    ReceiverStream::new(arriving)
+}
+
 /// Passes messages on until the line breaks.
 async fn pass_on(
     mut from: Streaming<Envelope>, to: mpsc::Sender<Envelope>, mut line: watch::Receiver<Line>,
@@ -58,21 +73,22 @@ async fn pass_on(
 
 #[tonic::async_trait]
 impl Node for Proxy {
+    type ExchangeStream = BoxStream<'static, Result<Envelope, Status>>;
+
     async fn exchange(
         &self, request: Request<Streaming<Envelope>>,
-    ) -> Result<Response<Closed>, Status> {
+    ) -> Result<Response<Self::ExchangeStream>, Status> {
         let from = request.metadata().get("kv-from").unwrap().to_str().unwrap();
-        let line = self.lines[from].clone();
-        if *line.borrow() == Line::IsBroken {
+        let Lines { inbound, outbound } = self.lines[from].clone();
+        if *inbound.borrow() == Line::IsBroken || *outbound.borrow() == Line::IsBroken {
             return Err(Status::unavailable("the line is broken"));
         }
         let node = NodeClient::connect(format!("http://{}", self.node)).await;
         let mut node = node.map_err(|_| Status::unavailable("the node does not run"))?;
         let (metadata, extensions, messages) = request.into_parts();
-        let (to, arriving) = mpsc::channel(1);
-        tokio::spawn(pass_on(messages, to, line));
-        node.exchange(Request::from_parts(metadata, extensions, ReceiverStream::new(arriving)))
-            .await
+        let request = Request::from_parts(metadata, extensions, through(messages, inbound));
+        let replies = node.exchange(request).await?.into_inner();
+        Ok(Response::new(through(replies, outbound).map(Ok).boxed()))
     }
 
     async fn status(&self, _: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
