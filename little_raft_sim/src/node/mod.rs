@@ -47,7 +47,7 @@ use little_raft_node::{ConnectionID, NodeID};
 use network::{Network, Packet, Place, Socket};
 use operator::{Operator, Role};
 use rand::{RngExt, SeedableRng};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
@@ -125,7 +125,7 @@ struct Client {
     session: Session<usize>,
     socket: Option<Socket>,
     input: Vec<u8>,
-    in_flight: usize,
+    in_flight: BTreeSet<usize>,
     latest_command: Option<usize>,
 }
 
@@ -310,7 +310,7 @@ impl<'w> Cluster<'w> {
             session: Session::new(list.values().cloned().collect(), None, String::new()),
             socket: None,
             input: Vec::new(),
-            in_flight: 0,
+            in_flight: BTreeSet::new(),
             latest_command: None,
         };
         self.clients = (0..=self.scenario.clients).map(new_client).collect();
@@ -495,7 +495,7 @@ impl<'w> Cluster<'w> {
 
     fn call(&mut self, number: usize) {
         self.schedule_within(2 * self.scenario.call_interval, Due::NextCall(number));
-        if self.clients[number].in_flight >= IN_FLIGHT {
+        if self.clients[number].in_flight.len() >= IN_FLIGHT {
             return;
         }
         // Keys would expire when the time jumps.
@@ -526,7 +526,7 @@ impl<'w> Cluster<'w> {
             &[300, 2_000, if call.is_command { 10_000 } else { 500 }],
             &mut self.random,
         );
-        client.in_flight += 1;
+        client.in_flight.insert(id);
         self.begin(number, id, request, Duration::from_millis(timeout));
     }
 
@@ -534,8 +534,8 @@ impl<'w> Cluster<'w> {
         let now = Now { monotonic: self.now, wall: self.wall() };
         let session = &mut self.clients[client].session;
         let tag = session.begin(now, id, request, timeout);
-        // Nobody asks again after the time has run out.
-        if self.random.random() {
+        // The operator must not take a late result for that of the next change.
+ if client == self.scenario.clients || self.random.random() {
             self.clients[client].session.forget(tag);
         }
         self.wake(Place::Client(client), self.now);
@@ -575,7 +575,8 @@ impl<'w> Cluster<'w> {
                 self.change_ended(outcome);
                 continue;
             }
-            self.clients[number].in_flight -= 1;
+            // A call whose time has run out ends again if its result still comes.
+ self.clients[number].in_flight.remove(&id);
             self.coverage.count(if outcome.is_ok() {
                 "calls done"
             } else {
