@@ -187,7 +187,7 @@ fn everything_travels_and_comes_back_from_a_snapshot() {
             let mut files = std::fs::read_dir(folder.path().join("snapshots")).unwrap().flatten();
             files.find(|file| file.file_name().to_string_lossy().ends_with(".snapshot"))
         });
-        assert_eq!(node.status().snapshot_problem, None);
+        assert_eq!(node.status().snapshot_error, None);
         node.halt().unwrap();
         let node = start(folder.path(), &address);
         assert_same(&node.client().things().wait().unwrap(), &[thing]);
@@ -229,7 +229,7 @@ fn a_state_that_cannot_be_loaded_again_stays_in_the_log() {
     assert_eq!(shelf.is_labelled().wait(), Ok(true));
 
     grow(&shelf);
-    let problem = wait_for("a problem", || node.status().snapshot_problem);
+    let problem = wait_for("a problem", || node.status().snapshot_error);
     assert!(problem.contains("`labels`"), "{problem}");
     let status = node.client().0.status().wait().unwrap().to_string();
     assert!(status.contains("the log of node 1 grows"), "{status}");
@@ -324,7 +324,7 @@ fn a_state_that_grows_deeper_and_deeper_does_not_end_the_process() {
     };
     chain.add_links(30_000).wait().unwrap();
     fill_log();
-    let problem = wait_for("a problem", || node.status().snapshot_problem);
+    let problem = wait_for("a problem", || node.status().snapshot_error);
     assert!(problem.contains("nested too deeply"), "{problem}");
     // A clone of this would fill the stack.
     chain.add_links(5_000_000).wait().unwrap();

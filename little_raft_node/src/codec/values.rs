@@ -359,12 +359,8 @@ mod tests {
 
     #[test]
     fn the_caller_learns_that_a_result_is_too_large() {
-        let large = vec![0; MAX_FRAME];
-        let reply = within_frame(&large);
-        let Some((Code::Done, result)) = Code::read(&reply) else { panic!("it was done") };
-        assert_eq!(
-            unpack::<String>(result),
-            Err("it has 256 MB or more: return it in parts".into())
-        );
+        let large = vec![0; 2 << 20];
+        let result = within_limit(&large, large.len());
+        assert_eq!(unpack::<String>(&result), Err("it has 2 MB or more: return it in parts".into()));
     }
 }
