@@ -5,7 +5,7 @@
 
 use super::peers::{Peers, Probe};
 use crate::config::Config;
-use crate::proto::handshake::{Identity, PeerInfo, Seed};
+use crate::proto::handshake::{Identity, Seed};
 use crate::proto::log::{ClusterID, Endpoint, Roster};
 use std::collections::BTreeMap;
 
@@ -74,13 +74,15 @@ pub(super) fn next_step(
 
 /// A node that is alone in its list founds a cluster at once, also if it has only lost its disk.
 /// Returns why it must not serve, if a peer shows that. The text completes "node 1 ...".
-pub(super) fn conflict(config: &Config, own: &PeerInfo, peer: &PeerInfo) -> Option<String> {
+pub(super) fn conflict(config: &Config, peers: &Peers) -> Option<String> {
+    let own = peers.own();
+    let cluster = own.identity.cluster?;
     let endpoint = own.members.get(&own.identity.replica).filter(|_| own.members.len() == 1)?;
-    let is_other_cluster = peer.identity.cluster_name == own.identity.cluster_name
-        && peer.identity.cluster != own.identity.cluster;
-    if !is_other_cluster || !peer.members.values().any(|member| member == endpoint) {
-        return None;
-    }
+    let peer = peers.inbound().find(|peer| {
+        peer.identity.cluster_name == own.identity.cluster_name
+            && peer.identity.cluster.is_some_and(|other| other != cluster)
+            && peer.members.values().any(|member| member == endpoint)
+    })?;
     Some(format!(
         "has stopped serving: it has founded a cluster of its own, but node {} belongs to another \
          one that has node {} at this address. If this node has lost its data, stop it, move {} \

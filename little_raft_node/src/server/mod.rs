@@ -329,10 +329,7 @@ impl Server {
             Event::BackupWritten { origin, result } => {
                 self.backups.end(origin, result, &mut self.io)
             }
-            Event::ChunkRead { origin, chunk } => match chunk {
-                Some(chunk) => self.io.reply(origin, Code::Done, chunk),
-                None => self.io.reply(origin, Code::Refused, "the file is gone: begin again"),
-            },
+            Event::ChunkRead { origin, chunk } => self.send_chunk(origin, chunk),
             Event::ChunkStored(result) => {
                 match self.download.stored(now, result, &self.peers, &mut self.io) {
                     Some(Purpose::Install(message)) => self.step(message),
@@ -481,7 +478,7 @@ impl Server {
             (Kind::Command, party) => self.handle_command(origin, party, frame)?,
             (Kind::Query, _) => self.handle_query(origin, frame),
             (Kind::Admin, _) => self.handle_admin(origin, frame, &frame.decode()?),
-            (Kind::Fetch, party) => self.handle_fetch(origin, party, &frame.decode()?),
+            (Kind::Fetch, _) => self.handle_fetch(origin, &frame.decode()?),
             (Kind::Status, _) => {
                 self.publish();
                 self.io.reply(origin, Code::Done, encoded(self.publisher.status()));
@@ -534,13 +531,6 @@ impl Server {
                 self.config.data_dir.display()
             );
             return self.stop(Err(Error::new(ErrorKind::StaleData, text)));
-        }
-        if self.is_member()
-            && let Some(conflict) = bootstrap::conflict(&self.config, self.peers.own(), &peer)
-        {
-            log::error!("this node {conflict}");
-            self.phase = Phase::Fenced(conflict);
-            self.follow_leadership();
         }
         if is_dialed {
             self.publisher.clear_stopped(peer.identity.node, &self.shared.metrics);
@@ -742,14 +732,22 @@ impl Server {
         self.publish();
     }
 
-    fn handle_fetch(&mut self, origin: Origin, party: Party, fetch: &Fetch<'_>) {
-        if party == Party::Client && self.io.unsent(origin.connection) > MAX_UNREAD {
-            return self.io.reply(origin, Code::Refused, "read the earlier chunks first");
-        }
+    fn handle_fetch(&mut self, origin: Origin, fetch: &Fetch<'_>) {
         if let Some(replica) = self.peers.sender(origin.connection) {
             self.compaction.set_uploaded(self.now.monotonic, replica, fetch.offset);
         }
         self.io.push(Action::ReadChunk { origin, name: fetch.name.into(), offset: fetch.offset });
+    }
+
+    fn send_chunk(&mut self, origin: Origin, chunk: Option<Vec<u8>>) {
+        let is_client = self.io.party(origin.connection) == Party::Client;
+        if is_client && self.io.unsent(origin.connection) > MAX_UNREAD {
+            return self.io.reply(origin, Code::Refused, "read the earlier chunks first");
+        }
+        match chunk {
+            Some(chunk) => self.io.reply(origin, Code::Done, chunk),
+            None => self.io.reply(origin, Code::Refused, "the file is gone: begin again"),
+        }
     }
 
     /// Acts on all that has arrived, and on the timers. Returns what to do.
@@ -900,6 +898,13 @@ impl Server {
     }
 
     fn bootstrap(&mut self) {
+        if self.is_member()
+            && let Some(conflict) = bootstrap::conflict(&self.config, &self.peers)
+        {
+            log::error!("this node {conflict}");
+            self.phase = Phase::Fenced(conflict);
+            self.follow_leadership();
+        }
         let Phase::Empty(_) = self.phase else { return };
         let seed = self.registry.seed(&self.config);
         let own = self.registry.identity();
