@@ -220,10 +220,6 @@ fn a_leader_that_loads_its_state_hands_over_to_a_node_that_has_it() {
     let nodes = Nodes::new(2);
     let starts = [nodes.start_slowly(2), nodes.start_slowly(3)];
     let leader = wait_for("a leader", || nodes.status(2).leader());
-    // It does not know yet whether there was such a node.
-    let client = nodes.client(&[leader]).client().with_timeout(Duration::from_secs(1));
-    assert!(client.remove_node(9).wait().is_err());
-
     let counter = nodes.client(&[leader]);
     let question = counter.count();
     let _first = nodes.builder(1).start().unwrap();

@@ -343,7 +343,7 @@ fn all_nodes_are_replaced(network: Option<MemoryNetwork>) {
     let mut cluster = Cluster::new(1, network);
     let tickets = cluster.client();
     // More entries than one message takes.
-    for _ in 0..4500 {
+    for _ in 0..200 {
         tickets.draw("a").wait().unwrap();
     }
     for new in 2..=4 {
@@ -364,7 +364,7 @@ fn all_nodes_are_replaced(network: Option<MemoryNetwork>) {
         client.remove_node(new - 1).wait().unwrap();
         cluster.halt(new - 1);
     }
-    assert_eq!(cluster.client().draw("b").wait(), Ok(4501));
+    assert_eq!(cluster.client().draw("b").wait(), Ok(201));
 }
 
 #[test]

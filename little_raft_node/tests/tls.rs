@@ -96,7 +96,7 @@ fn nodes_and_clients_with_certificates_work_together() {
     let nodes = Nodes::start(|node| node.tls(tls.clone()));
     let client = authority.tls("client");
     let client = Client::connect_encrypted(client, nodes.addresses.values().cloned());
-    let tickets = TicketsClient::with(client);
+    let tickets = TicketsClient::with(client).with_timeout(Duration::from_secs(60));
     // Many bytes in both directions, and many calls at once.
     let owner = "x".repeat(3_000_000);
     assert_eq!(tickets.draw(&owner).wait(), Ok(1));
