@@ -272,7 +272,6 @@ fn nodes_are_added_and_removed() {
     assert!(!members.contains_key(&leader), "{members:?}");
 }
 
-
 mod upgraded {
     use super::*;
 
@@ -454,7 +453,6 @@ fn a_node_with_an_older_program_gets_no_vote() {
     let refused = client.add_node(2, address).wait().unwrap_err().to_string();
     assert!(refused.contains("older version of the program, without `give_back`"), "{refused}");
 }
-
 
 static DISKS_HANG: AtomicBool = AtomicBool::new(false);
 

@@ -5,8 +5,8 @@
 mod support;
 
 use little_raft_node::{
-    Capture, Client, ClusterStatus, Connect, Error, ErrorKind, MemberState, Node, NodeBuilder, NodeID, State,
-    replicated,
+    Capture, Client, ClusterStatus, Connect, Error, ErrorKind, MemberState, Node, NodeBuilder,
+    NodeID, State, replicated,
 };
 use little_raft_sim::free_address;
 use std::collections::BTreeMap;

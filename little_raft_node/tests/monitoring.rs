@@ -101,7 +101,10 @@ fn there_is_room_again_when_a_key_has_ended_although_no_call_was_made() {
     let draw = |key| node.client().with_key(key, Duration::from_secs(3)).draw("a").wait();
     assert_eq!(draw("order 1"), Ok(1));
     wait_for("the end of the key", || {
-        prometheus.render().contains("little_raft_idempotency_cache_bytes{node=\"7\"} 0").then_some(())
+        prometheus
+            .render()
+            .contains("little_raft_idempotency_cache_bytes{node=\"7\"} 0")
+            .then_some(())
     });
     assert_eq!(draw("order 2"), Ok(2));
 }

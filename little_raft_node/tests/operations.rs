@@ -6,8 +6,8 @@ mod support;
 
 use little_raft_node::simulation::{Code, Command, IdempotencyKey, SessionCall, arguments};
 use little_raft_node::{
-    Arrivals, Call, CallError, Capture, Client, Connect, ConnectionID, MemberState, MemoryNetwork, Node,
-    NodeID, State, Transport, now, replicated, serve_with,
+    Arrivals, Call, CallError, Capture, Client, Connect, ConnectionID, MemberState, MemoryNetwork,
+    Node, NodeID, State, Transport, now, replicated, serve_with,
 };
 use little_raft_sim::free_address;
 use serde::de::DeserializeOwned;

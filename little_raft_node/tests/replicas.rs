@@ -490,7 +490,10 @@ fn a_wrong_address_into_another_cluster_stops_no_node() {
     other.start(2);
     let warning = format!("node 3 cannot be reached at {missing}");
     wait_for("they have tried all addresses", || warning_with(&warning));
-    assert_eq!(other.nodes[&1].client().with_timeout(Duration::from_secs(60)).count().wait(), Ok(1));
+    assert_eq!(
+        other.nodes[&1].client().with_timeout(Duration::from_secs(60)).count().wait(),
+        Ok(1)
+    );
     cluster.start(1);
     assert_eq!(cluster.client().draw("b").wait(), Ok(2), "this needs node 3");
     assert!(cluster.nodes.values().chain(other.nodes.values()).all(Node::is_running));

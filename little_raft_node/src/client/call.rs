@@ -88,7 +88,6 @@ impl<R: DeserializeOwned> Future for Call<R> {
     }
 }
 
-
 impl<R> fmt::Debug for Call<R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Call").field("progress", &self.slot.lock().result).finish()

@@ -204,7 +204,8 @@ impl Driver {
         let client = self.clone();
         let thread = thread::Builder::new().spawn(move || {
             let tls = client.cluster.tls.as_ref();
-            let result = Connection::open(&address, tls, &client.thread.registry, Token(client.number));
+            let result =
+                Connection::open(&address, tls, &client.thread.registry, Token(client.number));
             client.lock().dialed(result);
             client.thread.look_at(&client);
         });

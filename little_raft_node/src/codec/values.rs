@@ -361,6 +361,9 @@ mod tests {
     fn the_caller_learns_that_a_result_is_too_large() {
         let large = vec![0; 2 << 20];
         let result = within_limit(&large, large.len());
-        assert_eq!(unpack::<String>(&result), Err("it has 2 MB or more: return it in parts".into()));
+        assert_eq!(
+            unpack::<String>(&result),
+            Err("it has 2 MB or more: return it in parts".into())
+        );
     }
 }

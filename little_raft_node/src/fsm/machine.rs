@@ -50,7 +50,7 @@ pub(crate) struct Machine<S> {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct System {
     sessions: Sessions,
-    /// What the program of every member can do. Empty until the first leader has written its own.
+    /// What the program of every member can do. Empty until the first leader has written it.
     enabled: BTreeSet<String>,
     /// The cluster time of the latest entry.
     now: u64,

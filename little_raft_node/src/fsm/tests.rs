@@ -53,7 +53,9 @@ impl NewBookings {
     }
 }
 
-fn apply<S: Service>(node: &mut Machine<S>, time: u64, command: &Command<'_>) -> Result<Bytes, Error> {
+fn apply<S: Service>(
+    node: &mut Machine<S>, time: u64, command: &Command<'_>,
+) -> Result<Bytes, Error> {
     let mut commands = Vec::new();
     Batch::push(&mut commands, &command.to_bytes(None));
     let batch = Batch { time, commands: commands.into(), roster: None };
@@ -88,12 +90,16 @@ fn call_with<S: Service>(
     }
 }
 
-fn call<S: Service>(node: &mut Machine<S>, time: u64, method: &str, key: &str, seat: u32) -> (Code, String) {
+fn call<S: Service>(
+    node: &mut Machine<S>, time: u64, method: &str, key: &str, seat: u32,
+) -> (Code, String) {
     call_with(node, time, method, key, seat, false)
 }
 
 /// The leader has found that keys take too much memory.
-fn call_when_full(node: &mut Machine<Bookings>, time: u64, method: &str, key: &str, seat: u32) -> (Code, String) {
+fn call_when_full(
+    node: &mut Machine<Bookings>, time: u64, method: &str, key: &str, seat: u32,
+) -> (Code, String) {
     call_with(node, time, method, key, seat, true)
 }
 

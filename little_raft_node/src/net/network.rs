@@ -576,8 +576,8 @@ mod tests {
     }
 
     #[test]
-    fn a_large_frame_without_a_handshake_gets_no_turn_and_its_connection_is_closed() -> io::Result<()>
-    {
+    fn a_large_frame_without_a_handshake_gets_no_turn_and_its_connection_is_closed()
+    -> io::Result<()> {
         let mut network = Network::listen(([127, 0, 0, 1], 0).into(), None)?;
         let mut frame = Vec::new();
         write_frame(&mut frame, Kind::Handshake, 0, |to| to.extend([0; SMALL_INPUT]));

@@ -2,7 +2,7 @@
 
 use crate::config::NodeID;
 use crate::proto::frame::{Frame, Kind, Malformed, write_value};
-use crate::proto::log::{ClusterID, Endpoint, SnapshotFile};
+use crate::proto::log::{ClusterID, Endpoint, Roster, SnapshotFile};
 use little_raft::ReplicaID;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,8 +39,8 @@ pub(crate) struct PeerInfo {
     pub(crate) seed: Option<Seed>,
     /// The members, as far as its log knows them.
     pub(crate) members: BTreeMap<ReplicaID, Endpoint>,
-    /// These are the replicas with which the cluster was founded.
-    pub(crate) are_founders: bool,
+    /// The roster with which the cluster was founded, as long as those are the members.
+    pub(crate) founders: Option<Roster>,
     pub(crate) is_leader: bool,
     /// The methods and the cluster versions that its program has.
     pub(crate) capabilities: BTreeSet<String>,

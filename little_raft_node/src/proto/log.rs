@@ -5,7 +5,7 @@ use crate::config::NodeID;
 use bytes::Bytes;
 use little_raft::{Index, LogId, LogUpdate, Message, Raft, ReplicaID, Snapshot, Term};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -44,6 +44,8 @@ pub struct Batch {
 pub(crate) struct Roster {
     pub(crate) cluster: ClusterID,
     pub(crate) replicas: BTreeMap<ReplicaID, Endpoint>,
+    /// What the programs of all founders could do. The first leader enables it, whoever is down.
+    pub(crate) capabilities: BTreeSet<String>,
 }
 
 /// The node that runs a replica.

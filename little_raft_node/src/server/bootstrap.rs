@@ -29,10 +29,7 @@ pub(super) fn next_step(
             && peer.identity.cluster_name == own.cluster_name
             && peer.members.contains_key(&own.replica)
         {
-            if peer.are_founders {
-                return Bootstrap::Found(Roster { cluster, replicas: peer.members.clone() });
-            }
-            return Bootstrap::Join(cluster);
+            return peer.founders.clone().map_or(Bootstrap::Join(cluster), Bootstrap::Found);
         }
     }
     let add = format!("add {}={}", config.node, config.address());
@@ -40,6 +37,7 @@ pub(super) fn next_step(
         return Bootstrap::Wait(format!("is empty, and waits to be added: `{add}`"));
     };
     let mut replicas = BTreeMap::new();
+    let mut capabilities = peers.own().capabilities.clone();
     let mut obstacle = None;
     for (&node, address) in &config.seeds {
         let replica = match peers.probe(node, address) {
@@ -50,7 +48,10 @@ pub(super) fn next_step(
                      directory. To make it a member, in the place of a lost one too: `{add}`"
                 ));
             }
-            Probe::Found(peer) if peer.seed.as_ref() == Some(seed) => Ok(peer.identity.replica),
+            Probe::Found(peer) if peer.seed.as_ref() == Some(seed) => {
+                capabilities.retain(|capability| peer.capabilities.contains(capability));
+                Ok(peer.identity.replica)
+            }
             Probe::Found(_) => Err(format!("node {node} has other --nodes, --restore or --join")),
             Probe::Pending(reason) | Probe::Mismatch(reason) => Err(reason),
         };
@@ -65,7 +66,7 @@ pub(super) fn next_step(
         Some(reason) => reason,
         None if replicas.len() < seed.nodes.len() => "two have the same replica ID".into(),
         None if seed.nodes.first() != Some(&config.node) => "the first one has not done so".into(),
-        None => return Bootstrap::Found(Roster { cluster: new_cluster, replicas }),
+        None => return Bootstrap::Found(Roster { cluster: new_cluster, replicas, capabilities }),
     };
     Bootstrap::Wait(format!(
         "is empty. A cluster is founded when all nodes of the list answer and agree, but {reason}"

@@ -956,7 +956,7 @@ impl Server {
             identity: self.registry.identity().clone(),
             seed: self.registry.seed(&self.config),
             members: self.rosters.members(&self.raft),
-            are_founders: self.rosters.are_founders(&self.raft),
+            founders: self.rosters.founders(&self.raft).cloned(),
             is_leader: self.leads(),
             capabilities: self.upgrade.program.capabilities.clone(),
             loading: self.recovery.percent(&self.raft),

@@ -48,6 +48,7 @@ struct Link {
     peer: Option<PeerInfo>,
     is_subscribed: bool,
     heard_at: Duration,
+    /// When it was dialed, or will be.
     dial_at: Duration,
     backoff: Duration,
     /// Why the latest connection has ended, unless a later one has worked.
@@ -247,7 +248,7 @@ impl Peers {
             inbound.peer = peer;
         } else {
             // A peer has started, so there is no need to wait any longer.
-            for link in self.links.values_mut() {
+            for link in self.links.values_mut().filter(|link| link.connection.is_none()) {
                 link.dial_at = now;
             }
             self.inbound.insert(connection, Inbound { peer, is_subscribed: false, heard_at: now });
@@ -293,7 +294,12 @@ impl Peers {
             return;
         }
         self.broadcast(&PeerMessage::Keepalive, io);
-        let dialed = self.links.values().filter_map(|link| Some((link.connection?, link.heard_at)));
+        self.warn_of_outages(now, registry);
+        self.warn_of_clones(now);
+        // A link to anybody but a member counts as silent. The address may lead elsewhere next time.
+        let heard_at = |link: &Link| if link.is_subscribed { link.heard_at } else { link.dial_at };
+        let dialed =
+            self.links.values().filter_map(|link| Some((link.connection?, heard_at(link))));
         let inbound = self.inbound.iter().map(|(id, inbound)| (*id, inbound.heard_at));
         for (connection, heard_at) in dialed.chain(inbound).collect::<Vec<_>>() {
             if now - heard_at > self.timeouts.peer_silence {
@@ -303,8 +309,6 @@ impl Peers {
         }
         self.probes.retain(|_, (_, until)| now < *until);
         self.is_dirty = true;
-        self.warn_of_outages(now, registry);
-        self.warn_of_clones(now);
     }
 
     fn warn_of_outages(&mut self, now: Duration, registry: &Registry) {
@@ -448,6 +452,7 @@ impl Peers {
             if link.connection.is_none() && now >= link.dial_at {
                 let connection = io.dial(*node, address);
                 link.connection = Some(connection);
+                link.dial_at = now;
                 link.heard_at = now;
                 self.send_handshake(connection, io);
             }

@@ -56,10 +56,10 @@ impl Rosters {
         self.by_index.last_key_value().map_or(0, |(index, _)| *index)
     }
 
-    /// Whether no replica was added or removed since the founding.
-    pub(super) fn are_founders(&self, raft: &NodeRaft) -> bool {
-        let count = self.latest().map_or(0, |roster| roster.replicas.len());
-        self.latest_index() == FOUNDING.index && raft.log.membership().voters.len() == count
+    /// The first roster, if no replica was added or removed since.
+    pub(super) fn founders(&self, raft: &NodeRaft) -> Option<&Roster> {
+        let roster = self.latest().filter(|_| self.latest_index() == FOUNDING.index)?;
+        (raft.log.membership().voters.len() == roster.replicas.len()).then_some(roster)
     }
 
     pub(super) fn get(&self, replica: ReplicaID) -> Option<&Endpoint> {
@@ -83,7 +83,7 @@ impl Rosters {
     /// At the leader: appends a roster with this replica, and without those that have left.
     pub(super) fn propose(&mut self, raft: &mut NodeRaft, replica: ReplicaID, endpoint: Endpoint) {
         let Some(latest) = self.latest() else { return };
-        let mut roster = Roster { cluster: latest.cluster, replicas: self.members(raft) };
+        let mut roster = Roster { replicas: self.members(raft), ..Roster::clone(latest) };
         roster.replicas.insert(replica, endpoint);
         raft.propose(Arc::new(vec![Batch { roster: Some(Arc::new(roster)), ..Batch::default() }]));
         self.scan(raft);

@@ -86,7 +86,7 @@ impl Upgrade {
         self.barrier_reached = term;
     }
 
-    /// Whether any method can be called. The first leader of a cluster enables its own.
+    /// Whether any method can be called. The first leader of a cluster enables them.
     pub(super) fn has_methods(&self) -> bool {
         !self.enabled.is_empty()
     }
@@ -134,7 +134,9 @@ impl Upgrade {
                     || peers.info(id).is_some_and(|it| it.capabilities.contains(capability))
             };
             let old = raft.log.membership().members().into_iter().find(|id| !has_it(*id));
-            let Some(old) = old.filter(|_| self.has_methods()) else {
+            let all_had_it =
+                rosters.latest().is_some_and(|it| it.capabilities.contains(capability));
+            let Some(old) = old.filter(|_| !all_had_it) else {
                 capabilities.push(capability.as_str());
                 continue;
             };

@@ -535,7 +535,7 @@ impl<'w> Cluster<'w> {
         let session = &mut self.clients[client].session;
         let tag = session.begin(now, id, request, timeout);
         // The operator must not take a late result for that of the next change.
- if client == self.scenario.clients || self.random.random() {
+        if client == self.scenario.clients || self.random.random() {
             self.clients[client].session.forget(tag);
         }
         self.wake(Place::Client(client), self.now);
@@ -576,7 +576,7 @@ impl<'w> Cluster<'w> {
                 continue;
             }
             // A call whose time has run out ends again if its result still comes.
- self.clients[number].in_flight.remove(&id);
+            self.clients[number].in_flight.remove(&id);
             self.coverage.count(if outcome.is_ok() {
                 "calls done"
             } else {
