@@ -101,7 +101,7 @@ enum Link {
 /// Where the nodes are.
 #[derive(Debug, Default)]
 struct Addresses {
-    /// Those that the nodes report, and then the given ones.
+    /// Those that the nodes report, and the given ones.
     all: Vec<String>,
     given: Vec<String>,
     /// The members, as a leader has last reported them.
@@ -142,17 +142,17 @@ impl<T> Pending<T> {
 }
 
 impl Addresses {
+    /// Only a leader knows all members. What another node says adds addresses, and removes none.
     fn learn(&mut self, members: BTreeMap<NodeID, String>, is_from_leader: bool) {
-        self.all = members.values().cloned().collect();
-        // Another node may not know all members.
         if is_from_leader {
             for (_, address) in self.members.iter().filter(|(id, _)| !members.contains_key(id)) {
                 self.given.retain(|given| given != address);
             }
-            self.members = members;
+            self.members.clone_from(&members);
+            self.all.clear();
         }
-        // These may be the only ones that can be reached from here.
-        for address in &self.given {
+        // The given ones may be the only ones that can be reached from here.
+        for address in members.values().chain(&self.given) {
             if !self.all.contains(address) {
                 self.all.push(address.clone());
             }
@@ -635,7 +635,7 @@ mod tests {
         let mut client = client();
         client.learn((1..).zip(client.addresses.all.clone()).collect(), true);
         client.learn([(4, "joins:1".to_string())].into(), false);
-        assert_eq!(client.addresses(), ["joins:1", "one:1", "two:1"]);
+        assert_eq!(client.addresses(), ["one:1", "two:1", "joins:1"]);
         client.learn([(1, "moved:1".to_string())].into(), true);
         assert_eq!(client.addresses(), ["moved:1", "one:1"]);
     }

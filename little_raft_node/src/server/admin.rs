@@ -68,6 +68,10 @@ impl Admin<'_> {
             return Err(InProgress("the address is not committed yet".into()));
         }
         if votes && next.voters.contains(&replica) {
+            // Its handshake may be that of a process which has just lost its machine.
+            if !self.raft.is_caught_up(replica) {
+                return Err(Blocked(format!("node {node} does not answer, or lacks data")));
+            }
             return Ok(());
         }
         if next.learners.contains(&replica) {

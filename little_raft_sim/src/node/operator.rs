@@ -257,6 +257,10 @@ impl Cluster<'_> {
                 self.coverage.count("clones stopped");
                 self.operator.roles[host] = Role::Retired;
             }
+            // No upgrade waits for it.
+            (Err(ErrorKind::IncompatibleProgram), Role::Removed) => {
+                self.operator.roles[host] = Role::Retired
+            }
             _ => return broken("healthy nodes run", format!("node {node} stops: {result:?}")),
         }
         Ok(())
@@ -308,6 +312,16 @@ impl Cluster<'_> {
         if let Err(error) = outcome {
             self.operator.error = error.to_string();
             return;
+        }
+        // If its process has ended a moment ago, the leader may have answered about that one.
+        if let Some(Change::Request(AdminRequest::Add { address: added, .. })) =
+            &self.operator.change
+        {
+            let host = (0..self.hosts.len()).find(|host| address(*host) == *added);
+            let log = host.and_then(|host| self.hosts[host].disk.stored.log.as_ref());
+            if log.is_none_or(|log| log.term == 0) {
+                return;
+            }
         }
         self.coverage.count("changes done");
         if let Some(Change::Request(AdminRequest::Remove { node })) = self.operator.change.take() {
