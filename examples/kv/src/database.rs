@@ -492,8 +492,8 @@ async fn answer_writes(call: Call<Vec<Bytes>>, waiting: Vec<Reply<Bytes>>) {
 /// Asks the leader how far it is, waits until this node is there, and gives its store to all reads that had
 /// arrived before the question.
 async fn answer_reads(
-    mut reads: Batches<Reply<Arc<Store>>>, client: StoreClient,
-    mut store: Stores, patience: Duration,
+    mut reads: Batches<Reply<Arc<Store>>>, client: StoreClient, mut store: Stores,
+    patience: Duration,
 ) {
     while reads.gather().await {
         let began = Instant::now();

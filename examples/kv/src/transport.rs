@@ -182,7 +182,8 @@ impl Grpc {
 
     /// Opens the stream of a connection, and receives from it until it ends.
     async fn dial(
-        self, connection: ConnectionID, channel: Channel, request: Request<ReceiverStream<Envelope>>,
+        self, connection: ConnectionID, channel: Channel,
+        request: Request<ReceiverStream<Envelope>>,
     ) {
         let mut client = NodeClient::new(channel).max_decoding_message_size(usize::MAX);
         let error = match client.exchange(request).await {
@@ -370,7 +371,13 @@ mod tests {
     #[tokio::test]
     async fn a_refused_connection_is_reported_as_such() -> io::Result<()> {
         let unused = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?;
-        let transport = GrpcTransport { own_id: 1, tls: None, grpc: Grpc::default(), node: None, runtime: None };
+        let transport = GrpcTransport {
+            own_id: 1,
+            tls: None,
+            grpc: Grpc::default(),
+            node: None,
+            runtime: None,
+        };
         let mut client = NodeClient::new(transport.channel(&unused.to_string())?);
         let status = client.exchange(transport.grpc.open(1, None)).await.unwrap_err();
         assert_eq!(io_error(&status).kind(), io::ErrorKind::ConnectionRefused);
