@@ -4,7 +4,7 @@
 
 mod support;
 
-use little_raft_node::{Client, Connect, Node, NodeBuilder, ReplicaID, Tls};
+use little_raft_node::{Client, Connect, Node, NodeBuilder, NodeID, Tls};
 use little_raft_sim::free_address;
 use metrics_exporter_prometheus::PrometheusBuilder;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair, date_time_ymd};
@@ -65,7 +65,7 @@ impl Authority {
 
 struct Nodes {
     folder: tempfile::TempDir,
-    addresses: BTreeMap<ReplicaID, String>,
+    addresses: BTreeMap<NodeID, String>,
     nodes: Vec<Node<Tickets>>,
 }
 
@@ -96,7 +96,7 @@ fn nodes_and_clients_with_certificates_work_together() {
     let nodes = Nodes::start(|node| node.tls(tls.clone()));
     let client = authority.tls("client");
     let client = Client::connect_encrypted(client, nodes.addresses.values().cloned());
-    let tickets = TicketsClient::with(client);
+    let tickets = TicketsClient::with(client).with_timeout(Duration::from_secs(60));
     // Many bytes in both directions, and many calls at once.
     let owner = "x".repeat(3_000_000);
     assert_eq!(tickets.draw(&owner).wait(), Ok(1));
