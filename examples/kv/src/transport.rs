@@ -3,9 +3,11 @@
 
 use crate::cause;
 use crate::config::{Config, NodeConfig, Tls};
+use crate::proto::etcdserverpb::{MemberChange, MembersResponse};
 use crate::proto::kv::node_client::NodeClient;
 use crate::proto::kv::node_server::{Node, NodeServer};
 use crate::proto::kv::{Envelope, StatusRequest, StatusResponse};
+use futures_util::future::BoxFuture;
 use futures_util::stream::{BoxStream, StreamExt};
 use little_raft_node::{Arrivals, ConnectionID, NodeID, Transport};
 use std::collections::BTreeMap;
@@ -41,6 +43,10 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Returns the status of this node as JSON, with the history from the given second on.
 pub(crate) type ReportStatus = Arc<dyn Fn(Option<u64>) -> String + Send + Sync>;
 
+/// Removes the member with this id, and returns the others.
+pub(crate) type RemoveMember =
+    Box<dyn Fn(u64) -> BoxFuture<'static, Result<MembersResponse, Status>> + Send + Sync>;
+
 /// The connections to the other nodes. The thread of the node serves them between its turns, so that heartbeats do not
 /// wait for clients, and no message waits for another thread.
 pub(crate) struct GrpcTransport {
@@ -61,6 +67,7 @@ pub(crate) struct Grpc {
     connections: Arc<Mutex<BTreeMap<ConnectionID, Connection>>>,
     arrivals: Arc<OnceLock<Arrivals>>,
     status: Arc<OnceLock<ReportStatus>>,
+    remove: Arc<OnceLock<RemoveMember>>,
 }
 
 /// When this is dropped, its stream ends after what is queued.
@@ -70,7 +77,7 @@ struct Connection {
     dialed: Option<Dialed>,
 }
 
-/// The channel of a connection that this node has opened. It also carries requests for the status.
+/// The channel of a connection that this node has opened. It also carries the other calls.
 struct Dialed {
     node: NodeID,
     channel: Channel,
@@ -157,6 +164,19 @@ impl Grpc {
             Ok(Err(_)) => Err("There is no connection to it.".to_string()),
             Err(_) => Err(format!("It did not answer in {} s.", STATUS_TIMEOUT.as_secs())),
         }
+    }
+
+    /// Sets the function that answers when another node asks to be removed.
+    pub(crate) fn remove_members(&self, remove: RemoveMember) {
+        let _ = self.remove.set(remove);
+    }
+
+    /// Asks another node to remove this one from the cluster.
+    pub(crate) async fn leave(&self, own: u64, helper: NodeID) -> Result<MembersResponse, Status> {
+        let no_connection = || Status::unavailable(format!("node {helper} cannot be reached"));
+        let mut client = NodeClient::new(self.channel_to(helper).ok_or_else(no_connection)?);
+        let change = MemberChange { id: own, peer_ur_ls: Vec::new() };
+        Ok(client.leave(change).await?.into_inner())
     }
 
     fn channel_to(&self, node: NodeID) -> Option<Channel> {
@@ -308,6 +328,13 @@ impl Node for Grpc {
         let outgoing = self.open(connection, None);
         tokio::spawn(self.clone().receive(connection, request.into_inner()));
         Ok(Response::new(outgoing.map(Ok).boxed()))
+    }
+
+    async fn leave(
+        &self, request: Request<MemberChange>,
+    ) -> Result<Response<MembersResponse>, Status> {
+        let remove = self.remove.get().ok_or(Status::unavailable("the node is starting"))?;
+        remove(request.into_inner().id).await.map(Response::new)
     }
 
     async fn status(

@@ -12,13 +12,13 @@ use crate::proto::etcdserverpb::{
 use crate::proto::health::check_response::Status as Health;
 use crate::proto::health::health_server::Health as HealthService;
 use crate::proto::health::{CheckRequest, CheckResponse};
-use crate::proto::kv::command::Action;
+use crate::proto::kv::command::{Action, Caller};
 use crate::status::MemberReport;
 use crate::store::{COMPACTED, Span, Store, key_value};
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::{Bytes, BytesMut};
 use futures_util::stream::{self, StreamExt};
-use little_raft_node::CallError;
+use little_raft_node::{CallError, MemberState, NodeID};
 use prost::Message;
 use std::io;
 use std::mem::take;
@@ -84,6 +84,24 @@ impl Server {
         };
         wait_for_status(|| self.status.report(None).members.iter().any(is_set)).await;
         Ok(())
+    }
+
+    /// Another member that answers.
+    fn reachable_peer(&self) -> Option<NodeID> {
+        let status = self.database.node_status()?;
+        let peer = status.members.iter().find(|(id, member)| {
+            **id != status.id && matches!(member.state, MemberState::Leader | MemberState::Follower)
+        });
+        peer.map(|(id, _)| *id)
+    }
+
+    /// Removes another member, for a caller that has been checked.
+    pub(super) async fn remove_member(&self, id: u64) -> Result<MembersResponse, Status> {
+        let client = self.database.cluster().clone();
+        finish(tokio::spawn(async move { client.remove_node(id as usize).await })).await?;
+        self.change_only(Some(Caller::Root(true)), Action::Forget(id)).await?;
+        wait_for_status(|| self.member(id).is_err()).await;
+        Ok(self.members_response())
     }
 }
 
@@ -156,13 +174,12 @@ impl Cluster for Arc<Server> {
         self.store_for_root(&request).await?;
         let id = request.into_inner().id;
         self.member(id)?;
-        let client = self.database.cluster().clone();
-        finish(tokio::spawn(async move { client.remove_node(id as usize).await })).await?;
-        // The caller has been checked, and this node does the rest.
-        let root = Some(crate::proto::kv::command::Caller::Root(true));
-        self.change_only(root, Action::Forget(id)).await?;
-        wait_for_status(|| self.member(id).is_err()).await;
-        Ok(Response::new(self.members_response()))
+        let is_own = id == self.database.own().id as u64;
+        let answer = match self.reachable_peer().filter(|_| is_own) {
+            Some(helper) => self.database.grpc().leave(id, helper).await?,
+            None => self.remove_member(id).await?,
+        };
+        Ok(Response::new(MembersResponse { header: self.header(0), ..answer }))
     }
 
     async fn member_update(&self, request: Request<MemberChange>) -> Answer<MembersResponse> {

@@ -119,14 +119,20 @@ impl Server {
     pub(crate) fn new(database: Arc<Database>) -> Arc<Server> {
         let status = NodeStatus::of(&database);
         let is_stopping = channel::Sender::new(false);
-        Arc::new(Server {
+        let server = Arc::new(Server {
             database,
             status,
             bytes_in_flight: AtomicUsize::new(0),
             answered: AtomicI64::new(0),
             is_disk_full: AtomicBool::new(false),
             is_stopping,
-        })
+        });
+        let remover = Arc::downgrade(&server);
+        server.database.grpc().remove_members(Box::new(move |id| {
+            let server = remover.upgrade();
+            async move { server.ok_or(Failure::Stopped)?.remove_member(id).await }.boxed()
+        }));
+        server
     }
 
     /// Returns when the node is being stopped, which ends all streams.

@@ -16,6 +16,8 @@ const PAUSE: Duration = Duration::from_millis(200);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a silent connection is checked.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
+/// A node gets this long for a read, even if less time is left: else it would seem not to answer.
+const SHORTEST_READ: Duration = Duration::from_millis(500);
 /// A write may take this much longer, because an answer that nothing was done is better than none.
 const LAST_ANSWER: Duration = Duration::from_secs(3);
 
@@ -92,7 +94,7 @@ impl Client {
                 }
                 left = match repeat {
                     // Time remains to ask the other nodes, if this one does not answer.
-                    Repeat::Yes => left / (self.nodes.len() - place) as u32,
+                    Repeat::Yes => SHORTEST_READ.max(left / (self.nodes.len() - place) as u32),
                     Repeat::No => left + LAST_ANSWER,
                 };
                 let mut request = Request::new(question.clone());
