@@ -117,6 +117,8 @@ enum Phase {
     Member,
     /// It has founded a cluster by mistake, and serves nothing. The text says so.
     Fenced(String),
+    /// Its WAL or its applier has failed. It serves nothing, and stops when its peers can be told.
+    Failed(Error),
     /// It has returned [`Action::Stop`].
     Stopped,
 }
@@ -340,7 +342,12 @@ impl Server {
                     None => {}
                 }
             }
-            Event::Failed(error) => self.stop(Err(error)),
+            Event::Failed(_) if matches!(self.phase, Phase::Failed(_) | Phase::Stopped) => {}
+            Event::Failed(error) => {
+                self.phase = Phase::Failed(error);
+                self.schedule.tick_at = Duration::ZERO;
+                self.follow_leadership();
+            }
             Event::Shutdown => drop(self.schedule.shutdown_at.get_or_insert(now)),
         }
     }
@@ -834,6 +841,13 @@ impl Server {
     /// What is done periodically, and at once when the leader changes.
     fn tick(&mut self) {
         let now = self.now.monotonic;
+        if let Phase::Failed(error) = &self.phase {
+            // The replay of the log can fail before the first connections are up.
+            if self.peers.reaches_all() || now > self.config.timeouts.connect {
+                self.stop(Err(error.clone()));
+            }
+            return;
+        }
         self.peers.tick(now, &self.registry, &mut self.io);
         self.download.tick(&self.io);
         self.backups.tick(&mut self.io);

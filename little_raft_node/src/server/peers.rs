@@ -143,6 +143,11 @@ impl Peers {
         self.outages.get(&replica).map(|outage| outage.since)
     }
 
+    /// Whether all members can be reached.
+    pub(super) fn reaches_all(&self) -> bool {
+        self.outages.is_empty()
+    }
+
     /// Whether a peer leads, and does not have this replica among its members.
     pub(super) fn knows_leader_without(&self, replica: ReplicaID) -> bool {
         let mut peers = self.routes.keys().filter_map(|peer| self.info(*peer));
