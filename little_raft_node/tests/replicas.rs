@@ -81,6 +81,15 @@ fn grow(cluster: &mut Cluster, id: NodeID) {
 }
 
 #[test]
+fn a_lone_node_does_not_take_its_own_handshake_for_another_cluster() {
+    // It dials itself while its cluster ID is being persisted.
+    let clusters: Vec<_> = (0..20).map(|_| Cluster::new(1, None)).collect();
+    for cluster in &clusters {
+        assert_eq!(cluster.client().draw("a").wait(), Ok(1));
+    }
+}
+
+#[test]
 fn founding_needs_all_nodes() {
     let mut cluster = Cluster::prepare(3, None);
     cluster.start(1);

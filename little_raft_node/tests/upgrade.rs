@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::Write;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::PathBuf;
 use std::process::{Child, Command};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -380,9 +381,13 @@ fn while_seats_are_sold(seats: &two::SeatsClient, run: impl FnOnce(&AtomicU64)) 
     let count = AtomicU64::new(0);
     thread::scope(|scope| {
         let sold = scope.spawn(|| sell(seats, &stop, &count));
-        run(&count);
-        wait_for_more(&count);
+        let result = catch_unwind(AssertUnwindSafe(|| {
+            run(&count);
+            wait_for_more(&count);
+        }));
+        // Also after a failure, or the scope would never end.
         stop.store(true, Ordering::Relaxed);
+        result.unwrap_or_else(|panic| resume_unwind(panic));
         sold.join().unwrap()
     })
 }
