@@ -281,7 +281,9 @@ fn a_node_that_cannot_load_the_state_gets_no_vote() {
     keep_warnings();
     // The node is a learner by then, so the change has begun.
     assert_eq!(client.add_node(2, new_address).wait(), Err(CallError::Unknown));
-    assert!(warning_with("node 2 is catching up").is_some());
+    // It is catching up, or has stopped at what it cannot read.
+    let warning = warning_with("the change may still complete").unwrap();
+    assert!(warning.contains("node 2"), "{warning}");
     assert_eq!(node.status().voters(), [1]);
     drop(new);
 }
