@@ -25,20 +25,23 @@ struct Arguments {
     seconds: u64,
     #[arg(long, default_value_t = 10)]
     violations: u64,
+    /// Changes bytes in this share of the packets, such as 0.01. Then only panics count.
+    #[arg(long, default_value_t = 0.0)]
+    corruption: f64,
     /// Runs only this seed, and shows what happens.
     #[arg(long)]
     seed: Option<u64>,
 }
 
-fn run(seed: u64, is_shown: bool) -> (Coverage, Result<(), String>) {
-    let scenario = Scenario::draw(seed);
+fn run(seed: u64, arguments: &Arguments) -> (Coverage, Result<(), String>) {
+    let scenario = Scenario { corruption: arguments.corruption, ..Scenario::draw(seed) };
     let mut ledger = Ledger;
     let mut cluster = Cluster::new(&mut ledger, scenario.clone(), seed);
     let result = cluster.run().map_err(|broken| format!("breaks {broken}"));
-    if is_shown {
+    if arguments.seed.is_some() {
         println!("{scenario:?}\n{}\n{cluster:#?}", cluster.trace().join("\n"));
     }
-    (cluster.coverage().clone(), result)
+    (cluster.coverage().clone(), if arguments.corruption > 0.0 { Ok(()) } else { result })
 }
 
 fn main() -> ExitCode {
@@ -49,7 +52,7 @@ fn main() -> ExitCode {
     let mut runs = 0;
     let mut violations = 0;
     for seed in seeds {
-        let outcome = catch_unwind(|| run(seed, arguments.seed.is_some()));
+        let outcome = catch_unwind(|| run(seed, &arguments));
         let (coverage, result) = outcome.unwrap_or((Coverage::default(), Err("panics".into())));
         total.add(&coverage);
         runs += 1;

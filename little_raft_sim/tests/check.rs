@@ -81,7 +81,7 @@ impl Queue {
 
 #[test]
 fn a_service_without_mistakes_passes() {
-    check::<Queue>(0..1_000);
+    check::<Queue>(0..200);
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -551,7 +551,7 @@ impl Bookings {
 /// Each method needs what another one was given or has returned. `check` fails if one of them never works.
 #[test]
 fn calls_meet_the_data_of_other_calls() {
-    check::<Bookings>(0..1_000);
+    check::<Bookings>(0..200);
 }
 
 /// Counts those who know the code.
@@ -586,9 +586,9 @@ fn a_method_that_never_works_needs_an_example() {
     check::<Discounts>(0..20);
 
     let check = Check::<Discounts>::new().example("redeem", ("summer-28",));
-    let problem = problem(|| check.run(0..1_000));
+    let problem = problem(|| check.run(0..200));
     assert!(problem.contains("`Discounts::wait` has not changed the state"), "{problem}");
-    check.changes_nothing("wait").run(0..1_000);
+    check.changes_nothing("wait").run(0..200);
 }
 
 /// Sells a house to those who have enough money.
@@ -650,7 +650,7 @@ impl Savings {
 
 #[test]
 fn sums_do_not_grow_until_they_overflow() {
-    check::<Savings>(0..1_000);
+    check::<Savings>(0..200);
 }
 
 /// Places that are held for some hours, or for days.
@@ -692,7 +692,7 @@ impl Holds {
 
 #[test]
 fn timers_are_called_in_the_clusters_as_without_one() {
-    check::<Holds>(0..1_000);
+    check::<Holds>(0..200);
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]

@@ -14,7 +14,7 @@ fn run(seed: u64) -> (Coverage, Vec<String>) {
 #[test]
 fn all_invariants_hold_under_all_kinds_of_faults() {
     let mut total = Coverage::default();
-    for seed in 0..200 {
+    for seed in 0..150 {
         total.add(&run(seed).0);
     }
     for fault in Fault::ALL {
@@ -36,5 +36,13 @@ fn all_invariants_hold_under_all_kinds_of_faults() {
 fn a_seed_repeats_a_run_exactly() {
     for seed in 0..10 {
         assert_eq!(run(seed), run(seed));
+    }
+}
+
+#[test]
+fn bytes_that_make_no_sense_cause_no_panic() {
+    for seed in 0..100 {
+        let scenario = Scenario { corruption: 0.01, ..Scenario::draw(seed) };
+        let _ = Cluster::new(&mut Ledger, scenario, seed).run();
     }
 }

@@ -92,8 +92,14 @@ impl Download {
         None
     }
 
-    /// Ends a transfer whose connection is gone. The next announcement resumes it.
-    pub(super) fn tick(&mut self, io: &Outbox) {
-        self.transfer.take_if(|transfer| transfer.asked.is_some_and(|asked| !io.is_open(asked)));
+    /// Ends a transfer whose connection is gone, or that began under another leader: its source may
+    /// never answer. The next announcement resumes it.
+    pub(super) fn tick(&mut self, leader: Option<ReplicaID>, own: ReplicaID, io: &Outbox) {
+        self.transfer.take_if(|transfer| {
+            let began_under =
+                if let Purpose::Install(_) = transfer.purpose { transfer.from } else { own };
+            let is_outdated = leader.is_some_and(|leader| leader != began_under);
+            transfer.asked.is_some_and(|asked| is_outdated || !io.is_open(asked))
+        });
     }
 }

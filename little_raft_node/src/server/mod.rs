@@ -849,7 +849,7 @@ impl Server {
             return;
         }
         self.peers.tick(now, &self.registry, &mut self.io);
-        self.download.tick(&self.io);
+        self.download.tick(self.raft.leader, self.raft.id, &self.io);
         self.backups.tick(&mut self.io);
         self.wal.record_commit(now, &self.raft, &mut self.io);
         self.bootstrap();
@@ -944,7 +944,9 @@ impl Server {
 
     fn compact(&mut self) {
         if let Some(snapshot) = self.compaction.take_confirmed(self.shared.progress.agreed()) {
-            if let Some(leader) = self.leader() {
+            // If a newer one has been installed meanwhile, this one lacks its roster.
+            let is_newest = snapshot.last() > self.raft.log.snapshot_last();
+            if let Some(leader) = self.leader().filter(|_| is_newest) {
                 self.peers.send(leader, &PeerMessage::Offer(snapshot.clone()), &mut self.io);
             }
             self.accept_snapshot(snapshot);

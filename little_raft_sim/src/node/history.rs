@@ -15,6 +15,8 @@ pub(crate) const SAME_RESULTS: &str = "same commands, same results";
 pub struct Call {
     /// The name of the method.
     pub method: &'static str,
+    /// The call as it stands in a program, for messages.
+    pub text: String,
     /// Its arguments, as [`arguments`](little_raft_node::simulation::arguments) writes them.
     pub arguments: Vec<u8>,
     /// Whether the method changes the state.
@@ -100,11 +102,12 @@ impl History {
         &mut self, node: NodeID, execution: Execution, workload: &dyn Workload,
     ) -> Result<(), Broken> {
         let Execution { position, call, time, .. } = execution;
-        if let Some(first) = self.commands.get(position as usize - 1) {
+        if let Some(first) = self.commands.get((position as usize).wrapping_sub(1)) {
             if self.is_same(first, &execution, workload) {
                 return Ok(());
             }
-            let what = call.map_or("a timer", |call| self.call(call).method);
+            let what =
+                call.and_then(|call| self.records.get(call)).map_or("a timer", |it| &it.call.text);
             let detail = format!("node {node} and another one answered `{what}` differently");
             return broken(SAME_RESULTS, detail);
         }
@@ -113,7 +116,9 @@ impl History {
         }
         self.commands.push(execution);
         let Some(id) = call else { return Ok(()) };
-        let record = &mut self.records[id];
+        let Some(record) = self.records.get_mut(id) else {
+            return broken("at most once", format!("nobody has made call {id}"));
+        };
         if let Some(earlier) = record.position.replace(position) {
             return broken("at most once", format!("call {id} is at {earlier}, and at {position}"));
         }

@@ -89,6 +89,7 @@ pub(super) enum Output {
     /// The state needs an entry at this cluster time.
     Timer(u64),
     SnapshotWritten,
+    SnapshotFailed(String),
     SnapshotFetched,
     SnapshotLoaded,
     /// A local read shows an older state than an earlier one: this position, after that one.
@@ -132,6 +133,8 @@ pub(super) struct Process {
     apply: Queue<Action>,
     captures: Queue<(LogId, Capture)>,
     flushed_at: Duration,
+    /// The state cannot be loaded from the usual format.
+    needs_text: bool,
 }
 
 pub(super) struct Host {
@@ -211,6 +214,7 @@ impl Host {
             apply: Queue { jobs: VecDeque::new() },
             captures: Queue { jobs: VecDeque::new() },
             flushed_at: now,
+            needs_text: false,
         });
         Ok(())
     }
@@ -311,7 +315,18 @@ impl Host {
             let written = has_space.map_err(io::Error::from).and_then(|()| capture(&mut bytes));
             let result = written.and_then(|()| (self.binary.try_load)(&mut &bytes[..]));
             let result = result.map(|()| (last, disk.add_snapshot(last, bytes, random.random())));
-            outputs.extend(result.is_ok().then_some(Output::SnapshotWritten));
+            match &result {
+                Ok(_) => outputs.push(Output::SnapshotWritten),
+                Err(_) if has_space.is_err() => {}
+                Err(error) if process.needs_text => {
+                    outputs.push(Output::SnapshotFailed(error.to_string()))
+                }
+                Err(_) => {
+                    process.needs_text = true;
+                    process.apply.push(now, Action::WriteSnapshot);
+                    continue;
+                }
+            }
             let capture_time =
                 Duration::from_millis(if random.random_ratio(1, 4) { 100 } else { 1 });
             let result = result.map_err(|error| error.to_string());
@@ -370,7 +385,7 @@ impl Host {
                 },
                 _ => {
                     let written_at = now + 10 * up_to(self.max_fsync, random);
-                    process.captures.push(written_at, process.fsm.capture(false));
+                    process.captures.push(written_at, process.fsm.capture(process.needs_text));
                     Ok(())
                 }
             };

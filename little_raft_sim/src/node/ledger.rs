@@ -63,13 +63,23 @@ impl Workload for Ledger {
     }
 
     fn next_call(&mut self, random: &mut Random) -> Option<Call> {
-        let query = |method| Call { method, arguments: untyped_arguments(&()), is_command: false };
+        let query = |method| Call {
+            method,
+            text: format!("{method}()"),
+            arguments: untyped_arguments(&()),
+            is_command: false,
+        };
         Some(match random.random_range(0..10) {
             0..6 => {
                 let length = if random.random_ratio(1, 30) { 5_000 } else { 5 };
                 let values = (random.random_range(1..2_000_u64), "x".repeat(length));
                 let arguments = untyped_arguments(&values);
-                Call { method: "deposit", arguments, is_command: true }
+                Call {
+                    method: "deposit",
+                    text: format!("deposit({}, ..)", values.0),
+                    arguments,
+                    is_command: true,
+                }
             }
             6..9 => query("balance"),
             _ => query("even_balance"),

@@ -20,6 +20,7 @@
 //! | a client's order | commands of one client are executed in their order |
 //! | calls have results | no call is invalid, and no method panics |
 //! | cluster time | it never goes back |
+//! | snapshots load | a state can be written and loaded again, unless the disk is full |
 //! | local reads | a node never shows an older state than before, not after a restart either |
 //! | healthy nodes run | a node stops itself, or does not start, only if its disk or its program is at fault |
 //! | liveness | when the faults end, the operator's change completes, calls succeed, and all members catch up |
@@ -344,7 +345,13 @@ impl<'w> Cluster<'w> {
         }
     }
 
-    fn send(&mut self, from: Socket, packet: Packet) {
+    fn send(&mut self, from: Socket, mut packet: Packet) {
+        if let Packet::Bytes(bytes) = &mut packet
+            && self.scenario.corruption > 0.0
+            && self.random.random_bool(self.scenario.corruption)
+        {
+            network::corrupt(bytes, &mut self.random);
+        }
         self.network.send(self.now, from, packet, &mut self.random);
     }
 
@@ -355,6 +362,9 @@ impl<'w> Cluster<'w> {
             let other = self.random.random_range(0..self.hosts.len());
             // Only the operator may put a clone in the place of its original.
             host = if self.operator.roles[other] == Role::Clone { host } else { other };
+        }
+        if host >= self.hosts.len() {
+            return self.schedule(self.now, Due::Unreachable(from));
         }
         let place = Place::Host(host);
         let cuts = &self.network.cuts;
@@ -479,6 +489,7 @@ impl<'w> Cluster<'w> {
                     self.history.executes(node, execution, self.workload)?;
                 }
                 Output::Timer(time) => self.timer = time,
+                Output::SnapshotFailed(error) => return broken("snapshots load", error),
                 Output::SnapshotWritten => self.coverage.count("snapshots written"),
                 Output::SnapshotLoaded => self.coverage.count("snapshots loaded"),
                 Output::SnapshotFetched => self.coverage.count("snapshots fetched"),
@@ -505,7 +516,11 @@ impl<'w> Cluster<'w> {
         let id = match self.keyed_call.filter(|_| has_key && self.random.random()) {
             Some(id) => id,
             None => {
-                let Some(call) = self.workload.next_call(&mut self.random) else { return };
+                let Some(call) = self.workload.next_call(&mut self.random) else {
+                    // Without calls, none can show that the cluster has recovered.
+                    self.has_recovered |= self.history.len() == 0;
+                    return;
+                };
                 let is_ordered = call.is_command && !has_key;
                 let id =
                     self.history.begin(call, client.latest_command.filter(|_| is_ordered), has_key);
@@ -582,9 +597,10 @@ impl<'w> Cluster<'w> {
             } else {
                 "calls without a result"
             });
+            self.has_recovered |=
+                outcome.is_ok() && self.first_calm_call.is_some_and(|first| id >= first);
             if let Some(result) = self.history.ends(id, outcome, self.workload)? {
                 self.workload.observe(id, &result);
-                self.has_recovered |= self.first_calm_call.is_some_and(|first| id >= first);
             }
         }
         Ok(())

@@ -122,3 +122,24 @@ impl Network {
         self.due.extend(self.pipes.keys().map(|socket| (now, *socket)));
     }
 }
+
+/// Changes one byte, or puts the greatest number in its place. The frame keeps a correct length.
+pub(super) fn corrupt(bytes: &mut Vec<u8>, random: &mut Random) {
+    const GREATEST: [u8; 10] = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01];
+    if bytes.is_empty() {
+        return;
+    }
+    let at = random.random_range(0..bytes.len());
+    let mut start = 0;
+    while let Some(length) = bytes.get(start..).and_then(<[u8]>::first_chunk) {
+        let length = u32::from_le_bytes(*length);
+        let end = start + 4 + length as usize;
+        if (start + 13..end).contains(&at) && random.random() {
+            bytes.splice(at..=at, GREATEST);
+            bytes[start..start + 4].copy_from_slice(&(length + 9).to_le_bytes());
+            return;
+        }
+        start = end;
+    }
+    bytes[at] ^= 1 << random.random_range(0..8);
+}

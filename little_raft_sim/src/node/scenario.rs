@@ -117,6 +117,9 @@ pub struct Scenario {
     pub max_backlog: usize,
     /// The period of a node's ticks.
     pub tick: Duration,
+    /// The share of packets in which bytes are changed. Raft does not survive that: with more than
+    /// zero, invariants may be violated, and only a panic is a defect.
+    pub corruption: f64,
 }
 
 impl Scenario {
@@ -141,6 +144,7 @@ impl Scenario {
             snapshot_growth: pick(&[300, 3_000, 1 << 20], random),
             max_backlog: pick(&[1_000, 64 << 20, 64 << 20], random),
             tick: Duration::from_millis(20),
+            corruption: 0.0,
         }
     }
 }

@@ -6,7 +6,7 @@ use super::methods::Call;
 use super::reached::Reached;
 use super::seen::Seen;
 use crate::Random;
-use crate::node::{self, Binary, Execution, Fault, History, Scenario, Workload};
+use crate::node::{self, BEGIN, Binary, Execution, Fault, History, Scenario, Workload};
 use little_raft_node::simulation::Code;
 use rand::{RngExt, SeedableRng};
 use std::time::Duration;
@@ -31,6 +31,7 @@ pub(crate) fn scenario(seed: u64) -> Scenario {
         snapshot_growth: 200,
         max_backlog: 64 << 20,
         tick: Duration::from_millis(100),
+        corruption: 0.0,
     }
 }
 
@@ -41,6 +42,8 @@ pub(crate) struct Calls<'s> {
     calls: Vec<Call>,
     /// What was in the calls and in their results.
     seen: Seen,
+    /// A call whose arguments the nodes cannot read. It is not made: the leader would refuse it.
+    unreadable: Option<Call>,
 }
 
 fn reply(result: &[u8]) -> Vec<u8> {
@@ -56,10 +59,15 @@ impl Workload for Calls<'_> {
         let methods = self.service.methods();
         let query = random.random_ratio(1, 4).then(|| methods.draw_query(random, &mut self.seen));
         let call = query.flatten().or_else(|| methods.draw_command(random, &mut self.seen))?;
+        if !self.service.accepts(&call) {
+            self.unreadable.get_or_insert(call);
+            return None;
+        }
+        let text = call.to_string();
         let arguments = call.arguments.bytes.to_vec();
         let (method, is_command) = (call.method.name, call.method.changes_state);
         self.calls.push(call);
-        Some(node::Call { method, arguments, is_command })
+        Some(node::Call { method, text, arguments, is_command })
     }
 
     fn observe(&mut self, call: usize, result: &[u8]) {
@@ -84,7 +92,7 @@ pub(crate) fn executions(history: &History) -> Vec<Execution> {
 
 impl<'s> Calls<'s> {
     pub(crate) fn new(service: &'s dyn AnyService) -> Calls<'s> {
-        Calls { service, calls: Vec::new(), seen: service.methods().seen.clone() }
+        Calls { service, calls: Vec::new(), unreadable: None, seen: service.methods().seen.clone() }
     }
 
     pub(crate) fn steps(&self, executions: &[Execution]) -> Vec<Step> {
@@ -92,7 +100,8 @@ impl<'s> Calls<'s> {
             Some(call) => Step::Call { call: self.calls[call].clone(), time },
             None => Step::Timers { time },
         };
-        executions.iter().map(step).collect()
+        let unreadable = self.unreadable.clone().map(|call| Step::Call { call, time: BEGIN });
+        unreadable.into_iter().chain(executions.iter().map(step)).collect()
     }
 
     /// Does the same calls without a cluster, and compares the results.
