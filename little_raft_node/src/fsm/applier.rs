@@ -158,7 +158,7 @@ impl<S: Service> Applier<S> {
         if self.shared.limits.unread.contains(query.origin.connection) {
             return self.parked.push(query);
         }
-        let time = query.time + now.saturating_sub(query.since).as_micros() as u64;
+        let time = query.time.saturating_add(now.saturating_sub(query.since).as_micros() as u64);
         let reply = match postcard::from_bytes::<Query<'_>>(&query.body) {
             Ok(call) => self.machine.query(&call, time),
             Err(_) => Code::Refused.with("the query cannot be read"),

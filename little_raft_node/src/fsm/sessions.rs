@@ -46,14 +46,14 @@ impl Sessions {
     /// Opens a session. Forgets old ones, the same on every node, because the time comes from the log.
     pub(crate) fn open(&mut self, now: u64) -> u64 {
         while let Some(&oldest) = self.by_use.first()
-            && (oldest.at + LIFETIME <= now || self.sessions.len() >= MAX_SESSIONS)
+            && (oldest.at.saturating_add(LIFETIME) <= now || self.sessions.len() >= MAX_SESSIONS)
         {
             self.by_use.remove(&oldest);
             self.sessions.remove(&oldest.session);
         }
         // Numbers are not used again, not even by a cluster that begins anew or from a backup: a client
         // of the old cluster may still ask for its session.
-        self.latest = now.max(self.latest + 1);
+        self.latest = now.max(self.latest.wrapping_add(1));
         self.sessions.insert(self.latest, Session { used_at: now, ..Session::default() });
         self.by_use.insert(LastUse { at: now, session: self.latest });
         self.latest

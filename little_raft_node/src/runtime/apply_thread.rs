@@ -17,10 +17,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+type Function = Box<dyn FnOnce(&mut dyn Fsm) + Send>;
+
 pub(super) enum Job {
     Task(Task),
     Restore(NodeSnapshot),
-    Run(Box<dyn FnOnce(&mut dyn Fsm) + Send>),
+    Run(Function),
 }
 
 /// The way to the apply thread.

@@ -175,7 +175,7 @@ impl History {
                 format!("call {id} returns {seen:?}, not {executed:?}"),
             );
         }
-        if seen.position < floor + u64::from(call.is_command) {
+        if seen.position < floor.saturating_add(call.is_command.into()) {
             let (method, position) = (call.method, seen.position);
             let detail = format!("`{method}` is at {position}, after a client had seen {floor}");
             return broken("linearizability", detail);
