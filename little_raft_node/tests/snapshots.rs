@@ -106,9 +106,11 @@ fn a_leader_whose_state_is_slow_to_clone_fetches_its_snapshots_from_followers() 
 fn add_node<Writer: Service, Leader: Service, New: Service>(seconds: u64) -> Result<(), CallError> {
     let folder = tempfile::tempdir().unwrap();
     let path = |name| folder.path().join(name);
-    let only_node = || [(1, free_address())];
+    let first_address = free_address();
+    let only_node = || [(1, &first_address)];
     let first = Node::<Writer>::open(path("first")).member(1, only_node()).start().unwrap();
     first.backup(path("backup")).unwrap();
+    first.halt().unwrap();
     // The log of a cluster that begins with a backup begins after a snapshot.
     let writer = Node::<Writer>::open(path("leader")).member(1, only_node());
     writer.restore(path("backup")).start().unwrap().halt().unwrap();
