@@ -87,7 +87,7 @@ impl From<Error> for io::Error {
 /// Why a call has no result.
 #[derive(Clone, PartialEq, Eq)]
 pub enum CallError {
-    /// The method was not called, and will not be, unless you wait for the same [`Call`] again. The text says why. Later,
+    /// The method was not called, and will not be, unless you wait for the same [`Call`](crate::Call) again. The text says why. Later,
     /// the same may succeed.
     NotDone(String),
     /// The method was not called, and the same call can never succeed. Its arguments are too large or cannot travel, its
@@ -96,7 +96,7 @@ pub enum CallError {
     /// The method was called, and has panicked. What it had changed before stays changed. The log of the nodes
     /// shows the panic.
     Panicked,
-    /// No answer came in time: the method may have been called, or not. Wait for the same [`Call`] again
+    /// No answer came in time: the method may have been called, or not. Wait for the same [`Call`](crate::Call) again
     /// to find out: that asks again, and the method is still called only once.
     ///
     /// A change of the cluster also ends so if the leader gives it up after a step of it has been
