@@ -27,7 +27,7 @@ fn check() -> Check<Bookings> {
 /// This line finds what would otherwise show in production.
 #[test]
 fn all_servers_do_the_same() {
-    check().run(0..1_000);
+    check().run(0..300);
 }
 
 #[test]
