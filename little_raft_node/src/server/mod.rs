@@ -271,7 +271,8 @@ impl Server {
 
     /// When [`poll`](Self::poll) must be called next, on the monotonic clock.
     pub fn deadline(&self) -> Duration {
-        if self.schedule.is_batching && self.is_member() { return Duration::ZERO;
+        if self.schedule.is_batching && self.is_member() {
+            return Duration::ZERO;
         }
         let deadline = self.schedule.tick_at.min(self.peers.deadline());
         let is_silent = !self.is_member() || self.wal.is_lagging(self.now.monotonic);

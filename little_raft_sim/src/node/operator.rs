@@ -245,6 +245,8 @@ impl Cluster<'_> {
         self.kill(host, false);
         let node = self.hosts[host].config.node;
         self.note(format_args!("node {node} on host{host} stops: {result:?}"));
+        let is_being_added = matches!(self.operator.change,
+            Some(Change::Request(AdminRequest::Add { node: added, .. })) if added == node);
         match (result.as_ref().map_err(Error::kind), self.operator.roles[host]) {
             (Ok(()) | Err(ErrorKind::Io(io::ErrorKind::StorageFull)), _) => {
                 self.schedule_within(self.scenario.max_outage, Due::Start(host));
@@ -256,6 +258,11 @@ impl Cluster<'_> {
             (Err(ErrorKind::StaleData), Role::Clone) => {
                 self.coverage.count("clones stopped");
                 self.operator.roles[host] = Role::Retired;
+            }
+            // The upgrade was complete before it became a learner. It says that it needs one too.
+            (Err(ErrorKind::IncompatibleProgram), Role::Member) if is_being_added => {
+                self.hosts[host].binary = self.operator.binary();
+                self.schedule(self.now, Due::Start(host));
             }
             // No upgrade waits for it.
             (Err(ErrorKind::IncompatibleProgram), Role::Removed) => {
