@@ -23,7 +23,7 @@ const LOOK_AGAIN: Duration = Duration::from_millis(20);
 /// How often the command `wait` asks the nodes.
 const ASK_AGAIN: Duration = Duration::from_millis(100);
 /// What runs beside a node may need this long to end.
-const LONGEST_FAREWELL: Duration = Duration::from_secs(10);
+const MAX_SHUTDOWN: Duration = Duration::from_secs(10);
 
 const HELP: &str = "\
 Runs one node of a replicated service:
@@ -223,7 +223,7 @@ fn run_node<S: Service>(
         thread::sleep(LOOK_AGAIN);
     }
     if tell_to_stop() {
-        let deadline = Instant::now() + LONGEST_FAREWELL;
+        let deadline = Instant::now() + MAX_SHUTDOWN;
         while !has_ended() && Instant::now() < deadline {
             thread::sleep(LOOK_AGAIN);
         }

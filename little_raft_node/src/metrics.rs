@@ -60,7 +60,7 @@ impl Metrics {
         gauge.set(left.as_secs() as f64);
     }
 
-    /// Another node has stopped because of a error, or runs again after it.
+    /// Another node has stopped because of an error, or runs again after it.
     pub(crate) fn set_stopped(&self, id: NodeID, error: &str, is_stopped: bool) {
         let labels = [
             ("node", self.node.clone()),

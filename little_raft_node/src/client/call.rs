@@ -1,4 +1,4 @@
-//! A call that is underway: to be waited for, or awaited in any async runtime.
+//! A call that is in flight: to be waited for, or awaited in any async runtime.
 
 use super::driver::Handle;
 use super::slot::Slot;
@@ -12,7 +12,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-/// A call that is underway. It is done at most once, even if it has to be sent several times.
+/// A call that is in flight. It is done at most once, even if it has to be sent several times.
 ///
 /// Call [`wait`](Self::wait) in a thread, or `.await` it in any async runtime.
 ///

@@ -19,7 +19,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 /// A node that has sent nothing for this long counts as unreachable.
-const PATIENCE: Duration = Timeouts::DEFAULT.request;
+const MAX_SILENCE: Duration = Timeouts::DEFAULT.request;
 
 /// How to reach a cluster.
 #[derive(Clone, Debug, Default)]
@@ -105,12 +105,12 @@ impl DirectConnection {
             if has_more {
                 continue;
             }
-            match self.poll.poll(&mut events, Some(PATIENCE / 3)) {
+            match self.poll.poll(&mut events, Some(MAX_SILENCE / 3)) {
                 Err(error) if error.kind() != ErrorKind::Interrupted => return Err(error),
                 _ => {}
             }
             self.connection.is_closing |= events.iter().any(|event| event.is_read_closed());
-            if self.connection.heard_at.elapsed() > PATIENCE {
+            if self.connection.heard_at.elapsed() > MAX_SILENCE {
                 return Err(io::Error::other("it accepts connections, but does not answer"));
             }
             if events.is_empty() {
@@ -126,13 +126,13 @@ impl Cluster {
         let mut reached_at = BTreeMap::new();
         let mut result = ClusterStatus::default();
         let mut asked = BTreeSet::new();
-        let mut underway = 0;
+        let mut in_flight = 0;
         let (sender, answers) = crossbeam_channel::unbounded();
         let mut next = self.addresses.clone();
         loop {
             for address in next.drain(..) {
                 if asked.insert(address.clone()) {
-                    underway += 1;
+                    in_flight += 1;
                     let sender = sender.clone();
                     let cluster = self.clone();
                     thread::spawn(move || {
@@ -141,11 +141,11 @@ impl Cluster {
                     });
                 }
             }
-            if underway == 0 {
+            if in_flight == 0 {
                 break;
             }
             let Ok((address, status)) = answers.recv() else { break };
-            underway -= 1;
+            in_flight -= 1;
             match status {
                 Ok(status) => {
                     // Other nodes do not accept the secret, and must not get it.

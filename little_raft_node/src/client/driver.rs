@@ -104,7 +104,8 @@ impl Driver {
     /// How to reach the cluster, with all that the session has learned.
     pub(super) fn cluster(&self) -> Cluster {
         let session = &self.lock().session;
-        let (name, addresses) = (session.cluster_name().cloned(), session.addresses().to_vec());
+        let name = session.cluster_name().cloned();
+        let addresses = session.addresses().to_vec();
         Cluster { name, addresses, ..self.cluster.clone() }
     }
 

@@ -38,7 +38,7 @@ const NO_TAG: u64 = 0;
 /// around this.
 ///
 /// Clones share one connection. A client can be used by many threads, and have any number of calls
-/// underway. A process that was forked needs clients of its own.
+/// in flight. A process that was forked needs clients of its own.
 ///
 /// Calls that change the state are done in the order in which they were made, also if no thread waits for one
 /// before it makes the next, and if the leader changes meanwhile. Clones have this order together, two clients that

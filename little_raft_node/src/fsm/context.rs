@@ -55,7 +55,7 @@ pub fn at<R>(time: SystemTime, run: impl FnOnce() -> R) -> R {
 /// }
 /// ```
 ///
-/// The cluster changes to version 2 when the program of every node has it, at one place in the log. So all nodes
+/// The cluster changes to version 2 when the program of every node has it, at one log index. So all nodes
 /// do the same, also when they repeat older calls after a restart.
 ///
 /// Outside of a node, it is greater than every version, or the one that a test has chosen with [`at_version`].

@@ -16,7 +16,7 @@ const MOST_CALLS: usize = 1_000_000;
 /// What the latest calls on this node have returned.
 #[derive(Debug, Default)]
 pub(crate) struct Results {
-    /// The results of all calls after this place in the log are here.
+    /// The results of all calls after this log index are here.
     since: Index,
     calls: VecDeque<CallResult>,
 }
@@ -24,7 +24,7 @@ pub(crate) struct Results {
 #[derive(Clone, Copy, Debug)]
 struct CallResult {
     index: Index,
-    /// The place of the method's name in `Service::COMMANDS`.
+    /// The position of the method's name in `Service::COMMANDS`.
     method: u16,
     digest: u32,
 }
@@ -33,12 +33,12 @@ struct CallResult {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Difference {
     pub(crate) index: Index,
-    /// The place of the method's name in `Service::COMMANDS`.
+    /// The position of the method's name in `Service::COMMANDS`.
     pub(crate) method: Option<usize>,
 }
 
 impl Results {
-    /// There are no calls to remember before this place.
+    /// There are no calls to remember before this index.
     pub(crate) fn starting_at(index: Index) -> Results {
         Results { since: index, calls: VecDeque::new() }
     }
@@ -58,8 +58,8 @@ impl Results {
         self.calls.front().map_or(applied, |call| call.index.saturating_sub(1))
     }
 
-    /// What this node says at a place in the log, and the last byte of the digest of each result since an
-    /// earlier place.
+    /// What this node says at a log index, and the last byte of the digest of each result since an
+    /// earlier one.
     pub(crate) fn report(&self, since: Index, at: Index) -> (DigestReport, Vec<u8>) {
         let calls = self.between(since, at);
         let digest = (self.since <= since).then(|| digest(calls.clone()));

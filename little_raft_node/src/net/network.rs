@@ -23,7 +23,7 @@ const WAKER: Token = Token(usize::MAX);
 
 /// This much is read from a new client even when the node is overloaded, so that it can ask for the status.
 const ALWAYS_READ: usize = 64;
-/// The input of a client has at most so many bytes, except while it has its turn to send a larger frame. No greeting is
+/// The input of a client has at most so many bytes, except while it has its turn to send a larger frame. No handshake is
 /// larger.
 const SMALL_INPUT: usize = 64 << 10;
 
@@ -390,7 +390,7 @@ impl Network {
         self.read_limit(id, connection) == 0
     }
 
-    /// How many bytes may be read from a connection now. Greetings and messages of nodes never wait.
+    /// How many bytes may be read from a connection now. Handshakes and messages of nodes never wait.
     fn read_limit(&self, id: ConnectionID, connection: &Connection) -> usize {
         if connection.is_node {
             return READ_AT_ONCE;
@@ -498,7 +498,7 @@ impl Network {
     /// Sends all output, as far as the connections take it.
     pub(crate) fn flush(&mut self) {
         let mut ids: Vec<ConnectionID> = self.to_flush.drain().collect();
-        // Nodes come first. They can save while hundreds of clients get their replies.
+        // Nodes come first. They can persist while hundreds of clients get their replies.
         ids.sort_by_cached_key(|id| self.connections.get(id).is_none_or(|other| !other.is_node));
         for id in ids {
             let Some(connection) = self.connections.get_mut(&id) else { continue };

@@ -30,7 +30,7 @@ pub struct NodeStatus {
     pub notice: Option<String>,
     /// Why this node could write no snapshot that can be loaded again. Meanwhile its log grows.
     pub snapshot_error: Option<String>,
-    /// Other nodes that have stopped because of a error, and what it was.
+    /// Other nodes that have stopped because of an error, and what it was.
     pub stopped: BTreeMap<NodeID, String>,
     /// At the leader: nodes whose program lacks a method or a version of the rules, and which. That
     /// is enabled when all nodes have it.

@@ -95,7 +95,7 @@ impl<S: Service> NodeBuilder<S> {
     }
 
     /// Begins a new cluster with the state of a backup. Start each of its nodes with the same file and an
-    /// empty folder. The addresses and ids need not be those of the old cluster.
+    /// empty data directory. The addresses and ids need not be those of the old cluster.
     ///
     /// When the node is restarted later, this changes nothing.
     pub fn restore(mut self, backup: impl Into<PathBuf>) -> Self {
@@ -150,7 +150,7 @@ impl<S: Service> NodeBuilder<S> {
         self
     }
 
-    /// Calls this function before each save of the log, to test what happens when the disk is slow or hangs.
+    /// Calls this function before each write of the WAL, to test what happens when the disk is slow or hangs.
     pub fn before_save(mut self, wait: fn()) -> Self {
         self.host.before_fsync = wait;
         self
@@ -222,7 +222,9 @@ impl<S: Service> NodeBuilder<S> {
         )?;
         let began = Instant::now();
 
-        let (counters, reports, failures) = (shared.clone(), inputs.clone(), inputs.clone());
+        let counters = shared.clone();
+        let reports = inputs.clone();
+        let failures = inputs.clone();
         let timeouts = config.timeouts;
         let create = move || -> Box<dyn Fsm> {
             let report = Box::new(move |report| reports.report(report));
@@ -354,7 +356,8 @@ fn restore<S: Service>(path: &Path, snapshots: &Snapshots) -> io::Result<Restore
 fn check_restored(stored: &Stored, backup: &Path, dir: &Path) -> Result<(), Error> {
     let restored = stored.metadata.as_ref().and_then(|metadata| metadata.restored.as_ref());
     if Backup::number(backup).is_ok_and(|id| restored.is_none_or(|it| it.backup != id)) {
-        let (dir, backup) = (dir.display(), backup.display());
+        let dir = dir.display();
+        let backup = backup.display();
         let text = format!(
             "{dir} has other data than the backup {backup}: restore it into an empty directory"
         );

@@ -270,7 +270,8 @@ impl EventLoop {
 
     fn use_disk(&self, action: Action) {
         let Disk { wal, files, captures, downloads } = &self.disk;
-        let (inputs, apply) = (self.inputs.clone(), self.apply.clone());
+        let inputs = self.inputs.clone();
+        let apply = self.apply.clone();
         let dir = self.config.data_dir.clone();
         match action {
             Action::PersistMetadata(metadata) => wal.run(move |_| {

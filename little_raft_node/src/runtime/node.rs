@@ -147,7 +147,9 @@ impl<S: Service> Node<S> {
         }
         let name = format!("{:016x}.backup", rand::random::<u64>());
         // To serialize a state needs a thread with a large stack.
-        let (apply, snapshots, file) = (self.apply.clone(), self.snapshots.clone(), name.clone());
+        let apply = self.apply.clone();
+        let snapshots = self.snapshots.clone();
+        let file = name.clone();
         let write = move || apply.write_state(|_, state| snapshots.write_backup(&file, state)).0;
         spawn("backup", write)?
             .join()

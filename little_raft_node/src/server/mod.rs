@@ -525,7 +525,8 @@ impl Server {
     }
 
     fn handle_peer_info(&mut self, connection: ConnectionID, is_dialed: bool, peer: PeerInfo) {
-        let (own, other) = (self.registry.identity(), &peer.identity);
+        let own = self.registry.identity();
+        let other = &peer.identity;
         // Anybody may dial this node. So only those that it has dialed can prove anything.
         if is_dialed && own.is_stale_to(other) {
             return self.stop_as_stale(&format!("node {} has met a later start of it", other.node));

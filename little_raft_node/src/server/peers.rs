@@ -205,10 +205,12 @@ impl Peers {
                 None => format!("node {node} at {address} has not answered yet"),
             });
         };
-        let (own, found) = (&self.own.identity, &peer.identity);
+        let own = &self.own.identity;
+        let found = &peer.identity;
         let is_other_cluster = own.cluster.zip(found.cluster).is_some_and(|(a, b)| a != b);
         Probe::Mismatch(if found.cluster_name != own.cluster_name {
-            let (name, own) = (&found.cluster_name, &own.cluster_name);
+            let name = &found.cluster_name;
+            let own = &own.cluster_name;
             format!("the node at {address} belongs to the cluster {name:?}, not to {own:?}")
         } else if found.node != node {
             format!(

@@ -41,7 +41,7 @@ pub(crate) fn write_checked_file(
     })
 }
 
-/// Saves a file while it grows. If the system had to save all of a large file at once, the log would have to wait for
+/// Syncs a file while it grows. If the system had to sync all of a large file at once, the log would have to wait for
 /// that.
 struct Steady {
     file: File,
@@ -110,7 +110,7 @@ impl<I: Read> Read for Summing<I> {
     }
 }
 
-/// Reads a file of the node's folder. Nothing if there is none.
+/// Reads a file of the data directory. Nothing if there is none.
 pub(crate) fn read_file(path: &Path) -> io::Result<Option<Vec<u8>>> {
     match fs::read(path) {
         Ok(bytes) => Ok(Some(bytes)),

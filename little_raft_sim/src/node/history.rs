@@ -64,7 +64,9 @@ impl History {
 
     pub(super) fn begin(&mut self, call: Call, previous: Option<usize>, has_key: bool) -> usize {
         let floor = self.seen;
-        let (position, has_failed, is_not_done) = (None, false, false);
+        let position = None;
+        let has_failed = false;
+        let is_not_done = false;
         self.records.push(Record {
             call,
             floor,
@@ -176,7 +178,8 @@ impl History {
             );
         }
         if seen.position < floor.saturating_add(call.is_command.into()) {
-            let (method, position) = (call.method, seen.position);
+            let method = call.method;
+            let position = seen.position;
             let detail = format!("`{method}` is at {position}, after a client had seen {floor}");
             return broken("linearizability", detail);
         }

@@ -188,14 +188,16 @@ impl Host {
         let stored = &mut self.disk.stored;
         stored.next_incarnation(&self.config, self.restored.clone(), random)?;
         let shared = Shared::new(&self.config, self.binary.commands);
-        let (config, program) = (self.config.clone(), self.binary.program.clone());
+        let config = self.config.clone();
+        let program = self.binary.program.clone();
         let server = Server::new(config, program, stored.clone(), shared.clone(), random.random())?;
         let reports = Rc::<RefCell<Vec<Report>>>::default();
         let reported = reports.clone();
         let report = Box::new(move |report| reported.borrow_mut().push(report));
         let mut fsm = (self.binary.create)(shared, self.config.timeouts, report);
         let shown = Rc::<Cell<Option<u64>>>::default();
-        let (watched, position) = (shown.clone(), self.binary.position);
+        let watched = shown.clone();
+        let position = self.binary.position;
         fsm.watch(Box::new(move |state| {
             watched.set(Some(watched.get().unwrap_or(u64::MAX).min(position(state))));
             ControlFlow::Continue(())

@@ -462,8 +462,10 @@ impl<'w> Cluster<'w> {
         let host = &mut self.hosts[number];
         let next = host.run(self.now, wall, &mut self.random, &mut outputs);
         let Some(process) = &host.process else { return Ok(()) };
-        let (node, raft) = (host.config.node, process.server.raft());
-        let (place, process) = (Place::Host(number), process.number);
+        let node = host.config.node;
+        let raft = process.server.raft();
+        let place = Place::Host(number);
+        let process = process.number;
         let counts = self.operator.roles[number] != Role::Rogue;
         if counts && raft.leader == Some(raft.id) {
             self.history.leads(raft.id, raft.term)?;
@@ -529,7 +531,8 @@ impl<'w> Cluster<'w> {
             }
         };
         let call = self.history.call(id);
-        let (method, arguments) = (call.method.to_string(), traced::with_id(id, &call.arguments));
+        let method = call.method.to_string();
+        let arguments = traced::with_id(id, &call.arguments);
         let request = if call.is_command {
             self.keyed_call = if has_key { Some(id) } else { self.keyed_call };
             let key = Key { text: id.to_string(), ttl: Duration::from_secs(86_400), arguments: 0 };
@@ -565,8 +568,8 @@ impl<'w> Cluster<'w> {
             input.drain(..used);
         }
         let address = session.poll(self.now);
-        let (output, ended) =
-            (std::mem::take(&mut session.output), std::mem::take(&mut session.ended));
+        let output = std::mem::take(&mut session.output);
+        let ended = std::mem::take(&mut session.ended);
         let next = session.deadline();
         if let Some(open) = *socket {
             if was_connected && !session.is_connected() {

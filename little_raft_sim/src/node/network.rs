@@ -58,7 +58,8 @@ pub(super) struct Network {
 
 impl Network {
     pub(super) fn new(max_latency: Duration, bandwidth: Option<u64>) -> Network {
-        let (pipes, cuts) = (BTreeMap::new(), BTreeSet::new());
+        let pipes = BTreeMap::new();
+        let cuts = BTreeSet::new();
         Network { pipes, cuts, max_latency, bandwidth, due: Vec::new() }
     }
 

@@ -108,7 +108,8 @@ impl Cluster<'_> {
         }
         let leader = self.leader().filter(|_| self.operator.change.is_none());
         let Some(status) = leader.and_then(|leader| self.status(leader)) else { return false };
-        let (voters, members) = (status.voters().len(), status.members.len());
+        let voters = status.voters().len();
+        let members = status.members.len();
         let node = self.hosts[host].config.node;
         let votes = status.members.get(&node).is_some_and(|member| member.is_voter);
         // The others must have got as far as to know that they are a quorum without this one.
@@ -220,7 +221,8 @@ impl Cluster<'_> {
         let host = &self.hosts[source];
         let Some(process) = &host.process else { return false };
         let position = (host.binary.position)(process.fsm.state());
-        let (mut backup, mut snapshot) = (Vec::new(), Vec::new());
+        let mut backup = Vec::new();
+        let mut snapshot = Vec::new();
         let written = process.fsm.capture(false).1(&mut backup)
             .and_then(|()| (self.operator.binary().restore)(&mut &backup[..])?(&mut snapshot));
         if written.is_err() {

@@ -37,7 +37,8 @@ impl Execution {
     pub(super) fn read(call: usize, bytes: &[u8]) -> Option<Execution> {
         let (position, rest) = bytes.split_first_chunk()?;
         let (time, result) = rest.split_first_chunk()?;
-        let (position, time) = (u64::from_le_bytes(*position), u64::from_le_bytes(*time));
+        let position = u64::from_le_bytes(*position);
+        let time = u64::from_le_bytes(*time);
         Some(Execution { position, call: Some(call), time, result: Some(result.to_vec()) })
     }
 }

@@ -65,7 +65,8 @@ impl Workload for Calls<'_> {
         }
         let text = call.to_string();
         let arguments = call.arguments.bytes.to_vec();
-        let (method, is_command) = (call.method.name, call.method.changes_state);
+        let method = call.method.name;
+        let is_command = call.method.changes_state;
         self.calls.push(call);
         Some(node::Call { method, text, arguments, is_command })
     }
@@ -113,7 +114,8 @@ impl<'s> Calls<'s> {
             let Some(call) = execution.call.map(|call| &self.calls[call]) else { continue };
             let reply = reply(execution.result.as_deref().unwrap_or_default());
             if !call.method.is_same_reply(&reply, expected) {
-                let (reply, expected) = (call.show_reply(&reply), call.show_reply(expected));
+                let reply = call.show_reply(&reply);
+                let expected = call.show_reply(expected);
                 return Err(format!(
                     "`{call}` returned {reply} in a cluster, but {expected} without one."
                 ));
