@@ -247,8 +247,9 @@ impl Cluster<'_> {
         self.kill(host, false);
         let node = self.hosts[host].config.node;
         self.note(format_args!("node {node} on host{host} stops: {result:?}"));
-        let is_being_added = matches!(self.operator.change,
-            Some(Change::Request(AdminRequest::Add { node: added, .. })) if added == node);
+        let is_changing = matches!(self.operator.change,
+            Some(Change::Request(AdminRequest::Add { node: it, .. } | AdminRequest::Remove { node: it }))
+            if it == node);
         match (result.as_ref().map_err(Error::kind), self.operator.roles[host]) {
             (Ok(()) | Err(ErrorKind::Io(io::ErrorKind::StorageFull)), _) => {
                 self.schedule_within(self.scenario.max_outage, Due::Start(host));
@@ -261,8 +262,8 @@ impl Cluster<'_> {
                 self.coverage.count("clones stopped");
                 self.operator.roles[host] = Role::Retired;
             }
-            // The upgrade was complete before it became a learner. It says that it needs one too.
-            (Err(ErrorKind::IncompatibleProgram), Role::Member) if is_being_added => {
+            // The upgrade has completed just before it became a member, or just after it left.
+            (Err(ErrorKind::IncompatibleProgram), Role::Member) if is_changing => {
                 self.hosts[host].binary = self.operator.binary();
                 self.schedule(self.now, Due::Start(host));
             }
