@@ -1005,7 +1005,7 @@ impl Server {
         let notice = match &self.phase {
             Phase::Empty(notice) | Phase::Fenced(notice) => Some(notice.clone()),
             // Only the leader certainly knows the present members.
-            _ if leader.is_none() && peers.knows_leader_without(raft.id) => {
+            _ if leader.is_none() && raft.term > 0 && peers.knows_leader_without(raft.id) => {
                 Some("was removed from the cluster: stop it".into())
             }
             _ => None,

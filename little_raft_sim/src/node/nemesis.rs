@@ -101,6 +101,7 @@ impl Cluster<'_> {
         self.network.heal(self.now);
         self.misroutes_until = self.now;
         self.first_calm_call = Some(self.history.len());
+        self.upgrade_new_node();
         for number in self.hosts_in_use() {
             let host = &mut self.hosts[number];
             host.max_fsync = self.scenario.max_fsync;

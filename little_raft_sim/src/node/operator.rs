@@ -276,6 +276,23 @@ impl Cluster<'_> {
         Ok(())
     }
 
+    /// A node with an older program than the one in use gets no vote, so the operator upgrades it.
+    pub(super) fn upgrade_new_node(&mut self) {
+        if let Some(host) = self.host_being_added()
+            && self.operator.version > 0
+        {
+            self.try_change(Fault::Upgrade, host);
+        }
+    }
+
+    fn host_being_added(&self) -> Option<usize> {
+        let Some(Change::Request(AdminRequest::Add { address: added, .. })) = &self.operator.change
+        else {
+            return None;
+        };
+        (0..self.hosts.len()).find(|host| address(*host) == *added)
+    }
+
     /// Takes the next step of the present change.
     pub(super) fn operate(&mut self) {
         match self.operator.change.clone() {
@@ -324,14 +341,10 @@ impl Cluster<'_> {
             return;
         }
         // If its process has ended a moment ago, the leader may have answered about that one.
-        if let Some(Change::Request(AdminRequest::Add { address: added, .. })) =
-            &self.operator.change
+        if let Some(host) = self.host_being_added()
+            && self.hosts[host].disk.stored.log.as_ref().is_none_or(|log| log.term == 0)
         {
-            let host = (0..self.hosts.len()).find(|host| address(*host) == *added);
-            let log = host.and_then(|host| self.hosts[host].disk.stored.log.as_ref());
-            if log.is_none_or(|log| log.term == 0) {
-                return;
-            }
+            return;
         }
         self.coverage.count("changes done");
         if let Some(Change::Request(AdminRequest::Remove { node })) = self.operator.change.take() {
