@@ -59,7 +59,7 @@ impl Workload for Calls<'_> {
         let methods = self.service.methods();
         let query = random.random_ratio(1, 4).then(|| methods.draw_query(random, &mut self.seen));
         let call = query.flatten().or_else(|| methods.draw_command(random, &mut self.seen))?;
-        if !self.service.accepts(&call) {
+        if call.method.changes_state && !self.service.accepts(&call) {
             self.unreadable.get_or_insert(call);
             return None;
         }
