@@ -346,7 +346,7 @@ mod tests {
     #[test]
     fn the_clusters_have_all_faults_that_matter() {
         let mut total = Coverage::default();
-        for seed in 0..100 {
+        for seed in 0..400 {
             let mut ledger = Ledger;
             let mut cluster = Cluster::new(&mut ledger, scenario(seed), seed);
             cluster.run().unwrap_or_else(|broken| panic!("seed {seed} breaks {broken}"));
