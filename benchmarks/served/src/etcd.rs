@@ -1,4 +1,4 @@
-//! The database in `examples/kv`, and etcd. Both speak the API of etcd, so the same client measures them.
+//! The database in `kv`, and etcd. Both speak the API of etcd, so the same client measures them.
 
 use crate::Process;
 use crate::load::{Load, Result, Run, VALUE, retry};

@@ -10,7 +10,7 @@ cache=${XDG_CACHE_HOME:-$HOME/.cache}/kv-clients
 folder=$(mktemp -d)
 if [ -z "${KV:-}" ]; then
     (cd "$here" && cargo build --release -p kv)
-    KV=$here/../../../target/release/kv
+    KV=$here/../../target/release/kv
 fi
 # The clients talk to the first node. The third one leads.
 export PORT=23791 KV_NODES=127.0.0.1:23791 PATH=$folder:$PATH
