@@ -358,10 +358,10 @@ impl Database {
         self.stop_with(Node::halt).await
     }
 
-    async fn stop_with(&self, stop: fn(Node<Store>) -> Result<(), Error>) -> io::Result<()> {
+    async fn stop_with(&self, stop: fn(&Node<Store>) -> Result<(), Error>) -> io::Result<()> {
         let node = self.node.write().unwrap_or_else(PoisonError::into_inner).take();
         let Some(node) = node else { return Ok(()) };
-        let stopped = tokio::task::spawn_blocking(move || stop(node)).await;
+        let stopped = tokio::task::spawn_blocking(move || stop(&node)).await;
         Ok(stopped.map_err(io::Error::other)??)
     }
 }

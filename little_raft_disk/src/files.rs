@@ -53,7 +53,19 @@ pub(crate) fn lock_folder(folder: &Path) -> io::Result<Lock> {
     let path = folder.join("lock");
     let lock = File::options().create(true).append(true).open(&path);
     let lock = lock.map_err(|error| explain(error, "open", &path))?;
-    match lock.try_lock() {
+    let result = lock.try_lock();
+    locked(folder, lock, result)
+}
+
+/// Keeps replicas away from a folder that is only read. One without a lock file has none.
+pub(crate) fn lock_for_reading(folder: &Path) -> io::Result<Option<Lock>> {
+    let Ok(lock) = File::open(folder.join("lock")) else { return Ok(None) };
+    let result = lock.try_lock_shared();
+    locked(folder, lock, result).map(Some)
+}
+
+fn locked(folder: &Path, lock: File, result: Result<(), TryLockError>) -> io::Result<Lock> {
+    match result {
         Ok(()) => Ok(Lock(lock)),
         Err(TryLockError::WouldBlock) => {
             let folder = folder.display();
@@ -62,7 +74,7 @@ pub(crate) fn lock_folder(folder: &Path) -> io::Result<Lock> {
             );
             Err(io::Error::new(ErrorKind::ResourceBusy, problem))
         }
-        Err(TryLockError::Error(error)) => Err(explain(error, "lock", &path)),
+        Err(TryLockError::Error(error)) => Err(explain(error, "lock", folder)),
     }
 }
 

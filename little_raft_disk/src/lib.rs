@@ -20,7 +20,8 @@
 //! file is faster than making it longer. `N.snapshot` is the snapshot that came with record N. Only
 //! the latest one is kept.
 //!
-//! A torn write, which a crash has interrupted, is discarded. It was never acknowledged. A corrupt
+//! A torn write, which a crash has interrupted, is discarded with a warning. It was never
+//! acknowledged. A corrupt
 //! record is an error. The README lists the losses that cannot be noticed.
 
 mod files;
@@ -28,10 +29,10 @@ mod record;
 mod segment;
 
 pub use files::sync_folder;
-use files::{Lock, create_folder, damaged, explain, lock_folder, numbered_files};
+use files::{Lock, create_folder, damaged, explain, lock_folder, lock_for_reading, numbered_files};
 use little_raft::{Entry, Index, LogUpdate, Snapshot, Storage};
 use record::{DamagedAt, read_record, write_record};
-use segment::Segment;
+use segment::{Access, Segment};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::{self, File};
@@ -48,7 +49,7 @@ const SEGMENT_SIZE: u64 = 64 << 20;
 pub struct DiskStorage<T, D = Vec<u8>> {
     folder: PathBuf,
     /// Held while the folder is in use.
-    _lock: Lock,
+    _lock: Option<Lock>,
     segment_size: u64,
     /// The segments from the oldest to the one that is written.
     segments: VecDeque<Segment>,
@@ -89,8 +90,13 @@ impl<T, D> DiskStorage<T, D> {
     ) -> io::Result<DiskStorage<T, D>> {
         let folder = folder.as_ref().to_path_buf();
         create_folder(&folder)?;
-        Ok(DiskStorage {
-            _lock: lock_folder(&folder)?,
+        let lock = lock_folder(&folder)?;
+        Ok(DiskStorage::new(folder, Some(lock), segment_size))
+    }
+
+    fn new(folder: PathBuf, lock: Option<Lock>, segment_size: u64) -> DiskStorage<T, D> {
+        DiskStorage {
+            _lock: lock,
             folder,
             segment_size,
             segments: VecDeque::new(),
@@ -99,17 +105,17 @@ impl<T, D> DiskStorage<T, D> {
             base: 0,
             is_ready: false,
             data: PhantomData,
-        })
+        }
     }
 
     /// Opens the next segment and reads its records.
-    fn read_segment(&mut self, number: u64) -> io::Result<(Segment, Vec<Vec<u8>>)> {
+    fn read_segment(&mut self, number: u64, access: Access) -> io::Result<(Segment, Vec<Vec<u8>>)> {
         if let Some(previous) = self.segments.back()
             && number != self.next_save
         {
             return Err(damaged(&previous.path, previous.end as usize));
         }
-        let mut segment = Segment::open(&self.folder, number, false)?;
+        let mut segment = Segment::open(&self.folder, number, access)?;
         let records = segment.read()?;
         self.next_save = number + records.len() as u64;
         Ok((segment, records))
@@ -136,7 +142,7 @@ impl<T, D> DiskStorage<T, D> {
         }
         let segment = match unused {
             Some(unused) => unused.reuse(&self.folder, self.next_save)?,
-            None => Segment::open(&self.folder, self.next_save, true)?,
+            None => Segment::open(&self.folder, self.next_save, Access::Create)?,
         };
         self.segments.push_back(segment);
         sync_folder(&self.folder)
@@ -187,26 +193,7 @@ where
     D: Serialize + DeserializeOwned,
 {
     fn load(&mut self) -> io::Result<Option<LogUpdate<T, D>>> {
-        let mut latest: Option<Save<T, D>> = None;
-        let mut entries = BTreeMap::new();
-        let mut last = 0;
-        self.segments.clear();
-        for number in numbered_files(&self.folder, "segment")? {
-            let (mut segment, records) = self.read_segment(number)?;
-            for record in records {
-                let mut save: Save<T, D> = decode(&record, &segment.path)?;
-                last = last_index(&save.change);
-                segment.last = segment.last.max(last);
-                entries.split_off(&save.change.first);
-                entries.extend((save.change.first..).zip(take(&mut save.change.entries)));
-                latest = Some(save);
-            }
-            self.segments.push_back(segment);
-        }
-        let mut loaded = None;
-        if let Some(save) = latest {
-            loaded = Some(self.complete(save, entries, last)?);
-        }
+        let loaded = self.read_all(Access::Write)?;
         self.resume()?;
         self.is_ready = true;
         Ok(loaded)
@@ -244,7 +231,37 @@ where
     }
 }
 
-impl<T, D: DeserializeOwned> DiskStorage<T, D> {
+impl<T: DeserializeOwned, D: DeserializeOwned> DiskStorage<T, D> {
+    /// What [`load`](Storage::load) would return for a directory, without changing anything.
+    ///
+    /// # Errors
+    /// If the directory is in use, cannot be read, or is corrupt.
+    pub fn read(folder: impl AsRef<Path>) -> io::Result<Option<LogUpdate<T, D>>> {
+        let folder = folder.as_ref();
+        let lock = lock_for_reading(folder)?;
+        DiskStorage::new(folder.to_path_buf(), lock, SEGMENT_SIZE).read_all(Access::Read)
+    }
+
+    fn read_all(&mut self, access: Access) -> io::Result<Option<LogUpdate<T, D>>> {
+        let mut latest: Option<Save<T, D>> = None;
+        let mut entries = BTreeMap::new();
+        let mut last = 0;
+        self.segments.clear();
+        for number in numbered_files(&self.folder, "segment")? {
+            let (mut segment, records) = self.read_segment(number, access)?;
+            for record in records {
+                let mut save: Save<T, D> = decode(&record, &segment.path)?;
+                last = last_index(&save.change);
+                segment.last = segment.last.max(last);
+                entries.split_off(&save.change.first);
+                entries.extend((save.change.first..).zip(take(&mut save.change.entries)));
+                latest = Some(save);
+            }
+            self.segments.push_back(segment);
+        }
+        latest.map(|save| self.complete(save, entries, last)).transpose()
+    }
+
     /// Adds the entries up to the last one and the snapshot to the latest save.
     fn complete(
         &mut self, save: Save<T, D>, mut entries: BTreeMap<Index, Entry<T>>, last: Index,

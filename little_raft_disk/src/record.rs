@@ -75,16 +75,11 @@ pub(crate) fn read_record(
     }
 }
 
-/// Whether there is a part of a later save somewhere after a place.
-pub(crate) fn has_later_save(bytes: &[u8], start: usize, save: u64) -> bool {
-    for place in (start..bytes.len()).step_by(SECTOR) {
-        if let Ok(Some(sector)) = read_sector(bytes, place)
-            && sector.save > save
-        {
-            return true;
-        }
-    }
-    false
+/// The greatest number of a save of which there is a part somewhere after a place, or 0.
+pub(crate) fn latest_save(bytes: &[u8], start: usize) -> u64 {
+    let places = (start..bytes.len()).step_by(SECTOR);
+    let sectors = places.filter_map(|place| read_sector(bytes, place).ok().flatten());
+    sectors.map(|sector| sector.save).max().unwrap_or(0)
 }
 
 /// Reads a sector. `None` if it was never written.

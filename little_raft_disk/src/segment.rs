@@ -1,7 +1,7 @@
 //! One file of the log: records, one after the other. Its name is the number of its first save.
 
 use crate::files::{damaged, explain, sync_folder};
-use crate::record::{DamagedAt, has_later_save, read_record, record_length, write_record};
+use crate::record::{DamagedAt, SECTOR, latest_save, read_record, record_length, write_record};
 use little_raft::Index;
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -10,6 +10,13 @@ use std::path::{Path, PathBuf};
 /// A file grows by writes of this size. Linux keeps what one write brings in one block of its cache, and each later
 /// sync has to look through the whole block.
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Access {
+    Read,
+    Write,
+    Create,
+}
 
 #[derive(Debug)]
 pub(crate) struct Segment {
@@ -32,11 +39,12 @@ impl Segment {
         folder.join(format!("{first_save:012}.segment"))
     }
 
-    /// Opens a file, or creates it if it is new. [`read`](Self::read) reads its records.
-    pub(crate) fn open(folder: &Path, first_save: u64, is_new: bool) -> io::Result<Segment> {
+    /// Opens a file. [`read`](Self::read) reads its records.
+    pub(crate) fn open(folder: &Path, first_save: u64, access: Access) -> io::Result<Segment> {
         let path = Segment::path(folder, first_save);
         let mut options = File::options();
-        let options = options.create_new(is_new).read(true).write(true);
+        let options =
+            options.create_new(access == Access::Create).read(true).write(access != Access::Read);
         let file = options.open(&path).map_err(|error| explain(error, "open", &path))?;
         let length = file.metadata()?.len();
         Ok(Segment { path, file, first_save, last: 0, last_record: 0, end: 0, length })
@@ -46,7 +54,7 @@ impl Segment {
     pub(crate) fn reuse(self, folder: &Path, first_save: u64) -> io::Result<Segment> {
         let path = Segment::path(folder, first_save);
         fs::rename(&self.path, &path).map_err(|error| explain(error, "create", &path))?;
-        Segment::open(folder, first_save, false)
+        Segment::open(folder, first_save, Access::Write)
     }
 
     /// Appends a record and makes it durable. If the file is full, it becomes longer by `growth` bytes
@@ -78,8 +86,13 @@ impl Segment {
             end = record.end;
             save += 1;
         }
-        if has_later_save(&bytes, end, save) {
+        let latest = latest_save(&bytes, end);
+        if latest > save {
             return Err(damaged(&self.path, end));
+        }
+        if latest == save || bytes.len() % SECTOR != 0 {
+            let path = self.path.display();
+            log::warn!("{path} has a torn write at byte {end}, which is discarded");
         }
         self.end = end as u64;
         Ok(records)

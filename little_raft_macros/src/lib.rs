@@ -16,6 +16,7 @@ use syn::{
 ///
 /// Arguments and results must implement serde's `Serialize` and `Deserialize`. Arguments may be references,
 /// such as `&str`, but results may not. Private methods, and functions without `self`, stay as they are.
+/// A type has one such block. Its methods may call those of ordinary blocks.
 ///
 /// `#[replicated(version = 2)]` says that some method does something else than in an earlier version of your
 /// program, and asks for `little_raft_node::version()`. The cluster changes its version when every node has it.
@@ -98,7 +99,10 @@ fn generate(block: &ItemImpl, timers: &[(Ident, Ident)], version: u32) -> Result
         ));
     }
     if !block.generics.params.is_empty() {
-        return Err(Error::new(block.generics.span(), "a replicated type cannot be generic"));
+        return Err(Error::new(
+            block.generics.span(),
+            "a replicated type cannot be generic: name its types, as in `impl Queue<String>`",
+        ));
     }
     let state = &block.self_ty;
     let Type::Path(path) = &**state else {
@@ -121,7 +125,15 @@ fn generate(block: &ItemImpl, timers: &[(Ident, Ident)], version: u32) -> Result
     let service = service(state, &client, &methods, version);
     let calls = methods.iter().filter(|method| method.called_at.is_none()).map(call);
     let about = format!("Calls the methods of a replicated [`{}`].", segment.ident);
+    // A macro cannot see other blocks. With a second one, this name is in the first error.
+    let only_one = format_ident!(
+        "{}_can_have_only_one_replicated_impl_block__move_all_its_public_methods_there",
+        segment.ident
+    );
     Ok(quote! {
+        #[allow(dead_code, non_camel_case_types)]
+        struct #only_one {}
+
         #service
 
         #[doc = #about]
@@ -168,9 +180,20 @@ fn method<'a>(item: &'a ImplItemFn, called_at: Option<&'a Ident>) -> Result<Meth
             "all nodes need the same methods, so a replicated method cannot have a `#[cfg]`";
         return Err(Error::new(attribute.span(), problem));
     }
-    if let Some(name) = find_self(signature.inputs.iter().skip(1).map(ToTokens::to_token_stream))
-        .or_else(|| find_self([signature.output.to_token_stream()]))
-    {
+    let inputs = signature.inputs.iter().skip(1).map(ToTokens::to_token_stream);
+    let types: Tokens = inputs.chain([signature.output.to_token_stream()]).collect();
+    if let Some(word) = find_word(types.clone(), "impl") {
+        let problem = "arguments and results travel between processes, so they need a type with a \
+                       name: take a `&str` or a `String` instead of an `impl Into<String>`, for example";
+        return Err(Error::new(word.span(), problem));
+    }
+    if has_io_error(&signature.output) {
+        let problem = "an `io::Error` cannot travel, and is not the same on every node. If the \
+                       machine has failed, call `little_raft_node::OrStop::or_stop` on the result. \
+                       Otherwise return an error type of your own";
+        return Err(Error::new(signature.output.span(), problem));
+    }
+    if let Some(name) = find_word(types, "Self") {
         let problem =
             "write the name of the type instead of `Self`, because the client has this method too";
         return Err(Error::new(name.span(), problem));
@@ -224,13 +247,20 @@ fn method<'a>(item: &'a ImplItemFn, called_at: Option<&'a Ident>) -> Result<Meth
     Ok(Method { item, name: &signature.ident, changes_state, called_at, arguments, waits, reply })
 }
 
-/// Finds a `Self`.
-fn find_self(types: impl IntoIterator<Item = Tokens>) -> Option<Ident> {
-    types.into_iter().flatten().find_map(|token| match token {
-        TokenTree::Ident(name) if name == "Self" => Some(name),
-        TokenTree::Group(group) => find_self([group.stream()]),
+fn find_word(types: Tokens, word: &str) -> Option<Ident> {
+    types.into_iter().find_map(|token| match token {
+        TokenTree::Ident(name) if name == word => Some(name),
+        TokenTree::Group(group) => find_word(group.stream(), word),
         _ => None,
     })
+}
+
+/// Whether a type names `io::Result` or `io::Error`.
+fn has_io_error(ty: &impl ToTokens) -> bool {
+    let text = ty.to_token_stream().to_string();
+    let words = text.split(|sign: char| !sign.is_alphanumeric() && sign != '_');
+    let words: Vec<&str> = words.filter(|word| !word.is_empty()).collect();
+    words.windows(2).any(|pair| matches!(pair, ["io", "Result" | "Error"]))
 }
 
 /// Whether a type contains a `&`.

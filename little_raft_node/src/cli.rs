@@ -1,66 +1,143 @@
-//! A ready `main` for the program of a node, with commands to look after a cluster.
+//! A ready `main` for the program of a node, with commands to administer a cluster.
 
-use crate::client::Call;
 use crate::client::Client;
 use crate::config::NodeID;
 use crate::fsm::service::Service;
+use crate::logging::with_label;
 use crate::net::tls::Tls;
-use crate::runtime::builder::NodeBuilder;
+use crate::runtime::builder::{NodeBuilder, ordinal};
 use crate::runtime::node::Node;
-use crate::runtime::signals::tell_to_stop;
-use log::{Level, LevelFilter, Log, Metadata, Record};
-use serde::de::DeserializeOwned;
+use crate::runtime::offline::{Inspection, inspect, recover};
+use crate::runtime::signals::{tell_to_stop, told_to_stop};
+use clap::{Args, Parser, Subcommand};
+use crossbeam_channel::{Receiver, bounded, never, select};
+use signal_hook::consts::TERM_SIGNALS;
 use std::error::Error;
-use std::fmt;
-use std::io::{self, Write};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
+use std::{env, fmt, thread};
 
-/// How often a program looks whether it is to stop.
-const LOOK_AGAIN: Duration = Duration::from_millis(20);
 /// How often the command `wait` asks the nodes.
 const ASK_AGAIN: Duration = Duration::from_millis(100);
 /// What runs beside a node may need this long to end.
 const MAX_SHUTDOWN: Duration = Duration::from_secs(10);
+/// So long, the process waits for a method or a snapshot of a node that has stopped.
+const MAX_THREADS: Duration = Duration::from_secs(3);
 
-const HELP: &str = "\
-Runs one node of a replicated service:
+type AnyError = Box<dyn Error + Send + Sync>;
 
-  PROGRAM --id 1 --data data/1 --nodes 1=10.0.0.1:7000,2=10.0.0.2:7000,3=10.0.0.3:7000
+/// Runs one node of a replicated service until Ctrl-C or SIGTERM, or a command.
+///
+/// RUST_LOG=debug, or warn, changes what is logged.
+#[derive(Debug, Parser)]
+struct Arguments {
+    #[command(subcommand)]
+    command: Option<Command>,
+    /// All nodes, as 1=10.0.0.1:7000,2=…, or as a pattern such as queue-{}.queue:7000 in which {}
+    /// is the ID. A command needs only one address
+    #[arg(long, env = "RAFT_NODES", global = true, value_delimiter = ',')]
+    nodes: Vec<String>,
+    /// With a pattern: the nodes 0 to COUNT - 1 found the cluster. Never change it
+    #[arg(long, env = "RAFT_FOUNDERS", global = true, value_name = "COUNT", default_value_t = 3)]
+    founders: usize,
+    /// Nodes of clusters with different names do not talk to each other
+    #[arg(long, env = "RAFT_CLUSTER", global = true, value_name = "NAME")]
+    cluster: Option<String>,
+    /// Encrypts all connections. PEM files: the certificate of the authority, the own one that it
+    /// has signed, and its private key
+    #[arg(long, env = "RAFT_TLS", global = true, value_name = "CA,CERT,KEY")]
+    tls: Option<String>,
+    #[command(flatten, next_help_heading = "Options of a node")]
+    node: NodeOptions,
+}
 
-  --id NUMBER           which of the nodes this is
-  --data DIRECTORY      where it keeps its data; an empty directory is a new replica
-  --nodes ID=ADDRESS,…  all nodes of the cluster, with the addresses at which they are reached
-  --listen ADDRESS      where this node listens, if not at its address in the list
-  --cluster NAME        nodes of clusters with different names do not talk to each other
-  --join                this node is new in a cluster that runs already; then `add` it
-  --restore FILE        begin a new cluster with a backup; each of its nodes needs this file
-  --tls CA,CERT,KEY     encrypt all connections; these are PEM files: the certificate of the
-                        authority, the one of this node that it has signed, and its private key
-  --max-backlog MB      while calls that are not done yet take more memory, new ones have to wait;
-                        without this, 64
-  --max-keys MB         while the results for calls with a key take more memory, calls with new
-                        keys are refused; without this, 64
-  --no-check            in a debug build: do not let a second copy of the state do the same calls
+#[derive(Debug, Args)]
+struct NodeOptions {
+    /// Which node this is. Without this: the number at the end of the host name
+    #[arg(long, env = "RAFT_ID")]
+    id: Option<NodeID>,
+    /// Where it keeps its data. An empty directory is a new replica
+    #[arg(long, env = "RAFT_DATA", value_name = "DIRECTORY")]
+    data: Option<PathBuf>,
+    /// Where it listens, if not at its address in --nodes
+    #[arg(long, env = "RAFT_LISTEN", value_name = "ADDRESS")]
+    listen: Option<String>,
+    /// Never founds a cluster, but waits to be added to one
+    #[arg(long, env = "RAFT_JOIN")]
+    join: bool,
+    /// Adds itself to a running cluster, also in the place of a lost replica. Needs --cluster
+    #[arg(long, env = "RAFT_AUTO_JOIN")]
+    auto_join: bool,
+    /// Begins a new cluster with a backup. Each of its founders needs this file
+    #[arg(long, env = "RAFT_RESTORE", value_name = "FILE")]
+    restore: Option<PathBuf>,
+    /// Memory for requests, replies and entries that are not applied [default: 128]
+    #[arg(long, env = "RAFT_MEMORY_BUDGET", value_name = "MB", value_parser = parse_megabytes)]
+    memory_budget: Option<usize>,
+    /// Memory for the results of calls with an idempotency key [default: 64]
+    #[arg(long, env = "RAFT_MAX_KEYS", value_name = "MB", value_parser = parse_megabytes)]
+    max_keys: Option<usize>,
+    /// A call that runs for longer counts as stuck [default: 5]
+    #[arg(long, env = "RAFT_STUCK_AFTER", value_name = "SECONDS")]
+    stuck_after: Option<u64>,
+    /// In a debug build: no second copy of the state does the same calls
+    #[arg(long, env = "RAFT_NO_CHECK")]
+    no_check: bool,
+}
 
-It stops on Ctrl-C and SIGTERM, and hands the leadership over first.
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Shows the state of each node
+    Status,
+    /// Waits until all nodes are healthy and have their data
+    Wait {
+        /// Fails after this time
+        seconds: u64,
+    },
+    /// Fails unless the first node in --nodes can serve calls: a readiness probe
+    Health {
+        /// Fails only if it is stuck in a call, or does not answer: a liveness probe
+        #[arg(long)]
+        live: bool,
+    },
+    /// Adds a voter, replaces a lost one with this ID, or changes its address
+    Add {
+        #[arg(value_name = "ID=ADDRESS", value_parser = parse_node)]
+        node: (NodeID, String),
+    },
+    /// Adds a node that never votes, as a copy to read from
+    AddLearner {
+        #[arg(value_name = "ID=ADDRESS", value_parser = parse_node)]
+        node: (NodeID, String),
+    },
+    /// Removes nodes for good, one after the other
+    Remove {
+        #[arg(value_name = "ID", required = true)]
+        ids: Vec<NodeID>,
+    },
+    /// Transfers the leadership to a node
+    MakeLeader { id: NodeID },
+    /// Writes the state of the cluster to a file on this machine
+    Backup { file: PathBuf },
+    /// Verifies a backup, or the data directory of a node that does not run. Changes nothing
+    Inspect { path: PathBuf },
+    /// Writes a backup with all that one data directory has, when no quorum will come back
+    Recover {
+        /// The data directory of a node that does not run. It is not changed
+        directory: PathBuf,
+        /// The backup. Begin a new cluster with --restore
+        file: PathBuf,
+        /// Leaves out the entry with this log index, and all later ones
+        #[arg(long, value_name = "INDEX")]
+        before: Option<usize>,
+    },
+}
 
-Looks after a running cluster. Name at least one of its nodes, and add --tls if the nodes use it:
-
-  PROGRAM status --nodes 10.0.0.1:7000
-
-  status                shows the state of each node
-  wait SECONDS          waits until all nodes run and have their data; fails after this time
-  add ID=ADDRESS        adds a node, replaces a lost one with this id, or changes its address
-  add-learner ID=ADDRESS  adds a node that never votes, as a copy to read from
-  remove ID             removes a node for good
-  make-leader ID        hands the leadership over to a node
-  backup FILE           writes the state to a file on this machine";
-
-/// Does what the command line says: runs a node until the process is told to stop, or a command for a running
-/// cluster. `--help` lists the options and the commands.
+/// Does what the command line and the environment say: runs a node until the process is told to
+/// stop, or a command. `--help` lists the options and the commands. Unless the program has a logger,
+/// this installs `env_logger`.
 ///
 /// ```no_run
 /// # use little_raft_node::{Service, serve};
@@ -72,8 +149,7 @@ Looks after a running cluster. Name at least one of its nodes, and add --tls if 
 /// # Errors
 /// If the command line is wrong, if the node cannot start or continue, or if the command fails.
 pub fn serve<S: Service>() -> Result<(), Box<dyn Error>> {
-    let arguments: Vec<String> = std::env::args().skip(1).collect();
-    serve_with::<S>(&arguments)
+    serve_with::<S>(&env::args().skip(1).collect::<Vec<_>>())
 }
 
 /// Does what these arguments say. For programs with arguments of their own.
@@ -81,317 +157,247 @@ pub fn serve<S: Service>() -> Result<(), Box<dyn Error>> {
 /// # Errors
 /// Those of [`serve`].
 pub fn serve_with<S: Service>(arguments: &[String]) -> Result<(), Box<dyn Error>> {
-    serve_beside::<S>(arguments, None)
+    run::<S>(arguments, None).map_err(|error| Plain(error).into())
 }
 
-/// Does what these arguments say. If they start a node, the function runs beside it in a thread of its own, such as a
-/// web server. It gets a client of the cluster. When the function returns, the node stops, and when the node stops,
-/// this returns. With [`told_to_stop`](crate::told_to_stop), the function can finish first what it has begun.
+/// Does what these arguments say. If they start a node, the function gets its handle, and runs
+/// beside it in a thread of its own, such as a web server. When the function returns, the node
+/// stops. When the node stops, the function has ten seconds to notice [`told_to_stop`] and return.
 ///
 /// # Errors
 /// Those of [`serve`], and that of the function.
 pub fn serve_while<S: Service>(
-    arguments: &[String],
-    run: impl FnOnce(S::Client) -> Result<(), Box<dyn Error + Send + Sync>> + Send + 'static,
-) -> Result<(), Box<dyn Error>>
-where
-    S::Client: Send + 'static,
-{
-    let start = |node: &Node<S>| {
-        let client = node.client();
-        thread::spawn(move || run(client).map_err(|error| error.to_string()))
-    };
-    serve_beside::<S>(arguments, Some(Box::new(start)))
-}
-
-/// Starts what runs beside a node.
-type StartBeside<S> = Box<dyn FnOnce(&Node<S>) -> JoinHandle<Result<(), String>>>;
-
-fn serve_beside<S: Service>(
-    arguments: &[String], start_beside: Option<StartBeside<S>>,
+    arguments: &[String], beside: impl FnOnce(Node<S>) -> Result<(), AnyError> + Send + 'static,
 ) -> Result<(), Box<dyn Error>> {
-    let result = match Options::<S>::parse(arguments) {
-        Ok(options) if options.wants_help => {
-            println!("{}", HELP.replace("PROGRAM", &program_name()));
-            Ok(())
-        }
-        Ok(options) if options.command.is_empty() => run_node(options, start_beside),
-        Ok(options) => look_after_cluster(&options),
-        Err(error) => Err(error),
-    };
-    result.map_err(|error| Problem(error).into())
+    run::<S>(arguments, Some(Box::new(beside))).map_err(|error| Plain(error).into())
 }
 
-/// An error that `main` shows as it is, without quotation marks.
-struct Problem(String);
+type Beside<S> = Box<dyn FnOnce(Node<S>) -> Result<(), AnyError> + Send>;
 
-impl fmt::Display for Problem {
+/// An error that `main` shows as text.
+struct Plain(AnyError);
+
+impl fmt::Display for Plain {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
+        let Plain(error) = self;
+        fmt::Display::fmt(error, f)
     }
 }
 
-impl fmt::Debug for Problem {
+impl fmt::Debug for Plain {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
+        fmt::Display::fmt(self, f)
     }
 }
 
-impl Error for Problem {}
+impl Error for Plain {}
 
-/// The command line.
-struct Options<S> {
-    /// The command and its arguments: all that belongs to no option.
-    command: Vec<String>,
-    id: Option<NodeID>,
-    nodes: Option<String>,
-    cluster: Option<String>,
-    wants_help: bool,
-    /// Has all other options.
-    builder: NodeBuilder<S>,
-}
-
-impl<S: Service> Options<S> {
-    fn parse(arguments: &[String]) -> Result<Options<S>, String> {
-        let mut options = Options {
-            command: Vec::new(),
-            id: None,
-            nodes: None,
-            cluster: None,
-            wants_help: false,
-            builder: Node::open(""),
-        };
-        let mut rest = arguments.iter();
-        while let Some(argument) = rest.next() {
-            let mut value = || match rest.next() {
-                Some(value) if !value.starts_with("--") => Ok(value.clone()),
-                _ => Err(format!("{argument} needs a value; see --help")),
-            };
-            let mut builder = options.builder;
-            match argument.as_str() {
-                "--help" | "-h" => options.wants_help = true,
-                "--id" => options.id = Some(parse_id(&value()?)?),
-                "--data" => builder.config.data_dir = value()?.into(),
-                "--nodes" => options.nodes = Some(value()?),
-                "--listen" => builder = builder.listen(value()?),
-                "--cluster" => options.cluster = Some(value()?),
-                "--join" => builder = builder.join(),
-                "--max-backlog" => builder = builder.max_backlog(parse_megabytes(&value()?)?),
-                "--max-keys" => builder = builder.max_keys(parse_megabytes(&value()?)?),
-                "--no-check" => builder = builder.without_check(),
-                "--tls" => builder = builder.encrypted(parse_tls(&value()?)?),
-                "--restore" => builder = builder.restore(value()?),
-                _ if argument.starts_with('-') => {
-                    return Err(format!("there is no option {argument}; see --help"));
-                }
-                _ => options.command.push(argument.clone()),
-            }
-            options.builder = builder;
+fn run<S: Service>(arguments: &[String], beside: Option<Beside<S>>) -> Result<(), AnyError> {
+    let program = env::args_os().take(1);
+    let arguments = match Arguments::try_parse_from(program.chain(arguments.iter().map(Into::into)))
+    {
+        Ok(arguments) => arguments,
+        Err(help) if !help.use_stderr() => return Ok(help.print()?),
+        Err(error) => {
+            return Err(error.to_string().trim_start_matches("error: ").trim_end().into());
         }
-        Ok(options)
-    }
-}
-
-fn run_node<S: Service>(
-    options: Options<S>, start_beside: Option<StartBeside<S>>,
-) -> Result<(), String> {
-    let id = options.id.ok_or("--id is missing; see --help")?;
-    if options.builder.config.data_dir.as_os_str().is_empty() {
-        return Err("--data is missing; see --help".into());
-    }
-    let nodes = options.nodes.ok_or("--nodes is missing; see --help")?;
-    let nodes = nodes.split(',').map(parse_node).collect::<Result<Vec<_>, _>>()?;
-    let mut builder = options.builder.member(id, nodes);
-    if let Some(cluster) = options.cluster {
-        builder = builder.cluster(cluster);
-    }
-    log_to_stderr();
-    let stop = Arc::new(AtomicBool::new(false));
-    let is_starting = Arc::new(AtomicBool::new(true));
-    for signal in signal_hook::consts::TERM_SIGNALS {
-        // A large state takes long to load. Until then, nobody needs a farewell.
-        signal_hook::flag::register_conditional_shutdown(*signal, 0, is_starting.clone())
-            .and_then(|_| signal_hook::flag::register(*signal, stop.clone()))
-            .map_err(|error| error.to_string())?;
-    }
-    let node = builder.start().map_err(|error| error.to_string())?;
-    is_starting.store(false, Ordering::Relaxed);
-    log::info!("node {id} listens at {}", node.address());
-    let beside = start_beside.map(|start| start(&node));
-    let has_ended = || beside.as_ref().is_some_and(JoinHandle::is_finished);
-    while node.is_running() && !has_ended() && !stop.load(Ordering::Relaxed) {
-        thread::sleep(LOOK_AGAIN);
-    }
-    if tell_to_stop() {
-        let deadline = Instant::now() + MAX_SHUTDOWN;
-        while !has_ended() && Instant::now() < deadline {
-            thread::sleep(LOOK_AGAIN);
-        }
-    }
-    let has_ended = has_ended();
-    node.stop_before_exit().map_err(|error| error.to_string())?;
-    match beside {
-        Some(beside) if has_ended => {
-            beside.join().unwrap_or_else(|_| Err("what runs beside the node has panicked".into()))
-        }
-        _ => Ok(()),
-    }
-}
-
-fn look_after_cluster<S>(options: &Options<S>) -> Result<(), String> {
-    log_to_stderr();
-    let client = || {
-        let nodes = options.nodes.as_ref();
-        let nodes =
-            nodes.ok_or("--nodes is missing: name at least one node, such as 10.0.0.1:7000")?;
-        let mut addresses = Vec::new();
-        for node in nodes.split(',') {
-            // A list with ids, as nodes are started with, is fine as well.
-            addresses.push(node.split_once('=').map_or(node, |(_, address)| address));
-        }
-        let cluster = options.cluster.clone();
-        let tls = options.builder.host.tls.clone();
-        Ok::<_, String>(Client::connect_to(cluster, tls, String::new(), addresses))
     };
-    let command: Vec<&str> = options.command.iter().map(String::as_str).collect();
-    let outcome = match command[..] {
-        ["status"] => {
-            let status = wait(client()?.status())?;
-            let text = status.to_string().trim_end().to_string();
-            if status.best().is_none() {
-                return Err(text);
-            }
-            text
-        }
-        ["wait", seconds] => wait_until_ready(&client()?, seconds)?,
-        ["add", node] => {
-            let (id, address) = parse_node(node)?;
-            wait(client()?.add_node(id, address))?;
-            format!("node {id} has the data, and votes")
-        }
-        ["add-learner", node] => {
-            let (id, address) = parse_node(node)?;
-            wait(client()?.add_learner(id, address))?;
-            format!("node {id} has the data, and does not vote")
-        }
-        ["remove", id] => {
-            let id = parse_id(id)?;
-            wait(client()?.remove_node(id))?;
-            format!("node {id} is not a member")
-        }
-        ["make-leader", id] => {
-            let id = parse_id(id)?;
-            wait(client()?.make_leader(id))?;
-            format!("node {id} leads")
-        }
-        ["backup", path] => {
-            wait(client()?.backup(path))?;
-            format!("wrote the backup {path}")
-        }
-        _ => return Err(explain_misuse(&command)),
-    };
-    println!("{outcome}");
+    let filter = env_logger::Env::default().default_filter_or("info");
+    let _ = env_logger::Builder::from_env(filter).format_target(false).try_init();
+    match &arguments.command {
+        Some(command) => println!("{}", administer::<S>(command, &arguments)?),
+        None => run_node(configure::<S>(arguments)?, beside)?,
+    }
     Ok(())
 }
 
-fn wait_until_ready(client: &Client, seconds: &str) -> Result<String, String> {
-    let Ok(seconds) = seconds.parse() else {
-        return Err(format!("{seconds:?} is not a number of seconds, such as 60"));
+impl Arguments {
+    fn pattern(&self) -> Option<&str> {
+        self.nodes.first().map(String::as_str).filter(|first| first.contains("{}"))
+    }
+
+    fn tls(&self) -> Result<Option<Tls>, AnyError> {
+        let Some(files) = &self.tls else { return Ok(None) };
+        let [authority, certificate, key] = files.split(',').collect::<Vec<_>>()[..] else {
+            return Err("--tls needs three files, such as ca.pem,node.pem,node.key".into());
+        };
+        Ok(Some(Tls::open(authority, certificate, key)?))
+    }
+
+    fn client(&self) -> Result<Client, AnyError> {
+        let mut addresses = Vec::new();
+        if let Some(pattern) = self.pattern() {
+            addresses.extend((0..self.founders).map(|id| pattern.replace("{}", &id.to_string())));
+        } else {
+            // A list with IDs, as nodes are started with, is fine as well.
+            let address = |node: &String| node.rsplit('=').next().unwrap_or_default().to_string();
+            addresses.extend(self.nodes.iter().map(address));
+        }
+        if addresses.is_empty() {
+            return Err("--nodes is missing: name at least one node, such as 10.0.0.1:7000".into());
+        }
+        Ok(Client::connect_to(self.cluster.clone(), self.tls()?, String::new(), addresses))
+    }
+}
+
+fn configure<S: Service>(arguments: Arguments) -> Result<NodeBuilder<S>, AnyError> {
+    let options = &arguments.node;
+    let mut builder = Node::<S>::open(options.data.clone().ok_or("--data is missing; see --help")?);
+    if arguments.nodes.is_empty() {
+        return Err("--nodes is missing; see --help".into());
+    }
+    let id = match options.id {
+        Some(id) => id,
+        None => ordinal().map_err(|error| format!("--id is missing, and {error}"))?,
     };
+    builder = match arguments.pattern() {
+        Some(pattern) => builder.member_of_set(id, pattern, arguments.founders),
+        None => {
+            let nodes = arguments.nodes.iter().map(|node| parse_node(node));
+            builder.member(id, nodes.collect::<Result<Vec<_>, _>>()?)
+        }
+    };
+    builder.host.tls = arguments.tls()?;
+    builder.host.listen.clone_from(&options.listen);
+    builder.backup.clone_from(&options.restore);
+    builder.has_shadow &= !options.no_check;
+    let config = &mut builder.config;
+    config.joins |= options.join;
+    config.auto_joins = options.auto_join;
+    config.memory_budget = options.memory_budget.unwrap_or(config.memory_budget);
+    config.max_keys = options.max_keys.unwrap_or(config.max_keys);
+    config.timeouts.stuck = options.stuck_after.map_or(config.timeouts.stuck, Duration::from_secs);
+    if let Some(cluster) = arguments.cluster {
+        config.cluster = cluster;
+    }
+    Ok(builder)
+}
+
+/// Runs a function in a thread. The channel gets its result, or is closed if it panics.
+fn in_thread<R: Send + 'static>(run: impl FnOnce() -> R + Send + 'static) -> Receiver<R> {
+    let (sender, receiver) = bounded(1);
+    thread::spawn(move || sender.send(run()).is_ok());
+    receiver
+}
+
+fn run_node<S: Service>(
+    builder: NodeBuilder<S>, beside: Option<Beside<S>>,
+) -> Result<(), AnyError> {
+    // A large state takes long to load. Until then, there is nothing to hand over.
+    let is_starting = Arc::new(AtomicBool::new(true));
+    for signal in TERM_SIGNALS {
+        signal_hook::flag::register_conditional_shutdown(*signal, 0, is_starting.clone())?;
+    }
+    let signal = told_to_stop();
+    let node = builder.start()?;
+    is_starting.store(false, Ordering::Relaxed);
+    with_label(node.label(), || info!("listening at {}", node.address()));
+    let is_told = in_thread(|| signal.wait());
+    let stopped = node.stopped();
+    let has_stopped = in_thread(|| stopped.wait());
+    let has_beside = beside.is_some();
+    let handle = node.clone();
+    let beside = beside.map_or_else(never, |beside| in_thread(|| beside(handle)));
+    let panicked = |_| Err("what runs beside the node has panicked".into());
+    let mut outcome = select! {
+        recv(beside) -> outcome => Some(outcome.unwrap_or_else(panicked)),
+        recv(is_told) -> _ => None,
+        recv(has_stopped) -> _ => None,
+    };
+    tell_to_stop();
+    if outcome.is_none() && has_beside {
+        outcome = beside.recv_timeout(MAX_SHUTDOWN).ok();
+    }
+    let threads = node.shutdown();
+    let result = node.stopped().wait();
+    // A method that hangs must not keep the process.
+    let _ = in_thread(|| threads.wait()).recv_timeout(MAX_THREADS);
+    result?;
+    outcome.unwrap_or(Ok(()))
+}
+
+/// Does a command. Returns what to print.
+fn administer<S: Service>(command: &Command, arguments: &Arguments) -> Result<String, AnyError> {
+    Ok(match command {
+        Command::Status => {
+            let status = arguments.client()?.status().wait()?;
+            let text = status.to_string().trim_end().to_string();
+            if status.best().is_none() {
+                return Err(text.into());
+            }
+            text
+        }
+        Command::Wait { seconds } => wait_until_ready(&arguments.client()?, *seconds)?,
+        Command::Health { live } => {
+            let status = arguments.client()?.first_status()?;
+            match status.health() {
+                Ok(()) => format!("node {} is healthy", status.id),
+                Err(why) if *live && status.stuck_in.is_none() => {
+                    format!("node {} {why}", status.id)
+                }
+                Err(why) => return Err(format!("node {} {why}", status.id).into()),
+            }
+        }
+        Command::Add { node: (id, address) } => {
+            arguments.client()?.add_node(*id, address).wait()?;
+            format!("node {id} has the data, and votes")
+        }
+        Command::AddLearner { node: (id, address) } => {
+            arguments.client()?.add_learner(*id, address).wait()?;
+            format!("node {id} has the data, and does not vote")
+        }
+        Command::Remove { ids } => {
+            let client = arguments.client()?;
+            for id in ids {
+                client.remove_node(*id).wait().map_err(|error| format!("node {id}: {error}"))?;
+            }
+            let lines: Vec<_> = ids.iter().map(|id| format!("node {id} is not a member")).collect();
+            lines.join("\n")
+        }
+        Command::MakeLeader { id } => {
+            arguments.client()?.make_leader(*id).wait()?;
+            format!("node {id} leads")
+        }
+        Command::Backup { file } => {
+            arguments.client()?.backup(file).wait()?;
+            format!("wrote the backup {}", file.display())
+        }
+        Command::Inspect { path } => match inspect::<S>(path)? {
+            Inspection::DataDir(summary) if summary.defect.is_some() => {
+                return Err(summary.to_string().into());
+            }
+            sound => sound.to_string(),
+        },
+        Command::Recover { directory, file, before } => {
+            let summary = recover::<S>(directory, file, *before)?;
+            format!("wrote the backup {} from {summary}", file.display())
+        }
+    })
+}
+
+fn wait_until_ready(client: &Client, seconds: u64) -> Result<String, AnyError> {
     let began = Instant::now();
     loop {
-        let status = wait(client.status())?;
+        let status = client.status().wait()?;
         if status.is_ready() {
             return Ok("all nodes run and have their data".into());
         }
         if began.elapsed() >= Duration::from_secs(seconds) {
-            return Err(format!("not all nodes are ready after {seconds} s:\n{status}"));
+            return Err(format!("not all nodes are ready after {seconds} s:\n{status}").into());
         }
         thread::sleep(ASK_AGAIN);
     }
-}
-
-fn wait<R: DeserializeOwned>(call: Call<R>) -> Result<R, String> {
-    call.wait().map_err(|error| error.to_string())
-}
-
-/// The error for a command that does not exist, or that has the wrong arguments.
-fn explain_misuse(command: &[&str]) -> String {
-    let name = command.first().unwrap_or(&"");
-    // The end of the help has a line for each command, with its arguments.
-    for line in HELP.lines().skip_while(|line| !line.starts_with("  status")) {
-        let usage = line.trim_start().split("  ").next().unwrap_or_default();
-        if usage.split(' ').next() == Some(name) {
-            return format!("this command needs other arguments: `{usage}`");
-        }
-    }
-    format!("there is no command `{}`; see --help", command.join(" "))
-}
-
-fn parse_id(text: &str) -> Result<NodeID, String> {
-    text.parse().map_err(|_| format!("{text:?} is not the id of a node, which is a number"))
 }
 
 /// Reads a number of megabytes. Returns bytes.
 fn parse_megabytes(text: &str) -> Result<usize, String> {
     let megabytes = text.parse::<usize>().ok().filter(|megabytes| *megabytes > 0);
     let bytes = megabytes.and_then(|megabytes| megabytes.checked_mul(1 << 20));
-    bytes.ok_or_else(|| format!("{text:?} is not a number of megabytes, such as 64"))
+    bytes.ok_or_else(|| "it is not a number of megabytes, such as 64".into())
 }
 
 /// Reads `ID=ADDRESS`.
 fn parse_node(text: &str) -> Result<(NodeID, String), String> {
-    match text.split_once('=') {
-        Some((id, address)) => Ok((parse_id(id)?, address.to_string())),
-        None => Err(format!("{text:?} is not ID=ADDRESS, such as 1=10.0.0.1:7000")),
-    }
-}
-
-/// Reads the files in `CA,CERT,KEY`.
-fn parse_tls(text: &str) -> Result<Tls, String> {
-    let files: Vec<&str> = text.split(',').collect();
-    let [authority, certificate, key] = files[..] else {
-        return Err("--tls needs three files, such as ca.pem,node.pem,node.key".into());
-    };
-    Tls::open(authority, certificate, key).map_err(|error| error.to_string())
-}
-
-fn program_name() -> String {
-    let path = std::env::args_os().next().map(std::path::PathBuf::from);
-    let name = path.as_ref().and_then(|path| path.file_name());
-    name.map_or("PROGRAM".into(), |name| name.to_string_lossy().into_owned())
-}
-
-/// Logs to standard error, unless the program has a logger of its own.
-fn log_to_stderr() {
-    if log::set_logger(&Stderr).is_ok() {
-        log::set_max_level(LevelFilter::Info);
-    }
-}
-
-struct Stderr;
-
-impl Log for Stderr {
-    fn enabled(&self, metadata: &Metadata) -> bool {
-        metadata.level() <= Level::Info
-    }
-
-    fn log(&self, record: &Record) {
-        if self.enabled(record.metadata()) {
-            let since =
-                SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-            let seconds = since.as_secs() % 86_400;
-            let hours = seconds / 3600;
-            let minutes = seconds / 60 % 60;
-            let seconds = seconds % 60;
-            let level = record.level();
-            let text = record.args();
-            // In one piece, because other nodes may write to the same terminal.
-            let line = format!("{hours:02}:{minutes:02}:{seconds:02} {level:5} {text}\n");
-            // Standard error may be a file on a full disk. That must not end the node.
-            let _ = io::stderr().write_all(line.as_bytes());
-        }
-    }
-
-    fn flush(&self) {}
+    let node = text.split_once('=').and_then(|(id, at)| Some((id.parse().ok()?, at.to_string())));
+    node.ok_or_else(|| format!("{text:?} is not ID=ADDRESS, such as 1=10.0.0.1:7000"))
 }

@@ -9,6 +9,9 @@ use std::time::Duration;
 /// Raft does not see it: each data directory has a random [`ReplicaID`](crate::ReplicaID).
 pub type NodeID = usize;
 
+/// The name of a cluster that was given none.
+const UNNAMED: &str = "little-raft";
+
 /// The configuration of a node. [`NodeBuilder`](crate::NodeBuilder) explains the public part.
 #[derive(Clone, Debug)]
 pub struct Config {
@@ -23,10 +26,14 @@ pub struct Config {
     pub seeds: BTreeMap<NodeID, String>,
     /// The node never founds a cluster.
     pub joins: bool,
+    /// Until it has been a voter, the node asks the leader to add it.
+    pub auto_joins: bool,
     /// Clients must present this secret, which only the node's own process has.
     pub client_secret: Option<String>,
-    /// While requests in flight take more bytes than this, no more are admitted.
-    pub max_backlog: usize,
+    /// The bytes for requests, replies, and entries that are not applied.
+    pub memory_budget: usize,
+    /// A request with more bytes than this needs a part of the budget before it is read.
+    pub large_request: usize,
     /// While idempotency keys take more bytes than this, the leader accepts no new ones.
     pub max_keys: usize,
     /// The log grows by this many bytes before the next snapshot, or by the size of the latest
@@ -57,7 +64,8 @@ pub struct Timeouts {
     pub keepalive: Duration,
     /// A connection between peers on which nothing arrives for this long is closed.
     pub peer_silence: Duration,
-    /// A client must send its handshake within this time, and not pause longer within a frame.
+    /// A client must send its handshake within this time, and not pause longer while it sends or
+    /// reads a frame.
     pub frame: Duration,
     /// Commands that arrive during an fsync wait for the next one. If it takes longer than this,
     /// they go to the followers at once, whose disks may be faster.
@@ -72,8 +80,10 @@ pub struct Timeouts {
     pub propose_again: Duration,
     /// A leader that still loads its state after this time transfers the leadership.
     pub max_loading: Duration,
-    /// A leader leaves snapshots to its followers if capturing the state takes longer than this.
-    pub slow_capture: Duration,
+    /// A call that runs for longer is stuck.
+    pub stuck: Duration,
+    /// How often the checksum of the latest snapshot is verified.
+    pub scrub: Duration,
     /// A leader keeps its log for a follower that has fetched a chunk within this time.
     pub chunk: Duration,
     /// The period of the divergence check.
@@ -93,7 +103,8 @@ pub struct Timeouts {
     /// A client looks after its calls at least this often.
     pub client_tick: Duration,
     /// A client leaves a node that has sent no handshake, or could not help, for this long. It
-    /// pings a node that is silent for this long, and leaves it after three times as long.
+    /// pings a node that is silent for this long, and leaves it after three times as long. Twice
+    /// the time that it took to connect is added.
     pub unhelpful: Duration,
     /// A client asks for a session again after this time.
     pub open_session: Duration,
@@ -101,9 +112,13 @@ pub struct Timeouts {
     pub idle_session: Duration,
     /// A client gives up a membership change that is blocked for this long.
     pub blocked: Duration,
-    /// How long a status request or a backup waits for a silent node, a caller for a node to take
-    /// its bytes, and a local read for the state to become current.
+    /// The same if it needs nodes that are down.
+    pub unavailable: Duration,
+    /// How long a status request or a backup waits for a silent node, and a read at a node for its
+    /// state to catch up.
     pub request: Duration,
+    /// How long a node that starts waits for the DNS to know its own name.
+    pub resolve: Duration,
 }
 
 impl Timeouts {
@@ -125,7 +140,8 @@ impl Timeouts {
         record_commit: Duration::from_millis(100),
         propose_again: Duration::from_secs(1),
         max_loading: Duration::from_secs(1),
-        slow_capture: Duration::from_millis(20),
+        stuck: Duration::from_secs(5),
+        scrub: Duration::from_secs(600),
         chunk: Duration::from_secs(30),
         compare: Duration::from_secs(1),
         digests: Duration::from_secs(5),
@@ -139,7 +155,9 @@ impl Timeouts {
         open_session: Duration::from_secs(1),
         idle_session: Duration::from_secs(12 * 3600),
         blocked: Duration::from_secs(60),
+        unavailable: Duration::from_secs(1),
         request: Duration::from_secs(3),
+        resolve: Duration::from_secs(120),
     };
 }
 
@@ -148,12 +166,14 @@ impl Default for Config {
     fn default() -> Config {
         Config {
             data_dir: PathBuf::new(),
-            cluster: "little-raft".into(),
+            cluster: UNNAMED.into(),
             node: 1,
             seeds: BTreeMap::from([(1, "127.0.0.1:7000".to_string())]),
             joins: false,
+            auto_joins: false,
             client_secret: None,
-            max_backlog: 64 << 20,
+            memory_budget: 128 << 20,
+            large_request: 64 << 10,
             max_keys: 64 << 20,
             snapshot_growth: 16 << 20,
             timeouts: Timeouts::DEFAULT,
@@ -178,6 +198,13 @@ impl Config {
                 return invalid(format!("two nodes have the address {address}: give each its own"));
             }
         }
+        if self.auto_joins && self.cluster == UNNAMED {
+            // A test cluster with one wrong address would otherwise join production.
+            return invalid("a node that joins by itself needs the name of its cluster".into());
+        }
+        if self.memory_budget == 0 {
+            return invalid("the memory budget is 0: give it at least a megabyte".into());
+        }
         let Timeouts { heartbeat, min_election, max_election, .. } = self.timeouts;
         let is_ordered = heartbeat < min_election && min_election <= max_election;
         if heartbeat.is_zero() || !is_ordered || max_election > Duration::from_secs(3600) {
@@ -187,6 +214,11 @@ impl Config {
             ));
         }
         Ok(())
+    }
+
+    /// What the log lines of this node begin with.
+    pub(crate) fn label(&self) -> String {
+        format!("[{} {}] ", self.cluster, self.node)
     }
 
     /// The address of this node in its own list.

@@ -30,7 +30,9 @@ pub enum ErrorKind {
     IncompatibleProgram,
     /// A function has panicked.
     Panicked,
-    /// The state may be older than one that this node has shown before its restart.
+    /// A method has said that this machine has failed, see [`OrStop`](crate::OrStop).
+    MachineFailed,
+    /// The state of this node has not caught up as far as a read needs.
     NotCurrent,
     /// The node does not run any more.
     Stopped,

@@ -22,7 +22,12 @@
 #[cfg(test)]
 extern crate self as little_raft_node;
 
+#[macro_use]
+mod logging;
+
 // `docs/node.md` in the repository explains these modules, and which may import which.
+mod budget;
+#[cfg(feature = "cli")]
 mod cli;
 mod client;
 mod codec;
@@ -40,11 +45,12 @@ pub mod simulation;
 mod storage;
 mod time;
 
+#[cfg(feature = "cli")]
 pub use cli::{serve, serve_while, serve_with};
 pub use client::{Call, Client, Connect};
 pub use config::NodeID;
 pub use error::{CallError, Error, ErrorKind};
-pub use fsm::context::{at, at_version, now, version};
+pub use fsm::context::{OrStop, at, at_term, at_version, now, term, version};
 pub use fsm::service::{Capture, Methods, NoResult, Service, State, answer, decode};
 pub use fsm::timers::run_timers;
 pub use little_raft::ReplicaID;
@@ -53,10 +59,13 @@ pub use little_raft_macros::replicated;
 pub use net::tls::Tls;
 pub use net::transport::{Arrivals, MemoryNetwork, Transport};
 pub use proto::frame::ConnectionID;
-pub use proto::status::{ClusterStatus, Member, MemberState, NodeStatus};
-pub use runtime::builder::NodeBuilder;
-pub use runtime::node::Node;
-pub use runtime::signals::told_to_stop;
+pub use proto::message::Consistency;
+pub use proto::status::{CallSite, ClusterStatus, Member, MemberState, NodeStatus};
+pub use runtime::builder::{NodeBuilder, ordinal};
+pub use runtime::node::{Leadership, Node};
+pub use runtime::offline::{DataDirSummary, Inspection, inspect, recover};
+pub use runtime::pending::Pending;
+pub use runtime::signals::{StopSignal, told_to_stop};
 
 /// For the code that `#[replicated]` writes.
 #[doc(hidden)]

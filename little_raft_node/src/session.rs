@@ -8,11 +8,12 @@ use crate::config::{NodeID, Timeouts};
 use crate::error::CallError;
 use crate::proto::frame::{Code, Frame, Kind, Malformed, write_value};
 use crate::proto::handshake::{Handshake, ServerInfo};
-use crate::proto::log::{Command, IdempotencyKey, SessionCall};
-use crate::proto::message::{AdminRequest, Query};
+use crate::proto::log::{ClusterID, Command, IdempotencyKey, SessionCall};
+use crate::proto::message::{AdminRequest, Consistency, Query};
 use crate::time::{Interval, Now};
+use little_raft::Index;
 use std::collections::BTreeMap;
-use std::mem::take;
+use std::mem::{replace, take};
 use std::time::Duration;
 
 /// Longer timeouts are shortened to this, some 30 years, because a later time may be impossible.
@@ -23,8 +24,17 @@ const MAX_LATER_CALLS: u64 = 10_000;
 /// The tag of the request that opens the session. Calls have greater ones.
 const OPEN: u64 = 0;
 
-/// How a call has ended: with the bytes of its result, or not.
-pub type Outcome = Result<Vec<u8>, CallError>;
+/// How a call has ended.
+pub type Outcome = Result<Answer, CallError>;
+
+/// What a call has returned.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Answer {
+    /// The bytes of its result.
+    pub result: Vec<u8>,
+    /// The log index of the state that has answered. 0 if no state has.
+    pub index: Index,
+}
 
 /// A request to the cluster.
 #[derive(Clone, Debug)]
@@ -33,7 +43,7 @@ pub enum Request {
     /// Calls a method that changes the state.
     Command { method: String, arguments: Vec<u8>, key: Option<Key> },
     /// Calls a method that reads it.
-    Query { method: String, arguments: Vec<u8> },
+    Query { method: String, arguments: Vec<u8>, consistency: Consistency },
     /// Changes the cluster.
     Admin(AdminRequest),
 }
@@ -59,13 +69,21 @@ pub struct Session<T> {
     pub output: Vec<u8>,
     /// The calls that have ended.
     pub ended: Vec<(T, Outcome)>,
+    /// It goes to the leader. Otherwise it stays with the first node that can help.
+    pub seeks_leader: bool,
     addresses: Addresses,
-    /// The name of the cluster, once it is known.
+    /// The name of the cluster, once it is known, and its ID.
     cluster_name: Option<String>,
+    cluster: Option<ClusterID>,
+    /// The greatest log index that has answered. No stale read goes back before it.
+    seen: Index,
     secret: String,
     link: Link,
     /// When the node last sent or took bytes.
     heard_at: Duration,
+    /// When it was dialed, and how long that has taken.
+    dialed_at: Duration,
+    round_trip: Duration,
     /// Since when the node cannot help.
     failing_since: Option<Duration>,
     /// Why the latest connection was given up.
@@ -131,8 +149,15 @@ struct Pending<T> {
     must_be_sent: bool,
     /// The caller does not want the result any more.
     is_dropped: bool,
-    /// Since when a membership change is blocked, and why.
-    blocked: Option<(Duration, String)>,
+    obstacle: Option<Obstacle>,
+}
+
+/// Why a membership change is not complete.
+#[derive(Debug)]
+struct Obstacle {
+    code: Code,
+    since: Duration,
+    reason: String,
 }
 
 impl<T> Pending<T> {
@@ -182,7 +207,12 @@ impl<T: Clone> Session<T> {
                 given: addresses,
                 ..Addresses::default()
             },
+            seeks_leader: true,
             cluster_name,
+            cluster: None,
+            seen: 0,
+            dialed_at: Duration::ZERO,
+            round_trip: Duration::ZERO,
             secret,
             link: Link::Down,
             heard_at: Duration::ZERO,
@@ -253,7 +283,7 @@ impl<T: Clone> Session<T> {
             sent_after: 0,
             must_be_sent: true,
             is_dropped: false,
-            blocked: None,
+            obstacle: None,
         };
         self.calls.insert(self.latest_tag, call);
         self.renew(now.monotonic, self.latest_tag);
@@ -266,7 +296,7 @@ impl<T: Clone> Session<T> {
         let Some(call) = self.calls.get_mut(&tag) else { return false };
         call.deadline = Some(now + call.timeout.min(MAX_TIMEOUT));
         call.must_be_sent = true;
-        call.blocked = None;
+        call.obstacle = None;
         if self.due.is_none() {
             self.due = Some(now);
             // Before this, the node had nothing to say.
@@ -276,11 +306,11 @@ impl<T: Clone> Session<T> {
         true
     }
 
-    /// The caller does not want the result any more.
+    /// The caller does not want the result any more. A membership change takes no further step.
     pub fn forget(&mut self, tag: u64) {
         let Some(call) = self.calls.get_mut(&tag) else { return };
         call.is_dropped = true;
-        if call.deadline.is_none() {
+        if call.deadline.is_none() || matches!(call.request, Request::Admin(_)) {
             self.calls.remove(&tag);
         }
     }
@@ -288,6 +318,7 @@ impl<T: Clone> Session<T> {
     /// The address that [`poll`](Self::poll) has returned has accepted the connection.
     pub fn connected(&mut self, now: Duration, is_encrypted: bool) {
         self.link = Link::Handshake { is_encrypted };
+        self.round_trip = now.saturating_sub(self.dialed_at);
         self.heard_at = now;
         self.failing_since = None;
         self.ping();
@@ -334,8 +365,11 @@ impl<T: Clone> Session<T> {
             && let Some(frame) = Frame::read(&input[*used..])?
         {
             *used += frame.length();
-            match (frame.kind, Code::read(frame.body)) {
-                (Kind::Reply, Some((code, body))) => self.handle_reply(now, frame.tag, code, body),
+            match (frame.kind, frame.reply()) {
+                (_, Some((index, code, body))) => {
+                    self.seen = self.seen.max(index);
+                    self.handle_reply(now, frame.tag, index, code, body);
+                }
                 (Kind::Handshake, _) => match Handshake::read(frame)? {
                     Handshake::Server(info) => self.handle_handshake(now, &info),
                     _ => return Err(Malformed("a handshake that is not for a client".into())),
@@ -352,12 +386,16 @@ impl<T: Clone> Session<T> {
             let reason = format!("it belongs to the cluster {:?}, not {name:?}", info.cluster_name);
             return self.disconnected(now, &reason);
         }
+        // The log of a cluster that was restored begins anew.
+        if info.cluster.is_some() && replace(&mut self.cluster, info.cluster) != info.cluster {
+            self.seen = 0;
+        }
         self.learn(info.addresses.clone(), info.leader == Some(info.node));
         self.failing_since = None;
         if self.link == Link::Up {
             return;
         }
-        if self.addresses.redirect(info) {
+        if self.seeks_leader && self.addresses.redirect(info) {
             return self.disconnected(now, "another node leads");
         }
         self.link = Link::Up;
@@ -368,7 +406,7 @@ impl<T: Clone> Session<T> {
         self.write_calls(now);
     }
 
-    fn handle_reply(&mut self, now: Duration, tag: u64, code: Code, body: &[u8]) {
+    fn handle_reply(&mut self, now: Duration, tag: u64, index: Index, code: Code, body: &[u8]) {
         if matches!(code, Code::Retry | Code::NoLeader) {
             self.failing_since.get_or_insert(now);
             self.poll_soon(now);
@@ -387,13 +425,15 @@ impl<T: Clone> Session<T> {
         let Some(call) = self.calls.get_mut(&tag) else { return };
         let reason = || String::from_utf8_lossy(body).into_owned();
         let is_admin = matches!(call.request, Request::Admin(_));
-        if is_admin && matches!(code, Code::NoLeader | Code::Blocked | Code::Refused) {
+        if is_admin
+            && matches!(code, Code::NoLeader | Code::Blocked | Code::Unavailable | Code::Refused)
+        {
             call.times_sent = call.times_sent.saturating_sub(1);
         }
         let outcome = match code {
-            Code::Done => Ok(body.to_vec()),
+            Code::Done => Ok(Answer { result: body.to_vec(), index }),
             Code::Refused if is_admin && call.times_sent > 0 => {
-                call.blocked = Some((now, reason()));
+                call.obstacle = Some(Obstacle { code, since: now, reason: reason() });
                 return self.expire(tag);
             }
             Code::Refused => Err(CallError::NotDone(reason())),
@@ -408,7 +448,7 @@ impl<T: Clone> Session<T> {
             Code::NotYet if call.is_dropped => return drop(self.calls.remove(&tag)),
             Code::NotYet if call.deadline.is_some() => return self.write_call(now, tag),
             Code::NotYet => return,
-            Code::InProgress | Code::Blocked => {
+            Code::InProgress | Code::Blocked | Code::Unavailable => {
                 return self.continue_change(now, tag, code, reason());
             }
         };
@@ -423,12 +463,16 @@ impl<T: Clone> Session<T> {
         let asked_at = call.deadline.map_or(now, |at| at - call.timeout.min(MAX_TIMEOUT));
         let period = self.timeouts.request;
         if now.saturating_sub(asked_at) > period && self.progress_logs.is_due(now, period) {
-            log::info!("still waiting: {reason}");
+            info!("still waiting: {reason}");
         }
-        let since = call.blocked.take().filter(|_| code == Code::Blocked).map_or(now, |(at, _)| at);
-        call.blocked = Some((since, reason));
+        let since = match call.obstacle.take() {
+            Some(earlier) if earlier.code == code && code != Code::InProgress => earlier.since,
+            _ => now,
+        };
+        call.obstacle = Some(Obstacle { code, since, reason });
         call.must_be_sent = true;
-        if now - since > self.timeouts.blocked {
+        let Timeouts { blocked, unavailable, .. } = self.timeouts;
+        if now - since > if code == Code::Unavailable { unavailable } else { blocked } {
             self.expire(tag);
         } else if now - since < self.timeouts.client_tick {
             self.poll_soon(now);
@@ -490,6 +534,7 @@ impl<T: Clone> Session<T> {
         self.error.get_or_insert_with(|| format!("{address}: it has not answered yet"));
         self.addresses.current.clone_from(&address);
         self.link = Link::Dialing;
+        self.dialed_at = now;
         Some(address)
     }
 
@@ -499,13 +544,13 @@ impl<T: Clone> Session<T> {
             return;
         };
         call.deadline = None;
-        let error = match (call.blocked.take(), &self.error) {
-            (Some((_, reason)), _) if call.times_sent > 0 => {
-                log::warn!("the change may still complete, so look at the status: {reason}");
+        let error = match (call.obstacle.take(), &self.error) {
+            (Some(Obstacle { reason, .. }), _) if call.times_sent > 0 => {
+                warn!("the change may still complete, so look at the status: {reason}");
                 CallError::Unknown
             }
             _ if call.times_sent > 0 => CallError::Unknown,
-            (Some((_, reason)), _) => CallError::NotDone(format!("it took too long: {reason}")),
+            (Some(Obstacle { reason, .. }), _) => CallError::NotDone(reason),
             (_, Some(error)) => CallError::NotDone(format!("no leader could be reached; {error}")),
             _ => CallError::NotDone("no leader could be reached".into()),
         };
@@ -517,7 +562,7 @@ impl<T: Clone> Session<T> {
 
     /// Leaves a node that is silent, or that cannot help.
     fn check_health(&mut self, now: Duration) {
-        let patience = self.timeouts.unhelpful;
+        let patience = self.timeouts.unhelpful + 2 * self.round_trip;
         let max_silence = match self.link {
             Link::Down | Link::Dialing => return,
             Link::Handshake { is_encrypted: false } => patience,
@@ -576,8 +621,13 @@ impl<T: Clone> Session<T> {
                     });
                 write_value(output, Kind::Command, tag, &(command, previous));
             }
-            (Request::Query { method, arguments }, _) => {
-                write_value(output, Kind::Query, tag, &Query { method, arguments });
+            (Request::Query { method, arguments, consistency }, _) => {
+                let consistency = match *consistency {
+                    Consistency::Stale => Consistency::AtLeast(self.seen),
+                    Consistency::AtLeast(index) => Consistency::AtLeast(index.max(self.seen)),
+                    linearizable => linearizable,
+                };
+                write_value(output, Kind::Query, tag, &Query { method, arguments, consistency });
             }
             (Request::Admin(request), _) => write_value(output, Kind::Admin, tag, request),
         }

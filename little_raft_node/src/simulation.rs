@@ -1,12 +1,13 @@
 //! The logic of a node and of a client, for simulators such as `little_raft_sim`, which take the
 //! place of threads, disks and the network. It may change in any version.
 
+pub use crate::budget::Reservation;
 pub use crate::config::{Config, Timeouts};
 pub use crate::fsm::applier::{Applier, Fsm, Reporter, Watch};
 pub use crate::fsm::service::capabilities;
 pub use crate::fsm::shadow::Stopwatch;
-pub use crate::fsm::shared::{Reservation, Shared};
-pub use crate::fsm::tasks::{PendingQuery, Report, Task};
+pub use crate::fsm::shared::Shared;
+pub use crate::fsm::tasks::{LocalRead, PendingQuery, Report, Task};
 pub use crate::fsm::timers::try_timers;
 pub use crate::proto::frame::{Code, Origin};
 pub use crate::proto::handshake::{Metadata, Restored};
@@ -16,18 +17,21 @@ pub use crate::proto::log::{
 };
 pub use crate::proto::message::{AdminRequest, DigestReport};
 pub use crate::server::identity::Stored;
-pub use crate::server::io::{Action, Event, Party};
+pub use crate::server::io::{Action, Event};
 pub use crate::server::upgrade::Program;
 pub use crate::server::{Received, Server};
-pub use crate::session::{Key, Outcome, Request, Session};
+pub use crate::session::{Answer, Key, Outcome, Request, Session};
 pub use crate::time::{Now, system_time};
 
 use crate::codec::survey::{Between, survey};
 use crate::codec::values::{
     MAX_DEPTH, or_failed, pack, pack_untyped, read_back, unpack, without_seal,
 };
+use crate::error::Error;
 use crate::fsm::machine::Machine;
+use crate::fsm::replay::replay;
 use crate::fsm::service::{Capture, Service, State};
+use little_raft::{Index, Term};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::io::{self, Read};
@@ -74,10 +78,21 @@ pub fn try_load<S: Service>(from: &mut dyn Read) -> io::Result<()> {
     Machine::<S>::try_load(from)
 }
 
-/// Captures the first snapshot of a cluster that is restored from this state.
+/// Captures the first snapshot of a cluster that is restored from this state. Also returns the term
+/// of the state.
 ///
 /// # Errors
 /// If the state cannot be loaded.
-pub fn restore<S: Service>(from: &mut dyn Read) -> io::Result<Capture> {
-    Ok(Machine::<S>::restore(from)?.capture(false))
+pub fn restore<S: Service>(from: &mut dyn Read) -> io::Result<(Capture, Term)> {
+    let machine = Machine::<S>::restore(from)?;
+    Ok((machine.capture(false), machine.term()))
+}
+
+/// Captures the state that [`recover`](crate::recover) makes of a log and its snapshot.
+///
+/// # Errors
+/// If the snapshot cannot be loaded, or an entry cannot be applied.
+pub fn recover<S: Service>(log: &NodeUpdate, snapshot: &mut dyn Read) -> Result<Capture, Error> {
+    let (machine, _) = replay::<S>(log, snapshot, Index::MAX)?;
+    Ok(machine.capture(false))
 }

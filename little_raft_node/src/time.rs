@@ -51,7 +51,7 @@ impl Warning {
     /// Warns of a condition that lasts.
     pub(crate) fn remind(&mut self, now: Duration, text: &str) {
         if self.logs.is_due(now, Warning::PERIOD) {
-            log::warn!("{text}");
+            warn!("{text}");
         }
     }
 
@@ -62,8 +62,8 @@ impl Warning {
             return;
         }
         match self.suppressed {
-            0 => log::warn!("{text}"),
-            count => log::warn!("{text} (and {count} similar warnings since the last one)"),
+            0 => warn!("{text}"),
+            count => warn!("{text} (and {count} similar warnings since the last one)"),
         }
         self.suppressed = 0;
     }

@@ -2,6 +2,7 @@
 
 #![allow(missing_docs, unreachable_pub)]
 
+#[path = "node/support/mod.rs"]
 mod support;
 
 use little_raft_node::{Client, Connect, Node, NodeBuilder, NodeID, Tls};
@@ -302,7 +303,7 @@ fn a_node_says_when_its_certificate_expires() {
         let _node = node.tls(authority.open("node").unwrap()).start().unwrap();
         wait_for("the metric", || {
             let text = prometheus.render();
-            let name = "little_raft_certificate_seconds_left{node=\"9\"} ";
+            let name = "little_raft_certificate_seconds_left{cluster=\"little-raft\",node=\"9\"} ";
             let left: u64 = text.lines().find_map(|line| line.strip_prefix(name))?.parse().ok()?;
             (left.abs_diff(seconds) < 100).then_some(())
         });

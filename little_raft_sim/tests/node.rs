@@ -24,7 +24,11 @@ fn all_invariants_hold_under_all_kinds_of_faults() {
         "calls done",
         "changes done",
         "clones stopped",
+        "failed machines stopped",
+        "nodes joined by themselves",
         "snapshots fetched",
+        "snapshots healed",
+        "stuck calls named",
         "timers",
         "unsound nodes stopped",
     ] {

@@ -2,7 +2,7 @@
 
 #![allow(unreachable_pub, missing_docs)] // Only public methods can be called over the network.
 
-#[path = "../../little_raft_node/tests/support/seats.rs"]
+#[path = "../../little_raft_node/tests/node/support/seats.rs"]
 mod seats;
 
 use little_raft_node::{Service, now, replicated, version};

@@ -8,8 +8,8 @@ use tokio::runtime::Runtime;
 
 fn main() -> Result<(), Box<dyn Error>> {
     let arguments: Vec<String> = env::args().skip(1).collect();
-    serve_while::<Bookings>(&arguments, |bookings| {
+    serve_while::<Bookings>(&arguments, |node| {
         let address = env::var("HTTP").unwrap_or("127.0.0.1:8000".into());
-        Ok(Runtime::new()?.block_on(web::serve(bookings, &address))?)
+        Ok(Runtime::new()?.block_on(web::serve(node.client(), &address))?)
     })
 }

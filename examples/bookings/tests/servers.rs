@@ -36,9 +36,9 @@ const PROGRESS: usize = 20;
 fn server_with_version_1() {
     let Ok(arguments) = env::var("SERVER") else { return };
     let arguments: Vec<String> = arguments.split(' ').map(str::to_string).collect();
-    serve_while::<version_1::Bookings>(&arguments, |bookings| {
+    serve_while::<version_1::Bookings>(&arguments, |node| {
         let address = env::var("HTTP")?;
-        Ok(Runtime::new()?.block_on(version_1::web::serve(bookings, &address))?)
+        Ok(Runtime::new()?.block_on(version_1::web::serve(node.client(), &address))?)
     })
     .unwrap();
 }

@@ -3,6 +3,7 @@
 use super::driver::Handle;
 use super::slot::Slot;
 use crate::error::CallError;
+use crate::session::Outcome;
 use serde::de::DeserializeOwned;
 use std::fmt;
 use std::future::Future;
@@ -17,7 +18,8 @@ use std::task::{Context, Poll};
 /// Call [`wait`](Self::wait) in a thread, or `.await` it in any async runtime.
 ///
 /// If you drop it without an answer, for example because a browser has gone away, the call is still done, unless the
-/// client and all its clones are dropped as well, or its time runs out: then it may be done or not.
+/// client and all its clones are dropped as well, or its time runs out: then it may be done or not. A
+/// change of the members takes no further step when it is dropped.
 #[must_use = "a call may fail: `wait` for its result, or `.await` it"]
 pub struct Call<R> {
     slot: Arc<Slot>,
@@ -54,12 +56,19 @@ impl<R: DeserializeOwned> Call<R> {
         }
     }
 
+    /// When the call has succeeded: a log index at which the state has it. Read with
+    /// [`Consistency::AtLeast`](crate::Consistency::AtLeast) to see it at any node. To keep the
+    /// call for this, await it as `(&mut call).await`.
+    pub fn index(&self) -> Option<usize> {
+        Some(self.slot.lock().result.as_ref()?.as_ref().ok()?.index)
+    }
+
     /// Renews a call that has ended without an answer, if the caller knows that: later calls may be done first.
     fn ask_again(&self) {
         if !take(&mut self.slot.lock().was_returned) {
             return;
         }
-        let may_be_renewed = |result: &mut Result<Vec<u8>, CallError>| {
+        let may_be_renewed = |result: &mut Outcome| {
             matches!(result, Err(CallError::Unknown | CallError::NotDone(_)))
         };
         let result = self.slot.lock().result.take_if(may_be_renewed);
@@ -115,6 +124,7 @@ mod tests {
     use crate::client::driver::Driver;
     use crate::client::thread::shared_thread;
     use crate::codec::values::pack_untyped;
+    use crate::session::Answer;
     use std::thread;
 
     #[test]
@@ -122,7 +132,7 @@ mod tests {
         let slot = Arc::new(Slot::default());
         slot.end(Err(CallError::Unknown));
         // This client does not know the call, as if its result had just arrived.
-        let driver = Arc::new(Driver::new(Cluster::default(), shared_thread(0)));
+        let driver = Arc::new(Driver::new(Cluster::default(), true, shared_thread(0)));
         let client = Arc::new(Handle { driver });
         let call: Call<u8> = Call::new(slot.clone(), 1, client);
         assert_eq!(call.wait(), Err(CallError::Unknown));
@@ -130,7 +140,7 @@ mod tests {
         while slot.lock().result == Some(Err(CallError::Unknown)) {
             thread::yield_now();
         }
-        slot.end(Ok(pack_untyped(&7_u8).unwrap()));
+        slot.end(Ok(Answer { result: pack_untyped(&7_u8).unwrap(), index: 1 }));
         assert_eq!(result.join().unwrap(), Ok(7));
     }
 }

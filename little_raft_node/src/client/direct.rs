@@ -80,7 +80,7 @@ impl DirectConnection {
         match Code::read(&reply) {
             Some((Code::Done, answer)) => Ok(answer.to_vec()),
             Some((Code::Retry, _)) => {
-                Err(io::Error::other("it has just lost the leadership: try again"))
+                Err(io::Error::other("it is busy, or has just lost the leadership: try again"))
             }
             Some((_, reason)) => Err(io::Error::other(String::from_utf8_lossy(reason))),
             None => Err(unreadable()),
@@ -163,7 +163,7 @@ impl Cluster {
         (result, reached_at)
     }
 
-    fn node_status(&self, address: &str) -> io::Result<NodeStatus> {
+    pub(crate) fn node_status(&self, address: &str) -> io::Result<NodeStatus> {
         let status = DirectConnection::begin(address, self)?.ask(Kind::Status, &())?;
         decode(&status)
     }

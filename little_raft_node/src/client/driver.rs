@@ -2,7 +2,7 @@
 
 use super::direct::Cluster;
 use super::slot::Slot;
-use crate::config::Timeouts;
+
 use crate::net::connection::Connection;
 use crate::proto::frame::append;
 use crate::session::{Outcome, Request, Session};
@@ -22,7 +22,7 @@ const LARGE_OUTPUT: usize = 64 << 10;
 pub(super) struct Driver {
     /// No other client of this process has this number.
     pub(super) number: usize,
-    cluster: Cluster,
+    pub(super) cluster: Cluster,
     thread: Arc<ClientThread>,
     state: Mutex<State>,
 }
@@ -73,17 +73,19 @@ impl ClientThread {
     fn look_at(&self, client: &Arc<Driver>) {
         let _ = self.clients.send(client.clone());
         if let Err(error) = self.waker.wake() {
-            log::warn!("cannot wake the thread of all clients: {error}");
+            warn!("cannot wake the thread of all clients: {error}");
         }
     }
 }
 
 impl Driver {
-    pub(super) fn new(cluster: Cluster, thread: Arc<ClientThread>) -> Driver {
+    pub(super) fn new(cluster: Cluster, seeks_leader: bool, thread: Arc<ClientThread>) -> Driver {
         static CLIENTS: AtomicUsize = AtomicUsize::new(0);
         let Cluster { addresses, name, secret, .. } = cluster.clone();
+        let mut session = Session::new(addresses, name, secret);
+        session.seeks_leader = seeks_leader;
         let state = State {
-            session: Session::new(addresses, name, secret),
+            session,
             began: Instant::now(),
             connection: None,
             thread_will_send: false,
@@ -119,13 +121,9 @@ impl Driver {
         let tag = state.session.begin(now, slot, request, timeout);
         // If a program makes many calls before it waits for one, they are sent with few writes. If
         // it does not wait at all, the thread of all clients sends them soon.
-        if state.session.calls() == 1 && !state.thread_will_send {
+        let is_only_call = state.session.calls() == 1 && !state.thread_will_send;
+        if is_only_call || state.session.output.len() > LARGE_OUTPUT {
             state.send();
-        }
-        let is_large = state.unsent() > LARGE_OUTPUT;
-        drop(state);
-        if is_large {
-            self.send_until(LARGE_OUTPUT);
         }
         tag
     }
@@ -153,25 +151,13 @@ impl Driver {
         }
     }
 
-    /// Sends all calls that were made, and waits until no more bytes than this are left.
-    fn send_until(&self, most: usize) {
-        let end = Instant::now() + Timeouts::DEFAULT.request;
-        loop {
-            let mut state = self.lock();
-            state.send();
-            if state.unsent() <= most || Instant::now() > end {
-                return;
-            }
-            drop(state);
-            thread::sleep(Timeouts::DEFAULT.retry / 10);
-        }
-    }
-
     /// The last clone of the client, and the last of its calls, are gone.
     fn close(self: &Arc<Self>) {
-        // No caller waits for these calls. A node still does those for which it has budget.
-        self.send_until(0);
-        self.lock().is_closed = true;
+        let mut state = self.lock();
+        // No caller waits for these calls. A node still does those that reach it.
+        state.send();
+        state.is_closed = true;
+        drop(state);
         self.thread.look_at(self);
     }
 

@@ -12,9 +12,11 @@ use crate::error::CallError;
 use crate::net::tls::Tls;
 use crate::proto::frame::check_length;
 use crate::proto::log::check_key;
-use crate::proto::message::AdminRequest;
+use crate::proto::message::{AdminRequest, Consistency};
 use crate::proto::status::ClusterStatus;
-use crate::session::{Key, Request};
+#[cfg(feature = "cli")]
+use crate::proto::status::NodeStatus;
+use crate::session::{Answer, Key, Request};
 pub use call::Call;
 use direct::Cluster;
 use driver::{Driver, Handle};
@@ -47,6 +49,9 @@ const NO_TAG: u64 = 0;
 #[derive(Clone, Debug)]
 pub struct Client {
     handle: Arc<Handle>,
+    /// The connection for reads that need no leader. It is opened by the first one.
+    nearby: Arc<Handle>,
+    consistency: Consistency,
     /// How long calls wait, if not for the usual time.
     timeout: Option<Duration>,
     key: Option<Key>,
@@ -63,6 +68,12 @@ pub trait Connect: Sized {
     /// The same client, whose calls wait for this long. See [`Client::with_timeout`].
     fn with_timeout(&self, timeout: Duration) -> Self {
         Self::with(self.client().with_timeout(timeout))
+    }
+
+    /// The same client, whose methods with `&self` are called there. See
+    /// [`Client::with_consistency`].
+    fn with_consistency(&self, consistency: Consistency) -> Self {
+        Self::with(self.client().with_consistency(consistency))
     }
 
     /// The same client, for calls that happen once even if another client makes them again. See
@@ -115,9 +126,28 @@ impl Client {
         addresses: impl IntoIterator<Item = impl Into<String>>,
     ) -> Client {
         let addresses = addresses.into_iter().map(Into::into).collect();
-        let cluster = Cluster { name: cluster, addresses, tls, secret };
-        let driver = Arc::new(Driver::new(cluster, shared_thread(process::id())));
-        Client { handle: Arc::new(Handle { driver }), timeout: None, key: None }
+        Client::new(&Cluster { name: cluster, addresses, tls, secret })
+    }
+
+    fn new(cluster: &Cluster) -> Client {
+        let open = |seeks_leader| {
+            let driver = Driver::new(cluster.clone(), seeks_leader, shared_thread(process::id()));
+            Arc::new(Handle { driver: Arc::new(driver) })
+        };
+        let consistency = Consistency::default();
+        Client { handle: open(true), nearby: open(false), consistency, timeout: None, key: None }
+    }
+
+    /// Another client that was given the same addresses.
+    pub(crate) fn reconnect(&self) -> Client {
+        Client::new(&self.handle.driver.cluster)
+    }
+
+    /// The same client, whose methods that only read have this consistency. Without this, it is
+    /// [`Consistency::Leader`]. All others go to the first address of this client, or to the next
+    /// one while that cannot help. So give each client of a program another first address.
+    pub fn with_consistency(&self, consistency: Consistency) -> Client {
+        Client { consistency, ..self.clone() }
     }
 
     /// The same client, whose calls wait for this long, or up to a tenth of a second longer. Without this,
@@ -160,7 +190,8 @@ impl Client {
         self.call_method(method, true, arguments, pack_untyped(arguments))
     }
 
-    /// Calls a method that reads the state. It sees all changes that were complete before.
+    /// Calls a method that reads the state. It is linearizable, unless the client has another
+    /// [consistency](Self::with_consistency).
     pub fn query<R: DeserializeOwned>(&self, method: &str, arguments: &impl Serialize) -> Call<R> {
         self.call_method(method, false, arguments, pack_untyped(arguments))
     }
@@ -205,7 +236,8 @@ impl Client {
         if changes_state {
             self.call(Request::Command { method, arguments: packed, key }, TIMEOUT)
         } else {
-            self.call(Request::Query { method, arguments: packed }, TIMEOUT)
+            let consistency = self.consistency;
+            self.call(Request::Query { method, arguments: packed, consistency }, TIMEOUT)
         }
     }
 
@@ -231,7 +263,8 @@ impl Client {
         )
     }
 
-    /// Removes a node from the cluster for good. The call ends when the cluster has forgotten it.
+    /// Removes a node from the cluster for good. The call ends when the cluster has forgotten it. If
+    /// the rest would have no quorum, it ends as `NotDone` within a second or two.
     pub fn remove_node(&self, id: NodeID) -> Call<()> {
         self.call(Request::Admin(AdminRequest::Remove { node: id }), LONG_TIMEOUT)
     }
@@ -257,8 +290,16 @@ impl Client {
         })
     }
 
+    /// The status of the node at the first address. This blocks.
+    #[cfg(feature = "cli")]
+    pub(crate) fn first_status(&self) -> std::io::Result<NodeStatus> {
+        let cluster = &self.handle.driver.cluster;
+        cluster.node_status(cluster.addresses.first().map_or("", String::as_str))
+    }
+
     /// Writes a backup of the state to a file on this machine. It has all changes that were complete
-    /// before. If no node leads, it may lack some, and the log has a warning. A new cluster can begin with
+    /// before. If no node leads, it may lack some, and the log has a warning. If the node has not
+    /// even caught up with its own log, this fails: use [`recover`](crate::recover). A new cluster can begin with
     /// it, see [`restore`](crate::NodeBuilder::restore).
     pub fn backup(&self, path: impl Into<PathBuf>) -> Call<()> {
         let path = path.into();
@@ -269,7 +310,7 @@ impl Client {
                 return Err(format!("node {} has no data yet", best.id));
             }
             if status.leader().is_none() {
-                log::warn!("no node leads, so the backup may lack the latest changes");
+                warn!("no node leads, so the backup may lack the latest changes");
             }
             cluster.fetch_backup(&reached_at[&best.id], &path).map_err(|error| error.to_string())
         })
@@ -284,7 +325,7 @@ impl Client {
         let cluster = self.handle.driver.cluster();
         std::thread::spawn(move || {
             let result = work(&cluster).and_then(|result| pack_untyped(&result));
-            slot.end(result.map_err(CallError::NotDone));
+            slot.end(result.map(|result| Answer { result, index: 0 }).map_err(CallError::NotDone));
         });
         call
     }
@@ -292,7 +333,10 @@ impl Client {
     fn call<R: DeserializeOwned>(&self, request: Request, usual_timeout: Duration) -> Call<R> {
         let timeout = self.timeout.unwrap_or(usual_timeout);
         let slot = Arc::new(Slot::default());
-        let tag = self.handle.driver.begin(slot.clone(), request, timeout);
-        Call::new(slot, tag, self.handle.clone())
+        let is_read = matches!(request, Request::Query { .. });
+        let needs_leader = !is_read || self.consistency == Consistency::Leader;
+        let handle = if needs_leader { &self.handle } else { &self.nearby };
+        let tag = handle.driver.begin(slot.clone(), request, timeout);
+        Call::new(slot, tag, handle.clone())
     }
 }

@@ -2,6 +2,7 @@
 
 use crate::codec::values::unpack;
 use crate::error::CallError;
+use crate::session::Outcome;
 use serde::de::DeserializeOwned;
 use std::mem::take;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -17,7 +18,7 @@ pub(crate) struct Slot {
 
 #[derive(Debug, Default)]
 pub(super) struct Progress {
-    pub(super) result: Option<Result<Vec<u8>, CallError>>,
+    pub(super) result: Option<Outcome>,
     pub(super) waker: Option<Waker>,
     /// A thread waits for the result. If there is none, waking it would still cost a call of the system.
     pub(super) has_waiting_thread: bool,
@@ -40,7 +41,7 @@ impl Slot {
     }
 
     /// Ends the call.
-    pub(crate) fn end(&self, result: Result<Vec<u8>, CallError>) {
+    pub(crate) fn end(&self, result: Outcome) {
         let mut progress = self.lock();
         progress.result = Some(result);
         let waker = progress.waker.take();
@@ -55,7 +56,7 @@ impl Slot {
     }
 }
 
-fn decode<R: DeserializeOwned>(result: &Result<Vec<u8>, CallError>) -> Result<R, CallError> {
-    let bytes = result.as_ref().map_err(CallError::clone)?;
-    unpack(bytes).map_err(CallError::Unreadable)
+fn decode<R: DeserializeOwned>(result: &Outcome) -> Result<R, CallError> {
+    let answer = result.as_ref().map_err(CallError::clone)?;
+    unpack(&answer.result).map_err(CallError::Unreadable)
 }

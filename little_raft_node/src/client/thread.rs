@@ -42,7 +42,7 @@ fn run(mut poll: Poll, arrivals: &Receiver<Arc<Driver>>) {
         if let Err(error) = poll.poll(&mut events, next)
             && error.kind() != ErrorKind::Interrupted
         {
-            log::warn!("cannot wait for replies: {error}");
+            warn!("cannot wait for replies: {error}");
             thread::sleep(Duration::from_millis(10));
         }
         let mut ready: BTreeSet<usize> = events.iter().map(|event| event.token().0).collect();

@@ -24,7 +24,7 @@ const USUAL_SIZE: usize = 64;
 
 /// Why a reply has no result at all.
 const FORGOTTEN: &str = "it got lost on its way, and the nodes have forgotten it since, because newer results needed \
-                         the memory. With a greater --max-backlog, they keep more";
+                         the memory. With a greater --memory-budget, they keep more";
 
 /// How a value is written. This is the first byte of arguments and results.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -320,7 +320,7 @@ pub(crate) fn read_state<S: Serialize + DeserializeOwned>(
         return Err(io::Error::new(io::ErrorKind::InvalidData, Changed { lost_field: lost.pop() }));
     }
     for field in lost {
-        log::warn!(
+        warn!(
             "the saved state has a field {field} that this version of the program lacks, so this node loses its \
              content. If a newer version has saved it, stop the node, and start the newer version"
         );

@@ -1,21 +1,20 @@
 //! Does the server's tasks with the replicated state. The runtime gives it a thread of its own, so
 //! that the user's methods may take as long as they like.
 
+use crate::budget::REQUEST_OVERHEAD;
 use crate::codec::values::within_limit;
 use crate::config::Timeouts;
 use crate::error::Error;
-use crate::fsm::machine::Machine;
+use crate::fsm::machine::{Machine, check_machine};
 use crate::fsm::service::{Capture, Service};
 use crate::fsm::shadow::{MAX_SHADOW_STATE, Stopwatch};
 use crate::fsm::shared::Shared;
 use crate::fsm::tasks::{PendingQuery, Report, Task};
-use crate::proto::frame::{
-    Code, ConnectionID, HEADER, Kind, MAX_FRAME, MAX_UNREAD, Origin, write_frame,
-};
+use crate::proto::frame::{Code, ConnectionID, HEADER, Kind, MAX_FRAME, Origin, write_frame};
 use crate::proto::log::{Batch, NodeSnapshot};
 use crate::proto::message::Query;
 use crate::time::Interval;
-use little_raft::LogId;
+use little_raft::{Index, LogId};
 use std::any::Any;
 use std::collections::BTreeMap;
 use std::io::{self, Read};
@@ -26,6 +25,8 @@ use std::time::Duration;
 
 /// Replies are reported when they have this many bytes, or when there is nothing else to do.
 const REPLY_BATCH: usize = 64 << 10;
+/// The same in the middle of an entry, whose results may be larger than the memory.
+const ENTRY_REPLIES: usize = 1 << 20;
 
 /// Looks at the user's state after each change, until it returns `Break`.
 pub type Watch = Box<dyn FnMut(&dyn Any) -> ControlFlow<()>>;
@@ -43,7 +44,10 @@ pub trait Fsm {
 
     /// Runs blocking queries, and reports all replies. Call it after a series of tasks, and at
     /// least each [`Timeouts::query_again`].
-    fn flush(&mut self, now: Duration);
+    ///
+    /// # Errors
+    /// If the machine has failed.
+    fn flush(&mut self, now: Duration) -> Result<(), Error>;
 
     /// Replaces the state by that of a snapshot. `from` is read to its end first.
     ///
@@ -89,11 +93,12 @@ struct Replies {
 }
 
 impl Replies {
-    fn add(&mut self, origin: Origin, reply: &[u8]) {
+    fn add(&mut self, origin: Origin, index: Index, reply: &[u8]) {
         let Some((code, result)) = reply.split_first() else { return };
-        let result = within_limit(result, MAX_FRAME - HEADER);
+        let result = within_limit(result, MAX_FRAME - HEADER - size_of::<u64>());
         let frames = self.frames.entry(origin.connection).or_default();
-        write_frame(frames, Kind::Reply, origin.tag, |to| {
+        write_frame(frames, Kind::Result, origin.tag, |to| {
+            to.extend((index as u64).to_le_bytes());
             to.push(*code);
             to.extend_from_slice(&result);
         });
@@ -115,6 +120,7 @@ impl<S: Service> Applier<S> {
     ) -> Applier<S> {
         let mut machine = Machine::new();
         machine.limits = shared.limits.clone();
+        machine.activity = shared.activity.clone();
         if let Some(stopwatch) = stopwatch {
             machine.add_shadow(stopwatch);
         }
@@ -136,13 +142,12 @@ impl<S: Service> Applier<S> {
     fn apply(&mut self, id: LogId, batch: &Batch, origins: Vec<Origin>) -> Result<(), Error> {
         let mut origins = origins.into_iter();
         let mut count = 0;
-        self.machine.apply(id.index, batch, |reply| {
+        self.machine.apply(id, batch, |reply| {
             count += 1;
             if let Some(origin) = origins.next() {
-                self.replies.add(origin, &reply);
+                self.replies.add(origin, id.index, &reply);
             }
-            // The results of one entry may be larger than the memory.
-            self.replies.flush_above(MAX_UNREAD);
+            self.replies.flush_above(ENTRY_REPLIES);
         })?;
         self.shared.metrics.commands.increment(count);
         if let Some((report, digest_bytes)) = self.machine.take_digests() {
@@ -150,25 +155,40 @@ impl<S: Service> Applier<S> {
         }
         self.shared.progress.add_bytes(batch.commands.len());
         self.publish(id);
-        Ok(())
+        check_machine("Node::watch", id.index)
     }
 
     /// Answers a query, or parks it.
-    fn answer(&mut self, now: Duration, query: PendingQuery) {
+    fn answer(&mut self, now: Duration, query: PendingQuery) -> Result<(), Error> {
+        let index = self.last.index;
         if self.shared.limits.unread.contains(query.origin.connection) {
-            return self.parked.push(query);
+            self.park(query, &[Code::Retry as u8]);
+            return Ok(());
         }
+        let Ok(call) = postcard::from_bytes::<Query<'_>>(&query.body) else { return Ok(()) };
         let time = query.time.saturating_add(now.saturating_sub(query.since).as_micros() as u64);
-        let reply = match postcard::from_bytes::<Query<'_>>(&query.body) {
-            Ok(call) => self.machine.query(&call, time),
-            Err(_) => Code::Refused.with("the query cannot be read"),
-        };
+        self.shared.activity.begin(call.method, index, Some(query.origin));
+        let reply = self.machine.query(&call, time);
+        check_machine(call.method, index)?;
         if reply[..] == [Code::NotYet as u8] {
-            return self.parked.push(query);
+            let text = "too many queries wait at the node: make fewer, or raise --memory-budget";
+            self.park(query, &Code::Refused.with(text));
+            return Ok(());
         }
         self.shared.metrics.queries.increment(1);
-        self.replies.add(query.origin, &reply);
+        self.replies.add(query.origin, index, &reply);
         self.replies.flush_above(REPLY_BATCH);
+        Ok(())
+    }
+
+    /// Keeps a query for later. If there is no room for it, it gets this reply instead.
+    fn park(&mut self, mut query: PendingQuery, refusal: &[u8]) {
+        let share = &self.shared.budget.parked;
+        if query.parked.is_none() && !share.has_room() {
+            return self.replies.add(query.origin, self.last.index, refusal);
+        }
+        query.parked.get_or_insert_with(|| share.reserve(query.body.len() + REQUEST_OVERHEAD));
+        self.parked.push(query);
     }
 
     /// Tells everyone who wants to know what an entry or a snapshot has changed.
@@ -179,16 +199,17 @@ impl<S: Service> Applier<S> {
         if let Some(enabled) = self.machine.take_enabled() {
             (self.replies.report)(Report::Enabled(enabled));
         }
+        self.last = last;
         if self.machine.take_has_changed() {
             self.has_news = true;
             self.call_watches();
         }
-        self.last = last;
         self.shared.progress.set_applied(last.index, self.machine.agreed_index(last.index));
     }
 
     fn call_watches(&mut self) {
-        if self.shared.progress.is_current() {
+        if self.shared.progress.is_current() && !self.watches.is_empty() {
+            self.shared.activity.begin("Node::watch", self.last.index, None);
             let state = self.machine.state();
             self.watches.retain_mut(|watch| wants_more(watch, state));
         }
@@ -202,14 +223,19 @@ impl<S: Service> Fsm for Applier<S> {
                 self.apply(id, &batch, origins)?;
             }
             // Its time is that of its ReadIndex, which a quorum has been told.
-            Task::Query { query, reservation: _held } => self.answer(query.since, query),
+            Task::Query { query, reservation: _held } => self.answer(query.since, query)?,
+            Task::Read(read) => {
+                self.shared.activity.begin("Node::read", self.last.index, None);
+                (read.look)(Ok(self.machine.state()));
+                check_machine("Node::read", self.last.index)?;
+            }
             Task::Resume { connection, is_open } => {
                 self.parked.retain(|query| is_open || query.origin.connection != connection);
                 self.has_news = true;
             }
             Task::RetryQueries => {
                 for query in take(&mut self.parked) {
-                    self.replies.add(query.origin, &[Code::Retry as u8]);
+                    self.replies.add(query.origin, self.last.index, &[Code::Retry as u8]);
                 }
             }
             Task::Barrier { term } => {
@@ -221,19 +247,19 @@ impl<S: Service> Fsm for Applier<S> {
             }
         }
         if self.replies.bytes > REPLY_BATCH {
-            self.flush(now);
+            self.flush(now)?;
         }
         Ok(())
     }
 
-    fn flush(&mut self, now: Duration) {
+    fn flush(&mut self, now: Duration) -> Result<(), Error> {
         let is_due = self.reruns.is_due(now, self.timeouts.query_again);
         if take(&mut self.has_news) || is_due {
             for query in take(&mut self.parked) {
                 if now.saturating_sub(query.since) > self.timeouts.blocking_query {
-                    self.replies.add(query.origin, &[Code::NotYet as u8]);
+                    self.replies.add(query.origin, self.last.index, &[Code::NotYet as u8]);
                 } else {
-                    self.answer(now, query);
+                    self.answer(now, query)?;
                 }
             }
         }
@@ -245,9 +271,12 @@ impl<S: Service> Fsm for Applier<S> {
         if replace(&mut self.timer, timer) != timer {
             (self.replies.report)(Report::Timer(timer));
         }
+        self.shared.activity.end();
+        check_machine("Service::next_timer", self.last.index)
     }
 
     fn restore(&mut self, snapshot: &NodeSnapshot, from: &mut dyn Read) -> io::Result<()> {
+        self.shared.activity.end();
         let mut from = self.shared.progress.count(from);
         let machine = Machine::load(snapshot.last_included_index, &mut from);
         // A file shows at its end that it is corrupt, which explains any other error.
@@ -255,6 +284,7 @@ impl<S: Service> Fsm for Applier<S> {
         drop(from);
         self.machine = machine?;
         self.machine.limits = self.shared.limits.clone();
+        self.machine.activity = self.shared.activity.clone();
         if let Some(stopwatch) = self.stopwatch
             && snapshot.data.file.size < MAX_SHADOW_STATE
         {
@@ -265,6 +295,7 @@ impl<S: Service> Fsm for Applier<S> {
     }
 
     fn capture(&self, as_text: bool) -> (LogId, Capture) {
+        self.shared.activity.begin("State::capture", self.last.index, None);
         (self.last, self.machine.capture(as_text))
     }
 
@@ -273,6 +304,7 @@ impl<S: Service> Fsm for Applier<S> {
     }
 
     fn watch(&mut self, mut watch: Watch) {
+        self.shared.activity.begin("Node::watch", self.last.index, None);
         if !self.shared.progress.is_current() || wants_more(&mut watch, self.machine.state()) {
             self.watches.push(watch);
         }
@@ -284,7 +316,7 @@ fn wants_more(watch: &mut Watch, state: &dyn Any) -> bool {
     match catch_unwind(AssertUnwindSafe(|| watch(state))) {
         Ok(next) => next.is_continue(),
         Err(_) => {
-            log::error!("a function that watches the state panicked; it is not called again");
+            error!("a function that watches the state panicked; it is not called again");
             false
         }
     }

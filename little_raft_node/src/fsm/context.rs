@@ -1,13 +1,17 @@
-//! What replicated methods may ask for: the time, and the version of the rules. Both are the same on every node.
-//! And what they have returned.
+//! What replicated methods may ask for: the time, the term and the cluster version, which are the
+//! same on every node. And what they tell the node: their result, or that the machine has failed.
 
 use std::cell::Cell;
+use std::fmt::Display;
+use std::panic::{Location, resume_unwind};
 use std::thread::LocalKey;
 use std::time::SystemTime;
 
 thread_local! {
     static NOW: Cell<Option<SystemTime>> = const { Cell::new(None) };
     static VERSION: Cell<u32> = const { Cell::new(u32::MAX) };
+    static TERM: Cell<usize> = const { Cell::new(0) };
+    static FAILURE: Cell<Option<String>> = const { Cell::new(None) };
     static WANTS_DIGEST: Cell<bool> = const { Cell::new(false) };
     static DIGEST: Cell<Option<u64>> = const { Cell::new(None) };
 }
@@ -66,6 +70,54 @@ pub fn version() -> u32 {
 /// Runs a function for which [`version`] is this one, to test earlier rules.
 pub fn at_version<R>(version: u32, run: impl FnOnce() -> R) -> R {
     with(&VERSION, version, run)
+}
+
+/// The term of the log entry that this method is called for. In a method that only reads, it is
+/// that of the latest entry. It never goes back, so it is a fencing token: see the
+/// [guide](crate::guide::leader). Outside of a node it is 0, or what a test has chosen with
+/// [`at_term`].
+pub fn term() -> usize {
+    TERM.get()
+}
+
+/// Runs a function for which [`term`] is this one, for tests.
+pub fn at_term<R>(term: usize, run: impl FnOnce() -> R) -> R {
+    with(&TERM, term, run)
+}
+
+/// For errors that are this machine's own, such as a full disk under a database.
+///
+/// A panic is a result: it is recorded, and must happen on every node. With `or_stop`, the node
+/// stops instead, with [`MachineFailed`](crate::ErrorKind::MachineFailed), and records nothing. The
+/// other nodes answer the call. After a restart, this node does it again.
+///
+/// ```
+/// use little_raft_node::OrStop;
+///
+/// # let written: std::io::Result<usize> = Ok(3);
+/// let bytes = written.or_stop();
+/// ```
+pub trait OrStop<T> {
+    /// The value. With an error, the method ends by unwinding, like at a panic.
+    fn or_stop(self) -> T;
+}
+
+impl<T, E: Display> OrStop<T> for Result<T, E> {
+    #[track_caller]
+    fn or_stop(self) -> T {
+        let error = match self {
+            Ok(value) => return value,
+            Err(error) => format!("{error} (at {})", Location::caller()),
+        };
+        // The node learns it even if the method catches the unwinding.
+        FAILURE.set(Some(error.clone()));
+        resume_unwind(Box::new(error))
+    }
+}
+
+/// The error of an [`OrStop`] on this thread since the last call.
+pub(crate) fn take_failure() -> Option<String> {
+    FAILURE.take()
 }
 
 /// Runs a method. Returns also the digest of its result, to compare it with the other nodes. There is none if the

@@ -5,7 +5,8 @@ use crate::codec::nesting::with_new_arguments;
 use crate::codec::survey::mix_bytes;
 use crate::codec::values::packed_unit;
 use crate::error::{Error, ErrorKind};
-use crate::fsm::context::{at, at_version, with_digest};
+use crate::fsm::activity::Activity;
+use crate::fsm::context::{at, at_term, at_version, take_failure, with_digest};
 use crate::fsm::keys::Keys;
 use crate::fsm::results::{Difference, Results};
 use crate::fsm::service::{Capture, NoResult, Service, version_capability};
@@ -18,7 +19,7 @@ use crate::proto::log::{Agreed, Batch, Command, IdempotencyKey, SessionCall};
 use crate::proto::message::{DigestReport, Query};
 use crate::time::{Warning, microseconds, system_time};
 use bytes::Bytes;
-use little_raft::Index;
+use little_raft::{Index, LogId, Term};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::io::{self, Read};
@@ -44,6 +45,9 @@ pub(crate) struct Machine<S> {
     stays_due: Warning,
     keys_are_full: Warning,
     pub(crate) limits: Limits,
+    pub(crate) activity: Activity,
+    /// The operator trusts this state, whatever other nodes have returned.
+    pub(crate) is_trusted: bool,
 }
 
 /// The part of the replicated state that is not the user's.
@@ -52,8 +56,9 @@ struct System {
     sessions: Sessions,
     /// What the program of every member can do. Empty until the first leader has written it.
     enabled: BTreeSet<String>,
-    /// The cluster time of the latest entry.
+    /// The cluster time of the latest entry, and its term.
     now: u64,
+    term: Term,
     keys: Keys,
 }
 
@@ -76,6 +81,8 @@ impl<S: Service> Machine<S> {
             stays_due: Warning::default(),
             keys_are_full: Warning::default(),
             limits: Limits::default(),
+            activity: Activity::default(),
+            is_trusted: false,
         }
     }
 
@@ -116,12 +123,15 @@ impl<S: Service> Machine<S> {
     /// If this program does not have a method that the cluster has already called, cannot read its arguments, or
     /// does something else than the other nodes. The node must stop then.
     pub(crate) fn apply(
-        &mut self, index: Index, batch: &Batch, mut reply: impl FnMut(Bytes),
+        &mut self, id: LogId, batch: &Batch, mut reply: impl FnMut(Bytes),
     ) -> Result<(), Error> {
+        let index = id.index;
+        self.system.term = id.term;
         // A new leader may not know yet how far the time was.
         self.system.now = self.system.now.max(batch.time);
         self.system.keys.forget_old(self.system.now);
         self.call_timers(index)?;
+        check_machine("Service::next_timer", index)?;
         let mut comparison = None;
         for command in batch.commands() {
             let (command, previous) = Command::read(command).map_err(|error| {
@@ -136,7 +146,9 @@ impl<S: Service> Machine<S> {
             reply(self.apply_command(index, command, previous)?);
         }
         // Only now, because the calls after that command have the same log index.
-        if let Some((since, agreed)) = comparison {
+        if let Some((since, agreed)) = comparison
+            && !self.is_trusted
+        {
             self.compare(agreed)?;
             self.digests = Some(self.results.report(since, index));
         }
@@ -153,11 +165,10 @@ impl<S: Service> Machine<S> {
         Err(Error::new(
             ErrorKind::Diverged,
             format!(
-                "`{method}` has returned something else on this node than on the others, at log index {index}. \
-             So this node has stopped; no data is lost. If its program is a new version, start the previous one \
-             again, and change the rules as docs/upgrading.md says. If that one stops as well, the wrong data is in \
-             a snapshot already: replace this node, see docs/dead-node.md. If all nodes have the same program, \
-             `{method}` uses more than the state and its arguments, or the state is damaged: replace the node, too"
+                "`{method}` has returned something else on this node than on a quorum, at log index \
+                 {index}. If its program is a new version, start the previous one again. Otherwise \
+                 `{method}` is not deterministic, or the state is damaged: see \"Diverged\" in the \
+                 runbook"
             ),
         ))
     }
@@ -182,7 +193,7 @@ impl<S: Service> Machine<S> {
                 self.system.enabled.extend(capabilities.into_iter().map(str::to_string));
                 let version = usable_version::<S>(&self.system.enabled)?;
                 if replace(&mut self.version, version) != version {
-                    log::info!(
+                    info!(
                         "the cluster follows version {version} of the rules since log index {index}"
                     );
                 }
@@ -237,7 +248,7 @@ impl<S: Service> Machine<S> {
         let enabled = &self.system.enabled;
         let is_enabled = |method: &str| enabled.contains(method);
         let ask = || catch_unwind(AssertUnwindSafe(|| self.state.next_timer(&is_enabled)));
-        let next = at(system_time(self.system.now), || at_version(self.version, ask));
+        let next = self.context().run(ask);
         // A panic happens on all nodes alike.
         let (time, method) = next.unwrap_or_default()?;
         Some((microseconds(time), method))
@@ -266,15 +277,15 @@ impl<S: Service> Machine<S> {
             return Ok(Code::Refused.with(&not_yet_callable(method)));
         }
         self.has_changed = true;
-        let now = system_time(self.system.now);
-        let version = self.version;
+        self.activity.begin(method, index, None);
+        let context = self.context();
         let run = |state: &mut S| {
             let mut reply = vec![Code::Done as u8];
             let apply = || state.apply(method, arguments, &mut reply);
             // A panic happens on every node alike, so the states stay the same. What the method has changed before
             // stays changed.
             let apply = || catch_unwind(AssertUnwindSafe(apply));
-            let (called, digest) = with_digest(|| at(now, || at_version(version, apply)));
+            let (called, digest) = with_digest(|| context.run(apply));
             match called {
                 Ok(called) => {
                     let digest = Some(digest.unwrap_or_else(|| mix_bytes(&reply)));
@@ -286,13 +297,13 @@ impl<S: Service> Machine<S> {
             }
         };
         let returned = run(&mut self.state);
+        check_machine(method, index)?;
         if returned.reply == [Code::Panicked as u8] {
-            log::error!(
-                "`{method}` has panicked, see above; what it had changed before stays changed"
-            );
+            error!("`{method}` has panicked, see above; what it had changed before stays changed");
         }
         if let Some(mut second) = self.shadow.take() {
             let on_copy = run(&mut second.copy);
+            check_machine(method, index)?;
             let next = second.compare(&self.state, method, arguments, &returned, &on_copy);
             self.shadow = next.map_err(|text| Error::new(ErrorKind::Diverged, text))?;
         }
@@ -312,6 +323,15 @@ impl<S: Service> Machine<S> {
                  newer version of it on this node"
             ))),
         }
+    }
+
+    fn context(&self) -> Context {
+        Context { time: self.system.now, term: self.system.term, version: self.version }
+    }
+
+    /// The term of the latest entry.
+    pub(crate) fn term(&self) -> Term {
+        self.system.term
     }
 
     /// The time of the latest entry.
@@ -335,19 +355,19 @@ impl<S: Service> Machine<S> {
 
     /// Answers a query with the present state. `now` is the time of the cluster.
     pub(crate) fn query(&self, query: &Query<'_>, now: u64) -> Bytes {
-        let Query { method, arguments } = query;
+        let Query { method, arguments, .. } = query;
         let mut result = vec![Code::Done as u8];
         let query = || self.state.query(method, arguments, &mut result);
         // A query must not see an earlier time than a call that was applied before it.
-        let now = system_time(now.max(self.system.now));
-        let called = at(now, || at_version(self.version, || with_new_arguments(query)));
+        let context = Context { time: now.max(self.system.now), ..self.context() };
+        let called = context.run(|| with_new_arguments(query));
         let Ok(called) = called else { return Code::Refused.with(&format!("`{method}` panicked")) };
         match called {
             Ok(()) => result.into(),
             Err(NoResult::Arguments(error)) => Code::Refused.with(&other_arguments(method, &error)),
             Err(NoResult::NotYet) => Bytes::from_static(&[Code::NotYet as u8]),
             Err(NoResult::Method) => Code::Refused
-                .with(&format!("the leader runs a version of the program without `{method}`")),
+                .with(&format!("the node runs a version of the program without `{method}`")),
         }
     }
 
@@ -392,6 +412,30 @@ impl<S: Service> Machine<S> {
         catch_unwind(AssertUnwindSafe(|| S::try_load(from)))
             .unwrap_or_else(|_| Err(io::Error::other("the state panicked while it was loaded")))
     }
+}
+
+/// What a method may ask for.
+#[derive(Clone, Copy)]
+struct Context {
+    time: u64,
+    term: Term,
+    version: u32,
+}
+
+impl Context {
+    fn run<R>(self, method: impl FnOnce() -> R) -> R {
+        at(system_time(self.time), || at_term(self.term, || at_version(self.version, method)))
+    }
+}
+
+/// Fails if code of the user has said that this machine has failed.
+pub(crate) fn check_machine(method: &str, index: Index) -> Result<(), Error> {
+    let Some(error) = take_failure() else { return Ok(()) };
+    let text = format!(
+        "this machine has failed in `{method}` at log index {index}: {error}. No result was \
+         recorded. Repair that, and start the node again"
+    );
+    Err(Error::new(ErrorKind::MachineFailed, text))
 }
 
 /// The version of the rules that the cluster follows.

@@ -101,16 +101,17 @@ impl Sessions {
         }
     }
 
-    /// Forgets old large results, each time that new ones have `limit` bytes. The latest `limit` bytes of each session
-    /// stay, and twice as many of all together. So one client cannot push out the results of the others.
+    /// Forgets old large results, each time that new ones have half of `limit` bytes. The latest
+    /// `limit` bytes of each session stay, and half as many more of all together. So one client
+    /// cannot push out the results of the others, and all take twice `limit` at most.
     ///
     /// Nodes may differ in this, because a call whose result is forgotten is not done again either.
     pub(crate) fn limit_results(&mut self, limit: usize) {
         if self.room > 0 {
             return;
         }
-        self.room = limit;
-        let mut left_for_all = limit.saturating_mul(2);
+        self.room = limit / 2;
+        let mut left_for_all = limit + limit / 2;
         for last_use in self.by_use.iter().rev() {
             let Some(session) = self.sessions.get_mut(&last_use.session) else { continue };
             let kept = session.keep_results(limit.min(left_for_all));
@@ -206,7 +207,7 @@ mod tests {
         assert_eq!(sizes(&sessions, busy), [1, 1, 1000, 1000]);
         let huge = use_session(&mut sessions, 3, &[vec![Code::Done as u8; 10 * LIMIT].into()]);
         assert_eq!(sizes(&sessions, huge), [10 * LIMIT]);
-        assert_eq!(sizes(&sessions, busy), [1, 1, 1000, 1000]);
+        assert_eq!(sizes(&sessions, busy), [1, 1, 1, 1000]);
     }
 
     #[test]
@@ -216,6 +217,6 @@ mod tests {
         let first = use_session(&mut sessions, 1, &[RESULT, RESULT.slice(..256), refusal]);
         let later = [2, 3, 4, 5, 6, 7].map(|now| use_session(&mut sessions, now, &[RESULT]));
         assert_eq!(sizes(&sessions, first), [1, 256, 1001]);
-        assert_eq!(later.map(|id| sizes(&sessions, id)[0]), [1, 1, 1000, 1000, 1000, 1000]);
+        assert_eq!(later.map(|id| sizes(&sessions, id)[0]), [1, 1, 1, 1000, 1000, 1000]);
     }
 }

@@ -53,9 +53,7 @@ impl<S: Service> Shadow<S> {
         let copy = catch_unwind(reload).unwrap_or_default()?;
         let cost = stopwatch().saturating_sub(began);
         if cost > MAX_RELOAD {
-            log::info!(
-                "the state is large now, so no second copy of it looks for mistakes any more"
-            );
+            info!("the state is large now, so no second copy of it looks for mistakes any more");
             return None;
         }
         Some(Shadow { stopwatch, copy, next_load: stopwatch() + PAUSE * cost })

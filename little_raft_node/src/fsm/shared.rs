@@ -1,9 +1,11 @@
 //! The counters that the server and the applier share, so that neither wakes the other for them:
-//! how far the state is, and how much memory requests and results take.
+//! how far the state is, what it does, and how much memory requests and results take.
 
+use crate::budget::Budget;
 use crate::config::Config;
+use crate::fsm::activity::Activity;
 use crate::metrics::Metrics;
-use crate::proto::frame::{ConnectionID, MAX_UNREAD};
+use crate::proto::frame::ConnectionID;
 use foldhash::HashMap;
 use little_raft::Index;
 use std::collections::BTreeSet;
@@ -11,8 +13,6 @@ use std::io::{self, Read};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-/// What a node remembers about a request beside its content, roughly.
-const OVERHEAD: usize = 128;
 /// Until a method has returned for the first time, its results are expected to have so many bytes.
 const UNKNOWN_RESULT: usize = 1 << 20;
 /// With each call, the expected size of a method's results shrinks by one of this many parts.
@@ -21,6 +21,8 @@ const SHRINK: usize = 32;
 /// What the server and the applier of one node share.
 #[derive(Clone, Debug)]
 pub struct Shared {
+    pub(crate) budget: Budget,
+    pub(crate) activity: Activity,
     pub(crate) limits: Limits,
     pub(crate) progress: Progress,
     pub(crate) metrics: Metrics,
@@ -29,14 +31,17 @@ pub struct Shared {
 impl Shared {
     /// The counters of a node whose service has these commands.
     pub fn new(config: &Config, commands: &[&'static str]) -> Shared {
+        let budget = Budget::new(config.memory_budget);
         let limits = Limits {
             result_sizes: ResultSizes::new(commands),
             // So many may be on their way to a client when its connection breaks.
-            max_results: Some(config.max_backlog.saturating_add(MAX_UNREAD)),
+            max_results: Some(budget.replies.limit),
             max_keys: config.max_keys as u64,
             ..Limits::default()
         };
-        Shared { limits, progress: Progress::default(), metrics: Metrics::new(config.node) }
+        let metrics = Metrics::new(config, budget.clone());
+        let activity = Activity::default();
+        Shared { budget, activity, limits, progress: Progress::default(), metrics }
     }
 
     /// Whether the state is no older than any that this node has shown before its restart.
@@ -162,40 +167,8 @@ impl ResultSizes {
     }
 }
 
-/// Counts the bytes of all requests that are not done yet.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Backlog {
-    bytes: Arc<AtomicUsize>,
-}
-
-/// Some requests that are not done yet. They count until this is dropped.
-#[derive(Debug)]
-pub struct Reservation {
-    backlog: Backlog,
-    bytes: usize,
-}
-
-impl Backlog {
-    /// Counts requests that have this many bytes together.
-    pub(crate) fn reserve(&self, requests: usize, bytes: usize) -> Reservation {
-        let bytes = bytes + requests * OVERHEAD;
-        self.bytes.fetch_add(bytes, Ordering::Relaxed);
-        Reservation { backlog: self.clone(), bytes }
-    }
-
-    pub(crate) fn bytes(&self) -> usize {
-        self.bytes.load(Ordering::Relaxed)
-    }
-}
-
-impl Drop for Reservation {
-    fn drop(&mut self) {
-        self.backlog.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
-    }
-}
-
-/// The connections of clients whose unread answers exceed [`MAX_UNREAD`]. The server
-/// writes this, and the applier reads it.
+/// The connections that have too many unsent replies. The server writes this, and the applier reads
+/// it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Unread {
     connections: Arc<Mutex<BTreeSet<ConnectionID>>>,

@@ -1,12 +1,15 @@
 //! What the server asks the [`Applier`](super::applier::Applier) to do, and what that reports.
 
-use crate::fsm::shared::Reservation;
+use crate::budget::Reservation;
+use crate::error::Error;
 use crate::proto::frame::{ConnectionID, Origin};
 use crate::proto::log::Batch;
 use crate::proto::message::DigestReport;
 use bytes::Bytes;
 use little_raft::{LogId, Term};
+use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::time::Duration;
 
 /// A task. Tasks are done in the order in which they were given.
@@ -15,10 +18,12 @@ use std::time::Duration;
 pub enum Task {
     /// Apply a committed entry. If it was proposed here, `origins` wait for the results, in the
     /// order of its commands. The reservations end when it is applied.
-    Apply { id: LogId, batch: Batch, origins: Vec<Origin>, reservations: [Reservation; 2] },
+    Apply { id: LogId, batch: Batch, origins: Vec<Origin>, reservations: Vec<Reservation> },
     /// Answer a query. The reservation ends after the first attempt: a blocking query must not keep
     /// away the command that it waits for.
     Query { query: PendingQuery, reservation: Reservation },
+    /// Show the state to a function of this process.
+    Read(LocalRead),
     /// A client has read its earlier replies, or is gone.
     Resume { connection: ConnectionID, is_open: bool },
     /// This node does not lead any more, so blocking queries must be asked again.
@@ -37,8 +42,28 @@ pub struct PendingQuery {
     /// When it was asked, in cluster time and on the monotonic clock.
     pub(crate) time: u64,
     pub(crate) since: Duration,
-    /// It counts among the queries of the node until it is answered.
-    pub(crate) _unanswered: Reservation,
+    /// What it takes of the budget while it is parked.
+    pub(crate) parked: Option<Reservation>,
+}
+
+type Look = dyn FnOnce(Result<&dyn Any, Error>) + Send;
+
+/// A function of this process that gets the user's state, or the reason why not.
+pub struct LocalRead {
+    pub(crate) look: Box<Look>,
+}
+
+impl LocalRead {
+    /// With an error, the function runs on the event loop, so it must not block.
+    pub fn new(look: impl FnOnce(Result<&dyn Any, Error>) + Send + 'static) -> LocalRead {
+        LocalRead { look: Box::new(look) }
+    }
+}
+
+impl fmt::Debug for LocalRead {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("LocalRead")
+    }
 }
 
 /// What the applier reports.

@@ -9,6 +9,7 @@ use crate::error::Error;
 use crate::proto::frame::Code;
 use crate::proto::log::{Batch, Command, IdempotencyKey, SessionCall};
 use bytes::Bytes;
+use little_raft::LogId;
 use little_raft_node::{at_version, replicated, version};
 use serde::{Deserialize, Serialize};
 
@@ -60,7 +61,7 @@ fn apply<S: Service>(
     Batch::push(&mut commands, &command.to_bytes(None));
     let batch = Batch { time, commands: commands.into(), roster: None };
     let mut result = Bytes::new();
-    node.apply(0, &batch, |reply| result = reply)?;
+    node.apply(LogId::default(), &batch, |reply| result = reply)?;
     Ok(result)
 }
 

@@ -2,15 +2,12 @@
 
 use crate::config::Timeouts;
 use crate::net::tls::{Tls, TlsSession};
-use crate::proto::frame::is_tls;
+use crate::proto::frame::{FREE_INPUT, is_tls};
 use mio::net::TcpStream;
 use mio::{Interest, Registry, Token};
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::ToSocketAddrs;
 use std::time::Instant;
-
-/// When more bytes than this wait to be sent, the connection is closed.
-const MAX_OUTPUT: usize = 512 << 20;
 
 /// At most this much is read from one connection before the others have their turn.
 pub(crate) const READ_AT_ONCE: usize = 1 << 20;
@@ -26,10 +23,8 @@ pub(crate) struct Connection {
     pub(crate) input: Vec<u8>,
     /// So many of the next bytes of the input are thrown away.
     pub(crate) to_skip: usize,
-    /// The length of the first frame of the input, if this is a client and that frame is large.
-    pub(crate) large_frame: Option<usize>,
-    /// The input has frames for which there was no room.
-    pub(crate) is_paused: bool,
+    /// More is read only while the input has fewer bytes.
+    pub(crate) input_limit: usize,
     pub(crate) output: Vec<u8>,
     /// How much of the output has been sent.
     sent: usize,
@@ -45,8 +40,8 @@ pub(crate) struct Connection {
     pub(crate) is_closing: bool,
     /// When something last arrived. Before the other side has said who it is, this is when it connected.
     pub(crate) heard_at: Instant,
-    /// How many bytes have arrived since the other side has said who it is.
-    pub(crate) received: usize,
+    /// Since when output has waited, and none of it has left.
+    pub(crate) stalled_at: Option<Instant>,
 }
 
 /// How the other side is reached.
@@ -81,14 +76,13 @@ impl Connection {
             session: session.map(Box::new),
             input: Vec::new(),
             to_skip: 0,
-            large_frame: None,
-            is_paused: false,
+            input_limit: FREE_INPUT,
             output: Vec::new(),
             sent: 0,
             is_known: false,
             is_closing: false,
             heard_at: Instant::now(),
-            received: 0,
+            stalled_at: None,
         }
     }
 
@@ -183,7 +177,10 @@ impl Connection {
                 Some(session) => session.write(stream, output),
             };
             match result {
-                Ok(written) => self.sent += written,
+                Ok(written) => {
+                    self.sent += written;
+                    self.stalled_at = None;
+                }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => break,
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
@@ -193,8 +190,10 @@ impl Connection {
             self.output.drain(..self.sent);
             self.sent = 0;
         }
-        if self.output.len() - self.sent > MAX_OUTPUT {
-            return Err(io::Error::other("the other side does not read what it is sent"));
+        if self.unsent() > 0 {
+            self.stalled_at.get_or_insert_with(Instant::now);
+        } else if !self.is_node && self.output.capacity() > READ_AT_ONCE {
+            self.output = Vec::new();
         }
         Ok(())
     }

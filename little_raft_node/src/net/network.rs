@@ -4,13 +4,12 @@ use crate::config::{NodeID, Timeouts};
 use crate::net::connection::{Connection, READ_AT_ONCE, Stream};
 use crate::net::tls::{Tls, TlsSession};
 use crate::net::transport::{AcceptedIDs, Arrival, Transport};
-use crate::proto::frame::{ConnectionID, HEADER, Header, MAX_UNREAD, append};
+use crate::proto::frame::{ConnectionID, FREE_INPUT, append};
 use crate::time::Warning;
 use foldhash::{HashMap, HashSet};
 use mio::event::Event;
 use mio::net::{TcpListener, TcpStream};
 use mio::{Events, Interest, Poll, Token, Waker};
-use std::collections::VecDeque;
 use std::io::{self, ErrorKind};
 use std::mem::{replace, take};
 use std::net::SocketAddr;
@@ -20,12 +19,6 @@ use std::time::{Duration, Instant};
 /// The token of a connection is its ID, which is never one of these.
 const LISTENER: Token = Token(0);
 const WAKER: Token = Token(usize::MAX);
-
-/// This much is read from a new client even when the node is overloaded, so that it can ask for the status.
-const ALWAYS_READ: usize = 64;
-/// The input of a client has at most so many bytes, except while it has its turn to send a larger frame. No handshake is
-/// larger.
-const SMALL_INPUT: usize = 64 << 10;
 
 /// The disk needs this many files beside the connections.
 const OTHER_FILES: u64 = 64;
@@ -44,17 +37,14 @@ fn max_connections() -> usize {
     limit as usize
 }
 
-/// Closes a connection when the other machine has not answered for some seconds. Without this, the system
-/// would try to reach it for many minutes, and this node would not connect again.
-fn give_up_soon(_stream: &TcpStream) {
+/// Closes an idle connection when the other machine is gone.
+fn probe_when_idle(_stream: &TcpStream) {
     #[cfg(target_os = "linux")]
     {
         use rustix::net::sockopt;
-        const SILENCE: Duration = Timeouts::DEFAULT.peer_silence;
         let _ = sockopt::set_socket_keepalive(_stream, true);
-        let _ = sockopt::set_tcp_keepidle(_stream, SILENCE / 5);
-        let _ = sockopt::set_tcp_keepintvl(_stream, SILENCE / 5);
-        let _ = sockopt::set_tcp_user_timeout(_stream, SILENCE.as_millis() as u32);
+        let _ = sockopt::set_tcp_keepidle(_stream, Timeouts::DEFAULT.frame);
+        let _ = sockopt::set_tcp_keepintvl(_stream, Timeouts::DEFAULT.keepalive);
     }
 }
 
@@ -78,14 +68,8 @@ pub(crate) struct Network {
     max_connections: usize,
     /// Connections from which more can be read.
     readable: HashSet<ConnectionID>,
-    /// Connections of clients from which more can be read, when there is room for it.
+    /// The same, but their input is at its limit.
     held: HashSet<ConnectionID>,
-    /// At most this much is read from all clients together in the next [`wait`](Self::wait), or a little more.
-    pub(crate) budget: usize,
-    /// Connections of clients that have begun a large frame, the earliest first.
-    large: VecDeque<ConnectionID>,
-    /// So many of them have their turn. The others wait.
-    pub(crate) max_large: usize,
     /// Connections with output that was not sent yet.
     to_flush: HashSet<ConnectionID>,
     began: Instant,
@@ -116,9 +100,7 @@ impl Network {
             max_connections: max_connections(),
             readable: HashSet::default(),
             held: HashSet::default(),
-            budget: usize::MAX,
-            large: VecDeque::new(),
-            max_large: 1,
+
             to_flush: HashSet::default(),
             last_check: Instant::now(),
             tls,
@@ -167,7 +149,7 @@ impl Network {
         &mut self, id: ConnectionID, mut stream: TcpStream, session: Option<TlsSession>,
     ) -> io::Result<&mut Connection> {
         stream.set_nodelay(true)?;
-        give_up_soon(&stream);
+        probe_when_idle(&stream);
         let interest = Interest::READABLE | Interest::WRITABLE;
         self.poll.registry().register(&mut stream, Token(id as usize), interest)?;
         Ok(self.connections.entry(id).or_insert(Connection::new(Stream::Tcp(stream), session)))
@@ -181,6 +163,7 @@ impl Network {
                 self.connections.entry(id).or_insert(connection).is_new = true;
             }
             (Arrival::Bytes(bytes), Some(connection)) => append(&mut connection.input, bytes),
+            (Arrival::Unsent(bytes), Some(_)) => self.changes.push((id, Change::Unsent(bytes))),
             (Arrival::Closed(error), Some(_)) => self.lose(id, error),
             (_, None) => {}
         }
@@ -198,19 +181,13 @@ impl Network {
         self.connections.get(&id).is_some_and(|it| matches!(it.stream, Stream::Transport(_)))
     }
 
-    /// The other side has sent its handshake.
-    pub(crate) fn set_known(&mut self, id: ConnectionID, is_node: bool) {
-        if let Some(connection) = self.connections.get_mut(&id).filter(|it| !it.is_known) {
-            connection.is_known = true;
-            connection.is_node |= is_node;
+    /// The other side has sent its handshake. The connections of members are never evicted.
+    pub(crate) fn set_known(&mut self, id: ConnectionID, is_member: bool) {
+        let Some(connection) = self.connections.get_mut(&id) else { return };
+        connection.is_node |= is_member;
+        if !replace(&mut connection.is_known, true) {
             connection.heard_at = Instant::now();
         }
-    }
-
-    /// The connections of clients whose requests have to wait.
-    pub(crate) fn throttled(&self) -> Vec<ConnectionID> {
-        let is_known = |id: &_| self.connections.get(id).is_some_and(|it| it.is_known);
-        self.held.iter().copied().filter(is_known).collect()
     }
 
     pub(crate) fn take_changes(&mut self) -> Vec<(ConnectionID, Change)> {
@@ -238,7 +215,6 @@ impl Network {
         }
         self.readable.remove(&id);
         self.held.remove(&id);
-        self.large.retain(|other| *other != id);
         self.to_flush.remove(&id);
     }
 
@@ -251,15 +227,6 @@ impl Network {
     /// Waits until there is something to do, but no longer than this. Returns the connections from
     /// which something has arrived.
     pub(crate) fn wait(&mut self, timeout: Duration) -> io::Result<Vec<ConnectionID>> {
-        if self.budget > 0 {
-            for id in take(&mut self.held) {
-                if self.must_wait(id) {
-                    self.held.insert(id);
-                } else {
-                    self.readable.insert(id);
-                }
-            }
-        }
         let timeout = if self.readable.is_empty() && self.changes.is_empty() {
             timeout
         } else {
@@ -283,9 +250,7 @@ impl Network {
         }
         let mut arrived = Vec::new();
         for id in take(&mut self.readable) {
-            if self.must_wait(id) {
-                self.held.insert(id);
-            } else if self.read(id) {
+            if self.read(id) {
                 arrived.push(id);
             }
         }
@@ -362,17 +327,21 @@ impl Network {
         }
     }
 
-    /// Closes connections that do not say who they are, or that stop in the middle of a frame.
+    /// Closes connections that do not say who they are, that stop in the middle of a frame, or that
+    /// do not read.
     fn close_silent(&mut self) {
         self.last_check = Instant::now();
+        let is_overdue = |since: Instant| since.elapsed() > Timeouts::DEFAULT.frame;
         let mut silent = Vec::new();
         for (id, connection) in &self.connections {
             let is_tcp = matches!(connection.stream, Stream::Tcp(_));
-            let is_waiting = is_tcp && (!connection.is_known || !connection.input.is_empty());
+            let is_within_frame = !connection.input.is_empty() || connection.to_skip > 0;
+            let is_awaited =
+                !connection.is_known || (is_within_frame && connection.input_limit > 0);
             // Perhaps the rest has arrived, but was not read yet.
-            let is_held = connection.is_known && self.held.contains(id);
-            let is_unread = is_held || self.readable.contains(id);
-            if is_waiting && !is_unread && connection.heard_at.elapsed() > Timeouts::DEFAULT.frame {
+            let is_silent =
+                is_awaited && !self.readable.contains(id) && is_overdue(connection.heard_at);
+            if is_tcp && (is_silent || connection.stalled_at.is_some_and(is_overdue)) {
                 silent.push(*id);
             }
         }
@@ -381,41 +350,13 @@ impl Network {
         }
     }
 
-    /// Whether there is no room for requests of this connection.
-    fn must_wait(&self, id: ConnectionID) -> bool {
-        let Some(connection) = self.connections.get(&id) else { return false };
-        if connection.is_paused {
-            return self.budget == 0 || connection.unsent() > MAX_UNREAD;
-        }
-        self.read_limit(id, connection) == 0
-    }
-
-    /// How many bytes may be read from a connection now. Handshakes and messages of nodes never wait.
-    fn read_limit(&self, id: ConnectionID, connection: &Connection) -> usize {
-        if connection.is_node {
-            return READ_AT_ONCE;
-        }
-        let has_turn = || self.large.iter().take(self.max_large).any(|other| *other == id);
-        let most = match connection.large_frame {
-            Some(length) if has_turn() => length,
-            _ => SMALL_INPUT,
-        };
-        let limit = most.saturating_sub(connection.input.len()).min(READ_AT_ONCE);
-        if self.budget == 0 && connection.is_known {
-            return limit.min(ALWAYS_READ.saturating_sub(connection.received));
-        }
-        limit
-    }
-
-    /// Reads what has arrived. Returns whether there is anything new, or frames that had to wait.
+    /// Reads what has arrived. Returns whether there is anything new.
     fn read(&mut self, id: ConnectionID) -> bool {
-        let Some(connection) = self.connections.get(&id) else { return false };
-        let limit = self.read_limit(id, connection);
         let Some(connection) = self.connections.get_mut(&id) else { return false };
-        if take(&mut connection.is_paused) {
-            // More is read when those frames were taken in.
-            self.readable.insert(id);
-            return true;
+        let limit = connection.input_limit.saturating_sub(connection.input.len()).min(READ_AT_ONCE);
+        if limit == 0 {
+            self.held.insert(id);
+            return false;
         }
         let before = connection.input.len();
         let result = connection.read(limit);
@@ -431,11 +372,7 @@ impl Network {
                 .warn(self.began.elapsed(), &format!("closed a connection from {from}: {error}"));
         }
         let has_news = connection.input.len() > before;
-        if !connection.is_node {
-            self.budget = self.budget.saturating_sub(connection.input.len() - before);
-        }
         if has_news && connection.is_known {
-            connection.received += connection.input.len() - before;
             connection.heard_at = Instant::now();
         }
         match result {
@@ -464,33 +401,25 @@ impl Network {
         take(&mut connection.input)
     }
 
-    /// There is no room for a frame of this connection. [`wait`](Self::wait) returns it again when there is.
-    pub(crate) fn pause(&mut self, id: ConnectionID) {
-        if let Some(connection) = self.connections.get_mut(&id) {
-            connection.is_paused = true;
-            self.readable.remove(&id);
-            self.held.insert(id);
-        }
-    }
-
-    /// Gives back the buffer of [`take_input`](Self::take_input), of which this much has been used. If that is more
-    /// than it has, the rest is thrown away when it arrives.
-    pub(crate) fn put_back(&mut self, id: ConnectionID, mut input: Vec<u8>, used: usize) {
+    /// Gives back the buffer of [`take_input`](Self::take_input), of which this much has been used.
+    /// If that is more than it has, the rest is thrown away when it arrives. From now on, it may
+    /// grow up to `limit`.
+    pub(crate) fn put_back(
+        &mut self, id: ConnectionID, mut input: Vec<u8>, used: usize, limit: usize,
+    ) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         connection.to_skip += used.saturating_sub(input.len());
         input.drain(..used.min(input.len()));
-        if used > 0 && connection.large_frame.take().is_some() {
-            self.large.retain(|other| *other != id);
-            input.shrink_to(SMALL_INPUT);
+        if !connection.is_node && limit > FREE_INPUT {
+            input.reserve_exact(limit.saturating_sub(input.len()));
+        } else if !connection.is_node && input.capacity() > 2 * FREE_INPUT {
+            input.shrink_to(FREE_INPUT);
         }
-        if let Some(Header { body_length: length, .. }) = Header::read(&input)
-            && HEADER + length > SMALL_INPUT
-            && connection.is_known
-            && !connection.is_node
-            && connection.large_frame.is_none()
-        {
-            connection.large_frame = Some(HEADER + length);
-            self.large.push_back(id);
+        if replace(&mut connection.input_limit, limit) == 0 {
+            connection.heard_at = Instant::now();
+        }
+        if input.len() < limit && self.held.remove(&id) {
+            self.readable.insert(id);
         }
         connection.input = input;
     }
@@ -517,11 +446,10 @@ impl Network {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proto::frame::{Kind, write_frame};
+
     use std::io::Write;
 
     const FIRST: ConnectionID = 2;
-    const SECOND: ConnectionID = 4;
 
     /// Moves the time at which something last arrived into the past.
     fn pause(network: &mut Network, id: ConnectionID) {
@@ -538,60 +466,6 @@ mod tests {
         network.set_known(FIRST, false);
         assert_eq!(network.take_input(FIRST), b"last");
         network.wait(Timeouts::DEFAULT.frame)?;
-        assert!(!network.connections.contains_key(&FIRST));
-        Ok(())
-    }
-
-    #[test]
-    fn large_frames_arrive_in_turns() -> io::Result<()> {
-        let mut network = Network::listen(([127, 0, 0, 1], 0).into(), None)?;
-        let mut frame = Vec::new();
-        write_frame(&mut frame, Kind::Query, 1, |to| to.extend([0; SMALL_INPUT]));
-        let (last_byte, beginning) = frame.split_last().expect("a frame");
-        // Serves the connections until one of them has so many bytes.
-        let serve = |network: &mut Network, id, bytes| -> io::Result<()> {
-            while network.connections.get(&id).is_none_or(|other| other.input.len() < bytes) {
-                for id in network.wait(Timeouts::DEFAULT.frame)? {
-                    let input = network.take_input(id);
-                    network.set_known(id, false);
-                    network.put_back(id, input, 0);
-                }
-            }
-            Ok(())
-        };
-        let mut first = std::net::TcpStream::connect(network.local_address()?)?;
-        first.write_all(beginning)?;
-        serve(&mut network, FIRST, beginning.len())?;
-        let mut second = std::net::TcpStream::connect(network.local_address()?)?;
-        second.write_all(&frame)?;
-        serve(&mut network, SECOND, SMALL_INPUT)?;
-
-        first.write_all(&[*last_byte])?;
-        serve(&mut network, FIRST, frame.len())?;
-        assert_eq!(network.connections[&SECOND].input.len(), SMALL_INPUT);
-        let input = network.take_input(FIRST);
-        network.put_back(FIRST, input, frame.len());
-        assert!(network.connections[&FIRST].input.capacity() <= SMALL_INPUT);
-        serve(&mut network, SECOND, frame.len())
-    }
-
-    #[test]
-    fn a_large_frame_without_a_handshake_gets_no_turn_and_its_connection_is_closed()
-    -> io::Result<()> {
-        let mut network = Network::listen(([127, 0, 0, 1], 0).into(), None)?;
-        let mut frame = Vec::new();
-        write_frame(&mut frame, Kind::Handshake, 0, |to| to.extend([0; SMALL_INPUT]));
-        let mut stranger = std::net::TcpStream::connect(network.local_address()?)?;
-        stranger.write_all(&frame)?;
-        while network.held.is_empty() {
-            for id in network.wait(Timeouts::DEFAULT.frame)? {
-                let input = network.take_input(id);
-                network.put_back(id, input, 0);
-                assert!(network.large.is_empty());
-            }
-        }
-        pause(&mut network, FIRST);
-        network.close_silent();
         assert!(!network.connections.contains_key(&FIRST));
         Ok(())
     }

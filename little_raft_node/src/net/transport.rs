@@ -46,6 +46,7 @@ pub trait Transport: Send + 'static {
 pub(crate) enum Arrival {
     Accepted { remote: String },
     Bytes(Vec<u8>),
+    Unsent(usize),
     Closed(io::Error),
 }
 
@@ -77,6 +78,12 @@ impl Arrivals {
     /// Bytes have arrived.
     pub fn receive(&self, connection: ConnectionID, bytes: Vec<u8>) {
         (self.take)(connection, Arrival::Bytes(bytes));
+    }
+
+    /// So many bytes of [`Transport::send`] wait in the transport. While they are more than a
+    /// quarter of the memory budget, the node sends no further entries there.
+    pub fn unsent(&self, connection: ConnectionID, bytes: usize) {
+        (self.take)(connection, Arrival::Unsent(bytes));
     }
 
     /// A connection has ended, or could not be opened. Use

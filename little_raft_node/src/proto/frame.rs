@@ -9,15 +9,15 @@
 
 use crate::codec::encoding::encode;
 use bytes::Bytes;
+use little_raft::Index;
 use serde::{Deserialize, Serialize};
 
 /// No frame is longer.
 pub(crate) const MAX_FRAME: usize = 256 << 20;
 /// The arguments of a call have at most so many bytes. Heartbeats would wait behind larger ones.
 pub(crate) const MAX_ARGUMENTS: usize = 4 << 20;
-/// While more bytes of replies than this wait for a client, so do its queries, and its commands
-/// with large results.
-pub(crate) const MAX_UNREAD: usize = 16 << 20;
+/// The input of any connection may have so many bytes. No handshake is larger.
+pub(crate) const FREE_INPUT: usize = 64 << 10;
 /// The length, the kind and the tag.
 pub(crate) const HEADER: usize = 4 + 1 + 8;
 
@@ -54,6 +54,10 @@ pub(crate) enum Kind {
     Backup = 9,
     /// A `Query`.
     Query = 10,
+    /// The reply to a command or a query from the state: its log index as `u64`, and then a `Reply`.
+    Result = 11,
+    /// A follower asks the leader for a `ReadPoint`.
+    ReadIndex = 12,
 }
 
 /// The first byte of a reply. Unless it says otherwise, a reason follows as text.
@@ -79,6 +83,8 @@ pub enum Code {
     Blocked = 9,
     /// This node knows no leader, and has done nothing. Ask again.
     NoLeader = 10,
+    /// A membership change needs nodes that are down. They may be just starting.
+    Unavailable = 11,
 }
 
 /// A frame, as it lies in a buffer.
@@ -104,7 +110,10 @@ pub(crate) struct Malformed(pub(crate) String);
 impl Kind {
     fn of(byte: u8) -> Option<Kind> {
         use Kind::*;
-        let kinds = [Handshake, Raft, Command, Peer, Admin, Fetch, Reply, Status, Backup, Query];
+        let kinds = [
+            Handshake, Raft, Command, Peer, Admin, Fetch, Reply, Status, Backup, Query, Result,
+            ReadIndex,
+        ];
         kinds.get(usize::from(byte).checked_sub(1)?).copied()
     }
 }
@@ -115,7 +124,17 @@ impl Code {
         use Code::*;
         let (byte, rest) = body.split_first()?;
         let codes = [
-            Done, Retry, Refused, Expired, InProgress, NotYet, Panicked, Invalid, Blocked, NoLeader,
+            Done,
+            Retry,
+            Refused,
+            Expired,
+            InProgress,
+            NotYet,
+            Panicked,
+            Invalid,
+            Blocked,
+            NoLeader,
+            Unavailable,
         ];
         Some((*codes.get(usize::from(*byte).checked_sub(1)?)?, rest))
     }
@@ -162,6 +181,17 @@ impl<'a> Frame<'a> {
     /// How many bytes it takes in a buffer.
     pub(crate) fn length(&self) -> usize {
         HEADER + self.body.len()
+    }
+
+    /// If this is a reply: the log index of its state or 0, its code, and what follows that.
+    pub(crate) fn reply(&self) -> Option<(Index, Code, &'a [u8])> {
+        let (index, reply) = match self.kind {
+            Kind::Reply => (&[0; 8], self.body),
+            Kind::Result => self.body.split_first_chunk()?,
+            _ => return None,
+        };
+        let (code, rest) = Code::read(reply)?;
+        Some((u64::from_le_bytes(*index) as Index, code, rest))
     }
 
     /// The value in the body.

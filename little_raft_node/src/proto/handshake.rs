@@ -3,13 +3,13 @@
 use crate::config::NodeID;
 use crate::proto::frame::{Frame, Kind, Malformed, write_value};
 use crate::proto::log::{ClusterID, Endpoint, Roster, SnapshotFile};
-use little_raft::ReplicaID;
+use little_raft::{ReplicaID, Term};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The protocol version. It is the first value of a handshake in every version, and peers whose
 /// versions differ refuse each other.
-pub(crate) const VERSION: u16 = 3;
+pub(crate) const VERSION: u16 = 4;
 
 /// What the sender says about itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,6 +26,7 @@ pub(crate) enum Handshake {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ServerInfo {
     pub(crate) cluster_name: String,
+    pub(crate) cluster: Option<ClusterID>,
     pub(crate) node: NodeID,
     pub(crate) leader: Option<NodeID>,
     pub(crate) addresses: BTreeMap<NodeID, String>,
@@ -48,6 +49,10 @@ pub(crate) struct PeerInfo {
     pub(crate) loading: Option<u8>,
     /// Its state has caught up since its start.
     pub(crate) is_current: bool,
+    /// A call of its state does not return.
+    pub(crate) is_stuck: bool,
+    /// It asks to be made a voter with this address.
+    pub(crate) applies_at: Option<String>,
 }
 
 /// What the nodes of a new cluster must agree on.
@@ -89,6 +94,8 @@ pub struct Metadata {
     pub(crate) restored: Option<Restored>,
     /// The proof that the directory was rolled back. With it, the node does not start.
     pub(crate) stale: Option<String>,
+    /// The replica has been a voter. If it is removed, it does not join again by itself.
+    pub(crate) has_joined: bool,
 }
 
 /// A backup, as the first snapshot of a new cluster.
@@ -98,6 +105,8 @@ pub struct Restored {
     pub backup: u64,
     /// The snapshot.
     pub file: SnapshotFile,
+    /// The term of the last entry in it.
+    pub term: Term,
 }
 
 impl Metadata {

@@ -1,7 +1,6 @@
 //! The bodies of requests, and what peers send each other beside Raft messages.
 
 use crate::config::NodeID;
-use crate::proto::log::NodeSnapshot;
 use little_raft::Index;
 use serde::{Deserialize, Serialize};
 
@@ -11,6 +10,33 @@ pub(crate) struct Query<'a> {
     pub(crate) method: &'a str,
     #[serde(with = "serde_bytes")]
     pub(crate) arguments: &'a [u8],
+    pub(crate) consistency: Consistency,
+}
+
+/// Where a read is done, and how new its state is.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Consistency {
+    /// Linearizable, at the leader: the state has every write that was acknowledged before the
+    /// read began. It needs a quorum (ReadIndex, thesis §6.4).
+    #[default]
+    Leader,
+    /// Linearizable as well, but at the node that is asked. It asks the leader for the commit index
+    /// and waits until it has applied that. So followers and learners share the work.
+    Local,
+    /// At the node that is asked, without a quorum. The state may be old, but never goes back.
+    Stale,
+    /// The same, but not before this log index is applied. With the [index](crate::Call::index) of
+    /// a call, a program reads its own write.
+    AtLeast(usize),
+}
+
+/// The leader's reply to a ReadIndex.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct ReadPoint {
+    /// A state with the log up to here has all that was committed before the request.
+    pub(crate) index: Index,
+    /// The cluster time.
+    pub(crate) time: u64,
 }
 
 /// A change of the cluster, as what must hold at its end. So it may be sent any number of times.
@@ -46,8 +72,7 @@ pub(crate) enum PeerMessage {
     Receiving,
     /// For the leader's divergence check.
     Digests(DigestReport),
-    /// The sender has written this snapshot, which the leader may fetch.
-    Offer(NodeSnapshot),
+
     /// The leader has proof that the receiver has lost entries which it had acknowledged.
     LostEntries { acknowledged: Index },
     /// The sender stops because of this error.

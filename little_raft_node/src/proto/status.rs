@@ -30,11 +30,31 @@ pub struct NodeStatus {
     pub notice: Option<String>,
     /// Why this node could write no snapshot that can be loaded again. Meanwhile its log grows.
     pub snapshot_error: Option<String>,
+    /// The call that has run for longer than [`stuck_after`](crate::NodeBuilder::stuck_after).
+    pub stuck_in: Option<CallSite>,
+    /// The call in which the previous process of this node has ended, until the state is past it.
+    pub crashed_in: Option<CallSite>,
     /// Other nodes that have stopped because of an error, and what it was.
     pub stopped: BTreeMap<NodeID, String>,
     /// At the leader: nodes whose program lacks a method or a version of the rules, and which. That
     /// is enabled when all nodes have it.
     pub old_programs: BTreeMap<NodeID, String>,
+}
+
+/// A call of a method on one node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CallSite {
+    /// The name of the method. Other code of the program is `Node::read`, `Node::watch` or
+    /// `State::capture`.
+    pub method: String,
+    /// The log index of the call. For one that only reads, that of the state.
+    pub index: usize,
+}
+
+impl fmt::Display for CallSite {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "`{}` at log index {}", self.method, self.index)
+    }
 }
 
 /// A node of the cluster, as another one sees it.
@@ -102,6 +122,27 @@ fn in_words(time: Duration) -> String {
 }
 
 impl NodeStatus {
+    /// Whether this node can serve calls, for a readiness probe. For a liveness probe, use only
+    /// [`stuck_in`](Self::stuck_in): a restart helps with nothing else.
+    ///
+    /// # Errors
+    /// Why it cannot. The text completes "node 1 ...".
+    pub fn health(&self) -> Result<(), String> {
+        if let Some(call) = &self.stuck_in {
+            return Err(format!("is stuck in {call}"));
+        }
+        if let Some(notice) = &self.notice {
+            return Err(notice.clone());
+        }
+        if !self.is_current {
+            return Err("has not caught up since its start".into());
+        }
+        if self.leader.is_none() {
+            return Err("knows no leader".into());
+        }
+        Ok(())
+    }
+
     /// The nodes that vote.
     pub fn voters(&self) -> Vec<NodeID> {
         let voters = self.members.iter().filter(|(_, member)| member.is_voter);
@@ -136,9 +177,9 @@ impl ClusterStatus {
         let Some(leader) = self.leader().and_then(|id| self.nodes.get(&id)) else { return false };
         leader.members.iter().all(|(id, member)| {
             let follows = self.nodes.get(id).is_some_and(|node| node.leader == leader.leader);
-            let is_current = self.nodes.get(id).is_some_and(|node| node.is_current);
+            let is_healthy = self.nodes.get(id).is_some_and(|node| node.health().is_ok());
             follows
-                && is_current
+                && is_healthy
                 && matches!(member.state, MemberState::Leader | MemberState::Follower)
         })
     }
@@ -173,6 +214,12 @@ impl fmt::Display for ClusterStatus {
             }
         }
         for (id, status) in &self.nodes {
+            if let Some(call) = &status.stuck_in {
+                writeln!(f, "node {id} is stuck in {call}")?;
+            }
+            if let Some(call) = &status.crashed_in {
+                writeln!(f, "node {id} has ended in {call} before its restart")?;
+            }
             if let Some(error) = &status.snapshot_error {
                 writeln!(
                     f,

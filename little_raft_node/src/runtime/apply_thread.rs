@@ -3,6 +3,7 @@
 use crate::config::Timeouts;
 use crate::error::{Error, ErrorKind};
 use crate::fsm::applier::Fsm;
+use crate::fsm::machine::check_machine;
 use crate::fsm::service::Capture;
 use crate::fsm::tasks::Task;
 use crate::proto::log::NodeSnapshot;
@@ -15,7 +16,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 type Function = Box<dyn FnOnce(&mut dyn Fsm) + Send>;
 
@@ -49,11 +50,13 @@ impl ApplyQueue {
         };
         let thread = ApplyThread { jobs, is_stopping, snapshots, began, timeouts };
         let thread = spawn("apply", move || {
-            let text = "a method of `State` has panicked: `create`, `capture` or `load`";
             let result = catch_unwind(AssertUnwindSafe(|| thread.run(&mut *create())));
-            if let Err(error) =
-                result.unwrap_or_else(|_| Err(Error::new(ErrorKind::Panicked, text)))
-            {
+            let panicked = |_| {
+                check_machine("State", 0)?;
+                let text = "a method of `State` has panicked: `create`, `capture` or `load`";
+                Err(Error::new(ErrorKind::Panicked, text))
+            };
+            if let Err(error) = result.unwrap_or_else(panicked) {
                 fail(error);
             }
         })?;
@@ -81,32 +84,27 @@ impl ApplyQueue {
     }
 
     /// Captures the state, and writes it on this thread. If that fails, it is captured again as
-    /// text. Also returns how long calls have waited for the capture.
+    /// text.
     pub(super) fn write_state<R>(
         &self, write: impl Fn(LogId, Capture) -> io::Result<R>,
-    ) -> (io::Result<R>, Duration) {
+    ) -> io::Result<R> {
         let attempt = |as_text| {
-            let captured = self.run(move |fsm| {
-                let began = Instant::now();
-                (fsm.capture(as_text), began.elapsed())
-            });
-            match captured.recv() {
-                Ok(((last, capture), time)) => (write(last, capture), time),
-                Err(_) => (Err(io::Error::other("the node has stopped")), Duration::ZERO),
-            }
+            let captured = self.run(move |fsm| fsm.capture(as_text)).recv();
+            let (last, capture) = captured.map_err(|_| io::Error::other("the node has stopped"))?;
+            write(last, capture)
         };
         if !self.needs_text.load(Ordering::Relaxed)
-            && let written @ (Ok(_), _) = attempt(false)
+            && let Ok(written) = attempt(false)
         {
-            return written;
+            return Ok(written);
         }
-        let (result, time) = attempt(true);
+        let result = attempt(true);
         // If text does not help either, perhaps the disk was full. But a state that is nested too
         // deeply must not be cloned any more, and only a capture as text checks that first.
         let needs_text =
             result.as_ref().err().is_none_or(|it| it.kind() == io::ErrorKind::InvalidInput);
         self.needs_text.store(needs_text, Ordering::Relaxed);
-        (result, time)
+        result
     }
 }
 
@@ -131,7 +129,7 @@ impl ApplyThread {
             let end = now + self.timeouts.tick / 2;
             while let Some(job) = next {
                 if self.is_stopping.load(Ordering::Relaxed) {
-                    return Ok(());
+                    return fsm.flush(now);
                 }
                 match job {
                     Job::Task(task) => fsm.perform(now, task)?,
@@ -141,7 +139,7 @@ impl ApplyThread {
                 now = self.began.elapsed();
                 next = if now < end { self.jobs.try_recv().ok() } else { None };
             }
-            fsm.flush(now);
+            fsm.flush(now)?;
         }
     }
 

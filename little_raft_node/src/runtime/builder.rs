@@ -1,8 +1,11 @@
 //! Starts a node with its configuration and its data directory.
 
 use super::apply_thread::ApplyQueue;
-use super::event_loop::{Disk, EventLoop, Host, Input, Inputs, StatusObserver, Wal};
-use super::node::Node;
+use super::event_loop::{Disk, EventLoop, Host, Input, Inputs, Published, StatusObserver};
+use super::node::{Inner, Node};
+use super::observed::Observed;
+use super::offline::with_large_stack;
+use crate::client::Client;
 use crate::config::{Config, NodeID};
 use crate::error::{Error, ErrorKind};
 use crate::fsm::applier::{Applier, Fsm};
@@ -10,27 +13,31 @@ use crate::fsm::machine::Machine;
 use crate::fsm::service::Service;
 use crate::fsm::shadow::Stopwatch;
 use crate::fsm::shared::Shared;
+use crate::logging::with_label;
 use crate::net::network::Network;
 use crate::net::tls::Tls;
 use crate::net::transport::{Arrivals, Transport};
-use crate::proto::frame::MAX_ARGUMENTS;
+
 use crate::proto::handshake::Restored;
 use crate::proto::log::FOUNDING;
 use crate::proto::status::NodeStatus;
 use crate::server::Server;
-use crate::server::identity::Stored;
+use crate::server::identity::{Stored, check_usable};
 use crate::server::io::Event;
 use crate::server::upgrade::Program;
 use crate::storage::backup::Backup;
-use crate::storage::data_dir::{read_commit, read_metadata, write_metadata};
+use crate::storage::data_dir::{
+    Wal, call_recorder, read_call, read_commit, read_metadata, write_metadata,
+};
 use crate::storage::files::{explained, spawn};
 use crate::storage::snapshots::Snapshots;
+use crate::time::Warning;
 use crossbeam_channel::unbounded;
 use little_raft::Storage;
 use std::marker::PhantomData;
-use std::net::ToSocketAddrs;
+use std::net::{SocketAddr, TcpListener, ToSocketAddrs};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, LazyLock, Mutex};
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant, SystemTime};
 use std::{fs, io, thread};
 
@@ -39,11 +46,11 @@ use std::{fs, io, thread};
 pub struct NodeBuilder<S> {
     pub(crate) config: Config,
     pub(crate) host: Host,
-    has_shadow: bool,
+    pub(crate) has_shadow: bool,
     transport: Option<Box<dyn Transport>>,
     observer: Option<StatusObserver>,
     /// The state of the new cluster.
-    backup: Option<PathBuf>,
+    pub(crate) backup: Option<PathBuf>,
     service: PhantomData<fn() -> S>,
 }
 
@@ -76,7 +83,24 @@ impl<S: Service> NodeBuilder<S> {
         self
     }
 
-    /// The name of the cluster. Nodes of clusters with different names do not talk to each other.
+    /// For replicas that all have the same configuration, such as those of a StatefulSet. The
+    /// address of each is `pattern` with its ID in the place of `{}`. The nodes 0 to `founders - 1`
+    /// found the cluster, and all others [`join`](Self::join) it. [`ordinal`] gives the ID.
+    pub fn member_of_set(mut self, id: NodeID, pattern: &str, founders: usize) -> Self {
+        self.config.joins |= id >= founders;
+        let ids = (0..founders).chain([id]);
+        self.member(id, ids.map(|id| (id, pattern.replace("{}", &id.to_string()))))
+    }
+
+    /// An empty node that finds a cluster of its [name](Self::cluster) asks the leader to make it a
+    /// voter, so nobody has to add it. If a member has its ID and its address, it replaces that
+    /// one, whose disk must be lost. A node that has voted and was removed does not ask again.
+    pub fn auto_join(mut self) -> Self {
+        self.config.auto_joins = true;
+        self
+    }
+
+    /// The name of the cluster, also in metrics and log lines. Nodes of clusters with different names do not talk to each other.
     pub fn cluster(mut self, name: impl Into<String>) -> Self {
         self.config.cluster = name.into();
         self
@@ -105,11 +129,7 @@ impl<S: Service> NodeBuilder<S> {
 
     /// Encrypts all connections, and accepts only those with a certificate of the same authority.
     #[cfg(feature = "tls")]
-    pub fn tls(self, tls: Tls) -> Self {
-        self.encrypted(tls)
-    }
-
-    pub(crate) fn encrypted(mut self, tls: Tls) -> Self {
+    pub fn tls(mut self, tls: Tls) -> Self {
         self.host.tls = Some(tls);
         self
     }
@@ -156,12 +176,17 @@ impl<S: Service> NodeBuilder<S> {
         self
     }
 
-    /// While the calls that are not done yet, with the results that are expected of them, take more memory than this,
-    /// in bytes, the node takes in no more, and clients have to wait. The default is 64 MB. The limits for calls that
-    /// are still arriving, and for results that are kept, follow from it: see `docs/large-state.md`.
-    pub fn max_backlog(mut self, bytes: usize) -> Self {
-        // With 0, the node would never take in anything.
-        self.config.max_backlog = bytes.max(1);
+    /// The bytes for requests, replies, and entries that are not applied. When they are used up,
+    /// writes wait. The default is 128 MB. See the [guide](crate::guide::limits).
+    pub fn memory_budget(mut self, bytes: usize) -> Self {
+        self.config.memory_budget = bytes;
+        self
+    }
+
+    /// A call that runs for longer is [stuck](NodeStatus::stuck_in): the node is not healthy, and
+    /// transfers its leadership. If it only reads, its client gets an error. The default is 5 s.
+    pub fn stuck_after(mut self, limit: Duration) -> Self {
+        self.config.timeouts.stuck = limit;
         self
     }
 
@@ -187,6 +212,7 @@ impl<S: Service> NodeBuilder<S> {
     /// # Errors
     /// Those of [`start`](Self::start) that concern files.
     pub fn init(self) -> Result<(), Error> {
+        self.validate()?;
         self.open_data_dir().map(drop)
     }
 
@@ -196,11 +222,20 @@ impl<S: Service> NodeBuilder<S> {
     ///
     /// # Errors
     /// If the configuration is invalid, if the data directory belongs to another node or is
-    /// corrupt, if its state cannot be loaded, or if the address is in use.
+    /// corrupt, if its state cannot be loaded, or if the address is in use. Also if the name in
+    /// that address does not lead to this machine within two minutes.
     pub fn start(self) -> Result<Node<S>, Error> {
+        with_label(self.config.label(), || self.start_threads())
+    }
+
+    fn start_threads(self) -> Result<Node<S>, Error> {
+        self.validate()?;
+        let listen = self.host.listen.as_deref().unwrap_or(self.config.address());
+        let cannot_listen = |error| explained(&error, format!("cannot listen at {listen}"));
+        let socket = resolve(listen, &self.config).map_err(cannot_listen)?;
         let (stored, wal, snapshots) = self.open_data_dir()?;
+        let mut network = Network::listen(socket, self.host.tls.clone()).map_err(cannot_listen)?;
         let NodeBuilder { config, host, has_shadow, transport, observer, .. } = self;
-        let mut network = listen(&config, &host)?;
         let address = network.local_address()?.to_string();
         let (sender, receiver) = unbounded();
         let inputs = Inputs { sender, waker: network.waker()? };
@@ -210,7 +245,8 @@ impl<S: Service> NodeBuilder<S> {
             transport.start(Arrivals { ids: network.accepted_ids.clone(), take });
             network.transport = Some(transport);
         }
-        let shared = Shared::new(&config, S::COMMANDS);
+        let mut shared = Shared::new(&config, S::COMMANDS);
+        shared.activity.journal = Some(Arc::new(call_recorder(&config.data_dir)?));
         let snapshot = stored.log.as_ref().and_then(|log| log.snapshot.as_ref());
         let must_load = snapshot.map_or(0, |snapshot| snapshot.last_included_index);
         let server = Server::new(
@@ -235,7 +271,8 @@ impl<S: Service> NodeBuilder<S> {
             ApplyQueue::start(create, snapshots.clone(), began, timeouts, fail)?;
         let created = apply.run(|_| ());
 
-        let status = Arc::new(Mutex::new(server.status().clone()));
+        let published = Arc::new(Observed::default());
+        published.update(|it: &mut Published| it.status = server.status().clone());
         let event_loop = EventLoop {
             server,
             config: config.clone(),
@@ -245,64 +282,68 @@ impl<S: Service> NodeBuilder<S> {
             apply: apply.clone(),
             inputs: inputs.clone(),
             receiver,
-            status: status.clone(),
+            published: published.clone(),
             observer,
             metrics: shared.metrics.clone(),
             disk: Disk::start(wal, &snapshots)?,
         };
-        let thread = thread::Builder::new().name("node".into()).spawn(|| event_loop.run())?;
-        let node = Node {
-            config,
-            tls: host.tls,
-            address,
-            inputs,
-            status,
-            shared,
-            thread: Some(thread),
-            apply_thread: Some(apply_thread),
-            apply,
-            snapshots,
-            service: PhantomData,
-        };
+        spawn("node", || event_loop.run(apply_thread))?;
+        let client = own_client(&config, &address, host.tls);
+        let inner = Inner { config, address, client, inputs, published, apply, snapshots };
+        let node = Node { inner: Arc::new(inner), service: PhantomData };
         let is_created = created.recv().is_ok();
         while node.is_running() {
-            if is_created && node.shared.progress.applied() >= must_load {
+            if is_created && shared.progress.applied() >= must_load {
                 return Ok(node);
             }
             thread::sleep(timeouts.min_backoff);
         }
-        node.wait()?;
+        node.stop()?;
         Err(Error::new(ErrorKind::Stopped, "the node has stopped before its state was loaded"))
+    }
+
+    fn validate(&self) -> Result<(), Error> {
+        self.config.validate()?;
+        if let Some(tls) = &self.host.tls {
+            tls.check_node()?;
+        }
+        // A node that joins by itself has the same arguments as the founders.
+        if self.backup.is_some() && self.config.joins && !self.config.auto_joins {
+            let text =
+                "a node that joins a cluster gets its data from there: do not restore a backup";
+            return Err(Error::new(ErrorKind::InvalidConfig, text));
+        }
+        Ok(())
     }
 
     /// Opens the data directory, and makes the next incarnation durable.
     fn open_data_dir(&self) -> Result<(Stored, Wal, Snapshots), Error> {
         let config = &self.config;
         let dir = &config.data_dir;
-        config.validate()?;
-        if let Some(tls) = &self.host.tls {
-            tls.check_node()?;
-        }
-        if self.backup.is_some() && config.joins {
-            let text =
-                "a node that joins a cluster gets its data from there: do not restore a backup";
-            return Err(Error::new(ErrorKind::InvalidConfig, text));
-        }
+        let backup = if config.joins { None } else { self.backup.as_ref() };
         // A file that cannot be restored must leave no data directory behind.
-        if let Some(backup) = self.backup.as_ref().filter(|_| !dir.exists()) {
+        if let Some(backup) = backup
+            && !dir.exists()
+        {
             Backup::number(backup)?;
         }
         fs::create_dir_all(dir)
             .map_err(|error| explained(&error, format!("cannot create {}", dir.display())))?;
-        // A directory of another format must stay as it is.
-        read_metadata(dir)?;
+        // A directory of another format or node must stay as it is.
+        if let Some(metadata) = read_metadata(dir)? {
+            check_usable(&metadata, config)?;
+        }
         // This fails if the node runs already, so it comes before all that changes existing files.
         let mut wal = Wal::open(dir.join("log"))?;
         let snapshots = Snapshots::open(dir.join("snapshots"), Machine::<S>::try_load)?;
-        let mut stored =
-            Stored { metadata: read_metadata(dir)?, log: wal.load()?, commit: read_commit(dir)? };
+        let mut stored = Stored {
+            metadata: read_metadata(dir)?,
+            log: wal.load()?,
+            commit: read_commit(dir)?,
+            crashed_in: read_call(dir)?,
+        };
         let mut restored = None;
-        if let Some(backup) = &self.backup {
+        if let Some(backup) = backup {
             if stored.is_new() {
                 restored = Some(restore::<S>(backup, &snapshots)?);
             } else {
@@ -324,22 +365,63 @@ const STOPWATCH: Stopwatch = || {
     BEGAN.elapsed()
 };
 
-fn listen(config: &Config, host: &Host) -> io::Result<Network> {
-    let address = host.listen.as_deref().unwrap_or(config.address());
-    let cannot_listen = |error| explained(&error, format!("cannot listen at {address}"));
-    let socket = address.to_socket_addrs().map_err(cannot_listen)?.next();
-    let socket = socket.ok_or_else(|| cannot_listen(io::ErrorKind::AddrNotAvailable.into()))?;
-    let mut network = Network::listen(socket, host.tls.clone()).map_err(cannot_listen)?;
-    network.max_large = (config.max_backlog / MAX_ARGUMENTS).max(1);
-    Ok(network)
+/// The number at the end of this machine's host name, such as 2 for `queue-2.example.com`. The
+/// environment variable `HOSTNAME` comes first.
+///
+/// # Errors
+/// [`ErrorKind::InvalidConfig`] if it does not end with a number.
+pub fn ordinal() -> Result<NodeID, Error> {
+    let name = std::env::var("HOSTNAME").ok();
+    #[cfg(unix)]
+    let name = name.or_else(|| Some(rustix::system::uname().nodename().to_str().ok()?.into()));
+    let name = name.unwrap_or_default();
+    let host = name.split('.').next().unwrap_or_default();
+    let number = host.rsplit_once('-').and_then(|(_, number)| number.parse().ok());
+    let text = format!("the host name {name:?} does not end with a number, as \"queue-2\" does");
+    number.ok_or_else(|| Error::new(ErrorKind::InvalidConfig, text))
+}
+
+/// Waits until the name in an address leads to this machine. The DNS may learn of a new container
+/// later than it starts.
+fn resolve(address: &str, config: &Config) -> io::Result<SocketAddr> {
+    if let Ok(socket) = address.parse() {
+        return Ok(socket);
+    }
+    let began = Instant::now();
+    let mut warning = Warning::default();
+    loop {
+        let is_own = |socket: &SocketAddr| TcpListener::bind((socket.ip(), 0)).is_ok();
+        let error = match address.to_socket_addrs().map(|mut sockets| sockets.find(is_own)) {
+            Ok(Some(socket)) => return Ok(socket),
+            Ok(None) => io::Error::other("the name leads to another machine"),
+            Err(error) => error,
+        };
+        if error.kind() == io::ErrorKind::InvalidInput || began.elapsed() > config.timeouts.resolve
+        {
+            return Err(error);
+        }
+        warning.remind(began.elapsed(), &format!("waiting for the DNS to know {address}: {error}"));
+        thread::sleep(config.timeouts.max_backoff);
+    }
+}
+
+/// A client that asks this node first.
+fn own_client(config: &Config, address: &str, tls: Option<Tls>) -> Client {
+    let mut addresses = vec![address.to_string()];
+    // The other nodes do not accept the secret.
+    if config.client_secret.is_none() {
+        addresses.extend(config.seeds.values().cloned());
+    }
+    let secret = config.client_secret.clone().unwrap_or_default();
+    Client::connect_to(Some(config.cluster.clone()), tls, secret, addresses)
 }
 
 /// Makes the first snapshot of a new cluster from a backup.
-fn restore<S: Service>(path: &Path, snapshots: &Snapshots) -> io::Result<Restored> {
+fn restore<S: Service>(path: &Path, snapshots: &Snapshots) -> Result<Restored, Error> {
     let backup = Backup::open(path)?;
-    log::info!("the cluster begins with the backup {}", path.display());
+    info!("the cluster begins with the backup {}", path.display());
     let snapshots = snapshots.clone();
-    let thread = spawn("restore", move || {
+    with_large_stack(move || {
         let machine = backup.read(Machine::<S>::restore).map_err(|error| {
             let name = backup.path.display();
             explained(&error, format!("this program cannot read the state in {name}"))
@@ -347,9 +429,8 @@ fn restore<S: Service>(path: &Path, snapshots: &Snapshots) -> io::Result<Restore
         let write = |as_text| snapshots.write(FOUNDING, machine.capture(as_text));
         // Some states can be loaded only from text.
         let file = write(false).or_else(|_| write(true))?;
-        Ok(Restored { backup: backup.number, file })
-    })?;
-    thread.join().map_err(|_| io::Error::other("the state panicked while it was loaded"))?
+        Ok(Restored { backup: backup.number, file, term: machine.term() })
+    })
 }
 
 /// Checks that a data directory was restored from this backup, unless its file is gone.

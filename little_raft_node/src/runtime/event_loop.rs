@@ -1,9 +1,10 @@
 //! The event loop: it feeds the [`Server`], and executes its actions without ever blocking.
 
 use super::apply_thread::{ApplyQueue, Job};
+use super::observed::Observed;
 use super::worker::Worker;
 use crate::config::{Config, Timeouts};
-use crate::error::Error;
+use crate::error::{Error, ErrorKind};
 use crate::fsm::tasks::Report;
 use crate::metrics::Metrics;
 use crate::net::connection::connect;
@@ -11,20 +12,21 @@ use crate::net::network::{Change, Network};
 use crate::net::tls::Tls;
 use crate::net::transport::Arrival;
 use crate::proto::frame::ConnectionID;
-use crate::proto::log::{Batch, NodeUpdate, SnapshotHeader};
+use crate::proto::log::NodeUpdate;
 use crate::proto::status::NodeStatus;
 use crate::server::Server;
-use crate::server::io::{Action, Event, Party};
-use crate::storage::data_dir::{write_commit, write_metadata};
+use crate::server::io::{Action, Event};
+use crate::storage::data_dir::{Wal, write_commit, write_metadata};
 use crate::storage::snapshots::Snapshots;
 use crate::time::{Interval, Now, Warning, microseconds};
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use little_raft::Storage;
-use little_raft_disk::DiskStorage;
+
 use mio::Waker;
 use std::net::TcpStream;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime};
 use std::{fmt, io, thread};
 
@@ -32,7 +34,14 @@ use std::{fmt, io, thread};
 const LARGE_REPLIES: usize = 1 << 20;
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-pub(super) type Wal = DiskStorage<Batch, SnapshotHeader>;
+/// What the handles of a node see.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Published {
+    pub(super) status: NodeStatus,
+    /// Why the node has stopped, when it has.
+    pub(super) result: Option<Result<(), Error>>,
+    pub(super) threads_have_ended: bool,
+}
 
 /// What other threads send to the loop.
 #[derive(Debug)]
@@ -79,7 +88,7 @@ impl Inputs {
 #[derive(Clone, Debug)]
 pub(crate) struct Host {
     /// Where the node listens, if that is not where others reach it.
-    pub(super) listen: Option<String>,
+    pub(crate) listen: Option<String>,
     pub(crate) tls: Option<Tls>,
     pub(super) clock: fn() -> SystemTime,
     /// Tests make the disk slow with this.
@@ -117,11 +126,6 @@ impl Disk {
             downloads: Worker::start("downloads", snapshots.clone())?,
         })
     }
-
-    /// Waits for the WAL, but not for threads that run code of the user, which may hang.
-    pub(super) fn abandon_captures(self) {
-        std::mem::forget((self.captures, self.downloads));
-    }
 }
 
 pub(super) struct EventLoop {
@@ -133,21 +137,34 @@ pub(super) struct EventLoop {
     pub(super) apply: ApplyQueue,
     pub(super) inputs: Inputs,
     pub(super) receiver: Receiver<Input>,
-    pub(super) status: Arc<Mutex<NodeStatus>>,
+    pub(super) published: Arc<Observed<Published>>,
     pub(super) observer: Option<StatusObserver>,
     pub(super) metrics: Metrics,
     pub(super) disk: Disk,
 }
 
 impl EventLoop {
-    /// Runs the node until it stops. Returns the disk, whose threads may wait for the apply thread.
-    pub(super) fn run(mut self) -> (Result<(), Error>, Disk) {
-        let result = self.serve();
+    /// Runs the node until it stops, and waits for its other threads.
+    pub(super) fn run(mut self, apply_thread: JoinHandle<()>) {
+        let panicked =
+            |_| Err(Error::new(ErrorKind::Panicked, "the node has panicked: report this"));
+        let result = catch_unwind(AssertUnwindSafe(|| self.serve())).unwrap_or_else(panicked);
         if let Err(error) = &result {
-            log::error!("the node has stopped: {error}");
+            error!("the node has stopped: {error}");
             self.linger();
         }
-        (result, self.disk)
+        let EventLoop { server, network, receiver, observer, apply, published, disk, .. } = self;
+        apply.stop();
+        drop((network, observer));
+        published.update(|published| {
+            published.status.leader = None;
+            published.result = Some(result);
+        });
+        // Reads that have not reached the state end here.
+        drop((server, receiver));
+        let _ = apply_thread.join();
+        drop(disk);
+        published.update(|published| published.threads_have_ended = true);
     }
 
     fn now(&self) -> Now {
@@ -155,13 +172,12 @@ impl EventLoop {
     }
 
     fn serve(&mut self) -> Result<(), Error> {
-        let mut throttling = Interval::default();
         let mut certificate = Certificate::default();
         loop {
-            self.network.budget = self.server.budget();
             let timeout = self.server.deadline().saturating_sub(self.began.elapsed());
             let readable = self.network.wait(timeout)?;
             let now = self.now();
+            self.handle_changes(now);
             for connection in readable {
                 self.receive(now, connection);
             }
@@ -181,15 +197,8 @@ impl EventLoop {
                     Err(_) => break,
                 }
             }
-            for (connection, change) in self.network.take_changes() {
-                self.server.handle(now, event_of(connection, change));
-            }
-            if throttling.is_due(now.monotonic, self.config.timeouts.throttled) {
-                for client in self.network.throttled() {
-                    self.server.handle(now, Event::Throttled(client));
-                }
-                certificate.check(now.monotonic, self.host.tls.as_ref(), &self.metrics);
-            }
+            self.handle_changes(now);
+            certificate.check(now.monotonic, self.host.tls.as_ref(), &self.metrics);
             for action in self.server.poll(self.now()) {
                 if let Some(result) = self.execute(action) {
                     self.network.flush();
@@ -197,6 +206,12 @@ impl EventLoop {
                 }
             }
             self.network.flush();
+        }
+    }
+
+    fn handle_changes(&mut self, now: Now) {
+        for (connection, change) in self.network.take_changes() {
+            self.server.handle(now, event_of(connection, change));
         }
     }
 
@@ -209,13 +224,10 @@ impl EventLoop {
         }
         let input = self.network.take_input(connection);
         let received = self.server.receive(now, connection, &input);
-        if received.party != Party::Unknown {
-            self.network.set_known(connection, received.party == Party::Peer);
+        if received.is_known {
+            self.network.set_known(connection, received.is_member);
         }
-        if received.is_paused {
-            self.network.pause(connection);
-        }
-        self.network.put_back(connection, input, received.used);
+        self.network.put_back(connection, input, received.used, received.limit);
     }
 
     /// Returns the result of the node if it stops.
@@ -223,6 +235,7 @@ impl EventLoop {
         match action {
             Action::Send { connection, bytes } => self.network.send(connection, bytes),
             Action::Close(connection) => self.network.close(connection),
+            Action::Resume(connection) => self.receive(self.now(), connection),
             Action::Dial { connection, node, address } => {
                 if self.network.dial(connection, node, &address) {
                     self.dial(connection, address);
@@ -232,7 +245,7 @@ impl EventLoop {
             Action::Apply(task) => self.apply.send(Job::Task(task)),
             Action::Restore(snapshot) => self.apply.send(Job::Restore(snapshot)),
             Action::Publish(status) => {
-                *self.status.lock().unwrap_or_else(PoisonError::into_inner) = status.clone();
+                self.published.update(|published| published.status = status.clone());
                 if let Some(StatusObserver(observe)) = &mut self.observer {
                     observe(&status);
                 }
@@ -283,13 +296,16 @@ impl EventLoop {
             }
             Action::WriteSnapshot => captures.run(move |snapshots| {
                 let write = |last, capture| Ok((last, snapshots.write(last, capture)?));
-                let (result, capture_time) = apply.write_state(write);
-                let result = result.map_err(|error| error.to_string());
-                inputs.event(Event::SnapshotWritten { result, capture_time });
+                let result = apply.write_state(write).map_err(|error| error.to_string());
+                inputs.event(Event::SnapshotWritten(result));
+            }),
+            Action::VerifySnapshot(file) => captures.run(move |snapshots| {
+                if snapshots.is_corrupt(&file) {
+                    inputs.event(Event::SnapshotCorrupt(file.name));
+                }
             }),
             Action::WriteBackup { origin, name } => captures.run(move |snapshots| {
-                let (result, _) =
-                    apply.write_state(|_, state| snapshots.write_backup(&name, state));
+                let result = apply.write_state(|_, state| snapshots.write_backup(&name, state));
                 let result = result.map_err(|error| error.to_string());
                 inputs.event(Event::BackupWritten { origin, result });
             }),
@@ -297,8 +313,8 @@ impl EventLoop {
                 inputs
                     .event(Event::ChunkRead { origin, chunk: snapshots.read_chunk(&name, offset) });
             }),
-            Action::StoreChunk { file, chunk, must_be_same } => downloads.run(move |snapshots| {
-                let result = snapshots.store_chunk(&file, &chunk, must_be_same);
+            Action::StoreChunk { file, chunk } => downloads.run(move |snapshots| {
+                let result = snapshots.store_chunk(&file, &chunk);
                 inputs.event(Event::ChunkStored(result.map_err(|error| error.to_string())));
             }),
             Action::DeleteFile(name) => files.run(move |snapshots| snapshots.delete(&name)),
@@ -346,8 +362,10 @@ struct Certificate {
 
 impl Certificate {
     fn check(&mut self, now: Duration, tls: Option<&Tls>, metrics: &Metrics) {
-        let is_due = self.checks.is_due(now, Duration::from_secs(5));
-        let Some(expires_at) = tls.filter(|_| is_due).and_then(Tls::expires_at) else { return };
+        if !self.checks.is_due(now, Duration::from_secs(5)) {
+            return;
+        }
+        let Some(expires_at) = tls.and_then(Tls::expires_at) else { return };
         let left = expires_at.duration_since(SystemTime::now()).unwrap_or_default();
         metrics.set_certificate_left(left);
         if left.is_zero() {
@@ -359,7 +377,7 @@ impl Certificate {
                 0 => "a day".to_string(),
                 full => format!("{} days", full + 1),
             };
-            log::warn!(
+            warn!(
                 "the certificate of this node expires in less than {days}: replace the file. This \
                  needs no restart"
             );

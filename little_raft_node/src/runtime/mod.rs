@@ -4,5 +4,8 @@ mod apply_thread;
 pub(crate) mod builder;
 mod event_loop;
 pub(crate) mod node;
+mod observed;
+pub(crate) mod offline;
+pub(crate) mod pending;
 pub(crate) mod signals;
 mod worker;

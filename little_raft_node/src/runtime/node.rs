@@ -1,13 +1,15 @@
 //! The handle of a running node.
 
 use super::apply_thread::ApplyQueue;
-use super::event_loop::{Disk, Input, Inputs};
+use super::event_loop::{Input, Inputs, Published};
+use super::observed::{Observed, keep};
+use super::pending::{Pending, pending, stopped};
 use crate::client::{Client, Connect};
-use crate::config::Config;
+use crate::config::{Config, NodeID};
 use crate::error::{Error, ErrorKind};
 use crate::fsm::service::Service;
-use crate::fsm::shared::Shared;
-use crate::net::tls::Tls;
+use crate::fsm::tasks::LocalRead;
+use crate::proto::message::Consistency;
 use crate::proto::status::NodeStatus;
 use crate::server::io::Event;
 use crate::storage::files::{spawn, write_file};
@@ -18,121 +20,159 @@ use std::marker::PhantomData;
 use std::ops::ControlFlow;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
-use std::sync::{Arc, Mutex};
-use std::thread::{self, JoinHandle};
-use std::time::Instant;
+use std::sync::Arc;
 
 /// A running node of a cluster that replicates a state of type `S`.
 ///
-/// It stops when it is dropped; [`stop`](Self::stop) also waits until it has stopped.
+/// Clones are handles of the same node, which stops when the last one is dropped. Methods that
+/// return a [`Pending`] never block, so they suit threads and any async runtime.
 #[derive(Debug)]
 pub struct Node<S> {
-    pub(super) config: Config,
-    pub(super) tls: Option<Tls>,
-    pub(super) address: String,
-    pub(super) inputs: Inputs,
-    pub(super) status: Arc<Mutex<NodeStatus>>,
-    pub(super) shared: Shared,
-    pub(super) thread: Option<JoinHandle<(Result<(), Error>, Disk)>>,
-    pub(super) apply_thread: Option<JoinHandle<()>>,
-    pub(super) apply: ApplyQueue,
-    pub(super) snapshots: Snapshots,
+    pub(super) inner: Arc<Inner>,
     pub(super) service: PhantomData<fn() -> S>,
 }
 
+#[derive(Debug)]
+pub(super) struct Inner {
+    pub(super) config: Config,
+    pub(super) address: String,
+    /// Makes the clients of this node.
+    pub(super) client: Client,
+    pub(super) inputs: Inputs,
+    pub(super) published: Arc<Observed<Published>>,
+    pub(super) apply: ApplyQueue,
+    pub(super) snapshots: Snapshots,
+}
+
+/// Who leads which term, as one node sees it.
+///
+/// A leader that is cut off or paused learns late that it is deposed. So **two nodes can believe
+/// that they lead**, in different terms. Use the term as a fencing token: see the
+/// [guide](crate::guide::leader).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Leadership {
+    /// The term. It never goes back.
+    pub term: usize,
+    /// The node that leads it, if that is known.
+    pub leader: Option<NodeID>,
+}
+
+impl Leadership {
+    fn of(status: &NodeStatus) -> Leadership {
+        Leadership { term: status.term, leader: status.leader }
+    }
+}
+
 impl<S: Service> Node<S> {
-    /// A client of the cluster that calls this node first.
+    /// A new client of the cluster, with a connection and a session of its own. Its reads that need
+    /// no leader, see [`Connect::with_consistency`], go to this node first.
     pub fn client(&self) -> S::Client {
-        let Config { cluster, seeds, client_secret, .. } = self.config.clone();
-        let mut addresses = vec![self.address.clone()];
-        // The other nodes do not accept the secret.
-        if client_secret.is_none() {
-            addresses.extend(seeds.into_values());
-        }
-        let secret = client_secret.unwrap_or_default();
-        S::Client::with(Client::connect_to(Some(cluster), self.tls.clone(), secret, addresses))
+        S::Client::with(self.inner.client.reconnect())
     }
 
-    /// The status of the node and of its cluster, as this node saw it some 20 ms ago. So it may not show a change of the
-    /// members yet that has just ended.
+    /// The status of the node and of its cluster. Leader and members are up to date, and the rest
+    /// is up to 20 ms old.
     pub fn status(&self) -> NodeStatus {
-        self.status.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).clone()
+        self.inner.published.get().status
     }
 
-    /// A local read: looks at the state of this node, without the network. It may be older than
-    /// that of the cluster, but never older than one that this node has shown, even before a
-    /// restart. So after a start, this may wait until the state [is current](NodeStatus::is_current).
+    /// Where the node listens.
+    pub fn address(&self) -> &str {
+        &self.inner.address
+    }
+
+    /// Who leads at the moment.
+    pub fn leadership(&self) -> Leadership {
+        Leadership::of(&self.status())
+    }
+
+    /// Ends when the leadership is another one than `seen`, with the new one.
+    pub fn next_leadership(&self, seen: Leadership) -> Pending<Leadership> {
+        self.when(move |status| Some(Leadership::of(status)).filter(|now| *now != seen))
+    }
+
+    /// Ends when this node leads, at once if it does now. Returns the term.
+    pub fn elected(&self) -> Pending<usize> {
+        self.when(|status| (status.leader == Some(status.id)).then_some(status.term))
+    }
+
+    /// Ends when this node knows that it does not lead this term.
+    pub fn deposed(&self, term: usize) -> Pending<()> {
+        self.when(move |status| {
+            (status.term != term || status.leader != Some(status.id)).then_some(())
+        })
+    }
+
+    fn when<R: Send + 'static>(
+        &self, look: impl Fn(&NodeStatus) -> Option<R> + Send + 'static,
+    ) -> Pending<R> {
+        self.inner.published.when(move |published| match published.result {
+            Some(_) => Some(Err(stopped())),
+            None => look(&published.status).map(Ok),
+        })
+    }
+
+    /// A [stale](Consistency::Stale) read that blocks: `read_with(Consistency::Stale, look).wait()`.
     ///
     /// # Errors
-    /// If the node has stopped, if the state is not current within 3 seconds, or if the function
-    /// panics.
+    /// See [`read_with`](Self::read_with).
     pub fn read<R: Send + 'static>(
         &self, look: impl FnOnce(&S) -> R + Send + 'static,
     ) -> Result<R, Error> {
-        self.wait_until_current()?;
-        let result = self.apply.run(move |fsm| {
-            catch_unwind(AssertUnwindSafe(|| fsm.state().downcast_ref().map(look))).ok().flatten()
+        self.read_with(Consistency::Stale, look).wait()
+    }
+
+    /// Looks at the state of this node, as soon as that is new enough. It is never older than one
+    /// that this node has shown, even before a restart. Calls wait while the function runs.
+    ///
+    /// The error is [`ErrorKind::NotCurrent`] if the state is not new enough within 3 seconds, if
+    /// the node is stuck, or with [`Consistency::Leader`] if it does not lead. It is
+    /// [`ErrorKind::Panicked`] if the function panics.
+    pub fn read_with<R: Send + 'static>(
+        &self, consistency: Consistency, look: impl FnOnce(&S) -> R + Send + 'static,
+    ) -> Pending<R> {
+        let (promise, pending) = pending();
+        let read = LocalRead::new(move |state| {
+            let _ = promise.send(state.and_then(|state| show(state, look)));
         });
-        let result = result.recv().map_err(|_| stopped())?;
-        result.ok_or_else(|| Error::new(ErrorKind::Panicked, "the function has panicked"))
+        self.inner.inputs.event(Event::Read { consistency, read });
+        pending
     }
 
-    fn wait_until_current(&self) -> Result<(), Error> {
-        let end = Instant::now() + self.config.timeouts.request;
-        // The state of a node that has stopped is old, and may be wrong.
-        while self.is_running() {
-            if self.shared.is_current() {
-                return Ok(());
-            }
-            if Instant::now() > end {
-                let text = "the state of this node has not caught up since its start: try again \
-                            when it is loaded, and a node leads";
-                return Err(Error::new(ErrorKind::NotCurrent, text));
-            }
-            thread::sleep(self.config.timeouts.min_backoff);
-        }
-        Err(stopped())
+    /// Ends when a function finds something in the state of this node. It is called like that of
+    /// [`watch`](Self::watch). The error is [`ErrorKind::Panicked`] if it panics.
+    pub fn read_when<R: Send + 'static>(
+        &self, mut look: impl FnMut(&S) -> Option<R> + Send + 'static,
+    ) -> Pending<R> {
+        let (promise, pending) = pending();
+        let mut promise = Some(promise);
+        self.watch(move |state| {
+            let is_over = keep(&mut promise, || show(state, &mut look).transpose());
+            if is_over { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        });
+        pending
     }
 
-    /// Shows the state of this node to a function, as soon as it [is current](NodeStatus::is_current) and after each change, until the function returns
+    /// Shows the state of this node to a function, as soon as it
+    /// [is current](NodeStatus::is_current) and after each change, until the function returns
     /// [`ControlFlow::Break`]. When many calls arrive at once, they are one change.
     ///
-    /// Calls wait while the function runs, so it should only note what is new, or send it to a channel.
-    ///
-    /// ```no_run
-    /// # use little_raft_node::{Node, replicated};
-    /// # use std::ops::ControlFlow;
-    /// # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
-    /// # struct Queue { jobs: Vec<String> }
-    /// # #[replicated]
-    /// # impl Queue {}
-    /// # fn example(node: Node<Queue>) {
-    /// let (sender, lengths) = std::sync::mpsc::channel();
-    /// node.watch(move |queue| match sender.send(queue.jobs.len()) {
-    ///     Ok(()) => ControlFlow::Continue(()),
-    ///     // The receiver is gone.
-    ///     Err(_) => ControlFlow::Break(()),
-    /// });
-    /// for length in lengths {
-    ///     println!("{length} jobs are waiting");
-    /// }
-    /// # }
-    /// ```
+    /// This does not block. But calls wait while the function runs, so it should only note what is
+    /// new, or send it to a channel. See the [guide](crate::guide::watching).
     pub fn watch(&self, mut look: impl FnMut(&S) -> ControlFlow<()> + Send + 'static) {
         let look = move |state: &dyn Any| match state.downcast_ref::<S>() {
             Some(state) => look(state),
             None => ControlFlow::Break(()),
         };
-        self.apply.run(|fsm| fsm.watch(Box::new(look)));
+        self.inner.apply.run(|fsm| fsm.watch(Box::new(look)));
     }
 
-    /// Writes a backup of the state of this node to a file, while the node goes on. A new cluster can
-    /// begin with it, see [`restore`](crate::NodeBuilder::restore). The file appears when it is complete.
-    ///
-    /// The state may be a little older than that of the cluster. [`Client::backup`] has the latest one.
+    /// Writes a backup of the state of this node to a file, while the node goes on. A new cluster
+    /// can begin with it, see [`restore`](crate::NodeBuilder::restore). This blocks, and the state
+    /// may be stale. [`Client::backup`] does not, and has the latest one.
     ///
     /// # Errors
-    /// If the node has stopped, or the file cannot be written.
+    /// Those of [`read`](Self::read), and if the file cannot be written.
     pub fn backup(&self, path: impl AsRef<Path>) -> io::Result<()> {
         write_file(path.as_ref(), |to| self.write_backup(to))
     }
@@ -140,98 +180,86 @@ impl<S: Service> Node<S> {
     /// Like [`backup`](Self::backup), but writes to anything.
     ///
     /// # Errors
-    /// If the node has stopped, or something cannot be written.
+    /// Those of [`backup`](Self::backup).
     pub fn write_backup(&self, to: &mut dyn Write) -> io::Result<()> {
-        if !self.is_running() {
-            return Err(stopped().into());
-        }
+        self.read(|_| ())?;
         let name = format!("{:016x}.backup", rand::random::<u64>());
         // To serialize a state needs a thread with a large stack.
-        let apply = self.apply.clone();
-        let snapshots = self.snapshots.clone();
+        let apply = self.inner.apply.clone();
+        let snapshots = self.inner.snapshots.clone();
         let file = name.clone();
-        let write = move || apply.write_state(|_, state| snapshots.write_backup(&file, state)).0;
-        spawn("backup", write)?
-            .join()
-            .map_err(|_| io::Error::other("the backup has panicked"))??;
-        let copied = self.snapshots.copy(&name, to);
-        self.snapshots.delete(&name);
+        let write = move || apply.write_state(|_, state| snapshots.write_backup(&file, state));
+        let written = spawn("backup", write)?.join();
+        written.map_err(|_| io::Error::other("the backup has panicked"))??;
+        let copied = self.inner.snapshots.copy(&name, to);
+        self.inner.snapshots.delete(&name);
         copied
     }
 
-    /// Where the node listens.
-    pub fn address(&self) -> &str {
-        &self.address
-    }
-
-    /// Whether the node runs. If it does not, [`wait`](Self::wait) says why.
+    /// Whether the node runs. If it does not, [`stopped`](Self::stopped) says why.
     pub fn is_running(&self) -> bool {
-        self.thread.as_ref().is_some_and(|thread| !thread.is_finished())
+        self.inner.published.get().result.is_none()
     }
 
-    /// Waits until the node ends by itself, for programs that have nothing else to do. Clients of
-    /// [`client`](Self::client) go on working meanwhile.
-    ///
-    /// # Errors
-    /// Why it has ended, such as a full disk.
-    pub fn wait(mut self) -> Result<(), Error> {
-        self.join()
+    /// Ends when the node has stopped, with the reason as its error if that is one, such as a full
+    /// disk. A method of the state may still be running.
+    pub fn stopped(&self) -> Pending<()> {
+        self.inner.published.when(|published| published.result.clone())
     }
 
-    /// Stops the node. If it leads, it hands the leadership over first.
-    ///
-    /// This waits for a method or a watcher that is running, and for a snapshot that is being
-    /// written, so do not call it in one of them. Afterwards no code of the state runs, and the
-    /// data directory may be opened again.
-    ///
-    /// # Errors
-    /// If the node had already stopped because of an error, such as a full disk.
-    pub fn stop(self) -> Result<(), Error> {
+    /// Stops the node. If it leads, it transfers the leadership first. The result is that of
+    /// [`stopped`](Self::stopped), and comes when all threads of the node have ended: no code of
+    /// the state runs any more, and the data directory may be opened again.
+    pub fn shutdown(&self) -> Pending<()> {
         self.end(Input::Event(Event::Shutdown))
     }
 
-    /// Stops the node at once, without handing anything over: like a crash, for tests. It waits for
-    /// the same threads as [`stop`](Self::stop).
+    /// `shutdown().wait()`. Do not call it in a method or a watcher, for which it would wait.
     ///
     /// # Errors
     /// If the node had already stopped because of an error.
-    pub fn halt(self) -> Result<(), Error> {
-        self.end(Input::Halt)
+    pub fn stop(&self) -> Result<(), Error> {
+        self.shutdown().wait()
     }
 
-    /// Stops the node of a process that is about to exit, which a hanging method must not prevent.
-    pub(crate) fn stop_before_exit(mut self) -> Result<(), Error> {
-        self.apply_thread = None;
-        self.stop()
+    /// Like [`stop`](Self::stop), but at once and without a transfer: a crash, for tests.
+    ///
+    /// # Errors
+    /// If the node had already stopped because of an error.
+    pub fn halt(&self) -> Result<(), Error> {
+        self.end(Input::Halt).wait()
     }
 
-    fn end(mut self, how: Input) -> Result<(), Error> {
-        self.inputs.send(how);
-        self.join()
+    fn end(&self, how: Input) -> Pending<()> {
+        self.inner.inputs.send(how);
+        self.inner.published.when(|published| match published.threads_have_ended {
+            true => published.result.clone(),
+            false => None,
+        })
     }
 
-    fn join(&mut self) -> Result<(), Error> {
-        let ended = self.thread.take().map(JoinHandle::join);
-        self.apply.stop();
-        let Some(Ok((result, disk))) = ended else {
-            return Err(Error::new(
-                ErrorKind::Panicked,
-                "the node has panicked: please report this",
-            ));
-        };
-        match self.apply_thread.take() {
-            Some(apply_thread) => drop((apply_thread.join(), disk)),
-            None => disk.abandon_captures(),
-        }
-        result
+    /// What the log lines of this node begin with.
+    pub(crate) fn label(&self) -> String {
+        self.inner.config.label()
     }
 }
 
-fn stopped() -> Error {
-    Error::new(ErrorKind::Stopped, "the node has stopped: `Node::wait` says why")
+/// Shows the state to a function of the user.
+fn show<S: Service, R>(state: &dyn Any, look: impl FnOnce(&S) -> R) -> Result<R, Error> {
+    let result = catch_unwind(AssertUnwindSafe(|| state.downcast_ref().map(look)));
+    result
+        .ok()
+        .flatten()
+        .ok_or_else(|| Error::new(ErrorKind::Panicked, "the function has panicked"))
 }
 
-impl<S> Drop for Node<S> {
+impl<S> Clone for Node<S> {
+    fn clone(&self) -> Node<S> {
+        Node { inner: self.inner.clone(), service: PhantomData }
+    }
+}
+
+impl Drop for Inner {
     fn drop(&mut self) {
         self.inputs.event(Event::Shutdown);
     }

@@ -1,100 +1,77 @@
-//! How a web server beside a node learns that the process is about to stop.
+//! How a program learns that its process is to stop.
 
-use std::collections::BTreeMap;
-use std::future::poll_fn;
-use std::mem::take;
-use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::task::{Poll, Waker};
+use super::observed::Observed;
+use super::pending::Pending;
+use signal_hook::consts::TERM_SIGNALS;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, LazyLock, Once};
+use std::task::{Context, Poll};
+use std::thread;
+use std::time::Duration;
 
-/// Whether this process is about to stop, and who wants to know.
-struct Stopping {
-    has_begun: bool,
-    waiting: BTreeMap<u64, Waker>,
-    /// The number of the next that waits.
-    next: u64,
+/// A signal handler may do no more than set a flag. A thread looks at it this often.
+const PERIOD: Duration = Duration::from_millis(20);
+
+static IS_TOLD: LazyLock<Observed<bool>> = LazyLock::new(Observed::default);
+
+/// What [`told_to_stop`] returns. Call [`wait`](Self::wait) in a thread, or `.await` it.
+#[derive(Debug)]
+#[must_use = "`wait` for it, or `.await` it"]
+pub struct StopSignal {
+    pending: Pending<()>,
 }
 
-static STOPPING: Mutex<Stopping> =
-    Mutex::new(Stopping { has_begun: false, waiting: BTreeMap::new(), next: 0 });
-
-fn stopping() -> MutexGuard<'static, Stopping> {
-    STOPPING.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// The number of one that waits. It does so no longer when this is dropped.
-struct Place {
-    number: u64,
-}
-
-impl Place {
-    fn new() -> Place {
-        let mut stopping = stopping();
-        stopping.next += 1;
-        Place { number: stopping.next }
-    }
-
-    /// Replaces the waker. The old one is dropped without the lock, because that may run code of the user.
-    fn set(&self, waker: Option<Waker>) {
-        let mut stopping = stopping();
-        let earlier = match waker {
-            Some(waker) => stopping.waiting.insert(self.number, waker),
-            None => stopping.waiting.remove(&self.number),
-        };
-        drop(stopping);
-        drop(earlier);
-    }
-}
-
-impl Drop for Place {
-    fn drop(&mut self) {
-        self.set(None);
-    }
-}
-
-/// Ends when this process is told to stop, with Ctrl-C or SIGTERM, or when its node has failed. For a web server that
-/// runs in [`serve_while`](crate::serve_while), and first answers the requests that it has:
+/// Ends when this process is told to stop, with Ctrl-C or SIGTERM. From the first call on, these
+/// signals do not end the process any more.
 ///
 /// ```ignore
-/// axum::serve(listener, pages).with_graceful_shutdown(told_to_stop()).await
+/// axum::serve(listener, pages).with_graceful_shutdown(told_to_stop()).await?;
+/// node.shutdown().await?;
 /// ```
 ///
-/// The node goes on until the web server has ended, but no longer than ten seconds. So a request that may wait for long,
-/// for example for [a change of the state](crate::guide::watching), must end at this moment, too.
-pub async fn told_to_stop() {
-    let place = Place::new();
-    poll_fn(|context| {
-        place.set(Some(context.waker().clone()));
-        if stopping().has_begun { Poll::Ready(()) } else { Poll::Pending }
-    })
-    .await;
-}
-
-/// Tells all who wait for that. Returns whether there was anybody.
-pub(crate) fn tell_to_stop() -> bool {
-    let mut stopping = stopping();
-    stopping.has_begun = true;
-    let waiting = take(&mut stopping.waiting);
-    drop(stopping);
-    let is_awaited = !waiting.is_empty();
-    waiting.into_values().for_each(Waker::wake);
-    is_awaited
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use std::pin::pin;
-    use std::task::Context;
-
-    #[test]
-    fn a_request_that_has_ended_does_not_wait_any_more() {
-        let mut context = Context::from_waker(Waker::noop());
-        {
-            let mut request = pin!(told_to_stop());
-            assert!(request.as_mut().poll(&mut context).is_pending());
-            assert!(request.as_mut().poll(&mut context).is_pending());
-            assert_eq!(stopping().waiting.len(), 1);
+/// In [`serve_while`](crate::serve_while), it also ends when the node has failed. There, the node
+/// goes on until the function has returned, but no longer than ten seconds.
+pub fn told_to_stop() -> StopSignal {
+    static LISTENER: Once = Once::new();
+    LISTENER.call_once(|| {
+        if let Err(error) = listen() {
+            warn!("cannot listen for signals, so they end this process at once: {error}");
         }
-        assert!(stopping().waiting.is_empty());
+    });
+    StopSignal { pending: IS_TOLD.when(|is_told| is_told.then_some(Ok(()))) }
+}
+
+fn listen() -> std::io::Result<()> {
+    let flag = Arc::new(AtomicBool::new(false));
+    let is_signalled = flag.clone();
+    thread::Builder::new().name("signals".into()).spawn(move || {
+        while !is_signalled.load(Ordering::Relaxed) {
+            thread::sleep(PERIOD);
+        }
+        tell_to_stop();
+    })?;
+    for signal in TERM_SIGNALS {
+        signal_hook::flag::register(*signal, flag.clone())?;
+    }
+    Ok(())
+}
+
+pub(crate) fn tell_to_stop() {
+    IS_TOLD.update(|is_told| *is_told = true);
+}
+
+impl StopSignal {
+    /// Blocks this thread until the process is told to stop.
+    pub fn wait(self) {
+        pollster::block_on(self);
+    }
+}
+
+impl Future for StopSignal {
+    type Output = ();
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
+        Pin::new(&mut self.pending).poll(context).map(drop)
     }
 }

@@ -20,11 +20,13 @@ pub(super) enum Incomplete {
     InProgress(String),
     /// The next step is impossible at the moment.
     Blocked(String),
+    /// The next step needs nodes that are down.
+    Unavailable(String),
     /// The next step is impossible.
     Refused(String),
 }
 
-use Incomplete::{Blocked, InProgress, Refused};
+use Incomplete::{Blocked, InProgress, Refused, Unavailable};
 
 /// What the leader needs for one step.
 pub(super) struct Admin<'a> {
@@ -50,6 +52,31 @@ impl Admin<'_> {
             AdminRequest::Remove { node } => self.remove(*node),
             AdminRequest::Transfer { to } => self.transfer(*to),
         }
+    }
+
+    /// Takes the next step for each node that asks to become a voter. Returns why one cannot.
+    pub(super) fn admit_applicants(&mut self) -> Option<String> {
+        let name = &self.peers.own().identity.cluster_name;
+        let peers = self.peers.inbound().filter(|peer| peer.identity.cluster_name == *name);
+        let applicants: Vec<_> =
+            peers.filter_map(|peer| Some((peer.identity.node, peer.applies_at.clone()?))).collect();
+        let mut obstacle = None;
+        for (node, address) in applicants {
+            let member = self.rosters.replica_of(self.raft, node);
+            let member = member.and_then(|member| self.rosters.get(member));
+            // A member elsewhere may only be cut off. One whose address answers is gone.
+            let result = match member {
+                Some(member) if member.address != address => Err(Refused(format!(
+                    "a member with that ID is at {}. If that is lost: `add {node}={address}`",
+                    member.address
+                ))),
+                _ => self.step(&AdminRequest::Add { node, address, votes: true }),
+            };
+            if let Err(Refused(reason) | Blocked(reason) | Unavailable(reason)) = result {
+                obstacle = Some(format!("node {node} cannot join yet: {reason}"));
+            }
+        }
+        obstacle
     }
 
     fn add(&mut self, node: NodeID, address: &str, votes: bool) -> Result<(), Incomplete> {
@@ -146,6 +173,15 @@ impl Admin<'_> {
             let node = self.peers.own().identity.node;
             return Err(Refused(format!("node {node} is the only voter: add another one first")));
         }
+        let is_up = |id: &ReplicaID| *id == self.raft.id || self.peers.connection_to(*id).is_some();
+        let down = self.nodes(voters.iter().filter(|id| !is_up(id)));
+        if 2 * down.len() >= voters.len() {
+            let all = self.nodes(voters.iter());
+            return Err(Unavailable(format!(
+                "the nodes {all:?} would vote then, and without {down:?}, which cannot be reached, \
+                 they are no quorum: remove or repair those first"
+            )));
+        }
         // A leader does not take its own vote away. The next one does.
         if !voters.contains(&self.raft.id) {
             if !hand_over(self.raft, self.peers) {
@@ -179,8 +215,14 @@ impl Admin<'_> {
         if replica == self.raft.id {
             return Ok(());
         }
+        if self.peers.connection_to(replica).is_none() {
+            return Err(Unavailable(format!("node {to} cannot be reached")));
+        }
+        if self.peers.info(replica).is_some_and(|peer| peer.is_stuck) {
+            return Err(Refused(format!("node {to} is stuck in a call")));
+        }
         // The core would wait for the transferee to catch up, and accept no commands meanwhile.
-        if !self.raft.is_caught_up(replica) || self.peers.connection_to(replica).is_none() {
+        if !self.raft.is_caught_up(replica) {
             return Err(Blocked(format!("node {to} does not answer, or lacks data")));
         }
         match self.raft.request(Request::TransferLeadership(replica)) {
@@ -190,14 +232,15 @@ impl Admin<'_> {
     }
 }
 
-/// The voter that could take over from this leader with the least delay: it answers, and has the
-/// most of the log. One that still loads its state is the last choice.
+/// The voter that could take over from this leader with the least delay: it answers, is not
+/// stuck, and has the most of the log. One that still loads its state is the last choice.
 pub(super) fn successor(raft: &NodeRaft, peers: &Peers) -> Option<ReplicaID> {
     let Role::Leader { peers: progress, .. } = &raft.role else { return None };
     let recently = raft.now.saturating_sub(*raft.election_timeout.start());
     let rank = |id: &ReplicaID| {
         let progress = progress.get(id).filter(|progress| progress.active_at >= recently)?;
-        Some((peers.info(*id)?.loading.is_none(), progress.matched, *id))
+        let peer = peers.info(*id).filter(|peer| !peer.is_stuck)?;
+        Some((peer.loading.is_none(), progress.matched, *id))
     };
     raft.log.membership().voters.iter().filter_map(rank).max().map(|(_, _, id)| id)
 }

@@ -1,6 +1,7 @@
 //! Backups that clients fetch. Each file lives as long as the connection of its client.
 
 use super::io::{Action, Outbox};
+use super::reads::Read;
 use crate::codec::encoding::encoded;
 use crate::proto::frame::{Code, Origin};
 
@@ -9,8 +10,8 @@ const MAX_BACKUPS: usize = 2;
 
 #[derive(Debug, Default)]
 pub(super) struct Backups {
-    writing: Vec<Origin>,
-    written: Vec<Origin>,
+    /// Those that are asked for, being written, or being fetched.
+    origins: Vec<Origin>,
 }
 
 fn name(origin: Origin) -> String {
@@ -18,36 +19,33 @@ fn name(origin: Origin) -> String {
 }
 
 impl Backups {
-    /// Returns the action that writes a backup, unless the request is refused.
-    pub(super) fn begin(&mut self, origin: Origin, io: &mut Outbox) -> Option<Action> {
+    /// Returns the read that writes a backup, unless the request is refused.
+    pub(super) fn begin(&mut self, origin: Origin, io: &mut Outbox) -> Option<Read> {
         self.tick(io);
-        if self.writing.len() + self.written.len() >= MAX_BACKUPS {
+        if self.origins.len() >= MAX_BACKUPS {
             io.reply(origin, Code::Refused, "other backups are in progress: try again later");
             return None;
         }
-        self.writing.push(origin);
-        Some(Action::WriteBackup { origin, name: name(origin) })
-    }
-
-    /// The backup for this client will not be written, if it has asked for one.
-    pub(super) fn cancel(&mut self, origin: Origin) {
-        self.writing.retain(|other| *other != origin);
+        self.origins.push(origin);
+        Some(Read::Backup { origin, name: name(origin) })
     }
 
     pub(super) fn end(&mut self, origin: Origin, result: Result<u64, String>, io: &mut Outbox) {
-        self.cancel(origin);
         match result {
-            Ok(size) => {
-                self.written.push(origin);
+            Ok(size) if io.is_open(origin.connection) => {
                 io.reply(origin, Code::Done, encoded(&(name(origin), size)));
             }
-            Err(error) => io.reply(origin, Code::Refused, error),
+            Ok(_) => io.push(Action::DeleteFile(name(origin))),
+            Err(error) => {
+                self.origins.retain(|other| *other != origin);
+                io.reply(origin, Code::Refused, error);
+            }
         }
     }
 
     pub(super) fn tick(&mut self, io: &mut Outbox) {
-        while let Some(gone) = self.written.iter().position(|it| !io.is_open(it.connection)) {
-            io.push(Action::DeleteFile(name(self.written.remove(gone))));
+        while let Some(gone) = self.origins.iter().position(|it| !io.is_open(it.connection)) {
+            io.push(Action::DeleteFile(name(self.origins.remove(gone))));
         }
     }
 }

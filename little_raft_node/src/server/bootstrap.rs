@@ -32,9 +32,12 @@ pub(super) fn next_step(
             return peer.founders.clone().map_or(Bootstrap::Join(cluster), Bootstrap::Found);
         }
     }
-    let add = format!("add {}={}", config.node, config.address());
+    let add = match config.auto_joins {
+        true => "it has asked the leader, whose log says why that takes long".into(),
+        false => format!("`add {}={}`", config.node, config.address()),
+    };
     let Some(seed) = seed else {
-        return Bootstrap::Wait(format!("is empty, and waits to be added: `{add}`"));
+        return Bootstrap::Wait(format!("is empty, and waits to be added: {add}"));
     };
     let mut replicas = BTreeMap::new();
     let mut capabilities = peers.own().capabilities.clone();
@@ -45,7 +48,7 @@ pub(super) fn next_step(
             Probe::Found(peer) if peer.identity.cluster.is_some() => {
                 return Bootstrap::Wait(format!(
                     "is empty, and node {node} belongs to a cluster that does not list this data \
-                     directory. To make it a member, in the place of a lost one too: `{add}`"
+                     directory. To make it a member, in the place of a lost one too: {add}"
                 ));
             }
             Probe::Found(peer) if peer.seed.as_ref() == Some(seed) => {

@@ -37,6 +37,11 @@ impl Clock {
         Some(reading.clock.saturating_add(microseconds_between(reading.at, now.monotonic)))
     }
 
+    /// The latest cluster time that a leader has used.
+    pub(super) fn latest(&self) -> u64 {
+        self.time.latest
+    }
+
     pub(super) fn message(&self, now: Now) -> PeerMessage {
         PeerMessage::Clock { wall: now.wall, cluster_time: self.time.latest }
     }

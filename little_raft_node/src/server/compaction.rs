@@ -3,20 +3,19 @@
 //! Invariant: the log is compacted only up to a snapshot that is durable, can be loaded, and holds
 //! no result that the divergence check has not confirmed.
 //!
-//! Calls wait while the state is captured. So a leader with a large state fetches its snapshots
-//! from followers.
+//! The latest snapshot is verified now and then, and when a peer begins to fetch it. If it is
+//! corrupt, a new one is written from the state.
 
 use super::io::{Action, Outbox};
 use crate::config::Config;
 use crate::proto::log::{NodeRaft, NodeSnapshot};
+use crate::time::Interval;
 use little_raft::{Index, ReplicaID, Role};
 use rand::{Rng, RngExt};
 use std::collections::BTreeMap;
 use std::mem::replace;
 use std::time::Duration;
 
-/// After a start, a state counts as slow to capture if its snapshot has more bytes than this.
-const LARGE_STATE: u64 = 8 << 20;
 /// While followers fetch its snapshot, a leader puts off compaction for so many bytes of log, or
 /// for as many as its state has.
 const MORE_LOG: u64 = 256 << 20;
@@ -27,7 +26,10 @@ pub(super) struct Compaction {
     growth: u64,
     /// The next one begins at this growth.
     threshold: u64,
-    is_capture_slow: bool,
+    /// The name of a snapshot that is corrupt.
+    corrupt: Option<String>,
+    scrubs: Interval,
+    rewrites: Interval,
     /// A snapshot is being written, or is `unconfirmed`.
     is_writing: bool,
     /// It was written, and waits for the divergence check.
@@ -57,7 +59,6 @@ impl Compaction {
 
     /// The state is loaded from a snapshot of this size.
     pub(super) fn restored(&mut self, size: u64, config: &Config, random: &mut impl Rng) {
-        self.is_capture_slow = size > LARGE_STATE;
         self.growth = 0;
         self.set_threshold(size, config, random);
     }
@@ -74,34 +75,48 @@ impl Compaction {
         self.deferred_growth += bytes as u64;
     }
 
-    /// Whether a snapshot that a follower offers is fetched. Followers write theirs at other times,
-    /// so one that comes early is good as well.
-    pub(super) fn wants_offer(&self) -> bool {
-        self.is_capture_slow && !self.is_writing && self.growth >= self.threshold / 2
-    }
-
-    /// Begins a snapshot if the log has grown enough. `can_fetch` says if followers can write it.
-    pub(super) fn poll(&mut self, can_fetch: bool, io: &mut Outbox) {
-        if self.is_writing || self.growth < self.threshold {
-            return;
-        }
-        // If no offer comes, the log must not grow for ever.
-        if self.is_capture_slow && self.growth < 3 * self.threshold && can_fetch {
-            return;
-        }
-        self.is_writing = true;
-        self.growth = 0;
-        io.push(Action::WriteSnapshot);
-    }
-
-    pub(super) fn written(
-        &mut self, result: Result<NodeSnapshot, String>, capture_time: Duration, config: &Config,
+    /// Begins a snapshot if the log has grown enough, or if the latest one is corrupt.
+    pub(super) fn poll(
+        &mut self, now: Duration, raft: &NodeRaft, config: &Config, io: &mut Outbox,
     ) {
-        self.is_capture_slow = capture_time > config.timeouts.slow_capture;
+        let latest = raft.log.snapshot.as_ref().map(|snapshot| &snapshot.data.file);
+        self.corrupt.take_if(|name| latest.is_none_or(|file| file.name != *name));
+        // The one that is there at the start has just been loaded.
+        let is_due = self.scrubs.is_due(now, config.timeouts.scrub) && now >= config.timeouts.scrub;
+        if is_due && let Some(file) = latest {
+            io.push(Action::VerifySnapshot(file.clone()));
+        }
+        if self.is_writing {
+            return;
+        }
+        let must_rewrite = self.corrupt.is_some()
+            && self.deferred.is_none()
+            && self.rewrites.is_due(now, config.timeouts.digests);
+        if must_rewrite || self.growth >= self.threshold {
+            self.is_writing = true;
+            self.growth = 0;
+            io.push(Action::WriteSnapshot);
+        }
+    }
+
+    pub(super) fn set_corrupt(&mut self, name: String, raft: &NodeRaft) {
+        let is_latest = raft.log.snapshot.as_ref().is_some_and(|it| it.data.file.name == name);
+        if is_latest && !self.is_corrupt(&name) {
+            error!("the snapshot {name} is corrupt, so a new one is written: check the disk");
+            self.corrupt = Some(name);
+            self.uploads.clear();
+        }
+    }
+
+    pub(super) fn is_corrupt(&self, name: &str) -> bool {
+        self.corrupt.as_deref() == Some(name)
+    }
+
+    pub(super) fn written(&mut self, result: Result<NodeSnapshot, String>) {
         match result {
             Ok(snapshot) => self.unconfirmed = Some(snapshot),
             Err(error) => {
-                log::error!("a snapshot has failed, so log compaction is suspended: {error}");
+                error!("a snapshot has failed, so log compaction is suspended: {error}");
                 self.error = Some(error);
                 self.is_writing = false;
             }
@@ -114,11 +129,6 @@ impl Compaction {
             self.unconfirmed.take_if(|snapshot| snapshot.last_included_index <= agreed)?;
         self.is_writing = false;
         Some(snapshot)
-    }
-
-    /// A snapshot from a follower is here.
-    pub(super) fn fetched(&mut self) {
-        self.growth = 0;
     }
 
     /// Compacts the log up to this snapshot, at a later tick.

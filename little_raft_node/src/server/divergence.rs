@@ -138,7 +138,7 @@ impl Divergence {
                      others, see docs/dead-node.md",
                     own.since, own.at
                 );
-                log::error!("{text}");
+                error!("{text}");
                 self.disagreement = Some(text);
             }
             Verdict::NoQuorum | Verdict::Open => {}

@@ -4,8 +4,8 @@
 //! stops being the way to the leader, and then all clients are told to retry.
 
 use super::io::{Outbox, Party};
-use crate::fsm::shared::Reservation;
-use crate::proto::frame::{Code, ConnectionID, Frame, Kind, MAX_UNREAD, Origin, write_frame};
+use crate::budget::Reservation;
+use crate::proto::frame::{Code, ConnectionID, Frame, Origin, write_frame};
 use std::collections::BTreeMap;
 use std::mem::take;
 
@@ -21,43 +21,46 @@ pub(super) struct Forwarder {
 #[derive(Debug)]
 struct Forwarded {
     origin: Origin,
-    /// Only a command has one. A query may wait for a command, so it must not fill the backlog.
-    reservation: Option<Reservation>,
+    /// Only a command has any. A query may wait for a command, so it must not keep that away.
+    reservations: Vec<Reservation>,
 }
 
 impl Forwarder {
+    pub(super) fn leader(&self) -> Option<ConnectionID> {
+        self.through
+    }
+
     pub(super) fn set_leader(&mut self, through: Option<ConnectionID>, io: &mut Outbox) {
-        if self.through != through {
-            self.through = through;
-            io.retry(take(&mut self.in_flight).into_values().map(|request| request.origin));
-        }
+        self.through = through;
+        io.retry(take(&mut self.in_flight).into_values().map(|request| request.origin));
     }
 
     pub(super) fn forward(
-        &mut self, origin: Origin, frame: Frame<'_>, reservation: Option<Reservation>,
+        &mut self, origin: Origin, frame: Frame<'_>, reservations: Vec<Reservation>,
         io: &mut Outbox,
     ) {
         // What a peer has forwarded goes no further. Two nodes could do that for ever.
         let is_from_client = io.party(origin.connection) == Party::Client;
-        let Some(through) = self.through.filter(|_| is_from_client) else {
-            return io.reply(origin, Code::NoLeader, "");
+        let through = match self.through {
+            Some(through) if is_from_client && !io.is_congested(through) => through,
+            _ => return io.reply(origin, Code::NoLeader, ""),
         };
         self.latest_tag += 1;
         let tag = self.latest_tag;
-        self.in_flight.insert(tag, Forwarded { origin, reservation });
+        self.in_flight.insert(tag, Forwarded { origin, reservations });
         io.write(through, |to| write_frame(to, frame.kind, tag, |to| to.extend(frame.body)));
     }
 
     pub(super) fn handle_reply(&mut self, reply: Frame<'_>, io: &mut Outbox) {
-        let Some(Forwarded { origin, reservation }) = self.in_flight.remove(&reply.tag) else {
+        let Some(Forwarded { origin, reservations }) = self.in_flight.remove(&reply.tag) else {
             return;
         };
         // The leader does not know that this client reads slowly. Its results must not pile up.
-        if reservation.is_none() && io.unsent(origin.connection) > MAX_UNREAD {
+        if reservations.is_empty() && io.is_backlogged(origin.connection) {
             return io.reply(origin, Code::Retry, "");
         }
-        io.write(origin.connection, |to| {
-            write_frame(to, Kind::Reply, origin.tag, |to| to.extend(reply.body));
-        });
+        let mut frame = Vec::new();
+        write_frame(&mut frame, reply.kind, origin.tag, |to| to.extend(reply.body));
+        io.deliver(origin.connection, frame);
     }
 }

@@ -10,13 +10,17 @@ use crate::proto::handshake::{Identity, Incarnation, Metadata, Restored, Seed};
 use crate::proto::log::{
     Batch, ClusterID, FOUNDING, NodeSnapshot, NodeUpdate, Roster, SnapshotHeader,
 };
-use little_raft::{Entry, LogId, Membership, ReplicaID};
+use crate::proto::status::CallSite;
+use little_raft::{Entry, LogId, Membership, ReplicaID, Term};
 use rand::{Rng, RngExt};
 use std::mem::take;
 use std::sync::Arc;
 
 /// So many incarnations are kept. A peer that remembers an older one proves nothing.
 const MAX_HISTORY: usize = 64;
+/// A cluster that is restored begins so many terms after its backup. Terms are fencing tokens, and
+/// the old cluster may have gone on.
+const TERM_GAP: Term = 1_000_000;
 
 /// What a data directory holds at a start.
 #[derive(Clone, Debug, Default)]
@@ -27,6 +31,8 @@ pub struct Stored {
     pub log: Option<NodeUpdate>,
     /// The latest [`Action::RecordCommit`] that has survived.
     pub commit: LogId,
+    /// The call in which the previous process has ended.
+    pub crashed_in: Option<CallSite>,
 }
 
 impl Stored {
@@ -52,7 +58,7 @@ impl Stored {
                 replica: random.random::<u32>() as ReplicaID,
                 ..Identity::default()
             };
-            self.metadata = Some(Metadata { identity, restored, stale: None });
+            self.metadata = Some(Metadata { identity, restored, stale: None, has_joined: false });
             first_update = Some(empty_update());
             self.log.clone_from(&first_update);
         }
@@ -63,21 +69,30 @@ impl Stored {
                 format!("the {missing} is missing in {dir}: put it back. {}", replace(config));
             return Err(Error::new(ErrorKind::Corrupt, text));
         };
-        let Identity { node, cluster_name, history, .. } = &mut metadata.identity;
-        if *node != config.node || *cluster_name != config.cluster {
-            let text = format!(
-                "{dir} belongs to node {node} of the cluster {cluster_name:?}, not to node {} of {:?}",
-                config.node, config.cluster
-            );
-            return Err(Error::new(ErrorKind::InvalidConfig, text));
-        }
-        if let Some(proof) = &metadata.stale {
-            return Err(Error::new(ErrorKind::StaleData, proof));
-        }
+        check_usable(metadata, config)?;
+        let history = &mut metadata.identity.history;
         let counter = history.last().map_or(1, |latest| latest.counter.saturating_add(1));
         history.push(Incarnation { counter, token: random.random() });
         history.drain(..history.len().saturating_sub(MAX_HISTORY));
         Ok(first_update)
+    }
+}
+
+/// Checks that this node may start with a data directory.
+pub(crate) fn check_usable(metadata: &Metadata, config: &Config) -> Result<(), Error> {
+    let Identity { node, cluster_name, .. } = &metadata.identity;
+    if *node != config.node || *cluster_name != config.cluster {
+        let text = format!(
+            "{} belongs to node {node} of the cluster {cluster_name:?}, not to node {} of {:?}",
+            config.data_dir.display(),
+            config.node,
+            config.cluster
+        );
+        return Err(Error::new(ErrorKind::InvalidConfig, text));
+    }
+    match &metadata.stale {
+        Some(proof) => Err(Error::new(ErrorKind::StaleData, proof)),
+        None => Ok(()),
     }
 }
 
@@ -137,7 +152,7 @@ impl Registry {
         let membership = Arc::new(Membership { voters, ..Membership::default() });
         let roster = Arc::new(roster);
         let term = FOUNDING.term;
-        let Some(Restored { file, .. }) = self.durable.restored.clone() else {
+        let Some(Restored { file, term: backup_term, .. }) = self.durable.restored.clone() else {
             let transitions = Arc::new(vec![Batch { roster: Some(roster), ..Batch::default() }]);
             let entries = vec![Entry { term, transitions, membership: Some(membership) }];
             return NodeUpdate { term, entries, ..empty_update() };
@@ -148,12 +163,23 @@ impl Registry {
             data: SnapshotHeader { file, roster },
         });
         let first = FOUNDING.index + 1;
+        let term = backup_term.saturating_add(TERM_GAP);
         NodeUpdate { term, base: FOUNDING, membership, first, snapshot, ..empty_update() }
     }
 
     /// This replica belongs to this cluster, for good.
     pub(super) fn join(&mut self, cluster: ClusterID) {
         self.is_dirty |= self.next.identity.cluster.replace(cluster) != Some(cluster);
+    }
+
+    /// Whether this replica asks the leader to make it a voter.
+    pub(super) fn applies(&self, config: &Config) -> bool {
+        config.auto_joins && !self.next.has_joined
+    }
+
+    pub(super) fn set_joined(&mut self) {
+        self.is_dirty |= !self.next.has_joined;
+        self.next.has_joined = true;
     }
 
     /// Remembers the present incarnation of a peer. Returns whether that is durable.

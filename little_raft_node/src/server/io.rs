@@ -1,17 +1,21 @@
 //! The border of the server: the events that it takes, and the actions that it returns.
 
+use crate::budget::Budget;
 use crate::config::NodeID;
 use crate::error::Error;
-use crate::fsm::tasks::{Report, Task};
-use crate::proto::frame::{Code, ConnectionID, Kind, Origin, write_frame};
+use crate::fsm::tasks::{LocalRead, Report, Task};
+use crate::proto::frame::{Code, ConnectionID, Frame, Kind, Origin, append, write_frame};
 use crate::proto::handshake::Metadata;
 use crate::proto::log::{NodeSnapshot, NodeUpdate, SnapshotFile};
+use crate::proto::message::Consistency;
 use crate::proto::status::NodeStatus;
 use foldhash::fast::FixedState;
 use little_raft::{Index, LogId};
 use std::collections::HashMap;
 use std::mem::take;
-use std::time::Duration;
+
+/// So many bytes may wait for any connection, whatever the others hold.
+const FREE_OUTPUT: usize = 64 << 10;
 
 /// Something that has happened. Bytes that arrive go to [`Server::receive`](super::Server::receive).
 #[derive(Debug)]
@@ -24,16 +28,18 @@ pub enum Event {
     Closed { connection: ConnectionID, reason: String, is_refused: bool },
     /// So many bytes of [`Action::Send`] have not left yet.
     Unsent { connection: ConnectionID, bytes: usize },
-    /// A client is not read, because the budget is used up. Repeat this while it lasts.
-    Throttled(ConnectionID),
+    /// A function of this process wants to see the state.
+    Read { consistency: Consistency, read: LocalRead },
     /// [`Action::PersistLog`] is durable.
     LogPersisted,
     /// [`Action::PersistMetadata`] is durable.
     MetadataPersisted,
     /// The applier reports this.
     Report(Report),
-    /// [`Action::WriteSnapshot`] has ended. Calls have waited for `capture_time`.
-    SnapshotWritten { result: Result<(LogId, SnapshotFile), String>, capture_time: Duration },
+    /// [`Action::WriteSnapshot`] has ended.
+    SnapshotWritten(Result<(LogId, SnapshotFile), String>),
+    /// [`Action::VerifySnapshot`] has found that the file with this name is corrupt or missing.
+    SnapshotCorrupt(String),
     /// [`Action::WriteBackup`] has ended, with the size of the file.
     BackupWritten { origin: Origin, result: Result<u64, String> },
     /// [`Action::ReadChunk`] has ended. There is no chunk if the file is gone.
@@ -55,6 +61,8 @@ pub enum Action {
     Dial { connection: ConnectionID, node: NodeID, address: String },
     /// Send whole frames.
     Send { connection: ConnectionID, bytes: Vec<u8> },
+    /// Give [`Server::receive`](super::Server::receive) the input of this connection again.
+    Resume(ConnectionID),
     /// Close a connection, after an attempt to send what is left.
     Close(ConnectionID),
     /// Append this to the WAL, and fsync it.
@@ -71,11 +79,13 @@ pub enum Action {
     WriteSnapshot,
     /// The same as a backup, in a file with this name.
     WriteBackup { origin: Origin, name: String },
+    /// Read a snapshot, and check its checksum.
+    VerifySnapshot(SnapshotFile),
     /// Read a chunk of a snapshot or a backup. The name comes from the network.
     ReadChunk { origin: Origin, name: String, offset: u64 },
     /// Append a chunk, which may be empty, to a snapshot that is being fetched. When it is
-    /// complete, make it durable, and check that it can be loaded: unchanged, if `must_be_same`.
-    StoreChunk { file: SnapshotFile, chunk: Vec<u8>, must_be_same: bool },
+    /// complete, make it durable, and check that it can be loaded.
+    StoreChunk { file: SnapshotFile, chunk: Vec<u8> },
     /// Delete a snapshot or a backup.
     DeleteFile(String),
     /// Delete all snapshots that end before this index.
@@ -88,7 +98,7 @@ pub enum Action {
 
 /// Who is at the other end of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Party {
+pub(super) enum Party {
     /// It has sent no handshake yet, or the connection is closed.
     Unknown,
     /// A client.
@@ -100,7 +110,7 @@ pub enum Party {
 /// An open connection.
 #[derive(Debug)]
 pub(super) struct Connection {
-    pub(super) party: Party,
+    party: Party,
     /// Where the other side is, for messages.
     pub(super) remote: String,
     pub(super) may_be_peer: bool,
@@ -109,9 +119,19 @@ pub(super) struct Connection {
     unsent: usize,
 }
 
+impl Connection {
+    /// What it adds to the unsent replies of all clients.
+    fn charge(&self) -> usize {
+        if self.party == Party::Client { self.unsent + self.frames.len() } else { 0 }
+    }
+}
+
 /// The open connections, and the actions that were not returned yet.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Outbox {
+    budget: Budget,
+    /// The sum of all charges.
+    unsent_to_clients: usize,
     connections: HashMap<ConnectionID, Connection, FixedState>,
     /// The connections that may have frames.
     written: Vec<ConnectionID>,
@@ -120,6 +140,28 @@ pub(super) struct Outbox {
 }
 
 impl Outbox {
+    pub(super) fn new(budget: Budget) -> Outbox {
+        Outbox {
+            budget,
+            unsent_to_clients: 0,
+            connections: HashMap::default(),
+            written: Vec::new(),
+            actions: Vec::new(),
+            dialed: 0,
+        }
+    }
+
+    /// Changes a connection, unless it is closed.
+    fn update<R>(
+        &mut self, connection: ConnectionID, change: impl FnOnce(&mut Connection) -> R,
+    ) -> Option<R> {
+        let open = self.connections.get_mut(&connection)?;
+        self.unsent_to_clients -= open.charge();
+        let result = change(open);
+        self.unsent_to_clients += open.charge();
+        Some(result)
+    }
+
     pub(super) fn push(&mut self, action: Action) {
         self.actions.push(action);
     }
@@ -139,7 +181,7 @@ impl Outbox {
     }
 
     pub(super) fn close(&mut self, connection: ConnectionID) {
-        let Some(closed) = self.connections.remove(&connection) else { return };
+        let Some(closed) = self.forget(connection) else { return };
         if !closed.frames.is_empty() {
             self.push(Action::Send { connection, bytes: closed.frames });
         }
@@ -147,12 +189,18 @@ impl Outbox {
     }
 
     /// The other side has closed a connection.
-    pub(super) fn forget(&mut self, connection: ConnectionID) {
-        self.connections.remove(&connection);
+    pub(super) fn forget(&mut self, connection: ConnectionID) -> Option<Connection> {
+        let closed = self.connections.remove(&connection)?;
+        self.unsent_to_clients -= closed.charge();
+        Some(closed)
     }
 
-    pub(super) fn get(&mut self, connection: ConnectionID) -> Option<&mut Connection> {
-        self.connections.get_mut(&connection)
+    pub(super) fn get(&self, connection: ConnectionID) -> Option<&Connection> {
+        self.connections.get(&connection)
+    }
+
+    pub(super) fn set_party(&mut self, connection: ConnectionID, party: Party) {
+        self.update(connection, |open| open.party = party);
     }
 
     pub(super) fn is_open(&self, connection: ConnectionID) -> bool {
@@ -177,19 +225,55 @@ impl Outbox {
         self.connections.get(&connection).map_or(0, |open| open.unsent + open.frames.len())
     }
 
+    pub(super) fn unsent_to_clients(&self) -> usize {
+        self.unsent_to_clients
+    }
+
     pub(super) fn set_unsent(&mut self, connection: ConnectionID, bytes: usize) {
-        if let Some(open) = self.get(connection) {
-            open.unsent = bytes;
-        }
+        self.update(connection, |open| open.unsent = bytes);
+    }
+
+    /// Whether the other side must read its replies before it gets more. One connection may hold
+    /// half of the share.
+    pub(super) fn is_backlogged(&self, connection: ConnectionID) -> bool {
+        let Some(open) = self.get(connection) else { return false };
+        let limit = self.budget.replies.limit;
+        let is_exhausted = open.party == Party::Client && self.unsent_to_clients > limit;
+        open.unsent + open.frames.len() > FREE_OUTPUT.max(if is_exhausted { 0 } else { limit / 2 })
+    }
+
+    /// Whether so much waits for a peer that it gets no more entries or requests.
+    pub(super) fn is_congested(&self, peer: ConnectionID) -> bool {
+        self.unsent(peer) > FREE_OUTPUT.max(self.budget.replication.limit)
     }
 
     /// Appends frames for a connection, unless it is closed.
     pub(super) fn write(&mut self, connection: ConnectionID, write: impl FnOnce(&mut Vec<u8>)) {
-        let Some(open) = self.connections.get_mut(&connection) else { return };
-        if open.frames.is_empty() {
+        let is_first = self.update(connection, |open| {
+            let is_first = open.frames.is_empty();
+            write(&mut open.frames);
+            is_first
+        });
+        if is_first == Some(true) {
             self.written.push(connection);
         }
-        write(&mut open.frames);
+    }
+
+    /// Appends replies whose size was not known when their requests were admitted. If they overrun
+    /// the budget, their client is told to ask again. A command's session still has its result.
+    pub(super) fn deliver(&mut self, connection: ConnectionID, frames: Vec<u8>) {
+        let is_overrun = match self.party(connection) {
+            Party::Peer => self.is_congested(connection),
+            _ => self.unsent_to_clients / 2 > self.budget.replies.limit,
+        };
+        if !is_overrun || self.unsent(connection) + frames.len() <= FREE_OUTPUT {
+            return self.write(connection, |to| append(to, frames));
+        }
+        let mut rest = &frames[..];
+        while let Ok(Some(frame)) = Frame::read(rest) {
+            rest = &rest[frame.length()..];
+            self.reply(Origin { connection, tag: frame.tag }, Code::Retry, "");
+        }
     }
 
     pub(super) fn reply(&mut self, origin: Origin, code: Code, body: impl AsRef<[u8]>) {
@@ -216,9 +300,9 @@ impl Outbox {
 
     /// All actions so far, with one `Send` for each connection.
     pub(super) fn take_actions(&mut self) -> Vec<Action> {
-        for connection in self.written.drain(..) {
-            if let Some(open) = self.connections.get_mut(&connection) {
-                self.actions.push(Action::Send { connection, bytes: take(&mut open.frames) });
+        for connection in take(&mut self.written) {
+            if let Some(bytes) = self.update(connection, |open| take(&mut open.frames)) {
+                self.actions.push(Action::Send { connection, bytes });
             }
         }
         take(&mut self.actions)

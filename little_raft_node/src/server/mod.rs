@@ -11,6 +11,7 @@
 //! | when a quorum has answered | `Task::Apply` | `Task::Query` |
 
 mod admin;
+mod admission;
 mod backups;
 mod bootstrap;
 mod clock;
@@ -29,55 +30,59 @@ mod rosters;
 mod status;
 pub(crate) mod upgrade;
 mod wal;
+mod watchdog;
 
+use crate::budget::REQUEST_OVERHEAD;
 use crate::codec::encoding::encoded;
 use crate::codec::values::packed_unit;
 use crate::config::Config;
 use crate::error::{Error, ErrorKind};
 use crate::fsm::shared::Shared;
-use crate::fsm::tasks::{Report, Task};
+use crate::fsm::tasks::{LocalRead, PendingQuery, Report, Task};
 use crate::proto::frame::{
-    Code, ConnectionID, Frame, HEADER, Header, Kind, MAX_UNREAD, Malformed, Origin, append,
-    check_length, is_tls, write_value,
+    Code, ConnectionID, FREE_INPUT, Frame, HEADER, Header, Kind, Malformed, Origin, check_length,
+    is_tls, write_frame, write_value,
 };
 use crate::proto::handshake::{Handshake, PeerInfo, ServerInfo, VERSION};
 use crate::proto::log::{
     Command, IdempotencyKey, NodeRaft, NodeSnapshot, NodeUpdate, RaftMessage, SnapshotFile,
     SnapshotHeader, check_key,
 };
-use crate::proto::message::{AdminRequest, Fetch, PeerMessage};
+use crate::proto::message::{AdminRequest, Consistency, Fetch, PeerMessage, Query, ReadPoint};
 use crate::proto::status::NodeStatus;
 use crate::time::{Interval, Now, Warning};
 use admin::{Admin, Incomplete, hand_over, successor};
+use admission::{Admission, Need, Paused};
 use backups::Backups;
 use bootstrap::Bootstrap;
+use bytes::Bytes;
 use clock::Clock;
 use compaction::Compaction;
 use divergence::Divergence;
-use download::{Download, FETCH_TAG, Purpose};
+use download::{Download, FETCH_TAG};
 use forwarder::Forwarder;
 use identity::{Registry, Stored};
 use io::{Action, Event, Outbox, Party};
-use little_raft::{Body, Hint, LogId, ReplicaID, Term};
+use little_raft::{Body, Hint, LogId, Membership, ReplicaID, Term};
 use peers::Peers;
 use proposals::Proposals;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
-use reads::Reads;
+use reads::{READ_TAG, Read, Reads};
 use recovery::Recovery;
 use rosters::Rosters;
 use status::{Members, Publisher};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 use upgrade::{Program, Upgrade};
 use wal::Wal;
+use watchdog::Watchdog;
 
 /// At most this many entries are in flight to a follower.
 const MAX_INFLIGHT: usize = 64;
 /// The name of the method, the key and the numbers of a call have at most so many bytes together.
 const MAX_CALL_HEADER: usize = 1 << 10;
-/// A command whose result is expected to have more bytes waits while its client does not read.
-const LARGE_RESULT: usize = 1 << 10;
 
 /// A node, as a state machine.
 #[derive(Debug)]
@@ -93,6 +98,7 @@ pub struct Server {
     registry: Registry,
     rosters: Rosters,
     peers: Peers,
+    admission: Admission,
     proposals: Proposals,
     reads: Reads,
     forwarder: Forwarder,
@@ -103,6 +109,7 @@ pub struct Server {
     divergence: Divergence,
     upgrade: Upgrade,
     clock: Clock,
+    watchdog: Watchdog,
     publisher: Publisher,
     schedule: Schedule,
 }
@@ -127,10 +134,12 @@ enum Phase {
 #[derive(Debug, Default)]
 struct Schedule {
     tick_at: Duration,
-    /// Commands keep arriving, so the next poll must follow at once.
-    is_batching: bool,
+    /// Requests keep arriving, so the next poll must follow at once.
+    is_busy: bool,
     /// The leader and the term at the previous poll.
     leadership: (Option<ReplicaID>, Term),
+    /// The membership that was last published.
+    membership: Arc<Membership>,
     /// The cluster time at which the state needs an entry.
     timer: Option<u64>,
     timer_entries: Interval,
@@ -138,6 +147,10 @@ struct Schedule {
     loaded_at: Duration,
     shutdown_at: Option<Duration>,
     receiving: Interval,
+    pings: Interval,
+    /// When no node that asks to join was last found to be held up.
+    unobstructed_at: Duration,
+    applicants: Warning,
     malformed: Warning,
     notices: Warning,
 }
@@ -147,16 +160,25 @@ struct Schedule {
 pub struct Received {
     /// So many are used. If that is more than there were, skip the rest when it arrives.
     pub used: usize,
-    /// The next frame has to wait. Offer it again when there is [budget](Server::budget).
-    pub is_paused: bool,
-    /// Who is at the other end.
-    pub party: Party,
+    /// Read more only while the rest has fewer bytes than this. With 0, wait for
+    /// [`Action::Resume`].
+    pub limit: usize,
+    /// The other side has sent its handshake.
+    pub is_known: bool,
+    /// It is a replica of this cluster.
+    pub is_member: bool,
 }
 
 /// Why a frame was not handled.
 enum Unhandled {
-    NoBudget,
+    Paused,
     Malformed(Malformed),
+}
+
+impl From<Paused> for Unhandled {
+    fn from(_: Paused) -> Unhandled {
+        Unhandled::Paused
+    }
 }
 
 impl From<Malformed> for Unhandled {
@@ -214,13 +236,14 @@ impl Server {
         let mut server = Server {
             now: Now::default(),
             random,
-            io: Outbox::default(),
+            io: Outbox::new(shared.budget.clone()),
             phase: if registry.is_empty() { Phase::Empty(String::new()) } else { Phase::Member },
             wal: Wal::new(config.timeouts),
             registry,
             rosters,
             peers: Peers::new(config.timeouts),
-            proposals: Proposals::default(),
+            admission: Admission::new(shared.budget.clone()),
+            proposals: Proposals::new(shared.budget.clone()),
             reads: Reads::default(),
             forwarder: Forwarder::default(),
             recovery: Recovery::new(&raft, shared.progress.clone()),
@@ -230,6 +253,7 @@ impl Server {
             divergence: Divergence::default(),
             upgrade: Upgrade::new(program),
             clock: Clock::default(),
+            watchdog: Watchdog::new(stored.crashed_in),
             publisher: Publisher::default(),
             schedule: Schedule::default(),
             raft,
@@ -264,14 +288,9 @@ impl Server {
         self.publisher.status()
     }
 
-    /// How many more bytes of requests may be read from clients.
-    pub fn budget(&self) -> usize {
-        self.config.max_backlog.saturating_sub(self.proposals.bytes())
-    }
-
     /// When [`poll`](Self::poll) must be called next, on the monotonic clock.
     pub fn deadline(&self) -> Duration {
-        if self.schedule.is_batching && self.is_member() {
+        if self.schedule.is_busy {
             return Duration::ZERO;
         }
         let deadline = self.schedule.tick_at.min(self.peers.deadline());
@@ -308,15 +327,15 @@ impl Server {
                 }
             }
             Event::Unsent { connection, bytes } => self.io.set_unsent(connection, bytes),
-            // Clients leave a node that is silent.
-            Event::Throttled(client) => self.publisher.send_handshake(client, &mut self.io),
+            Event::Read { consistency, read } => self.handle_local_read(consistency, read),
             Event::LogPersisted => self.handle_log_persisted(),
             Event::MetadataPersisted => {
                 self.registry.persisted();
                 self.publish();
             }
             Event::Report(report) => self.handle_report(report),
-            Event::SnapshotWritten { result, capture_time } => {
+            Event::SnapshotCorrupt(name) => self.compaction.set_corrupt(name, &self.raft),
+            Event::SnapshotWritten(result) => {
                 let result = result.map(|(last, file)| NodeSnapshot {
                     last_included_index: last.index,
                     last_included_term: last.term,
@@ -326,20 +345,16 @@ impl Server {
                         roster: self.rosters.at(last.index).cloned().unwrap_or_default(),
                     },
                 });
-                self.compaction.written(result, capture_time, &self.config);
+                self.compaction.written(result);
             }
             Event::BackupWritten { origin, result } => {
                 self.backups.end(origin, result, &mut self.io)
             }
             Event::ChunkRead { origin, chunk } => self.send_chunk(origin, chunk),
             Event::ChunkStored(result) => {
-                match self.download.stored(now, result, &self.peers, &mut self.io) {
-                    Some(Purpose::Install(message)) => self.step(message),
-                    Some(Purpose::Compact(snapshot)) => {
-                        self.compaction.fetched();
-                        self.accept_snapshot(snapshot);
-                    }
-                    None => {}
+                if let Some(message) = self.download.stored(now, result, &self.peers, &mut self.io)
+                {
+                    self.step(message);
                 }
             }
             Event::Failed(_) if matches!(self.phase, Phase::Failed(_) | Phase::Stopped) => {}
@@ -377,8 +392,8 @@ impl Server {
         match report {
             Report::Replies(replies) => {
                 for (connection, frames) in replies {
-                    self.io.write(connection, |to| append(to, frames));
-                    if self.io.unsent(connection) > MAX_UNREAD {
+                    self.io.deliver(connection, frames);
+                    if self.io.is_backlogged(connection) {
                         self.shared.limits.unread.insert(connection);
                     }
                 }
@@ -407,22 +422,21 @@ impl Server {
         self.now = now;
         let mut used = 0;
         let result = self.handle_frames(connection, input, &mut used);
+        let result = result.and_then(|()| self.handle_partial_frame(connection, input, &mut used));
         let party = self.io.party(connection);
         if party == Party::Peer {
             self.peers.heard(now.monotonic, connection);
         }
-        match &result {
-            Ok(()) => used += self.handle_partial_frame(connection, &input[used..]),
-            Err(Unhandled::NoBudget) => {}
-            Err(Unhandled::Malformed(Malformed(what))) => {
-                let remote = self.io.get(connection).map_or("", |open| &open.remote);
-                let text = format!("closed a connection with {remote} that sent {what}");
-                self.schedule.malformed.warn(now.monotonic, &text);
-                self.io.close(connection);
-                self.peers.handle_closed(now.monotonic, connection, &format!("it sent {what}"));
-            }
+        if let Err(Unhandled::Malformed(Malformed(what))) = &result {
+            let remote = self.io.get(connection).map_or("", |open| &open.remote);
+            let text = format!("closed a connection with {remote} that sent {what}");
+            self.schedule.malformed.warn(now.monotonic, &text);
+            self.io.close(connection);
+            self.peers.handle_closed(now.monotonic, connection, &format!("it sent {what}"));
         }
-        Received { used, is_paused: matches!(result, Err(Unhandled::NoBudget)), party }
+        let is_member = party == Party::Peer && self.peers.is_route(connection);
+        let limit = if is_member { usize::MAX } else { result.unwrap_or(0) };
+        Received { used, limit, is_known: party != Party::Unknown, is_member }
     }
 
     fn handle_frames(
@@ -438,21 +452,32 @@ impl Server {
                 self.handle_frame(connection, frame)?;
             }
             *used += frame.length();
+            if frame.length() > self.config.large_request {
+                self.admission.end_upload(connection);
+            }
         }
         Ok(())
     }
 
-    /// Looks at a frame that is still arriving. Returns how many bytes to skip.
-    fn handle_partial_frame(&mut self, connection: ConnectionID, bytes: &[u8]) -> usize {
+    /// Looks at a frame that is still arriving. Returns how many bytes the input may have.
+    fn handle_partial_frame(
+        &mut self, connection: ConnectionID, input: &[u8], used: &mut usize,
+    ) -> Result<usize, Unhandled> {
         let now = self.now.monotonic;
-        let Some(Header { kind, tag, body_length }) = Header::read(bytes) else { return 0 };
-        if self.io.party(connection) != Party::Peer {
-            // It would fill the memory before it is complete.
-            let Err(error) = check_length(body_length.saturating_sub(MAX_CALL_HEADER)) else {
-                return 0;
-            };
-            self.io.reply(Origin { connection, tag }, Code::Invalid, error);
-            return HEADER + body_length;
+        let Some(Header { kind, tag, body_length }) = Header::read(&input[*used..]) else {
+            return Ok(FREE_INPUT);
+        };
+        let length = HEADER + body_length;
+        if self.io.party(connection) == Party::Client {
+            if let Err(error) = check_length(body_length.saturating_sub(MAX_CALL_HEADER)) {
+                self.io.reply(Origin { connection, tag }, Code::Invalid, error);
+                *used += length;
+            } else if length > self.config.large_request {
+                self.admission.admit_upload(connection, length, &self.io)?;
+                return Ok(length);
+            }
+        } else if length > FREE_INPUT && !self.peers.is_route(connection) {
+            return malformed(format!("a frame of {length} bytes, although it is no member"));
         }
         // A long Append is a sign of life, in both directions.
         if kind == Some(Kind::Raft)
@@ -463,39 +488,63 @@ impl Server {
             self.raft.hint(now, Hint::Streaming(leader));
             self.peers.send(leader, &PeerMessage::Receiving, &mut self.io);
         }
-        0
+        Ok(FREE_INPUT)
     }
 
     fn handle_frame(
         &mut self, connection: ConnectionID, frame: Frame<'_>,
     ) -> Result<(), Unhandled> {
         let origin = Origin { connection, tag: frame.tag };
-        match (frame.kind, self.io.party(connection)) {
+        let party = self.io.party(connection);
+        match party {
+            Party::Client if !matches!(frame.kind, Kind::Command | Kind::Query) => {
+                self.admission.admit(connection, Need::Nothing, &self.io)?;
+            }
+            // Anybody may claim to be a node. Only members are always read.
+            Party::Peer if !self.peers.is_route(connection) => {
+                if self.io.is_backlogged(connection) {
+                    return malformed("requests without reading the replies");
+                }
+                if matches!(frame.kind, Kind::Command | Kind::Query | Kind::Admin | Kind::Fetch) {
+                    self.io.reply(origin, Code::NoLeader, "");
+                    return Ok(());
+                }
+            }
+            _ => {}
+        }
+        let now = self.now.monotonic;
+        match (frame.kind, party) {
             (Kind::Handshake, _) => self.handle_handshake(connection, frame)?,
             (_, Party::Unknown) => return malformed("something before its handshake"),
-            (Kind::Raft | Kind::Peer | Kind::Reply, Party::Client) => {
+            (
+                Kind::Raft | Kind::Peer | Kind::Reply | Kind::Result | Kind::ReadIndex,
+                Party::Client,
+            ) => {
                 return malformed("something that only nodes may send");
             }
             (Kind::Raft, _) => self.handle_raft(connection, frame.decode()?)?,
-            (Kind::Peer, _) => self.handle_peer_message(connection, frame.decode()?)?,
+            (Kind::Peer, _) => self.handle_peer_message(connection, frame.decode()?),
+            (Kind::Reply | Kind::Result, _) if !self.peers.is_route(connection) => {}
             (Kind::Reply, _) if frame.tag & FETCH_TAG != 0 => {
                 self.download.handle_reply(frame, &mut self.io);
             }
-            (Kind::Reply, _) => self.forwarder.handle_reply(frame, &mut self.io),
-            (Kind::Command, party) => self.handle_command(origin, party, frame)?,
-            (Kind::Query, _) => self.handle_query(origin, frame),
+            (Kind::Reply, _) if frame.tag & READ_TAG != 0 => {
+                self.reads.handle_reply(now, frame, &mut self.io);
+            }
+            (Kind::Reply | Kind::Result, _) => self.forwarder.handle_reply(frame, &mut self.io),
+            (Kind::Command, _) => self.handle_command(origin, party, frame)?,
+            (Kind::Query, _) => self.handle_query(origin, party, frame)?,
+            (Kind::ReadIndex, _) if self.leads() && self.peers.is_route(connection) => {
+                self.reads.add_linearizable(now, Read::Follower(origin));
+            }
+            (Kind::ReadIndex, _) => self.io.reply(origin, Code::NoLeader, ""),
             (Kind::Admin, _) => self.handle_admin(origin, frame, &frame.decode()?),
             (Kind::Fetch, _) => self.handle_fetch(origin, &frame.decode()?),
             (Kind::Status, _) => {
                 self.publish();
                 self.io.reply(origin, Code::Done, encoded(self.publisher.status()));
             }
-            (Kind::Backup, _) => match self.backups.begin(origin, &mut self.io) {
-                // Like a query, it must contain all that was committed before.
-                Some(write) if self.leads() => self.reads.add(write),
-                Some(write) => self.io.push(write),
-                None => {}
-            },
+            (Kind::Backup, _) => self.handle_backup(origin),
         }
         Ok(())
     }
@@ -506,17 +555,17 @@ impl Server {
             // So the other side can say why the connection is closed.
             self.io.write(id, |to| write_value(to, Kind::Handshake, 0, &VERSION));
         })?;
-        let Some(connection) = self.io.get(id) else { return Ok(()) };
-        match (handshake, connection.party) {
+        let may_be_peer = self.io.get(id).is_some_and(|connection| connection.may_be_peer);
+        match (handshake, self.io.party(id)) {
             (Handshake::Client { secret }, Party::Unknown | Party::Client) if !is_dialed => {
                 if self.config.client_secret.as_ref().is_some_and(|own| *own != secret) {
                     return malformed("a handshake without the secret of this process");
                 }
-                connection.party = Party::Client;
+                self.io.set_party(id, Party::Client);
                 self.publisher.send_handshake(id, &mut self.io);
             }
-            (Handshake::Peer(peer), Party::Unknown | Party::Peer) if connection.may_be_peer => {
-                connection.party = Party::Peer;
+            (Handshake::Peer(peer), Party::Unknown | Party::Peer) if may_be_peer => {
+                self.io.set_party(id, Party::Peer);
                 self.handle_peer_info(id, is_dialed, *peer);
             }
             _ => return malformed("the handshake of a node, but it is accepted only as a client"),
@@ -547,9 +596,7 @@ impl Server {
         self.bootstrap();
     }
 
-    fn handle_peer_message(
-        &mut self, connection: ConnectionID, message: PeerMessage,
-    ) -> Result<(), Unhandled> {
+    fn handle_peer_message(&mut self, connection: ConnectionID, message: PeerMessage) {
         let now = self.now.monotonic;
         match (message, self.peers.sender(connection)) {
             (PeerMessage::Subscribe, _) => self.peers.handle_subscribe(connection),
@@ -563,14 +610,6 @@ impl Server {
             }
             (PeerMessage::Receiving, _) => {}
             (PeerMessage::Digests(report), Some(from)) => self.divergence.set_report(from, report),
-            (PeerMessage::Offer(snapshot), Some(from)) => {
-                check_name(&snapshot)?;
-                let is_new = snapshot.last() > self.raft.log.snapshot_last();
-                if is_new && self.compaction.wants_offer() && self.can_fetch_from(from) {
-                    let file = snapshot.data.file.clone();
-                    self.download.begin(from, file, Purpose::Compact(snapshot), &mut self.io);
-                }
-            }
             (PeerMessage::LostEntries { acknowledged }, Some(_)) => self.stop_as_stale(&format!(
                 "the leader knows that it had acknowledged the log up to index {acknowledged}"
             )),
@@ -580,7 +619,6 @@ impl Server {
                 }
             }
         }
-        Ok(())
     }
 
     fn handle_raft(
@@ -614,10 +652,11 @@ impl Server {
         {
             check_name(snapshot)?;
             let file = snapshot.data.file.clone();
-            self.download.begin(from, file, Purpose::Install(message), &mut self.io);
+            self.download.begin(message, file, &mut self.io);
             return Ok(());
         }
-        if self.proposals.is_full(self.config.max_backlog) {
+        let share = &self.shared.budget.replication;
+        if !self.leads() && share.used() + replication::unpersisted(&self.raft) > share.limit {
             replication::drop_entries(&self.raft, &mut message);
         }
         self.step(message);
@@ -644,21 +683,21 @@ impl Server {
     fn follow_leadership(&mut self) {
         let (previous, _) = self.schedule.leadership;
         let leadership = (self.leader(), self.raft.term);
-        if self.schedule.leadership != leadership {
+        let through = self.leader().and_then(|leader| self.peers.connection_to(leader));
+        let is_new = self.schedule.leadership != leadership;
+        if is_new || self.forwarder.leader() != through {
+            self.forwarder.set_leader(through, &mut self.io);
+            self.reads.abandon(&mut self.io);
+        }
+        if is_new {
             self.schedule.leadership = leadership;
             self.schedule.tick_at = Duration::ZERO;
             if previous == Some(self.raft.id) {
                 self.proposals.abandon(&mut self.io);
                 self.upgrade.abandon();
                 self.io.push(Action::Apply(Task::RetryQueries));
-                for origin in self.reads.abandon() {
-                    self.backups.cancel(origin);
-                    self.io.retry([origin]);
-                }
             }
         }
-        let through = self.leader().and_then(|leader| self.peers.connection_to(leader));
-        self.forwarder.set_leader(through, &mut self.io);
     }
 
     fn handle_command(
@@ -671,12 +710,11 @@ impl Server {
         let call = command.call();
         let result_bytes =
             call.map_or(0, |call| self.shared.limits.result_sizes.expected(call.method));
-        let stays_unread =
-            result_bytes > LARGE_RESULT && self.io.unsent(origin.connection) > MAX_UNREAD;
-        // Peers are always read. One that forwards a command has had budget for it itself.
-        if party == Party::Client && (self.budget() == 0 || stays_unread) {
-            return Err(Unhandled::NoBudget);
+        if party == Party::Client {
+            self.admission.admit(origin.connection, Need::Command { result_bytes }, &self.io)?;
         }
+        // Peers are always read, so what they forward beyond their share is refused.
+        let is_excess = party == Party::Peer && !self.shared.budget.replication.has_room();
         let mut checked = check_length(frame.body.len().saturating_sub(MAX_CALL_HEADER));
         if let Command::KeyedCall { key, .. } = &command {
             checked = checked.and(check_key(key.text, Duration::from_micros(key.ttl)));
@@ -684,9 +722,11 @@ impl Server {
         if let Err(error) = checked {
             self.io.reply(origin, Code::Invalid, error);
         } else if !self.leads() {
-            let reservation = self.proposals.backlog().reserve(1, frame.body.len() + result_bytes);
-            self.forwarder.forward(origin, frame, Some(reservation), &mut self.io);
-        } else if !self.upgrade.has_methods() {
+            let mut reservations = Vec::new();
+            let bytes = frame.body.len();
+            proposals::reserve(&self.shared.budget, party, bytes, result_bytes, &mut reservations);
+            self.forwarder.forward(origin, frame, reservations, &mut self.io);
+        } else if !self.upgrade.has_methods() || is_excess {
             self.io.retry([origin]);
         } else if let Some(reason) = call.and_then(|call| self.upgrade.program.refusal(&call)) {
             // An earlier leader with another program may have proposed this very call.
@@ -700,62 +740,124 @@ impl Server {
                 let key =
                     IdempotencyKey { must_be_known: self.shared.limits.keys_are_full(), ..key };
                 let bytes = Command::KeyedCall { key, call }.to_bytes(previous);
-                self.proposals.add(origin, &bytes, result_bytes);
+                self.proposals.add(origin, party, &bytes, result_bytes);
             } else {
-                self.proposals.add(origin, frame.body, result_bytes);
+                self.proposals.add(origin, party, frame.body, result_bytes);
             }
         }
         Ok(())
     }
 
-    fn handle_query(&mut self, origin: Origin, frame: Frame<'_>) {
+    fn handle_query(
+        &mut self, origin: Origin, party: Party, frame: Frame<'_>,
+    ) -> Result<(), Unhandled> {
+        if party == Party::Client {
+            self.admission.admit(origin.connection, Need::Query, &self.io)?;
+        }
+        let share = &self.shared.budget.queries;
+        let Ok(Query { consistency, .. }) = frame.decode() else {
+            self.io.reply(origin, Code::Invalid, "the query cannot be read");
+            return Ok(());
+        };
+        let needs_leader = matches!(consistency, Consistency::Leader | Consistency::Local);
+        let is_useless = !self.is_member()
+            || self.watchdog.stuck_in().is_some()
+            || (needs_leader && self.leader().is_none());
         if let Err(error) = check_length(frame.body.len().saturating_sub(MAX_CALL_HEADER)) {
             self.io.reply(origin, Code::Invalid, error);
-        } else if self.leads() {
-            let backlog = self.proposals.backlog();
-            self.reads.add_query(
-                origin,
-                frame.body,
-                backlog,
-                self.config.max_backlog,
-                &mut self.io,
-            );
+        } else if !self.leads() && (consistency == Consistency::Leader || is_useless) {
+            self.forwarder.forward(origin, frame, Vec::new(), &mut self.io);
+        } else if party == Party::Peer && !share.has_room() {
+            self.io.retry([origin]);
         } else {
-            self.forwarder.forward(origin, frame, None, &mut self.io);
+            let reservation = share.reserve(frame.body.len() + REQUEST_OVERHEAD);
+            let body = Bytes::copy_from_slice(frame.body);
+            let query = PendingQuery { origin, body, time: 0, since: Duration::ZERO, parked: None };
+            self.add_read(consistency, Read::Query(query, reservation));
         }
+        Ok(())
+    }
+
+    fn handle_local_read(&mut self, consistency: Consistency, read: LocalRead) {
+        let refusal = match self.watchdog.stuck_in() {
+            Some(call) => format!("this node is stuck in {call}"),
+            None if consistency == Consistency::Leader && !self.leads() => {
+                "this node does not lead: read with `Consistency::Local`".into()
+            }
+            None => return self.add_read(consistency, Read::Local(read)),
+        };
+        (read.look)(Err(Error::new(ErrorKind::NotCurrent, refusal)));
+    }
+
+    fn add_read(&mut self, consistency: Consistency, read: Read) {
+        let now = self.now.monotonic;
+        let index = match consistency {
+            Consistency::Leader | Consistency::Local => {
+                return self.reads.add_linearizable(now, read);
+            }
+            Consistency::Stale => 0,
+            Consistency::AtLeast(index) => index,
+        };
+        self.reads.add_at(now, ReadPoint { index, time: self.clock.latest() }, read);
+    }
+
+    fn handle_backup(&mut self, origin: Origin) {
+        if !self.leads() && !self.publisher.status().is_current {
+            let text = "this node has not caught up since its start, so its data directory has \
+                        more than its state. If no quorum will come back, stop it, and `recover` it";
+            return self.io.reply(origin, Code::Refused, text);
+        }
+        if let Some(backup) = self.backups.begin(origin, &mut self.io) {
+            // At the leader, it has all that was committed before.
+            let consistency = if self.leads() { Consistency::Leader } else { Consistency::Stale };
+            self.add_read(consistency, backup);
+        }
+    }
+
+    fn admin(&mut self) -> Admin<'_> {
+        let Server { raft, rosters, peers, upgrade, .. } = self;
+        Admin { now: self.now.monotonic, raft, rosters, peers, upgrade }
     }
 
     fn handle_admin(&mut self, origin: Origin, frame: Frame<'_>, request: &AdminRequest) {
         if !self.leads() {
-            return self.forwarder.forward(origin, frame, None, &mut self.io);
+            return self.forwarder.forward(origin, frame, Vec::new(), &mut self.io);
         }
-        let Server { raft, rosters, peers, upgrade, .. } = self;
-        let mut admin = Admin { now: self.now.monotonic, raft, rosters, peers, upgrade };
-        match admin.step(request) {
+        match self.admin().step(request) {
             Ok(()) => self.io.reply(origin, Code::Done, packed_unit()),
             Err(Incomplete::InProgress(reason)) => self.io.reply(origin, Code::InProgress, reason),
             Err(Incomplete::Blocked(reason)) => self.io.reply(origin, Code::Blocked, reason),
+            Err(Incomplete::Unavailable(why)) => self.io.reply(origin, Code::Unavailable, why),
             Err(Incomplete::Refused(reason)) => self.io.reply(origin, Code::Refused, reason),
         }
         self.publish();
     }
 
     fn handle_fetch(&mut self, origin: Origin, fetch: &Fetch<'_>) {
+        if self.compaction.is_corrupt(fetch.name) {
+            return self.send_chunk(origin, None);
+        }
         if let Some(replica) = self.peers.sender(origin.connection) {
             self.compaction.set_uploaded(self.now.monotonic, replica, fetch.offset);
+            if let Some(snapshot) = &self.raft.log.snapshot
+                && fetch.offset == 0
+            {
+                self.io.push(Action::VerifySnapshot(snapshot.data.file.clone()));
+            }
         }
         self.io.push(Action::ReadChunk { origin, name: fetch.name.into(), offset: fetch.offset });
     }
 
     fn send_chunk(&mut self, origin: Origin, chunk: Option<Vec<u8>>) {
-        let is_client = self.io.party(origin.connection) == Party::Client;
-        if is_client && self.io.unsent(origin.connection) > MAX_UNREAD {
-            return self.io.reply(origin, Code::Refused, "read the earlier chunks first");
-        }
-        match chunk {
-            Some(chunk) => self.io.reply(origin, Code::Done, chunk),
-            None => self.io.reply(origin, Code::Refused, "the file is gone: begin again"),
-        }
+        let Some(chunk) = chunk else {
+            return self.io.reply(origin, Code::Refused, "the file is gone: begin again");
+        };
+        let mut frame = Vec::new();
+        write_frame(&mut frame, Kind::Reply, origin.tag, |to| {
+            to.push(Code::Done as u8);
+            to.extend(chunk);
+        });
+        self.io.deliver(origin.connection, frame);
     }
 
     /// Acts on all that has arrived, and on the timers. Returns what to do.
@@ -769,8 +871,12 @@ impl Server {
             self.peers.poll(now.monotonic, &self.config, &mut self.registry, &mut self.io);
             self.registry.persist(&mut self.io);
         }
+        self.schedule.is_busy = false;
         if self.is_member() {
             self.replicate();
+        }
+        if !matches!(self.phase, Phase::Stopped) {
+            self.schedule.is_busy |= self.admission.poll(&mut self.io);
         }
         self.io.take_actions()
     }
@@ -778,15 +884,14 @@ impl Server {
     /// One iteration of the core: proposes, sends, persists and applies.
     fn replicate(&mut self) {
         let now = self.now.monotonic;
-        self.schedule.is_batching = false;
         if self.wal.admits_entries(now) {
-            self.schedule.is_batching = self.proposals.is_growing();
-            if !self.schedule.is_batching {
+            self.schedule.is_busy = self.proposals.is_growing();
+            if !self.schedule.is_busy {
                 self.propose();
             }
-            if self.reads.has_new() {
+            if self.leads() && self.reads.has_new() {
                 let time = self.clock.advance(self.now, &self.raft);
-                self.reads.begin(now, time, &mut self.raft);
+                self.reads.begin(time, &mut self.raft);
             }
         }
         if self.wal.is_idle()
@@ -807,9 +912,17 @@ impl Server {
         if self.leads() {
             self.upgrade.poll(&self.raft, &mut self.io);
         }
+        // A read sees the members as they are when it is confirmed.
+        if !Arc::ptr_eq(&self.schedule.membership, self.raft.log.membership()) {
+            self.schedule.membership = self.raft.log.membership().clone();
+            self.publish();
+        }
+        if let Some(leader) = self.forwarder.leader() {
+            self.reads.ask(leader, &mut self.io);
+        }
         // Another node may lead before the state is loaded. Then the clients ask there.
         if !is_loading {
-            self.reads.poll(&self.raft, &mut self.io);
+            self.reads.poll(now, &self.raft, self.recovery.is_marked(), &mut self.io);
         }
     }
 
@@ -850,7 +963,9 @@ impl Server {
             return;
         }
         self.peers.tick(now, &self.registry, &mut self.io);
-        self.download.tick(self.raft.leader, self.raft.id, &self.io);
+        self.download.tick(self.raft.leader, &self.io);
+        self.reads.tick(now, self.config.timeouts.request, &mut self.io);
+        self.watchdog.tick(now, &self.shared, &self.config.timeouts, &mut self.io);
         self.backups.tick(&mut self.io);
         self.wal.record_commit(now, &self.raft, &mut self.io);
         self.bootstrap();
@@ -861,7 +976,16 @@ impl Server {
         if self.leads() {
             self.lead();
         }
-        let has_read = |connection| self.io.unsent(connection) <= MAX_UNREAD / 2;
+        // Clients leave a node that is silent.
+        if self.schedule.pings.is_due(now, self.config.timeouts.throttled) {
+            for client in self.admission.waiting() {
+                self.publisher.send_handshake(client, &mut self.io);
+            }
+        }
+        if self.raft.log.membership_at(self.raft.commit).voters.contains(&self.raft.id) {
+            self.registry.set_joined();
+        }
+        let has_read = |connection| !self.io.is_backlogged(connection);
         for connection in self.shared.limits.unread.remove_if(has_read) {
             let is_open = self.io.is_open(connection);
             self.io.push(Action::Apply(Task::Resume { connection, is_open }));
@@ -889,9 +1013,7 @@ impl Server {
         if self.upgrade.is_past_barrier(raft)
             && self.divergence.tick(now, raft, timeouts, proposals)
         {
-            log::error!(
-                "this node leads, but has diverged from a quorum: it hands the leadership over"
-            );
+            error!("this node leads, but has diverged from a quorum: it hands the leadership over");
             hand_over(raft, peers);
         }
         let skew = self.clock.check_skew(self.now, raft, rosters, timeouts.max_clock_skew);
@@ -903,12 +1025,23 @@ impl Server {
         {
             proposals.force();
         }
-        // A leader answers nothing before its state is loaded.
-        if now - self.schedule.loaded_at > timeouts.max_loading
+        // A leader answers nothing while it is stuck, or before its state is loaded.
+        let is_loading = now - self.schedule.loaded_at > timeouts.max_loading;
+        if (is_loading || self.watchdog.stuck_in().is_some())
             && let Some(next) = successor(raft, peers).and_then(|next| peers.info(next))
             && next.loading.is_none()
         {
             hand_over(raft, peers);
+        }
+        // Most obstacles end by themselves within a moment.
+        match self.admin().admit_applicants() {
+            None => self.schedule.unobstructed_at = now,
+            Some(obstacle)
+                if now - self.schedule.unobstructed_at > self.config.timeouts.request =>
+            {
+                self.schedule.applicants.remind(now, &obstacle);
+            }
+            Some(_) => {}
         }
     }
 
@@ -916,7 +1049,7 @@ impl Server {
         if self.is_member()
             && let Some(conflict) = bootstrap::conflict(&self.config, &self.peers)
         {
-            log::error!("this node {conflict}");
+            error!("this node {conflict}");
             self.phase = Phase::Fenced(conflict);
             self.follow_leadership();
         }
@@ -945,26 +1078,11 @@ impl Server {
 
     fn compact(&mut self) {
         if let Some(snapshot) = self.compaction.take_confirmed(self.shared.progress.agreed()) {
-            // If a newer one has been installed meanwhile, this one lacks its roster.
-            let is_newest = snapshot.last() > self.raft.log.snapshot_last();
-            if let Some(leader) = self.leader().filter(|_| is_newest) {
-                self.peers.send(leader, &PeerMessage::Offer(snapshot.clone()), &mut self.io);
-            }
-            self.accept_snapshot(snapshot);
+            self.shared.metrics.snapshot_bytes.set(snapshot.data.file.size as f64);
+            self.compaction.accept(snapshot, &self.config, &mut self.random, &mut self.io);
         }
         self.compaction.tick(self.now.monotonic, &mut self.raft, &self.config);
-        let can_fetch = self.peers.own().members.keys().any(|id| self.can_fetch_from(*id));
-        self.compaction.poll(can_fetch, &mut self.io);
-    }
-
-    fn accept_snapshot(&mut self, snapshot: NodeSnapshot) {
-        self.shared.metrics.snapshot_bytes.set(snapshot.data.file.size as f64);
-        self.compaction.accept(snapshot, &self.config, &mut self.random, &mut self.io);
-    }
-
-    /// Whether this node leads, and can use a peer's snapshots. Another program may omit fields.
-    fn can_fetch_from(&self, replica: ReplicaID) -> bool {
-        self.leads() && self.upgrade.is_same_program(self.peers.info(replica))
+        self.compaction.poll(self.now.monotonic, &self.raft, &self.config, &mut self.io);
     }
 
     /// Tells peers, clients and the program what has changed.
@@ -978,11 +1096,14 @@ impl Server {
             capabilities: self.upgrade.program.capabilities.clone(),
             loading: self.recovery.percent(&self.raft),
             is_current: self.shared.is_current(),
+            is_stuck: self.watchdog.stuck_in().is_some(),
+            applies_at: self.registry.applies(&self.config).then(|| self.config.address().into()),
         };
         self.peers.announce(own, &mut self.io);
         let status = self.current_status();
         let mut info = ServerInfo {
             cluster_name: self.config.cluster.clone(),
+            cluster: self.registry.identity().cluster,
             node: self.config.node,
             leader: None,
             addresses: BTreeMap::new(),
@@ -992,7 +1113,7 @@ impl Server {
             info.leader = status.leader;
             info.addresses.extend(status.members.iter().map(|(id, it)| (*id, it.address.clone())));
         }
-        self.shared.metrics.backlog.set(self.proposals.bytes() as f64);
+
         self.publisher.publish(status, info, &self.shared.metrics, &mut self.io);
     }
 
@@ -1022,6 +1143,8 @@ impl Server {
             notice,
             // If the nodes disagree about results, no snapshot counts either.
             snapshot_error: compaction.error().or(self.divergence.disagreement()).cloned(),
+            stuck_in: self.watchdog.stuck_in().cloned(),
+            crashed_in: self.watchdog.crashed_in().cloned(),
             stopped: self.publisher.stopped().clone(),
             old_programs: self.upgrade.old_programs().clone(),
         }

@@ -133,6 +133,12 @@ impl Peers {
         routes.find(|(_, route)| route.receive == connection).map(|(replica, _)| *replica)
     }
 
+    /// Whether a connection leads to a replica of this cluster.
+    pub(super) fn is_route(&self, connection: ConnectionID) -> bool {
+        let mut routes = self.routes.values();
+        routes.any(|route| route.receive == connection || route.send == Some(connection))
+    }
+
     /// Where a replica is reached at the moment.
     pub(super) fn address(&self, replica: ReplicaID) -> Option<&String> {
         self.routes.get(&replica).map(|route| &route.address)
@@ -398,7 +404,18 @@ impl Peers {
             }
         }
         wanted.extend(self.probes.iter().map(|(address, (node, _))| (address.clone(), *node)));
-        if self.own.seed.is_some() {
+        if self.own.applies_at.is_some() {
+            // The leader may be none of the nodes in the list.
+            let answers = self.links.values().filter_map(|link| link.peer.as_ref());
+            let name = &self.own.identity.cluster_name;
+            let members = answers.filter(|peer| peer.identity.cluster_name == *name);
+            for Endpoint { node, address } in members.flat_map(|peer| peer.members.values()) {
+                if *node != config.node {
+                    wanted.insert(address.clone(), *node);
+                }
+            }
+        }
+        if self.own.seed.is_some() || self.own.applies_at.is_some() {
             let others = config.seeds.iter().filter(|(node, _)| **node != config.node);
             wanted.extend(others.map(|(node, address)| (address.clone(), *node)));
         }

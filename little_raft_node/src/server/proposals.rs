@@ -3,8 +3,9 @@
 //! Invariant: each origin gets exactly one reply. The applier sends it if this very entry is
 //! committed while this node leads. Otherwise it is `Retry`, and the session deduplicates.
 
-use super::io::{Action, Outbox};
-use crate::fsm::shared::{Backlog, Reservation};
+use super::admission::LARGE_RESULT;
+use super::io::{Action, Outbox, Party};
+use crate::budget::{Budget, REQUEST_OVERHEAD, Reservation};
 use crate::fsm::tasks::Task;
 use crate::metrics::Metrics;
 use crate::proto::frame::Origin;
@@ -22,18 +23,13 @@ const ENOUGH_COMMANDS: usize = 200;
 /// The origin of the leader's own commands. No connection has this ID.
 const NOBODY: Origin = Origin { connection: 0, tag: 0 };
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Proposals {
+    budget: Budget,
     next: NextEntry,
     /// How many commands that had at the previous poll.
     earlier_commands: usize,
     in_flight: BTreeMap<LogId, Proposed>,
-    /// The bytes of all requests that are admitted and not done.
-    backlog: Backlog,
-    /// The bytes of entries that are committed and not applied.
-    unapplied: Backlog,
-    /// `unapplied` is so large that this node takes no more entries from the leader.
-    is_full: bool,
 }
 
 #[derive(Debug, Default)]
@@ -41,8 +37,7 @@ struct NextEntry {
     commands: Vec<u8>,
     /// Who waits for each of them.
     origins: Vec<Origin>,
-    /// How many bytes their results are expected to have.
-    result_bytes: usize,
+    reservations: Vec<Reservation>,
     /// It is proposed even if it is empty.
     is_due: bool,
 }
@@ -51,26 +46,26 @@ struct NextEntry {
 struct Proposed {
     at: Duration,
     origins: Vec<Origin>,
-    reservation: Reservation,
+    reservations: Vec<Reservation>,
+}
+
+/// Charges a command, and the result that it is expected to have.
+pub(super) fn reserve(
+    budget: &Budget, party: Party, bytes: usize, result_bytes: usize, to: &mut Vec<Reservation>,
+) {
+    let share = if party == Party::Peer { &budget.replication } else { &budget.commands };
+    if party == Party::Client && result_bytes > LARGE_RESULT {
+        to.push(share.reserve(bytes + REQUEST_OVERHEAD));
+        to.push(budget.replies.reserve(result_bytes));
+    } else {
+        to.push(share.reserve(bytes + REQUEST_OVERHEAD + result_bytes));
+    }
 }
 
 impl Proposals {
-    /// Counts other requests, too, until they are done.
-    pub(super) fn backlog(&self) -> &Backlog {
-        &self.backlog
-    }
-
-    /// The bytes of all requests that are not done.
-    pub(super) fn bytes(&self) -> usize {
-        self.backlog.bytes() + self.next.commands.len() + self.next.result_bytes
-    }
-
-    /// Whether the applier is so slow that this follower must take no more entries.
-    pub(super) fn is_full(&mut self, max_backlog: usize) -> bool {
-        // As many as `max_backlog` wait at the leader, too. So this begins at twice as many.
-        let waiting = self.unapplied.bytes();
-        self.is_full = waiting / 2 > max_backlog || (self.is_full && waiting > max_backlog);
-        self.is_full
+    pub(super) fn new(budget: Budget) -> Proposals {
+        let next = NextEntry::default();
+        Proposals { budget, next, earlier_commands: 0, in_flight: BTreeMap::new() }
     }
 
     pub(super) fn has_room_for(&self, bytes: usize) -> bool {
@@ -78,15 +73,17 @@ impl Proposals {
     }
 
     /// Adds a client's command to the next entry.
-    pub(super) fn add(&mut self, origin: Origin, command: &[u8], result_bytes: usize) {
+    pub(super) fn add(
+        &mut self, origin: Origin, party: Party, command: &[u8], result_bytes: usize,
+    ) {
         Batch::push(&mut self.next.commands, command);
         self.next.origins.push(origin);
-        self.next.result_bytes += result_bytes;
+        reserve(&self.budget, party, command.len(), result_bytes, &mut self.next.reservations);
     }
 
     /// Adds a command for which no client waits.
     pub(super) fn add_own(&mut self, command: &Command<'_>) {
-        self.add(NOBODY, &command.to_bytes(None), 0);
+        self.add(NOBODY, Party::Unknown, &command.to_bytes(None), 0);
     }
 
     /// Proposes the next entry even if it is empty.
@@ -110,12 +107,14 @@ impl Proposals {
     pub(super) fn propose(
         &mut self, now: Duration, time: u64, raft: &mut NodeRaft, io: &mut Outbox,
     ) {
-        let NextEntry { commands, origins, result_bytes, .. } = take(&mut self.next);
+        let NextEntry { commands, origins, reservations, .. } = take(&mut self.next);
         self.earlier_commands = 0;
-        let reservation = self.backlog.reserve(origins.len(), commands.len() + result_bytes);
+
         let batch = Batch { time, commands: commands.into(), roster: None };
         match raft.propose(Arc::new(vec![batch])) {
-            Some(id) => drop(self.in_flight.insert(id, Proposed { at: now, origins, reservation })),
+            Some(id) => {
+                drop(self.in_flight.insert(id, Proposed { at: now, origins, reservations }))
+            }
             None => io.retry(origins),
         }
     }
@@ -127,15 +126,14 @@ impl Proposals {
         io: &mut Outbox,
     ) {
         let bytes = if is_replay { 0 } else { batch.commands.len() };
-        let (origins, reservation) = match self.in_flight.remove(&id) {
-            Some(Proposed { at, origins, reservation }) => {
+        let (origins, reservations) = match self.in_flight.remove(&id) {
+            Some(Proposed { at, origins, reservations }) => {
                 metrics.commit_seconds.record(now - at);
-                (origins, reservation)
+                (origins, reservations)
             }
             // Another node has admitted these commands, but they wait here as well.
-            None => (Vec::new(), self.backlog.reserve(0, bytes)),
+            None => (Vec::new(), vec![self.budget.replication.reserve(bytes)]),
         };
-        let reservations = [reservation, self.unapplied.reserve(0, bytes)];
         io.push(Action::Apply(Task::Apply { id, batch, origins, reservations }));
     }
 

@@ -65,6 +65,11 @@ impl Recovery {
         Some((100 * done / self.size.max(1)).min(99) as u8)
     }
 
+    /// Whether the state is current for all tasks that the applier gets from now on.
+    pub(super) fn is_marked(&self) -> bool {
+        self.is_marked
+    }
+
     pub(super) fn observe(&mut self, message: &RaftMessage) {
         if let Body::Append { commit, .. } = message.body
             && message.term > self.leader_commit.term

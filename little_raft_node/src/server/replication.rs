@@ -2,15 +2,12 @@
 
 use super::io::Outbox;
 use super::proposals::MAX_ENTRY;
-use crate::proto::frame::{ConnectionID, Kind, MAX_FRAME, write_value};
+use crate::proto::frame::{ConnectionID, Kind, write_value};
 use crate::proto::log::{NodeRaft, RaftMessage};
 use crate::proto::message::PeerMessage;
 use little_raft::{Body, Index, LogId, Message, Role};
 use std::iter::once;
 use std::mem::take;
-
-/// While more bytes than this wait for a peer, messages to it are dropped. Raft sends them again.
-const MAX_UNSENT: usize = MAX_FRAME / 2;
 
 /// Sends a message, after the clock of this node.
 pub(super) fn send(
@@ -20,10 +17,18 @@ pub(super) fn send(
     let tag = if let Body::Append { .. } = message.body { message.term as u64 } else { 0 };
     // A node does nothing else while it decodes a message, so long ones are split.
     for part in split(message, MAX_ENTRY) {
-        if io.unsent(connection) < MAX_UNSENT {
+        // Otherwise Raft sends it again.
+        if !io.is_congested(connection) {
             io.write(connection, |to| write_value(to, Kind::Raft, tag, &part));
         }
     }
+}
+
+/// The bytes of the entries that wait for the disk.
+pub(super) fn unpersisted(raft: &NodeRaft) -> usize {
+    let entries =
+        (raft.log.durable + 1..=raft.log.last().index).filter_map(|at| raft.log.entry(at));
+    entries.flat_map(|entry| entry.transitions.iter()).map(|batch| batch.commands.len()).sum()
 }
 
 /// Backpressure: makes a heartbeat of an Append. The leader later finds that the entries are

@@ -33,7 +33,7 @@ impl Publisher {
     }
 
     pub(super) fn set_stopped(&mut self, node: NodeID, error: String, metrics: &Metrics) {
-        log::error!("node {node} has stopped: {error}");
+        error!("node {node} has stopped: {error}");
         self.clear_stopped(node, metrics);
         metrics.set_stopped(node, &error, true);
         self.stopped.insert(node, error);
@@ -53,14 +53,15 @@ impl Publisher {
         &mut self, status: NodeStatus, info: ServerInfo, metrics: &Metrics, io: &mut Outbox,
     ) {
         // Clients get the addresses of new members before the old ones leave.
-        let has_new_addresses = self.server_info.addresses != info.addresses;
+        let has_new_addresses = self.server_info.addresses != info.addresses
+            || self.server_info.cluster != info.cluster;
         self.server_info = info;
         if has_new_addresses {
             for client in io.clients() {
                 self.send_handshake(client, io);
             }
         }
-        metrics.set_status(&status, io.len());
+        metrics.set_status(&self.status, &status, io.len());
         if self.status == status {
             return;
         }
@@ -68,12 +69,12 @@ impl Publisher {
             self.clear_stopped(*node, metrics);
         }
         if self.status.voters() != status.voters() {
-            log::info!("these nodes vote: {:?}", status.voters());
+            info!("these nodes vote: {:?}", status.voters());
         }
         match status.leader {
             leader if leader == self.status.leader => {}
-            Some(leader) => log::info!("node {leader} leads term {}", status.term),
-            None => log::info!("there is no leader; waiting for an election"),
+            Some(leader) => info!("node {leader} leads term {}", status.term),
+            None => info!("there is no leader; waiting for an election"),
         }
         self.status = status.clone();
         io.push(Action::Publish(status));

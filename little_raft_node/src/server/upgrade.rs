@@ -105,11 +105,6 @@ impl Upgrade {
         self.enabled.difference(&peer.capabilities).next().map(|missing| lacks(missing))
     }
 
-    /// Whether a peer's program has exactly the capabilities of this one.
-    pub(super) fn is_same_program(&self, peer: Option<&PeerInfo>) -> bool {
-        peer.is_some_and(|peer| peer.capabilities == self.program.capabilities)
-    }
-
     /// At the leader: sends the barrier when the first entry of its term is committed.
     pub(super) fn poll(&mut self, raft: &NodeRaft, io: &mut Outbox) {
         if self.barrier_sent < raft.term && raft.applied >= raft.term_start {

@@ -4,17 +4,24 @@
 //! |---|---|
 //! | `node` | the [`Metadata`]: a title line, postcard, and a CRC-32 |
 //! | `commit` | the commit position: postcard, and a CRC-32. It is not synced. |
+//! | `call` | the call that runs, in the same way |
 //! | `log/` | the WAL |
 //! | `snapshots/` | snapshots, and backups while they are fetched |
 
 use crate::codec::encoding::encoded;
 use crate::proto::handshake::Metadata;
-use crate::storage::files::{FORMAT, invalid, read_file, write_file};
+use crate::proto::log::{Batch, SnapshotHeader};
+use crate::proto::status::CallSite;
+use crate::storage::files::{FORMAT, explained, invalid, read_file, write_file};
 use little_raft::LogId;
+use little_raft_disk::DiskStorage;
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::fs::File;
-use std::io::{self, Write};
+use std::io;
 use std::path::Path;
+
+pub(crate) type Wal = DiskStorage<Batch, SnapshotHeader>;
 
 /// The first line of the file `node`. It names the format of the whole directory.
 fn title() -> String {
@@ -61,8 +68,32 @@ pub(crate) fn read_commit(dir: &Path) -> io::Result<LogId> {
 }
 
 pub(crate) fn write_commit(dir: &Path, position: LogId) -> io::Result<()> {
-    // In place: if the file were truncated first, a crash could leave it empty.
-    let mut file =
-        File::options().create(true).write(true).truncate(false).open(dir.join("commit"))?;
-    file.write_all(&with_checksum(encoded(&position)))
+    overwrite(&open_in_place(&dir.join("commit"))?, &position)
+}
+
+/// The call in which the latest process has ended.
+pub(crate) fn read_call(dir: &Path) -> io::Result<Option<CallSite>> {
+    let call = read_file(&dir.join("call"))?.and_then(|bytes| checked::<CallSite>(&bytes));
+    Ok(call.filter(|call| !call.method.is_empty()))
+}
+
+/// Returns a function that records the call that runs. If that fails, a crash has no name.
+pub(crate) fn call_recorder(dir: &Path) -> io::Result<impl Fn(&CallSite) + use<>> {
+    let file = open_in_place(&dir.join("call"))?;
+    overwrite(&file, &CallSite::default())?;
+    Ok(move |call: &CallSite| drop(overwrite(&file, call)))
+}
+
+/// If the file were truncated first, a crash could leave it empty.
+fn open_in_place(path: &Path) -> io::Result<File> {
+    let file = File::options().create(true).write(true).truncate(false).open(path);
+    file.map_err(|error| explained(&error, format!("cannot write {}", path.display())))
+}
+
+fn overwrite(file: &File, value: &impl Serialize) -> io::Result<()> {
+    let bytes = with_checksum(encoded(value));
+    #[cfg(unix)]
+    return std::os::unix::fs::FileExt::write_all_at(file, &bytes, 0);
+    #[cfg(windows)]
+    return std::os::windows::fs::FileExt::seek_write(file, &bytes, 0).map(drop);
 }

@@ -1,5 +1,6 @@
 //! Files that are written as a whole or not at all, with checksums.
 
+use crate::logging::{label, with_label};
 use little_raft_disk::sync_folder;
 use std::fs::{self, File};
 use std::io::{self, BufWriter, ErrorKind, Read, Write};
@@ -8,7 +9,7 @@ use std::thread::{self, JoinHandle};
 
 /// The format version of data directories, with their logs and snapshots, and of backups. Any other
 /// version is refused.
-pub(crate) const FORMAT: u32 = 3;
+pub(crate) const FORMAT: u32 = 4;
 
 /// Writes a file that appears under its name when it is complete and durable.
 pub(crate) fn write_file(
@@ -69,7 +70,9 @@ impl Write for Steady {
 pub(crate) fn spawn<R: Send + 'static>(
     name: &str, run: impl FnOnce() -> R + Send + 'static,
 ) -> io::Result<JoinHandle<R>> {
-    thread::Builder::new().name(name.to_string()).stack_size(256 << 20).spawn(run)
+    let label = label();
+    let builder = thread::Builder::new().name(name.to_string()).stack_size(256 << 20);
+    builder.spawn(move || with_label(label, run))
 }
 
 /// Counts the bytes that are read or written through it, and computes their checksum.

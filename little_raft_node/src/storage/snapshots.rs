@@ -44,7 +44,7 @@ impl Read for Verified {
     }
 }
 
-fn open_verified(path: PathBuf, file: &SnapshotFile) -> io::Result<Verified> {
+pub(crate) fn open_verified(path: PathBuf, file: &SnapshotFile) -> io::Result<impl Read + use<>> {
     let cannot_read = |error| explained(&error, format!("cannot read {}", path.display()));
     let from =
         Summing::new(BufReader::with_capacity(1 << 20, File::open(&path).map_err(cannot_read)?));
@@ -106,6 +106,11 @@ impl Snapshots {
         open_verified(self.dir.join(&file.name), file)
     }
 
+    /// Whether a snapshot is missing, or not what was written.
+    pub(crate) fn is_corrupt(&self, file: &SnapshotFile) -> bool {
+        verify(&self.dir.join(&file.name), file).is_err()
+    }
+
     /// A chunk of a snapshot or a backup. Nothing if the file is gone.
     pub(crate) fn read_chunk(&self, name: &str, offset: u64) -> Option<Vec<u8>> {
         // The name comes from the network.
@@ -124,13 +129,11 @@ impl Snapshots {
     /// the last one, the file is synced, checked and given its name, which may take long.
     ///
     /// A state that another version of the program has written may come back changed, with a new
-    /// field for example. That is an error only if `must_be_same`.
-    pub(crate) fn store_chunk(
-        &self, file: &SnapshotFile, chunk: &[u8], must_be_same: bool,
-    ) -> io::Result<u64> {
+    /// field for example. That is no error.
+    pub(crate) fn store_chunk(&self, file: &SnapshotFile, chunk: &[u8]) -> io::Result<u64> {
         let part = format!("{}.part", file.name);
         if chunk.is_empty() {
-            if verify(&self.dir.join(&file.name), file).is_ok() {
+            if !self.is_corrupt(file) {
                 return Ok(file.size);
             }
             self.delete_if(|name| name.ends_with(".part") && name != part);
@@ -148,7 +151,7 @@ impl Snapshots {
             return Err(io::Error::new(error.kind(), "it arrived corrupt, and is fetched again"));
         }
         if let Err(error) = (self.try_load)(&mut open_verified(path.clone(), file)?)
-            && (must_be_same || !error.get_ref().is_some_and(|cause| cause.is::<Changed>()))
+            && !error.get_ref().is_some_and(|cause| cause.is::<Changed>())
         {
             return Err(invalid(format!(
                 "this program cannot load the state of another node: {error}. Run the same version \

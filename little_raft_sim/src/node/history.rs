@@ -26,7 +26,7 @@ pub struct Call {
 #[derive(Debug)]
 struct Record {
     call: Call,
-    /// The greatest position that any client had seen when it was made.
+    /// The greatest position that any client had seen when it was made. For a stale read: its own.
     floor: u64,
     /// The command of the same client before it.
     previous: Option<usize>,
@@ -62,8 +62,9 @@ impl History {
         self.records.len()
     }
 
-    pub(super) fn begin(&mut self, call: Call, previous: Option<usize>, has_key: bool) -> usize {
-        let floor = self.seen;
+    pub(super) fn begin(
+        &mut self, call: Call, floor: u64, previous: Option<usize>, has_key: bool,
+    ) -> usize {
         let position = None;
         let has_failed = false;
         let is_not_done = false;
@@ -144,13 +145,13 @@ impl History {
         one.call == other.call && one.time == other.time && is_same_result
     }
 
-    /// A client has got this outcome. Returns the result, if there is one.
+    /// A client has got this outcome. Returns what it has seen, if anything.
     pub(super) fn ends(
         &mut self, id: usize, outcome: Outcome, workload: &dyn Workload,
-    ) -> Result<Option<Vec<u8>>, Broken> {
+    ) -> Result<Option<Execution>, Broken> {
         let record = &mut self.records[id];
         let bytes = match outcome {
-            Ok(bytes) => bytes,
+            Ok(answer) => answer.result,
             Err(error) => {
                 record.has_failed = true;
                 record.is_not_done = matches!(error, CallError::NotDone(_)) && !record.has_key;
@@ -184,17 +185,19 @@ impl History {
             return broken("linearizability", detail);
         }
         self.seen = self.seen.max(seen.position);
-        let result = seen.result.clone();
         if !call.is_command {
-            self.queries.push(seen);
+            self.queries.push(seen.clone());
         }
-        Ok(result)
+        Ok(Some(seen))
     }
 
-    /// A new cluster begins with a backup that has so many commands.
-    pub(super) fn restore(&mut self, position: u64) {
-        self.commands.truncate(position as usize);
-        self.queries.retain(|query| query.position <= position);
+    /// A new cluster begins with a backup that has so many commands. The last of them were
+    /// `replayed` for it, and need not have been committed.
+    pub(super) fn restore(&mut self, position: u64, replayed: Vec<Execution>) {
+        let common = position - replayed.len() as u64;
+        self.commands.truncate(common as usize);
+        self.commands.extend(replayed);
+        self.queries.retain(|query| query.position <= common);
         self.seen = self.seen.min(position);
         self.committed.clear();
         self.leaders.clear();

@@ -1,7 +1,7 @@
 //! A machine with a disk and a process. It takes the place of the node's runtime: it feeds the real
 //! `Server` and `Applier`, and executes their actions on a model of the disk.
 
-use super::traced::{Binary, DIVERGES, Execution, take_executions};
+use super::traced::{Binary, DIVERGES, Execution, FAILS, WAS_CALLED, take_executions};
 use crate::{Random, append};
 use little_raft::{Index, LogId};
 use little_raft_node::simulation::{
@@ -11,6 +11,7 @@ use little_raft_node::{Capture, ConnectionID, Error};
 use rand::RngExt;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io;
 use std::ops::ControlFlow;
 use std::rc::Rc;
@@ -29,15 +30,53 @@ pub(super) struct Disk {
     /// The commit position before the latest one, which was not synced.
     earlier_commit: LogId,
     /// The greatest position that a process with this directory has shown to a local read.
-    shown: u64,
+    pub(super) shown: u64,
+}
+
+fn checksum(bytes: &[u8]) -> u32 {
+    BuildHasherDefault::<DefaultHasher>::new().hash_one(bytes) as u32
 }
 
 impl Disk {
+    /// The content of a snapshot, unless it is missing or corrupt.
+    pub(super) fn read(&self, file: &SnapshotFile) -> Option<&[u8]> {
+        let bytes = self.files.get(&file.name)?;
+        (checksum(bytes) == file.checksum).then_some(bytes)
+    }
+
+    /// The snapshot with which the WAL begins.
+    pub(super) fn snapshot(&self) -> Option<&SnapshotFile> {
+        Some(&self.stored.log.as_ref()?.snapshot.as_ref()?.data.file)
+    }
+
+    /// Changes a byte of that snapshot. Returns whether there is one.
+    pub(super) fn rot(&mut self, random: &mut Random) -> bool {
+        let Some(file) = self.snapshot() else { return false };
+        let Some(mut bytes) = self.read(file).map(<[u8]>::to_vec) else { return false };
+        bytes[random.random_range(0..file.size as usize)] ^= 1;
+        self.files.insert(file.name.clone(), bytes.into());
+        true
+    }
+
+    /// Cuts the WAL off before the recorded commit position. Returns whether that is possible.
+    pub(super) fn truncate(&mut self, random: &mut Random) -> bool {
+        let commit = self.stored.commit.index;
+        let Some(log) = self.stored.log.as_mut().filter(|log| log.first <= commit) else {
+            return false;
+        };
+        log.entries.truncate(random.random_range(0..=commit - log.first));
+        true
+    }
+
     pub(super) fn add_snapshot(
         &mut self, last: LogId, bytes: Vec<u8>, number: u32,
     ) -> SnapshotFile {
         let name = SnapshotFile::name(last, number);
-        let file = SnapshotFile { name: name.clone(), size: bytes.len() as u64, checksum: number };
+        let file = SnapshotFile {
+            name: name.clone(),
+            size: bytes.len() as u64,
+            checksum: checksum(&bytes),
+        };
         self.files.insert(name, bytes.into());
         file
     }
@@ -56,9 +95,9 @@ impl Disk {
         }
     }
 
-    fn store_chunk(&mut self, file: &SnapshotFile, chunk: &[u8]) -> u64 {
-        if self.files.contains_key(&file.name) {
-            return file.size;
+    fn store_chunk(&mut self, file: &SnapshotFile, chunk: &[u8]) -> Result<u64, io::ErrorKind> {
+        if self.read(file).is_some() {
+            return Ok(file.size);
         }
         if self.part.0 != file.name {
             self.part = (file.name.clone(), Vec::new());
@@ -67,9 +106,12 @@ impl Disk {
         let size = self.part.1.len() as u64;
         if size >= file.size {
             let (name, bytes) = std::mem::take(&mut self.part);
+            if checksum(&bytes) != file.checksum {
+                return Err(io::ErrorKind::InvalidData);
+            }
             self.files.insert(name, bytes.into());
         }
-        size
+        Ok(size)
     }
 }
 
@@ -117,13 +159,21 @@ impl<J> Queue<J> {
     }
 }
 
+/// What has arrived through a connection.
+#[derive(Default)]
+pub(super) struct Buffer {
+    bytes: Vec<u8>,
+    /// The server sees no more of it until it says so.
+    is_paused: bool,
+}
+
 pub(super) struct Process {
     pub(super) number: u64,
     pub(super) server: Server,
     pub(super) fsm: Box<dyn Fsm>,
     pub(super) inbox: Vec<Input>,
     /// What has arrived through each open connection, and was not used yet.
-    pub(super) inputs: BTreeMap<ConnectionID, Vec<u8>>,
+    pub(super) inputs: BTreeMap<ConnectionID, Buffer>,
     began: Duration,
     reports: Rc<RefCell<Vec<Report>>>,
     /// The position that a watch has last seen.
@@ -135,6 +185,8 @@ pub(super) struct Process {
     flushed_at: Duration,
     /// The state cannot be loaded from the usual format.
     needs_text: bool,
+    /// The apply thread has ended, or is in a call that never returns.
+    has_halted: bool,
 }
 
 pub(super) struct Host {
@@ -155,6 +207,9 @@ pub(super) struct Host {
     pub(super) clock_offset: i64,
     pub(super) clock_rate: f64,
     pub(super) diverges: bool,
+    pub(super) methods_fail_until: Duration,
+    /// The next call never returns.
+    pub(super) gets_stuck: bool,
 }
 
 fn up_to(limit: Duration, random: &mut Random) -> Duration {
@@ -178,6 +233,8 @@ impl Host {
             clock_offset: 0,
             clock_rate: 1.0,
             diverges: false,
+            methods_fail_until: Duration::ZERO,
+            gets_stuck: false,
         }
     }
 
@@ -217,6 +274,7 @@ impl Host {
             captures: Queue { jobs: VecDeque::new() },
             flushed_at: now,
             needs_text: false,
+            has_halted: false,
         });
         Ok(())
     }
@@ -256,7 +314,7 @@ impl Host {
             let fsync_at = now + up_to(self.max_fsync, random);
             match action {
                 Action::Dial { connection, .. } => {
-                    process.inputs.insert(connection, Vec::new());
+                    process.inputs.insert(connection, Buffer::default());
                     outputs.push(Output::Network(action));
                 }
                 Action::Close(connection) => {
@@ -264,6 +322,7 @@ impl Host {
                     outputs.push(Output::Network(action));
                 }
                 Action::Send { .. } => outputs.push(Output::Network(action)),
+                Action::Resume(connection) => process.offer(clock, connection),
                 Action::PersistLog(_) | Action::PersistMetadata(_) => {
                     process.wal.push(fsync_at, action)
                 }
@@ -285,7 +344,8 @@ impl Host {
         let until_deadline = process.server.deadline().saturating_sub(monotonic);
         let deadline = now + until_deadline.div_f64(self.clock_rate);
         let disk = process.wal.next().min(process.files.next()).min(process.captures.next());
-        let next = deadline.min(process.apply.next()).min(disk.max(self.disk_hangs_until));
+        let apply = if process.has_halted { Duration::MAX } else { process.apply.next() };
+        let next = deadline.min(apply).min(disk.max(self.disk_hangs_until));
         self.process = Some(process);
         next
     }
@@ -329,10 +389,8 @@ impl Host {
                     continue;
                 }
             }
-            let capture_time =
-                Duration::from_millis(if random.random_ratio(1, 4) { 100 } else { 1 });
             let result = result.map_err(|error| error.to_string());
-            events.push(Event::SnapshotWritten { result, capture_time });
+            events.push(Event::SnapshotWritten(result));
         }
         while let Some(action) = process.files.pop(now) {
             match action {
@@ -345,9 +403,12 @@ impl Host {
                     events.push(Event::ChunkRead { origin, chunk });
                 }
                 Action::StoreChunk { file, chunk, .. } => {
-                    let stored = has_space.map(|()| disk.store_chunk(&file, &chunk));
+                    let stored = has_space.and_then(|()| disk.store_chunk(&file, &chunk));
                     outputs.extend((stored == Ok(file.size)).then_some(Output::SnapshotFetched));
                     events.push(Event::ChunkStored(stored.map_err(|error| error.to_string())));
+                }
+                Action::VerifySnapshot(file) if disk.read(&file).is_none() => {
+                    events.push(Event::SnapshotCorrupt(file.name));
                 }
                 Action::DeleteFile(name) => drop(disk.files.remove(&name)),
                 Action::DeleteSnapshotsBefore(index) => {
@@ -366,11 +427,15 @@ impl Host {
         outputs: &mut Vec<Output>,
     ) {
         let is_idle = now - process.flushed_at < self.config.timeouts.query_again;
-        if is_idle && process.apply.next() > now {
+        if process.has_halted || (is_idle && process.apply.next() > now) {
             return;
         }
         DIVERGES.set(self.diverges);
-        while let Some(action) = process.apply.pop(now) {
+        FAILS.set(now < self.methods_fail_until);
+        while !process.has_halted
+            && let Some(action) = process.apply.pop(now)
+        {
+            WAS_CALLED.set(false);
             let result = match action {
                 Action::Apply(task) => {
                     if let Task::Apply { id, .. } = &task {
@@ -378,12 +443,12 @@ impl Host {
                     }
                     process.fsm.perform(monotonic, task)
                 }
-                Action::Restore(snapshot) => match self.disk.files.get(&snapshot.data.file.name) {
-                    Some(file) => {
+                Action::Restore(snapshot) => match self.disk.read(&snapshot.data.file) {
+                    Some(mut file) => {
                         outputs.push(Output::SnapshotLoaded);
-                        process.fsm.restore(&snapshot, &mut &file[..]).map_err(Error::from)
+                        process.fsm.restore(&snapshot, &mut file).map_err(Error::from)
                     }
-                    None => Err(io::Error::other("the snapshot to load was deleted").into()),
+                    None => Err(io::Error::from(io::ErrorKind::InvalidData).into()),
                 },
                 _ => {
                     let written_at = now + 10 * up_to(self.max_fsync, random);
@@ -391,10 +456,8 @@ impl Host {
                     Ok(())
                 }
             };
-            if let Err(error) = result {
-                process.apply.jobs.clear();
-                process.inbox.push(Input::Event(Event::Failed(error)));
-            }
+            process.has_halted = self.gets_stuck && WAS_CALLED.get();
+            process.check(result);
             if let Some(shown) = process.shown.take() {
                 outputs.extend(
                     (shown < self.disk.shown).then_some(Output::WentBack(shown, self.disk.shown)),
@@ -402,7 +465,11 @@ impl Host {
                 self.disk.shown = (self.binary.position)(process.fsm.state());
             }
         }
-        process.fsm.flush(monotonic);
+        if !process.has_halted {
+            let result = process.fsm.flush(monotonic);
+            process.check(result);
+        }
+        FAILS.set(false);
         process.flushed_at = now;
         outputs.extend(take_executions().into_iter().map(Output::Executed));
         for report in process.reports.take() {
@@ -415,7 +482,15 @@ impl Host {
 }
 
 impl Process {
-    /// Gives the server all that has arrived, and offers again what had to wait.
+    /// The apply thread ends at an error.
+    fn check(&mut self, result: Result<(), Error>) {
+        if let Err(error) = result {
+            self.has_halted = true;
+            self.inbox.push(Input::Event(Event::Failed(error)));
+        }
+    }
+
+    /// Gives the server all that has arrived.
     fn receive(&mut self, now: Now) {
         for input in std::mem::take(&mut self.inbox) {
             match input {
@@ -427,17 +502,19 @@ impl Process {
                 }
                 Input::Bytes(connection, bytes) => {
                     let Some(input) = self.inputs.get_mut(&connection) else { continue };
-                    input.extend(bytes);
-                    let used = self.server.receive(now, connection, input).used;
-                    input.drain(..used.min(input.len()));
+                    input.bytes.extend(bytes);
+                    if !input.is_paused {
+                        self.offer(now, connection);
+                    }
                 }
             }
         }
-        let clients =
-            self.inputs.iter_mut().filter(|(id, input)| *id % 2 == 0 && !input.is_empty());
-        for (connection, input) in clients {
-            let used = self.server.receive(now, *connection, input).used;
-            input.drain(..used.min(input.len()));
-        }
+    }
+
+    fn offer(&mut self, now: Now, connection: ConnectionID) {
+        let Some(input) = self.inputs.get_mut(&connection) else { return };
+        let received = self.server.receive(now, connection, &input.bytes);
+        input.bytes.drain(..received.used.min(input.bytes.len()));
+        input.is_paused = received.limit == 0;
     }
 }

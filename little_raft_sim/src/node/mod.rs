@@ -15,6 +15,7 @@
 //! | one leader per term, committed entries stay | as in the core |
 //! | same commands, same results | all nodes execute the same commands at the same cluster time, with the same results |
 //! | linearizability | a call takes effect after all that clients had seen when it was made, so nothing acknowledged is lost |
+//! | stale reads | a client never sees an older state than it has seen, at whichever node |
 //! | at most once | also if a call is sent again, or several clients make it with one idempotency key |
 //! | not done means not done | a call that ends as `NotDone` is never executed |
 //! | a client's order | commands of one client are executed in their order |
@@ -42,9 +43,9 @@ pub use traced::{Binary, Execution};
 
 use crate::Random;
 use crate::laws::{Broken, broken};
-use host::{Host, Input, Output};
+use host::{Buffer, Host, Input, Output};
 use little_raft_node::simulation::{Action, Config, Event, Key, Now, Request, Session};
-use little_raft_node::{ConnectionID, NodeID};
+use little_raft_node::{ConnectionID, Consistency, NodeID};
 use network::{Network, Packet, Place, Socket};
 use operator::{Operator, Role};
 use rand::{RngExt, SeedableRng};
@@ -128,6 +129,8 @@ struct Client {
     input: Vec<u8>,
     in_flight: BTreeSet<usize>,
     latest_command: Option<usize>,
+    /// The greatest position that it has seen.
+    seen: u64,
 }
 
 /// A cluster, its clients, and all that happens to them.
@@ -216,7 +219,7 @@ impl<'w> Cluster<'w> {
                 Due::Unreachable(socket) => self.notify_closed(socket, false),
                 Due::Start(host) => self.start(host)?,
                 Due::NextCall(client) => self.call(client),
-                Due::Fault => self.inject_fault(),
+                Due::Fault => self.inject_fault()?,
                 Due::Heal => self.network.heal(at),
                 Due::Operator => {
                     self.operate();
@@ -289,11 +292,21 @@ impl<'w> Cluster<'w> {
     /// Adds a machine, which starts soon. `others` is its list without itself.
     fn add_host(&mut self, node: NodeID, others: BTreeMap<NodeID, String>, role: Role) -> usize {
         let number = self.hosts.len();
-        let Scenario { max_backlog, snapshot_growth, max_fsync, tick, .. } = self.scenario;
-        let mut config =
-            Config { node, seeds: others, max_backlog, snapshot_growth, ..Config::default() };
+        let Scenario { memory_budget, auto_joins, snapshot_growth, max_fsync, .. } = self.scenario;
+        let mut config = Config {
+            cluster: "simulated".into(),
+            node,
+            seeds: others,
+            auto_joins,
+            memory_budget,
+            large_request: 1_000,
+            snapshot_growth,
+            ..Config::default()
+        };
         config.seeds.insert(node, address(number));
-        config.timeouts.tick = tick;
+        config.timeouts.tick = self.scenario.tick;
+        config.timeouts.compare = self.scenario.compare;
+        config.timeouts.scrub = Duration::from_secs(10);
         let mut host = Host::new(config, self.operator.binary(), max_fsync);
         host.clock_rate = self.random.random_range(0.95..1.05);
         self.hosts.push(host);
@@ -313,8 +326,12 @@ impl<'w> Cluster<'w> {
             input: Vec::new(),
             in_flight: BTreeSet::new(),
             latest_command: None,
+            seen: 0,
         };
         self.clients = (0..=self.scenario.clients).map(new_client).collect();
+        for client in &mut self.clients {
+            client.session.seeks_leader = self.random.random();
+        }
         self.keyed_call = None;
         list.keys().map(|node| self.add_host(*node, list.clone(), Role::Member)).collect()
     }
@@ -417,7 +434,7 @@ impl<'w> Cluster<'w> {
             // The answer to a dial of its own.
             _ if connection % 2 == 1 => return,
             _ => {
-                process.inputs.insert(connection, Vec::new());
+                process.inputs.insert(connection, Buffer::default());
                 let accepted =
                     Event::Accepted { connection, remote: String::new(), may_be_peer: true };
                 process.inbox.push(Input::Event(accepted));
@@ -514,6 +531,8 @@ impl<'w> Cluster<'w> {
         // Keys would expire when the time jumps.
         let uses_keys = !self.scenario.faults.contains(&Fault::TimeJump);
         let has_key = uses_keys && self.random.random_ratio(1, 6);
+        let consistencies = [Consistency::Leader, Consistency::Local, Consistency::Stale];
+        let consistency = scenario::pick(&consistencies, &mut self.random);
         let client = &mut self.clients[number];
         let id = match self.keyed_call.filter(|_| has_key && self.random.random()) {
             Some(id) => id,
@@ -524,8 +543,10 @@ impl<'w> Cluster<'w> {
                     return;
                 };
                 let is_ordered = call.is_command && !has_key;
-                let id =
-                    self.history.begin(call, client.latest_command.filter(|_| is_ordered), has_key);
+                let is_stale = !call.is_command && consistency == Consistency::Stale;
+                let floor = if is_stale { client.seen } else { self.history.seen };
+                let previous = if is_ordered { client.latest_command } else { None };
+                let id = self.history.begin(call, floor, previous, has_key);
                 client.latest_command = if is_ordered { Some(id) } else { client.latest_command };
                 id
             }
@@ -538,7 +559,7 @@ impl<'w> Cluster<'w> {
             let key = Key { text: id.to_string(), ttl: Duration::from_secs(86_400), arguments: 0 };
             Request::Command { method, arguments, key: has_key.then_some(key) }
         } else {
-            Request::Query { method, arguments }
+            Request::Query { method, arguments, consistency }
         };
         let timeout = scenario::pick(
             &[300, 2_000, if call.is_command { 10_000 } else { 500 }],
@@ -552,8 +573,9 @@ impl<'w> Cluster<'w> {
         let now = Now { monotonic: self.now, wall: self.wall() };
         let session = &mut self.clients[client].session;
         let tag = session.begin(now, id, request, timeout);
-        // The operator must not take a late result for that of the next change.
-        if client == self.scenario.clients || self.random.random() {
+        if client == self.scenario.clients {
+            self.operator.tag = tag;
+        } else if self.random.random() {
             self.clients[client].session.forget(tag);
         }
         self.wake(Place::Client(client), self.now);
@@ -600,10 +622,13 @@ impl<'w> Cluster<'w> {
             } else {
                 "calls without a result"
             });
-            self.has_recovered |=
-                outcome.is_ok() && self.first_calm_call.is_some_and(|first| id >= first);
-            if let Some(result) = self.history.ends(id, outcome, self.workload)? {
-                self.workload.observe(id, &result);
+            // A stale read would succeed without a quorum.
+            let is_new = self.first_calm_call.is_some_and(|first| id >= first);
+            let counts = self.history.call(id).is_command || self.history.commands.is_empty();
+            self.has_recovered |= outcome.is_ok() && is_new && counts;
+            if let Some(seen) = self.history.ends(id, outcome, self.workload)? {
+                self.clients[number].seen = self.clients[number].seen.max(seen.position);
+                self.workload.observe(id, &seen.result.unwrap_or_default());
             }
         }
         Ok(())

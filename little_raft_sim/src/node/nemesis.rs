@@ -5,29 +5,36 @@ use super::network::Place;
 use super::operator::Role;
 use super::scenario::pick;
 use super::{Cluster, Due, Fault};
+use crate::laws::Broken;
 use little_raft_node::simulation::Event;
 use rand::RngExt;
 use rand::seq::IndexedRandom;
 use std::time::Duration;
 
 impl Cluster<'_> {
-    pub(super) fn inject_fault(&mut self) {
+    pub(super) fn inject_fault(&mut self) -> Result<(), Broken> {
         if self.now >= self.scenario.duration {
-            return self.end_faults();
+            self.end_faults();
+            return Ok(());
         }
         let next = self.within(2 * self.scenario.fault_interval).min(self.scenario.duration);
         self.schedule(next, Due::Fault);
-        let Some(&fault) = self.scenario.faults.choose(&mut self.random) else { return };
+        let Some(&fault) = self.scenario.faults.choose(&mut self.random) else { return Ok(()) };
         let hosts = self.hosts_in_use();
         // Faults of the leader matter most.
         let leader = self.leader().filter(|_| self.random.random_ratio(1, 3));
         let host = leader.unwrap_or(pick(&hosts, &mut self.random));
         let until = self.within(self.scenario.max_outage);
-        if self.try_fault(fault, host, until) {
+        let was_possible = match fault {
+            Fault::Restore | Fault::Recover => self.restore(host, fault)?,
+            _ => self.try_fault(fault, host, until),
+        };
+        if was_possible {
             *self.coverage.faults.entry(fault).or_default() += 1;
             let until = until.as_secs_f64();
             self.note(format_args!("{fault:?} (host{host}, until {until:.3})"));
         }
+        Ok(())
     }
 
     /// Returns whether the fault was possible.
@@ -50,6 +57,7 @@ impl Cluster<'_> {
             }
             Fault::HangingDisk => host.disk_hangs_until = until,
             Fault::FullDisk => host.disk_full_until = until,
+            Fault::MachineFailure => host.methods_fail_until = until,
             Fault::Crash | Fault::PowerLoss => self.crash(number, fault == Fault::PowerLoss, until),
             Fault::Blackout => {
                 for host in self.hosts_in_use() {
@@ -109,6 +117,7 @@ impl Cluster<'_> {
             host.paused_until = self.now;
             host.disk_hangs_until = self.now;
             host.disk_full_until = self.now;
+            host.methods_fail_until = self.now;
             self.wake(Place::Host(number), self.now);
             self.schedule(self.now, Due::Start(number));
         }

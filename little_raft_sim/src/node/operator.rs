@@ -5,6 +5,7 @@
 
 use super::host::Disk;
 use super::scenario::pick;
+use super::traced::{LOADED, take_executions};
 use super::{Binary, Cluster, Due, Fault, address};
 use crate::laws::{Broken, broken};
 use little_raft_node::simulation::{AdminRequest, FOUNDING, Outcome, Request, Restored};
@@ -24,7 +25,7 @@ pub(super) enum Role {
     Member,
     /// It was removed, but still runs.
     Removed,
-    /// Its data directory was rolled back, or it diverges. It must stop by itself.
+    /// Its data directory was rolled back or cut short, or it diverges. It must stop by itself.
     Unsound,
     /// It has lost its data, and is alone in its list. It founds a cluster, and must stop serving.
     Rogue,
@@ -35,10 +36,16 @@ pub(super) enum Role {
 }
 
 /// The change that the operator works on.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 enum Change {
     /// Wait until this machine has stopped serving, then wipe it and add it again.
     Replace(usize),
+    /// Wait until the snapshot of this machine is sound again.
+    Heal(usize),
+    /// Wait until this machine says that it is stuck, and another one leads. Then restart it.
+    Unstick(usize),
+    /// Wait until this machine has made itself a voter.
+    Join(usize),
     /// Ask for this until it is done.
     Request(AdminRequest),
 }
@@ -51,6 +58,8 @@ pub(super) struct Operator {
     version: usize,
     change: Option<Change>,
     is_asking: bool,
+    /// The tag of the latest request.
+    pub(super) tag: u64,
     /// Why the latest request has failed.
     error: String,
     /// An earlier copy of a machine's data directory.
@@ -66,6 +75,7 @@ impl Operator {
             version: 0,
             change: None,
             is_asking: false,
+            tag: 0,
             error: String::new(),
             images: BTreeMap::new(),
             next_node: 10,
@@ -118,6 +128,8 @@ impl Cluster<'_> {
         let change = match fault {
             Fault::Transfer if votes => Change::Request(AdminRequest::Transfer { to: node }),
             Fault::Add if members < MAX_MEMBERS => self.add_node(),
+            // A node that does not know yet that it has voted would ask to join again.
+            Fault::Remove if self.scenario.auto_joins && !self.is_settled() => return false,
             Fault::Remove if voters > 1 || !votes => Change::Request(AdminRequest::Remove { node }),
             Fault::Wipe if may_fail => self.wipe(host),
             Fault::Rollback if may_fail => match self.roll_back(host) {
@@ -138,7 +150,24 @@ impl Cluster<'_> {
                 self.copy_host(host, Role::Clone);
                 return true;
             }
-            Fault::Restore => return self.restore(host),
+            Fault::TruncatedLog if may_fail => {
+                self.crash(host, false, self.now);
+                if !self.hosts[host].disk.truncate(&mut self.random) {
+                    return false;
+                }
+                self.operator.roles[host] = Role::Unsound;
+                Change::Replace(host)
+            }
+            Fault::RottenSnapshot if may_fail => {
+                if !self.hosts[host].disk.rot(&mut self.random) {
+                    return false;
+                }
+                Change::Heal(host)
+            }
+            Fault::StuckCall if may_fail => {
+                self.hosts[host].gets_stuck = true;
+                Change::Unstick(host)
+            }
             _ => return false,
         };
         self.operator.change = Some(change);
@@ -163,7 +192,40 @@ impl Cluster<'_> {
         let host = self.add_host(node, BTreeMap::new(), Role::Member);
         self.hosts[host].config.joins = true;
         let votes = self.random.random_ratio(3, 4);
-        Change::Request(AdminRequest::Add { node, address: address(host), votes })
+        self.hosts[host].config.auto_joins &= votes;
+        self.admit(host, votes)
+    }
+
+    /// How an empty node becomes a member.
+    fn admit(&mut self, host: usize, votes: bool) -> Change {
+        let node = self.hosts[host].config.node;
+        if !self.hosts[host].config.auto_joins {
+            return Change::Request(AdminRequest::Add { node, address: address(host), votes });
+        }
+        let mut others = self.addresses();
+        others.remove(&node);
+        let config = &mut self.hosts[host].config;
+        // Its list must lead to some member.
+        if !config.seeds.values().any(|seed| others.values().any(|other| other == seed)) {
+            config.seeds.extend(others.pop_last());
+            config.joins = true;
+        }
+        Change::Join(host)
+    }
+
+    fn addresses(&self) -> BTreeMap<NodeID, String> {
+        let members = self.members().into_iter();
+        members.map(|host| (self.hosts[host].config.node, address(host))).collect()
+    }
+
+    /// Whether the replica of a machine is a voter for good.
+    fn has_joined(&self, host: usize) -> bool {
+        let raft = |host: usize| Some(self.hosts[host].process.as_ref()?.server.raft());
+        let (Some(leader), Some(own)) = (self.leader().and_then(raft), raft(host)) else {
+            return false;
+        };
+        let status = leader.status();
+        !status.is_changing && status.membership.voters.contains(&own.id)
     }
 
     /// Deletes a data directory. The node restarts with the same arguments.
@@ -180,8 +242,7 @@ impl Cluster<'_> {
             return Change::Replace(number);
         }
         self.operator.roles[number] = Role::Member;
-        let node = host.config.node;
-        Change::Request(AdminRequest::Add { node, address: address(number), votes: true })
+        self.admit(number, true)
     }
 
     /// The first time, this copies a data directory. Later it puts the copy back, if each other
@@ -211,35 +272,60 @@ impl Cluster<'_> {
         let config = self.hosts[original].config.clone();
         let copy = self.add_host(config.node, config.seeds, role);
         self.hosts[copy].config.joins = config.joins;
+        self.hosts[copy].config.auto_joins = config.auto_joins;
         self.hosts[copy].binary = self.hosts[original].binary.clone();
         self.hosts[copy].disk = self.hosts[original].disk.clone();
         copy
     }
 
-    /// Takes a backup of a node, destroys the cluster, and restores a new one on other machines.
-    fn restore(&mut self, source: usize) -> bool {
+    /// The backup of a running node, or one from its data directory.
+    fn backup(&self, source: usize, fault: Fault) -> Option<Vec<u8>> {
         let host = &self.hosts[source];
-        let Some(process) = &host.process else { return false };
-        let position = (host.binary.position)(process.fsm.state());
+        let capture = if fault == Fault::Restore {
+            let (_, capture) = host.process.as_ref()?.fsm.capture(false);
+            capture
+        } else {
+            let mut snapshot = match host.disk.snapshot() {
+                Some(file) => host.disk.read(file)?,
+                None => &[],
+            };
+            (self.operator.binary().recover)(host.disk.stored.log.as_ref()?, &mut snapshot).ok()?
+        };
         let mut backup = Vec::new();
+        capture(&mut backup).ok()?;
+        Some(backup)
+    }
+
+    /// Takes a backup, destroys the cluster, and restores a new one on other machines. Returns
+    /// whether that is possible now.
+    pub(super) fn restore(&mut self, source: usize, fault: Fault) -> Result<bool, Broken> {
+        if self.operator.change.is_some() || self.operator.roles[source] != Role::Member {
+            return Ok(false);
+        }
+        let backup = self.backup(source, fault);
+        let replayed = take_executions();
+        let Some(backup) = backup else { return Ok(false) };
         let mut snapshot = Vec::new();
-        let written = process.fsm.capture(false).1(&mut backup)
-            .and_then(|()| (self.operator.binary().restore)(&mut &backup[..])?(&mut snapshot));
-        if written.is_err() {
-            return false;
+        let restored = (self.operator.binary().restore)(&mut &backup[..]);
+        let written = restored.and_then(|(capture, term)| capture(&mut snapshot).map(|()| term));
+        let term = written.or_else(|error| broken("snapshots load", error.to_string()))?;
+        let position = LOADED.get();
+        let shown = self.hosts[source].disk.shown;
+        if fault == Fault::Recover && position < shown {
+            return broken("one directory is enough", format!("{position} of {shown} commands"));
         }
         for host in 0..self.hosts.len() {
             self.kill(host, false);
             self.operator.roles[host] = Role::Retired;
         }
-        self.history.restore(position);
+        self.history.restore(position, replayed);
         let backup = self.unique();
         for host in self.found() {
             let host = &mut self.hosts[host];
             let file = host.disk.add_snapshot(FOUNDING, snapshot.clone(), self.random.random());
-            host.restored = Some(Restored { backup, file });
+            host.restored = Some(Restored { backup, file, term });
         }
-        true
+        Ok(true)
     }
 
     /// A node has stopped by itself, or does not start.
@@ -247,14 +333,24 @@ impl Cluster<'_> {
         self.kill(host, false);
         let node = self.hosts[host].config.node;
         self.note(format_args!("node {node} on host{host} stops: {result:?}"));
-        let is_changing = matches!(self.operator.change,
-            Some(Change::Request(AdminRequest::Add { node: it, .. } | AdminRequest::Remove { node: it }))
-            if it == node);
+        let is_changing = self.host_being_added() == Some(host)
+            || self.operator.change == Some(Change::Request(AdminRequest::Remove { node }));
+        let is_rotten = self.operator.change == Some(Change::Heal(host));
         match (result.as_ref().map_err(Error::kind), self.operator.roles[host]) {
             (Ok(()) | Err(ErrorKind::Io(io::ErrorKind::StorageFull)), _) => {
                 self.schedule_within(self.scenario.max_outage, Due::Start(host));
             }
-            (Err(ErrorKind::StaleData | ErrorKind::Diverged), Role::Unsound) => {
+            (Err(ErrorKind::MachineFailed), _) => {
+                self.coverage.count("failed machines stopped");
+                self.schedule_within(self.scenario.max_outage, Due::Start(host));
+            }
+            (Err(ErrorKind::Corrupt), _) if is_rotten => {
+                self.operator.change = Some(self.wipe(host))
+            }
+            (
+                Err(ErrorKind::StaleData | ErrorKind::Diverged | ErrorKind::Corrupt),
+                Role::Unsound,
+            ) => {
                 self.coverage.count("unsound nodes stopped");
                 self.operator.change = Some(self.wipe(host));
             }
@@ -286,11 +382,13 @@ impl Cluster<'_> {
     }
 
     fn host_being_added(&self) -> Option<usize> {
-        let Some(Change::Request(AdminRequest::Add { address: added, .. })) = &self.operator.change
-        else {
-            return None;
-        };
-        (0..self.hosts.len()).find(|host| address(*host) == *added)
+        match &self.operator.change {
+            Some(Change::Request(AdminRequest::Add { address: added, .. })) => {
+                (0..self.hosts.len()).find(|host| address(*host) == *added)
+            }
+            Some(Change::Join(host)) => Some(*host),
+            _ => None,
+        }
     }
 
     /// Takes the next step of the present change.
@@ -306,6 +404,28 @@ impl Cluster<'_> {
                     self.operator.change = Some(self.wipe(host));
                 }
             }
+            Some(Change::Heal(host)) => {
+                let disk = &self.hosts[host].disk;
+                // A node that is loading may have yet to open the corrupt one.
+                let is_current = self.status(host).is_some_and(|status| status.is_current);
+                if is_current && disk.snapshot().is_some_and(|file| disk.read(file).is_some()) {
+                    self.coverage.count("snapshots healed");
+                    self.operator.change = None;
+                }
+            }
+            Some(Change::Unstick(host)) => {
+                let is_named = self.status(host).is_some_and(|status| status.stuck_in.is_some());
+                if is_named && self.leader().is_some_and(|leader| leader != host) {
+                    self.coverage.count("stuck calls named");
+                    self.hosts[host].gets_stuck = false;
+                    self.crash(host, false, self.now);
+                    self.operator.change = None;
+                }
+            }
+            Some(Change::Join(host)) if self.has_joined(host) => {
+                self.coverage.count("nodes joined by themselves");
+                self.operator.change = None;
+            }
             Some(Change::Request(request)) if !self.operator.is_asking => {
                 self.operator.is_asking = true;
                 self.note(format_args!("the operator asks for {request:?}"));
@@ -316,11 +436,7 @@ impl Cluster<'_> {
             _ => {}
         }
         // Users learn where the cluster is, if all nodes that they know have left.
-        let addresses: BTreeMap<_, _> = self
-            .members()
-            .into_iter()
-            .map(|host| (self.hosts[host].config.node, address(host)))
-            .collect();
+        let addresses = self.addresses();
         for client in &mut self.clients {
             if !client
                 .session
@@ -335,6 +451,8 @@ impl Cluster<'_> {
 
     pub(super) fn change_ended(&mut self, outcome: Outcome) {
         self.operator.is_asking = false;
+        // A late result must not be taken for that of the next change.
+        self.clients[self.scenario.clients].session.forget(self.operator.tag);
         self.note(format_args!("the change ends as {:?}", outcome.as_ref().map(drop)));
         if let Err(error) = outcome {
             self.operator.error = error.to_string();

@@ -42,6 +42,14 @@ pub enum Fault {
     Clone,
     /// A node reports other results than the others. It must stop, and is replaced.
     Diverge,
+    /// A WAL loses entries that its node had applied. The node must not start, and is replaced.
+    TruncatedLog,
+    /// A byte of the latest snapshot changes. Its node writes a new one, or is replaced if it needs it.
+    RottenSnapshot,
+    /// For a while, the methods of one node say that its machine has failed.
+    MachineFailure,
+    /// A call on one node never returns. The node must say so and stop leading, and is restarted.
+    StuckCall,
     /// A node is added, as a voter or a learner.
     Add,
     /// A node is removed.
@@ -54,11 +62,13 @@ pub enum Fault {
     Upgrade,
     /// The cluster is destroyed, and a new one is restored from a backup.
     Restore,
+    /// The same, from the data directory of one node.
+    Recover,
 }
 
 impl Fault {
     /// All kinds.
-    pub const ALL: [Fault; 23] = {
+    pub const ALL: [Fault; 28] = {
         use Fault::*;
         [
             Reset,
@@ -78,12 +88,17 @@ impl Fault {
             Rollback,
             Clone,
             Diverge,
+            TruncatedLog,
+            RottenSnapshot,
+            MachineFailure,
+            StuckCall,
             Add,
             Remove,
             Move,
             Transfer,
             Upgrade,
             Restore,
+            Recover,
         ]
     };
 }
@@ -113,8 +128,12 @@ pub struct Scenario {
     pub max_fsync: Duration,
     /// The bytes of log between two snapshots.
     pub snapshot_growth: u64,
-    /// The budget for requests, in bytes.
-    pub max_backlog: usize,
+    /// The memory budget of a node, in bytes.
+    pub memory_budget: usize,
+    /// New and empty nodes join by themselves.
+    pub auto_joins: bool,
+    /// The period of the divergence check, for which compaction waits.
+    pub compare: Duration,
     /// The period of a node's ticks.
     pub tick: Duration,
     /// The share of packets in which bytes are changed. Raft does not survive that: with more than
@@ -127,7 +146,8 @@ impl Scenario {
     pub fn draw(seed: u64) -> Scenario {
         let random = &mut Random::seed_from_u64(seed);
         let mut faults = Fault::ALL.to_vec();
-        faults.retain(|fault| random.random_ratio(1, if *fault == Fault::Restore { 8 } else { 2 }));
+        let is_rare = |fault: &Fault| matches!(fault, Fault::Restore | Fault::Recover);
+        faults.retain(|fault| random.random_ratio(1, if is_rare(fault) { 12 } else { 2 }));
         let millis =
             |choices: &[u64], random: &mut Random| Duration::from_millis(pick(choices, random));
         Scenario {
@@ -142,7 +162,9 @@ impl Scenario {
             bandwidth: pick(&[None, None, None, Some(100_000)], random),
             max_fsync: millis(&[1, 1, 10, 40], random),
             snapshot_growth: pick(&[300, 3_000, 1 << 20], random),
-            max_backlog: pick(&[1_000, 64 << 20, 64 << 20], random),
+            memory_budget: pick(&[8_000, 128 << 20, 128 << 20], random),
+            auto_joins: random.random_ratio(1, 3),
+            compare: Duration::from_secs(1),
             tick: Duration::from_millis(20),
             corruption: 0.0,
         }

@@ -3,8 +3,11 @@
 //! The wrapper numbers the commands that its state executes, and puts that *position* in front of
 //! each result. So clients see the order of all calls, and no search for one is needed.
 
-use little_raft_node::simulation::{self, Applier, Fsm, Program, Reporter, Shared, Timeouts};
-use little_raft_node::{Capture, Client, NoResult, Service, State, answer, now};
+use little_raft::Term;
+use little_raft_node::simulation::{
+    self, Applier, Fsm, NodeUpdate, Program, Reporter, Shared, Timeouts,
+};
+use little_raft_node::{Capture, Client, Error, NoResult, OrStop, Service, State, answer, now};
 use std::any::Any;
 use std::cell::{Cell, RefCell};
 use std::io::{self, Read};
@@ -17,6 +20,12 @@ thread_local! {
     static EXECUTIONS: RefCell<Vec<Execution>> = const { RefCell::new(Vec::new()) };
     /// The node that runs at the moment reports wrong digests to the divergence check.
     pub(super) static DIVERGES: Cell<bool> = const { Cell::new(false) };
+    /// Its methods say that the machine has failed.
+    pub(super) static FAILS: Cell<bool> = const { Cell::new(false) };
+    /// A method was called since this was last taken.
+    pub(super) static WAS_CALLED: Cell<bool> = const { Cell::new(false) };
+    /// The position of the state that was last loaded.
+    pub(super) static LOADED: Cell<u64> = const { Cell::new(0) };
 }
 
 /// A command that a state has executed, or a query that it has answered.
@@ -67,6 +76,7 @@ struct Traced<S> {
 impl<S> Traced<S> {
     /// Writes what comes before a result. Returns the cluster time.
     fn begin_reply(&self, reply: &mut Vec<u8>) -> u64 {
+        WAS_CALLED.set(true);
         let time = now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as u64;
         reply.extend(self.position.to_le_bytes());
         reply.extend(time.to_le_bytes());
@@ -103,6 +113,7 @@ impl<S: Service> State for Traced<S> {
 
     fn load(from: &mut dyn Read) -> io::Result<Self> {
         let position = read_position(from)?;
+        LOADED.set(position);
         Ok(Traced { state: S::load(from)?, position })
     }
 
@@ -126,6 +137,9 @@ impl<S: Service> Service for Traced<S> {
     ) -> Result<(), NoResult> {
         let (call, arguments) = split_id(arguments);
         self.position += 1;
+        if FAILS.get() {
+            Err::<(), _>("the disk is full").or_stop();
+        }
         let time = self.begin_reply(reply);
         // It is recorded first, because the method may panic.
         let execution = Execution { position: self.position, call, time, result: None };
@@ -164,7 +178,8 @@ pub struct Binary {
     pub(super) commands: &'static [&'static str],
     pub(super) create: fn(Shared, Timeouts, Reporter) -> Box<dyn Fsm>,
     pub(super) try_load: fn(&mut dyn Read) -> io::Result<()>,
-    pub(super) restore: fn(&mut dyn Read) -> io::Result<Capture>,
+    pub(super) restore: fn(&mut dyn Read) -> io::Result<(Capture, Term)>,
+    pub(super) recover: fn(&NodeUpdate, &mut dyn Read) -> Result<Capture, Error>,
     pub(super) position: fn(&dyn Any) -> u64,
 }
 
@@ -179,6 +194,7 @@ impl Binary {
             },
             try_load: simulation::try_load::<Traced<S>>,
             restore: simulation::restore::<Traced<S>>,
+            recover: simulation::recover::<Traced<S>>,
             position: |state| state.downcast_ref::<Traced<S>>().map_or(0, |state| state.position),
         }
     }

@@ -42,6 +42,8 @@ pub(crate) enum Defect {
     DifferentResults,
     /// Two instances are different after the same calls.
     DifferentStates,
+    /// A method with `&self` changes the state.
+    QueryWrites,
 }
 
 /// A defect, and where it shows.
@@ -191,12 +193,12 @@ impl<'s> Instance<'s> {
         bytes
     }
 
-    fn has_same_state(&self, other: &Instance<'_>) -> bool {
-        let digest = |instance: &Instance<'_>| caught(|| instance.state.digest()).ok().flatten();
-        match digest(self) {
-            Some(own) => Some(own) == digest(other),
+    /// The same for equal states.
+    fn fingerprint(&self) -> Vec<u8> {
+        match caught(|| self.state.digest()).ok().flatten() {
+            Some(digest) => digest.to_le_bytes().to_vec(),
             // A state with a format of its own has no structure that could be compared.
-            None => self.saved() == other.saved(),
+            None => self.saved(),
         }
     }
 
@@ -214,6 +216,20 @@ impl<'s> Instance<'s> {
 /// Whether a method panics, or cannot be called for another reason.
 fn fails(service: &dyn AnyService, steps: &[Step]) -> Option<Failure> {
     Instance::new(service).run(steps, false).err()
+}
+
+/// Whether a method with `&self` changes the state.
+fn query_writes(service: &dyn AnyService, steps: &[Step]) -> Option<Failure> {
+    let mut instance = Instance::new(service);
+    for (at, step) in steps.iter().enumerate() {
+        let is_query = matches!(step, Step::Call { call, .. } if !call.method.changes_state);
+        let before = is_query.then(|| instance.fingerprint());
+        instance.run(std::slice::from_ref(step), false).ok()?;
+        if before.is_some_and(|before| before != instance.fingerprint()) {
+            return Some(Failure::new(Defect::QueryWrites, at, ""));
+        }
+    }
+    None
 }
 
 /// Whether instances become different although they do the same.
@@ -242,7 +258,7 @@ pub(crate) fn difference(
 pub(crate) fn different_states(
     first: &Instance<'_>, second: &Instance<'_>, at: usize,
 ) -> Option<Failure> {
-    if first.has_same_state(second) {
+    if first.fingerprint() == second.fingerprint() {
         return None;
     }
     let what = String::from_utf8(first.saved()).unwrap_or_default();
@@ -298,6 +314,9 @@ impl Diagnosis {
 pub(crate) fn diagnose(service: &dyn AnyService, calls: &[Step]) -> Option<Diagnosis> {
     if let Some(failure) = fails(service, calls) {
         return Some(Diagnosis::new(shorten(calls, failure, |steps| fails(service, steps))));
+    }
+    if let Some(failure) = query_writes(service, calls) {
+        return Some(Diagnosis::new(shorten(calls, failure, |steps| query_writes(service, steps))));
     }
     if let Some(failure) = differs(service, calls) {
         let shortest = shorten(calls, failure, |steps| differs(service, steps));

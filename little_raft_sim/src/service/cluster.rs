@@ -29,7 +29,9 @@ pub(crate) fn scenario(seed: u64) -> Scenario {
         bandwidth: None,
         max_fsync: Duration::from_millis(2),
         snapshot_growth: 200,
-        max_backlog: 64 << 20,
+        memory_budget: 128 << 20,
+        auto_joins: false,
+        compare: Duration::from_millis(200),
         tick: Duration::from_millis(100),
         corruption: 0.0,
     }

@@ -22,6 +22,10 @@ The cluster calls a method with `#[call_at(…)]` when its time has come. Then i
 that the next time is later, or that there is none. It may be called late, after a pause of the cluster: it
 must end everything whose time is not after `little_raft_node::now()`.";
 
+const QUERY_ADVICE: &str = "\
+A method with `&self` runs on one node, and is not in the log, so what it changes gets lost. Give it `&mut self`,
+also if the compiler does not ask for that, as with a `Cell` or the connection to a database.";
+
 const FORMAT_ADVICE: &str = "\
 Serde must be able to read what it has written. Look for
 - a field with `skip_serializing_if`, but without `#[serde(default)]`;
@@ -77,6 +81,7 @@ fn headline(name: &str, diagnosis: &Diagnosis) -> String {
         Defect::UnreadableResult => {
             format!("`{failing}` cannot be called: clients cannot read its result.")
         }
+        Defect::QueryWrites => format!("`{failing}` takes `&self`, but changes the state."),
         Defect::CannotBeSaved => format!("`{name}` cannot be saved."),
         Defect::CannotBeLoaded => format!("`{name}` cannot be loaded again."),
         Defect::ForgetsWhenSaved => {
@@ -92,6 +97,7 @@ fn advice(defect: Defect) -> &'static str {
     match defect {
         Defect::Panics => PANIC_ADVICE,
         Defect::StaysDue => TIMER_ADVICE,
+        Defect::QueryWrites => QUERY_ADVICE,
         Defect::UnreadableArguments | Defect::UnreadableResult => FORMAT_ADVICE,
         Defect::CannotBeSaved | Defect::CannotBeLoaded | Defect::ForgetsWhenSaved => {
             SNAPSHOT_ADVICE
@@ -186,6 +192,7 @@ pub(crate) fn failing_results(failure: &Failure) -> Vec<String> {
             vec![format!("returns {what} on one node,"), format!("but {other} on another")]
         }
         Defect::DifferentStates => Vec::new(),
+        Defect::QueryWrites => vec!["changes the state".into()],
     }
 }
 

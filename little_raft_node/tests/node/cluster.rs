@@ -1,9 +1,6 @@
 //! Whole clusters in one process: calls, crashes, members, upgrades.
 
-#![allow(missing_docs, unreachable_pub)]
-
-mod support;
-
+use crate::support::{Cluster, Tickets, TicketsClient, error_of, wait_for};
 use little_raft_node::{
     Arrivals, CallError, Connect, ConnectionID, MemoryNetwork, Node, NodeID, Transport, replicated,
 };
@@ -16,7 +13,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
 use std::thread;
 use std::time::Duration;
-use support::{Cluster, Tickets, TicketsClient, error_of, wait_for};
 
 #[test]
 fn any_node_answers() {
@@ -571,7 +567,7 @@ fn lose_a_call(tells_losses: bool, timeout: Duration) {
     };
     // Its clients stay connected to node 2, which passes their calls on to the leader.
     let node = cluster.builder(2).only_own_clients().transport(transport);
-    let node = node.max_backlog(1).start().unwrap();
+    let node = node.memory_budget(1).start().unwrap();
     let tickets = node.client().with_timeout(timeout);
     assert_eq!(tickets.draw("a").wait(), Ok(1));
     assert_eq!(tickets.draw(LOST).wait(), Ok(2));
@@ -585,7 +581,7 @@ fn a_follower_whose_state_is_slow_falls_behind_instead_of_filling_its_memory() {
     assert_eq!(tickets.draw("first").wait(), Ok(1));
     cluster.halt(3);
     assert_eq!(tickets.draw("second").wait(), Ok(2));
-    let slow = cluster.builder(3).max_backlog(10_000).start().unwrap();
+    let slow = cluster.builder(3).memory_budget(80_000).start().unwrap();
     let has = |count| (slow.read(|state| state.latest).unwrap() == count).then_some(());
     wait_for("the node has its state", || has(2));
     // Its state does nothing until the gate is dropped.

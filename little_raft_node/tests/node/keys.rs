@@ -1,15 +1,11 @@
 //! Calls with a key happen once, also if another client makes them again.
 
-#![allow(missing_docs, unreachable_pub)]
-
-mod support;
-
+use crate::support::{Cluster, wait_for};
 use little_raft_node::{CallError, Connect, Node, replicated};
 use little_raft_sim::free_address;
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::time::Duration;
-use support::{Cluster, wait_for};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
@@ -186,7 +182,7 @@ fn a_call_with_a_key_waits_until_there_is_a_leader_again() {
     }
     let call = client.with_timeout(Duration::from_secs(30)).with_key("order 7", DAY).draw("Bob");
     let waiting = std::thread::spawn(move || call.wait());
-    support::wait_for("the node to see that it is alone", || {
+    crate::support::wait_for("the node to see that it is alone", || {
         cluster.nodes[&leader].status().leader.is_none().then_some(())
     });
     cluster.start(others[0]);

@@ -1,8 +1,5 @@
 //! A program gets a new version, one process after the other, while clients write.
 
-#![cfg(unix)]
-#![allow(missing_docs, unreachable_pub)]
-
 #[path = "support/seats.rs"]
 mod seats;
 
@@ -178,7 +175,7 @@ impl Servers {
         let data = self.folder.path().join(id.to_string());
         let errors = File::options().create(true).append(true).open(self.errors()).unwrap();
         let process = Command::new(env::current_exe().unwrap())
-            .args(["--exact", "node", "--nocapture"])
+            .args(["--exact", "upgrade::node", "--nocapture"])
             .env("NODE_VERSION", version)
             .env("NODE_ARGUMENTS", format!("--id {id} --data {} --nodes {nodes}", data.display()))
             .stderr(errors)

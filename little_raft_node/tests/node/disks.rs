@@ -1,15 +1,11 @@
 //! Disks that are slow, or hang.
 
-#![allow(missing_docs, unreachable_pub)]
-
-mod support;
-
+use crate::support::{Cluster, wait_for};
 use little_raft_node::Connect;
 use std::sync::RwLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
-use support::{Cluster, wait_for};
 
 /// Starts three nodes that call these functions before their saves. Node 1 leads.
 fn start(disks: [fn(); 3]) -> Cluster {

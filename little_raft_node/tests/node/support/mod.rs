@@ -128,7 +128,7 @@ pub fn error_of<S: Service>(started: Result<Node<S>, Error>) -> Error {
     wait_for("the node stops", || (!node.is_running()).then_some(()));
     assert!(node.read(|_| ()).is_err(), "its state may be wrong");
     assert!(node.write_backup(&mut io::sink()).is_err(), "its state may be wrong");
-    node.wait().unwrap_err()
+    node.stop().unwrap_err()
 }
 
 struct Warnings(Mutex<Vec<String>>);

@@ -1,7 +1,5 @@
 //! The time of the cluster, while clocks are wrong. And methods that it calls by itself.
 
-#![allow(missing_docs, unreachable_pub)]
-
 use little_raft_node::{Connect, Node, NodeID, now, replicated};
 use little_raft_sim::free_address;
 use serde::{Deserialize, Serialize};

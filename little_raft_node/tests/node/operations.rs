@@ -1,13 +1,10 @@
 //! What people do with a running cluster: watch it, back it up, restore it, change its members.
 
-#![allow(missing_docs, unreachable_pub)]
-
-mod support;
-
+use crate::support::{Cluster, Tickets, TicketsClient, keep_warnings, wait_for, warning_with};
 use little_raft_node::simulation::{Code, Command, IdempotencyKey, SessionCall, arguments};
 use little_raft_node::{
-    Arrivals, Call, CallError, Capture, Client, Connect, ConnectionID, MemberState, MemoryNetwork,
-    Node, NodeID, State, Transport, now, replicated, serve_with,
+    Arrivals, Call, CallError, Capture, Client, Connect, ConnectionID, Consistency, MemberState,
+    MemoryNetwork, Node, NodeID, State, Transport, now, replicated, serve_with,
 };
 use little_raft_sim::free_address;
 use serde::de::DeserializeOwned;
@@ -25,7 +22,6 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread;
 use std::time::{Duration, Instant, SystemTime};
-use support::{Cluster, Tickets, TicketsClient, keep_warnings, wait_for, warning_with};
 
 #[test]
 fn a_program_sees_each_change_of_the_state() {
@@ -109,11 +105,11 @@ fn a_call_whose_time_has_run_out_is_not_done_later_unless_its_caller_knows() {
 fn questions_that_wait_do_not_fill_the_memory() {
     let folder = tempfile::tempdir().unwrap();
     let node = Node::<Page>::open(folder.path()).member(1, [(1, free_address())]);
-    let node = node.max_backlog(1 << 20).without_check().start().unwrap();
+    let node = node.memory_budget(128 << 20).without_check().start().unwrap();
     let page = node.client().with_timeout(Duration::from_secs(60));
     page.set("").wait().unwrap();
     let text = "x".repeat(3 << 20);
-    let mut waiting: Vec<_> = (0..7).map(|_| page.wait_for_text(&text)).collect();
+    let mut waiting: Vec<_> = (0..4).map(|_| page.wait_for_text(&text)).collect();
     let refused = waiting.pop().unwrap().wait().unwrap_err().to_string();
     assert!(refused.contains("too many queries"), "{refused}");
     page.set(&text).wait().unwrap();
@@ -169,14 +165,18 @@ fn a_caller_can_wait_for_a_time_although_nothing_changes() {
 
 #[test]
 fn commands_that_cannot_be_understood_are_explained() {
+    // Otherwise `serve_with` would install its logger.
+    keep_warnings();
     let problem = |arguments: &str| {
         let arguments: Vec<String> = arguments.split(' ').map(str::to_string).collect();
         serve_with::<Tickets>(&arguments).unwrap_err().to_string()
     };
-    assert!(problem("backup --nodes 127.0.0.1:1").contains("`backup FILE`"));
-    assert!(problem("add 4 5 --nodes 127.0.0.1:1").contains("`add ID=ADDRESS`"));
-    assert!(problem("--id 1 --data --nodes 1=127.0.0.1:1").contains("--data needs a value"));
-    assert!(problem("delete 4 --nodes 127.0.0.1:1").contains("there is no command `delete 4`"));
+    assert!(problem("backup --nodes 127.0.0.1:1").contains("<FILE>"));
+    assert!(problem("add 4 5 --nodes 127.0.0.1:1").contains("is not ID=ADDRESS"));
+    assert!(
+        problem("--id 1 --data --nodes 1=127.0.0.1:1").contains("a value is required for '--data")
+    );
+    assert!(problem("delete 4 --nodes 127.0.0.1:1").contains("unrecognized subcommand 'delete'"));
     assert!(problem("status --nodes 127.0.0.1:1").contains("no node has answered"));
 }
 
@@ -570,7 +570,7 @@ fn a_call_that_is_too_large_is_not_sent() {
 }
 
 /// The handshake of a client: the protocol version, its variant, and an empty secret.
-const CLIENT_HELLO: &[u8] = &[3, 0, 0];
+const CLIENT_HELLO: &[u8] = &[4, 0, 0];
 
 /// Sends a frame: its length, kind and tag, and the body.
 fn send_frame(to: &mut impl Write, kind: u8, body: &[u8]) {
@@ -629,7 +629,7 @@ fn a_peer_of_another_protocol_version_is_refused_and_told_the_version() {
     send_frame(&mut stream, 1, &[1, 0xff]);
     assert_eq!(read_frame(&mut stream)[9..], CLIENT_HELLO[..1]);
     assert_eq!(stream.read(&mut [0]).unwrap(), 0, "the connection is closed");
-    wait_for("a warning", || warning_with("protocol version 1, but this program speaks version 3"));
+    wait_for("a warning", || warning_with("protocol version 1, but this program speaks version 4"));
     assert_eq!(cluster.client().draw("a").wait(), Ok(1));
 }
 
@@ -639,9 +639,9 @@ fn a_client_says_that_a_node_has_another_protocol_version() {
     let client = Client::connect([listener.local_addr().unwrap().to_string()]);
     let status = client.status();
     let (mut stream, _) = listener.accept().unwrap();
-    send_frame(&mut stream, 1, &[4]);
+    send_frame(&mut stream, 1, &[5]);
     let status = status.wait().unwrap().to_string();
-    assert!(status.contains("protocol version 4, but this program speaks version 3"), "{status}");
+    assert!(status.contains("protocol version 5, but this program speaks version 4"), "{status}");
 }
 
 /// All files below a directory, with their contents.
@@ -665,12 +665,12 @@ fn a_data_directory_of_another_format_version_is_refused_and_unchanged() {
     cluster.halt(1);
     let path = cluster.folder(1).join("node");
     let metadata = fs::read(&path).unwrap();
-    let without_title = metadata.strip_prefix(b"little_raft_node data 3\n").unwrap();
+    let without_title = metadata.strip_prefix(b"little_raft_node data 4\n").unwrap();
     for title in ["", "little_raft_node data 2\n"] {
         fs::write(&path, [title.as_bytes(), without_title].concat()).unwrap();
         let before = files_in(&cluster.folder(1));
         let error = cluster.builder(1).start().err().unwrap().to_string();
-        assert!(error.contains("is not a data directory of format version 3"), "{error}");
+        assert!(error.contains("is not a data directory of format version 4"), "{error}");
         assert_eq!(files_in(&cluster.folder(1)), before);
     }
 }
@@ -681,7 +681,7 @@ fn a_backup_of_another_format_version_is_refused_and_leaves_nothing() {
     let backup = cluster.folder.path().join("backup");
     fs::write(&backup, "little_raft_node backup 1\nand a state of that version").unwrap();
     let error = cluster.builder(1).restore(&backup).start().err().unwrap().to_string();
-    assert!(error.contains("is not a backup of format version 3"), "{error}");
+    assert!(error.contains("is not a backup of format version 4"), "{error}");
     assert!(!cluster.folder(1).exists());
 }
 
@@ -934,7 +934,9 @@ fn a_follower_keeps_only_few_answers_for_a_client_that_reads_none() {
         read_frame(&mut stream);
         stream
     });
-    let owner_of = |ticket: u64| postcard::to_stdvec(&("owner", arguments(&(ticket,)))).unwrap();
+    let owner_of = |ticket: u64| {
+        postcard::to_stdvec(&("owner", arguments(&(ticket,)), Consistency::Leader)).unwrap()
+    };
     for _ in 0..40 {
         send_frame(&mut slow, 10, &owner_of(1));
         // When this is answered, the answers of the earlier rounds have reached the follower.
@@ -982,7 +984,7 @@ fn take_parcels_without_reading(asked: NodeID) {
     let cluster = Cluster::prepare(2, None);
     let nodes = [1, 2].map(|id| {
         let node = Node::<Depot>::open(cluster.folder(id)).member(id, cluster.addresses.clone());
-        node.max_backlog(4 * PARCEL).without_check().start().unwrap()
+        node.memory_budget(128 * PARCEL).without_check().start().unwrap()
     });
     let depot = nodes[0].client().with_timeout(Duration::from_secs(60));
     depot.knock().wait().unwrap();
@@ -1032,13 +1034,14 @@ fn a_client_that_reads_no_parts_of_a_backup_gets_no_more_of_them() {
     }
     stream.write_all(&requests).unwrap();
     let mut replies = (0..100).map(|_| read_frame(&mut stream));
-    assert!(replies.any(|reply| reply.ends_with(b"read the earlier chunks first")));
+    assert!(replies.any(|reply| reply[9..] == [Code::Retry as u8]));
 }
 
 /// What the next reply says. It must be that of a request that was done.
 fn read_result(from: &mut TcpStream) -> Vec<u8> {
-    let reply = iter::repeat_with(|| read_frame(from)).find(|frame| frame[0] == 7).unwrap();
-    let (code, result) = Code::read(&reply[9..]).unwrap();
+    let reply = iter::repeat_with(|| read_frame(from)).find(|frame| frame[0] != 1).unwrap();
+    // A reply from the state begins with its log index.
+    let (code, result) = Code::read(&reply[if reply[0] == 11 { 17 } else { 9 }..]).unwrap();
     assert_eq!(code, Code::Done);
     result.to_vec()
 }

@@ -1,9 +1,6 @@
 //! The numbers for Prometheus, and the page that explains them.
 
-#![allow(missing_docs, unreachable_pub)]
-
-mod support;
-
+use crate::support::{Tickets, wait_for};
 use little_raft_node::{Connect, Node, replicated};
 use little_raft_sim::free_address;
 use metrics_exporter_prometheus::PrometheusBuilder;
@@ -13,7 +10,6 @@ use std::sync::Mutex;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread;
 use std::time::Duration;
-use support::{Tickets, wait_for};
 
 /// Takes its time for each call.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -36,7 +32,7 @@ fn calls_wait_at_the_client_while_the_state_is_busy() {
     let prometheus = recorder.handle();
     let folder = tempfile::tempdir().unwrap();
     let node = Node::<Slow>::open(folder.path()).member(7, [(7, free_address())]);
-    let node = node.max_backlog(100_000).without_check();
+    let node = node.memory_budget(800_000).without_check();
     let node = metrics::with_local_recorder(&recorder, || node.start().unwrap());
     let slow = SlowClient::with(node.client().client().with_timeout(Duration::from_secs(60)));
     let client = thread::spawn(move || {
@@ -46,14 +42,14 @@ fn calls_wait_at_the_client_while_the_state_is_busy() {
     let mut largest = 0;
     while !client.is_finished() {
         let text = prometheus.render();
-        let backlog = text.lines().find_map(|line| line.strip_prefix("little_raft_backlog_bytes{"));
+        let mut shares = text.lines().filter(|line| line.starts_with("little_raft_budget_used"));
+        let backlog = shares.find(|line| line.contains("commands"));
         let bytes = backlog.and_then(|backlog| backlog.split(' ').next_back()?.parse().ok());
         largest = largest.max(bytes.unwrap_or(0));
         thread::sleep(Duration::from_millis(5));
     }
     assert_eq!(client.join().unwrap(), (1..=500).collect::<Vec<_>>());
-    // Until the first call is done, the node expects a result of a megabyte.
-    assert!((1..2_000_000).contains(&largest), "{largest} bytes of 10 MB waited in the node");
+    assert!((1..130_000).contains(&largest), "{largest} bytes of 10 MB waited in the node");
 }
 
 /// Tells when a call has begun, and lets it wait.
@@ -80,7 +76,7 @@ fn the_status_needs_no_room_for_calls() {
     *BUSY.lock().unwrap() = Some((begun, ends));
     let folder = tempfile::tempdir().unwrap();
     let node = Node::<Busy>::open(folder.path()).member(1, [(1, free_address())]);
-    let node = node.max_backlog(1).without_check().start().unwrap();
+    let node = node.memory_budget(1).without_check().start().unwrap();
     let call = node.client().work();
     has_begun.recv().unwrap();
     let client = node.client();
@@ -103,7 +99,7 @@ fn there_is_room_again_when_a_key_has_ended_although_no_call_was_made() {
     wait_for("the end of the key", || {
         prometheus
             .render()
-            .contains("little_raft_idempotency_cache_bytes{node=\"7\"} 0")
+            .contains("little_raft_idempotency_cache_bytes{cluster=\"little-raft\",node=\"7\"} 0")
             .then_some(())
     });
     assert_eq!(draw("order 2"), Ok(2));
@@ -123,11 +119,14 @@ fn the_page_explains_all_numbers() {
     tickets.count().wait().unwrap();
     let text = wait_for("the node says that it leads", || {
         let text = prometheus.render();
-        text.contains("little_raft_is_leader{node=\"7\"} 1").then_some(text)
+        text.contains("little_raft_is_leader{cluster=\"little-raft\",node=\"7\"} 1").then_some(text)
     });
-    assert!(text.contains("little_raft_reads_total{node=\"7\"} 1"), "{text}");
+    assert!(
+        text.contains("little_raft_reads_total{cluster=\"little-raft\",node=\"7\"} 1"),
+        "{text}"
+    );
 
-    let page = include_str!("../docs/monitoring.md");
+    let page = include_str!("../../docs/monitoring.md");
     let rows = page.lines().filter_map(|line| line.strip_prefix("| `"));
     let mut documented: BTreeSet<&str> = rows.filter_map(|row| row.split('`').next()).collect();
     let types = text.lines().filter_map(|line| line.strip_prefix("# TYPE "));

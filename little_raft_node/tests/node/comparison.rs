@@ -1,9 +1,6 @@
 //! Nodes that do something else than the others.
 
-#![allow(missing_docs, unreachable_pub)]
-
-mod support;
-
+use crate::support::{error_of, wait_for};
 use little_raft_node::{Connect, Node, NodeID, replicated};
 use little_raft_sim::free_address;
 use serde::{Deserialize, Serialize};
@@ -13,7 +10,6 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread;
 use std::time::Duration;
-use support::{error_of, wait_for};
 
 static LATEST: AtomicU32 = AtomicU32::new(0);
 /// The number of the state that gives wrong answers.

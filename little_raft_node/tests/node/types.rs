@@ -1,9 +1,6 @@
 //! What a state and a call may hold: everything that serde can write and read again.
 
-#![allow(missing_docs, unreachable_pub)]
-
-mod support;
-
+use crate::support::{keep_warnings, wait_for, warning_with};
 use little_raft_node::{CallError, Connect, Node, replicated};
 use little_raft_sim::free_address;
 use serde::{Deserialize, Serialize};
@@ -12,7 +9,6 @@ use std::fmt::Debug;
 use std::net::IpAddr;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
-use support::{keep_warnings, wait_for, warning_with};
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(tag = "kind")]

@@ -1,7 +1,6 @@
 //! In debug builds, a node notices by itself that a method would do something else on another node.
 
 #![cfg(debug_assertions)]
-#![allow(missing_docs, unreachable_pub)]
 
 use little_raft_node::{Connect, Error, Node, Service, now, replicated};
 use little_raft_sim::free_address;

@@ -1,9 +1,6 @@
 //! Nodes whose states take long to load.
 
-#![allow(missing_docs, unreachable_pub)]
-
-mod support;
-
+use crate::support::wait_for;
 use little_raft_node::{
     Capture, Client, ClusterStatus, Connect, Error, ErrorKind, MemberState, Node, NodeBuilder,
     NodeID, State, replicated,
@@ -17,7 +14,6 @@ use std::sync::Mutex;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
-use support::wait_for;
 
 /// The size of a saved state.
 const SIZE: usize = 100_000;
@@ -129,7 +125,7 @@ impl Nodes {
     fn start_slowly(&self, id: NodeID) -> (Sender<()>, JoinHandle<Result<Node<Counter>, Error>>) {
         let sender = self.close_gate();
         // The memory for calls is full as soon as one waits for the state.
-        let builder = self.builder(id).max_backlog(1);
+        let builder = self.builder(id).memory_budget(1);
         let start = thread::spawn(move || builder.start());
         wait_for("the state is being loaded", || {
             GATES.lock().unwrap().iter().all(|(number, _)| *number != self.cluster).then_some(())

@@ -15,12 +15,14 @@ const LAYERS: &[&[&str]] = &[
     &["net", "storage"],
     &["session"],
     &["metrics"],
-    &["proto", "codec"],
-    &["config", "error", "time"],
+    &["proto", "codec", "budget"],
+    &["config", "error", "time", "logging"],
 ];
 
-const LOGIC: &[&str] =
-    &["server", "fsm", "session", "proto", "codec", "config", "error", "time", "metrics"];
+const LOGIC: &[&str] = &[
+    "server", "fsm", "session", "proto", "codec", "config", "error", "time", "metrics", "budget",
+    "logging",
+];
 
 /// Logic names none of these paths, and nothing below them.
 const IO: &[&str] = &[

@@ -1,9 +1,8 @@
 //! Founding a cluster, and data directories that are wiped, rolled back, cloned or moved.
 
-#![allow(missing_docs, unreachable_pub)]
-
-mod support;
-
+use crate::support::{
+    Cluster, Tickets, TicketsClient, error_of, keep_warnings, wait_for, warning_with,
+};
 use little_raft_node::{CallError, Connect, ErrorKind, MemberState, MemoryNetwork, Node, NodeID};
 use little_raft_sim::free_address;
 use std::collections::BTreeMap;
@@ -12,7 +11,6 @@ use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::mpsc;
 use std::time::Duration;
-use support::{Cluster, Tickets, TicketsClient, error_of, keep_warnings, wait_for, warning_with};
 
 /// Makes `to` a copy of a directory in which no node runs.
 fn copy(from: &Path, to: &Path) {

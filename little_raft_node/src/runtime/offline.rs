@@ -1,0 +1,181 @@
+//! What can be done with the files of a node that does not run. None of it changes them.
+
+use crate::config::NodeID;
+use crate::error::{Error, ErrorKind};
+use crate::fsm::machine::Machine;
+use crate::fsm::replay::replay;
+use crate::fsm::service::Service;
+use crate::proto::handshake::Metadata;
+use crate::proto::log::NodeUpdate;
+use crate::proto::status::CallSite;
+use crate::storage::backup::{Backup, write_backup};
+use crate::storage::data_dir::{Wal, read_call, read_commit, read_metadata};
+use crate::storage::files::{spawn, write_checked_file};
+use crate::storage::snapshots::open_verified;
+use little_raft::LogId;
+use std::fmt;
+use std::io::{self, Read};
+use std::path::Path;
+
+/// What a sound data directory or backup holds. As text, it is a report.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Inspection {
+    /// A data directory.
+    DataDir(DataDirSummary),
+    /// A backup.
+    Backup {
+        /// The time of its latest entry, in seconds since 1970.
+        time: u64,
+        /// The term of that entry.
+        term: usize,
+    },
+}
+
+/// What a data directory holds.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DataDirSummary {
+    /// The name of its cluster.
+    pub cluster: String,
+    /// Its node.
+    pub node: NodeID,
+    /// The log index of its snapshot, or 0.
+    pub snapshot_index: usize,
+    /// Entries up to this index are known to be committed. Later ones may be, or not.
+    pub commit_index: usize,
+    /// The index of its last entry.
+    pub last_index: usize,
+    /// The term of that entry. Of two directories, the one with the greater term has more, and
+    /// with equal terms the one with the greater index (§5.4.1).
+    pub last_term: usize,
+    /// The call in which its latest process has ended.
+    pub crashed_in: Option<CallSite>,
+    /// Why no node starts with it, although it can be recovered.
+    pub defect: Option<String>,
+}
+
+/// Checks all checksums of a data directory or a backup, and that this program can load its state.
+///
+/// # Errors
+/// [`ErrorKind::Corrupt`] if it is damaged or of another kind, and [`ErrorKind::Io`] if it cannot
+/// be read or its node runs.
+pub fn inspect<S: Service>(path: impl AsRef<Path>) -> Result<Inspection, Error> {
+    let path = path.as_ref().to_path_buf();
+    with_large_stack(move || {
+        if !path.is_dir() {
+            let machine = Backup::open(&path)?.read(|from| Machine::<S>::load(0, from))?;
+            let time = machine.time() / 1_000_000;
+            return Ok(Inspection::Backup { time, term: machine.term() });
+        }
+        let (summary, log) = read_data_dir(&path)?;
+        if log.snapshot.is_some() {
+            Machine::<S>::load(0, &mut open_snapshot(&path, &log)?)?;
+        }
+        Ok(Inspection::DataDir(summary))
+    })
+}
+
+/// Writes a backup with everything that one data directory has, for a cluster that has lost its
+/// quorum for good. [Restore](crate::NodeBuilder::restore) it as a new cluster.
+///
+/// All entries of the log are applied, also those that may not have been committed, and whatever
+/// other nodes had returned for them. With `before`, that log index and all later ones are left
+/// out. The summary's `last_index` is the last one in the backup.
+///
+/// # Errors
+/// Those of [`inspect`], if this program cannot apply an entry, and if the file cannot be written.
+pub fn recover<S: Service>(
+    data_dir: impl AsRef<Path>, backup: impl AsRef<Path>, before: Option<usize>,
+) -> Result<DataDirSummary, Error> {
+    let dir = data_dir.as_ref().to_path_buf();
+    let backup = backup.as_ref().to_path_buf();
+    with_large_stack(move || {
+        let (summary, log) = read_data_dir(&dir)?;
+        if summary.last_index == 0 {
+            let text = format!("{} has an empty log: take another node's", dir.display());
+            return Err(Error::new(ErrorKind::InvalidConfig, text));
+        }
+        let mut snapshot = open_snapshot(&dir, &log)?;
+        let (machine, last_index) = replay::<S>(&log, &mut snapshot, before.unwrap_or(usize::MAX))?;
+        let write = |as_text| {
+            let check = |new: &Path| Backup::open(new)?.read(Machine::<S>::try_load);
+            write_checked_file(&backup, |to| write_backup(machine.capture(as_text), to), check)
+        };
+        // Some states can be loaded only from text.
+        write(false).or_else(|_| write(true))?;
+        Ok(DataDirSummary { last_index, last_term: machine.term(), ..summary })
+    })
+}
+
+pub(super) fn with_large_stack<R: Send + 'static>(
+    run: impl FnOnce() -> Result<R, Error> + Send + 'static,
+) -> Result<R, Error> {
+    let panicked = |_| Error::new(ErrorKind::Panicked, "the state panicked while it was loaded");
+    spawn("load", run)?.join().map_err(panicked)?
+}
+
+fn read_data_dir(dir: &Path) -> Result<(DataDirSummary, NodeUpdate), Error> {
+    let corrupt = |what| Error::new(ErrorKind::Corrupt, format!("{} {what}", dir.display()));
+    let metadata = read_metadata(dir)?.ok_or_else(|| corrupt("is not a data directory"))?;
+    let Metadata { identity, stale, .. } = metadata;
+    let log = Wal::read(dir.join("log"))?.ok_or_else(|| corrupt("has lost its log"))?;
+    let index = log.base.index + log.entries.len();
+    let last = log.entries.last().map_or(log.base, |entry| LogId { term: entry.term, index });
+    let snapshot_index = log.snapshot.as_ref().map_or(0, |it| it.last_included_index);
+    let commit = read_commit(dir)?.index;
+    let is_cut = commit > last.index;
+    let cut = is_cut.then(|| format!("its log was cut short: it had entry {commit}"));
+    let summary = DataDirSummary {
+        cluster: identity.cluster_name,
+        node: identity.node,
+        snapshot_index,
+        commit_index: commit.max(snapshot_index).min(last.index),
+        last_index: last.index,
+        last_term: last.term,
+        crashed_in: read_call(dir)?,
+        defect: cut.or(stale),
+    };
+    Ok((summary, log))
+}
+
+/// The snapshot of a log, after its checksum was verified. Empty if there is none.
+fn open_snapshot(dir: &Path, log: &NodeUpdate) -> io::Result<Box<dyn Read>> {
+    let Some(snapshot) = &log.snapshot else { return Ok(Box::new(io::empty())) };
+    let file = &snapshot.data.file;
+    let open = || open_verified(dir.join("snapshots").join(&file.name), file);
+    io::copy(&mut open()?, &mut io::sink())?;
+    Ok(Box::new(open()?))
+}
+
+impl fmt::Display for Inspection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Inspection::DataDir(summary) => summary.fmt(f),
+            Inspection::Backup { time, term } => {
+                write!(f, "a sound backup of term {term}, as of Unix time {time}")
+            }
+        }
+    }
+}
+
+impl fmt::Display for DataDirSummary {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let DataDirSummary { cluster, node, commit_index, last_index, last_term, .. } = self;
+        write!(f, "node {node} of the cluster {cluster:?}: ")?;
+        write!(f, "the last entry has term {last_term} and index {last_index}")?;
+        if self.snapshot_index > 0 {
+            write!(f, "\nthe snapshot has the log up to index {}", self.snapshot_index)?;
+        }
+        if commit_index < last_index {
+            let first = commit_index + 1;
+            write!(f, "\nthe entries {first} to {last_index} may not have been committed")?;
+        }
+        if let Some(call) = &self.crashed_in {
+            write!(f, "\nits latest process has ended in {call}")?;
+        }
+        if let Some(defect) = &self.defect {
+            write!(f, "\nno node starts with it: {defect}")?;
+        }
+        Ok(())
+    }
+}
