@@ -474,3 +474,47 @@ fn call(method: &Method) -> Tokens {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use syn::parse_quote;
+
+    fn errors(method: Tokens) -> Vec<String> {
+        let result = generate(&parse_quote!(impl Queue { #method }), &[], 1);
+        result.err().into_iter().flatten().map(|error| error.to_string()).collect()
+    }
+
+    #[test]
+    fn a_signature_that_cannot_work_gets_one_error_with_the_remedy() {
+        for (method, remedy) in [
+            (
+                quote!(
+                    pub fn save(&mut self) -> io::Result<()> {}
+                ),
+                "or_stop",
+            ),
+            (
+                quote!(
+                    pub fn save(&mut self) -> Result<u8, std::io::Error> {}
+                ),
+                "or_stop",
+            ),
+            (
+                quote!(
+                    pub fn push(&mut self, job: impl Into<String>) {}
+                ),
+                "take a `&str`",
+            ),
+        ] {
+            let errors = errors(method);
+            assert!(errors.len() == 1 && errors[0].contains(remedy), "{errors:?}");
+        }
+        assert!(
+            errors(quote!(
+                pub fn play(&mut self) -> radio::Result<()> {}
+            ))
+            .is_empty()
+        );
+    }
+}

@@ -776,3 +776,28 @@ impl ListsMap {
 fn a_list_in_the_order_of_a_hash_map_is_found() {
     finds::<ListsMap>(&["`ListsMap::add` does not do the same on every node."]);
 }
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Visits {
+    pages: u32,
+    count: std::cell::Cell<u32>,
+}
+
+#[replicated]
+impl Visits {
+    pub fn add_page(&mut self) {
+        self.pages += 1;
+    }
+
+    pub fn visit(&self) -> u32 {
+        self.count.replace(self.count.get() + 1)
+    }
+}
+
+#[test]
+fn a_method_that_changes_the_state_without_mut_is_named() {
+    finds::<Visits>(&[
+        "`Visits::visit` takes `&self`, but changes the state",
+        "Give it `&mut self`",
+    ]);
+}

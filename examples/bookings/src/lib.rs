@@ -1,9 +1,10 @@
 //! Seats for events. A seat is held for some minutes. Then it is paid, or free again.
 
+pub mod outbox;
 pub mod web;
 
 use chrono::{DateTime, TimeDelta, Utc};
-use little_raft_node::{now, replicated, version};
+use little_raft_node::{now, replicated, term, version};
 use rust_decimal::Decimal;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,6 +24,21 @@ pub struct Bookings {
     /// How often a seat was not paid in time. The first version did not count that.
     #[serde(default)]
     lapsed: u32,
+    /// The paid seats whose confirmation is not known to have arrived.
+    #[serde(default)]
+    outbox: BTreeSet<Seat>,
+    /// The latest term in which a leader has claimed them.
+    #[serde(default)]
+    claimed_in: usize,
+}
+
+/// What the webhook learns about a seat that was paid.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Confirmation {
+    /// The seat. It is sold once, so the receiver knows a duplicate by it.
+    pub seat: Seat,
+    /// Who has paid, and how much.
+    pub booking: Booking,
 }
 
 /// Something that people come to see.
@@ -116,7 +132,24 @@ impl Bookings {
         }
         self.ends.remove(&(until, seat));
         self.bookings.insert(seat, Booking::Paid { customer: customer.to_string(), price });
+        if version() >= 2 {
+            self.outbox.insert(seat);
+        }
         Ok(())
+    }
+
+    /// Claims the next confirmations for the leader of the present term. Returns that term, too.
+    pub fn claim(&mut self) -> (usize, Vec<Confirmation>) {
+        self.claimed_in = term();
+        let confirmation = |seat: &Seat| {
+            Some(Confirmation { seat: *seat, booking: self.bookings.get(seat)?.clone() })
+        };
+        (self.claimed_in, self.outbox.iter().take(100).filter_map(confirmation).collect())
+    }
+
+    /// The confirmation for a seat has arrived. That does not count if a later leader has claimed it.
+    pub fn acknowledge(&mut self, seat: Seat, term: usize) -> bool {
+        term >= self.claimed_in && self.outbox.remove(&seat)
     }
 
     fn next_end(&self) -> Option<DateTime<Utc>> {

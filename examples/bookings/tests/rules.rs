@@ -22,6 +22,7 @@ fn check() -> Check<Bookings> {
         .example("set_event", (Uuid::nil(), concert()))
         .example("hold", (SEAT, "Ann"))
         .example("pay", (SEAT, "Ann", dec!(12.50)))
+        .example("acknowledge", (SEAT, 1_000_000))
 }
 
 /// This line finds what would otherwise show in production.

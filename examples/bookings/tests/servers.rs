@@ -5,19 +5,20 @@
 
 mod version_1;
 
-use bookings::{Booking, Event};
+use bookings::{Booking, Confirmation, Event};
 use chrono::{TimeDelta, Utc};
 use little_raft_node::serve_while;
 use little_raft_sim::free_address;
 use rust_decimal::dec;
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::env;
-use std::io::{BufRead, BufReader, Write};
-use std::net::TcpStream;
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{TcpListener, TcpStream};
 use std::path::PathBuf;
 use std::process::{Child, Command};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::mpsc::{self, Receiver};
 use std::thread;
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
@@ -50,9 +51,44 @@ struct Servers {
     /// Where they answer customers.
     http: Vec<String>,
     processes: BTreeMap<usize, Child>,
+    webhook: Option<String>,
 }
 
 impl Servers {
+    fn new(count: usize) -> Servers {
+        Servers {
+            folder: tempfile::tempdir().unwrap(),
+            nodes: (0..count).map(|_| free_address()).collect(),
+            http: (0..count).map(|_| free_address()).collect(),
+            processes: BTreeMap::new(),
+            webhook: None,
+        }
+    }
+
+    /// Adds an event, as soon as the servers run.
+    fn add_concert(&self) -> Uuid {
+        let event = Uuid::new_v4();
+        let concert = Event {
+            name: "Concert".into(),
+            begins: Utc::now() + TimeDelta::days(1),
+            price: dec!(12.50),
+            rows: ROWS,
+            seats: SEATS,
+        };
+        let url = format!("http://{}/events/{event}", self.http[0]);
+        let began = Instant::now();
+        while ureq::put(&url).send_json(&concert).is_err() {
+            assert!(began.elapsed() < Duration::from_secs(60), "the servers do not start");
+            thread::sleep(Duration::from_millis(10));
+        }
+        event
+    }
+
+    fn signal(&self, place: usize, signal: &str) {
+        let pid = self.processes[&place].id().to_string();
+        assert!(Command::new("kill").args([signal, &pid]).status().unwrap().success());
+    }
+
     fn start(&mut self, place: usize, version: u32) {
         let nodes: Vec<_> = (1..).zip(&self.nodes).map(|(id, at)| format!("{id}={at}")).collect();
         let folder: PathBuf = self.folder.path().join(place.to_string());
@@ -68,6 +104,7 @@ impl Servers {
             command.args(arguments.split(' '));
             command
         };
+        command.envs(self.webhook.iter().map(|url| ("WEBHOOK", format!("{url}/{place}"))));
         let process = command.env("HTTP", &self.http[place]).spawn().unwrap();
         self.processes.insert(place, process);
     }
@@ -144,30 +181,13 @@ fn book(
 
 #[test]
 fn every_seat_is_sold_once_while_servers_are_killed_and_upgraded() {
-    let mut servers = Servers {
-        folder: tempfile::tempdir().unwrap(),
-        nodes: (0..SERVERS).map(|_| free_address()).collect(),
-        http: (0..SERVERS).map(|_| free_address()).collect(),
-        processes: BTreeMap::new(),
-    };
+    let mut servers = Servers::new(SERVERS);
     for place in 0..SERVERS {
         servers.start(place, 1);
     }
     let http = servers.http.clone();
-    let event = Uuid::new_v4();
-    let concert = Event {
-        name: "Concert".into(),
-        begins: Utc::now() + TimeDelta::days(1),
-        price: dec!(12.50),
-        rows: ROWS,
-        seats: SEATS,
-    };
+    let event = servers.add_concert();
     let url = |server: &str| format!("http://{server}/events/{event}");
-    let began = Instant::now();
-    while ureq::put(url(&http[0])).send_json(&concert).is_err() {
-        assert!(began.elapsed() < Duration::from_secs(60), "the servers do not start");
-        thread::sleep(Duration::from_millis(10));
-    }
 
     let stop = AtomicBool::new(false);
     let sold = AtomicUsize::new(0);
@@ -227,12 +247,7 @@ fn every_seat_is_sold_once_while_servers_are_killed_and_upgraded() {
 /// A request that has begun when the server is told to stop still gets its answer.
 #[test]
 fn a_server_answers_before_it_stops() {
-    let mut servers = Servers {
-        folder: tempfile::tempdir().unwrap(),
-        nodes: vec![free_address()],
-        http: vec![free_address()],
-        processes: BTreeMap::new(),
-    };
+    let mut servers = Servers::new(1);
     servers.start(0, 2);
     let address = servers.http[0].clone();
     let began = Instant::now();
@@ -258,9 +273,8 @@ fn a_server_answers_before_it_stops() {
     assert!(line.contains("100"), "{line}");
     answer.read_line(&mut line).unwrap();
 
+    servers.signal(0, "-TERM");
     let mut process = servers.processes.remove(&0).unwrap();
-    let stop = Command::new("kill").arg(process.id().to_string()).status().unwrap();
-    assert!(stop.success());
     while TcpStream::connect(&address).is_ok() {
         thread::sleep(Duration::from_millis(5));
     }
@@ -269,4 +283,123 @@ fn a_server_answers_before_it_stops() {
     answer.read_line(&mut line).unwrap();
     assert!(line.contains("200"), "{line}");
     assert!(process.wait().unwrap().success());
+}
+
+/// A request to the webhook that has no response yet.
+struct Delivery {
+    /// The server that has sent it.
+    place: usize,
+    token: usize,
+    /// The number of the seat.
+    number: u16,
+    connection: TcpStream,
+}
+
+impl Delivery {
+    fn read(connection: TcpStream) -> Option<Delivery> {
+        let mut from = BufReader::new(&connection);
+        let lines = from.by_ref().lines().map_while(Result::ok);
+        let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+        let number_after = |name: &str| {
+            let rest = head
+                .iter()
+                .find_map(|line| Some(line.to_lowercase().strip_prefix(name)?.to_string()));
+            rest?.split(' ').next()?.parse::<usize>().ok()
+        };
+        let body = from.take(number_after("content-length: ")? as u64);
+        let Confirmation { seat: (_, _, number), .. } = serde_json::from_reader(body).ok()?;
+        let place = number_after("post /")?;
+        Some(Delivery { place, token: number_after("fencing-token: ")?, number, connection })
+    }
+
+    fn respond(mut self, status: u16) {
+        let head = "Content-Length: 0\r\nConnection: close";
+        let _ = write!(self.connection, "HTTP/1.1 {status} Status\r\n{head}\r\n\r\n");
+    }
+}
+
+/// The receiver of confirmations, which fences deposed leaders off.
+struct Webhook {
+    deliveries: Receiver<Delivery>,
+    greatest_token: usize,
+    /// The server that has used each token.
+    senders: BTreeMap<usize, usize>,
+    confirmed: BTreeSet<u16>,
+    fenced: usize,
+}
+
+impl Webhook {
+    fn next(&mut self) -> Delivery {
+        let delivery = self.deliveries.recv_timeout(Duration::from_secs(60)).expect("a delivery");
+        let sender = *self.senders.entry(delivery.token).or_insert(delivery.place);
+        assert_eq!(sender, delivery.place, "two servers have sent in one term");
+        delivery
+    }
+
+    fn serve_until(&mut self, is_done: impl Fn(&Webhook) -> bool) {
+        while !is_done(self) {
+            let delivery = self.next();
+            if delivery.token < self.greatest_token {
+                self.fenced += 1;
+                delivery.respond(409);
+            } else {
+                self.greatest_token = delivery.token;
+                self.confirmed.insert(delivery.number);
+                delivery.respond(200);
+            }
+        }
+    }
+
+    /// Fails one delivery, so that the leader claims all that is paid. Returns its first request.
+    fn hold_leader(&mut self) -> Delivery {
+        self.next().respond(500);
+        self.next()
+    }
+}
+
+#[test]
+fn each_paid_seat_is_confirmed_and_a_deposed_leader_is_fenced_off() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let mut servers = Servers::new(SERVERS);
+    servers.webhook = Some(format!("http://{}", listener.local_addr().unwrap()));
+    let (sender, deliveries) = mpsc::channel();
+    thread::spawn(move || {
+        let mut deliveries = listener.incoming().flatten().filter_map(Delivery::read);
+        deliveries.try_for_each(|delivery| sender.send(delivery)).is_ok()
+    });
+    let senders = BTreeMap::new();
+    let confirmed = BTreeSet::new();
+    let mut webhook = Webhook { deliveries, greatest_token: 0, senders, confirmed, fenced: 0 };
+    for place in 0..SERVERS {
+        servers.start(place, 2);
+    }
+    let event = servers.add_concert();
+    let http = servers.http.clone();
+    let buy = |numbers: std::ops::Range<u16>| {
+        for number in numbers {
+            let order = json!({ "customer": "Ann", "amount": "12.50" });
+            for step in ["hold", "pay"] {
+                let (is_granted, _) =
+                    ask(&http, &format!("/events/{event}/1/{number}/{step}"), &order);
+                assert!(is_granted);
+            }
+        }
+    };
+
+    // The leader is paused between two confirmations. It goes on when another one has sent them.
+    buy(1..6);
+    let held = webhook.hold_leader();
+    let paused = held.place;
+    servers.signal(paused, "-STOP");
+    webhook.serve_until(|webhook| webhook.confirmed.len() == 5);
+    held.respond(200);
+    servers.signal(paused, "-CONT");
+    webhook.serve_until(|webhook| webhook.fenced > 0);
+
+    // The leader is killed before it learns that a confirmation has arrived.
+    buy(6..11);
+    let held = webhook.hold_leader();
+    servers.kill(held.place);
+    webhook.serve_until(|webhook| webhook.confirmed == (1..11).collect());
+    assert!(webhook.senders.len() >= 3, "{:?}", webhook.senders);
 }

@@ -6,6 +6,7 @@ mod architecture;
 mod cluster;
 mod comparison;
 mod disks;
+mod embedding;
 mod keys;
 mod loading;
 mod monitoring;

@@ -172,7 +172,7 @@ fn commands_that_cannot_be_understood_are_explained() {
         serve_with::<Tickets>(&arguments).unwrap_err().to_string()
     };
     assert!(problem("backup --nodes 127.0.0.1:1").contains("<FILE>"));
-    assert!(problem("add 4 5 --nodes 127.0.0.1:1").contains("is not ID=ADDRESS"));
+    assert!(problem("add 4 --nodes 127.0.0.1:1").contains("is not ID=ADDRESS"));
     assert!(
         problem("--id 1 --data --nodes 1=127.0.0.1:1").contains("a value is required for '--data")
     );
@@ -937,9 +937,14 @@ fn a_follower_keeps_only_few_answers_for_a_client_that_reads_none() {
     let owner_of = |ticket: u64| {
         postcard::to_stdvec(&("owner", arguments(&(ticket,)), Consistency::Leader)).unwrap()
     };
+    // They arrive together, so all are admitted before the first reply.
+    let mut queries = Vec::new();
     for _ in 0..40 {
-        send_frame(&mut slow, 10, &owner_of(1));
-        // When this is answered, the answers of the earlier rounds have reached the follower.
+        send_frame(&mut queries, 10, &owner_of(1));
+    }
+    slow.write_all(&queries).unwrap();
+    for _ in 0..40 {
+        // When these are answered, the earlier replies have reached the follower.
         send_frame(&mut quick, 10, &owner_of(2));
         read_frame(&mut quick);
     }

@@ -8,6 +8,12 @@
 
 mod network;
 mod nodes;
+#[cfg(target_os = "linux")]
+mod program;
+#[cfg(target_os = "linux")]
+mod replica_set;
+#[cfg(target_os = "linux")]
+mod runbook;
 
 use little_raft_node::{CallError, Connect, NodeID, replicated, serve_with};
 use nodes::Nodes;

@@ -39,6 +39,7 @@ pub(crate) use history::SAME_RESULTS;
 pub use history::{Call, History};
 pub use ledger::Ledger;
 pub use scenario::{Fault, Scenario};
+pub(crate) use traced::term_at;
 pub use traced::{Binary, Execution};
 
 use crate::Random;

@@ -7,7 +7,9 @@ use little_raft::Term;
 use little_raft_node::simulation::{
     self, Applier, Fsm, NodeUpdate, Program, Reporter, Shared, Timeouts,
 };
-use little_raft_node::{Capture, Client, Error, NoResult, OrStop, Service, State, answer, now};
+use little_raft_node::{
+    Capture, Client, Error, NoResult, OrStop, Service, State, answer, at_term, now,
+};
 use std::any::Any;
 use std::cell::{Cell, RefCell};
 use std::io::{self, Read};
@@ -55,6 +57,12 @@ impl Execution {
 /// The commands that were executed on this thread since the last call.
 pub(super) fn take_executions() -> Vec<Execution> {
     EXECUTIONS.take()
+}
+
+/// The term that methods see at a cluster time. It grows twice a second. So calls can be repeated
+/// without a cluster, with the same results.
+pub(crate) fn term_at(time: u64) -> Term {
+    1 + (time.saturating_sub(super::BEGIN) / 500_000) as Term
 }
 
 pub(super) fn with_id(call: usize, arguments: &[u8]) -> Vec<u8> {
@@ -145,7 +153,7 @@ impl<S: Service> Service for Traced<S> {
         let execution = Execution { position: self.position, call, time, result: None };
         EXECUTIONS.with_borrow_mut(|executions| executions.push(execution));
         let start = reply.len();
-        self.state.apply(method, arguments, reply)?;
+        at_term(term_at(time), || self.state.apply(method, arguments, reply))?;
         EXECUTIONS.with_borrow_mut(|executions| {
             if let Some(execution) = executions.last_mut() {
                 execution.result = Some(reply[start..].to_vec());
@@ -162,8 +170,8 @@ impl<S: Service> Service for Traced<S> {
     }
 
     fn query(&self, method: &str, arguments: &[u8], reply: &mut Vec<u8>) -> Result<(), NoResult> {
-        self.begin_reply(reply);
-        self.state.query(method, split_id(arguments).1, reply)
+        let time = self.begin_reply(reply);
+        at_term(term_at(time), || self.state.query(method, split_id(arguments).1, reply))
     }
 
     fn next_timer(&self, is_enabled: &dyn Fn(&str) -> bool) -> Option<(SystemTime, &'static str)> {

@@ -3,8 +3,9 @@
 use super::any::{AnyService, AnyState};
 use super::methods::Call;
 use super::panics::caught;
+use crate::node::term_at;
 use little_raft_node::simulation::{Code, system_time as time_of};
-use little_raft_node::{NoResult, at, at_version};
+use little_raft_node::{NoResult, at, at_term, at_version};
 
 /// How often two instances do the same, to see whether they differ. A `HashMap` with two entries has the
 /// same order in every other instance.
@@ -121,7 +122,7 @@ impl<'s> Instance<'s> {
     pub(crate) fn call_timers(&mut self, place: usize, time: u64) -> Result<Vec<u8>, Failure> {
         let Instance { state, rules, .. } = self;
         let run = || state.call_timers(&rules.methods().timers);
-        match at(time_of(time), || at_version(rules.version(), || caught(run))) {
+        match at_time(time, || at_version(rules.version(), || caught(run))) {
             Err(panic) => Err(Failure::new(Defect::Panics, place, panic)),
             Ok(Err(problem)) => Err(Failure::new(Defect::StaysDue, place, problem)),
             Ok(Ok(called)) => {
@@ -144,7 +145,7 @@ impl<'s> Instance<'s> {
             }
         };
         let run = || at_version(self.rules.version(), || caught(run));
-        match at(time_of(time), run) {
+        match at_time(time, run) {
             Err(panic) => Err(Failure::new(Defect::Panics, place, panic)),
             Ok(Err(NoResult::NotYet)) => Ok(vec![Code::NotYet as u8]),
             Ok(Err(NoResult::Method)) => {
@@ -213,13 +214,17 @@ impl<'s> Instance<'s> {
     }
 }
 
+fn at_time<R>(time: u64, run: impl FnOnce() -> R) -> R {
+    at(time_of(time), || at_term(term_at(time), run))
+}
+
 /// Whether a method panics, or cannot be called for another reason.
 fn fails(service: &dyn AnyService, steps: &[Step]) -> Option<Failure> {
     Instance::new(service).run(steps, false).err()
 }
 
 /// Whether a method with `&self` changes the state.
-fn query_writes(service: &dyn AnyService, steps: &[Step]) -> Option<Failure> {
+pub(crate) fn query_writes(service: &dyn AnyService, steps: &[Step]) -> Option<Failure> {
     let mut instance = Instance::new(service);
     for (at, step) in steps.iter().enumerate() {
         let is_query = matches!(step, Step::Call { call, .. } if !call.method.changes_state);

@@ -1,6 +1,6 @@
 //! Runs a service in a simulated cluster, and compares what it has returned with a run without one.
 
-use super::alone::{Instance, Step, difference};
+use super::alone::{Instance, Step, difference, query_writes};
 use super::any::AnyService;
 use super::methods::Call;
 use super::reached::Reached;
@@ -122,6 +122,9 @@ impl<'s> Calls<'s> {
                     "`{call}` returned {reply} in a cluster, but {expected} without one."
                 ));
             }
+        }
+        if query_writes(self.service, &steps).is_some() {
+            return Err("a method with `&self` changes the state".into());
         }
         let mut reached = Reached::default();
         let mut other = Instance::new(self.service);
