@@ -3,10 +3,11 @@
 use proc_macro::TokenStream;
 use proc_macro2::{Ident, Span, TokenStream as Tokens, TokenTree};
 use quote::{ToTokens, format_ident, quote, quote_spanned};
+use syn::parse::Parser;
 use syn::spanned::Spanned;
 use syn::{
-    Attribute, Error, Expr, ExprLit, FnArg, GenericArgument, ImplItem, ImplItemFn, ItemImpl, Lit,
-    MetaNameValue, Pat, PathArguments, ReceiverKind, Result, ReturnType, Type, Visibility,
+    Attribute, Error, FnArg, GenericArgument, ImplItem, ImplItemFn, ItemImpl, LitInt, Pat,
+    PathArguments, ReceiverKind, Result, ReturnType, Type, Visibility,
 };
 
 /// Makes the public methods of an `impl` block callable on a replicated state.
@@ -21,6 +22,8 @@ use syn::{
 /// `#[replicated(version = 2)]` says that some method does something else than in an earlier version of your
 /// program, and asks for `little_raft_node::version()`. The cluster changes its version when every node has it.
 ///
+/// `#[replicated(durable)]` is for a state that implements `Durable`, and keeps its own data.
+///
 /// A method with `&self` may return a `Poll`, to wait for something: it is called again whenever the state
 /// has changed, and each second, until it is `Ready`. The call of the client ends with what is in it.
 ///
@@ -30,29 +33,37 @@ use syn::{
 pub fn replicated(arguments: TokenStream, item: TokenStream) -> TokenStream {
     let mut block = syn::parse_macro_input!(item as ItemImpl);
     let timers = take_timers(&mut block);
-    let generated = read_version(arguments).and_then(|version| generate(&block, &timers?, version));
+    let options = read_options(arguments.into());
+    let generated = options.and_then(|options| generate(&block, &timers?, options));
     let generated = generated.unwrap_or_else(|error| error.into_compile_error());
     quote!(#block #generated).into()
 }
 
-/// Reads the `version = 2` of `#[replicated(version = 2)]`.
-fn read_version(arguments: TokenStream) -> Result<u32> {
-    if arguments.is_empty() {
-        return Ok(1);
-    }
-    let pair: MetaNameValue = syn::parse(arguments)?;
-    let number = match &pair.value {
-        Expr::Lit(ExprLit { lit: Lit::Int(number), .. }) if pair.path.is_ident("version") => {
-            number.base10_parse().ok()
+/// What is in the brackets of `#[replicated(durable, version = 2)]`.
+#[derive(Clone, Copy)]
+struct Options {
+    version: u32,
+    is_durable: bool,
+}
+
+fn read_options(arguments: Tokens) -> Result<Options> {
+    let mut options = Options { version: 1, is_durable: false };
+    let parser = syn::meta::parser(|option| {
+        if option.path.is_ident("durable") {
+            options.is_durable = true;
+        } else if option.path.is_ident("version") {
+            options.version = option.value()?.parse::<LitInt>()?.base10_parse()?;
+        } else {
+            return Err(option.error("write `version = 2`, `durable`, or both"));
         }
-        _ => None,
-    };
-    // Nodes tell each other every version that they have.
-    let problem =
-        "write `#[replicated(version = 2)]`, and count the versions one by one, up to 1000";
-    number
-        .filter(|number| (1..=1000).contains(number))
-        .ok_or_else(|| Error::new(pair.span(), problem))
+        // Nodes tell each other every version that they have.
+        match options.version {
+            1..=1000 => Ok(()),
+            _ => Err(option.error("count the versions one by one, from 1 up to 1000")),
+        }
+    });
+    parser.parse2(arguments)?;
+    Ok(options)
 }
 
 /// Removes each `#[call_at(next_end)]`, which only this attribute knows. Returns the names of the methods, and of those
@@ -91,7 +102,7 @@ struct Argument<'a> {
     ty: &'a Type,
 }
 
-fn generate(block: &ItemImpl, timers: &[(Ident, Ident)], version: u32) -> Result<Tokens> {
+fn generate(block: &ItemImpl, timers: &[(Ident, Ident)], options: Options) -> Result<Tokens> {
     if let Some((path, _)) = &block.trait_ {
         return Err(Error::new(
             path.span(),
@@ -122,7 +133,15 @@ fn generate(block: &ItemImpl, timers: &[(Ident, Ident)], version: u32) -> Result
         }
     }
     let client = format_ident!("{}Client", segment.ident);
-    let service = service(state, &client, &methods, version);
+    let service = service(state, &client, &methods, options.version);
+    let storable = options.is_durable.then(|| {
+        quote! {
+            impl ::little_raft_node::Storable for #state {
+                const KIND: ::little_raft_node::macros::Kind<Self> =
+                    ::little_raft_node::macros::Kind::DURABLE;
+            }
+        }
+    });
     let calls = methods.iter().filter(|method| method.called_at.is_none()).map(call);
     let about = format!("Calls the methods of a replicated [`{}`].", segment.ident);
     // A macro cannot see other blocks. With a second one, this name is in the first error.
@@ -134,6 +153,7 @@ fn generate(block: &ItemImpl, timers: &[(Ident, Ident)], version: u32) -> Result
         #[allow(dead_code, non_camel_case_types)]
         struct #only_one {}
 
+        #storable
         #service
 
         #[doc = #about]
@@ -481,7 +501,8 @@ mod tests {
     use syn::parse_quote;
 
     fn errors(method: Tokens) -> Vec<String> {
-        let result = generate(&parse_quote!(impl Queue { #method }), &[], 1);
+        let result =
+            generate(&parse_quote!(impl Queue { #method }), &[], read_options(quote!()).unwrap());
         result.err().into_iter().flatten().map(|error| error.to_string()).collect()
     }
 

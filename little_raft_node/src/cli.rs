@@ -3,7 +3,7 @@
 use crate::client::Client;
 use crate::config::NodeID;
 use crate::fsm::service::Service;
-use crate::logging::with_label;
+
 use crate::net::tls::Tls;
 use crate::runtime::builder::{NodeBuilder, ordinal};
 use crate::runtime::node::Node;
@@ -76,6 +76,9 @@ struct NodeOptions {
     /// Memory for requests, replies and entries that are not applied [default: 128]
     #[arg(long, env = "RAFT_MEMORY_BUDGET", value_name = "MB", value_parser = parse_megabytes)]
     memory_budget: Option<usize>,
+    /// Memory for the log [default: 48, or three times the size of a state in memory]
+    #[arg(long, env = "RAFT_MAX_LOG", value_name = "MB", value_parser = parse_megabytes)]
+    max_log: Option<usize>,
     /// Memory for the results of calls with an idempotency key [default: 64]
     #[arg(long, env = "RAFT_MAX_KEYS", value_name = "MB", value_parser = parse_megabytes)]
     max_keys: Option<usize>,
@@ -257,6 +260,9 @@ fn configure<S: Service>(arguments: Arguments) -> Result<NodeBuilder<S>, AnyErro
             builder.member(id, nodes.collect::<Result<Vec<_>, _>>()?)
         }
     };
+    if let Some(bytes) = options.max_log {
+        builder = builder.max_log(bytes);
+    }
     builder.host.tls = arguments.tls()?;
     builder.host.listen.clone_from(&options.listen);
     builder.backup.clone_from(&options.restore);
@@ -291,7 +297,7 @@ fn run_node<S: Service>(
     let signal = told_to_stop();
     let node = builder.start()?;
     is_starting.store(false, Ordering::Relaxed);
-    with_label(node.label(), || info!("listening at {}", node.address()));
+
     let is_told = in_thread(|| signal.wait());
     let stopped = node.stopped();
     let has_stopped = in_thread(|| stopped.wait());

@@ -39,6 +39,8 @@ pub struct Config {
     /// The log grows by this many bytes before the next snapshot, or by the size of the latest
     /// snapshot if that is more. So snapshots cost no more than the log does.
     pub snapshot_growth: u64,
+    /// The size of the latest snapshot does not count for that.
+    pub is_log_bounded: bool,
     /// All timeouts.
     pub timeouts: Timeouts,
 }
@@ -82,6 +84,8 @@ pub struct Timeouts {
     pub max_loading: Duration,
     /// A call that runs for longer is stuck.
     pub stuck: Duration,
+    /// How often a durable state that changes gets a checkpoint.
+    pub checkpoint: Duration,
     /// How often the checksum of the latest snapshot is verified.
     pub scrub: Duration,
     /// A leader keeps its log for a follower that has fetched a chunk within this time.
@@ -141,6 +145,7 @@ impl Timeouts {
         propose_again: Duration::from_secs(1),
         max_loading: Duration::from_secs(1),
         stuck: Duration::from_secs(5),
+        checkpoint: Duration::from_secs(1),
         scrub: Duration::from_secs(600),
         chunk: Duration::from_secs(30),
         compare: Duration::from_secs(1),
@@ -176,6 +181,7 @@ impl Default for Config {
             large_request: 64 << 10,
             max_keys: 64 << 20,
             snapshot_growth: 16 << 20,
+            is_log_bounded: false,
             timeouts: Timeouts::DEFAULT,
         }
     }

@@ -51,7 +51,8 @@ pub use client::{Call, Client, Connect};
 pub use config::NodeID;
 pub use error::{CallError, Error, ErrorKind};
 pub use fsm::context::{OrStop, at, at_term, at_version, now, term, version};
-pub use fsm::service::{Capture, Methods, NoResult, Service, State, answer, decode};
+pub use fsm::service::{Methods, NoResult, Service, answer, decode};
+pub use fsm::state::{Capture, Durable, Export, Records, State, Storable, StoreResult};
 pub use fsm::timers::run_timers;
 pub use little_raft::ReplicaID;
 pub use little_raft_macros::replicated;
@@ -72,6 +73,7 @@ pub use runtime::signals::{StopSignal, told_to_stop};
 pub mod macros {
     pub use crate::codec::values::{as_bytes, read_back, try_argument};
     pub use crate::fsm::service::answer_bytes;
+    pub use crate::fsm::state::Kind;
     pub use serde_bytes::Bytes;
     use std::time::SystemTime;
 
@@ -90,9 +92,6 @@ pub mod guide {
 
     #[doc = include_str!("../docs/large-state.md")]
     pub mod large_state {}
-
-    #[doc = include_str!("../docs/sqlite.md")]
-    pub mod sqlite {}
 
     #[doc = include_str!("../docs/async.md")]
     pub mod asynchronous {}

@@ -21,6 +21,7 @@ pub use crate::server::io::{Action, Event};
 pub use crate::server::upgrade::Program;
 pub use crate::server::{Received, Server};
 pub use crate::session::{Answer, Key, Outcome, Request, Session};
+pub use crate::storage::state_dir::copy_dir;
 pub use crate::time::{Now, system_time};
 
 use crate::codec::survey::{Between, survey};
@@ -30,11 +31,13 @@ use crate::codec::values::{
 use crate::error::Error;
 use crate::fsm::machine::Machine;
 use crate::fsm::replay::replay;
-use crate::fsm::service::{Capture, Service, State};
+use crate::fsm::service::Service;
+use crate::fsm::state::Capture;
 use little_raft::{Index, Term};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::io::{self, Read};
+use std::path::Path;
 
 /// Arguments as a client sends them.
 pub fn arguments<A: Serialize + Deserialize<'static>>(arguments: &A) -> Vec<u8> {
@@ -62,10 +65,10 @@ pub fn result_digest<R: Serialize + DeserializeOwned>(result: &[u8]) -> Option<u
     Some(survey.digest)
 }
 
-/// A state as text, to show it. Empty if it cannot be serialized.
-pub fn text(state: &impl State) -> Vec<u8> {
+/// A state that was captured as text, to show it. Empty if it cannot be serialized.
+pub fn text(capture: Capture) -> Vec<u8> {
     let mut text = Vec::new();
-    let _ = state.capture_as_text()(&mut text);
+    let _ = capture(&mut text);
     without_seal(&mut text);
     text
 }
@@ -83,16 +86,17 @@ pub fn try_load<S: Service>(from: &mut dyn Read) -> io::Result<()> {
 ///
 /// # Errors
 /// If the state cannot be loaded.
-pub fn restore<S: Service>(from: &mut dyn Read) -> io::Result<(Capture, Term)> {
-    let machine = Machine::<S>::restore(from)?;
-    Ok((machine.capture(false), machine.term()))
+pub fn restore<S: Service>(dir: &Path, from: &mut dyn Read) -> Result<(Capture, Term), Error> {
+    let machine = Machine::<S>::restore(dir, from)?;
+    Ok((machine.capture(false), machine.last().term))
 }
 
 /// Captures the state that [`recover`](crate::recover) makes of a log and its snapshot.
 ///
 /// # Errors
 /// If the snapshot cannot be loaded, or an entry cannot be applied.
-pub fn recover<S: Service>(log: &NodeUpdate, snapshot: &mut dyn Read) -> Result<Capture, Error> {
-    let (machine, _) = replay::<S>(log, snapshot, Index::MAX)?;
-    Ok(machine.capture(false))
+pub fn recover<S: Service>(
+    log: &NodeUpdate, dir: &Path, new_dir: &Path, snapshot: &mut dyn Read,
+) -> Result<Capture, Error> {
+    Ok(replay::<S>(log, Index::MAX, dir, new_dir, snapshot)?.capture(false))
 }

@@ -6,12 +6,13 @@ use crate::codec::values::within_limit;
 use crate::config::Timeouts;
 use crate::error::Error;
 use crate::fsm::machine::{Machine, check_machine};
-use crate::fsm::service::{Capture, Service};
+use crate::fsm::service::Service;
 use crate::fsm::shadow::{MAX_SHADOW_STATE, Stopwatch};
 use crate::fsm::shared::Shared;
+use crate::fsm::state::Capture;
 use crate::fsm::tasks::{PendingQuery, Report, Task};
 use crate::proto::frame::{Code, ConnectionID, HEADER, Kind, MAX_FRAME, Origin, write_frame};
-use crate::proto::log::{Batch, NodeSnapshot};
+use crate::proto::log::{Batch, SnapshotFile};
 use crate::proto::message::Query;
 use crate::time::Interval;
 use little_raft::{Index, LogId};
@@ -21,6 +22,7 @@ use std::io::{self, Read};
 use std::mem::{replace, take};
 use std::ops::ControlFlow;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
 use std::time::Duration;
 
 /// Replies are reported when they have this many bytes, or when there is nothing else to do.
@@ -49,14 +51,23 @@ pub trait Fsm {
     /// If the machine has failed.
     fn flush(&mut self, now: Duration) -> Result<(), Error>;
 
-    /// Replaces the state by that of a snapshot. `from` is read to its end first.
+    /// Replaces the state by that of a snapshot that ends with `last`. `from` is read to its end
+    /// first. A durable state goes into `dir`, which must be empty, and is durable afterwards.
     ///
     /// # Errors
     /// If it cannot be read. The state is unchanged then.
-    fn restore(&mut self, snapshot: &NodeSnapshot, from: &mut dyn Read) -> io::Result<()>;
+    fn restore(
+        &mut self, last: LogId, file: &SnapshotFile, dir: &Path, from: &mut dyn Read,
+    ) -> Result<(), Error>;
 
     /// Captures the state, and returns the last entry that it contains.
-    fn capture(&self, as_text: bool) -> (LogId, Capture);
+    ///
+    /// # Errors
+    /// If the checkpoint of a durable state fails.
+    fn capture(&mut self, as_text: bool) -> Result<(LogId, Capture), Error>;
+
+    /// The last entry that the state contains.
+    fn last(&self) -> LogId;
 
     /// The user's state.
     fn state(&self) -> &dyn Any;
@@ -68,8 +79,9 @@ pub trait Fsm {
 /// The replicated state of a service, and the requests that wait for it.
 pub struct Applier<S> {
     machine: Machine<S>,
-    /// The last entry that the state contains.
-    last: LogId,
+    /// The last entry of the latest checkpoint.
+    checkpointed: LogId,
+    checkpoints: Interval,
     /// If there is one, a shadow state checks that methods are deterministic.
     stopwatch: Option<Stopwatch>,
     watches: Vec<Watch>,
@@ -114,19 +126,19 @@ impl Replies {
 }
 
 impl<S: Service> Applier<S> {
-    /// Begins with the state of a new cluster. With a stopwatch, there is a shadow state.
-    pub fn new(
-        shared: Shared, timeouts: Timeouts, stopwatch: Option<Stopwatch>, report: Reporter,
-    ) -> Applier<S> {
-        let mut machine = Machine::new();
-        machine.limits = shared.limits.clone();
-        machine.activity = shared.activity.clone();
-        if let Some(stopwatch) = stopwatch {
-            machine.add_shadow(stopwatch);
-        }
-        Applier {
-            machine,
-            last: LogId::default(),
+    /// Begins with the state of a new cluster, or with the durable one in `dir`. With a stopwatch,
+    /// there is a shadow state.
+    ///
+    /// # Errors
+    /// If a durable state cannot be opened.
+    pub fn open(
+        dir: &Path, shared: Shared, timeouts: Timeouts, stopwatch: Option<Stopwatch>,
+        report: Reporter,
+    ) -> Result<Applier<S>, Error> {
+        let mut applier = Applier {
+            machine: Machine::open(dir)?,
+            checkpointed: LogId::default(),
+            checkpoints: Interval::default(),
             stopwatch,
             watches: Vec::new(),
             parked: Vec::new(),
@@ -136,7 +148,29 @@ impl<S: Service> Applier<S> {
             timer: None,
             timeouts,
             shared,
+        };
+        applier.adopt_machine(0);
+        Ok(applier)
+    }
+
+    /// The machine is a new one, from a snapshot of this size.
+    fn adopt_machine(&mut self, size: u64) {
+        self.checkpointed = self.last();
+        self.machine.limits = self.shared.limits.clone();
+        self.machine.activity = self.shared.activity.clone();
+        if let Some(stopwatch) = self.stopwatch
+            && size < MAX_SHADOW_STATE
+        {
+            self.machine.add_shadow(stopwatch);
         }
+        self.publish();
+    }
+
+    fn checkpoint(&mut self) -> Result<(), Error> {
+        if replace(&mut self.checkpointed, self.machine.last()) != self.machine.last() {
+            self.machine.checkpoint()?;
+        }
+        Ok(())
     }
 
     fn apply(&mut self, id: LogId, batch: &Batch, origins: Vec<Origin>) -> Result<(), Error> {
@@ -154,13 +188,13 @@ impl<S: Service> Applier<S> {
             (self.replies.report)(Report::Digests { report, digest_bytes });
         }
         self.shared.progress.add_bytes(batch.commands.len());
-        self.publish(id);
+        self.publish();
         check_machine("Node::watch", id.index)
     }
 
     /// Answers a query, or parks it.
     fn answer(&mut self, now: Duration, query: PendingQuery) -> Result<(), Error> {
-        let index = self.last.index;
+        let index = self.machine.last().index;
         if self.shared.limits.unread.contains(query.origin.connection) {
             self.park(query, &[Code::Retry as u8]);
             return Ok(());
@@ -185,21 +219,22 @@ impl<S: Service> Applier<S> {
     fn park(&mut self, mut query: PendingQuery, refusal: &[u8]) {
         let share = &self.shared.budget.parked;
         if query.parked.is_none() && !share.has_room() {
-            return self.replies.add(query.origin, self.last.index, refusal);
+            return self.replies.add(query.origin, self.machine.last().index, refusal);
         }
         query.parked.get_or_insert_with(|| share.reserve(query.body.len() + REQUEST_OVERHEAD));
         self.parked.push(query);
     }
 
     /// Tells everyone who wants to know what an entry or a snapshot has changed.
-    fn publish(&mut self, last: LogId) {
+    fn publish(&mut self) {
+        let last = self.last();
         let key_bytes = self.machine.key_bytes();
         self.shared.metrics.key_bytes.set(key_bytes as f64);
         self.shared.limits.set_key_bytes(key_bytes);
         if let Some(enabled) = self.machine.take_enabled() {
             (self.replies.report)(Report::Enabled(enabled));
         }
-        self.last = last;
+
         if self.machine.take_has_changed() {
             self.has_news = true;
             self.call_watches();
@@ -209,7 +244,7 @@ impl<S: Service> Applier<S> {
 
     fn call_watches(&mut self) {
         if self.shared.progress.is_current() && !self.watches.is_empty() {
-            self.shared.activity.begin("Node::watch", self.last.index, None);
+            self.shared.activity.begin("Node::watch", self.machine.last().index, None);
             let state = self.machine.state();
             self.watches.retain_mut(|watch| wants_more(watch, state));
         }
@@ -224,10 +259,14 @@ impl<S: Service> Fsm for Applier<S> {
             }
             // Its time is that of its ReadIndex, which a quorum has been told.
             Task::Query { query, reservation: _held } => self.answer(query.since, query)?,
+            Task::Checkpoint => {
+                self.checkpoint()?;
+                (self.replies.report)(Report::Checkpoint(self.checkpointed));
+            }
             Task::Read(read) => {
-                self.shared.activity.begin("Node::read", self.last.index, None);
+                self.shared.activity.begin("Node::read", self.machine.last().index, None);
                 (read.look)(Ok(self.machine.state()));
-                check_machine("Node::read", self.last.index)?;
+                check_machine("Node::read", self.machine.last().index)?;
             }
             Task::Resume { connection, is_open } => {
                 self.parked.retain(|query| is_open || query.origin.connection != connection);
@@ -235,7 +274,7 @@ impl<S: Service> Fsm for Applier<S> {
             }
             Task::RetryQueries => {
                 for query in take(&mut self.parked) {
-                    self.replies.add(query.origin, self.last.index, &[Code::Retry as u8]);
+                    self.replies.add(query.origin, self.machine.last().index, &[Code::Retry as u8]);
                 }
             }
             Task::Barrier { term } => {
@@ -257,7 +296,11 @@ impl<S: Service> Fsm for Applier<S> {
         if take(&mut self.has_news) || is_due {
             for query in take(&mut self.parked) {
                 if now.saturating_sub(query.since) > self.timeouts.blocking_query {
-                    self.replies.add(query.origin, self.last.index, &[Code::NotYet as u8]);
+                    self.replies.add(
+                        query.origin,
+                        self.machine.last().index,
+                        &[Code::NotYet as u8],
+                    );
                 } else {
                     self.answer(now, query)?;
                 }
@@ -271,32 +314,39 @@ impl<S: Service> Fsm for Applier<S> {
         if replace(&mut self.timer, timer) != timer {
             (self.replies.report)(Report::Timer(timer));
         }
-        self.shared.activity.end();
-        check_machine("Service::next_timer", self.last.index)
-    }
-
-    fn restore(&mut self, snapshot: &NodeSnapshot, from: &mut dyn Read) -> io::Result<()> {
-        self.shared.activity.end();
-        let mut from = self.shared.progress.count(from);
-        let machine = Machine::load(snapshot.last_included_index, &mut from);
-        // A file shows at its end that it is corrupt, which explains any other error.
-        io::copy(&mut from, &mut io::sink())?;
-        drop(from);
-        self.machine = machine?;
-        self.machine.limits = self.shared.limits.clone();
-        self.machine.activity = self.shared.activity.clone();
-        if let Some(stopwatch) = self.stopwatch
-            && snapshot.data.file.size < MAX_SHADOW_STATE
-        {
-            self.machine.add_shadow(stopwatch);
+        check_machine("Service::next_timer", self.machine.last().index)?;
+        // A restart replays only what has come since.
+        if self.checkpoints.is_due(now, self.timeouts.checkpoint) {
+            self.checkpoint()?;
         }
-        self.publish(snapshot.last());
+        self.shared.activity.end();
         Ok(())
     }
 
-    fn capture(&self, as_text: bool) -> (LogId, Capture) {
-        self.shared.activity.begin("State::capture", self.last.index, None);
-        (self.last, self.machine.capture(as_text))
+    fn restore(
+        &mut self, last: LogId, file: &SnapshotFile, dir: &Path, from: &mut dyn Read,
+    ) -> Result<(), Error> {
+        self.shared.activity.end();
+        let mut from = self.shared.progress.count(from);
+        let machine = Machine::load(Some(last), dir, &mut from);
+        // A file shows at its end that it is corrupt, which explains any other error.
+        io::copy(&mut from, &mut io::sink())?;
+        drop(from);
+        let mut machine = machine?;
+        machine.checkpoint()?;
+        self.machine = machine;
+        self.adopt_machine(file.size);
+        Ok(())
+    }
+
+    fn capture(&mut self, as_text: bool) -> Result<(LogId, Capture), Error> {
+        self.checkpoint()?;
+        self.shared.activity.begin("State::capture", self.last().index, None);
+        Ok((self.last(), self.machine.capture(as_text)))
+    }
+
+    fn last(&self) -> LogId {
+        self.machine.last()
     }
 
     fn state(&self) -> &dyn Any {
@@ -304,7 +354,7 @@ impl<S: Service> Fsm for Applier<S> {
     }
 
     fn watch(&mut self, mut watch: Watch) {
-        self.shared.activity.begin("Node::watch", self.last.index, None);
+        self.shared.activity.begin("Node::watch", self.machine.last().index, None);
         if !self.shared.progress.is_current() || wants_more(&mut watch, self.machine.state()) {
             self.watches.push(watch);
         }

@@ -19,6 +19,9 @@ pub(crate) struct Keys {
     ends: BTreeSet<(u64, Bytes)>,
     /// The memory that all this takes, roughly.
     bytes: u64,
+    /// For a durable state: the names that have come or gone since its latest checkpoint.
+    #[serde(skip)]
+    changed: Option<BTreeSet<Bytes>>,
 }
 
 /// The first call with a key.
@@ -27,6 +30,8 @@ struct FirstCall {
     /// A digest of its arguments.
     arguments: u64,
     reply: Bytes,
+    /// When it is forgotten.
+    end: u64,
 }
 
 /// A key belongs to a method, so two methods can use the same order number.
@@ -46,6 +51,9 @@ impl Keys {
             let Some((_, name)) = self.ends.pop_first() else { return };
             if let Some(first) = self.first_calls.remove(&name) {
                 self.bytes = self.bytes.saturating_sub(size(&name, &first.reply));
+            }
+            if let Some(changed) = &mut self.changed {
+                changed.insert(name);
             }
         }
     }
@@ -92,10 +100,32 @@ impl Keys {
             return;
         }
         let name = name(method, key);
-        self.bytes += size(&name, reply);
-        self.ends.insert((now.saturating_add(key.ttl), name.clone()));
-        let first = FirstCall { arguments: key.arguments, reply: reply.clone() };
+        if let Some(changed) = &mut self.changed {
+            changed.insert(name.clone());
+        }
+        let end = now.saturating_add(key.ttl);
+        self.insert(name, FirstCall { arguments: key.arguments, reply: reply.clone(), end });
+    }
+
+    fn insert(&mut self, name: Bytes, first: FirstCall) {
+        self.bytes += size(&name, &first.reply);
+        self.ends.insert((first.end, name.clone()));
         self.first_calls.insert(name, first);
+    }
+
+    pub(super) fn track_changes(&mut self) {
+        self.changed = Some(self.first_calls.keys().cloned().collect());
+    }
+
+    /// The name of each key that has changed, and its record unless it is gone.
+    pub(super) fn take_changes(&mut self) -> impl Iterator<Item = (Vec<u8>, Option<Vec<u8>>)> {
+        let names = self.changed.replace(BTreeSet::new()).unwrap_or_default();
+        names.into_iter().map(|name| (name.to_vec(), self.first_calls.get(&name).map(encoded)))
+    }
+
+    pub(super) fn insert_record(&mut self, name: &[u8], record: &[u8]) -> postcard::Result<()> {
+        self.insert(Bytes::copy_from_slice(name), postcard::from_bytes(record)?);
+        Ok(())
     }
 
     /// The memory that the keys and their results take, roughly.

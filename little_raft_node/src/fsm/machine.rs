@@ -7,12 +7,13 @@ use crate::codec::values::packed_unit;
 use crate::error::{Error, ErrorKind};
 use crate::fsm::activity::Activity;
 use crate::fsm::context::{at, at_term, at_version, take_failure, with_digest};
-use crate::fsm::keys::Keys;
+
 use crate::fsm::results::{Difference, Results};
-use crate::fsm::service::{Capture, NoResult, Service, version_capability};
-use crate::fsm::sessions::Sessions;
+use crate::fsm::service::{NoResult, Service, version_capability};
 use crate::fsm::shadow::{Returned, Shadow, Stopwatch};
 use crate::fsm::shared::Limits;
+use crate::fsm::state::Capture;
+use crate::fsm::system::System;
 use crate::fsm::timers::{call_due, stays_due};
 use crate::proto::frame::Code;
 use crate::proto::log::{Agreed, Batch, Command, IdempotencyKey, SessionCall};
@@ -20,11 +21,12 @@ use crate::proto::message::{DigestReport, Query};
 use crate::time::{Warning, microseconds, system_time};
 use bytes::Bytes;
 use little_raft::{Index, LogId, Term};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use std::collections::BTreeSet;
 use std::io::{self, Read};
 use std::mem::{replace, take};
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
 use std::time::Duration;
 
 /// The replicated state of a cluster.
@@ -50,40 +52,37 @@ pub(crate) struct Machine<S> {
     pub(crate) is_trusted: bool,
 }
 
-/// The part of the replicated state that is not the user's.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-struct System {
-    sessions: Sessions,
-    /// What the program of every member can do. Empty until the first leader has written it.
-    enabled: BTreeSet<String>,
-    /// The cluster time of the latest entry, and its term.
-    now: u64,
-    term: Term,
-    keys: Keys,
-}
-
 impl<S: Service> Machine<S> {
-    /// The state of a new cluster.
-    pub(crate) fn new() -> Machine<S> {
-        Machine::with(S::create(), System::default(), 1, Results::default())
+    /// A new state, or a durable one as of its latest checkpoint.
+    pub(crate) fn open(dir: &Path) -> Result<Machine<S>, Error> {
+        let failed = |error| store_failed("open", &error);
+        let state = (S::KIND.open)(dir).map_err(failed)?;
+        let (system, results) = System::from_records((S::KIND.records)(&state).map_err(failed)?)?;
+        let mut machine = Machine::with(state, system, results)?;
+        if S::KIND.is_durable {
+            machine.system.track_changes();
+            // It has them all already.
+            machine.system.take_changes(&machine.results);
+        }
+        Ok(machine)
     }
 
-    fn with(state: S, system: System, version: u32, results: Results) -> Machine<S> {
-        Machine {
+    fn with(state: S, system: System, results: Results) -> Result<Machine<S>, Error> {
+        Ok(Machine {
             state,
+            version: usable_version::<S>(&system.header.enabled)?,
             system,
-            version,
             shadow: None,
             results,
             digests: None,
-            has_enabled: false,
-            has_changed: false,
+            has_enabled: true,
+            has_changed: true,
             stays_due: Warning::default(),
             keys_are_full: Warning::default(),
             limits: Limits::default(),
             activity: Activity::default(),
             is_trusted: false,
-        }
+        })
     }
 
     /// Looks for mistakes in the methods from now on.
@@ -93,7 +92,7 @@ impl<S: Service> Machine<S> {
 
     /// The capabilities that are enabled, if they have changed since the last call.
     pub(crate) fn take_enabled(&mut self) -> Option<BTreeSet<String>> {
-        take(&mut self.has_enabled).then(|| self.system.enabled.clone())
+        take(&mut self.has_enabled).then(|| self.system.header.enabled.clone())
     }
 
     /// Whether the state may have changed since the last call.
@@ -113,7 +112,7 @@ impl<S: Service> Machine<S> {
 
     /// The cluster time, for rate-limited warnings.
     fn clock(&self) -> Duration {
-        Duration::from_micros(self.system.now)
+        Duration::from_micros(self.system.header.now)
     }
 
     /// Applies the entry at this log index. Calls `reply` with the result of each of its commands, in their
@@ -126,10 +125,10 @@ impl<S: Service> Machine<S> {
         &mut self, id: LogId, batch: &Batch, mut reply: impl FnMut(Bytes),
     ) -> Result<(), Error> {
         let index = id.index;
-        self.system.term = id.term;
+        self.system.header.last = id;
         // A new leader may not know yet how far the time was.
-        self.system.now = self.system.now.max(batch.time);
-        self.system.keys.forget_old(self.system.now);
+        self.system.header.now = self.system.header.now.max(batch.time);
+        self.system.keys.forget_old(self.system.header.now);
         self.call_timers(index)?;
         check_machine("Service::next_timer", index)?;
         let mut comparison = None;
@@ -177,7 +176,7 @@ impl<S: Service> Machine<S> {
         &mut self, index: Index, command: Command<'_>, previous: Option<u64>,
     ) -> Result<Bytes, Error> {
         match command {
-            Command::Open => return Ok(done(&self.system.sessions.open(self.system.now))),
+            Command::Open => return Ok(done(&self.system.sessions.open(self.system.header.now))),
             Command::Call(call) => {
                 return self.call_once(&call, previous, |machine| {
                     machine.call(index, call.method, call.arguments)
@@ -190,8 +189,8 @@ impl<S: Service> Machine<S> {
             }
             Command::Compare { .. } => return Ok(done(&())),
             Command::Enable { capabilities } => {
-                self.system.enabled.extend(capabilities.into_iter().map(str::to_string));
-                let version = usable_version::<S>(&self.system.enabled)?;
+                self.system.header.enabled.extend(capabilities.into_iter().map(str::to_string));
+                let version = usable_version::<S>(&self.system.header.enabled)?;
                 if replace(&mut self.version, version) != version {
                     info!(
                         "the cluster follows version {version} of the rules since log index {index}"
@@ -208,7 +207,7 @@ impl<S: Service> Machine<S> {
         &mut self, call: &SessionCall<'_>, previous: Option<u64>,
         run: impl FnOnce(&mut Self) -> Result<Bytes, Error>,
     ) -> Result<Bytes, Error> {
-        if let Some(reply) = self.system.sessions.reply(call, self.system.now) {
+        if let Some(reply) = self.system.sessions.reply(call, self.system.header.now) {
             return Ok(reply);
         }
         // The previous call got lost, so the client sends both again.
@@ -232,7 +231,7 @@ impl<S: Service> Machine<S> {
     fn call_timers(&mut self, index: Index) -> Result<(), Error> {
         let due = |machine: &Self| {
             let (at, method) = machine.next_timer()?;
-            (at <= machine.system.now).then_some(method)
+            (at <= machine.system.header.now).then_some(method)
         };
         let call =
             |machine: &mut Self, method| machine.call(index, method, &packed_unit()).map(drop);
@@ -245,7 +244,7 @@ impl<S: Service> Machine<S> {
     /// The next time at which the cluster calls a method by itself, in microseconds since 1970, and its name. A timer
     /// counts when the log says that all nodes have it.
     pub(crate) fn next_timer(&self) -> Option<(u64, &'static str)> {
-        let enabled = &self.system.enabled;
+        let enabled = &self.system.header.enabled;
         let is_enabled = |method: &str| enabled.contains(method);
         let ask = || catch_unwind(AssertUnwindSafe(|| self.state.next_timer(&is_enabled)));
         let next = self.context().run(ask);
@@ -268,12 +267,12 @@ impl<S: Service> Machine<S> {
             return Ok(reply);
         }
         let reply = self.call(index, call.method, call.arguments)?;
-        self.system.keys.remember(call.method, key, &reply, self.system.now);
+        self.system.keys.remember(call.method, key, &reply, self.system.header.now);
         Ok(reply)
     }
 
     fn call(&mut self, index: Index, method: &str, arguments: &[u8]) -> Result<Bytes, Error> {
-        if !self.system.enabled.contains(method) {
+        if !self.system.header.enabled.contains(method) {
             return Ok(Code::Refused.with(&not_yet_callable(method)));
         }
         self.has_changed = true;
@@ -326,17 +325,17 @@ impl<S: Service> Machine<S> {
     }
 
     fn context(&self) -> Context {
-        Context { time: self.system.now, term: self.system.term, version: self.version }
+        Context { time: self.system.header.now, term: self.last().term, version: self.version }
     }
 
-    /// The term of the latest entry.
-    pub(crate) fn term(&self) -> Term {
-        self.system.term
+    /// The last entry that the state contains.
+    pub(crate) fn last(&self) -> LogId {
+        self.system.header.last
     }
 
     /// The time of the latest entry.
     pub(crate) fn time(&self) -> u64 {
-        self.system.now
+        self.system.header.now
     }
 
     /// The memory that the keys of calls take, and what is remembered for them, in bytes.
@@ -359,7 +358,7 @@ impl<S: Service> Machine<S> {
         let mut result = vec![Code::Done as u8];
         let query = || self.state.query(method, arguments, &mut result);
         // A query must not see an earlier time than a call that was applied before it.
-        let context = Context { time: now.max(self.system.now), ..self.context() };
+        let context = Context { time: now.max(self.system.header.now), ..self.context() };
         let called = context.run(|| with_new_arguments(query));
         let Ok(called) = called else { return Code::Refused.with(&format!("`{method}` panicked")) };
         match called {
@@ -371,23 +370,34 @@ impl<S: Service> Machine<S> {
         }
     }
 
+    /// Makes a durable state durable as it is now.
+    pub(crate) fn checkpoint(&mut self) -> Result<(), Error> {
+        if !S::KIND.is_durable {
+            return Ok(());
+        }
+        self.activity.begin("Durable::checkpoint", self.last().index, None);
+        let (changed, removed) = self.system.take_changes(&self.results);
+        let written = (S::KIND.checkpoint)(&mut self.state, &changed, &removed);
+        written.map_err(|error| store_failed("checkpoint", &error))
+    }
+
     /// Loads the state of a backup, with which another cluster begins.
-    pub(crate) fn restore(from: &mut dyn Read) -> io::Result<Machine<S>> {
-        let mut machine = Machine::<S>::load(0, from)?;
+    pub(crate) fn restore(dir: &Path, from: &mut dyn Read) -> Result<Machine<S>, Error> {
+        let mut machine = Machine::<S>::load(None, dir, from)?;
         // Its nodes may have another program.
-        machine.system.enabled.clear();
-        machine.state.restored();
+        machine.system.header.enabled.clear();
+        (S::KIND.restored)(&mut machine.state);
+        machine.checkpoint()?;
         Ok(machine)
     }
 
-    /// Captures everything, to be written by another thread.
+    /// Captures everything, to be written by another thread. A durable state must have just had a
+    /// checkpoint.
     pub(crate) fn capture(&self, as_text: bool) -> Capture {
         let system = self.system.clone();
-        let state = if as_text { self.state.capture_as_text() } else { self.state.capture() };
+        let state = (S::KIND.capture)(&self.state, as_text);
         Box::new(move |to| {
-            let system = postcard::to_stdvec(&system).map_err(io::Error::other)?;
-            to.write_all(&(system.len() as u64).to_le_bytes())?;
-            to.write_all(&system)?;
+            system.write(to)?;
             let written = catch_unwind(AssertUnwindSafe(|| state(to)));
             written.unwrap_or_else(|_| {
                 Err(io::Error::other("the state panicked while it was written"))
@@ -395,21 +405,34 @@ impl<S: Service> Machine<S> {
         })
     }
 
-    /// Loads what [`capture`](Self::capture) has written at this log index.
-    pub(crate) fn load(index: Index, from: &mut dyn Read) -> io::Result<Machine<S>> {
-        let system = load_system(from)?;
-        let version = usable_version::<S>(&system.enabled).map_err(io::Error::other)?;
-        let results = Results::starting_at(index);
-        let mut machine = Machine::with(S::load(from)?, system, version, results);
-        machine.has_enabled = true;
-        machine.has_changed = true;
-        Ok(machine)
+    /// Loads what [`capture`](Self::capture) has written. `last` is where the snapshot ends in the
+    /// log of this cluster. A durable state needs an empty directory, and then a checkpoint.
+    pub(crate) fn load(
+        last: Option<LogId>, dir: &Path, from: &mut dyn Read,
+    ) -> Result<Machine<S>, Error> {
+        let mut system = System::read(from).map_err(|error| incompatible(error.to_string()))?;
+        system.header.last = last.unwrap_or(system.header.last);
+        let results = Results::starting_at(system.header.last.index);
+        let state = (S::KIND.load)(dir, from).map_err(|error| match S::KIND.is_durable {
+            true => store_failed("import", &error),
+            false => incompatible(format!("this program cannot read the state: {error}")),
+        })?;
+        if S::KIND.is_durable {
+            system.track_changes();
+        }
+        Machine::with(state, system, results)
+    }
+
+    /// The cluster time and the last entry of what [`capture`](Self::capture) has written.
+    pub(crate) fn peek(from: &mut dyn Read) -> io::Result<(u64, LogId)> {
+        let header = System::read(from)?.header;
+        Ok((header.now, header.last))
     }
 
     /// Looks whether [`load`](Self::load) can load this without changing anything.
     pub(crate) fn try_load(from: &mut dyn Read) -> io::Result<()> {
-        load_system(from)?;
-        catch_unwind(AssertUnwindSafe(|| S::try_load(from)))
+        System::read(from)?;
+        catch_unwind(AssertUnwindSafe(|| (S::KIND.try_load)(from)))
             .unwrap_or_else(|_| Err(io::Error::other("the state panicked while it was loaded")))
     }
 }
@@ -459,12 +482,12 @@ fn incompatible(text: String) -> Error {
     Error::new(ErrorKind::IncompatibleProgram, text)
 }
 
-fn load_system(from: &mut dyn Read) -> io::Result<System> {
-    let mut length = [0; 8];
-    from.read_exact(&mut length)?;
-    let mut system = Vec::new();
-    from.take(u64::from_le_bytes(length)).read_to_end(&mut system)?;
-    postcard::from_bytes(&system).map_err(io::Error::other)
+fn store_failed(method: &str, error: &io::Error) -> Error {
+    let text = format!(
+        "this machine has failed in `Durable::{method}`: {error}. Nothing is lost. Repair that, and \
+         start the node again. If the store is damaged, replace the replica"
+    );
+    Error::new(ErrorKind::MachineFailed, text)
 }
 
 fn done(value: &impl Serialize) -> Bytes {

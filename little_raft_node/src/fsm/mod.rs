@@ -12,6 +12,8 @@ pub(crate) mod service;
 mod sessions;
 pub(crate) mod shadow;
 pub(crate) mod shared;
+pub(crate) mod state;
+mod system;
 pub(crate) mod tasks;
 #[cfg(test)]
 mod tests;

@@ -6,27 +6,33 @@ use crate::fsm::service::Service;
 use crate::proto::log::NodeUpdate;
 use little_raft::{Index, LogId};
 use std::io::Read;
+use std::path::Path;
 
-/// Loads the log's snapshot from `snapshot`, and applies all entries after it and before the index
-/// `before`, committed or not. What other nodes had returned does not count. Returns the state and
-/// its last index.
+/// The state with all entries of a log before the index `before`, committed or not. What other
+/// nodes had returned for them does not count.
+///
+/// It begins with the state in `dir`, or with the log's `snapshot` if that is newer. A durable state
+/// goes into `new_dir` then.
 pub(crate) fn replay<S: Service>(
-    log: &NodeUpdate, snapshot: &mut dyn Read, before: Index,
-) -> Result<(Machine<S>, Index), Error> {
-    let mut last = log.snapshot.as_ref().map_or(0, |snapshot| snapshot.last_included_index);
-    if before <= last {
-        let text =
-            format!("the snapshot has the log up to index {last} already: name a later index");
+    log: &NodeUpdate, before: Index, dir: &Path, new_dir: &Path, snapshot: &mut dyn Read,
+) -> Result<Machine<S>, Error> {
+    let mut machine = Machine::<S>::open(dir)?;
+    let snapshot_last = log.snapshot.as_ref().map(|snapshot| snapshot.last()).unwrap_or_default();
+    if machine.last().index < snapshot_last.index {
+        machine = Machine::load(Some(snapshot_last), new_dir, snapshot)?;
+    }
+    let first = machine.last().index + 1;
+    if before < first {
+        let text = format!("the state has all entries before index {first}: name a later one");
         return Err(Error::new(ErrorKind::InvalidConfig, text));
     }
-    let mut machine = if last == 0 { Machine::new() } else { Machine::load(last, snapshot)? };
     machine.is_trusted = true;
     for (index, entry) in (log.first..before).zip(&log.entries) {
-        if index > last {
+        if index >= first {
             let batch = entry.transitions.first().cloned().unwrap_or_default();
             machine.apply(LogId { term: entry.term, index }, &batch, drop)?;
-            last = index;
         }
     }
-    Ok((machine, last))
+    machine.checkpoint()?;
+    Ok(machine)
 }

@@ -8,20 +8,21 @@ use crate::codec::survey::mix;
 use crate::proto::log::Agreed;
 use crate::proto::message::DigestReport;
 use little_raft::Index;
+use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 
 /// If nodes cannot agree, no more calls than this are remembered.
 const MOST_CALLS: usize = 1_000_000;
 
 /// What the latest calls on this node have returned.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Results {
     /// The results of all calls after this log index are here.
     since: Index,
     calls: VecDeque<CallResult>,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct CallResult {
     index: Index,
     /// The position of the method's name in `Service::COMMANDS`.

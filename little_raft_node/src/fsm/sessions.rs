@@ -1,5 +1,6 @@
 //! Exactly once: the replicated state remembers the results of each client's latest calls.
 
+use crate::codec::encoding::encoded;
 use crate::proto::frame::Code;
 use crate::proto::log::SessionCall;
 use bytes::Bytes;
@@ -21,10 +22,13 @@ pub(crate) struct Sessions {
     sessions: BTreeMap<u64, Session>,
     /// Each session once, the least recently used first.
     by_use: BTreeSet<LastUse>,
-    latest: u64,
+    pub(super) latest: u64,
     /// After so many more bytes of large results, old ones are forgotten.
     #[serde(skip)]
     room: usize,
+    /// For a durable state: the sessions that have changed since its latest checkpoint.
+    #[serde(skip)]
+    changed: Option<BTreeSet<u64>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -50,17 +54,44 @@ impl Sessions {
         {
             self.by_use.remove(&oldest);
             self.sessions.remove(&oldest.session);
+            self.note_change(oldest.session);
         }
         // Numbers are not used again, not even by a cluster that begins anew or from a backup: a client
         // of the old cluster may still ask for its session.
         self.latest = now.max(self.latest.wrapping_add(1));
         self.sessions.insert(self.latest, Session { used_at: now, ..Session::default() });
         self.by_use.insert(LastUse { at: now, session: self.latest });
+        self.note_change(self.latest);
         self.latest
+    }
+
+    fn note_change(&mut self, session: u64) {
+        if let Some(changed) = &mut self.changed {
+            changed.insert(session);
+        }
+    }
+
+    pub(super) fn track_changes(&mut self) {
+        self.changed = Some(self.sessions.keys().copied().collect());
+    }
+
+    /// The ID of each session that has changed, and its record unless it is gone.
+    pub(super) fn take_changes(&mut self) -> impl Iterator<Item = (Vec<u8>, Option<Vec<u8>>)> {
+        let ids = self.changed.replace(BTreeSet::new()).unwrap_or_default();
+        ids.into_iter().map(|id| (encoded(&id), self.sessions.get(&id).map(encoded)))
+    }
+
+    pub(super) fn insert_record(&mut self, id: &[u8], record: &[u8]) -> postcard::Result<()> {
+        let id = postcard::from_bytes(id)?;
+        let session: Session = postcard::from_bytes(record)?;
+        self.by_use.insert(LastUse { at: session.used_at, session: id });
+        self.sessions.insert(id, session);
+        Ok(())
     }
 
     /// The reply to a call that must not be done: it was done already, or nobody knows whether it was.
     pub(crate) fn reply(&mut self, call: &SessionCall<'_>, now: u64) -> Option<Bytes> {
+        self.note_change(call.session);
         let Some(session) = self.sessions.get_mut(&call.session) else {
             return Some(Bytes::from_static(&[Code::Expired as u8]));
         };
@@ -114,7 +145,10 @@ impl Sessions {
         let mut left_for_all = limit + limit / 2;
         for last_use in self.by_use.iter().rev() {
             let Some(session) = self.sessions.get_mut(&last_use.session) else { continue };
-            let kept = session.keep_results(limit.min(left_for_all));
+            let (kept, has_forgotten) = session.keep_results(limit.min(left_for_all));
+            if has_forgotten && let Some(changed) = &mut self.changed {
+                changed.insert(last_use.session);
+            }
             left_for_all = left_for_all.saturating_sub(kept.min(limit));
         }
     }
@@ -122,17 +156,19 @@ impl Sessions {
 
 impl Session {
     /// Keeps the latest large results until they have at least so many bytes, and forgets the others. Returns the bytes
-    /// that stay.
-    fn keep_results(&mut self, bytes: usize) -> usize {
+    /// that stay, and whether there were others.
+    fn keep_results(&mut self, bytes: usize) -> (usize, bool) {
         let mut kept = 0;
+        let mut has_forgotten = false;
         for result in self.results.values_mut().rev().filter(|result| is_large(result)) {
             if kept < bytes {
                 kept += result.len();
             } else {
                 *result = FORGOTTEN;
+                has_forgotten = true;
             }
         }
-        kept
+        (kept, has_forgotten)
     }
 }
 

@@ -49,7 +49,7 @@ impl<S: Service> Shadow<S> {
     pub(crate) fn new(state: &S, stopwatch: Stopwatch) -> Option<Shadow<S>> {
         let began = stopwatch();
         // If it fails or panics, the next snapshot shows that.
-        let reload = AssertUnwindSafe(|| state.reloaded()?.ok());
+        let reload = AssertUnwindSafe(|| (S::KIND.reloaded)(state)?.ok());
         let copy = catch_unwind(reload).unwrap_or_default()?;
         let cost = stopwatch().saturating_sub(began);
         if cost > MAX_RELOAD {
@@ -76,7 +76,7 @@ impl<S: Service> Shadow<S> {
         if (self.stopwatch)() < self.next_load {
             return Ok(Some(self));
         }
-        let digests = AssertUnwindSafe(|| [state.digest(), self.copy.digest()]);
+        let digests = AssertUnwindSafe(|| [state, &self.copy].map(S::KIND.digest));
         if let Ok([digest, on_copy]) = catch_unwind(digests)
             && digest != on_copy
         {

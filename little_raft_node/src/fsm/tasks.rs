@@ -22,6 +22,8 @@ pub enum Task {
     /// Answer a query. The reservation ends after the first attempt: a blocking query must not keep
     /// away the command that it waits for.
     Query { query: PendingQuery, reservation: Reservation },
+    /// Make a durable state durable, and report that.
+    Checkpoint,
     /// Show the state to a function of this process.
     Read(LocalRead),
     /// A client has read its earlier replies, or is gone.
@@ -72,6 +74,8 @@ impl fmt::Debug for LocalRead {
 pub enum Report {
     /// Reply frames, by connection.
     Replies(BTreeMap<ConnectionID, Vec<u8>>),
+    /// A [`Task::Checkpoint`] has made the state durable up to this entry.
+    Checkpoint(LogId),
     /// The capabilities that are enabled have changed.
     Enabled(BTreeSet<String>),
     /// The [`Task::Barrier`] of this term is reached. The latest entry has this cluster time.

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use little_raft::LogId;
 use little_raft_node::{at_version, replicated, version};
 use serde::{Deserialize, Serialize};
+use std::path::Path;
 
 /// How long results are kept.
 const KEEP: u64 = 100;
@@ -70,7 +71,7 @@ fn enable<S: Service>(node: &mut Machine<S>, capabilities: &[&str]) -> Result<By
 }
 
 fn new_node() -> Machine<Bookings> {
-    let mut node = Machine::new();
+    let mut node = Machine::open(Path::new("")).unwrap();
     enable(&mut node, &["hold", "pay", "fail"]).unwrap();
     node
 }
@@ -131,7 +132,7 @@ fn a_key_with_other_arguments_is_refused() {
 
 #[test]
 fn a_panic_uses_up_the_key_and_a_refusal_does_not() {
-    let mut node = Machine::<Bookings>::new();
+    let mut node = Machine::<Bookings>::open(Path::new("")).unwrap();
     let (code, reason) = call(&mut node, 1, "hold", "order 7", 5);
     assert_eq!(code, Code::Refused, "the method is not enabled");
     assert!(reason.contains("`hold` cannot be called yet"), "{reason}");
@@ -164,7 +165,8 @@ fn save<S: Service>(node: &Machine<S>) -> Vec<u8> {
 fn keys_are_in_snapshots() {
     let mut node = new_node();
     assert_eq!(call(&mut node, 1, "hold", "order 7", 5), done(1));
-    let mut loaded = Machine::<Bookings>::load(0, &mut save(&node).as_slice()).unwrap();
+    let mut loaded =
+        Machine::<Bookings>::load(None, Path::new(""), &mut save(&node).as_slice()).unwrap();
     assert_eq!(call(&mut loaded, KEEP, "hold", "order 7", 5), done(1));
     assert_eq!(call_when_full(&mut loaded, KEEP, "hold", "order 8", 5).0, Code::Refused);
     assert_eq!(call(&mut loaded, 1 + KEEP, "hold", "order 7", 5), done(2));
@@ -172,18 +174,20 @@ fn keys_are_in_snapshots() {
 
 #[test]
 fn the_cluster_version_changes_at_one_log_index() {
-    let mut node = Machine::<NewBookings>::new();
+    let mut node = Machine::<NewBookings>::open(Path::new("")).unwrap();
     enable(&mut node, &["hold"]).unwrap();
     assert_eq!(call(&mut node, 1, "hold", "order 1", 5), done(10));
     enable(&mut node, &[VERSION_2]).unwrap();
     assert_eq!(call(&mut node, 1, "hold", "order 2", 5), done(15));
 
     let saved = save(&node);
-    let mut loaded = Machine::<NewBookings>::load(0, &mut saved.as_slice()).unwrap();
+    let mut loaded =
+        Machine::<NewBookings>::load(None, Path::new(""), &mut saved.as_slice()).unwrap();
     assert_eq!(call(&mut loaded, 1, "hold", "order 3", 5), done(15));
 
     // An older program can neither load the snapshot nor apply the entry.
-    let error = Machine::<Bookings>::load(0, &mut saved.as_slice()).err().unwrap();
+    let error =
+        Machine::<Bookings>::load(None, Path::new(""), &mut saved.as_slice()).err().unwrap();
     assert!(error.to_string().contains("follows version 2 of the rules"), "{error}");
     let error = enable(&mut new_node(), &[VERSION_2]).unwrap_err();
     assert!(error.to_string().contains("run a newer version"), "{error}");

@@ -1,6 +1,7 @@
 //! What stands in for `tls` in programs that are built without it: a type without values.
 
 use std::io::{self, Read, Write};
+#[cfg(feature = "cli")]
 use std::path::Path;
 use std::time::SystemTime;
 
@@ -11,6 +12,7 @@ pub(crate) enum Tls {}
 pub(crate) enum TlsSession {}
 
 impl Tls {
+    #[cfg(feature = "cli")]
     pub(crate) fn open(
         _authority: impl AsRef<Path>, _certificate: impl AsRef<Path>, _key: impl AsRef<Path>,
     ) -> io::Result<Tls> {

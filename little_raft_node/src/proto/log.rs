@@ -58,9 +58,16 @@ pub(crate) struct Endpoint {
 /// What the log knows about a snapshot. The state itself is in a file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotHeader {
-    /// The file.
-    pub file: SnapshotFile,
+    /// The file. There is none for the checkpoint of a durable state, until a peer needs one.
+    pub file: Option<SnapshotFile>,
     pub(crate) roster: Arc<Roster>,
+}
+
+impl SnapshotHeader {
+    /// The size of the file, or 0.
+    pub(crate) fn size(&self) -> u64 {
+        self.file.as_ref().map_or(0, |file| file.size)
+    }
 }
 
 /// A file with a state.

@@ -44,8 +44,8 @@ pub struct NodeStatus {
 /// A call of a method on one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CallSite {
-    /// The name of the method. Other code of the program is `Node::read`, `Node::watch` or
-    /// `State::capture`.
+    /// The name of the method. Other code of the program is `Node::read`, `Node::watch`,
+    /// `State::capture` or `Durable::checkpoint`.
     pub method: String,
     /// The log index of the call. For one that only reads, that of the state.
     pub index: usize,

@@ -4,25 +4,27 @@ use crate::config::Timeouts;
 use crate::error::{Error, ErrorKind};
 use crate::fsm::applier::Fsm;
 use crate::fsm::machine::check_machine;
-use crate::fsm::service::Capture;
+use crate::fsm::state::Capture;
 use crate::fsm::tasks::Task;
-use crate::proto::log::NodeSnapshot;
+use crate::proto::log::SnapshotFile;
 use crate::storage::files::spawn;
 use crate::storage::snapshots::Snapshots;
+use crate::storage::state_dir::StateDirs;
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
 use little_raft::LogId;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Instant;
 
-type Function = Box<dyn FnOnce(&mut dyn Fsm) + Send>;
+type Function = Box<dyn FnOnce(&mut dyn Fsm) -> Result<(), Error> + Send>;
 
 pub(super) enum Job {
     Task(Task),
-    Restore(NodeSnapshot),
+    Restore { last: LogId, file: SnapshotFile },
     Run(Function),
 }
 
@@ -36,11 +38,13 @@ pub(super) struct ApplyQueue {
 }
 
 impl ApplyQueue {
-    /// Starts the thread. `began` is the zero of the server's monotonic clock.
+    /// Starts the thread, and waits until it has opened the state. Also returns the last entry in
+    /// that. `began` is the zero of the server's monotonic clock.
     pub(super) fn start(
-        create: impl FnOnce() -> Box<dyn Fsm> + Send + 'static, snapshots: Snapshots,
-        began: Instant, timeouts: Timeouts, fail: impl FnOnce(Error) + Send + 'static,
-    ) -> io::Result<(ApplyQueue, JoinHandle<()>)> {
+        open: impl FnOnce(&Path) -> Result<Box<dyn Fsm>, Error> + Send + 'static, dirs: StateDirs,
+        snapshots: Snapshots, began: Instant, timeouts: Timeouts,
+        fail: impl FnOnce(Error) + Send + 'static,
+    ) -> Result<(ApplyQueue, JoinHandle<()>, LogId), Error> {
         let (sender, jobs) = unbounded();
         let is_stopping = Arc::new(AtomicBool::new(false));
         let queue = ApplyQueue {
@@ -48,39 +52,37 @@ impl ApplyQueue {
             is_stopping: is_stopping.clone(),
             needs_text: Arc::default(),
         };
-        let thread = ApplyThread { jobs, is_stopping, snapshots, began, timeouts };
-        let thread = spawn("apply", move || {
-            let result = catch_unwind(AssertUnwindSafe(|| thread.run(&mut *create())));
-            let panicked = |_| {
-                check_machine("State", 0)?;
-                let text = "a method of `State` has panicked: `create`, `capture` or `load`";
-                Err(Error::new(ErrorKind::Panicked, text))
-            };
-            if let Err(error) = result.unwrap_or_else(panicked) {
-                fail(error);
+        let thread = ApplyThread { jobs, is_stopping, dirs, snapshots, began, timeouts };
+        let (tell_opened, opened) = unbounded();
+        let thread = spawn("apply", move || match without_panic(|| thread.open(open)) {
+            Ok(mut fsm) => {
+                let _ = tell_opened.send(Ok(fsm.last()));
+                without_panic(|| thread.run(&mut *fsm)).unwrap_or_else(fail);
             }
+            Err(error) => drop(tell_opened.send(Err(error))),
         })?;
-        Ok((queue, thread))
+        let last = opened.recv().map_err(io::Error::other)??;
+        Ok((queue, thread, last))
     }
 
     pub(super) fn send(&self, job: Job) {
         let _ = self.jobs.send(job);
     }
 
-    /// Runs a function on the apply thread, after all jobs so far. The channel gets its result, or
-    /// is closed if it panics or the thread has ended.
+    /// Runs a function on the apply thread, after all jobs so far. Its error stops the node. The
+    /// channel gets its result, or is closed if there is none.
     pub(super) fn run<R: Send + 'static>(
-        &self, run: impl FnOnce(&mut dyn Fsm) -> R + Send + 'static,
+        &self, run: impl FnOnce(&mut dyn Fsm) -> Result<R, Error> + Send + 'static,
     ) -> Receiver<R> {
         let (sender, receiver) = unbounded();
-        self.send(Job::Run(Box::new(move |fsm| drop(sender.send(run(fsm))))));
+        self.send(Job::Run(Box::new(move |fsm| run(fsm).map(|result| drop(sender.send(result))))));
         receiver
     }
 
     /// Ends the thread after the present job. Later ones are dropped: their entries are in the log.
     pub(super) fn stop(&self) {
         self.is_stopping.store(true, Ordering::Relaxed);
-        self.run(|_| ());
+        self.run(|_| Ok(()));
     }
 
     /// Captures the state, and writes it on this thread. If that fails, it is captured again as
@@ -111,12 +113,31 @@ impl ApplyQueue {
 struct ApplyThread {
     jobs: Receiver<Job>,
     is_stopping: Arc<AtomicBool>,
+    dirs: StateDirs,
     snapshots: Snapshots,
     began: Instant,
     timeouts: Timeouts,
 }
 
+fn without_panic<R>(run: impl FnOnce() -> Result<R, Error>) -> Result<R, Error> {
+    catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|_| {
+        check_machine("State", 0)?;
+        let text = "a method of `State` or `Durable` has panicked";
+        Err(Error::new(ErrorKind::Panicked, text))
+    })
+}
+
 impl ApplyThread {
+    fn open(
+        &self, open: impl FnOnce(&Path) -> Result<Box<dyn Fsm>, Error>,
+    ) -> Result<Box<dyn Fsm>, Error> {
+        self.dirs.delete_unused()?;
+        let dir = self.dirs.current()?.map_or_else(|| self.dirs.create(), Ok)?;
+        let fsm = open(&dir)?;
+        self.dirs.keep_only(&dir)?;
+        Ok(fsm)
+    }
+
     fn run(self, fsm: &mut dyn Fsm) -> Result<(), Error> {
         loop {
             let mut next = match self.jobs.recv_timeout(self.timeouts.query_again) {
@@ -133,8 +154,8 @@ impl ApplyThread {
                 }
                 match job {
                     Job::Task(task) => fsm.perform(now, task)?,
-                    Job::Restore(snapshot) => self.restore(fsm, &snapshot)?,
-                    Job::Run(run) => run(fsm),
+                    Job::Restore { last, file } => self.restore(fsm, last, &file)?,
+                    Job::Run(run) => run(fsm)?,
                 }
                 now = self.began.elapsed();
                 next = if now < end { self.jobs.try_recv().ok() } else { None };
@@ -143,12 +164,11 @@ impl ApplyThread {
         }
     }
 
-    fn restore(&self, fsm: &mut dyn Fsm, snapshot: &NodeSnapshot) -> Result<(), Error> {
-        let mut from = self.snapshots.read(&snapshot.data.file)?;
-        fsm.restore(snapshot, &mut from).map_err(|error| {
-            let is_sound = io::copy(&mut from, &mut io::sink()).is_ok();
-            let kind = if is_sound { ErrorKind::IncompatibleProgram } else { ErrorKind::Corrupt };
-            Error::new(kind, format!("the state cannot be loaded: {error}"))
-        })
+    fn restore(&self, fsm: &mut dyn Fsm, last: LogId, file: &SnapshotFile) -> Result<(), Error> {
+        let dir = self.dirs.create()?;
+        let restored = fsm.restore(last, file, &dir, &mut self.snapshots.read(file)?);
+        restored
+            .map_err(|it| Error::new(it.kind(), format!("the state cannot be loaded: {it}")))?;
+        Ok(self.dirs.keep_only(&dir)?)
     }
 }

@@ -31,6 +31,7 @@ use crate::storage::data_dir::{
 };
 use crate::storage::files::{explained, spawn};
 use crate::storage::snapshots::Snapshots;
+use crate::storage::state_dir::StateDirs;
 use crate::time::Warning;
 use crossbeam_channel::unbounded;
 use little_raft::Storage;
@@ -183,6 +184,16 @@ impl<S: Service> NodeBuilder<S> {
         self
     }
 
+    /// The bytes of commands that the log keeps in memory. A follower that misses more than a third
+    /// of them may need a snapshot. The default is 48 MB, or for a state in memory three times its
+    /// size if that is more. See the [guide](crate::guide::limits).
+    pub fn max_log(mut self, bytes: usize) -> Self {
+        // It has the entries since the last snapshot but one, and those come at up to 1.5 times this.
+        self.config.snapshot_growth = bytes as u64 / 3;
+        self.config.is_log_bounded = true;
+        self
+    }
+
     /// A call that runs for longer is [stuck](NodeStatus::stuck_in): the node is not healthy, and
     /// transfers its leadership. If it only reads, its client gets an error. The default is 5 s.
     pub fn stuck_after(mut self, limit: Duration) -> Self {
@@ -233,7 +244,7 @@ impl<S: Service> NodeBuilder<S> {
         let listen = self.host.listen.as_deref().unwrap_or(self.config.address());
         let cannot_listen = |error| explained(&error, format!("cannot listen at {listen}"));
         let socket = resolve(listen, &self.config).map_err(cannot_listen)?;
-        let (stored, wal, snapshots) = self.open_data_dir()?;
+        let (mut stored, wal, snapshots) = self.open_data_dir()?;
         let mut network = Network::listen(socket, self.host.tls.clone()).map_err(cannot_listen)?;
         let NodeBuilder { config, host, has_shadow, transport, observer, .. } = self;
         let address = network.local_address()?.to_string();
@@ -249,27 +260,33 @@ impl<S: Service> NodeBuilder<S> {
         shared.activity.journal = Some(Arc::new(call_recorder(&config.data_dir)?));
         let snapshot = stored.log.as_ref().and_then(|log| log.snapshot.as_ref());
         let must_load = snapshot.map_or(0, |snapshot| snapshot.last_included_index);
-        let server = Server::new(
-            config.clone(),
-            Program::of::<S>(),
-            stored,
-            shared.clone(),
-            rand::random(),
-        )?;
         let began = Instant::now();
 
         let counters = shared.clone();
         let reports = inputs.clone();
         let failures = inputs.clone();
         let timeouts = config.timeouts;
-        let create = move || -> Box<dyn Fsm> {
+        let open = move |dir: &Path| -> Result<Box<dyn Fsm>, Error> {
             let report = Box::new(move |report| reports.report(report));
-            Box::new(Applier::<S>::new(counters, timeouts, has_shadow.then_some(STOPWATCH), report))
+            let stopwatch = has_shadow.then_some(STOPWATCH);
+            Ok(Box::new(Applier::<S>::open(dir, counters, timeouts, stopwatch, report)?))
         };
         let fail = move |error| failures.event(Event::Failed(error));
-        let (apply, apply_thread) =
-            ApplyQueue::start(create, snapshots.clone(), began, timeouts, fail)?;
-        let created = apply.run(|_| ());
+        let dirs = StateDirs::new(&config.data_dir, S::KIND.is_durable);
+        let (apply, apply_thread, checkpoint) =
+            ApplyQueue::start(open, dirs, snapshots.clone(), began, timeouts, fail)?;
+        stored.checkpoint = checkpoint;
+        let program = Program::of::<S>();
+        let server =
+            match Server::new(config.clone(), program, stored, shared.clone(), rand::random()) {
+                Ok(server) => server,
+                Err(error) => {
+                    // The state must be closed before anybody opens it again.
+                    apply.stop();
+                    let _ = apply_thread.join();
+                    return Err(error);
+                }
+            };
 
         let published = Arc::new(Observed::default());
         published.update(|it: &mut Published| it.status = server.status().clone());
@@ -289,11 +306,12 @@ impl<S: Service> NodeBuilder<S> {
         };
         spawn("node", || event_loop.run(apply_thread))?;
         let client = own_client(&config, &address, host.tls);
-        let inner = Inner { config, address, client, inputs, published, apply, snapshots };
+        info!("listening at {address}");
+        let inner = Inner { address, client, inputs, published, apply, snapshots };
         let node = Node { inner: Arc::new(inner), service: PhantomData };
-        let is_created = created.recv().is_ok();
+
         while node.is_running() {
-            if is_created && shared.progress.applied() >= must_load {
+            if shared.progress.applied() >= must_load {
                 return Ok(node);
             }
             thread::sleep(timeouts.min_backoff);
@@ -341,11 +359,12 @@ impl<S: Service> NodeBuilder<S> {
             log: wal.load()?,
             commit: read_commit(dir)?,
             crashed_in: read_call(dir)?,
+            ..Stored::default()
         };
         let mut restored = None;
         if let Some(backup) = backup {
             if stored.is_new() {
-                restored = Some(restore::<S>(backup, &snapshots)?);
+                restored = Some(restore::<S>(backup, dir, &snapshots)?);
             } else {
                 check_restored(&stored, backup, dir)?;
             }
@@ -417,19 +436,24 @@ fn own_client(config: &Config, address: &str, tls: Option<Tls>) -> Client {
 }
 
 /// Makes the first snapshot of a new cluster from a backup.
-fn restore<S: Service>(path: &Path, snapshots: &Snapshots) -> Result<Restored, Error> {
+fn restore<S: Service>(path: &Path, dir: &Path, snapshots: &Snapshots) -> Result<Restored, Error> {
     let backup = Backup::open(path)?;
     info!("the cluster begins with the backup {}", path.display());
     let snapshots = snapshots.clone();
+    let dirs = StateDirs::new(dir, S::KIND.is_durable);
     with_large_stack(move || {
-        let machine = backup.read(Machine::<S>::restore).map_err(|error| {
-            let name = backup.path.display();
-            explained(&error, format!("this program cannot read the state in {name}"))
-        })?;
+        let scratch = dirs.create()?;
+        let machine =
+            backup.read(|from| Machine::<S>::restore(&scratch, from)).map_err(|error| {
+                Error::new(
+                    error.kind(),
+                    format!("cannot restore {}: {error}", backup.path.display()),
+                )
+            })?;
         let write = |as_text| snapshots.write(FOUNDING, machine.capture(as_text));
         // Some states can be loaded only from text.
         let file = write(false).or_else(|_| write(true))?;
-        Ok(Restored { backup: backup.number, file, term: machine.term() })
+        Ok(Restored { backup: backup.number, file, term: machine.last().term })
     })
 }
 

@@ -243,7 +243,7 @@ impl EventLoop {
             }
             Action::PersistLog(update) => self.persist(update),
             Action::Apply(task) => self.apply.send(Job::Task(task)),
-            Action::Restore(snapshot) => self.apply.send(Job::Restore(snapshot)),
+            Action::Restore { last, file } => self.apply.send(Job::Restore { last, file }),
             Action::Publish(status) => {
                 self.published.update(|published| published.status = status.clone());
                 if let Some(StatusObserver(observe)) = &mut self.observer {

@@ -5,7 +5,7 @@ use super::event_loop::{Input, Inputs, Published};
 use super::observed::{Observed, keep};
 use super::pending::{Pending, pending, stopped};
 use crate::client::{Client, Connect};
-use crate::config::{Config, NodeID};
+use crate::config::NodeID;
 use crate::error::{Error, ErrorKind};
 use crate::fsm::service::Service;
 use crate::fsm::tasks::LocalRead;
@@ -34,7 +34,6 @@ pub struct Node<S> {
 
 #[derive(Debug)]
 pub(super) struct Inner {
-    pub(super) config: Config,
     pub(super) address: String,
     /// Makes the clients of this node.
     pub(super) client: Client,
@@ -164,7 +163,10 @@ impl<S: Service> Node<S> {
             Some(state) => look(state),
             None => ControlFlow::Break(()),
         };
-        self.inner.apply.run(|fsm| fsm.watch(Box::new(look)));
+        self.inner.apply.run(|fsm| {
+            fsm.watch(Box::new(look));
+            Ok(())
+        });
     }
 
     /// Writes a backup of the state of this node to a file, while the node goes on. A new cluster
@@ -236,11 +238,6 @@ impl<S: Service> Node<S> {
             true => published.result.clone(),
             false => None,
         })
-    }
-
-    /// What the log lines of this node begin with.
-    pub(crate) fn label(&self) -> String {
-        self.inner.config.label()
     }
 }
 

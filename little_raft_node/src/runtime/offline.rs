@@ -12,10 +12,11 @@ use crate::storage::backup::{Backup, write_backup};
 use crate::storage::data_dir::{Wal, read_call, read_commit, read_metadata};
 use crate::storage::files::{spawn, write_checked_file};
 use crate::storage::snapshots::open_verified;
+use crate::storage::state_dir::{StateDirs, copy_dir};
 use little_raft::LogId;
-use std::fmt;
 use std::io::{self, Read};
 use std::path::Path;
+use std::{fmt, fs};
 
 /// What a sound data directory or backup holds. As text, it is a report.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,7 +55,8 @@ pub struct DataDirSummary {
     pub defect: Option<String>,
 }
 
-/// Checks all checksums of a data directory or a backup, and that this program can load its state.
+/// Checks all checksums of a data directory or a backup, and that this program can load a state
+/// in memory from it. The store of a durable state is not opened, because that may change it.
 ///
 /// # Errors
 /// [`ErrorKind::Corrupt`] if it is damaged or of another kind, and [`ErrorKind::Io`] if it cannot
@@ -63,13 +65,14 @@ pub fn inspect<S: Service>(path: impl AsRef<Path>) -> Result<Inspection, Error> 
     let path = path.as_ref().to_path_buf();
     with_large_stack(move || {
         if !path.is_dir() {
-            let machine = Backup::open(&path)?.read(|from| Machine::<S>::load(0, from))?;
-            let time = machine.time() / 1_000_000;
-            return Ok(Inspection::Backup { time, term: machine.term() });
+            let backup = Backup::open(&path)?;
+            backup.read(try_load::<S>)?;
+            let (time, last) = backup.read(Machine::<S>::peek)?;
+            return Ok(Inspection::Backup { time: time / 1_000_000, term: last.term });
         }
         let (summary, log) = read_data_dir(&path)?;
-        if log.snapshot.is_some() {
-            Machine::<S>::load(0, &mut open_snapshot(&path, &log)?)?;
+        if let Some(mut snapshot) = open_snapshot(&path, &log)? {
+            try_load::<S>(&mut snapshot)?;
         }
         Ok(Inspection::DataDir(summary))
     })
@@ -95,16 +98,41 @@ pub fn recover<S: Service>(
             let text = format!("{} has an empty log: take another node's", dir.display());
             return Err(Error::new(ErrorKind::InvalidConfig, text));
         }
-        let mut snapshot = open_snapshot(&dir, &log)?;
-        let (machine, last_index) = replay::<S>(&log, &mut snapshot, before.unwrap_or(usize::MAX))?;
-        let write = |as_text| {
-            let check = |new: &Path| Backup::open(new)?.read(Machine::<S>::try_load);
-            write_checked_file(&backup, |to| write_backup(machine.capture(as_text), to), check)
-        };
-        // Some states can be loaded only from text.
-        write(false).or_else(|_| write(true))?;
-        Ok(DataDirSummary { last_index, last_term: machine.term(), ..summary })
+        // A durable state is changed in a copy beside the backup.
+        let scratch = backup.with_extension(format!("{:08x}", rand::random::<u32>()));
+        let last = write_recovered::<S>(&dir, &log, before, &scratch, &backup);
+        let _ = fs::remove_dir_all(scratch);
+        let LogId { term: last_term, index: last_index } = last?;
+        Ok(DataDirSummary { last_index, last_term, ..summary })
     })
+}
+
+/// Returns the last entry in the backup.
+fn write_recovered<S: Service>(
+    dir: &Path, log: &NodeUpdate, before: Option<usize>, scratch: &Path, backup: &Path,
+) -> Result<LogId, Error> {
+    let dirs = StateDirs::new(scratch, S::KIND.is_durable);
+    let copy = dirs.create()?;
+    if let Some(state) = StateDirs::new(dir, S::KIND.is_durable).current()? {
+        copy_dir(&state, &copy)?;
+    }
+    let mut snapshot = open_snapshot(dir, log)?.unwrap_or_else(|| Box::new(io::empty()));
+    let before = before.unwrap_or(usize::MAX);
+    let machine = replay::<S>(log, before, &copy, &dirs.create()?, &mut snapshot)?;
+    let write = |as_text| {
+        let check = |new: &Path| Backup::open(new)?.read(Machine::<S>::try_load);
+        write_checked_file(backup, |to| write_backup(machine.capture(as_text), to), check)
+    };
+    // Some states can be loaded only from text.
+    write(false).or_else(|_| write(true))?;
+    Ok(machine.last())
+}
+
+fn try_load<S: Service>(from: &mut dyn Read) -> Result<(), Error> {
+    if !S::KIND.is_durable {
+        Machine::<S>::load(None, Path::new(""), from)?;
+    }
+    Ok(())
 }
 
 pub(super) fn with_large_stack<R: Send + 'static>(
@@ -138,13 +166,14 @@ fn read_data_dir(dir: &Path) -> Result<(DataDirSummary, NodeUpdate), Error> {
     Ok((summary, log))
 }
 
-/// The snapshot of a log, after its checksum was verified. Empty if there is none.
-fn open_snapshot(dir: &Path, log: &NodeUpdate) -> io::Result<Box<dyn Read>> {
-    let Some(snapshot) = &log.snapshot else { return Ok(Box::new(io::empty())) };
-    let file = &snapshot.data.file;
+/// The file of a log's snapshot, after its checksum was verified.
+fn open_snapshot(dir: &Path, log: &NodeUpdate) -> io::Result<Option<Box<dyn Read>>> {
+    let Some(file) = log.snapshot.as_ref().and_then(|snapshot| snapshot.data.file.as_ref()) else {
+        return Ok(None);
+    };
     let open = || open_verified(dir.join("snapshots").join(&file.name), file);
     io::copy(&mut open()?, &mut io::sink())?;
-    Ok(Box::new(open()?))
+    Ok(Some(Box::new(open()?)))
 }
 
 impl fmt::Display for Inspection {

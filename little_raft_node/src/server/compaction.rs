@@ -3,25 +3,32 @@
 //! Invariant: the log is compacted only up to a snapshot that is durable, can be loaded, and holds
 //! no result that the divergence check has not confirmed.
 //!
-//! The latest snapshot is verified now and then, and when a peer begins to fetch it. If it is
+//! For a durable state, a checkpoint takes the place of the snapshot. A file is written only when a
+//! peer needs one.
+//!
+//! The latest file is verified now and then, and when a peer begins to fetch it. If it is
 //! corrupt, a new one is written from the state.
 
 use super::io::{Action, Outbox};
 use crate::config::Config;
-use crate::proto::log::{NodeRaft, NodeSnapshot};
+use crate::fsm::tasks::Task;
+use crate::proto::log::{NodeRaft, NodeSnapshot, SnapshotFile, SnapshotHeader};
 use crate::time::Interval;
 use little_raft::{Index, ReplicaID, Role};
 use rand::{Rng, RngExt};
 use std::collections::BTreeMap;
-use std::mem::replace;
+use std::mem::{replace, take};
 use std::time::Duration;
 
-/// While followers fetch its snapshot, a leader puts off compaction for so many bytes of log, or
-/// for as many as its state has.
-const MORE_LOG: u64 = 256 << 20;
+/// While followers fetch its snapshot, a leader puts off compaction for so many times its usual
+/// growth of the log.
+const MORE_LOG: u64 = 8;
 
 #[derive(Debug, Default)]
 pub(super) struct Compaction {
+    is_durable: bool,
+    /// A peer needs a snapshot, and the latest one has no file.
+    is_file_needed: bool,
     /// The bytes that were committed since the latest snapshot began.
     growth: u64,
     /// The next one begins at this growth.
@@ -52,7 +59,16 @@ struct Upload {
     at: Duration,
 }
 
+/// The file of the latest snapshot.
+pub(super) fn latest_file(raft: &NodeRaft) -> Option<&SnapshotFile> {
+    raft.log.snapshot.as_ref()?.data.file.as_ref()
+}
+
 impl Compaction {
+    pub(super) fn new(is_durable: bool) -> Compaction {
+        Compaction { is_durable, ..Compaction::default() }
+    }
+
     pub(super) fn error(&self) -> Option<&String> {
         self.error.as_ref()
     }
@@ -65,7 +81,8 @@ impl Compaction {
 
     /// The threshold is random, so that the nodes do not all write a snapshot at the same moment.
     fn set_threshold(&mut self, size: u64, config: &Config, random: &mut impl Rng) {
-        let growth = config.snapshot_growth.max(size).min(u64::MAX / 8);
+        let size = if self.is_durable || config.is_log_bounded { 0 } else { size };
+        let growth = config.snapshot_growth.max(size).min(u64::MAX / 16);
         self.threshold = growth + random.random_range(0..=growth / 2);
     }
 
@@ -75,11 +92,13 @@ impl Compaction {
         self.deferred_growth += bytes as u64;
     }
 
-    /// Begins a snapshot if the log has grown enough, or if the latest one is corrupt.
+    /// Begins a snapshot if the log has grown enough, or if the latest one cannot be sent. Returns
+    /// true in that case: a snapshot counts only if there is an entry after the latest one.
     pub(super) fn poll(
         &mut self, now: Duration, raft: &NodeRaft, config: &Config, io: &mut Outbox,
-    ) {
-        let latest = raft.log.snapshot.as_ref().map(|snapshot| &snapshot.data.file);
+    ) -> bool {
+        let latest = latest_file(raft);
+        self.is_file_needed &= latest.is_none();
         self.corrupt.take_if(|name| latest.is_none_or(|file| file.name != *name));
         // The one that is there at the start has just been loaded.
         let is_due = self.scrubs.is_due(now, config.timeouts.scrub) && now >= config.timeouts.scrub;
@@ -87,24 +106,36 @@ impl Compaction {
             io.push(Action::VerifySnapshot(file.clone()));
         }
         if self.is_writing {
-            return;
+            return false;
         }
-        let must_rewrite = self.corrupt.is_some()
-            && self.deferred.is_none()
+        let has_next_file = self.deferred.as_ref().is_some_and(|next| next.data.file.is_some());
+        let must_rewrite = (self.corrupt.is_some() || self.is_file_needed)
+            && !has_next_file
             && self.rewrites.is_due(now, config.timeouts.digests);
         if must_rewrite || self.growth >= self.threshold {
             self.is_writing = true;
             self.growth = 0;
-            io.push(Action::WriteSnapshot);
+            let needs_file = !self.is_durable || take(&mut self.is_file_needed);
+            io.push(if needs_file {
+                Action::WriteSnapshot
+            } else {
+                Action::Apply(Task::Checkpoint)
+            });
         }
+        must_rewrite
+    }
+
+    /// The core sends a peer the latest snapshot.
+    pub(super) fn begin_upload(&mut self, now: Duration, to: ReplicaID, raft: &NodeRaft) {
+        self.set_uploaded(now, to, self.uploaded(to));
+        self.is_file_needed = latest_file(raft).is_none();
     }
 
     pub(super) fn set_corrupt(&mut self, name: String, raft: &NodeRaft) {
-        let is_latest = raft.log.snapshot.as_ref().is_some_and(|it| it.data.file.name == name);
+        let is_latest = latest_file(raft).is_some_and(|file| file.name == name);
         if is_latest && !self.is_corrupt(&name) {
             error!("the snapshot {name} is corrupt, so a new one is written: check the disk");
             self.corrupt = Some(name);
-            self.uploads.clear();
         }
     }
 
@@ -136,9 +167,12 @@ impl Compaction {
         &mut self, snapshot: NodeSnapshot, config: &Config, random: &mut impl Rng, io: &mut Outbox,
     ) {
         self.error = None;
-        self.set_threshold(snapshot.data.file.size, config, random);
+        self.set_threshold(snapshot.data.size(), config, random);
         match self.deferred.replace(snapshot) {
-            Some(unused) => io.push(Action::DeleteFile(unused.data.file.name)),
+            Some(NodeSnapshot { data: SnapshotHeader { file: Some(unused), .. }, .. }) => {
+                io.push(Action::DeleteFile(unused.name));
+            }
+            Some(_) => {}
             None => self.deferred_growth = 0,
         }
     }
@@ -147,8 +181,10 @@ impl Compaction {
         self.uploads.retain(|_, upload| now - upload.at < config.timeouts.chunk);
         let Some(snapshot) = &self.deferred else { return };
         let index = snapshot.last_included_index;
-        let has_room = self.deferred_growth < MORE_LOG.max(snapshot.data.file.size);
-        if raft.applied < index || (has_room && self.is_needed_by_upload(raft, index)) {
+        let has_room = self.deferred_growth / MORE_LOG < self.threshold;
+        let is_fetchable = latest_file(raft).is_some() && self.corrupt.is_none();
+        let is_fetched = is_fetchable && self.is_needed_by_upload(raft, index);
+        if raft.applied < index || (has_room && is_fetched) {
             return;
         }
         // The leader may have sent a newer one meanwhile.

@@ -31,6 +31,8 @@ pub struct Stored {
     pub log: Option<NodeUpdate>,
     /// The latest [`Action::RecordCommit`] that has survived.
     pub commit: LogId,
+    /// The last entry that a durable state contains.
+    pub checkpoint: LogId,
     /// The call in which the previous process has ended.
     pub crashed_in: Option<CallSite>,
 }
@@ -160,7 +162,7 @@ impl Registry {
         let snapshot = Some(NodeSnapshot {
             last_included_index: FOUNDING.index,
             last_included_term: term,
-            data: SnapshotHeader { file, roster },
+            data: SnapshotHeader { file: Some(file), roster },
         });
         let first = FOUNDING.index + 1;
         let term = backup_term.saturating_add(TERM_GAP);

@@ -6,7 +6,7 @@ use crate::error::Error;
 use crate::fsm::tasks::{LocalRead, Report, Task};
 use crate::proto::frame::{Code, ConnectionID, Frame, Kind, Origin, append, write_frame};
 use crate::proto::handshake::Metadata;
-use crate::proto::log::{NodeSnapshot, NodeUpdate, SnapshotFile};
+use crate::proto::log::{NodeUpdate, SnapshotFile};
 use crate::proto::message::Consistency;
 use crate::proto::status::NodeStatus;
 use foldhash::fast::FixedState;
@@ -74,7 +74,7 @@ pub enum Action {
     /// Give the applier a task.
     Apply(Task),
     /// Have the applier load a snapshot.
-    Restore(NodeSnapshot),
+    Restore { last: LogId, file: SnapshotFile },
     /// Have the applier capture its state, write that durably, and check that it can be loaded.
     WriteSnapshot,
     /// The same as a backup, in a file with this name.

@@ -57,13 +57,13 @@ use backups::Backups;
 use bootstrap::Bootstrap;
 use bytes::Bytes;
 use clock::Clock;
-use compaction::Compaction;
+use compaction::{Compaction, latest_file};
 use divergence::Divergence;
 use download::{Download, FETCH_TAG};
 use forwarder::Forwarder;
 use identity::{Registry, Stored};
 use io::{Action, Event, Outbox, Party};
-use little_raft::{Body, Hint, LogId, Membership, ReplicaID, Term};
+use little_raft::{Body, Hint, Index, LogId, Membership, ReplicaID, Term};
 use peers::Peers;
 use proposals::Proposals;
 use rand::rngs::Xoshiro256PlusPlus;
@@ -72,6 +72,7 @@ use reads::{READ_TAG, Read, Reads};
 use recovery::Recovery;
 use rosters::Rosters;
 use status::{Members, Publisher};
+use std::cmp::max_by_key;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -227,7 +228,17 @@ impl Server {
         let mut registry = Registry::new(stored.metadata.ok_or_else(no_metadata)?);
         let mut random = Xoshiro256PlusPlus::seed_from_u64(seed);
         let replica = registry.identity().replica;
-        let raft = load_raft(&config, replica, stored.log, stored.commit, random.random())?;
+        let commit = max_by_key(stored.commit, stored.checkpoint, |id| id.index);
+        let raft = load_raft(&config, replica, stored.log, commit, random.random())?;
+        if stored.checkpoint.index < raft.log.snapshot_last().index && latest_file(&raft).is_none()
+        {
+            let text = format!(
+                "the state in {} is missing, or older than the log. {}",
+                config.data_dir.display(),
+                identity::replace(&config)
+            );
+            return Err(Error::new(ErrorKind::Corrupt, text));
+        }
         let rosters = Rosters::of(&raft);
         // A crash may have come between the founding entry and the metadata.
         if let Some(roster) = rosters.latest() {
@@ -247,7 +258,7 @@ impl Server {
             reads: Reads::default(),
             forwarder: Forwarder::default(),
             recovery: Recovery::new(&raft, shared.progress.clone()),
-            compaction: Compaction::default(),
+            compaction: Compaction::new(program.is_durable),
             download: Download::default(),
             backups: Backups::default(),
             divergence: Divergence::default(),
@@ -261,20 +272,23 @@ impl Server {
             config,
         };
         server.compaction.restored(0, &server.config, &mut server.random);
-        server.replay();
+        server.replay(stored.checkpoint.index);
         server.publish();
         Ok(server)
     }
 
-    /// Gives the applier all that the core counts as applied at the start.
-    fn replay(&mut self) {
+    /// Gives the applier all that the core counts as applied at the start, and that the state lacks.
+    fn replay(&mut self, checkpoint: Index) {
         let last = self.raft.log.snapshot_last().index;
-        if let Some(snapshot) = self.raft.log.snapshot.clone().filter(|_| self.raft.applied >= last)
-        {
-            self.restore(snapshot);
+        if checkpoint < last && self.raft.applied >= last {
+            self.restore();
         }
         for index in last + 1..=self.raft.applied {
-            self.apply(index, true);
+            if index > checkpoint {
+                self.apply(index, true);
+            } else {
+                self.compaction.count(replication::bytes_at(&self.raft, index));
+            }
         }
     }
 
@@ -336,15 +350,7 @@ impl Server {
             Event::Report(report) => self.handle_report(report),
             Event::SnapshotCorrupt(name) => self.compaction.set_corrupt(name, &self.raft),
             Event::SnapshotWritten(result) => {
-                let result = result.map(|(last, file)| NodeSnapshot {
-                    last_included_index: last.index,
-                    last_included_term: last.term,
-                    // There is none only if a newer snapshot has come. Then this one is not used.
-                    data: SnapshotHeader {
-                        file,
-                        roster: self.rosters.at(last.index).cloned().unwrap_or_default(),
-                    },
-                });
+                let result = result.map(|(last, file)| self.snapshot(last, Some(file)));
                 self.compaction.written(result);
             }
             Event::BackupWritten { origin, result } => {
@@ -365,6 +371,13 @@ impl Server {
             }
             Event::Shutdown => drop(self.schedule.shutdown_at.get_or_insert(now)),
         }
+    }
+
+    fn snapshot(&self, last: LogId, file: Option<SnapshotFile>) -> NodeSnapshot {
+        // There is none only if a newer snapshot has come. Then this one is not used.
+        let roster = self.rosters.at(last.index).cloned().unwrap_or_default();
+        let data = SnapshotHeader { file, roster };
+        NodeSnapshot { last_included_index: last.index, last_included_term: last.term, data }
     }
 
     fn handle_log_persisted(&mut self) {
@@ -398,6 +411,7 @@ impl Server {
                     }
                 }
             }
+            Report::Checkpoint(last) => self.compaction.written(Ok(self.snapshot(last, None))),
             Report::Enabled(enabled) => self.upgrade.set_enabled(enabled),
             Report::Barrier { term, time } => {
                 self.upgrade.reach_barrier(term);
@@ -650,8 +664,7 @@ impl Server {
             && message.term >= self.raft.term
             && !self.raft.log.contains_or_compacted(snapshot.last())
         {
-            check_name(snapshot)?;
-            let file = snapshot.data.file.clone();
+            let file = file_of(snapshot)?;
             self.download.begin(message, file, &mut self.io);
             return Ok(());
         }
@@ -673,6 +686,13 @@ impl Server {
     fn send(&mut self, messages: Vec<RaftMessage>) {
         let clock = self.clock.message(self.now);
         for message in messages {
+            // The core sends it again, when a durable state has been exported.
+            if let Body::InstallSnapshot { snapshot, .. } = &message.body {
+                self.compaction.begin_upload(self.now.monotonic, message.to_id, &self.raft);
+                if snapshot.data.file.is_none() {
+                    continue;
+                }
+            }
             if let Some(connection) = self.peers.connection_to(message.to_id) {
                 replication::send(message, &clock, connection, &mut self.io);
             }
@@ -839,10 +859,10 @@ impl Server {
         }
         if let Some(replica) = self.peers.sender(origin.connection) {
             self.compaction.set_uploaded(self.now.monotonic, replica, fetch.offset);
-            if let Some(snapshot) = &self.raft.log.snapshot
+            if let Some(file) = latest_file(&self.raft)
                 && fetch.offset == 0
             {
-                self.io.push(Action::VerifySnapshot(snapshot.data.file.clone()));
+                self.io.push(Action::VerifySnapshot(file.clone()));
             }
         }
         self.io.push(Action::ReadChunk { origin, name: fetch.name.into(), offset: fetch.offset });
@@ -894,10 +914,8 @@ impl Server {
                 self.reads.begin(time, &mut self.raft);
             }
         }
-        if self.wal.is_idle()
-            && let Some(snapshot) = self.raft.take_restore()
-        {
-            self.restore(snapshot);
+        if self.wal.is_idle() && self.raft.take_restore().is_some() {
+            self.restore();
         }
         let messages = self.wal.poll(now, &mut self.raft, &mut self.io);
         self.send(messages);
@@ -933,12 +951,14 @@ impl Server {
         }
     }
 
-    fn restore(&mut self, snapshot: NodeSnapshot) {
-        let size = snapshot.data.file.size;
+    /// Has the applier load the latest snapshot. One that is newer than the state has a file.
+    fn restore(&mut self) {
+        let Some(file) = latest_file(&self.raft).cloned() else { return };
+        let size = file.size;
         self.shared.metrics.snapshot_bytes.set(size as f64);
         self.recovery.begin_loading(&self.raft);
         self.compaction.restored(size, &self.config, &mut self.random);
-        self.io.push(Action::Restore(snapshot));
+        self.io.push(Action::Restore { last: self.raft.log.snapshot_last(), file });
     }
 
     fn apply(&mut self, index: usize, is_replay: bool) {
@@ -1078,11 +1098,15 @@ impl Server {
 
     fn compact(&mut self) {
         if let Some(snapshot) = self.compaction.take_confirmed(self.shared.progress.agreed()) {
-            self.shared.metrics.snapshot_bytes.set(snapshot.data.file.size as f64);
+            self.shared.metrics.snapshot_bytes.set(snapshot.data.size() as f64);
             self.compaction.accept(snapshot, &self.config, &mut self.random, &mut self.io);
         }
         self.compaction.tick(self.now.monotonic, &mut self.raft, &self.config);
-        self.compaction.poll(self.now.monotonic, &self.raft, &self.config, &mut self.io);
+        let needs_entry =
+            self.compaction.poll(self.now.monotonic, &self.raft, &self.config, &mut self.io);
+        if needs_entry && self.leads() {
+            self.proposals.force();
+        }
     }
 
     /// Tells peers, clients and the program what has changed.
@@ -1171,10 +1195,11 @@ impl Server {
 }
 
 /// The name of a snapshot comes from the network, and becomes that of a file.
-fn check_name(snapshot: &NodeSnapshot) -> Result<(), Unhandled> {
-    let name = &snapshot.data.file.name;
-    if SnapshotFile::index_in(name) != Some(snapshot.last_included_index) {
-        return malformed(format!("a snapshot with the name {name:?}"));
+fn file_of(snapshot: &NodeSnapshot) -> Result<SnapshotFile, Unhandled> {
+    match &snapshot.data.file {
+        Some(file) if SnapshotFile::index_in(&file.name) == Some(snapshot.last_included_index) => {
+            Ok(file.clone())
+        }
+        file => malformed(format!("a snapshot with the file {file:?}")),
     }
-    Ok(())
 }

@@ -6,6 +6,7 @@
 //! has shown before. Those were all in the log that it found at its start, and were committed.
 
 use super::io::{Action, Outbox};
+use super::replication::bytes_at;
 use crate::fsm::shared::Progress;
 use crate::fsm::tasks::Task;
 use crate::proto::log::{NodeRaft, RaftMessage};
@@ -49,10 +50,9 @@ impl Recovery {
         let log = &raft.log;
         self.last = log.last().index;
         self.earlier = self.progress.bytes();
-        self.size = log.snapshot.as_ref().map_or(0, |snapshot| snapshot.data.file.size);
-        let entries = (log.snapshot_last().index + 1..=self.last).filter_map(|at| log.entry(at));
-        for batch in entries.flat_map(|entry| entry.transitions.iter()) {
-            self.size += batch.commands.len() as u64;
+        self.size = log.snapshot.as_ref().map_or(0, |snapshot| snapshot.data.size());
+        for index in log.snapshot_last().index + 1..=self.last {
+            self.size += bytes_at(raft, index) as u64;
         }
     }
 

@@ -24,11 +24,15 @@ pub(super) fn send(
     }
 }
 
+/// The bytes of the commands in an entry.
+pub(super) fn bytes_at(raft: &NodeRaft, index: Index) -> usize {
+    let batch = raft.log.entry(index).and_then(|entry| entry.transitions.first());
+    batch.map_or(0, |batch| batch.commands.len())
+}
+
 /// The bytes of the entries that wait for the disk.
 pub(super) fn unpersisted(raft: &NodeRaft) -> usize {
-    let entries =
-        (raft.log.durable + 1..=raft.log.last().index).filter_map(|at| raft.log.entry(at));
-    entries.flat_map(|entry| entry.transitions.iter()).map(|batch| batch.commands.len()).sum()
+    (raft.log.durable + 1..=raft.log.last().index).map(|index| bytes_at(raft, index)).sum()
 }
 
 /// Backpressure: makes a heartbeat of an Append. The leader later finds that the entries are

@@ -138,7 +138,7 @@ impl Members<'_> {
         };
         let (part, whole) = match &raft.log.snapshot {
             Some(snapshot) if progress.matched < raft.log.base.index => {
-                (self.compaction.uploaded(replica), snapshot.data.file.size)
+                (self.compaction.uploaded(replica), snapshot.data.size())
             }
             _ => (progress.matched as u64, raft.commit as u64),
         };

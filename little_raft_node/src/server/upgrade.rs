@@ -26,13 +26,18 @@ const MAX_REASON: usize = 1000;
 #[derive(Clone, Debug)]
 pub struct Program {
     pub(super) capabilities: BTreeSet<String>,
+    pub(super) is_durable: bool,
     check: fn(method: &str, arguments: &[u8]) -> Result<(), NoResult>,
 }
 
 impl Program {
     /// The program of a service.
     pub fn of<S: Service>() -> Program {
-        Program { capabilities: capabilities::<S>(), check: S::check }
+        Program {
+            capabilities: capabilities::<S>(),
+            is_durable: S::KIND.is_durable,
+            check: S::check,
+        }
     }
 
     /// Why it cannot read a call. A node has to stop at such a call in its log.

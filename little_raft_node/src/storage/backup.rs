@@ -86,9 +86,9 @@ impl Backup {
     }
 
     /// Reads the state in the backup with a function.
-    pub(crate) fn read<R>(
-        &self, read: impl FnOnce(&mut dyn Read) -> io::Result<R>,
-    ) -> io::Result<R> {
+    pub(crate) fn read<R, E: From<io::Error>>(
+        &self, read: impl FnOnce(&mut dyn Read) -> Result<R, E>,
+    ) -> Result<R, E> {
         let mut from = BufReader::with_capacity(1 << 20, File::open(&self.path)?);
         let start = title().len() as u64 + 8;
         io::copy(&mut (&mut from).take(start), &mut io::sink())?;

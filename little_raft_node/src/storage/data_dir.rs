@@ -7,6 +7,7 @@
 //! | `call` | the call that runs, in the same way |
 //! | `log/` | the WAL |
 //! | `snapshots/` | snapshots, and backups while they are fetched |
+//! | `state/` | a durable state |
 
 use crate::codec::encoding::encoded;
 use crate::proto::handshake::Metadata;

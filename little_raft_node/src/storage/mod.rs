@@ -4,3 +4,4 @@ pub(crate) mod backup;
 pub(crate) mod data_dir;
 pub(crate) mod files;
 pub(crate) mod snapshots;
+pub(crate) mod state_dir;

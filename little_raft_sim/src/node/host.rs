@@ -1,7 +1,9 @@
 //! A machine with a disk and a process. It takes the place of the node's runtime: it feeds the real
 //! `Server` and `Applier`, and executes their actions on a model of the disk.
 
-use super::traced::{Binary, DIVERGES, Execution, FAILS, WAS_CALLED, take_executions};
+use super::traced::{
+    Binary, CHECKPOINT, Checkpoint, DIVERGES, Execution, FAILS, WAS_CALLED, take_executions,
+};
 use crate::{Random, append};
 use little_raft::{Index, LogId};
 use little_raft_node::simulation::{
@@ -14,6 +16,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io;
 use std::ops::ControlFlow;
+use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -25,6 +28,7 @@ const CHUNK: usize = 700;
 pub(super) struct Disk {
     pub(super) stored: Stored,
     files: BTreeMap<String, Rc<[u8]>>,
+    pub(super) checkpoint: Option<Checkpoint>,
     /// The name of a snapshot that is being fetched, and what has arrived.
     part: (String, Vec<u8>),
     /// The commit position before the latest one, which was not synced.
@@ -44,9 +48,16 @@ impl Disk {
         (checksum(bytes) == file.checksum).then_some(bytes)
     }
 
+    /// Keeps the checkpoint that a durable state has just written.
+    pub(super) fn sync_state(&mut self) {
+        if let Some(checkpoint) = CHECKPOINT.take() {
+            self.checkpoint = Some(checkpoint);
+        }
+    }
+
     /// The snapshot with which the WAL begins.
     pub(super) fn snapshot(&self) -> Option<&SnapshotFile> {
-        Some(&self.stored.log.as_ref()?.snapshot.as_ref()?.data.file)
+        self.stored.log.as_ref()?.snapshot.as_ref()?.data.file.as_ref()
     }
 
     /// Changes a byte of that snapshot. Returns whether there is one.
@@ -247,11 +258,14 @@ impl Host {
         let shared = Shared::new(&self.config, self.binary.commands);
         let config = self.config.clone();
         let program = self.binary.program.clone();
-        let server = Server::new(config, program, stored.clone(), shared.clone(), random.random())?;
+
         let reports = Rc::<RefCell<Vec<Report>>>::default();
         let reported = reports.clone();
         let report = Box::new(move |report| reported.borrow_mut().push(report));
-        let mut fsm = (self.binary.create)(shared, self.config.timeouts, report);
+        CHECKPOINT.set(self.disk.checkpoint.clone());
+        let mut fsm = (self.binary.open)(shared.clone(), self.config.timeouts, report)?;
+        let stored = Stored { checkpoint: fsm.last(), ..stored.clone() };
+        let server = Server::new(config, program, stored, shared, random.random())?;
         let shown = Rc::<Cell<Option<u64>>>::default();
         let watched = shown.clone();
         let position = self.binary.position;
@@ -326,7 +340,7 @@ impl Host {
                 Action::PersistLog(_) | Action::PersistMetadata(_) => {
                     process.wal.push(fsync_at, action)
                 }
-                Action::Apply(_) | Action::Restore(_) | Action::WriteSnapshot => {
+                Action::Apply(_) | Action::Restore { .. } | Action::WriteSnapshot => {
                     process.apply.push(now + up_to(self.max_apply, random), action);
                 }
                 Action::Publish(_) | Action::WriteBackup { .. } => {}
@@ -443,19 +457,20 @@ impl Host {
                     }
                     process.fsm.perform(monotonic, task)
                 }
-                Action::Restore(snapshot) => match self.disk.read(&snapshot.data.file) {
-                    Some(mut file) => {
+                Action::Restore { last, file } => match self.disk.read(&file) {
+                    Some(mut bytes) => {
                         outputs.push(Output::SnapshotLoaded);
-                        process.fsm.restore(&snapshot, &mut file).map_err(Error::from)
+                        process.fsm.restore(last, &file, Path::new("new"), &mut bytes)
                     }
                     None => Err(io::Error::from(io::ErrorKind::InvalidData).into()),
                 },
                 _ => {
                     let written_at = now + 10 * up_to(self.max_fsync, random);
-                    process.captures.push(written_at, process.fsm.capture(process.needs_text));
-                    Ok(())
+                    let captured = process.fsm.capture(process.needs_text);
+                    captured.map(|captured| process.captures.push(written_at, captured))
                 }
             };
+            self.disk.sync_state();
             process.has_halted = self.gets_stuck && WAS_CALLED.get();
             process.check(result);
             if let Some(shown) = process.shown.take() {
@@ -469,6 +484,7 @@ impl Host {
             let result = process.fsm.flush(monotonic);
             process.check(result);
         }
+        self.disk.sync_state();
         FAILS.set(false);
         process.flushed_at = now;
         outputs.extend(take_executions().into_iter().map(Output::Executed));
@@ -482,6 +498,11 @@ impl Host {
 }
 
 impl Process {
+    /// Nothing if the apply thread does not get to it.
+    pub(super) fn capture(&mut self) -> Option<(LogId, Capture)> {
+        if self.has_halted { None } else { self.fsm.capture(false).ok() }
+    }
+
     /// The apply thread ends at an error.
     fn check(&mut self, result: Result<(), Error>) {
         if let Err(error) = result {

@@ -1,6 +1,6 @@
 //! The service that the simulator runs by itself: it has a timer, a blocking query, and two versions.
 
-use super::{Binary, Call, Workload};
+use super::{Binary, Call, Scenario, Workload};
 use crate::Random;
 use little_raft_node::simulation::untyped_arguments;
 use rand::RngExt;
@@ -58,7 +58,10 @@ ledger!(new, 2, u64::from(little_raft_node::version() >= 2));
 pub struct Ledger;
 
 impl Workload for Ledger {
-    fn binaries(&self) -> Vec<Binary> {
+    fn binaries(&self, scenario: &Scenario) -> Vec<Binary> {
+        if scenario.is_durable {
+            return vec![Binary::durable::<old::Ledger>(), Binary::durable::<new::Ledger>()];
+        }
         vec![Binary::of::<old::Ledger>(), Binary::of::<new::Ledger>()]
     }
 

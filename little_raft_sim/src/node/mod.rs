@@ -26,6 +26,7 @@
 //! | healthy nodes run | a node stops itself, or does not start, only if its disk or its program is at fault |
 //! | liveness | when the faults end, the operator's change completes, calls succeed, and all members catch up |
 
+pub(crate) mod held;
 mod history;
 mod host;
 mod ledger;
@@ -66,7 +67,7 @@ const IN_FLIGHT: usize = 4;
 /// The programs of a cluster, and the calls of its clients.
 pub trait Workload {
     /// The versions of the program, the oldest first.
-    fn binaries(&self) -> Vec<Binary>;
+    fn binaries(&self, scenario: &Scenario) -> Vec<Binary>;
 
     /// Draws the next call. Its ID is the number of those before it.
     fn next_call(&mut self, random: &mut Random) -> Option<Call>;
@@ -172,7 +173,7 @@ impl<'w> Cluster<'w> {
     /// A cluster whose nodes are empty, and about to start.
     pub fn new(workload: &'w mut dyn Workload, scenario: Scenario, seed: u64) -> Cluster<'w> {
         let mut cluster = Cluster {
-            operator: Operator::new(workload.binaries()),
+            operator: Operator::new(workload.binaries(&scenario)),
             workload,
             random: Random::seed_from_u64(seed),
             now: Duration::ZERO,

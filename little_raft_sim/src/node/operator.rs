@@ -5,7 +5,7 @@
 
 use super::host::Disk;
 use super::scenario::pick;
-use super::traced::{LOADED, take_executions};
+use super::traced::{CHECKPOINT, CURRENT, LOADED, take_executions};
 use super::{Binary, Cluster, Due, Fault, address};
 use crate::laws::{Broken, broken};
 use little_raft_node::simulation::{AdminRequest, FOUNDING, Outcome, Request, Restored};
@@ -13,6 +13,7 @@ use little_raft_node::{Error, ErrorKind, MemberState, NodeID, NodeStatus};
 use rand::RngExt;
 use std::collections::BTreeMap;
 use std::io;
+use std::path::Path;
 use std::time::Duration;
 
 /// The cluster grows no further.
@@ -279,17 +280,21 @@ impl Cluster<'_> {
     }
 
     /// The backup of a running node, or one from its data directory.
-    fn backup(&self, source: usize, fault: Fault) -> Option<Vec<u8>> {
-        let host = &self.hosts[source];
+    fn backup(&mut self, source: usize, fault: Fault) -> Option<Vec<u8>> {
+        let host = &mut self.hosts[source];
         let capture = if fault == Fault::Restore {
-            let (_, capture) = host.process.as_ref()?.fsm.capture(false);
+            let (_, capture) = host.process.as_mut()?.capture()?;
+            host.disk.sync_state();
             capture
         } else {
             let mut snapshot = match host.disk.snapshot() {
                 Some(file) => host.disk.read(file)?,
                 None => &[],
             };
-            (self.operator.binary().recover)(host.disk.stored.log.as_ref()?, &mut snapshot).ok()?
+            let log = host.disk.stored.log.as_ref()?;
+            CHECKPOINT.set(host.disk.checkpoint.clone());
+            let recover = self.operator.binary().recover;
+            recover(log, Path::new(CURRENT), Path::new("new"), &mut snapshot).ok()?
         };
         let mut backup = Vec::new();
         capture(&mut backup).ok()?;
@@ -304,10 +309,13 @@ impl Cluster<'_> {
         }
         let backup = self.backup(source, fault);
         let replayed = take_executions();
+        CHECKPOINT.take();
         let Some(backup) = backup else { return Ok(false) };
         let mut snapshot = Vec::new();
-        let restored = (self.operator.binary().restore)(&mut &backup[..]);
-        let written = restored.and_then(|(capture, term)| capture(&mut snapshot).map(|()| term));
+        let restored = (self.operator.binary().restore)(Path::new("new"), &mut &backup[..]);
+        let written =
+            restored.and_then(|(capture, term)| Ok(capture(&mut snapshot).map(|()| term)?));
+        CHECKPOINT.take();
         let term = written.or_else(|error| broken("snapshots load", error.to_string()))?;
         let position = LOADED.get();
         let shown = self.hosts[source].disk.shown;
@@ -408,7 +416,7 @@ impl Cluster<'_> {
                 let disk = &self.hosts[host].disk;
                 // A node that is loading may have yet to open the corrupt one.
                 let is_current = self.status(host).is_some_and(|status| status.is_current);
-                if is_current && disk.snapshot().is_some_and(|file| disk.read(file).is_some()) {
+                if is_current && disk.snapshot().is_none_or(|file| disk.read(file).is_some()) {
                     self.coverage.count("snapshots healed");
                     self.operator.change = None;
                 }

@@ -132,6 +132,8 @@ pub struct Scenario {
     pub memory_budget: usize,
     /// New and empty nodes join by themselves.
     pub auto_joins: bool,
+    /// The nodes take the state for a durable one, if the workload has that choice.
+    pub is_durable: bool,
     /// The period of the divergence check, for which compaction waits.
     pub compare: Duration,
     /// The period of a node's ticks.
@@ -164,6 +166,7 @@ impl Scenario {
             snapshot_growth: pick(&[300, 3_000, 1 << 20], random),
             memory_budget: pick(&[8_000, 128 << 20, 128 << 20], random),
             auto_joins: random.random_ratio(1, 3),
+            is_durable: random.random(),
             compare: Duration::from_secs(1),
             tick: Duration::from_millis(20),
             corruption: 0.0,

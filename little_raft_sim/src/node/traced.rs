@@ -3,16 +3,20 @@
 //! The wrapper numbers the commands that its state executes, and puts that *position* in front of
 //! each result. So clients see the order of all calls, and no search for one is needed.
 
+use super::held::Held;
 use little_raft::Term;
+use little_raft_node::macros::Kind;
 use little_raft_node::simulation::{
     self, Applier, Fsm, NodeUpdate, Program, Reporter, Shared, Timeouts,
 };
 use little_raft_node::{
-    Capture, Client, Error, NoResult, OrStop, Service, State, answer, at_term, now,
+    Capture, Client, Durable, Error, Export, NoResult, OrStop, Records, Service, State, Storable,
+    StoreResult, answer, at_term, now,
 };
 use std::any::Any;
 use std::cell::{Cell, RefCell};
 use std::io::{self, Read};
+use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// The first byte of arguments that begin with the ID of their call. Timers have none.
@@ -26,6 +30,8 @@ thread_local! {
     pub(super) static FAILS: Cell<bool> = const { Cell::new(false) };
     /// A method was called since this was last taken.
     pub(super) static WAS_CALLED: Cell<bool> = const { Cell::new(false) };
+    /// The checkpoint that a durable state opens, and then the one that it has written.
+    pub(super) static CHECKPOINT: RefCell<Option<Checkpoint>> = const { RefCell::new(None) };
     /// The position of the state that was last loaded.
     pub(super) static LOADED: Cell<u64> = const { Cell::new(0) };
 }
@@ -76,12 +82,34 @@ fn split_id(arguments: &[u8]) -> (Option<usize>, &[u8]) {
     }
 }
 
-struct Traced<S> {
-    state: S,
-    position: u64,
+/// The disk of a durable state.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Checkpoint {
+    state: Vec<u8>,
+    records: Records,
 }
 
-impl<S> Traced<S> {
+/// The directory in which a durable state finds its [`CHECKPOINT`]. All others are empty.
+pub(super) const CURRENT: &str = "current";
+
+/// To its node it is a [`State`] in memory, or a [`Durable`] one with a model of a disk.
+struct Traced<S, const IS_DURABLE: bool> {
+    state: Held<S>,
+    position: u64,
+    records: Records,
+}
+
+impl<S: Service, const IS_DURABLE: bool> Traced<S, IS_DURABLE> {
+    fn new() -> Self {
+        Traced { state: Held::create(), position: 0, records: Records::new() }
+    }
+
+    fn read(from: &mut dyn Read) -> io::Result<Self> {
+        let position = read_position(from)?;
+        LOADED.set(position);
+        Ok(Traced { state: Held::load(from)?, position, records: Records::new() })
+    }
+
     /// Writes what comes before a result. Returns the cluster time.
     fn begin_reply(&self, reply: &mut Vec<u8>) -> u64 {
         WAS_CALLED.set(true);
@@ -91,7 +119,8 @@ impl<S> Traced<S> {
         time
     }
 
-    fn with_position(&self, state: Capture) -> Capture {
+    fn write(&self, as_text: bool) -> Capture {
+        let state = self.state.capture(as_text);
         let position = self.position;
         Box::new(move |to| {
             to.write_all(&position.to_le_bytes())?;
@@ -106,36 +135,82 @@ fn read_position(from: &mut dyn Read) -> io::Result<u64> {
     Ok(u64::from_le_bytes(position))
 }
 
-impl<S: Service> State for Traced<S> {
+impl<S: Service> State for Traced<S, false> {
     fn create() -> Self {
-        Traced { state: S::create(), position: 0 }
+        Traced::new()
     }
 
     fn capture(&self) -> Capture {
-        self.with_position(self.state.capture())
+        self.write(false)
     }
 
     fn capture_as_text(&self) -> Capture {
-        self.with_position(self.state.capture_as_text())
+        self.write(true)
     }
 
     fn load(from: &mut dyn Read) -> io::Result<Self> {
-        let position = read_position(from)?;
-        LOADED.set(position);
-        Ok(Traced { state: S::load(from)?, position })
+        Traced::read(from)
     }
 
     fn try_load(from: &mut dyn Read) -> io::Result<()> {
         read_position(from)?;
-        S::try_load(from)
+        (S::KIND.try_load)(from)
     }
 
     fn restored(&mut self) {
-        self.state.restored();
+        (S::KIND.restored)(self.state.state.get_mut());
     }
 }
 
-impl<S: Service> Service for Traced<S> {
+impl<S: Service> Durable for Traced<S, true> {
+    fn open(dir: &Path) -> StoreResult<Self> {
+        match CHECKPOINT.take() {
+            Some(Checkpoint { state, records }) if dir == Path::new(CURRENT) => {
+                Ok(Traced { records, ..Traced::read(&mut &state[..])? })
+            }
+            _ => Ok(Traced::new()),
+        }
+    }
+
+    fn records(&self) -> StoreResult<Records> {
+        Ok(self.records.clone())
+    }
+
+    fn checkpoint(&mut self, changed: &Records, removed: &[Vec<u8>]) -> StoreResult<()> {
+        if FAILS.get() {
+            return Err("the disk is full".into());
+        }
+        self.records.extend(changed.clone());
+        self.records.retain(|key, _| !removed.contains(key));
+        let mut state = Vec::new();
+        self.write(false)(&mut state)?;
+        CHECKPOINT.set(Some(Checkpoint { state, records: self.records.clone() }));
+        Ok(())
+    }
+
+    fn export(&self) -> StoreResult<Export> {
+        let capture = self.write(false);
+        Ok(Box::new(|to| Ok(capture(to)?)))
+    }
+
+    fn import(&mut self, from: &mut dyn Read) -> StoreResult<()> {
+        *self = Traced::read(from)?;
+        Ok(())
+    }
+
+    fn restored(&mut self) {
+        (S::KIND.restored)(self.state.state.get_mut());
+    }
+}
+
+impl<S: Service> Storable for Traced<S, true> {
+    const KIND: Kind<Self> = Kind::DURABLE;
+}
+
+impl<S: Service, const IS_DURABLE: bool> Service for Traced<S, IS_DURABLE>
+where
+    Self: Storable,
+{
     const COMMANDS: &'static [&'static str] = S::COMMANDS;
     const VERSION: u32 = S::VERSION;
     type Client = Client;
@@ -153,7 +228,7 @@ impl<S: Service> Service for Traced<S> {
         let execution = Execution { position: self.position, call, time, result: None };
         EXECUTIONS.with_borrow_mut(|executions| executions.push(execution));
         let start = reply.len();
-        at_term(term_at(time), || self.state.apply(method, arguments, reply))?;
+        at_term(term_at(time), || self.state.state.get_mut().apply(method, arguments, reply))?;
         EXECUTIONS.with_borrow_mut(|executions| {
             if let Some(execution) = executions.last_mut() {
                 execution.result = Some(reply[start..].to_vec());
@@ -171,11 +246,13 @@ impl<S: Service> Service for Traced<S> {
 
     fn query(&self, method: &str, arguments: &[u8], reply: &mut Vec<u8>) -> Result<(), NoResult> {
         let time = self.begin_reply(reply);
-        at_term(term_at(time), || self.state.query(method, split_id(arguments).1, reply))
+        at_term(term_at(time), || {
+            self.state.state.borrow().query(method, split_id(arguments).1, reply)
+        })
     }
 
     fn next_timer(&self, is_enabled: &dyn Fn(&str) -> bool) -> Option<(SystemTime, &'static str)> {
-        self.state.next_timer(is_enabled)
+        self.state.state.borrow().next_timer(is_enabled)
     }
 }
 
@@ -184,26 +261,50 @@ impl<S: Service> Service for Traced<S> {
 pub struct Binary {
     pub(super) program: Program,
     pub(super) commands: &'static [&'static str],
-    pub(super) create: fn(Shared, Timeouts, Reporter) -> Box<dyn Fsm>,
+    pub(super) open: Open,
     pub(super) try_load: fn(&mut dyn Read) -> io::Result<()>,
-    pub(super) restore: fn(&mut dyn Read) -> io::Result<(Capture, Term)>,
-    pub(super) recover: fn(&NodeUpdate, &mut dyn Read) -> Result<Capture, Error>,
+    pub(super) restore: Restore,
+    pub(super) recover: fn(&NodeUpdate, &Path, &Path, &mut dyn Read) -> Result<Capture, Error>,
     pub(super) position: fn(&dyn Any) -> u64,
 }
+
+type Open = fn(Shared, Timeouts, Reporter) -> Result<Box<dyn Fsm>, Error>;
+type Restore = fn(&Path, &mut dyn Read) -> Result<(Capture, Term), Error>;
 
 impl Binary {
     /// The program that replicates this service.
     pub fn of<S: Service>() -> Binary {
+        if const { S::KIND.is_durable } {
+            Binary::durable::<S>()
+        } else {
+            Binary::new::<S, false>()
+        }
+    }
+
+    /// The same, but its node takes it for a durable state, whatever it is.
+    pub fn durable<S: Service>() -> Binary {
+        Binary::new::<S, true>()
+    }
+
+    fn new<S: Service, const IS_DURABLE: bool>() -> Binary
+    where
+        Traced<S, IS_DURABLE>: Storable,
+    {
         Binary {
-            program: Program::of::<Traced<S>>(),
+            program: Program::of::<Traced<S, IS_DURABLE>>(),
             commands: S::COMMANDS,
-            create: |shared, timeouts, report| {
-                Box::new(Applier::<Traced<S>>::new(shared, timeouts, None, report))
+            open: |shared, timeouts, report| {
+                let dir = Path::new(CURRENT);
+                Ok(Box::new(Applier::<Traced<S, IS_DURABLE>>::open(
+                    dir, shared, timeouts, None, report,
+                )?))
             },
-            try_load: simulation::try_load::<Traced<S>>,
-            restore: simulation::restore::<Traced<S>>,
-            recover: simulation::recover::<Traced<S>>,
-            position: |state| state.downcast_ref::<Traced<S>>().map_or(0, |state| state.position),
+            try_load: simulation::try_load::<Traced<S, IS_DURABLE>>,
+            restore: simulation::restore::<Traced<S, IS_DURABLE>>,
+            recover: simulation::recover::<Traced<S, IS_DURABLE>>,
+            position: |state| {
+                state.downcast_ref::<Traced<S, IS_DURABLE>>().map_or(0, |state| state.position)
+            },
         }
     }
 }

@@ -5,7 +5,7 @@ use super::methods::Call;
 use super::panics::caught;
 use crate::node::term_at;
 use little_raft_node::simulation::{Code, system_time as time_of};
-use little_raft_node::{NoResult, at, at_term, at_version};
+use little_raft_node::{NoResult, Records, at, at_term, at_version};
 
 /// How often two instances do the same, to see whether they differ. A `HashMap` with two entries has the
 /// same order in every other instance.
@@ -18,7 +18,8 @@ pub(crate) enum Step {
     Call { call: Call, time: u64 },
     /// The cluster calls the methods whose time has come, at a time in microseconds since 1970.
     Timers { time: u64 },
-    /// The state is saved and loaded, as for a snapshot.
+    /// The state is saved and loaded, as for a snapshot. A durable one also crashes between two
+    /// checkpoints.
     Save,
 }
 
@@ -37,6 +38,8 @@ pub(crate) enum Defect {
     CannotBeSaved,
     /// What was saved cannot be loaded.
     CannotBeLoaded,
+    /// After a crash, a durable state is not as of its checkpoint.
+    NotAtCheckpoint,
     /// A state that was saved and loaded leads to another result.
     ForgetsWhenSaved,
     /// Two instances return different results for the same calls.
@@ -161,7 +164,37 @@ impl<'s> Instance<'s> {
         }
     }
 
+    /// Makes a checkpoint, goes on, and comes back to the checkpoint after a crash.
+    fn crash(&mut self, place: usize, next: &[Step], is_killed: bool) -> Result<(), String> {
+        let record = |key: u8| (vec![key], place.to_le_bytes().to_vec());
+        let expected = Records::from([record(2), record(3)]);
+        let text = |error: std::io::Error| error.to_string();
+        self.state.checkpoint(&Records::from([record(1), (vec![2], vec![])]), &[]).map_err(text)?;
+        self.state.checkpoint(&expected, &[vec![1]]).map_err(text)?;
+        let before = self.fingerprint();
+        if let Some(Step::Call { call, time }) = next.first() {
+            let _ = self.call(place, call, *time);
+        }
+        let state = std::mem::replace(&mut self.state, self.service.create());
+        let (state, records) = state.reopen(is_killed).map_err(text)?;
+        self.state = state;
+        if records != expected {
+            return Err("`records` does not return what the checkpoints were given".into());
+        }
+        if self.fingerprint() != before {
+            let how = if is_killed { "its process was killed" } else { "it was dropped" };
+            return Err(format!("it exports something else than at the checkpoint, after {how}"));
+        }
+        Ok(())
+    }
+
     fn save_and_load(&mut self, place: usize, next: &[Step]) -> Result<(), Failure> {
+        if self.service.is_durable() {
+            for is_killed in [true, false] {
+                let crashed = caught(|| self.crash(place, next, is_killed)).flatten();
+                crashed.map_err(|what| Failure::new(Defect::NotAtCheckpoint, place, what))?;
+            }
+        }
         let mut bytes = Vec::new();
         let save = || {
             let capture = self.state.capture();
@@ -272,7 +305,7 @@ pub(crate) fn different_states(
 }
 
 /// Whether a state that is saved and loaded is not the same afterwards.
-fn forgets(service: &dyn AnyService, steps: &[Step]) -> Option<Failure> {
+pub(crate) fn forgets(service: &dyn AnyService, steps: &[Step]) -> Option<Failure> {
     let mut unsaved = Instance::new(service);
     unsaved.run(steps, false).ok()?;
     let mut saved = Instance::new(service);
@@ -329,13 +362,14 @@ pub(crate) fn diagnose(service: &dyn AnyService, calls: &[Step]) -> Option<Diagn
         diagnosis.differing = first_difference(service, &diagnosis.steps);
         return Some(diagnosis);
     }
-    let mut steps = Vec::new();
-    for call in calls {
-        steps.push(Step::Save);
-        steps.push(call.clone());
-    }
+    let steps = with_saves(calls, 1);
     let failure = forgets(service, &steps)?;
     Some(Diagnosis::new(shorten(&steps, failure, |steps| forgets(service, steps))))
+}
+
+/// The same steps, with a [`Step::Save`] before each `period` of them.
+pub(crate) fn with_saves(steps: &[Step], period: usize) -> Vec<Step> {
+    steps.chunks(period).flat_map(|steps| [&[Step::Save], steps].concat()).collect()
 }
 
 /// Leaves out whatever is not needed for the same defect.
@@ -344,7 +378,10 @@ pub(crate) fn shorten<S: Clone>(
 ) -> (Vec<S>, Failure) {
     let mut steps = steps.to_vec();
     let mut failure = failure;
-    steps.truncate(failure.at + 1);
+    // A save looks at the call after it.
+    let length =
+        |failure: &Failure| failure.at + 1 + usize::from(failure.defect == Defect::NotAtCheckpoint);
+    steps.truncate(length(&failure));
     let mut size = steps.len() / 2;
     while size > 0 {
         let mut place = 0;
@@ -353,7 +390,7 @@ pub(crate) fn shorten<S: Clone>(
             fewer.drain(place..steps.len().min(place + size));
             match test(&fewer) {
                 Some(found) if found.defect == failure.defect => {
-                    fewer.truncate(found.at + 1);
+                    fewer.truncate(length(&found));
                     steps = fewer;
                     failure = found;
                 }

@@ -4,8 +4,9 @@ use super::Check;
 use super::draw::short_name;
 use super::methods::{AllMethods, Call};
 use crate::node::Binary;
+use crate::node::held::Held;
 use little_raft_node::simulation;
-use little_raft_node::{Capture, NoResult, Service};
+use little_raft_node::{Capture, NoResult, Records, Service};
 use std::any::type_name;
 use std::io::{Read, Result};
 
@@ -18,6 +19,7 @@ pub(crate) trait AnyService: Sync {
     fn version(&self) -> u32;
     /// Whether a node with this program can do a call.
     fn accepts(&self, call: &Call) -> bool;
+    fn is_durable(&self) -> bool;
     fn create(&self) -> Box<dyn AnyState>;
     fn load(&self, from: &mut dyn Read) -> Result<Box<dyn AnyState>>;
     fn binary(&self) -> Binary;
@@ -40,6 +42,9 @@ pub(crate) trait AnyState {
     fn text(&self) -> Vec<u8>;
     /// See [`State::digest`](little_raft_node::State::digest).
     fn digest(&self) -> Option<u64>;
+    fn checkpoint(&self, changed: &Records, removed: &[Vec<u8>]) -> Result<()>;
+    /// See [`Held::reopen`].
+    fn reopen(self: Box<Self>, is_killed: bool) -> Result<(Box<dyn AnyState>, Records)>;
 }
 
 impl<S: Service> AnyService for Check<S> {
@@ -59,12 +64,16 @@ impl<S: Service> AnyService for Check<S> {
         S::check(call.method.name, &call.arguments.bytes).is_ok()
     }
 
+    fn is_durable(&self) -> bool {
+        S::KIND.is_durable
+    }
+
     fn create(&self) -> Box<dyn AnyState> {
-        Box::new(S::create())
+        Box::new(Held::<S>::create())
     }
 
     fn load(&self, from: &mut dyn Read) -> Result<Box<dyn AnyState>> {
-        Ok(Box::new(S::load(from)?))
+        Ok(Box::new(Held::<S>::load(from)?))
     }
 
     fn binary(&self) -> Binary {
@@ -72,34 +81,43 @@ impl<S: Service> AnyService for Check<S> {
     }
 }
 
-impl<S: Service> AnyState for S {
+impl<S: Service> AnyState for Held<S> {
     fn apply(
         &mut self, method: &str, arguments: &[u8], reply: &mut Vec<u8>,
     ) -> std::result::Result<(), NoResult> {
-        Service::apply(self, method, arguments, reply)
+        self.state.get_mut().apply(method, arguments, reply)
     }
 
     fn query(
         &self, method: &str, arguments: &[u8], reply: &mut Vec<u8>,
     ) -> std::result::Result<(), NoResult> {
-        Service::query(self, method, arguments, reply)
+        self.state.borrow().query(method, arguments, reply)
     }
 
     fn call_timers(
         &mut self, known: &[&'static str],
     ) -> std::result::Result<Vec<&'static str>, String> {
-        simulation::try_timers(self, known)
+        simulation::try_timers(self.state.get_mut(), known)
     }
 
     fn capture(&self) -> Capture {
-        little_raft_node::State::capture(self)
+        Held::capture(self, false)
     }
 
     fn text(&self) -> Vec<u8> {
-        simulation::text(self)
+        Held::text(self)
     }
 
     fn digest(&self) -> Option<u64> {
-        little_raft_node::State::digest(self)
+        (S::KIND.digest)(&self.state.borrow())
+    }
+
+    fn checkpoint(&self, changed: &Records, removed: &[Vec<u8>]) -> Result<()> {
+        Held::checkpoint(self, changed, removed)
+    }
+
+    fn reopen(self: Box<Self>, is_killed: bool) -> Result<(Box<dyn AnyState>, Records)> {
+        let (held, records) = Held::reopen(*self, is_killed)?;
+        Ok((Box::new(held), records))
     }
 }

@@ -1,6 +1,6 @@
 //! Runs a service in a simulated cluster, and compares what it has returned with a run without one.
 
-use super::alone::{Instance, Step, difference, query_writes};
+use super::alone::{Instance, Step, difference, forgets, query_writes, with_saves};
 use super::any::AnyService;
 use super::methods::Call;
 use super::reached::Reached;
@@ -31,6 +31,7 @@ pub(crate) fn scenario(seed: u64) -> Scenario {
         snapshot_growth: 200,
         memory_budget: 128 << 20,
         auto_joins: false,
+        is_durable: false,
         compare: Duration::from_millis(200),
         tick: Duration::from_millis(100),
         corruption: 0.0,
@@ -53,7 +54,7 @@ fn reply(result: &[u8]) -> Vec<u8> {
 }
 
 impl Workload for Calls<'_> {
-    fn binaries(&self) -> Vec<Binary> {
+    fn binaries(&self, _: &Scenario) -> Vec<Binary> {
         vec![self.service.binary()]
     }
 
@@ -122,6 +123,9 @@ impl<'s> Calls<'s> {
                     "`{call}` returned {reply} in a cluster, but {expected} without one."
                 ));
             }
+        }
+        if self.service.is_durable() && forgets(self.service, &with_saves(&steps, 7)).is_some() {
+            return Err("the state is not as of its checkpoint after a crash".into());
         }
         if query_writes(self.service, &steps).is_some() {
             return Err("a method with `&self` changes the state".into());

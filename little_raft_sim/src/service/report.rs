@@ -26,6 +26,10 @@ const QUERY_ADVICE: &str = "\
 A method with `&self` runs on one node, and is not in the log, so what it changes gets lost. Give it `&mut self`,
 also if the compiler does not ask for that, as with a `Cell` or the connection to a database.";
 
+const CHECKPOINT_ADVICE: &str = "\
+Only `Durable::checkpoint` may make changes durable. Otherwise the node would do calls twice when it
+replays its log. Keep one transaction open from each checkpoint to the next.";
+
 const FORMAT_ADVICE: &str = "\
 Serde must be able to read what it has written. Look for
 - a field with `skip_serializing_if`, but without `#[serde(default)]`;
@@ -82,6 +86,7 @@ fn headline(name: &str, diagnosis: &Diagnosis) -> String {
             format!("`{failing}` cannot be called: clients cannot read its result.")
         }
         Defect::QueryWrites => format!("`{failing}` takes `&self`, but changes the state."),
+        Defect::NotAtCheckpoint => format!("`{name}` is not as of its checkpoint after a crash."),
         Defect::CannotBeSaved => format!("`{name}` cannot be saved."),
         Defect::CannotBeLoaded => format!("`{name}` cannot be loaded again."),
         Defect::ForgetsWhenSaved => {
@@ -98,6 +103,7 @@ fn advice(defect: Defect) -> &'static str {
         Defect::Panics => PANIC_ADVICE,
         Defect::StaysDue => TIMER_ADVICE,
         Defect::QueryWrites => QUERY_ADVICE,
+        Defect::NotAtCheckpoint => CHECKPOINT_ADVICE,
         Defect::UnreadableArguments | Defect::UnreadableResult => FORMAT_ADVICE,
         Defect::CannotBeSaved | Defect::CannotBeLoaded | Defect::ForgetsWhenSaved => {
             SNAPSHOT_ADVICE
@@ -182,6 +188,7 @@ pub(crate) fn failing_results(failure: &Failure) -> Vec<String> {
         Defect::Panics => vec![format!("panics: {what}")],
         Defect::CannotBeSaved
         | Defect::CannotBeLoaded
+        | Defect::NotAtCheckpoint
         | Defect::StaysDue
         | Defect::UnreadableArguments
         | Defect::UnreadableResult => vec![format!("fails: {what}")],

@@ -1,0 +1,99 @@
+//! The part of the replicated state that is not the user's.
+//!
+//! A snapshot has all of it. A checkpoint of a durable state has what has changed since the previous
+//! one, as records: one for each session, one for each idempotency key, and a header.
+
+use crate::codec::encoding::encoded;
+use crate::fsm::keys::Keys;
+use crate::fsm::results::Results;
+use crate::fsm::sessions::Sessions;
+use crate::fsm::state::Records;
+use little_raft::LogId;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::io::{self, Read, Write};
+
+/// The first byte of a record's key says what it is.
+const HEADER: u8 = b'h';
+const SESSION: u8 = b's';
+const KEY: u8 = b'k';
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct System {
+    pub(super) header: Header,
+    pub(super) sessions: Sessions,
+    pub(super) keys: Keys,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Header {
+    /// The last entry that the state contains.
+    pub(super) last: LogId,
+    /// Its cluster time.
+    pub(super) now: u64,
+    /// What the program of every member can do. Empty until the first leader has written it.
+    pub(super) enabled: BTreeSet<String>,
+}
+
+impl System {
+    /// Writes it at the beginning of a snapshot.
+    pub(super) fn write(&self, to: &mut dyn Write) -> io::Result<()> {
+        let bytes = encoded(self);
+        to.write_all(&(bytes.len() as u64).to_le_bytes())?;
+        to.write_all(&bytes)
+    }
+
+    pub(super) fn read(from: &mut dyn Read) -> io::Result<System> {
+        let mut length = [0; 8];
+        from.read_exact(&mut length)?;
+        let mut bytes = Vec::new();
+        from.take(u64::from_le_bytes(length)).read_to_end(&mut bytes)?;
+        postcard::from_bytes(&bytes).map_err(io::Error::other)
+    }
+
+    /// From now on, changes are noted for [`take_changes`](Self::take_changes). All that is there
+    /// counts as one.
+    pub(super) fn track_changes(&mut self) {
+        self.sessions.track_changes();
+        self.keys.track_changes();
+    }
+
+    /// The records that have changed, and the keys of those that are gone. The results that no
+    /// quorum has confirmed are among them: they will not be computed again.
+    pub(super) fn take_changes(&mut self, results: &Results) -> (Records, Vec<Vec<u8>>) {
+        let header = encoded(&(&self.header, self.sessions.latest, results));
+        let mut changed = Records::from([(vec![HEADER], header)]);
+        let mut removed = Vec::new();
+        let sessions = self.sessions.take_changes().map(|(id, value)| (SESSION, id, value));
+        let keys = self.keys.take_changes().map(|(name, value)| (KEY, name, value));
+        for (kind, name, value) in sessions.chain(keys) {
+            let key = [&[kind], &name[..]].concat();
+            match value {
+                Some(value) => drop(changed.insert(key, value)),
+                None => removed.push(key),
+            }
+        }
+        (changed, removed)
+    }
+
+    /// What the checkpoints of a durable state have left.
+    pub(super) fn from_records(records: Records) -> io::Result<(System, Results)> {
+        let mut system = System::default();
+        let mut results = Results::default();
+        for (key, value) in records {
+            let read = match key.split_first() {
+                Some((&HEADER, _)) => postcard::from_bytes(&value).map(|(header, latest, own)| {
+                    system.header = header;
+                    system.sessions.latest = latest;
+                    results = own;
+                }),
+                Some((&SESSION, id)) => system.sessions.insert_record(id, &value),
+                Some((&KEY, name)) => system.keys.insert_record(name, &value),
+                _ => Err(postcard::Error::DeserializeBadEnum),
+            };
+            let text = "its records of the node are corrupt";
+            read.map_err(|_| io::Error::new(io::ErrorKind::InvalidData, text))?;
+        }
+        Ok((system, results))
+    }
+}
