@@ -2,8 +2,8 @@
 //! replicas, and what they must print.
 //!
 //! A script has blocks, separated by empty lines: comments (`#`), commands, and after a line `---` their
-//! output. `runner/commands.rs` lists the commands. After each turn of a replica `runner/laws.rs`
-//! checks what must always be true.
+//! output. `runner/commands.rs` lists the commands. Each event is checked against
+//! `little_raft_sim::invariants`.
 //!
 //! ```text
 //! cargo test -p little_raft --test scripts                     compares

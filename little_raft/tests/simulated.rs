@@ -1,4 +1,4 @@
-//! The core in simulated clusters. `little_raft_sim` has the simulator and its laws.
+//! The core in simulated clusters. `little_raft_sim` has the simulator and its invariants.
 //!
 //! ```text
 //! cargo test -p little_raft --test simulated
@@ -12,9 +12,9 @@ use little_raft_sim::{Registers, Simulation};
 const FIRST: u64 = 1_000_000;
 
 #[test]
-fn no_seed_breaks_a_law() {
+fn no_seed_violates_an_invariant() {
     for seed in FIRST..FIRST + 400 {
         let mut simulation = Simulation::new(Registers::default(), seed);
-        simulation.run().unwrap_or_else(|broken| panic!("seed {seed} breaks {broken}"));
+        simulation.run().unwrap_or_else(|violation| panic!("seed {seed} violates {violation}"));
     }
 }

@@ -37,7 +37,7 @@ fn run(seed: u64, arguments: &Arguments) -> (Coverage, Result<(), String>) {
     let scenario = Scenario { corruption: arguments.corruption, ..Scenario::draw(seed) };
     let mut ledger = Ledger;
     let mut cluster = Cluster::new(&mut ledger, scenario.clone(), seed);
-    let result = cluster.run().map_err(|broken| format!("breaks {broken}"));
+    let result = cluster.run().map_err(|violation| format!("violates {violation}"));
     if arguments.seed.is_some() {
         println!("{scenario:?}\n{}\n{cluster:#?}", cluster.trace().join("\n"));
     }

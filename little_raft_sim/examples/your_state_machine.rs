@@ -160,12 +160,12 @@ impl Subject for Banks {
 /// Runs these seeds, and adds up what has happened.
 ///
 /// # Errors
-/// The first seed that breaks a law, and how.
+/// The first seed that violates an invariant, and how.
 pub fn run(seeds: std::ops::Range<u64>) -> Result<Counters, String> {
     let mut total = Counters::default();
     for seed in seeds {
         let mut simulation = Simulation::new(Banks::default(), seed);
-        simulation.run_caught().map_err(|broken| format!("seed {seed} breaks {broken}"))?;
+        simulation.run_caught().map_err(|violation| format!("seed {seed} violates {violation}"))?;
         total.add(simulation.counters());
     }
     Ok(total)
@@ -178,6 +178,6 @@ fn main() -> Result<(), String> {
     }
     let counters = run(0..seeds)?;
     print!("{counters}");
-    println!("all laws hold with {seeds} seeds");
+    println!("all invariants hold with {seeds} seeds");
     Ok(())
 }

@@ -1,7 +1,7 @@
-//! What the disk of one replica must hold. The laws keep their own record of it, so they do not depend on
+//! What the disk of one replica must hold. The invariants keep their own record of it, so they do not depend on
 //! the storage under test.
 
-use crate::laws::{Broken, broken};
+use crate::invariants::{INDEX_ORDER, LOG_MATCHING, ONE_VOTE_PER_TERM, Violation, violation};
 use little_raft::{Entry, Index, LogId, LogUpdate, Membership, ReplicaID, Term};
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{BuildHasher, BuildHasherDefault, Hash, Hasher};
@@ -53,7 +53,7 @@ impl Durable {
 
     /// Whether an entry is durable here, in the log or in the snapshot.
     pub(crate) fn has(&self, id: LogId) -> bool {
-        id.index <= self.snapshot.index || self.term_at(id.index) == Some(id.term)
+        id.index <= self.base.index || self.term_at(id.index) == Some(id.term)
     }
 
     pub(crate) fn memberships(&self) -> impl DoubleEndedIterator<Item = &Arc<Membership>> {
@@ -61,15 +61,17 @@ impl Durable {
     }
 
     /// Takes over a change, if Raft allows it.
-    pub(crate) fn save<T: Hash, D>(&mut self, change: &LogUpdate<T, D>) -> Result<(), Broken> {
+    pub(crate) fn persist<T: Hash, D>(
+        &mut self, change: &LogUpdate<T, D>,
+    ) -> Result<(), Violation> {
         self.save_vote(change.term, change.voted_for)?;
         let snapshot = change.snapshot.as_ref().map_or(self.snapshot, |snapshot| snapshot.last());
         if snapshot.index < self.snapshot.index || change.base.index < self.base.index {
-            return broken("order of indices", format!("snapshot {snapshot:?} or base goes back"));
+            return violation(INDEX_ORDER, format!("snapshot {snapshot:?} or base goes back"));
         }
         if change.base.index > snapshot.index {
             let base = change.base;
-            return broken("order of indices", format!("base {base:?} is after {snapshot:?}"));
+            return violation(INDEX_ORDER, format!("base {base:?} is after {snapshot:?}"));
         }
         self.truncate(change.first, change.base)?;
         self.compact(change.base, change.membership.clone());
@@ -77,7 +79,7 @@ impl Durable {
         for entry in &change.entries {
             if entry.term < self.last().term || entry.term > self.term {
                 let last = self.last();
-                return broken("log matching", format!("term {} after {last:?}", entry.term));
+                return violation(LOG_MATCHING, format!("term {} after {last:?}", entry.term));
             }
             self.entries.push_back(Summary::of(entry));
             if let Some(membership) = &entry.membership {
@@ -85,17 +87,20 @@ impl Durable {
             }
         }
         if self.term_at(snapshot.index) != Some(snapshot.term) {
-            return broken("order of indices", format!("snapshot {snapshot:?} is not in the log"));
+            return violation(INDEX_ORDER, format!("snapshot {snapshot:?} is not in the log"));
         }
         Ok(())
     }
 
-    fn save_vote(&mut self, term: Term, voted_for: Option<ReplicaID>) -> Result<(), Broken> {
+    fn save_vote(&mut self, term: Term, voted_for: Option<ReplicaID>) -> Result<(), Violation> {
         let changes_vote = self.voted_for.is_some() && self.voted_for != voted_for;
         if term < self.term || (term == self.term && changes_vote) {
             let before = (self.term, self.voted_for);
             let after = (term, voted_for);
-            return broken("terms and votes", format!("(term, vote) {before:?}, then {after:?}"));
+            return violation(
+                ONE_VOTE_PER_TERM,
+                format!("(term, vote) {before:?}, then {after:?}"),
+            );
         }
         self.term = term;
         self.voted_for = voted_for;
@@ -103,11 +108,11 @@ impl Durable {
     }
 
     /// Removes the entries from `first` on.
-    fn truncate(&mut self, first: Index, base: LogId) -> Result<(), Broken> {
+    fn truncate(&mut self, first: Index, base: LogId) -> Result<(), Violation> {
         let next = self.last().index + 1;
         let replaces_log = first == base.index + 1 && base.index >= next;
         if first <= base.index || (first > next && !replaces_log) {
-            return broken("order of indices", format!("saves from {first} on, after {next}"));
+            return violation(INDEX_ORDER, format!("saves from {first} on, after {next}"));
         }
         self.entries.truncate(first - self.base.index - 1);
         self.memberships.split_off(&first);

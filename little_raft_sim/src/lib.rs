@@ -1,32 +1,18 @@
-//! Simulated clusters of [Little Raft](little_raft) for tests: in virtual time, on a network that
-//! loses, repeats, delays and misdelivers messages, with transports that give wrong hints, slow
-//! disks, and replicas that crash at any point.
-//! Everything that happens follows from one seed, so each failure can be repeated.
+//! Deterministic simulation testing for [Little Raft](little_raft): clusters in virtual time, on a
+//! network that drops, duplicates, delays and misdelivers messages, with transports that give wrong
+//! hints, slow disks, and replicas that crash at any point. A seed determines the whole run, so each
+//! failure can be reproduced.
 //!
 //! The simulator runs the [`Raft`](little_raft::Raft) that you use, not a model of it. After each event
-//! it checks these laws. It judges what replicas send, save, apply and answer.
+//! it checks the [`invariants`] of Raft. It also checks these properties of a whole run:
 //!
-//! | law | |
+//! | property | |
 //! | --- | --- |
-//! | one leader per term | |
-//! | terms and votes | the term on a disk never falls, a replica votes once in a term, and a leader has the durable votes of a quorum |
-//! | log matching | an index and a term stand for one entry, and for the same entries before it |
-//! | commit rule | a leader commits only what is durable on a majority of the voters, of both groups during a change of the members, and only through an entry of its own term |
-//! | leader completeness | a new leader has all committed entries |
-//! | committed entries stay | |
-//! | same transitions, same states | all replicas apply the same transitions in the same order, each once, also after crashes |
-//! | promises are durable | a replica neither acknowledges nor applies what it has not saved |
-//! | leaders know their followers | what a leader believes about a follower is true of its disk |
-//! | changes of the members | happen only on request, one after another, and never to voters that have not caught up |
-//! | configuration in force | is the latest one in the log |
-//! | order of indices | snapshot, applied, committed and last entry are in order and do not go back |
-//! | outcomes | a proposal ends once, and what is reported as refused is never applied |
-//! | no stale reads | a read sees everything that was committed before it |
 //! | linearizability | one order of all calls explains what clients have seen |
-//! | the cluster works | if a majority is connected, transitions are applied and reads are answered. When all faults have ended, replicas also catch up and join, and every proposal and read ends, also at replicas that are no members any more |
-//! | an idle cluster is quiet | it sends only heartbeats, and saves nothing |
-//! | storage | a storage loads what was saved |
-//! | start, panic | a replica starts with what it has saved, and no code panics |
+//! | liveness | if a quorum is connected, transitions are applied and reads are answered. When all faults have ended, replicas also catch up and join, and every proposal and read ends, also at replicas that were removed |
+//! | quiescence | an idle cluster sends only heartbeats, and persists nothing |
+//! | storage | a storage loads what was persisted |
+//! | start, panic | a replica starts from what it has persisted, and no code panics |
 //!
 //! # Your own struct, replicated with `little_raft_node`
 //!
@@ -42,7 +28,7 @@
 //!
 //! for seed in 0..5 {
 //!     let mut simulation = Simulation::new(Registers::default(), seed);
-//!     simulation.run().unwrap_or_else(|broken| panic!("seed {seed} breaks {broken}"));
+//!     simulation.run().unwrap_or_else(|violation| panic!("seed {seed} violates {violation}"));
 //! }
 //! ```
 //!
@@ -63,12 +49,12 @@ mod address;
 mod clock;
 pub mod conformance;
 mod counters;
-mod disturb;
 mod durable;
 mod faults;
-mod laws;
+pub mod invariants;
 pub mod linearizability;
-
+mod liveness;
+mod nemesis;
 mod network;
 #[cfg(feature = "node")]
 pub mod node;
@@ -76,7 +62,6 @@ mod record;
 mod registers;
 #[cfg(feature = "node")]
 mod service;
-mod settle;
 mod shrink;
 mod simulation;
 mod subject;
@@ -86,7 +71,7 @@ mod turn;
 pub use address::free_address;
 pub use counters::Counters;
 pub use faults::{Faults, PerMillion};
-pub use laws::Broken;
+pub use invariants::Violation;
 pub use little_raft_cluster::{MemoryStorage, append, append_to};
 pub use registers::{Access, Bank, REGISTERS, Register, Registers, Value, Values, Write};
 #[cfg(feature = "node")]

@@ -1,14 +1,14 @@
 //! Runs seeds of the simulator with the registers that come with it.
 
 use clap::{Parser, Subcommand};
-use little_raft_sim::{Broken, Counters, Registers, Simulation, Write, shrink};
+use little_raft_sim::{Counters, Registers, Simulation, Violation, Write, shrink};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-/// Runs simulated clusters with faults, and checks the laws of Raft after every event.
+/// Runs simulated clusters with faults, and checks the invariants of Raft after every event.
 #[derive(Debug, Parser)]
 #[command(version)]
 struct Arguments {
@@ -44,7 +44,7 @@ fn parse_range(text: &str) -> Result<Range<u64>, String> {
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    // Do not print panics: they are reported as broken laws.
+    // Do not print panics: they are reported as violated invariants.
     std::panic::set_hook(Box::new(|_| {}));
     let all_hold = if let Some(seed) = arguments.seed {
         run_seed(seed, &arguments)
@@ -56,7 +56,7 @@ fn main() -> ExitCode {
     if all_hold { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Runs one seed. Returns whether all laws hold.
+/// Runs one seed. Returns whether all invariants hold.
 fn run_seed(mut seed: u64, arguments: &Arguments) -> bool {
     let mut faults = Simulation::new(Registers::default(), seed).faults().clone();
     if arguments.shrink
@@ -76,7 +76,7 @@ fn text_of(write: &Write) -> String {
     if write.number == 0 { String::new() } else { write.number.to_string() }
 }
 
-/// Shows what happens in one run. Returns whether all laws hold.
+/// Shows what happens in one run. Returns whether all invariants hold.
 fn run_one(name: &str, simulation: Simulation<Registers>, arguments: &Arguments) -> bool {
     let mut simulation = simulation.traced();
     if let Some(Some(_)) = arguments.trace {
@@ -84,8 +84,8 @@ fn run_one(name: &str, simulation: Simulation<Registers>, arguments: &Arguments)
     }
     let result = simulation.run_caught();
     let verdict = match &result {
-        Ok(()) => "all laws hold".to_string(),
-        Err(broken) => format!("this breaks {broken}"),
+        Ok(()) => "all invariants hold".to_string(),
+        Err(violation) => format!("this violates {violation}"),
     };
     if let Some(Some(path)) = &arguments.trace
         && let Some(recorder) = simulation.recording()
@@ -114,7 +114,7 @@ struct Summary {
     /// The time that has passed in the simulated clusters.
     simulated: Duration,
     counters: Counters,
-    /// The seeds that break a law.
+    /// The seeds that violate an invariant.
     failures: BTreeMap<&'static str, Vec<u64>>,
 }
 
@@ -133,20 +133,20 @@ impl Summary {
         let result = simulation.run_caught();
         self.simulated += simulation.now();
         self.counters.add(simulation.counters());
-        if let Err(broken) = result {
-            self.report(seed, &broken);
+        if let Err(violation) = result {
+            self.report(seed, &violation);
         }
     }
 
-    fn report(&mut self, seed: u64, broken: &Broken) {
-        let seeds = self.failures.entry(broken.law).or_default();
+    fn report(&mut self, seed: u64, violation: &Violation) {
+        let seeds = self.failures.entry(violation.invariant).or_default();
         seeds.push(seed);
         if seeds.len() > 3 {
             return;
         }
-        let text: String = broken.to_string().chars().take(400).collect();
+        let text: String = violation.to_string().chars().take(400).collect();
         let command = "cargo run --release -p little_raft_sim --";
-        println!("seed {seed} breaks {text}");
+        println!("seed {seed} violates {text}");
         println!("  to see what happens: {command} --seed {seed} --trace");
         println!("  for a simpler run:   {command} --seed {seed} --trace --shrink");
     }
@@ -158,9 +158,9 @@ impl Summary {
         print!("{}", self.counters);
         println!("{events} events in {seconds:.1} s: {rate:.0} per second");
         println!("{:.1} hours of simulated time", self.simulated.as_secs_f64() / 3600.0);
-        for (law, seeds) in &self.failures {
+        for (invariant, seeds) in &self.failures {
             let some = &seeds[..seeds.len().min(8)];
-            println!("{} seeds break \"{law}\": {some:?}", seeds.len());
+            println!("{} seeds violate \"{invariant}\": {some:?}", seeds.len());
         }
     }
 }

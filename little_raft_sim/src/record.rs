@@ -44,7 +44,7 @@ impl<S: Subject> Simulation<S> {
         recording.lines = lines.len();
         let mut replicas = Vec::new();
         for (id, node) in self.nodes.iter().enumerate() {
-            replicas.push(recording.view(id, node, &self.laws.disks[id]));
+            replicas.push(recording.view(id, node, self.invariants.disk(id)));
         }
         let mut packets = Vec::new();
         for packet in self.network.packets() {

@@ -1,6 +1,6 @@
 //! Makes a run that fails simpler.
 
-use crate::{Broken, Faults, Simulation, Subject};
+use crate::{Faults, Simulation, Subject, Violation};
 use std::time::Duration;
 
 /// Each makes the faults simpler in one way.
@@ -45,28 +45,28 @@ const SIMPLIFICATIONS: &[fn(&mut Faults)] = &[
     |faults| faults.more_delay = Duration::from_millis(3),
 ];
 
-/// A run that breaks a law.
+/// A run that violates an invariant.
 struct Failure {
     faults: Faults,
     seed: u64,
-    broken: Broken,
+    violation: Violation,
     at: Duration,
 }
 
 impl Failure {
-    /// Runs a seed. Returns nothing if no law is broken.
+    /// Runs a seed. Returns nothing if no invariant is violated.
     fn find<S: Subject>(subject: S, faults: Faults, seed: u64) -> Option<Failure> {
         let mut simulation = Simulation::with_faults(subject, faults.clone(), seed);
-        let broken = simulation.run_caught().err()?;
-        Some(Failure { faults, seed, broken, at: simulation.now() })
+        let violation = simulation.run_caught().err()?;
+        Some(Failure { faults, seed, violation, at: simulation.now() })
     }
 }
 
-/// Searches for the simplest faults, and a seed, that break the same law. A simplification is kept if
+/// Searches for the simplest faults, and a seed, that violate the same invariant. A simplification is kept if
 /// one of `seeds` seeds still breaks it. Returns nothing if the run does not fail.
 pub fn shrink<S: Subject>(
     subject: impl Fn() -> S, faults: Faults, seed: u64, seeds: u64,
-) -> Option<(Faults, u64, Broken)> {
+) -> Option<(Faults, u64, Violation)> {
     let mut best = Failure::find(subject(), faults, seed)?;
     loop {
         let before = best.faults.clone();
@@ -80,8 +80,8 @@ pub fn shrink<S: Subject>(
             for more in 0..seeds {
                 let seed = best.seed.wrapping_add(more);
                 let failure = Failure::find(subject(), simpler.clone(), seed);
-                if let Some(failure) =
-                    failure.filter(|failure| failure.broken.law == best.broken.law)
+                if let Some(failure) = failure
+                    .filter(|failure| failure.violation.invariant == best.violation.invariant)
                 {
                     best = failure;
                     break;
@@ -89,7 +89,7 @@ pub fn shrink<S: Subject>(
             }
         }
         if best.faults == before {
-            return Some((best.faults, best.seed, best.broken));
+            return Some((best.faults, best.seed, best.violation));
         }
     }
 }

@@ -2,15 +2,15 @@
 
 use crate::clock::{Clock, Time, nanos};
 use crate::counters::Counters;
-use crate::durable::{Digest, Map, digest_of};
-use crate::laws::{Broken, Laws, broken};
+use crate::durable::{Digest, Map};
+use crate::invariants::{Invariants, Observed, Violation, violation};
 use crate::network::{Network, Packet};
 use crate::record::Recording;
 use crate::subject::{Ending, Subject};
 use crate::{Faults, Random};
 use little_raft::{
     Hint, Index, LogId, LogUpdate, Membership, Message, Raft, ReadIndex, ReadState, Ready,
-    ReplicaID, Request, Role, Snapshot, StateMachine, Storage, Term,
+    ReplicaID, Request, Snapshot, StateMachine, Storage,
 };
 use rand::{RngExt, SeedableRng};
 use std::cmp::Reverse;
@@ -81,43 +81,6 @@ pub(crate) struct Saving<S: Subject> {
     pub(crate) began: Time,
     pub(crate) ready: Ready<S::Transition, S::Data>,
     pub(crate) crash: Option<CrashPoint>,
-    /// The replica asks for votes (`false`) or pre-votes (`true`).
-    pub(crate) election: Option<bool>,
-}
-
-/// What can be seen of a replica.
-#[derive(Clone, Debug)]
-pub(crate) struct Seen {
-    pub(crate) term: Term,
-    pub(crate) leader: Option<ReplicaID>,
-    pub(crate) leads: bool,
-    pub(crate) last: LogId,
-    pub(crate) commit: Index,
-    pub(crate) applied: Index,
-    pub(crate) membership: Arc<Membership>,
-    /// At a leader, how far the logs of the others are the same.
-    pub(crate) matched: Vec<(ReplicaID, Index)>,
-}
-
-impl Seen {
-    pub(crate) fn of<T: Clone, D: Clone>(raft: &Raft<T, D>) -> Seen {
-        let mut matched = Vec::new();
-        if let Role::Leader { peers, .. } = &raft.role {
-            for (id, peer) in peers {
-                matched.push((*id, peer.matched));
-            }
-        }
-        Seen {
-            term: raft.term,
-            leader: raft.leader,
-            leads: matches!(raft.role, Role::Leader { .. }),
-            last: raft.log.last(),
-            commit: raft.commit,
-            applied: raft.applied,
-            membership: raft.log.membership().clone(),
-            matched,
-        }
-    }
 }
 
 /// A replica between its start and its next crash.
@@ -126,9 +89,7 @@ pub(crate) struct Running<S: Subject> {
     pub(crate) storage: S::Storage,
     pub(crate) machine: S::Machine,
     /// What was last seen of it.
-    pub(crate) seen: Seen,
-    /// The last term that it was seen to lead.
-    pub(crate) led: Term,
+    pub(crate) seen: Observed,
     pub(crate) messages: Vec<MessageOf<S>>,
     pub(crate) hints: Vec<Hint>,
     pub(crate) requests: Vec<Request>,
@@ -152,11 +113,10 @@ impl<S: Subject> Running<S> {
         raft: Raft<S::Transition, S::Data>, storage: S::Storage, machine: S::Machine,
     ) -> Running<S> {
         Running {
-            seen: Seen::of(&raft),
+            seen: Observed::of(&raft),
             raft,
             storage,
             machine,
-            led: 0,
             messages: Vec::new(),
             hints: Vec::new(),
             requests: Vec::new(),
@@ -212,8 +172,10 @@ pub struct Simulation<S: Subject> {
     pub(crate) scheduled: u64,
     pub(crate) nodes: Vec<Node<S>>,
     pub(crate) network: Network<S::Transition, S::Data>,
-    pub(crate) laws: Laws,
+    pub(crate) invariants: Invariants,
     pub(crate) counters: Counters,
+    /// The last committed index that the counters include.
+    pub(crate) counted_commit: Index,
     pub(crate) next_proposal: u64,
     pub(crate) next_read: u64,
     /// How proposals ended, and how reads were answered, after the faults had ended.
@@ -248,7 +210,8 @@ impl<S: Subject> Simulation<S> {
     pub fn with_faults(mut subject: S, faults: Faults, seed: u64) -> Self {
         subject.begin(&faults);
         let replicas = faults.voters + faults.joining;
-        let noop = digest_of(&subject.noop());
+        let membership =
+            Membership { voters: (0..faults.voters).collect(), ..Membership::default() };
         let mut base = LogId::default();
         if let Some(snapshot) = subject.machine(0).get_snapshot() {
             base.index = snapshot.last_included_index;
@@ -261,7 +224,8 @@ impl<S: Subject> Simulation<S> {
             scheduled: 0,
             nodes: (0..replicas).map(|_| Node::new()).collect(),
             network: Network::new(replicas),
-            laws: Laws::new(replicas, faults.voters, base, noop),
+            invariants: Invariants::new(replicas, membership, base),
+            counted_commit: base.index,
             counters: Counters::default(),
             next_proposal: 0,
             next_read: 0,
@@ -276,7 +240,7 @@ impl<S: Subject> Simulation<S> {
             let at = simulation.random.random_range(0..50_000_000);
             simulation.schedule(at, Event::Start(id));
         }
-        simulation.schedule_disturbances();
+        simulation.schedule_faults();
         simulation
     }
 
@@ -304,28 +268,28 @@ impl<S: Subject> Simulation<S> {
     /// Runs to the end: first with faults, and then until the cluster has shown that it works.
     ///
     /// # Errors
-    /// The first law that was broken.
-    pub fn run(&mut self) -> Result<(), Broken> {
+    /// The first invariant that was violated.
+    pub fn run(&mut self) -> Result<(), Violation> {
         self.run_until(nanos(self.faults.duration))?;
         if self.faults.must_recover {
-            self.settle()?;
+            self.check_liveness()?;
         }
         match self.subject.verdict() {
             Ok(undecided) => self.counters.undecided += undecided,
-            Err(detail) => return broken("linearizability", detail),
+            Err(detail) => return violation("linearizability", detail),
         }
         Ok(())
     }
 
-    /// Runs to the end, as [`run`](Self::run) does. A panic counts as a broken law.
+    /// Runs to the end, as [`run`](Self::run) does. A panic counts as a violated invariant.
     ///
     /// # Errors
-    /// The first law that was broken.
-    pub fn run_caught(&mut self) -> Result<(), Broken> {
+    /// The first invariant that was violated.
+    pub fn run_caught(&mut self) -> Result<(), Violation> {
         catch_unwind(AssertUnwindSafe(|| self.run())).unwrap_or_else(|panic| {
             let text = panic.downcast_ref::<&str>().map(|text| text.to_string());
             let text = text.or_else(|| panic.downcast_ref::<String>().cloned());
-            broken("panic", text.unwrap_or_default())
+            violation("panic", text.unwrap_or_default())
         })
     }
 
@@ -334,7 +298,7 @@ impl<S: Subject> Simulation<S> {
         Duration::from_nanos(self.now)
     }
 
-    pub(crate) fn run_until(&mut self, end: Time) -> Result<(), Broken> {
+    pub(crate) fn run_until(&mut self, end: Time) -> Result<(), Violation> {
         while let Some(Reverse((at, ..))) = self.queue.peek()
             && *at <= end
         {
@@ -352,7 +316,7 @@ impl<S: Subject> Simulation<S> {
         self.queue.push(Reverse((at, self.scheduled, event)));
     }
 
-    pub(crate) fn happen(&mut self, event: Event) -> Result<(), Broken> {
+    pub(crate) fn happen(&mut self, event: Event) -> Result<(), Violation> {
         self.record();
         match event {
             Event::Arrival(slot) => {
@@ -370,7 +334,7 @@ impl<S: Subject> Simulation<S> {
                 Ok(())
             }
             _ if self.is_calm => Ok(()),
-            _ => self.disturb(event),
+            _ => self.inject(event),
         }
     }
 
@@ -401,7 +365,7 @@ impl<S: Subject> Simulation<S> {
         }
     }
 
-    fn take_turn_if_due(&mut self, id: ReplicaID) -> Result<(), Broken> {
+    fn take_turn_if_due(&mut self, id: ReplicaID) -> Result<(), Violation> {
         let node = &mut self.nodes[id];
         if node.turn_at > self.now {
             return Ok(());
@@ -418,7 +382,7 @@ impl<S: Subject> Simulation<S> {
         }
     }
 
-    fn end_save_if_due(&mut self, id: ReplicaID, number: u64) -> Result<(), Broken> {
+    fn end_save_if_due(&mut self, id: ReplicaID, number: u64) -> Result<(), Violation> {
         let node = &mut self.nodes[id];
         let is_due = |replica: &mut Running<S>| {
             replica.saving.as_ref().is_some_and(|saving| saving.number == number)
@@ -435,7 +399,7 @@ impl<S: Subject> Simulation<S> {
     }
 
     /// Starts a replica with what its storage holds.
-    fn start(&mut self, id: ReplicaID) -> Result<(), Broken> {
+    fn start(&mut self, id: ReplicaID) -> Result<(), Violation> {
         if self.nodes[id].replica.is_some() {
             return Ok(());
         }
@@ -443,7 +407,7 @@ impl<S: Subject> Simulation<S> {
         let mut machine = self.subject.machine(id);
         let saved = match storage.load() {
             Ok(saved) => saved,
-            Err(error) => return broken("storage", format!("{id} cannot load: {error}")),
+            Err(error) => return violation("storage", format!("{id} cannot load: {error}")),
         };
         self.recovered(id, saved.as_ref())?;
         let saved = match saved {
@@ -457,12 +421,13 @@ impl<S: Subject> Simulation<S> {
         let applied = machine.get_applied_index();
         if applied > 0 {
             self.counters.states_on_disk += 1;
-            self.laws.reaches(id, applied, self.subject.digest(&machine))?;
+            self.invariants.applied(id, applied, &self.subject.digest(&machine))?;
         }
         let mut raft = self.new_raft(id);
         if let Err(error) = raft.load(saved, applied) {
-            return broken("start", format!("{id}: {error}"));
+            return violation("start", format!("{id}: {error}"));
         }
+        self.invariants.starts(&raft);
         note!(self, "{id} starts with {:?}, applied {applied}", raft.log.last());
         let rate = if self.is_calm { 1_000_000 } else { self.draw_clock_rate() };
         let node = &mut self.nodes[id];
@@ -495,7 +460,7 @@ impl<S: Subject> Simulation<S> {
     /// The first start of a replica whose state machine has a state to begin with.
     fn begin_with_state(
         &mut self, id: ReplicaID, storage: &mut S::Storage, machine: &mut S::Machine,
-    ) -> Result<Option<UpdateOf<S>>, Broken> {
+    ) -> Result<Option<UpdateOf<S>>, Violation> {
         let Some(mut snapshot) = machine.get_snapshot() else { return Ok(None) };
         snapshot.last_included_term = 0;
         let voters = (0..self.faults.voters).collect();
@@ -510,9 +475,9 @@ impl<S: Subject> Simulation<S> {
             snapshot: Some(snapshot),
         };
         if let Err(error) = storage.persist(change.clone()) {
-            return broken("storage", format!("{id} cannot save its first state: {error}"));
+            return violation("storage", format!("{id} cannot save its first state: {error}"));
         }
-        self.laws.saves(id, &change)?;
+        self.invariants.persists(id, &change)?;
         Ok(Some(change))
     }
 

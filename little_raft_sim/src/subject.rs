@@ -65,7 +65,7 @@ pub trait Subject {
     /// The run is over. Returns how many histories took too long to judge.
     ///
     /// # Errors
-    /// What clients saw, if it was wrong. This breaks the law `linearizability`.
+    /// What clients saw, if it was wrong. This violates the invariant `linearizability`.
     fn verdict(&mut self) -> Result<u64, String> {
         Ok(0)
     }

@@ -3,10 +3,9 @@
 
 use crate::clock::{Time, nanos};
 use crate::durable::{Durable, digest_of};
-use crate::laws::{Broken, Context, broken};
-
+use crate::invariants::{Observed, PROPOSAL_OUTCOMES, Violation, WRITE_AHEAD, violation};
 use crate::simulation::{
-    CrashPoint, Event, MessageOf, OpenReads, Running, Saving, Seen, Simulation, UpdateOf, note,
+    CrashPoint, Event, MessageOf, OpenReads, Running, Saving, Simulation, UpdateOf, note,
 };
 use crate::subject::{Ending, Subject};
 use little_raft::TransitionAbandonedReason::{ConflictWithLeader, NotLeader, OutcomeUnknown};
@@ -32,7 +31,7 @@ pub(crate) enum Fate {
 use Fate::{Crashes, Survives};
 
 impl<S: Subject> Simulation<S> {
-    pub(crate) fn turn(&mut self, id: ReplicaID, mut replica: Running<S>) -> Result<(), Broken> {
+    pub(crate) fn turn(&mut self, id: ReplicaID, mut replica: Running<S>) -> Result<(), Violation> {
         if replica.saving.is_some() {
             if self.faults.inputs_while_saving {
                 self.take_inputs(id, &mut replica)?;
@@ -52,12 +51,9 @@ impl<S: Subject> Simulation<S> {
         }
         let now = self.nodes[id].clock.read(self.now);
         let mut ready = replica.raft.ready(now);
-        self.observe(id, &mut replica)?;
-        let election = match replica.raft.role {
-            Role::Candidate { pre_vote, .. } => Some(pre_vote),
-            _ => None,
-        };
-        self.send_all(id, take(&mut ready.before_persist), election)?;
+        self.invariants.ready(&replica.raft, &ready)?;
+        self.count_changes(id, &mut replica);
+        self.send_all(id, take(&mut ready.before_persist))?;
         if crash == Some(CrashPoint::AfterAppends) {
             self.counters.crashes_before_save += 1;
             self.crash(id, replica, "after it has sent entries, before it saves");
@@ -68,7 +64,7 @@ impl<S: Subject> Simulation<S> {
             time = self.draw_save_time(id);
         }
         let number = self.counters.turns;
-        replica.saving = Some(Saving { number, began: self.now, ready, crash, election });
+        replica.saving = Some(Saving { number, began: self.now, ready, crash });
         if time == 0 {
             return self.end_save(id, replica);
         }
@@ -80,14 +76,14 @@ impl<S: Subject> Simulation<S> {
     /// Sends what does not depend on the save, and applies what the answers that have arrived commit.
     fn go_on_while_saving(
         &mut self, id: ReplicaID, replica: &mut Running<S>,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), Violation> {
         // A leader whose disk hangs must become silent, so that another one takes over.
         let patience = 4 * nanos(self.faults.election_timeout_range.1);
         if replica.saving.as_ref().is_some_and(|saving| self.now - saving.began < patience) {
             let now = self.nodes[id].clock.read(self.now);
             let messages = replica.raft.ready(now).before_persist;
             self.observe(id, replica)?;
-            self.send_all(id, messages, None)?;
+            self.send_all(id, messages)?;
         }
         self.apply(id, replica, None)?;
         self.answer_reads(id, replica)?;
@@ -112,13 +108,17 @@ impl<S: Subject> Simulation<S> {
     /// The second half of a turn.
     pub(crate) fn end_save(
         &mut self, id: ReplicaID, mut replica: Running<S>,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), Violation> {
         let Some(saving) = replica.saving.take() else { return Ok(()) };
         if self.finish_turn(id, &mut replica, saving)? == Crashes {
             self.crash(id, replica, "in the middle of a turn");
             return Ok(());
         }
-        self.check_consistency(id, &replica)?;
+        self.invariants.ends_iteration(&replica.raft)?;
+        if !replica.seen.leads && !replica.reads.is_empty() {
+            let detail = format!("{id} does not lead, but reads wait there");
+            return violation(PROPOSAL_OUTCOMES, detail);
+        }
         // `Replica` takes several turns per heartbeat timeout, and one at the deadline.
         let until_deadline = replica.raft.deadline().saturating_sub(replica.raft.now);
         let wait = until_deadline.max(MIN_WAIT).min(self.faults.heartbeat_timeout / 4);
@@ -142,8 +142,8 @@ impl<S: Subject> Simulation<S> {
 
     fn finish_turn(
         &mut self, id: ReplicaID, replica: &mut Running<S>, saving: Saving<S>,
-    ) -> Result<Fate, Broken> {
-        let Saving { ready, crash, election, .. } = saving;
+    ) -> Result<Fate, Violation> {
+        let Saving { ready, crash, .. } = saving;
         if let Some(change) = ready.update
             && self.save(id, replica, change, crash)? == Crashes
         {
@@ -158,7 +158,7 @@ impl<S: Subject> Simulation<S> {
             let sent = self.random.random_range(0..=messages.len());
             messages.truncate(sent);
         }
-        self.send_all(id, messages, election)?;
+        self.send_all(id, messages)?;
         if matches!(crash, Some(CrashPoint::AfterSave | CrashPoint::AmongMessages)) {
             self.counters.crashes_before_messages += 1;
             return Ok(Crashes);
@@ -172,7 +172,7 @@ impl<S: Subject> Simulation<S> {
         Ok(Survives)
     }
 
-    fn take_inputs(&mut self, id: ReplicaID, replica: &mut Running<S>) -> Result<(), Broken> {
+    fn take_inputs(&mut self, id: ReplicaID, replica: &mut Running<S>) -> Result<(), Violation> {
         if replica.saving.is_some() {
             self.counters.inputs_while_saving += 1;
         }
@@ -191,7 +191,7 @@ impl<S: Subject> Simulation<S> {
             let result = replica.raft.request(request.clone());
             note!(self, "user -> {id}: {request:?}: {result:?}");
             match result {
-                Ok(()) => self.laws.requested(replica.raft.term, &request),
+                Ok(()) => self.invariants.requested(replica.raft.term, &request),
                 Err(_) => self.counters.rejected_requests += 1,
             }
             self.observe(id, replica)?;
@@ -200,14 +200,15 @@ impl<S: Subject> Simulation<S> {
         if !replica.new_reads.is_empty() {
             let read = replica.raft.read_index();
             let numbers = take(&mut replica.new_reads);
-            replica.reads.push(OpenReads { read, numbers, committed: self.laws.commit() });
+            replica.reads.push(OpenReads { read, numbers, committed: self.invariants.commit() });
         }
         Ok(())
     }
 
-    fn propose(&mut self, id: ReplicaID, replica: &mut Running<S>) -> Result<(), Broken> {
+    fn propose(&mut self, id: ReplicaID, replica: &mut Running<S>) -> Result<(), Violation> {
         let mut transitions = Vec::new();
         for proposal in take(&mut replica.new_proposals) {
+            self.invariants.proposes(&proposal.transition);
             replica.open.insert(digest_of(&proposal.transition), proposal.number);
             transitions.push(proposal.transition);
         }
@@ -226,81 +227,35 @@ impl<S: Subject> Simulation<S> {
         Ok(())
     }
 
-    /// Judges what can be seen of a replica. Called whenever it may have changed.
-    fn observe(&mut self, id: ReplicaID, replica: &mut Running<S>) -> Result<(), Broken> {
-        let seen = Seen::of(&replica.raft);
-        let before = std::mem::replace(&mut replica.seen, seen);
+    /// Checks a replica whose volatile state may have changed.
+    fn observe(&mut self, id: ReplicaID, replica: &mut Running<S>) -> Result<(), Violation> {
+        self.invariants.observe(&replica.raft)?;
+        self.count_changes(id, replica);
+        Ok(())
+    }
+
+    /// Counts elections, depositions and commits since the replica was last observed.
+    fn count_changes(&mut self, id: ReplicaID, replica: &mut Running<S>) {
+        let before = std::mem::replace(&mut replica.seen, Observed::of(&replica.raft));
         let seen = &replica.seen;
-        if seen.term < before.term || seen.commit < before.commit || seen.applied < before.applied {
-            return broken("order of indices", format!("{id}: {before:?} is followed by {seen:?}"));
-        }
-        let is_same_term = seen.term == before.term;
-        if is_same_term && before.leader.is_some() && seen.leader.is_some() {
-            let changes = before.leader != seen.leader;
-            if changes {
-                return broken("one leader per term", format!("{id}: {before:?}, then {seen:?}"));
-            }
-        }
-        self.counters.depositions += u64::from(before.leads && !(seen.leads && is_same_term));
-        // A leader sends nothing before its term is saved, so it counts from then on.
-        if seen.leads && replica.led != seen.term && self.laws.disks[id].term == seen.term {
-            replica.led = seen.term;
+        let still_leads = before.leads && seen.leads && seen.term == before.term;
+        self.counters.depositions += u64::from(before.leads && !still_leads);
+        if seen.leads && !still_leads {
             note!(self, "{id} leads term {}", seen.term);
             self.counters.elections += 1;
-            self.laws.leads(id, seen.term)?;
-            self.laws.check_votes(id, seen.term, &seen.membership)?;
-            self.laws.check_completeness(id, seen.term)?;
         }
-        if seen.leads {
-            self.check_followers(id, replica, &before)?;
-        }
-        let committed = self.laws.commit();
-        let seen = &replica.seen;
-        if seen.commit > committed {
-            if !(seen.leads || before.leads && is_same_term) {
-                let detail = format!("{id} commits {} before any leader", seen.commit);
-                return broken("commit rule", detail);
-            }
-            let memberships = [&*before.membership, &*seen.membership];
-            self.laws.commits(seen.term, seen.commit, &replica.raft.log, memberships)?;
-            self.count_committed(committed + 1, seen.commit);
-        }
-        Ok(())
+        self.count_committed();
     }
 
-    /// Checks that each follower has saved the entries that the leader counts for it.
-    fn check_followers(
-        &self, id: ReplicaID, replica: &Running<S>, before: &Seen,
-    ) -> Result<(), Broken> {
-        const LAW: &str = "leaders know their followers";
-        let seen = &replica.seen;
-        for (peer, matched) in &seen.matched {
-            let disk = &self.laws.disks[*peer];
-            let last = replica.raft.log.id(*matched);
-            if disk.term == seen.term && last.is_some_and(|last| !disk.has(last)) {
-                let end = disk.last();
-                let detail = format!("{id} counts {last:?} for {peer}, whose log ends at {end:?}");
-                return broken(LAW, detail);
-            }
-            // After a change of the members the leader may begin anew with a replica that was away.
-            let is_same = before.leads
-                && before.term == seen.term
-                && Arc::ptr_eq(&before.membership, &seen.membership);
-            let was = before.matched.iter().find(|(other, _)| other == peer);
-            if is_same && was.is_some_and(|(_, was)| was > matched) {
-                return broken(LAW, format!("{id} counts fewer entries for {peer} than before"));
-            }
-        }
-        Ok(())
-    }
-
-    fn count_committed(&mut self, first: usize, last: usize) {
-        self.counters.committed += (last + 1 - first) as u64;
-        for index in first..=last {
-            if !self.laws.is_configuration(index) {
+    fn count_committed(&mut self) {
+        while self.counted_commit < self.invariants.commit() {
+            self.counted_commit += 1;
+            self.counters.committed += 1;
+            let index = self.counted_commit;
+            if !self.invariants.is_configuration(index) {
                 continue;
             }
-            let membership = self.laws.membership_at(index);
+            let membership = self.invariants.membership_at(index);
             if membership.is_some_and(|membership| membership.outgoing.is_empty()) {
                 self.counters.final_configurations += 1;
             } else {
@@ -309,23 +264,19 @@ impl<S: Subject> Simulation<S> {
         }
     }
 
-    fn send_all(
-        &mut self, id: ReplicaID, messages: Vec<MessageOf<S>>, election: Option<bool>,
-    ) -> Result<(), Broken> {
+    fn send_all(&mut self, id: ReplicaID, messages: Vec<MessageOf<S>>) -> Result<(), Violation> {
         for message in messages {
-            self.send(id, message, election)?;
+            self.send(id, message)?;
         }
         Ok(())
     }
 
-    fn send(
-        &mut self, id: ReplicaID, message: MessageOf<S>, election: Option<bool>,
-    ) -> Result<(), Broken> {
+    fn send(&mut self, id: ReplicaID, message: MessageOf<S>) -> Result<(), Violation> {
         let to = message.to_id;
         self.counters.sent += 1;
         if to == id || to >= self.nodes.len() {
             let detail = format!("{id} sends a message to {to}, which is not another replica");
-            return broken("promises are durable", detail);
+            return violation(WRITE_AHEAD, detail);
         }
         match &message.body {
             Body::TimeoutNow => self.counters.timeouts_now += 1,
@@ -334,13 +285,7 @@ impl<S: Subject> Simulation<S> {
             Body::InstallSnapshot { .. } => self.counters.snapshots_sent += 1,
             _ => {}
         }
-        let mut context = Context { election, ..Context::default() };
-        if let Some(receiver) = &self.nodes[to].replica
-            && let Body::AppendResponse { last, .. } = &message.body
-        {
-            context.receiver_has_last = receiver.raft.log.contains(*last);
-        }
-        self.laws.sends(id, &message, &context)?;
+        self.invariants.sends(id, &message)?;
         let arrivals = self.network.send(
             self.now,
             message,
@@ -357,7 +302,7 @@ impl<S: Subject> Simulation<S> {
     pub(crate) fn save(
         &mut self, id: ReplicaID, replica: &mut Running<S>, change: UpdateOf<S>,
         crash: Option<CrashPoint>,
-    ) -> Result<Fate, Broken> {
+    ) -> Result<Fate, Violation> {
         let crashes = crash == Some(CrashPoint::InSave);
         if crashes && self.random.random() {
             self.counters.crashes_in_save_lost += 1;
@@ -365,13 +310,12 @@ impl<S: Subject> Simulation<S> {
         }
         note!(self, "{id} saves {}", crate::trace::change(&change));
         self.counters.saves += 1;
-        let last = self.laws.disks[id].last().index;
+        let last = self.invariants.disk(id).last().index;
         self.counters.truncations += u64::from(change.first <= last);
-        self.laws.saves(id, &change)?;
-        if let Err(error) = replica.storage.persist(change.clone()) {
-            return broken("storage", format!("{id} cannot save: {error}"));
+        self.invariants.persists(id, &change)?;
+        if let Err(error) = replica.storage.persist(change) {
+            return violation("storage", format!("{id} cannot save: {error}"));
         }
-        self.laws.saved(id, &change)?;
         if crashes {
             self.counters.crashes_in_save_kept += 1;
             return Ok(Crashes);
@@ -382,16 +326,19 @@ impl<S: Subject> Simulation<S> {
     /// Checks that a storage has loaded what was saved.
     pub(crate) fn recovered(
         &self, id: ReplicaID, saved: Option<&UpdateOf<S>>,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), Violation> {
         let mut loaded = Durable::default();
         if let Some(saved) = saved
-            && let Err(error) = loaded.save(saved)
+            && let Err(error) = loaded.persist(saved)
         {
-            return broken("storage", format!("{id} loads an impossible state: {error}"));
+            return violation("storage", format!("{id} loads an impossible state: {error}"));
         }
-        let expected = &self.laws.disks[id];
+        let expected = self.invariants.disk(id);
         if loaded != *expected {
-            return broken("storage", format!("{id} has saved {expected:?}, but loads {loaded:?}"));
+            return violation(
+                "storage",
+                format!("{id} has saved {expected:?}, but loads {loaded:?}"),
+            );
         }
         Ok(())
     }
@@ -399,18 +346,15 @@ impl<S: Subject> Simulation<S> {
     /// Brings the state machine up to date, answers reads, and takes snapshots.
     fn update_state_machine(
         &mut self, id: ReplicaID, replica: &mut Running<S>, crash: Option<CrashPoint>,
-    ) -> Result<Fate, Broken> {
+    ) -> Result<Fate, Violation> {
         if let Some(snapshot) = replica.raft.take_restore() {
             let last = snapshot.last();
             note!(self, "{id} restores the snapshot {last:?}");
             self.counters.restored_snapshots += 1;
-            if self.laws.disks[id].snapshot != last {
-                return broken("promises are durable", format!("{id} restores {last:?} too early"));
-            }
             replica.applied_in_entry = 0;
             self.end(id, replica, ..=last, OutcomeUnknown)?;
             replica.machine.set_snapshot(snapshot);
-            self.laws.reaches(id, last.index, self.subject.digest(&replica.machine))?;
+            self.invariants.restores(id, last, &self.subject.digest(&replica.machine))?;
         }
         if self.apply(id, replica, crash)? == Crashes {
             return Ok(Crashes);
@@ -427,15 +371,12 @@ impl<S: Subject> Simulation<S> {
 
     fn apply(
         &mut self, id: ReplicaID, replica: &mut Running<S>, crash: Option<CrashPoint>,
-    ) -> Result<Fate, Broken> {
+    ) -> Result<Fate, Violation> {
         let mut left = self.faults.applied_at_once;
         while let Some(entry) = replica.raft.next_to_apply() {
             let entry = entry.clone();
             let index = replica.raft.applied + 1;
-            if index > self.laws.disks[id].last().index {
-                return broken("promises are durable", format!("{id} applies {index} too early"));
-            }
-            self.laws.applies(id, index, &entry)?;
+            self.invariants.applies(id, &entry)?;
             for transition in &entry.transitions[replica.applied_in_entry..] {
                 if left == 0 {
                     // If a snapshot comes before the rest is applied, only the rest has no outcome.
@@ -457,7 +398,7 @@ impl<S: Subject> Simulation<S> {
             let last = replica.raft.entry_applied();
             replica.machine.register_applied_index(last.index, last.term);
             note!(self, "{id} has applied {last:?}");
-            self.laws.reaches(id, last.index, self.subject.digest(&replica.machine))?;
+            self.invariants.applied(id, last.index, &self.subject.digest(&replica.machine))?;
             replica.proposals.remove(&last);
             self.end(id, replica, ..=last, ConflictWithLeader)?;
         }
@@ -483,7 +424,7 @@ impl<S: Subject> Simulation<S> {
     fn end(
         &mut self, id: ReplicaID, replica: &mut Running<S>, range: impl RangeBounds<LogId>,
         reason: TransitionAbandonedReason,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), Violation> {
         let ended: Vec<LogId> = replica.proposals.range(range).map(|(id, _)| *id).collect();
         for entry in ended {
             let transitions = replica.proposals.remove(&entry).unwrap_or_default();
@@ -496,14 +437,14 @@ impl<S: Subject> Simulation<S> {
     fn abandon(
         &mut self, id: ReplicaID, replica: &mut Running<S>, transitions: &[S::Transition],
         reason: TransitionAbandonedReason,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), Violation> {
         for transition in transitions {
             note!(self, "{id} abandons {transition:?}: {reason:?}");
             let state = TransitionState::Abandoned(reason.clone());
             replica.machine.register_transition_state(transition.get_id(), state);
             let digest = digest_of(transition);
             let Some(number) = replica.open.remove(&digest) else {
-                return broken("outcomes", format!("{id}: {transition:?} ends twice"));
+                return violation(PROPOSAL_OUTCOMES, format!("{id}: {transition:?} ends twice"));
             };
             let mut ending = Ending::Refused;
             match reason {
@@ -515,14 +456,14 @@ impl<S: Subject> Simulation<S> {
                 }
             }
             if ending == Ending::Refused {
-                self.laws.refuses(digest)?;
+                self.invariants.rejects(transition)?;
             }
             self.end_proposal(number, ending, &replica.machine);
         }
         Ok(())
     }
 
-    fn answer_reads(&mut self, id: ReplicaID, replica: &mut Running<S>) -> Result<(), Broken> {
+    fn answer_reads(&mut self, id: ReplicaID, replica: &mut Running<S>) -> Result<(), Violation> {
         for reads in take(&mut replica.reads) {
             let Some(state) = replica.raft.read_state(reads.read) else {
                 replica.reads.push(reads);
@@ -538,15 +479,7 @@ impl<S: Subject> Simulation<S> {
                 self.counters.reads_abandoned += reads.numbers.len() as u64;
                 continue;
             }
-            let applied = replica.raft.applied;
-            if applied < reads.committed {
-                let detail = format!(
-                    "node {id} answered a read after entry {applied}, but entry {} was committed \
-                     before the read was asked for",
-                    reads.committed
-                );
-                return broken("no stale reads", detail);
-            }
+            self.invariants.reads(id, reads.committed)?;
             for number in reads.numbers {
                 self.counters.reads_ready += 1;
                 self.subject.ready(self.now(), number, &replica.machine);
@@ -576,30 +509,5 @@ impl<S: Subject> Simulation<S> {
         } else {
             replica.unfinished_snapshot = Some((self.now + time, snapshot));
         }
-    }
-
-    /// Judges a replica at the end of a turn.
-    fn check_consistency(&self, id: ReplicaID, replica: &Running<S>) -> Result<(), Broken> {
-        let seen = &replica.seen;
-        let disk = &self.laws.disks[id];
-        let order = [seen.applied, seen.commit, seen.last.index];
-        if !order.is_sorted() || seen.commit > self.laws.commit() {
-            let committed = self.laws.commit();
-            return broken("order of indices", format!("{id}: {seen:?}, committed {committed}"));
-        }
-        let last_applied = self.laws.commit_id(seen.applied);
-        if last_applied.is_some_and(|last| !disk.has(last)) {
-            let detail = format!("{id} has applied {last_applied:?}, but not saved it");
-            return broken("promises are durable", detail);
-        }
-        if !seen.leads && !replica.reads.is_empty() {
-            return broken("outcomes", format!("{id} does not lead, but reads wait there"));
-        }
-        let membership = disk.memberships().next_back();
-        if seen.last == disk.last() && membership.is_some_and(|saved| *saved != seen.membership) {
-            let detail = format!("{id} uses {:?}, but has saved {membership:?}", seen.membership);
-            return broken("configuration in force", detail);
-        }
-        Ok(())
     }
 }

@@ -5,8 +5,8 @@ use little_raft_sim::node::{Cluster, Coverage, Fault, Ledger, Scenario};
 fn run(seed: u64) -> (Coverage, Vec<String>) {
     let mut ledger = Ledger;
     let mut cluster = Cluster::new(&mut ledger, Scenario::draw(seed), seed);
-    if let Err(broken) = cluster.run() {
-        panic!("{}\nseed {seed} breaks {broken}", cluster.trace().join("\n"));
+    if let Err(violation) = cluster.run() {
+        panic!("{}\nseed {seed} violates {violation}", cluster.trace().join("\n"));
     }
     (cluster.coverage().clone(), cluster.trace().to_vec())
 }

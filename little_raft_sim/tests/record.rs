@@ -10,7 +10,7 @@ fn a_recorded_run_can_be_read() {
     for seed in 7..9 {
         let simulation = Simulation::new(Registers::default(), seed);
         let mut simulation = simulation.recorded("a test", |write| write.number.to_string());
-        simulation.run().expect("all laws hold");
+        simulation.run().expect("all invariants hold");
         let recorder = simulation.recording().expect("it is recorded");
         recorder.note("the end");
         let mut file = Vec::new();

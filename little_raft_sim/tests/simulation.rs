@@ -3,19 +3,19 @@
 use little_raft_sim::{Counters, Faults, Registers, Simulation};
 use std::time::Duration;
 
-/// Runs a cluster with these faults. No law may be broken.
+/// Runs a cluster with these faults. No invariant may be violated.
 fn run(faults: Faults, seed: u64) -> Counters {
     let mut simulation = Simulation::with_faults(Registers::default(), faults, seed);
-    simulation.run().unwrap_or_else(|broken| panic!("seed {seed} breaks {broken}"));
+    simulation.run().unwrap_or_else(|violation| panic!("seed {seed} violates {violation}"));
     *simulation.counters()
 }
 
 #[test]
-fn all_laws_hold_with_many_seeds_and_everything_happens() {
+fn all_invariants_hold_with_many_seeds_and_everything_happens() {
     let mut total = Counters::default();
     for seed in 0..300 {
         let mut simulation = Simulation::new(Registers::default(), seed);
-        simulation.run().unwrap_or_else(|broken| panic!("seed {seed} breaks {broken}"));
+        simulation.run().unwrap_or_else(|violation| panic!("seed {seed} violates {violation}"));
         total.add(simulation.counters());
     }
     for (name, count) in total.all() {
@@ -50,7 +50,7 @@ fn a_history_that_takes_too_long_is_counted() {
     assert_eq!(run(Faults::none(3), 1).undecided, 0);
     let registers = Registers::default().with_steps(10);
     let mut simulation = Simulation::with_faults(registers, Faults::none(3), 1);
-    simulation.run().expect("an undecided history breaks no law");
+    simulation.run().expect("an undecided history violates no invariant");
     assert_eq!(simulation.counters().undecided, 4, "one for each register");
 }
 

@@ -3,6 +3,7 @@
 use little_raft::{
     LogUpdate, ReplicaID, Snapshot, StateMachine, StateMachineTransition, Storage, TransitionState,
 };
+use little_raft_sim::invariants::STATE_MACHINE_SAFETY;
 use little_raft_sim::{Faults, MemoryStorage, Random, Simulation, Subject, shrink};
 use std::collections::BTreeMap;
 use std::io::Result;
@@ -166,40 +167,41 @@ fn faults() -> Faults {
     Faults { crashes: Some(Duration::from_secs(1)), snapshot_delta: 10, ..Faults::none(3) }
 }
 
-/// The first law that is broken with some seeds, if there is one.
-fn law_broken_by(mistake: Mistake) -> Option<&'static str> {
+/// The first invariant that is violated with some seeds, if there is one.
+fn invariant_violated_by(mistake: Mistake) -> Option<&'static str> {
     for seed in 0..20 {
         let mut simulation = Simulation::with_faults(Sums::new(mistake), faults(), seed);
-        if let Err(broken) = simulation.run() {
-            return Some(broken.law);
+        if let Err(violation) = simulation.run() {
+            return Some(violation.invariant);
         }
     }
     None
 }
 
 #[test]
-fn a_subject_without_mistakes_breaks_no_law() {
-    assert_eq!(law_broken_by(Nothing), None);
+fn a_subject_without_mistakes_violates_no_invariant() {
+    assert_eq!(invariant_violated_by(Nothing), None);
 }
 
 #[test]
-fn each_mistake_breaks_a_law() {
-    for (mistake, law) in [
+fn each_mistake_violates_an_invariant() {
+    for (mistake, invariant) in [
         (ForgetsSaves, "storage"),
-        (DependsOnReplica, "same states"),
-        (ForgetsInSnapshots, "same states"),
-        (AppliesTwice, "same states"),
+        (DependsOnReplica, STATE_MACHINE_SAFETY),
+        (ForgetsInSnapshots, STATE_MACHINE_SAFETY),
+        (AppliesTwice, STATE_MACHINE_SAFETY),
         (WrongValue, "linearizability"),
     ] {
-        assert_eq!(law_broken_by(mistake), Some(law), "{mistake:?}");
+        assert_eq!(invariant_violated_by(mistake), Some(invariant), "{mistake:?}");
     }
 }
 
 #[test]
 fn a_failure_is_shrunk_to_the_faults_that_matter() {
     let subject = || Sums::new(DependsOnReplica);
-    let (simpler, _, broken) = shrink(subject, faults(), 0, 3).expect("the law is broken");
-    assert_eq!(broken.law, "same states");
+    let (simpler, _, violation) =
+        shrink(subject, faults(), 0, 3).expect("the invariant is violated");
+    assert_eq!(violation.invariant, STATE_MACHINE_SAFETY);
     assert_eq!(simpler.crashes, None);
     assert!(simpler.duration < faults().duration);
     assert!(shrink(|| Sums::new(Nothing), faults(), 0, 3).is_none());

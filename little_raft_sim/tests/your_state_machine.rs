@@ -5,8 +5,8 @@
 mod example;
 
 #[test]
-fn the_example_breaks_no_law_and_is_really_tested() {
-    let counters = example::run(0..60).expect("all laws hold");
+fn the_example_violates_no_invariant_and_is_really_tested() {
+    let counters = example::run(0..60).expect("all invariants hold");
     for (name, count) in counters.all() {
         let is_needed = ["acknowledged", "snapshots_sent", "restarts", "reads_ready"];
         assert!(count > 0 || !is_needed.contains(&name), "never in all these runs: {name}");

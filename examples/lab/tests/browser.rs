@@ -63,7 +63,7 @@ fn simulator_trace() -> Vec<u8> {
     let simulation = Simulation::new(Registers::default(), 8);
     let mut simulation =
         simulation.recorded("a run for this test", |write| write.number.to_string());
-    simulation.run().expect("all laws hold");
+    simulation.run().expect("all invariants hold");
     let recorder = simulation.recording().expect("it is recorded");
     recorder.note("the end of the run");
     let mut file = Vec::new();

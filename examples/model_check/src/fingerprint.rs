@@ -3,6 +3,10 @@
 //! Two states are the same if the same can happen after both. So the fingerprint leaves out the exact
 //! times and the names of the replicas.
 //!
+//! Of the history that the invariants keep, it includes only the leaders and the committed entries. The
+//! rest, such as entries that no log holds any more, is checked along the one path on which the checker
+//! reaches a state.
+//!
 //! # Times
 //!
 //! The clocks of different replicas are never compared. A replica uses its own clock for four
@@ -69,7 +73,12 @@ pub(crate) fn fingerprint(state: &State, network: Network, orders: &[Vec<Replica
         }
     }
     labels.sort_unstable();
-    hash((least, labels, state.left, &state.history.committed, state.history.broken))
+    let mut committed = Vec::new();
+    for entry in state.history.invariants.committed() {
+        committed.push((entry.digest, entry.leader_term));
+    }
+    let violated = state.history.violation.as_ref().map(|violation| violation.invariant);
+    hash((least, labels, state.left, committed, violated))
 }
 
 /// A hash of the edges if the replicas are named by their places in this order.
@@ -107,7 +116,7 @@ fn all_edges(state: &State, network: Network) -> Vec<Edge> {
     for replica in &state.replicas {
         edges.extend_from_slice(&replica.edges);
     }
-    for (term, leader) in &state.history.leaders {
+    for (term, leader) in state.history.invariants.leaders() {
         edges.push(Edge { from: *leader, to: *leader, detail: hash(("led", term)) });
     }
     for (place, packet) in state.network.iter().enumerate() {

@@ -2,18 +2,17 @@
 //!
 //! A state consists of the replicas, what they have saved, and the messages on their way. An action
 //! gives one replica one input, or is a fault. `stateright` visits every state that any order of
-//! actions leads to, within the [`Bounds`], and checks the laws of Raft in each.
+//! actions leads to, within the [`Bounds`], and checks the invariants of Raft in each.
 
 mod bounds;
 mod fingerprint;
-pub mod laws;
 mod model;
 mod print;
+mod properties;
 mod record;
 mod replica;
 
 pub use bounds::{Bounds, Budget, Network};
-pub use laws::{Committed, History, Law};
 pub use model::{Action, ClusterModel, State};
 pub use print::print_path;
 pub use record::record_path;

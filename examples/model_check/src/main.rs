@@ -18,18 +18,18 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Visit all states, and fail if a law is broken in any of them.
+    /// Visit all states, and fail if an invariant is violated in any of them.
     Check {
         #[command(flatten)]
         bounds: Bounds,
-        /// The greatest number of steps. This finds the shortest way to a broken law, but takes much
+        /// The greatest number of steps. This finds the shortest way to a violated invariant, but takes much
         /// more memory.
         #[arg(long)]
         depth: Option<usize>,
         /// The number of threads. By default one for each core.
         #[arg(long)]
         threads: Option<usize>,
-        /// If a law is broken, write the steps that lead there into this file. `cargo run --release -p lab`
+        /// If an invariant is violated, write the steps that lead there into this file. `cargo run --release -p lab`
         /// shows them in the browser.
         #[arg(long, value_name = "FILE")]
         trace: Option<PathBuf>,
@@ -70,7 +70,7 @@ fn check(
     }
 }
 
-/// Waits for the end. Fails if a law is broken or, if all states were visited, something that must
+/// Waits for the end. Fails if an invariant is violated or, if all states were visited, something that must
 /// happen never does.
 fn report(
     checker: impl Checker<ClusterModel> + Send + Sync, is_complete: bool, trace: Option<&Path>,
@@ -80,20 +80,22 @@ fn report(
     let mut result = ExitCode::SUCCESS;
     for property in checker.model().properties() {
         let path = discoveries.remove(property.name);
-        let is_law = property.expectation.discovery_is_failure();
+        let is_invariant = property.expectation.discovery_is_failure();
         match path {
-            Some(path) if is_law => {
-                println!("this law is broken: {}", property.name);
+            Some(path) if is_invariant => {
+                let violation = path.last_state().history.violation.as_ref();
+                let invariant = violation.map_or(property.name, |violation| violation.invariant);
+                println!("this invariant is violated: {invariant}");
                 print_path(path.clone());
                 if let Some(file) = trace {
-                    match record_path(path, property.name).save(file) {
+                    match record_path(path, invariant).save(file) {
                         Ok(()) => println!("the steps are in {}", file.display()),
                         Err(error) => println!("cannot write {}: {error}", file.display()),
                     }
                 }
                 return ExitCode::FAILURE;
             }
-            None if !is_law && is_complete => {
+            None if !is_invariant && is_complete => {
                 println!("this must be possible, but never happens: {}", property.name);
                 result = ExitCode::FAILURE;
             }
@@ -101,7 +103,7 @@ fn report(
         }
     }
     if result == ExitCode::SUCCESS {
-        println!("no law is broken");
+        println!("all invariants hold");
     }
     result
 }

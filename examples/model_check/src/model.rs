@@ -2,9 +2,10 @@
 
 use crate::bounds::{Bounds, Budget, Network};
 use crate::fingerprint::{all_orders, fingerprint};
-use crate::laws::{History, Law, properties, record};
-use crate::replica::{CrashPoint, Input, Packet, Replica, Turn};
-use little_raft::{ReplicaID, Role};
+use crate::properties::properties;
+use crate::replica::{CrashPoint, Input, Packet, Replica};
+use little_raft::{LogId, ReplicaID, Role};
+use little_raft_sim::invariants::{Invariants, Monitor, Violation};
 use stateright::{Model, Property};
 use std::hash::{Hash, Hasher};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -17,8 +18,8 @@ pub struct State {
     pub replicas: Vec<Arc<Replica>>,
     /// The messages on their way, in the order in which they were sent.
     pub network: Vec<Arc<Packet>>,
-    /// What happened before.
-    pub history: Arc<History>,
+    /// What happened on the path to this state, and the first violation of an invariant.
+    pub history: Arc<Monitor>,
     /// How often each thing may still happen.
     pub left: Budget,
     /// The same for all states after which the same can happen.
@@ -57,10 +58,12 @@ impl Model for ClusterModel {
     type Action = Action;
 
     fn init_states(&self) -> Vec<State> {
+        let membership = self.bounds.first_membership(0);
+        let invariants = Invariants::new(self.bounds.replicas(), membership, LogId::default());
         let mut state = State {
             replicas: Vec::new(),
             network: Vec::new(),
-            history: Arc::default(),
+            history: Arc::new(Monitor::new(invariants)),
             left: self.bounds.budget,
             fingerprint: 0,
         };
@@ -205,14 +208,16 @@ impl ClusterModel {
         &self, state: &mut State, id: ReplicaID, input: &Input, crash: Option<CrashPoint>,
     ) -> Option<()> {
         let before = state.replicas[id].clone();
-        let turn = catch_unwind(AssertUnwindSafe(|| before.turn(input, crash, &self.bounds)));
-        let result = match turn {
-            Ok(turn) => state.end_turn(&before, turn?),
-            Err(_) => Err(Law::NoPanic),
+        let history = Arc::make_mut(&mut state.history);
+        let turn = AssertUnwindSafe(|| before.turn(input, crash, &self.bounds, history));
+        let Ok(turn) = catch_unwind(turn) else {
+            let detail = format!("replica {id} panics");
+            history.check(|_| Err(Violation { invariant: "panic", detail }));
+            return Some(());
         };
-        if let Err(law) = result {
-            Arc::make_mut(&mut state.history).broken = Some(law);
-        }
+        let turn = turn?;
+        state.replicas[id] = turn.replica;
+        state.network.extend(turn.sent);
         Some(())
     }
 }
@@ -251,12 +256,5 @@ impl State {
     fn remove(&mut self, packet: &Arc<Packet>) {
         let place = self.network.iter().position(|other| Arc::ptr_eq(other, packet));
         self.network.remove(place.expect("only a message on its way arrives or is lost"));
-    }
-
-    fn end_turn(&mut self, before: &Replica, turn: Turn) -> Result<(), Law> {
-        let result = record(&mut self.history, before, &turn);
-        self.replicas[before.id] = turn.replica;
-        self.network.extend(turn.sent);
-        result
     }
 }

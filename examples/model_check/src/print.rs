@@ -35,11 +35,11 @@ impl Debug for State {
             writeln!(f, "on its way: {packet:?}")?;
         }
         write!(f, "committed:")?;
-        for (place, committed) in self.history.committed.iter().enumerate() {
-            write!(f, " {} in term {}", show_entry(place + 1, &committed.entry), committed.term)?;
+        for committed in self.history.invariants.committed() {
+            write!(f, " {} in term {}", show_id(committed.id), committed.leader_term)?;
         }
-        if let Some(law) = self.history.broken {
-            write!(f, "\nbroken: {law:?}")?;
+        if let Some(violation) = &self.history.violation {
+            write!(f, "\nviolated: {violation}")?;
         }
         write!(f, "\nleft of the budget: {:?}", self.left)
     }

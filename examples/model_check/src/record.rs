@@ -9,9 +9,9 @@ use std::time::Duration;
 /// Steps have no times. In the trace, one follows another after this long.
 const BETWEEN_STEPS: Duration = Duration::from_millis(10);
 
-/// The steps to a state, as a trace. `law` is the name of the law that is broken there.
-pub fn record_path(path: Path<State, Action>, law: &str) -> Recorder {
-    let mut recorder = Recorder::new(format!("A counterexample of the model checker: {law}"));
+/// The steps to a state, as a trace. `invariant` is the name of the invariant that is violated there.
+pub fn record_path(path: Path<State, Action>, invariant: &str) -> Recorder {
+    let mut recorder = Recorder::new(format!("A counterexample of the model checker: {invariant}"));
     let mut at = Duration::ZERO;
     let mut notes = Vec::new();
     for (state, action) in path.into_vec() {
@@ -25,7 +25,7 @@ pub fn record_path(path: Path<State, Action>, law: &str) -> Recorder {
         notes = action.iter().map(|action| format!("{action:?}")).collect();
         at += BETWEEN_STEPS;
     }
-    recorder.note(format!("This breaks a law: {law}."));
+    recorder.note(format!("This violates an invariant: {invariant}."));
     recorder
 }
 

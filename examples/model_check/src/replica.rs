@@ -2,8 +2,9 @@
 
 use crate::bounds::Bounds;
 use crate::fingerprint::{Edge, describe_packet, describe_replica};
-use little_raft::{Body, LogId, ReplicaID, Request, Role, Snapshot, Term};
+use little_raft::{LogId, ReplicaID, Request, Role, Snapshot};
 use little_raft_sim::append_to;
+use little_raft_sim::invariants::Monitor;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -102,8 +103,6 @@ pub struct Running {
 pub(crate) struct Turn {
     pub(crate) replica: Arc<Replica>,
     pub(crate) sent: Vec<Arc<Packet>>,
-    /// The terms in which the replica has acted as the leader.
-    pub(crate) led: BTreeSet<Term>,
 }
 
 impl Replica {
@@ -127,42 +126,45 @@ impl Replica {
         matches!(raft.role, Role::Leader { .. }).then_some(raft)
     }
 
-    /// Whether an entry is saved here, be it in the log or as a part of a snapshot.
-    pub fn has_saved(&self, index: usize, entry: &Entry) -> bool {
-        index <= self.disk.base.index || self.saved_entry(index) == Some(entry)
-    }
-
-    /// The saved entry at an index, unless it has been removed.
-    pub fn saved_entry(&self, index: usize) -> Option<&Entry> {
-        self.disk.entries.get(index.checked_sub(self.disk.base.index + 1)?)
-    }
-
     /// Takes one turn, as [`little_raft::Replica`] does. Returns nothing if the input is a request
     /// that is refused.
     ///
     /// # Panics
-    /// If the protocol panics, or refuses to start with what it has saved.
+    /// If the protocol panics, refuses to start from what it has persisted, or holds back a committed
+    /// entry.
     pub(crate) fn turn(
-        &self, input: &Input, crash: Option<CrashPoint>, bounds: &Bounds,
+        &self, input: &Input, crash: Option<CrashPoint>, bounds: &Bounds, history: &mut Monitor,
     ) -> Option<Turn> {
         let mut next = self.clone();
-        let mut running = next.running.take().unwrap_or_else(|| self.start(bounds));
+        let mut running = next.running.take().unwrap_or_else(|| self.start(bounds, history));
         let raft = &mut running.raft;
-        let now = take_in(raft, input, bounds)?;
+        let now = take_in(raft, input, bounds, history)?;
+        history.check(|invariants| invariants.observe(raft));
         let ready = raft.ready(now);
+        history.check(|invariants| invariants.ready(raft, &ready));
+        for message in &ready.before_persist {
+            history.check(|invariants| invariants.sends(self.id, message));
+        }
         let mut sent = ready.before_persist;
         if crash == Some(CrashPoint::BeforeSave) {
             return Some(next.end_turn(sent, bounds));
         }
         if let Some(change) = ready.update {
+            history.check(|invariants| invariants.persists(self.id, &change));
             append_to(&mut next.disk, change);
         }
         if crash == Some(CrashPoint::AfterSave) {
             return Some(next.end_turn(sent, bounds));
         }
         raft.persisted();
+        history.check(|invariants| invariants.observe(raft));
+        for message in &ready.after_persist {
+            history.check(|invariants| invariants.sends(self.id, message));
+        }
         sent.extend(ready.after_persist);
-        running.update_state_machine(bounds.snapshot_delta);
+        running.update_state_machine(bounds.snapshot_delta, history);
+        history.check(|invariants| invariants.ends_iteration(&running.raft));
+        assert_eq!(running.applied.len(), running.raft.commit, "a committed entry is not applied");
         next.running = Some(running);
         Some(next.end_turn(sent, bounds))
     }
@@ -174,7 +176,7 @@ impl Replica {
         next.end_turn(Vec::new(), bounds)
     }
 
-    fn start(&self, bounds: &Bounds) -> Running {
+    fn start(&self, bounds: &Bounds, history: &mut Monitor) -> Running {
         let voters = BTreeSet::new();
         let mut raft =
             Raft::new(self.id, voters, Transition::Noop, HEARTBEAT, ELECTION..=ELECTION, 0);
@@ -183,31 +185,27 @@ impl Replica {
         // The first election would come at once.
         raft.election_at = ELECTION;
         raft.load(Some(self.disk.clone()), 0).expect("a replica must start with what it has saved");
+        history.invariants.starts(&raft);
         Running { raft, applied: Vec::new() }
     }
 
     fn end_turn(mut self, sent: Vec<Message>, bounds: &Bounds) -> Turn {
-        let mut led = BTreeSet::new();
         let mut packets = Vec::new();
         for message in sent {
-            if let Body::Append { .. } | Body::InstallSnapshot { .. } = message.body {
-                led.insert(message.term);
-            }
             let hash = describe_packet(&message);
             packets.push(Arc::new(Packet { message, hash }));
         }
-        if let Some(raft) = self.leader() {
-            led.insert(raft.term);
-        }
         self.has_crashed |= self.running.is_none();
         describe_replica(&mut self, bounds);
-        Turn { replica: Arc::new(self), sent: packets, led }
+        Turn { replica: Arc::new(self), sent: packets }
     }
 }
 
 /// Gives one input to the protocol. Returns the time at the end of the turn, or nothing if the input
 /// is a request that is refused.
-fn take_in(raft: &mut Raft, input: &Input, bounds: &Bounds) -> Option<Duration> {
+fn take_in(
+    raft: &mut Raft, input: &Input, bounds: &Bounds, history: &mut Monitor,
+) -> Option<Duration> {
     let now = raft.now + TICK;
     match input {
         Input::Start | Input::Tick => {}
@@ -218,7 +216,9 @@ fn take_in(raft: &mut Raft, input: &Input, bounds: &Bounds) -> Option<Duration> 
         }
         Input::ChangeMembers => {
             let voters = BTreeSet::from_iter(bounds.change_to.iter().copied());
-            raft.request(Request::ChangeMembers { voters, learners: BTreeSet::new() }).ok()?;
+            let request = Request::ChangeMembers { voters, learners: BTreeSet::new() };
+            raft.request(request.clone()).ok()?;
+            history.invariants.requested(raft.term, &request);
         }
         Input::TransferLeadership(to) => raft.request(Request::TransferLeadership(*to)).ok()?,
     }
@@ -227,13 +227,17 @@ fn take_in(raft: &mut Raft, input: &Input, bounds: &Bounds) -> Option<Duration> 
 
 impl Running {
     /// Applies what is committed, and takes a snapshot if that is due.
-    fn update_state_machine(&mut self, snapshot_delta: usize) {
+    fn update_state_machine(&mut self, snapshot_delta: usize, history: &mut Monitor) {
+        let id = self.raft.id;
         if let Some(snapshot) = self.raft.take_restore() {
+            history.check(|invariants| invariants.restores(id, snapshot.last(), &snapshot.data));
             self.applied = snapshot.data;
         }
         while let Some(entry) = self.raft.next_to_apply() {
+            history.check(|invariants| invariants.applies(id, entry));
             self.applied.push(entry.clone());
-            self.raft.entry_applied();
+            let last = self.raft.entry_applied();
+            history.check(|invariants| invariants.applied(id, last.index, &self.applied));
         }
         let last = self.raft.log.id(self.raft.applied).unwrap_or_default();
         if snapshot_delta > 0 && last.index >= self.raft.log.snapshot_last().index + snapshot_delta

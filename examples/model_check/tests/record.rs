@@ -42,5 +42,8 @@ fn a_path_becomes_a_trace() {
     assert_eq!(trace.steps.len(), steps);
     let last = trace.steps.last().expect("there are steps");
     assert!(last.replicas.iter().any(|replica| replica.role == RoleView::Leader));
-    assert_eq!(last.notes.last().map(String::as_str), Some("This breaks a law: an example."));
+    assert_eq!(
+        last.notes.last().map(String::as_str),
+        Some("This violates an invariant: an example.")
+    );
 }

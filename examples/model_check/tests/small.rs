@@ -1,9 +1,9 @@
 //! Visits all states within small bounds, and shows that the checks can fail.
 
-use little_raft::Role;
-use model_check::laws::{committed_is_durable, leaders_are_complete, logs_match};
+use little_raft::{LogUpdate, Role};
+use little_raft_sim::invariants::{DURABILITY, LEADER_COMPLETENESS, LOG_MATCHING};
 use model_check::{
-    Action, Bounds, Budget, ClusterModel, Input, Network, Packet, Replica, State, Transition,
+    Action, Bounds, Budget, ClusterModel, Entry, Input, Network, Packet, State, Transition,
 };
 use stateright::{Checker, Model};
 use std::collections::{BTreeSet, HashMap};
@@ -27,7 +27,7 @@ fn cluster(network: Network, budget: Budget) -> Bounds {
     Bounds { servers: 3, network, limit: 100, snapshot_delta: 0, change_to: Vec::new(), budget }
 }
 
-/// Visits all states. Fails if a law is broken, or if something that must happen never does.
+/// Visits all states. Fails if an invariant is violated, or if something that must happen never does.
 fn visit_all(bounds: Bounds) {
     let checker = ClusterModel::new(bounds).checker().threads(2).spawn_dfs().join();
     assert!(checker.is_done());
@@ -127,7 +127,10 @@ fn same_fingerprint_means_same_future(bounds: Bounds) {
         let state = pending.swap_remove(place);
         let next = model.next_states(&state);
         let observation = Observation {
-            properties: properties.iter().map(|law| (law.condition)(&model, &state)).collect(),
+            properties: properties
+                .iter()
+                .map(|property| (property.condition)(&model, &state))
+                .collect(),
             next: next.iter().map(|state| state.fingerprint).collect(),
         };
         if let Some(before) = known.get(&state.fingerprint) {
@@ -239,41 +242,44 @@ fn with_leader(model: &ClusterModel) -> State {
     let start = model.init_states().remove(0);
     let election = model.next_state(&start, Action::Turn(0, Input::Timeout, None)).unwrap();
     let state = settle(model, election);
-    assert_eq!(state.history.committed.len(), 1);
-    assert!(logs_match(&state));
-    assert!(leaders_are_complete(&state));
-    assert!(committed_is_durable(model, &state));
+    assert_eq!(state.history.invariants.commit(), 1);
+    assert_eq!(state.history.violation, None);
     state
 }
 
-fn replica(state: &mut State, id: usize) -> &mut Replica {
-    Arc::make_mut(&mut state.replicas[id])
+/// Lets a replica persist its disk again, after a change. Returns the invariant that this violates.
+fn rewrite_disk(
+    state: &mut State, id: usize, change: impl FnOnce(&mut LogUpdate<Transition, Vec<Entry>>),
+) -> Option<&'static str> {
+    let mut disk = state.replicas[id].disk.clone();
+    change(&mut disk);
+    let result = Arc::make_mut(&mut state.history).invariants.persists(id, &disk);
+    result.err().map(|violation| violation.invariant)
 }
 
 #[test]
-fn a_lost_entry_breaks_leader_completeness() {
-    let mut state = with_leader(&ClusterModel::new(cluster(Network::Lossy, ONE_TIMEOUT)));
-    Arc::make_mut(&mut state.history).committed[0].term = 0;
-    assert!(leaders_are_complete(&state));
-    replica(&mut state, 0).disk.entries.clear();
-    assert!(!leaders_are_complete(&state));
+fn a_lost_entry_violates_leader_completeness() {
+    let model = ClusterModel::new(cluster(Network::Lossy, Budget { transfers: 1, ..ONE_TIMEOUT }));
+    let transfer = Action::Turn(0, Input::TransferLeadership(1), None);
+    let mut state = settle(&model, model.next_state(&with_leader(&model), transfer).unwrap());
+    assert!(state.replicas[1].leader().is_some());
+    assert_eq!(rewrite_disk(&mut state, 1, |_| {}), None);
+    assert_eq!(rewrite_disk(&mut state, 1, |disk| disk.entries.clear()), Some(LEADER_COMPLETENESS));
 }
 
 #[test]
 fn two_lost_entries_are_too_many() {
-    let model = ClusterModel::new(cluster(Network::Lossy, ONE_TIMEOUT));
-    let mut state = with_leader(&model);
-    replica(&mut state, 1).disk.entries.clear();
-    assert!(committed_is_durable(&model, &state));
-    replica(&mut state, 2).disk.entries.clear();
-    assert!(!committed_is_durable(&model, &state));
+    let mut state = with_leader(&ClusterModel::new(cluster(Network::Lossy, ONE_TIMEOUT)));
+    assert_eq!(rewrite_disk(&mut state, 1, |disk| disk.entries.clear()), None);
+    assert_eq!(rewrite_disk(&mut state, 2, |disk| disk.entries.clear()), Some(DURABILITY));
 }
 
 #[test]
-fn a_different_entry_breaks_log_matching() {
+fn a_different_entry_violates_log_matching() {
     let mut state = with_leader(&ClusterModel::new(cluster(Network::Lossy, ONE_TIMEOUT)));
-    replica(&mut state, 1).disk.entries[0].transitions = Arc::new(vec![Transition::Proposal(1)]);
-    assert!(!logs_match(&state));
+    let other = Arc::new(vec![Transition::Proposal(1)]);
+    let violated = rewrite_disk(&mut state, 1, |disk| disk.entries[0].transitions = other);
+    assert_eq!(violated, Some(LOG_MATCHING));
 }
 
 /// The fingerprints after a timeout of each replica.

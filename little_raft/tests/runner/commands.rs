@@ -44,7 +44,7 @@
 //!
 //! `show` before a command prints the messages that are sent meanwhile.
 
-use super::{Cluster, Disk, Envelope, LogUpdate, Logger, Message, Node, text::*};
+use super::{Cluster, Disk, Envelope, LogUpdate, Logger, Message, Node, require, text::*};
 use little_raft::{Hint, LogId, Membership, ReplicaID, Request, Role, Snapshot};
 use std::{collections::*, mem::take, sync::Arc, time::Duration};
 
@@ -96,7 +96,9 @@ impl Cluster {
     fn command_to(&mut self, id: ReplicaID, words: &Words) {
         match words.get(0) {
             "join" => {
-                self.nodes.insert(id, Node::default());
+                if self.nodes.insert(id, Node::default()).is_some() {
+                    self.invariants().wipes(id);
+                }
                 self.start(id);
             }
             "persisted" => self.start_from(id, words),
@@ -105,7 +107,7 @@ impl Cluster {
             "wipe" => {
                 self.stop(id);
                 self.node(id).disk = Disk::default();
-                self.node(id).has_lost_data = true;
+                self.invariants().wipes(id);
             }
             "timeout" => self.timeout(id),
             "heartbeat" => self.heartbeat(id),
@@ -159,6 +161,7 @@ impl Cluster {
         *self = Cluster { output, limit, recorder, steps: self.steps, ..Cluster::default() };
         Logger::install();
         let voters = BTreeSet::from_iter(words.replicas());
+        self.begin_history(voters.clone());
         for id in words.replicas() {
             self.nodes.insert(id, Node { voters: voters.clone(), ..Node::default() });
             self.start(id);
@@ -175,13 +178,15 @@ impl Cluster {
         ids.extend(entries.iter().map(|(id, _)| *id));
         let voters = self.node(id).voters.clone();
         let mut membership = Arc::new(Membership { voters, ..Membership::default() });
+        let mut committed = Vec::new();
+        let mut state = Vec::new();
         for (id, entry) in &entries[..snapshot] {
-            self.laws.commits(*id, entry, id.term);
+            committed.push(entry.clone());
+            state.extend(entry.transitions.iter().cloned());
             if id.index <= base {
                 membership = entry.membership.clone().unwrap_or(membership);
             }
         }
-        let state = self.laws.state_at(snapshot).expect("the log begins at index 1");
         let last = ids[snapshot];
         let persisted = LogUpdate {
             term: words.value("term").map_or(ids[entries.len()].term, parse),
@@ -197,6 +202,7 @@ impl Cluster {
             }),
         };
         self.stop(id);
+        require(self.invariants().replaces_disk(id, &committed, &persisted));
         self.node(id).disk = Disk { persisted: Some(persisted) };
         self.start(id);
     }
@@ -297,14 +303,16 @@ impl Cluster {
 
     fn read(&mut self, id: ReplicaID) {
         let read = self.raft(id).read_index();
-        let last_committed = self.laws.last_committed();
+        let last_committed = self.invariants().commit();
         self.node(id).reads.push((read, last_committed));
         self.turn(id);
     }
 
     fn request(&mut self, id: ReplicaID, request: Request) {
-        if let Err(reason) = self.raft(id).request(request) {
-            self.print(format!("n{id} rejects the request: {reason:?}"));
+        let term = self.raft(id).term;
+        match self.raft(id).request(request.clone()) {
+            Ok(()) => self.invariants().requested(term, &request),
+            Err(reason) => self.print(format!("n{id} rejects the request: {reason:?}")),
         }
         self.turn(id);
     }
@@ -334,6 +342,7 @@ impl Cluster {
         let to = parse_replica(to);
         let body = words.body(2, self.node(to).clock);
         let message = Message { from_id: parse_replica(from), to_id: to, term: parse(term), body };
+        self.invariants().tamper();
         self.receive(to, message);
     }
 

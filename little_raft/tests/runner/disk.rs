@@ -1,7 +1,6 @@
 //! What a replica has persisted.
 
-use super::{Entry, LogUpdate};
-use little_raft::{Index, LogId, Membership, ReplicaID, Term};
+use super::LogUpdate;
 
 /// The storage of one replica. It outlives a crash.
 #[derive(Default)]
@@ -22,42 +21,10 @@ impl Disk {
             }
             snapshot = persisted.snapshot;
         }
-        assert_eq!(change.base.index + entries.len() + 1, change.first, "law: the log has no gaps");
+        assert_eq!(change.base.index + entries.len() + 1, change.first, "the log has a gap");
         entries.extend(change.entries);
         let first = change.base.index + 1;
         let snapshot = change.snapshot.or(snapshot);
         self.persisted = Some(LogUpdate { first, entries, snapshot, ..change });
-    }
-
-    pub(crate) fn term(&self) -> Term {
-        self.persisted.as_ref().map_or(0, |persisted| persisted.term)
-    }
-
-    pub(crate) fn voted_for(&self) -> Option<ReplicaID> {
-        self.persisted.as_ref()?.voted_for
-    }
-
-    pub(crate) fn last_index(&self) -> Index {
-        self.persisted
-            .as_ref()
-            .map_or(0, |persisted| persisted.base.index + persisted.entries.len())
-    }
-
-    pub(crate) fn entry(&self, index: Index) -> Option<&Entry> {
-        let persisted = self.persisted.as_ref()?;
-        persisted.entries.get(index.checked_sub(persisted.first)?)
-    }
-
-    /// Whether this entry is persisted, or was removed because a snapshot contains it.
-    pub(crate) fn holds(&self, id: LogId) -> bool {
-        let base = self.persisted.as_ref().map_or(0, |persisted| persisted.base.index);
-        id.index <= base || self.entry(id.index).is_some_and(|entry| entry.term == id.term)
-    }
-
-    /// The configuration in force: the last one in the log, committed or not (§6).
-    pub(crate) fn membership(&self) -> Option<&Membership> {
-        let persisted = self.persisted.as_ref()?;
-        let in_log = persisted.entries.iter().rev().find_map(|entry| entry.membership.as_ref());
-        Some(in_log.unwrap_or(&persisted.membership))
     }
 }

@@ -3,13 +3,12 @@
 
 mod commands;
 mod disk;
-mod laws;
 mod record;
 mod text;
 
 use disk::Disk;
-use laws::Laws;
-use little_raft::{Index, Raft, ReadIndex, ReadState, ReplicaID, Role};
+use little_raft::{Index, LogId, Membership, Raft, ReadIndex, ReadState, ReplicaID, Role};
+use little_raft_sim::invariants::{Invariants, Violation};
 use little_raft_sim::trace::Recorder;
 use std::{cell::RefCell, collections::*, mem::take, time::Duration};
 use text::*;
@@ -22,6 +21,9 @@ type Entry = little_raft::Entry<String>;
 type LogUpdate = little_raft::LogUpdate<String, State>;
 type Ready = little_raft::Ready<String, State>;
 
+/// Scripts name the replicas n1 to n9.
+const MAX_ID: ReplicaID = 9;
+
 /// One replica with its storage and its state machine.
 #[derive(Default)]
 struct Node {
@@ -32,7 +34,6 @@ struct Node {
     starts: u64,
     clock: Duration,
     disk: Disk,
-    has_lost_data: bool,
     /// Fsyncs take until the script ends them.
     persists_slowly: bool,
     /// It sends nothing during an fsync.
@@ -71,7 +72,8 @@ pub(crate) struct Cluster {
     /// The number of messages that were sent over each link during the last `run`.
     counts: BTreeMap<(ReplicaID, ReplicaID), usize>,
     time: Duration,
-    laws: Laws,
+    /// `None` until the command `cluster`.
+    invariants: Option<Invariants>,
     shows_messages: bool,
     output: Vec<String>,
     recorder: Option<Recorder>,
@@ -93,6 +95,26 @@ impl Cluster {
         self.node(id).raft.as_mut().unwrap_or_else(|| panic!("n{id} is down"))
     }
 
+    fn invariants(&mut self) -> &mut Invariants {
+        self.invariants.as_mut().expect("a script begins with `cluster`")
+    }
+
+    /// Begins the history of a cluster with these voters.
+    fn begin_history(&mut self, voters: BTreeSet<ReplicaID>) {
+        let membership = Membership { voters, ..Membership::default() };
+        self.invariants = Some(Invariants::new(MAX_ID + 1, membership, LogId::default()));
+    }
+
+    /// Checks an event of a running replica against the invariants.
+    fn check(
+        &mut self, id: ReplicaID,
+        event: impl FnOnce(&mut Invariants, &Raft<String, State>) -> Result<(), Violation>,
+    ) {
+        let raft = self.nodes[&id].raft.as_ref().unwrap_or_else(|| panic!("n{id} is down"));
+        let invariants = self.invariants.as_mut().expect("a script begins with `cluster`");
+        require(event(invariants, raft));
+    }
+
     fn print(&mut self, text: String) {
         self.output.push(text);
     }
@@ -111,8 +133,9 @@ impl Cluster {
         raft.max_batch = limit.unwrap_or(raft.max_batch);
         raft.max_inflight = limit.unwrap_or(raft.max_inflight);
         raft.load(node.disk.persisted.clone(), 0).expect("what was persisted is consistent");
-        node.raft = Some(raft);
         node.state = State::new();
+        self.invariants().starts(&raft);
+        self.node(id).raft = Some(raft);
         self.update_state(id);
     }
 
@@ -138,11 +161,10 @@ impl Cluster {
             if self.node(id).hangs {
                 return;
             }
-            let messages = self.raft(id).ready(now).before_persist;
-            return self.send(id, messages);
+            self.take_ready(id, now);
+            return;
         }
-        let mut ready = self.raft(id).ready(now);
-        self.send(id, take(&mut ready.before_persist));
+        let ready = self.take_ready(id, now);
         self.node(id).persisting = Some(ready);
         if !self.node(id).persists_slowly {
             self.end_fsync(id);
@@ -150,25 +172,33 @@ impl Cluster {
         self.report(id);
     }
 
+    /// Asks a replica what to do, and sends the messages that need not wait for an fsync.
+    fn take_ready(&mut self, id: ReplicaID, now: Duration) -> Ready {
+        let mut ready = self.raft(id).ready(now);
+        self.check(id, |invariants, raft| invariants.ready(raft, &ready));
+        self.send(id, take(&mut ready.before_persist));
+        ready
+    }
+
     fn end_fsync(&mut self, id: ReplicaID) {
         let node = self.node(id);
         let ready =
             node.persisting.take().unwrap_or_else(|| panic!("n{id} does not persist anything"));
         if let Some(change) = ready.update {
-            let last_term = node.disk.term();
-            node.disk.persist(change);
-            self.laws.persists(id, last_term, &self.nodes[&id].disk);
+            require(self.invariants().persists(id, &change));
+            self.node(id).disk.persist(change);
         }
         self.raft(id).persisted();
+        self.check(id, Invariants::observe);
         self.send(id, ready.after_persist);
         self.update_state(id);
-        self.laws.check(id, &self.nodes);
+        self.check(id, Invariants::ends_iteration);
     }
 
     fn send(&mut self, from: ReplicaID, messages: Vec<Message>) {
         for message in messages {
             let to = message.to_id;
-            self.laws.sends(&message, &self.nodes[&from].disk);
+            require(self.invariants().sends(from, &message));
             *self.counts.entry((from, to)).or_default() += 1;
             let is_lost = self.cuts.contains(&(from, to));
             if self.shows_messages {
@@ -186,14 +216,18 @@ impl Cluster {
     fn update_state(&mut self, id: ReplicaID) {
         let node = self.nodes.get_mut(&id).expect("checked by the caller");
         let Some(raft) = &mut node.raft else { return };
+        let invariants = self.invariants.as_mut().expect("a script begins with `cluster`");
         if let Some(snapshot) = raft.take_restore() {
+            require(invariants.restores(id, snapshot.last(), &snapshot.data));
             node.state = snapshot.data;
         }
         while !node.applies_slowly
             && let Some(entry) = raft.next_to_apply()
         {
+            require(invariants.applies(id, entry));
             node.state.extend(entry.transitions.iter().cloned());
-            raft.entry_applied();
+            let last = raft.entry_applied();
+            require(invariants.applied(id, last.index, &node.state));
         }
         for (read, last_committed) in take(&mut node.reads) {
             match raft.read_state(read) {
@@ -202,8 +236,7 @@ impl Cluster {
                     self.output.push(format!("n{id} abandons the read"));
                 }
                 Some(ReadState::Ready) => {
-                    let is_fresh = raft.applied >= last_committed;
-                    assert!(is_fresh, "law: the read at n{id} misses entry {last_committed}");
+                    require(invariants.reads(id, last_committed));
                     self.output.push(format!("n{id} answers the read: {}", node.state.join(" ")));
                 }
             }
@@ -231,6 +264,7 @@ impl Cluster {
         if self.nodes.get(&id).is_some_and(|node| node.raft.is_some()) {
             let now = self.now(id);
             self.raft(id).step(now, message);
+            self.check(id, Invariants::observe);
             self.turn(id);
             self.record("");
         }
@@ -250,6 +284,14 @@ impl Cluster {
     fn deliver_next(&mut self) {
         let Envelope { to, message, .. } = self.sent.remove(0);
         self.receive(to, message);
+    }
+}
+
+/// Fails the script if an invariant is violated.
+#[track_caller]
+fn require(result: Result<(), Violation>) {
+    if let Err(violation) = result {
+        panic!("this violates {violation}");
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::Workload;
 use super::traced::Execution;
-use crate::laws::{Broken, broken};
+use crate::invariants::{Violation, violation};
 use little_raft::{LogId, ReplicaID, Term};
 use little_raft_node::simulation::Outcome;
 use little_raft_node::{CallError, NodeID};
@@ -80,9 +80,9 @@ impl History {
         self.records.len() - 1
     }
 
-    pub(super) fn leads(&mut self, replica: ReplicaID, term: Term) -> Result<(), Broken> {
+    pub(super) fn leads(&mut self, replica: ReplicaID, term: Term) -> Result<(), Violation> {
         match self.leaders.insert(term, replica) {
-            Some(other) if other != replica => broken(
+            Some(other) if other != replica => violation(
                 "one leader per term",
                 format!("{other} and {replica} both lead term {term}"),
             ),
@@ -90,9 +90,9 @@ impl History {
         }
     }
 
-    pub(super) fn applies(&mut self, node: NodeID, id: LogId) -> Result<(), Broken> {
+    pub(super) fn applies(&mut self, node: NodeID, id: LogId) -> Result<(), Violation> {
         match self.committed.insert(id.index, id.term) {
-            Some(term) if term != id.term => broken(
+            Some(term) if term != id.term => violation(
                 "committed entries stay",
                 format!("node {node} applies {id:?}, but that index was committed in term {term}"),
             ),
@@ -103,7 +103,7 @@ impl History {
     /// A node has executed a command, perhaps again after a restart.
     pub(super) fn executes(
         &mut self, node: NodeID, execution: Execution, workload: &dyn Workload,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), Violation> {
         let Execution { position, call, time, .. } = execution;
         if let Some(first) = self.commands.get((position as usize).wrapping_sub(1)) {
             if self.is_same(first, &execution, workload) {
@@ -112,25 +112,28 @@ impl History {
             let what =
                 call.and_then(|call| self.records.get(call)).map_or("a timer", |it| &it.call.text);
             let detail = format!("node {node} and another one answered `{what}` differently");
-            return broken(SAME_RESULTS, detail);
+            return violation(SAME_RESULTS, detail);
         }
         if self.commands.last().is_some_and(|last| time < last.time) {
-            return broken("cluster time", format!("it goes back at position {position}"));
+            return violation("cluster time", format!("it goes back at position {position}"));
         }
         self.commands.push(execution);
         let Some(id) = call else { return Ok(()) };
         let Some(record) = self.records.get_mut(id) else {
-            return broken("at most once", format!("nobody has made call {id}"));
+            return violation("at most once", format!("nobody has made call {id}"));
         };
         if let Some(earlier) = record.position.replace(position) {
-            return broken("at most once", format!("call {id} is at {earlier}, and at {position}"));
+            return violation(
+                "at most once",
+                format!("call {id} is at {earlier}, and at {position}"),
+            );
         }
         if record.is_not_done {
-            return broken("not done means not done", format!("call {id} is at {position}"));
+            return violation("not done means not done", format!("call {id} is at {position}"));
         }
         match record.previous.map(|previous| &self.records[previous]) {
             Some(previous) if previous.position.is_none() && !previous.has_failed => {
-                broken("a client's order", format!("call {id} has overtaken the one before it"))
+                violation("a client's order", format!("call {id} has overtaken the one before it"))
             }
             _ => Ok(()),
         }
@@ -148,7 +151,7 @@ impl History {
     /// A client has got this outcome. Returns what it has seen, if anything.
     pub(super) fn ends(
         &mut self, id: usize, outcome: Outcome, workload: &dyn Workload,
-    ) -> Result<Option<Execution>, Broken> {
+    ) -> Result<Option<Execution>, Violation> {
         let record = &mut self.records[id];
         let bytes = match outcome {
             Ok(answer) => answer.result,
@@ -156,24 +159,27 @@ impl History {
                 record.has_failed = true;
                 record.is_not_done = matches!(error, CallError::NotDone(_)) && !record.has_key;
                 return match error {
-                    _ if record.is_not_done && record.position.is_some() => broken(
+                    _ if record.is_not_done && record.position.is_some() => violation(
                         "not done means not done",
                         format!("call {id} was executed: {error}"),
                     ),
                     CallError::Invalid(_) | CallError::Panicked | CallError::Unreadable(_) => {
-                        broken("calls have results", format!("`{}`: {error}", record.call.method))
+                        violation(
+                            "calls have results",
+                            format!("`{}`: {error}", record.call.method),
+                        )
                     }
                     _ => Ok(None),
                 };
             }
         };
         let Some(seen) = Execution::read(id, &bytes) else {
-            return broken("calls have results", format!("call {id} has an empty result"));
+            return violation("calls have results", format!("call {id} has an empty result"));
         };
         let Record { call, floor, position, .. } = &self.records[id];
         let executed = position.and_then(|position| self.commands.get(position as usize - 1));
         if call.is_command && !executed.is_some_and(|it| self.is_same(it, &seen, workload)) {
-            return broken(
+            return violation(
                 "linearizability",
                 format!("call {id} returns {seen:?}, not {executed:?}"),
             );
@@ -182,7 +188,7 @@ impl History {
             let method = call.method;
             let position = seen.position;
             let detail = format!("`{method}` is at {position}, after a client had seen {floor}");
-            return broken("linearizability", detail);
+            return violation("linearizability", detail);
         }
         self.seen = self.seen.max(seen.position);
         if !call.is_command {

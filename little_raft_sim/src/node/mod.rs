@@ -44,7 +44,7 @@ pub(crate) use traced::term_at;
 pub use traced::{Binary, Execution};
 
 use crate::Random;
-use crate::laws::{Broken, broken};
+use crate::invariants::{Violation, violation};
 use host::{Buffer, Host, Input, Output};
 use little_raft_node::simulation::{Action, Config, Event, Key, Now, Request, Session};
 use little_raft_node::{ConnectionID, Consistency, NodeID};
@@ -207,7 +207,7 @@ impl<'w> Cluster<'w> {
     ///
     /// # Errors
     /// The first invariant that is violated.
-    pub fn run(&mut self) -> Result<(), Broken> {
+    pub fn run(&mut self) -> Result<(), Violation> {
         traced::take_executions();
         while let Some(((at, _), due)) = self.agenda.pop_first() {
             self.now = at;
@@ -228,7 +228,7 @@ impl<'w> Cluster<'w> {
                     match self.obstacle() {
                         None => return Ok(()),
                         Some(why) if at > self.scenario.duration + RECOVERY => {
-                            return broken("liveness", why);
+                            return violation("liveness", why);
                         }
                         Some(_) => self.schedule(at + Duration::from_millis(100), Due::Operator),
                     }
@@ -338,7 +338,7 @@ impl<'w> Cluster<'w> {
         list.keys().map(|node| self.add_host(*node, list.clone(), Role::Member)).collect()
     }
 
-    fn start(&mut self, host: usize) -> Result<(), Broken> {
+    fn start(&mut self, host: usize) -> Result<(), Violation> {
         if self.hosts[host].process.is_some() || self.operator.roles[host] == Role::Retired {
             return Ok(());
         }
@@ -467,7 +467,7 @@ impl<'w> Cluster<'w> {
         self.wake(socket.place, self.now);
     }
 
-    fn run_place(&mut self, place: Place) -> Result<(), Broken> {
+    fn run_place(&mut self, place: Place) -> Result<(), Violation> {
         self.wakeups.remove(&place);
         match place {
             Place::Host(host) => self.run_host(host),
@@ -475,7 +475,7 @@ impl<'w> Cluster<'w> {
         }
     }
 
-    fn run_host(&mut self, number: usize) -> Result<(), Broken> {
+    fn run_host(&mut self, number: usize) -> Result<(), Violation> {
         let mut outputs = Vec::new();
         let wall = self.wall();
         let host = &mut self.hosts[number];
@@ -510,13 +510,13 @@ impl<'w> Cluster<'w> {
                     self.history.executes(node, execution, self.workload)?;
                 }
                 Output::Timer(time) => self.timer = time,
-                Output::SnapshotFailed(error) => return broken("snapshots load", error),
+                Output::SnapshotFailed(error) => return violation("snapshots load", error),
                 Output::SnapshotWritten => self.coverage.count("snapshots written"),
                 Output::SnapshotLoaded => self.coverage.count("snapshots loaded"),
                 Output::SnapshotFetched => self.coverage.count("snapshots fetched"),
                 Output::WentBack(shown, before) => {
                     let detail = format!("node {node} shows position {shown}, after {before}");
-                    return broken("local reads", detail);
+                    return violation("local reads", detail);
                 }
                 Output::Stopped(result) => self.stopped(number, result)?,
                 Output::Network(_) | Output::Applied(_) => {}
@@ -583,7 +583,7 @@ impl<'w> Cluster<'w> {
         self.wake(Place::Client(client), self.now);
     }
 
-    fn run_client(&mut self, number: usize) -> Result<(), Broken> {
+    fn run_client(&mut self, number: usize) -> Result<(), Violation> {
         let place = Place::Client(number);
         let Client { session, input, socket, .. } = &mut self.clients[number];
         let was_connected = session.is_connected();

@@ -5,14 +5,14 @@ use super::network::Place;
 use super::operator::Role;
 use super::scenario::pick;
 use super::{Cluster, Due, Fault};
-use crate::laws::Broken;
+use crate::invariants::Violation;
 use little_raft_node::simulation::Event;
 use rand::RngExt;
 use rand::seq::IndexedRandom;
 use std::time::Duration;
 
 impl Cluster<'_> {
-    pub(super) fn inject_fault(&mut self) -> Result<(), Broken> {
+    pub(super) fn inject_fault(&mut self) -> Result<(), Violation> {
         if self.now >= self.scenario.duration {
             self.end_faults();
             return Ok(());

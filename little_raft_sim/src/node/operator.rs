@@ -7,7 +7,7 @@ use super::host::Disk;
 use super::scenario::pick;
 use super::traced::{CHECKPOINT, CURRENT, LOADED, take_executions};
 use super::{Binary, Cluster, Due, Fault, address};
-use crate::laws::{Broken, broken};
+use crate::invariants::{Violation, violation};
 use little_raft_node::simulation::{AdminRequest, FOUNDING, Outcome, Request, Restored};
 use little_raft_node::{Error, ErrorKind, MemberState, NodeID, NodeStatus};
 use rand::RngExt;
@@ -303,7 +303,7 @@ impl Cluster<'_> {
 
     /// Takes a backup, destroys the cluster, and restores a new one on other machines. Returns
     /// whether that is possible now.
-    pub(super) fn restore(&mut self, source: usize, fault: Fault) -> Result<bool, Broken> {
+    pub(super) fn restore(&mut self, source: usize, fault: Fault) -> Result<bool, Violation> {
         if self.operator.change.is_some() || self.operator.roles[source] != Role::Member {
             return Ok(false);
         }
@@ -316,11 +316,11 @@ impl Cluster<'_> {
         let written =
             restored.and_then(|(capture, term)| Ok(capture(&mut snapshot).map(|()| term)?));
         CHECKPOINT.take();
-        let term = written.or_else(|error| broken("snapshots load", error.to_string()))?;
+        let term = written.or_else(|error| violation("snapshots load", error.to_string()))?;
         let position = LOADED.get();
         let shown = self.hosts[source].disk.shown;
         if fault == Fault::Recover && position < shown {
-            return broken("one directory is enough", format!("{position} of {shown} commands"));
+            return violation("one directory is enough", format!("{position} of {shown} commands"));
         }
         for host in 0..self.hosts.len() {
             self.kill(host, false);
@@ -337,7 +337,9 @@ impl Cluster<'_> {
     }
 
     /// A node has stopped by itself, or does not start.
-    pub(super) fn stopped(&mut self, host: usize, result: Result<(), Error>) -> Result<(), Broken> {
+    pub(super) fn stopped(
+        &mut self, host: usize, result: Result<(), Error>,
+    ) -> Result<(), Violation> {
         self.kill(host, false);
         let node = self.hosts[host].config.node;
         self.note(format_args!("node {node} on host{host} stops: {result:?}"));
@@ -375,7 +377,7 @@ impl Cluster<'_> {
             (Err(ErrorKind::IncompatibleProgram), Role::Removed) => {
                 self.operator.roles[host] = Role::Retired
             }
-            _ => return broken("healthy nodes run", format!("node {node} stops: {result:?}")),
+            _ => return violation("healthy nodes run", format!("node {node} stops: {result:?}")),
         }
         Ok(())
     }

@@ -11,7 +11,7 @@ mod report;
 mod seen;
 mod upgrade;
 
-use crate::Broken;
+use crate::Violation;
 use crate::node::{BEGIN, Cluster, SAME_RESULTS};
 use alone::{Step, diagnose};
 use any::AnyService;
@@ -306,7 +306,7 @@ fn run_seeds(
 
 /// What has happened in one cluster.
 struct Run {
-    result: Result<Reached, Broken>,
+    result: Result<Reached, Violation>,
     steps: Vec<Step>,
     trace: Vec<String>,
 }
@@ -314,12 +314,13 @@ struct Run {
 fn run_once(service: &dyn AnyService, seed: u64) -> Run {
     let mut calls = Calls::new(service);
     let mut cluster = Cluster::new(&mut calls, scenario(seed), seed);
-    let ended =
-        caught(|| cluster.run()).unwrap_or_else(|detail| Err(Broken { law: "panic", detail }));
+    let ended = caught(|| cluster.run())
+        .unwrap_or_else(|detail| Err(Violation { invariant: "panic", detail }));
     let executions = executions(cluster.history());
     let trace = cluster.trace().to_vec();
-    let compare =
-        |()| calls.compare(&executions).map_err(|detail| Broken { law: "results", detail });
+    let compare = |()| {
+        calls.compare(&executions).map_err(|detail| Violation { invariant: "results", detail })
+    };
     Run { result: ended.and_then(compare), steps: calls.steps(&executions), trace }
 }
 
@@ -329,12 +330,12 @@ fn run_once(service: &dyn AnyService, seed: u64) -> Run {
 /// What went wrong.
 fn run_cluster(service: &dyn AnyService, seed: u64) -> Result<Reached, String> {
     let Run { result, steps, trace } = run_once(service, seed);
-    result.map_err(|broken| match diagnose(service, &steps) {
+    result.map_err(|violation| match diagnose(service, &steps) {
         Some(diagnosis) => {
-            let seen = (broken.law == SAME_RESULTS).then_some(broken.detail.as_str());
+            let seen = (violation.invariant == SAME_RESULTS).then_some(violation.detail.as_str());
             report::service(service, &diagnosis, seed, seen)
         }
-        None => report::cluster(service, seed, &broken, &trace),
+        None => report::cluster(service, seed, &violation, &trace),
     })
 }
 
@@ -349,7 +350,7 @@ mod tests {
         for seed in 0..400 {
             let mut ledger = Ledger;
             let mut cluster = Cluster::new(&mut ledger, scenario(seed), seed);
-            cluster.run().unwrap_or_else(|broken| panic!("seed {seed} breaks {broken}"));
+            cluster.run().unwrap_or_else(|violation| panic!("seed {seed} violates {violation}"));
             total.add(cluster.coverage());
         }
         assert!(total.events["calls done"] > 3_000, "{total:?}");

@@ -3,7 +3,7 @@
 use super::alone::{Defect, Diagnosis, Failure, Instance, Step};
 use super::any::AnyService;
 
-use crate::Broken;
+use crate::Violation;
 
 /// How many lines of a run are shown.
 const LINES: usize = 40;
@@ -205,12 +205,12 @@ pub(crate) fn failing_results(failure: &Failure) -> Vec<String> {
 
 /// Something went wrong in the cluster, although the service alone has no defect.
 pub(crate) fn cluster(
-    service: &dyn AnyService, seed: u64, broken: &Broken, trace: &[String],
+    service: &dyn AnyService, seed: u64, violation: &Violation, trace: &[String],
 ) -> String {
     let name = service.name();
     let repeat = repeat(seed);
-    let Broken { law, detail } = broken;
-    if super::run_once(service, seed).result.err().as_ref() != Some(broken) {
+    let Violation { invariant, detail } = violation;
+    if super::run_once(service, seed).result.err().as_ref() != Some(violation) {
         // The simulator repeats a run exactly, so the difference comes from the service.
         return format!(
             "`{name}` does not do the same on every node.\n\n{detail}\n\n\
@@ -222,6 +222,6 @@ pub(crate) fn cluster(
         "The cluster did something wrong, and `{name}` is not the cause. This is a bug in Little Raft.\n\
          Please report it with this text.\n\n{detail}\n\n\
          The end of the run, with the time in seconds:\n\n{end}\n\n\
-         This violates the invariant \"{law}\".\n{repeat}"
+         This violates the invariant \"{invariant}\".\n{repeat}"
     )
 }

@@ -5,10 +5,11 @@
 use crate::world::{CrashPoint, Time};
 use crate::{warnings, why};
 use little_raft::{
-    Body, Log, LogId, LogUpdate, Membership, Message, Raft, ReadIndex, ReadState, Ready,
+    Body, Index, Log, LogId, LogUpdate, Membership, Message, Raft, ReadIndex, ReadState, Ready,
     RejectionReason, ReplicaID, Request, Role, Snapshot, Term,
 };
 use little_raft_sim::append;
+use little_raft_sim::invariants::Monitor;
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
 use std::sync::Arc;
@@ -57,11 +58,33 @@ pub(crate) struct Saving {
 }
 
 /// What a turn leads to.
-#[derive(Default)]
-pub(crate) struct Effects {
+pub(crate) struct Effects<'a> {
+    /// Checks each event against the invariants.
+    monitor: &'a mut Monitor,
     pub(crate) sent: Vec<Message<Letter, Text>>,
     /// What has happened, as sentences.
     pub(crate) notes: Vec<String>,
+}
+
+impl Effects<'_> {
+    fn new(monitor: &mut Monitor) -> Effects<'_> {
+        Effects { monitor, sent: Vec::new(), notes: Vec::new() }
+    }
+
+    fn send(&mut self, from: ReplicaID, messages: Vec<Message<Letter, Text>>) {
+        for message in messages {
+            self.monitor.check(|invariants| invariants.sends(from, &message));
+            self.sent.push(message);
+        }
+    }
+}
+
+/// A read that is not answered yet.
+#[derive(Clone, Copy, Debug)]
+struct PendingRead {
+    read: ReadIndex,
+    /// What was committed anywhere when it began.
+    committed: Index,
 }
 
 /// One machine.
@@ -93,7 +116,7 @@ pub struct Node {
     ahead: Time,
     /// Letters that were proposed here, and are neither applied nor replaced yet.
     proposals: BTreeMap<LogId, Letter>,
-    reads: Vec<ReadIndex>,
+    reads: Vec<PendingRead>,
     last_snapshot: usize,
 }
 
@@ -126,7 +149,7 @@ impl Node {
     }
 
     /// Starts the replica from what it has saved.
-    pub(crate) fn start(&mut self, now: Time) {
+    pub(crate) fn start(&mut self, now: Time, monitor: &mut Monitor) {
         self.starts += 1;
         self.started_at = now;
         self.ahead = 0;
@@ -150,11 +173,12 @@ impl Node {
             log::warn!("cannot start: {error}");
             return;
         }
+        monitor.invariants.starts(&raft);
         self.raft = Some(raft);
         self.state = String::new();
         self.last_snapshot = 0;
         // This loads the snapshot, if one was saved. The notes about it are not shown.
-        self.update_state_machine(&mut Effects::default());
+        self.update_state_machine(&mut Effects::new(monitor));
     }
 
     /// Makes these replicas stand for election first. `limit` is [`Raft::max_batch`] and
@@ -213,7 +237,7 @@ impl Node {
             return Vec::new();
         };
         let mut waiting = Vec::new();
-        for read in &self.reads {
+        for PendingRead { read, .. } in &self.reads {
             let mut confirmed = BTreeSet::from([self.id]);
             for (id, peer) in peers {
                 if peer.acked_at > read.asked_at {
@@ -238,8 +262,8 @@ impl Node {
     }
 
     /// Takes a turn, or ends its save.
-    pub(crate) fn turn(&mut self, now: Time) -> Effects {
-        let mut effects = Effects::default();
+    pub(crate) fn turn<'a>(&mut self, now: Time, monitor: &'a mut Monitor) -> Effects<'a> {
+        let mut effects = Effects::new(monitor);
         if self.is_paused || self.raft.is_none() {
             return effects;
         }
@@ -264,7 +288,8 @@ impl Node {
         // A message that is sent after a read was asked for must have a later time.
         let mut ready = raft.ready(clock + Duration::from_nanos(1));
         before.compare(raft, effects);
-        effects.sent.append(&mut ready.before_persist);
+        effects.monitor.check(|invariants| invariants.ready(raft, &ready));
+        effects.send(self.id, take(&mut ready.before_persist));
         if ready.update.is_some() {
             self.saving = Some(Saving { ready, ends: now + SAVE });
         } else {
@@ -280,18 +305,20 @@ impl Node {
             Input::Write(letter) => self.write(letter, effects),
             Input::Read => {
                 let read = raft.read_index();
-                self.reads.push(read);
+                let committed = effects.monitor.invariants.commit();
+                self.reads.push(PendingRead { read, committed });
             }
-            Input::Request(request) => {
-                if let Err(reason) = raft.request(request) {
+            Input::Request(request) => match raft.request(request.clone()) {
+                Ok(()) => effects.monitor.invariants.requested(raft.term, &request),
+                Err(reason) => {
+                    let id = self.id;
                     let reason = why_rejected(reason);
-                    effects
-                        .notes
-                        .push(format!("Replica {} refuses the request: {reason}.", self.id));
+                    effects.notes.push(format!("Replica {id} rejects the request: {reason}."));
                 }
-            }
+            },
         }
         if let Some(raft) = &self.raft {
+            effects.monitor.check(|invariants| invariants.observe(raft));
             before.compare(raft, effects);
         }
     }
@@ -343,6 +370,7 @@ impl Node {
             return self.stop();
         }
         if let Some(change) = ready.update {
+            effects.monitor.check(|invariants| invariants.persists(id, &change));
             append(&mut self.disk, change);
         }
         if saves && self.crash == Some(CrashPoint::AfterSave) {
@@ -353,8 +381,12 @@ impl Node {
         let before = Seen::of(raft);
         raft.persisted();
         before.compare(raft, effects);
-        effects.sent.extend(ready.after_persist);
+        effects.monitor.check(|invariants| invariants.observe(raft));
+        effects.send(id, ready.after_persist);
         self.update_state_machine(effects);
+        if let Some(raft) = &self.raft {
+            effects.monitor.check(|invariants| invariants.ends_iteration(raft));
+        }
     }
 
     /// Applies what is committed, answers reads, and takes snapshots.
@@ -364,13 +396,18 @@ impl Node {
         if let Some(snapshot) = raft.take_restore() {
             effects.notes.push(format!("Replica {id} takes over a snapshot."));
             self.last_snapshot = snapshot.last_included_index;
+            effects
+                .monitor
+                .check(|invariants| invariants.restores(id, snapshot.last(), &snapshot.data));
             self.state = snapshot.data;
         }
         while let Some(entry) = raft.next_to_apply() {
+            effects.monitor.check(|invariants| invariants.applies(id, entry));
             for letter in entry.transitions.iter() {
                 self.state += letter;
             }
             let applied = raft.entry_applied();
+            effects.monitor.check(|invariants| invariants.applied(id, applied.index, &self.state));
             if let Some(letter) = self.proposals.remove(&applied) {
                 effects.notes.push(format!("Replica {id} tells the client that {letter} is done."));
             }
@@ -384,8 +421,12 @@ impl Node {
                 ));
             }
         }
-        self.reads.retain(|read| {
-            let answer = match raft.read_state(*read) {
+        self.reads.retain(|pending| {
+            let state = raft.read_state(pending.read);
+            if state == Some(ReadState::Ready) {
+                effects.monitor.check(|invariants| invariants.reads(id, pending.committed));
+            }
+            let answer = match state {
                 None => return true,
                 Some(ReadState::Ready) if self.state.is_empty() => {
                     "answers the read: no letters".into()

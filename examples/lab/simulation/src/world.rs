@@ -5,9 +5,10 @@
 
 use crate::action::{Action, Setup};
 use crate::lessons::{self, Lesson};
-use crate::node::{Input, Letter, Node, Text};
+use crate::node::{Effects, Input, Letter, Node, Text};
 use crate::{warnings, why};
-use little_raft::{Membership, Message, ReplicaID, Request, Role};
+use little_raft::{LogId, Membership, Message, ReplicaID, Request, Role};
+use little_raft_sim::invariants::{Invariants, Monitor};
 use rand::{RngExt, SeedableRng, rngs::Xoshiro256PlusPlus};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -99,6 +100,8 @@ pub struct World {
     pub progress: Option<Progress>,
     /// When something happened for the last time.
     pub changed: Time,
+    /// Checks each event against the invariants of Raft.
+    pub monitor: Monitor,
     seed: u64,
     random: Xoshiro256PlusPlus,
     sent: u64,
@@ -110,6 +113,8 @@ impl World {
     pub fn new(setup: &Setup) -> World {
         warnings::install();
         let voters: BTreeSet<ReplicaID> = (1..=setup.replicas).collect();
+        let membership = Membership { voters: voters.clone(), ..Membership::default() };
+        let invariants = Invariants::new(MAX_MACHINES + 1, membership, LogId::default());
         let mut world = World {
             now: 0,
             nodes: Vec::new(),
@@ -118,6 +123,7 @@ impl World {
             notes: VecDeque::new(),
             progress: None,
             changed: 0,
+            monitor: Monitor::new(invariants),
             seed: setup.seed,
             random: Xoshiro256PlusPlus::seed_from_u64(setup.seed),
             sent: 0,
@@ -125,7 +131,7 @@ impl World {
         };
         for id in &voters {
             let mut node = Node::new(*id, voters.clone(), setup.seed);
-            node.start(0);
+            node.start(0, &mut world.monitor);
             world.nodes.push(node);
         }
         let Some(lesson) = setup.lesson.as_deref().and_then(lessons::find) else {
@@ -221,13 +227,16 @@ impl World {
     }
 
     fn turn(&mut self, id: ReplicaID) {
-        let now = self.now;
-        let Some(node) = self.node_mut(id) else { return };
-        let effects = node.turn(now);
-        for text in effects.notes {
+        let was_violated = self.monitor.violation.is_some();
+        let Some(node) = self.nodes.iter_mut().find(|node| node.id == id) else { return };
+        let Effects { sent, notes, .. } = node.turn(self.now, &mut self.monitor);
+        for text in notes {
             self.note(text);
         }
-        for message in effects.sent {
+        if !was_violated && let Some(violation) = &self.monitor.violation {
+            self.note(format!("This violates {violation}. That is a bug: please report the link."));
+        }
+        for message in sent {
             self.send(message);
         }
     }
@@ -330,7 +339,7 @@ impl World {
             return self.note(format!("There cannot be more than {MAX_MACHINES} replicas."));
         }
         let mut node = Node::new(id, BTreeSet::new(), self.seed);
-        node.start(self.now);
+        node.start(self.now, &mut self.monitor);
         self.nodes.push(node);
         self.note(format!("Replica {id} starts. It is empty, and waits to be added."));
         // A new replica is first a learner, so that it can catch up before its vote counts.
@@ -369,11 +378,11 @@ impl World {
     /// Starts, stops, pauses or resumes a replica, or ends its timer.
     fn control(&mut self, id: ReplicaID, action: &Action) {
         let now = self.now;
-        let Some(node) = self.node_mut(id) else { return };
+        let Some(node) = self.nodes.iter_mut().find(|node| node.id == id) else { return };
         let is_up = node.raft.is_some();
         let text = match action {
             Action::Restart(_) if !is_up => {
-                node.start(now);
+                node.start(now, &mut self.monitor);
                 "starts from what it has saved"
             }
             _ if !is_up => return,

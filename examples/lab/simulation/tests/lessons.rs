@@ -19,6 +19,7 @@ fn run_lesson(name: &str, mut judge: impl FnMut(&World, usize)) {
         let mut run = Run::new(setup);
         loop {
             let step = run.world.progress.expect("a lesson is running").step;
+            assert_eq!(run.world.monitor.violation, None, "{name} with seed {seed}");
             judge(&run.world, step);
             if step == last_step {
                 break;

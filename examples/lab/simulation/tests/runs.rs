@@ -46,7 +46,7 @@ fn draw_action(random: &mut Xoshiro256PlusPlus) -> Action {
 }
 
 /// A run with many random actions, and all the states that were seen on the way.
-fn disturbed_run(seed: u64) -> (Run, Vec<(Time, String)>) {
+fn run_with_faults(seed: u64) -> (Run, Vec<(Time, String)>) {
     let mut random = Xoshiro256PlusPlus::seed_from_u64(seed);
     let mut run = new_run(random.random_range(3..=7), seed);
     let mut states = Vec::new();
@@ -60,9 +60,22 @@ fn disturbed_run(seed: u64) -> (Run, Vec<(Time, String)>) {
 }
 
 #[test]
+fn no_action_violates_an_invariant() {
+    for seed in 0..200 {
+        let mut random = Xoshiro256PlusPlus::seed_from_u64(seed);
+        let mut run = new_run(random.random_range(3..=7), seed);
+        for _ in 0..150 {
+            run.advance(run.world.now + random.random_range(0..60_000));
+            run.act(draw_action(&mut random));
+        }
+        assert_eq!(run.world.monitor.violation, None, "{}", run.moment());
+    }
+}
+
+#[test]
 fn going_back_gives_the_same_state() {
     for seed in 0..20 {
-        let (mut run, states) = disturbed_run(seed);
+        let (mut run, states) = run_with_faults(seed);
         for (at, state) in states.iter().rev().step_by(7) {
             run.go(*at);
             assert_eq!(describe(&run.world), *state, "seed {seed} at {at}");
@@ -93,7 +106,7 @@ fn a_step_back_undoes_one_thing() {
 #[test]
 fn a_link_leads_to_the_same_moment() {
     for seed in 0..20 {
-        let (run, _) = disturbed_run(seed);
+        let (run, _) = run_with_faults(seed);
         let link = run.moment().to_string();
         let moment: Moment = link.parse().expect("the link is whole");
         assert_eq!(moment, run.moment());

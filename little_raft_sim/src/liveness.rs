@@ -1,8 +1,8 @@
-//! The end of a run: when a majority is connected, the cluster must work again, whatever happened
+//! The liveness phase, which ends a run: when a quorum is connected, the cluster must make progress again, whatever happened
 //! before.
 
 use crate::clock::{Time, nanos};
-use crate::laws::{Broken, broken, has_majority};
+use crate::invariants::{Violation, has_quorum, violation};
 use crate::simulation::{Event, Simulation, note};
 use crate::subject::{Ending, Subject};
 use little_raft::{Body, Membership, Message, ReadState, ReplicaID, Request, Role};
@@ -15,7 +15,7 @@ use std::time::Duration;
 impl<S: Subject> Simulation<S> {
     /// Ends the faults, or makes some of them permanent, and waits until the cluster has shown that it
     /// works.
-    pub(crate) fn settle(&mut self) -> Result<(), Broken> {
+    pub(crate) fn check_liveness(&mut self) -> Result<(), Violation> {
         self.end_faults();
         let connected = self.choose_connected();
         note!(self, "the faults end; {connected:?} are connected");
@@ -58,7 +58,7 @@ impl<S: Subject> Simulation<S> {
 
     /// How long the cluster may take. A long log needs time to reach a replica that is far behind.
     fn recovery_time(&self) -> Time {
-        let logs = self.laws.disks.iter().map(|disk| disk.last().index);
+        let logs = (0..self.nodes.len()).map(|id| self.invariants.disk(id).last().index);
         // Each message may have only one entry.
         let round_trips = logs.max().unwrap_or_default();
         let copying = round_trips as u64 * nanos(self.faults.heartbeat_timeout);
@@ -78,7 +78,7 @@ impl<S: Subject> Simulation<S> {
         for id in ids {
             connected.remove(&id);
             let is_connected = |voter| connected.contains(&voter);
-            if !configurations.iter().all(|membership| has_majority(membership, is_connected)) {
+            if !configurations.iter().all(|membership| has_quorum(membership, is_connected)) {
                 connected.insert(id);
             }
         }
@@ -89,8 +89,8 @@ impl<S: Subject> Simulation<S> {
     /// The configurations that are durable anywhere, or may become durable.
     fn possible_configurations(&self) -> Vec<Arc<Membership>> {
         let mut configurations = Vec::new();
-        for disk in &self.laws.disks {
-            configurations.extend(disk.memberships().cloned());
+        for id in 0..self.nodes.len() {
+            configurations.extend(self.invariants.disk(id).memberships().cloned());
         }
         let mut messages: Vec<&Message<_, _>> = self.network.messages().collect();
         for node in &self.nodes {
@@ -109,7 +109,7 @@ impl<S: Subject> Simulation<S> {
                 _ => {}
             }
         }
-        configurations.extend(self.laws.membership_at(self.laws.commit()).cloned());
+        configurations.extend(self.invariants.membership_at(self.invariants.commit()).cloned());
         // A replica that joins has an empty one at first.
         configurations.retain(|membership| !membership.voters.is_empty());
         configurations
@@ -177,7 +177,7 @@ impl<S: Subject> Simulation<S> {
     /// Lets time pass until a condition is true.
     fn wait_until(
         &mut self, goal: &str, deadline: Time, mut condition: impl FnMut(&mut Self) -> bool,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), Violation> {
         let step = (self.election_timeout() / 4).max(1_000_000);
         while !condition(self) {
             if self.now >= deadline {
@@ -185,7 +185,7 @@ impl<S: Subject> Simulation<S> {
                 for node in &self.nodes {
                     replicas.push(node.replica.as_ref().map(|replica| &replica.seen));
                 }
-                return broken("the cluster works", format!("not in time: {goal}. {replicas:#?}"));
+                return violation("liveness", format!("not in time: {goal}. {replicas:#?}"));
             }
             self.run_until(self.now + step)?;
         }
@@ -194,7 +194,7 @@ impl<S: Subject> Simulation<S> {
     }
 
     /// Waits until a transition is applied at the leader that it was proposed to.
-    fn wait_for_write(&mut self, deadline: Time) -> Result<(), Broken> {
+    fn wait_for_write(&mut self, deadline: Time) -> Result<(), Violation> {
         let mut proposal = None;
         self.wait_until("a transition is applied", deadline, |simulation| {
             let Some(leader) = simulation.leader() else { return false };
@@ -212,7 +212,7 @@ impl<S: Subject> Simulation<S> {
     }
 
     /// Waits until a read is answered.
-    fn wait_for_read(&mut self, deadline: Time) -> Result<(), Broken> {
+    fn wait_for_read(&mut self, deadline: Time) -> Result<(), Violation> {
         let mut read = None;
         self.wait_until("a read is answered", deadline, |simulation| {
             let Some(leader) = simulation.leader() else { return false };
@@ -230,7 +230,7 @@ impl<S: Subject> Simulation<S> {
     }
 
     /// Waits until all proposals and reads have ended, also at replicas that are no members any more.
-    fn wait_for_endings(&mut self, deadline: Time) -> Result<(), Broken> {
+    fn wait_for_endings(&mut self, deadline: Time) -> Result<(), Violation> {
         self.wait_until("all proposals and reads have ended", deadline, |simulation| {
             simulation.nodes.iter().all(|node| {
                 let replica = node.replica.as_ref();
@@ -240,10 +240,12 @@ impl<S: Subject> Simulation<S> {
     }
 
     /// Waits until no change of the members is in progress, and all members have applied everything.
-    fn wait_for_members(&mut self, deadline: Time) -> Result<(), Broken> {
+    fn wait_for_members(&mut self, deadline: Time) -> Result<(), Violation> {
         self.wait_until("all members have caught up", deadline, |simulation| {
-            let commit = simulation.laws.commit();
-            let Some(membership) = simulation.laws.membership_at(commit) else { return false };
+            let commit = simulation.invariants.commit();
+            let Some(membership) = simulation.invariants.membership_at(commit) else {
+                return false;
+            };
             let has_applied = |id: ReplicaID| {
                 let replica = simulation.nodes[id].replica.as_ref();
                 replica.is_some_and(|replica| replica.seen.applied == commit)
@@ -253,7 +255,7 @@ impl<S: Subject> Simulation<S> {
     }
 
     /// Makes every replica a voter: first a learner, then a voter when it has caught up.
-    fn make_all_voters(&mut self, connected: &BTreeSet<ReplicaID>) -> Result<(), Broken> {
+    fn make_all_voters(&mut self, connected: &BTreeSet<ReplicaID>) -> Result<(), Violation> {
         let deadline = self.now + self.recovery_time();
         self.wait_until("all replicas vote", deadline, |simulation| {
             let Some(id) = simulation.leader() else { return false };
@@ -282,7 +284,7 @@ impl<S: Subject> Simulation<S> {
     }
 
     /// An idle cluster sends only heartbeats, and saves nothing.
-    fn check_idle_cluster(&mut self) -> Result<(), Broken> {
+    fn check_idle_cluster(&mut self) -> Result<(), Violation> {
         let term = |simulation: &Self| {
             let leader = simulation.nodes[simulation.leader()?].replica.as_ref();
             leader.map(|leader| leader.seen.term)
@@ -302,7 +304,7 @@ impl<S: Subject> Simulation<S> {
         let saves = self.counters.saves - before.saves;
         if term(self) == term_before && (sent > most || saves > replicas) {
             let detail = format!("{sent} messages and {saves} saves in {heartbeats} heartbeats");
-            return broken("an idle cluster is quiet", detail);
+            return violation("quiescence", detail);
         }
         Ok(())
     }

@@ -1,7 +1,7 @@
-//! What users do to a cluster, and which faults happen.
+//! The nemesis: it injects faults, and makes the requests of clients and operators.
 
 use crate::clock::{Time, nanos};
-use crate::laws::Broken;
+use crate::invariants::Violation;
 use crate::simulation::{CrashPoint, Event, Proposal, Simulation, note};
 use crate::subject::Subject;
 use little_raft::{Hint, ReplicaID, Request, Role};
@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// The events that happen again and again.
-const DISTURBANCES: [Event; 9] = [
+const RECURRING: [Event; 9] = [
     Event::Client,
     Event::Crash,
     Event::Stall,
@@ -34,8 +34,8 @@ const CRASH_POINTS: [CrashPoint; 7] = [
 ];
 
 impl<S: Subject> Simulation<S> {
-    pub(crate) fn schedule_disturbances(&mut self) {
-        for event in DISTURBANCES {
+    pub(crate) fn schedule_faults(&mut self) {
+        for event in RECURRING {
             self.schedule_next(event);
         }
     }
@@ -59,7 +59,7 @@ impl<S: Subject> Simulation<S> {
         }
     }
 
-    pub(crate) fn disturb(&mut self, event: Event) -> Result<(), Broken> {
+    pub(crate) fn inject(&mut self, event: Event) -> Result<(), Violation> {
         match event {
             Event::Client => self.act_as_client(),
             Event::Crash => self.crash_some()?,
@@ -130,7 +130,7 @@ impl<S: Subject> Simulation<S> {
         number
     }
 
-    fn crash_some(&mut self) -> Result<(), Broken> {
+    fn crash_some(&mut self) -> Result<(), Violation> {
         if self.random.random_ratio(1, 12) {
             for id in 0..self.nodes.len() {
                 self.crash_one(id)?;
@@ -142,7 +142,7 @@ impl<S: Subject> Simulation<S> {
     }
 
     /// Crashes a replica, in the save that is in progress or else somewhere in its next turn.
-    pub(crate) fn crash_one(&mut self, id: ReplicaID) -> Result<(), Broken> {
+    pub(crate) fn crash_one(&mut self, id: ReplicaID) -> Result<(), Violation> {
         let node = &mut self.nodes[id];
         let Some(mut replica) = node.replica.take_if(|replica| replica.saving.is_some()) else {
             node.crash = CRASH_POINTS.choose(&mut self.random).copied();

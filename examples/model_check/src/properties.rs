@@ -1,0 +1,89 @@
+//! What must be true in every state, and what must happen in some.
+//!
+//! The invariants are those of [`little_raft_sim::invariants`]. The other properties show that the
+//! bounds are wide enough for the check to mean something.
+
+use crate::model::{ClusterModel, State};
+use stateright::Property;
+use std::collections::BTreeSet;
+
+/// Everything that is checked within the bounds of a model.
+pub(crate) fn properties(model: &ClusterModel) -> Vec<Property<ClusterModel>> {
+    let mut properties = vec![Property::always("all invariants hold", has_no_violation)];
+    let budget = &model.bounds.budget;
+    if budget.timeouts == 0 {
+        return properties;
+    }
+    properties.push(Property::sometimes("a leader is elected", has_leader));
+    properties.push(Property::sometimes("an entry is committed", has_committed));
+    if budget.crashes > 0 {
+        properties.push(Property::sometimes("a leader is elected after a crash", has_new_leader));
+    }
+    if usize::from(budget.crashes) >= model.bounds.replicas() {
+        properties.push(Property::sometimes("all have crashed and are back", all_are_back));
+    }
+    if budget.transfers > 0 && model.bounds.servers > 1 {
+        properties.push(Property::sometimes("a leader is elected by a transfer", has_transferred));
+    }
+    // The log keeps the entries after the previous snapshot, so a leader sends its second one. With two
+    // replicas it commits nothing that the other one lacks.
+    let entries = usize::from(budget.proposals) + 1;
+    if (1..=entries / 2).contains(&model.bounds.snapshot_delta) && model.bounds.servers > 2 {
+        properties.push(Property::sometimes("a snapshot is installed", has_installed));
+    }
+    if !model.bounds.change_to.is_empty() {
+        properties.push(Property::sometimes("a joint configuration is committed", is_joint));
+        // A leader completes the change with its next heartbeat.
+        if budget.timeouts + budget.heartbeats > 1 {
+            properties.push(Property::sometimes("the change is complete", has_changed));
+        }
+    }
+    properties
+}
+
+fn has_no_violation(_: &ClusterModel, state: &State) -> bool {
+    state.history.violation.is_none()
+}
+
+fn has_leader(_: &ClusterModel, state: &State) -> bool {
+    state.replicas.iter().any(|replica| replica.leader().is_some())
+}
+
+fn has_committed(_: &ClusterModel, state: &State) -> bool {
+    state.history.invariants.commit() > 0
+}
+
+fn has_new_leader(_: &ClusterModel, state: &State) -> bool {
+    state.replicas.iter().any(|replica| replica.leader().is_some() && replica.has_crashed)
+}
+
+fn all_are_back(_: &ClusterModel, state: &State) -> bool {
+    state.replicas.iter().all(|replica| replica.has_crashed && replica.running.is_some())
+}
+
+/// Each timeout leads to one leader at most, so another one comes from a transfer.
+fn has_transferred(model: &ClusterModel, state: &State) -> bool {
+    let timeouts = model.bounds.budget.timeouts - state.left.timeouts;
+    state.history.invariants.leaders().len() > timeouts.into()
+}
+
+/// Whether a replica has a snapshot from a leader. It keeps no entries before that, as it does before
+/// its own.
+fn has_installed(_: &ClusterModel, state: &State) -> bool {
+    state.replicas.iter().any(|replica| {
+        let snapshot = replica.disk.snapshot.as_ref();
+        snapshot.is_some_and(|snapshot| snapshot.last() == replica.disk.base)
+    })
+}
+
+fn is_joint(_: &ClusterModel, state: &State) -> bool {
+    !state.history.invariants.last_committed().membership.outgoing.is_empty()
+}
+
+fn has_changed(model: &ClusterModel, state: &State) -> bool {
+    let next_voters = BTreeSet::from_iter(model.bounds.change_to.iter().copied());
+    let membership = &state.history.invariants.last_committed().membership;
+    has_committed(model, state)
+        && membership.outgoing.is_empty()
+        && membership.voters == next_voters
+}
