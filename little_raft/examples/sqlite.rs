@@ -32,7 +32,7 @@ impl SqliteStorage {
         connection.pragma_update(None, "synchronous", "FULL")?;
         connection.execute_batch(
             "CREATE TABLE IF NOT EXISTS latest (name TEXT PRIMARY KEY, value TEXT);
-             CREATE TABLE IF NOT EXISTS log (place INTEGER PRIMARY KEY, entry TEXT);",
+             CREATE TABLE IF NOT EXISTS log (log_index INTEGER PRIMARY KEY, entry TEXT);",
         )?;
         Ok(SqliteStorage { connection })
     }
@@ -49,7 +49,7 @@ impl SqliteStorage {
         let Some(mut stored) = self.latest::<LogUpdate<T>>("update")? else { return Ok(None) };
         stored.snapshot = self.latest("snapshot")?;
         stored.first = stored.base.index + 1;
-        let mut statement = self.connection.prepare("SELECT entry FROM log ORDER BY place")?;
+        let mut statement = self.connection.prepare("SELECT entry FROM log ORDER BY log_index")?;
         for text in statement.query_map([], |row| row.get::<_, String>(0))? {
             stored.entries.push(serde_json::from_str(&text?)?);
         }
@@ -59,11 +59,11 @@ impl SqliteStorage {
     fn write<T: Serialize>(&mut self, mut update: LogUpdate<T>) -> Result<()> {
         let transaction = self.connection.transaction()?;
         // Old entries stay if they are after the new base, and before the new entries.
-        let delete = "DELETE FROM log WHERE place <= ? OR place >= ?";
+        let delete = "DELETE FROM log WHERE log_index <= ? OR log_index >= ?";
         transaction.execute(delete, params![update.base.index, update.first])?;
-        for (place, entry) in (update.first..).zip(update.entries.drain(..)) {
+        for (log_index, entry) in (update.first..).zip(update.entries.drain(..)) {
             let insert = "INSERT INTO log VALUES (?, ?)";
-            transaction.execute(insert, params![place, serde_json::to_string(&entry)?])?;
+            transaction.execute(insert, params![log_index, serde_json::to_string(&entry)?])?;
         }
         let replace = "INSERT OR REPLACE INTO latest VALUES (?, ?)";
         if let Some(snapshot) = update.snapshot.take() {
@@ -163,12 +163,12 @@ fn main() -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use little_raft_sim::conformance::{Place, check};
+    use little_raft_sim::conformance::{Fixture, check};
     use tempfile::TempDir;
 
-    struct Folder(TempDir);
+    struct Dir(TempDir);
 
-    impl Place for Folder {
+    impl Fixture for Dir {
         type Storage = SqliteStorage;
 
         fn open(&mut self) -> io::Result<SqliteStorage> {
@@ -178,6 +178,6 @@ mod tests {
 
     #[test]
     fn it_loads_what_was_persisted() {
-        check::<Folder>(|| Folder(tempfile::tempdir().expect("a folder")));
+        check::<Dir>(|| Dir(tempfile::tempdir().expect("a directory")));
     }
 }

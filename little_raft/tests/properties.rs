@@ -54,7 +54,7 @@ proptest! {
 }
 
 #[test]
-fn without_voters_there_is_no_majority() {
+fn without_voters_there_is_no_quorum() {
     assert!(!Membership::default().reached_by_quorum(|_| true));
 }
 
@@ -91,14 +91,14 @@ proptest! {
                     log.append(entry.clone());
                     all.push(entry);
                 }
-                Step::Truncate(place) => {
-                    let first = snapshot_index + 1 + place % (all.len() - snapshot_index + 1);
+                Step::Truncate(position) => {
+                    let first = snapshot_index + 1 + position % (all.len() - snapshot_index + 1);
                     log.truncate(first);
                     all.truncate(first - 1);
                 }
-                Step::Compact(place) if snapshot_index < all.len() => {
+                Step::Compact(position) if snapshot_index < all.len() => {
                     base = snapshot_index;
-                    snapshot_index += 1 + place % (all.len() - snapshot_index);
+                    snapshot_index += 1 + position % (all.len() - snapshot_index);
                     log.compact(snapshot(id_of(&all, snapshot_index)));
                 }
                 Step::Compact(_) => {}
@@ -154,7 +154,7 @@ impl Driver {
         }
     }
 
-    /// Takes in a message and ends the turn, like the loop in `Replica`. Returns what is sent.
+    /// Takes in a message and ends the iteration, like the loop in `Replica`. Returns what is sent.
     fn step(&mut self, from_id: usize, term: usize, body: Body<Write, ()>) -> Vec<Body<Write, ()>> {
         let commit = self.raft.commit;
         self.raft.step(self.now, Message { from_id, to_id: 3, term, body });

@@ -1,16 +1,15 @@
-//! Runs the scripts in `tests/scripts`. Each tests a rule of the protocol: it has commands for a few
-//! replicas, and what they must print.
+//! Runs the scripts in `tests/scripts`. Each tests a rule of the protocol: it has commands for a
+//! few replicas, and what they must print.
 //!
-//! A script has blocks, separated by empty lines: comments (`#`), commands, and after a line `---` their
-//! output. `runner/commands.rs` lists the commands. Each event is checked against
+//! A script has blocks, separated by empty lines: comments (`#`), commands, and after a line `---`
+//! their output. `runner/commands.rs` lists the commands. Each event is checked against
 //! `little_raft_sim::invariants`.
 //!
 //! ```text
-//! cargo test -p little_raft --test scripts                     compares
-//! SCRIPT=vote cargo test -p little_raft --test scripts         only scripts with this in their names
-//! UPDATE=1 cargo test -p little_raft --test scripts            writes what happens into the scripts
-//! TRACE=DIR cargo test -p little_raft --test scripts           writes a file for each script that the lab
-//!                                                              (examples/lab) shows in the browser
+//! cargo test -p little_raft --test scripts               compares
+//! SCRIPT=vote cargo test -p little_raft --test scripts   only scripts with this in their names
+//! UPDATE=1 cargo test -p little_raft --test scripts      writes what happens into the scripts
+//! TRACE=DIR cargo test -p little_raft --test scripts     writes traces for examples/lab
 //! ```
 //!
 //! After an update, read what has changed: does it still show the rule that the comment names?
@@ -93,24 +92,25 @@ fn scripts() {
     assert!(paths.is_empty(), "these scripts fail: {paths:#?}");
 }
 
-/// Replica 1 of three. In a script, each command ends a turn. Here the test says when a turn ends.
-struct Turns {
+/// Replica 1 of three. In a script, each command ends an iteration. Here the test says when an
+/// iteration ends.
+struct Iterations {
     raft: Raft<&'static str>,
     now: Duration,
 }
 
-impl Turns {
+impl Iterations {
     /// The replica has just asked for votes that count.
-    fn candidate() -> Turns {
+    fn candidate() -> Iterations {
         let voters = BTreeSet::from([1, 2, 3]);
         let election = Duration::from_millis(100)..=Duration::from_millis(200);
         let raft = Raft::new(1, voters, "noop", Duration::from_millis(10), election, 7);
-        let mut turns = Turns { raft, now: Duration::from_millis(500) };
-        turns.end();
-        turns.receive(0, Body::Vote { pre_vote: true });
-        turns.end();
-        assert!(matches!(turns.raft.role, Role::Candidate { pre_vote: false, .. }));
-        turns
+        let mut iterations = Iterations { raft, now: Duration::from_millis(500) };
+        iterations.end();
+        iterations.receive(0, Body::Vote { pre_vote: true });
+        iterations.end();
+        assert!(matches!(iterations.raft.role, Role::Candidate { pre_vote: false, .. }));
+        iterations
     }
 
     /// Takes in a message from replica 2.
@@ -130,50 +130,56 @@ impl Turns {
 
 #[test]
 fn a_read_from_before_the_election_waits_for_an_entry_of_the_new_term() {
-    let mut turns = Turns::candidate();
-    let read = turns.raft.read_index();
-    assert_eq!(turns.raft.read_state(read), Some(ReadState::Abandoned));
-    turns.receive(1, Body::Vote { pre_vote: false });
-    turns.end();
-    turns.end();
-    assert_eq!(turns.raft.leader, Some(1));
-    assert_eq!(turns.raft.read_state(read), None);
-    let last = turns.raft.log.last();
-    turns.receive(1, Body::AppendResponse { success: true, last, commit: 0, sent_at: turns.now });
-    turns.end();
-    assert_eq!(turns.raft.read_state(read), Some(ReadState::Ready));
+    let mut iterations = Iterations::candidate();
+    let read = iterations.raft.read_index();
+    assert_eq!(iterations.raft.read_state(read), Some(ReadState::Abandoned));
+    iterations.receive(1, Body::Vote { pre_vote: false });
+    iterations.end();
+    iterations.end();
+    assert_eq!(iterations.raft.leader, Some(1));
+    assert_eq!(iterations.raft.read_state(read), None);
+    let last = iterations.raft.log.last();
+    iterations.receive(
+        1,
+        Body::AppendResponse { success: true, last, commit: 0, sent_at: iterations.now },
+    );
+    iterations.end();
+    assert_eq!(iterations.raft.read_state(read), Some(ReadState::Ready));
 }
 
 #[test]
 fn only_responses_to_messages_that_were_sent_confirm_a_read() {
-    let mut turns = Turns::candidate();
-    turns.receive(1, Body::Vote { pre_vote: false });
-    turns.end();
-    let read = turns.raft.read_index();
-    turns.end();
-    let last = turns.raft.log.last();
+    let mut iterations = Iterations::candidate();
+    iterations.receive(1, Body::Vote { pre_vote: false });
+    iterations.end();
+    let read = iterations.raft.read_index();
+    iterations.end();
+    let last = iterations.raft.log.last();
     let response = |sent_at| Body::AppendResponse { success: true, last, commit: 0, sent_at };
-    turns.receive(1, response(turns.now + Duration::from_millis(1)));
-    turns.end();
-    assert_eq!(turns.raft.read_state(read), None);
-    turns.receive(1, response(turns.now));
-    turns.end();
-    assert_eq!(turns.raft.read_state(read), Some(ReadState::Ready));
+    iterations.receive(1, response(iterations.now + Duration::from_millis(1)));
+    iterations.end();
+    assert_eq!(iterations.raft.read_state(read), None);
+    iterations.receive(1, response(iterations.now));
+    iterations.end();
+    assert_eq!(iterations.raft.read_state(read), Some(ReadState::Ready));
 }
 
 #[test]
 fn only_a_snapshot_of_the_applied_log_is_accepted() {
-    let mut turns = Turns::candidate();
-    turns.receive(1, Body::Vote { pre_vote: false });
-    turns.end();
-    let last = turns.raft.log.last();
-    turns.receive(1, Body::AppendResponse { success: true, last, commit: 0, sent_at: turns.now });
-    turns.end();
-    assert_eq!(turns.raft.applied, 1);
-    turns.raft.propose(Arc::new(vec!["not committed"]));
+    let mut iterations = Iterations::candidate();
+    iterations.receive(1, Body::Vote { pre_vote: false });
+    iterations.end();
+    let last = iterations.raft.log.last();
+    iterations.receive(
+        1,
+        Body::AppendResponse { success: true, last, commit: 0, sent_at: iterations.now },
+    );
+    iterations.end();
+    assert_eq!(iterations.raft.applied, 1);
+    iterations.raft.propose(Arc::new(vec!["not committed"]));
     let mut compact = |last_included_index, last_included_term| {
-        turns.raft.compact(Snapshot { last_included_index, last_included_term, data: vec![] });
-        turns.raft.log.snapshot_last().index
+        iterations.raft.compact(Snapshot { last_included_index, last_included_term, data: vec![] });
+        iterations.raft.log.snapshot_last().index
     };
     assert_eq!(compact(2, 1), 0, "the second entry is not applied");
     assert_eq!(compact(1, 2), 0, "the first entry has another term");
@@ -183,9 +189,9 @@ fn only_a_snapshot_of_the_applied_log_is_accepted() {
 
 #[test]
 fn a_term_that_is_very_far_ahead_is_ignored() {
-    let mut turns = Turns::candidate();
-    turns.receive(usize::MAX / 2, Body::NewerTerm);
-    assert_eq!(turns.raft.term, 1);
-    turns.receive(2, Body::NewerTerm);
-    assert_eq!(turns.raft.term, 2);
+    let mut iterations = Iterations::candidate();
+    iterations.receive(usize::MAX / 2, Body::NewerTerm);
+    assert_eq!(iterations.raft.term, 1);
+    iterations.receive(2, Body::NewerTerm);
+    assert_eq!(iterations.raft.term, 2);
 }

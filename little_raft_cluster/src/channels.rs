@@ -22,7 +22,7 @@ struct Links<T, D> {
     delayed: Option<Message<T, D>>,
 }
 
-/// The place of one replica in the network. Dropping it leaves the network.
+/// The attachment of one replica to the network. Dropping it leaves the network.
 struct Port<T, D> {
     id: ReplicaID,
     links: Arc<Mutex<Links<T, D>>>,

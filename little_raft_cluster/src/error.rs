@@ -50,16 +50,19 @@ impl fmt::Display for Error {
                 "the latest membership change is not complete: try again soon"
             }
             Error::Rejected(RejectionReason::NoQuorum) => {
-                "no quorum of the new voters has caught up: start them, and add them as learners first"
+                "no quorum of the new voters has caught up: start them, and add them as learners \
+                 first"
             }
             Error::Rejected(RejectionReason::InvalidTransferee) => {
                 "the leadership can only go to another voter: choose one"
             }
             Error::OutcomeUnknown => {
-                "the leadership was lost, and the call may still take effect: check before you repeat it"
+                "the leadership was lost, and the call may still take effect: check before you \
+                 repeat it"
             }
             Error::Timeout => {
-                "no outcome in time, but the call may still take effect: check that a quorum is connected"
+                "no outcome in time, but the call may still take effect: check that a quorum is \
+                 connected"
             }
             Error::Stopped => {
                 "the replica has stopped, and the call may still take effect: ask another replica"

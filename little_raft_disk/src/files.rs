@@ -1,23 +1,23 @@
-//! Files and folders, and the errors that name them.
+//! Files and directories, and the errors that name them.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind};
 use std::path::{Path, absolute};
 
-/// Creates a folder, so that it still exists after a power loss.
-pub(crate) fn create_folder(folder: &Path) -> io::Result<()> {
-    let folder = absolute(folder)?;
+/// Creates a directory, so that it still exists after a power loss.
+pub(crate) fn create_dir(dir: &Path) -> io::Result<()> {
+    let dir = absolute(dir)?;
     let mut missing = Vec::new();
-    for folder in folder.ancestors() {
-        if folder.exists() {
+    for dir in dir.ancestors() {
+        if dir.exists() {
             break;
         }
-        missing.push(folder);
+        missing.push(dir);
     }
-    fs::create_dir_all(&folder).map_err(|error| explain(error, "create", &folder))?;
-    for folder in missing {
-        if let Some(parent) = folder.parent() {
-            sync_folder(parent)?;
+    fs::create_dir_all(&dir).map_err(|error| explain(error, "create", &dir))?;
+    for dir in missing {
+        if let Some(parent) = dir.parent() {
+            sync_dir(parent)?;
         }
     }
     Ok(())
@@ -27,61 +27,63 @@ pub(crate) fn create_folder(folder: &Path) -> io::Result<()> {
 ///
 /// # Errors
 /// If the directory cannot be opened or fsynced.
-pub fn sync_folder(folder: &Path) -> io::Result<()> {
+pub fn sync_dir(dir: &Path) -> io::Result<()> {
     if cfg!(windows) {
-        // Windows does not open folders, and needs no sync for them.
+        // Windows does not open directories, and needs no fsync for them.
         return Ok(());
     }
-    // The folder of a relative path may be empty.
-    let folder = if folder.as_os_str().is_empty() { Path::new(".") } else { folder };
-    let result = File::open(folder).and_then(|folder| folder.sync_all());
-    result.map_err(|error| explain(error, "sync", folder))
+    // The directory of a relative path may be empty.
+    let dir = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
+    let result = File::open(dir).and_then(|dir| dir.sync_all());
+    result.map_err(|error| explain(error, "fsync", dir))
 }
 
-/// Keeps other replicas away from a folder.
+/// Keeps other replicas away from a directory.
 #[derive(Debug)]
 pub(crate) struct Lock(File);
 
 impl Drop for Lock {
     fn drop(&mut self) {
-        // Closing the file is not enough: a child process that is just being started has it open as well.
+        // Closing the file is not enough: a child process that is just being started has it open as
+        // well.
         let _ = self.0.unlock();
     }
 }
 
-pub(crate) fn lock_folder(folder: &Path) -> io::Result<Lock> {
-    let path = folder.join("lock");
+pub(crate) fn lock_dir(dir: &Path) -> io::Result<Lock> {
+    let path = dir.join("lock");
     let lock = File::options().create(true).append(true).open(&path);
     let lock = lock.map_err(|error| explain(error, "open", &path))?;
     let result = lock.try_lock();
-    locked(folder, lock, result)
+    locked(dir, lock, result)
 }
 
-/// Keeps replicas away from a folder that is only read. One without a lock file has none.
-pub(crate) fn lock_for_reading(folder: &Path) -> io::Result<Option<Lock>> {
-    let Ok(lock) = File::open(folder.join("lock")) else { return Ok(None) };
+/// Keeps replicas away from a directory that is only read. One without a lock file has none.
+pub(crate) fn lock_for_reading(dir: &Path) -> io::Result<Option<Lock>> {
+    let Ok(lock) = File::open(dir.join("lock")) else { return Ok(None) };
     let result = lock.try_lock_shared();
-    locked(folder, lock, result).map(Some)
+    locked(dir, lock, result).map(Some)
 }
 
-fn locked(folder: &Path, lock: File, result: Result<(), TryLockError>) -> io::Result<Lock> {
+fn locked(dir: &Path, lock: File, result: Result<(), TryLockError>) -> io::Result<Lock> {
     match result {
         Ok(()) => Ok(Lock(lock)),
         Err(TryLockError::WouldBlock) => {
-            let folder = folder.display();
-            let problem = format!(
-                "{folder} is in use by another replica: stop that one, or choose another folder"
+            let dir = dir.display();
+            let message = format!(
+                "{dir} is in use by another replica: stop that one, or choose another directory"
             );
-            Err(io::Error::new(ErrorKind::ResourceBusy, problem))
+            Err(io::Error::new(ErrorKind::ResourceBusy, message))
         }
-        Err(TryLockError::Error(error)) => Err(explain(error, "lock", folder)),
+        Err(TryLockError::Error(error)) => Err(explain(error, "lock", dir)),
     }
 }
 
-/// The files of a folder that are named by a number and this extension, in the order of the numbers.
-pub(crate) fn numbered_files(folder: &Path, extension: &str) -> io::Result<Vec<u64>> {
+/// The files of a directory that are named by a number and this extension, in the order of the
+/// numbers.
+pub(crate) fn numbered_files(dir: &Path, extension: &str) -> io::Result<Vec<u64>> {
     let mut numbers = Vec::new();
-    for file in fs::read_dir(folder).map_err(|error| explain(error, "read", folder))? {
+    for file in fs::read_dir(dir).map_err(|error| explain(error, "read", dir))? {
         let name = file?.file_name();
         let name = name.to_string_lossy();
         if let Some((number, found)) = name.split_once('.')
@@ -106,28 +108,28 @@ pub(crate) fn explain(error: io::Error, action: &str, path: &Path) -> io::Error 
         _ => "check the disk and start the replica again",
     };
     let path = path.display();
-    let problem = format!("cannot {action} {path}: {error}: {advice}");
-    io::Error::new(error.kind(), problem)
+    let message = format!("cannot {action} {path}: {error}: {advice}");
+    io::Error::new(error.kind(), message)
 }
 
 /// The error for a file that has lost something.
-pub(crate) fn damaged(path: &Path, place: usize) -> io::Error {
+pub(crate) fn corrupt(path: &Path, offset: usize) -> io::Error {
     let path = path.display();
-    let problem = format!("{path} is damaged at byte {place}: replace this replica");
-    io::Error::new(ErrorKind::InvalidData, problem)
+    let message = format!("{path} is corrupt at byte {offset}: replace this replica");
+    io::Error::new(ErrorKind::InvalidData, message)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::lock_folder;
+    use super::lock_dir;
 
     #[test]
     fn a_dropped_lock_is_free_even_if_a_child_process_has_its_file() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let lock = lock_folder(folder.path()).expect("locked");
+        let dir = tempfile::tempdir().expect("a directory");
+        let lock = lock_dir(dir.path()).expect("locked");
         let _file_of_child = lock.0.try_clone().expect("cloned");
-        assert!(lock_folder(folder.path()).is_err());
+        assert!(lock_dir(dir.path()).is_err());
         drop(lock);
-        lock_folder(folder.path()).expect("locked again");
+        lock_dir(dir.path()).expect("locked again");
     }
 }

@@ -1,13 +1,13 @@
 //! How a record is written to a file.
 //!
-//! A record has the bytes of one save. It is cut into sectors of 512 bytes:
+//! A record has the bytes of one update. It is cut into sectors of 512 bytes:
 //!
 //! ```text
-//! checksum: u64 | number of the save: u64 | remaining length: u64 | up to 488 bytes, then zeros
+//! checksum: u64 | number of the record: u64 | remaining length: u64 | up to 488 bytes, then zeros
 //! ```
 //!
-//! A disk writes a sector as a whole or not at all. So after a crash each sector is either new, or what it
-//! was before: empty, or a part of an older save. A sector that is none of these is damaged.
+//! A disk writes a sector atomically. So after a crash each sector is either new, or what it
+//! was before: empty, or a part of an older record. A sector that is none of these is corrupt.
 
 use std::io::{self, Write};
 
@@ -23,12 +23,12 @@ pub(crate) struct Record {
     pub(crate) end: usize,
 }
 
-/// The place of a damaged sector.
+/// The offset of a corrupt sector.
 #[derive(Debug)]
-pub(crate) struct DamagedAt(pub(crate) usize);
+pub(crate) struct CorruptAt(pub(crate) usize);
 
 struct Sector<'a> {
-    save: u64,
+    number: u64,
     /// The length of the record from here on.
     remaining: usize,
     content: &'a [u8],
@@ -39,12 +39,12 @@ pub(crate) fn record_length(content: &[u8]) -> usize {
     content.len().div_ceil(CAPACITY) * SECTOR
 }
 
-/// Writes the record of a save.
-pub(crate) fn write_record(out: &mut impl Write, save: u64, content: &[u8]) -> io::Result<()> {
+/// Writes the record with this number.
+pub(crate) fn write_record(out: &mut impl Write, number: u64, content: &[u8]) -> io::Result<()> {
     let mut remaining = content.len();
     for part in content.chunks(CAPACITY) {
         let mut sector = [0; SECTOR];
-        sector[8..16].copy_from_slice(&save.to_le_bytes());
+        sector[8..16].copy_from_slice(&number.to_le_bytes());
         sector[16..24].copy_from_slice(&(remaining as u64).to_le_bytes());
         sector[HEADER..HEADER + part.len()].copy_from_slice(part);
         let checksum = u64::from(crc32fast::hash(&sector[8..]));
@@ -55,15 +55,15 @@ pub(crate) fn write_record(out: &mut impl Write, save: u64, content: &[u8]) -> i
     Ok(())
 }
 
-/// Reads the record of a save. `None` if a part of it was never written.
+/// Reads the record with this number. `None` if a part of it was never written.
 pub(crate) fn read_record(
-    bytes: &[u8], start: usize, save: u64,
-) -> Result<Option<Record>, DamagedAt> {
+    bytes: &[u8], start: usize, number: u64,
+) -> Result<Option<Record>, CorruptAt> {
     let mut content = Vec::new();
     let mut end = start;
     loop {
         let Some(sector) = read_sector(bytes, end)? else { return Ok(None) };
-        if sector.save != save {
+        if sector.number != number {
             return Ok(None);
         }
         end += SECTOR;
@@ -75,29 +75,29 @@ pub(crate) fn read_record(
     }
 }
 
-/// The greatest number of a save of which there is a part somewhere after a place, or 0.
-pub(crate) fn latest_save(bytes: &[u8], start: usize) -> u64 {
-    let places = (start..bytes.len()).step_by(SECTOR);
-    let sectors = places.filter_map(|place| read_sector(bytes, place).ok().flatten());
-    sectors.map(|sector| sector.save).max().unwrap_or(0)
+/// The greatest number of a record of which there is a part somewhere after an offset, or 0.
+pub(crate) fn latest_record(bytes: &[u8], start: usize) -> u64 {
+    let offsets = (start..bytes.len()).step_by(SECTOR);
+    let sectors = offsets.filter_map(|offset| read_sector(bytes, offset).ok().flatten());
+    sectors.map(|sector| sector.number).max().unwrap_or(0)
 }
 
 /// Reads a sector. `None` if it was never written.
-fn read_sector(bytes: &[u8], place: usize) -> Result<Option<Sector<'_>>, DamagedAt> {
-    let Some(sector) = bytes.get(place..place + SECTOR) else { return Ok(None) };
+fn read_sector(bytes: &[u8], offset: usize) -> Result<Option<Sector<'_>>, CorruptAt> {
+    let Some(sector) = bytes.get(offset..offset + SECTOR) else { return Ok(None) };
     if sector == [0; SECTOR] {
         return Ok(None);
     }
     if read_number(sector, 0) != u64::from(crc32fast::hash(&sector[8..])) {
-        return Err(DamagedAt(place));
+        return Err(CorruptAt(offset));
     }
-    let save = read_number(sector, 8);
+    let number = read_number(sector, 8);
     let remaining = read_number(sector, 16) as usize;
-    Ok(Some(Sector { save, remaining, content: &sector[HEADER..] }))
+    Ok(Some(Sector { number, remaining, content: &sector[HEADER..] }))
 }
 
-fn read_number(sector: &[u8], place: usize) -> u64 {
+fn read_number(sector: &[u8], offset: usize) -> u64 {
     let mut number = [0; 8];
-    number.copy_from_slice(&sector[place..place + 8]);
+    number.copy_from_slice(&sector[offset..offset + 8]);
     u64::from_le_bytes(number)
 }

@@ -13,16 +13,16 @@ use std::sync::mpsc::{Receiver, channel};
 use std::thread;
 use std::time::Duration;
 
-const FOLDER: &str = "LITTLE_RAFT_SUM_FOLDER";
+const DIR: &str = "LITTLE_RAFT_SUM_DIR";
 const ID: &str = "LITTLE_RAFT_SUM_ID";
 const ADDRESSES: &str = "LITTLE_RAFT_SUM_ADDRESSES";
 
 #[test]
 #[ignore = "runs in a process of its own"]
 fn replica() {
-    let [id, folder, addresses] = [ID, FOLDER, ADDRESSES].map(|name| env::var(name).unwrap());
+    let [id, dir, addresses] = [ID, DIR, ADDRESSES].map(|name| env::var(name).unwrap());
     let addresses: Vec<String> = addresses.split(' ').map(str::to_string).collect();
-    sum::run(id.parse().unwrap(), &folder, &addresses).unwrap();
+    sum::run(id.parse().unwrap(), &dir, &addresses).unwrap();
 }
 
 struct Process {
@@ -32,10 +32,10 @@ struct Process {
 }
 
 impl Process {
-    fn start(id: usize, folder: &Path, addresses: &str) -> Process {
+    fn start(id: usize, dir: &Path, addresses: &str) -> Process {
         let mut command = Command::new(env::current_exe().unwrap());
         command.args(["--exact", "replica", "--ignored", "--nocapture"]);
-        command.env(ID, id.to_string()).env(FOLDER, folder.join(id.to_string()));
+        command.env(ID, id.to_string()).env(DIR, dir.join(id.to_string()));
         command.env(ADDRESSES, addresses).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.spawn().unwrap();
         let output = BufReader::new(child.stdout.take().unwrap());
@@ -68,12 +68,12 @@ impl Process {
     }
 }
 
-/// Adds a number at the leader. Returns the sum, and the place of the leader.
+/// Adds a number at the leader. Returns the sum, and the index of the leader.
 fn add(processes: &mut [Process], amount: i64) -> (i64, usize) {
     loop {
-        for (place, process) in processes.iter_mut().enumerate() {
+        for (index, process) in processes.iter_mut().enumerate() {
             match process.add(amount) {
-                Ok(sum) => return (sum, place),
+                Ok(sum) => return (sum, index),
                 Err(reason) => assert!(reason.contains("does not lead"), "{reason}"),
             }
         }
@@ -83,9 +83,9 @@ fn add(processes: &mut [Process], amount: i64) -> (i64, usize) {
 
 #[test]
 fn the_sum_survives_kills() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let addresses = [(); 3].map(|()| free_address()).join(" ");
-    let start = |id| Process::start(id, folder.path(), &addresses);
+    let start = |id| Process::start(id, dir.path(), &addresses);
     let mut ids = vec![1, 2, 3];
     let mut processes = vec![start(1), start(2), start(3)];
     for round in 1..=4 {

@@ -1,12 +1,12 @@
-//! What every storage must do, as a test suite to run against yours.
+//! A conformance test suite for implementations of [`Storage`].
 //!
 //! ```
 //! use little_raft_sim::MemoryStorage;
-//! use little_raft_sim::conformance::{Place, Write, check};
+//! use little_raft_sim::conformance::{Fixture, Write, check};
 //!
 //! struct Memory(MemoryStorage<Write>);
 //!
-//! impl Place for Memory {
+//! impl Fixture for Memory {
 //!     type Storage = MemoryStorage<Write>;
 //!
 //!     fn open(&mut self) -> std::io::Result<Self::Storage> {
@@ -27,7 +27,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// The transition that the suite saves.
+/// The transition that the suite persists.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Write {
     /// Different for each transition.
@@ -45,11 +45,11 @@ impl StateMachineTransition for Write {
 }
 
 /// Where a storage keeps its data, for example a directory. Dropping it may remove the data.
-pub trait Place {
+pub trait Fixture {
     /// The storage under test.
     type Storage: Storage<Write>;
 
-    /// Opens the storage of this place. It is new, or it has what was saved there before. The
+    /// Opens the storage of this fixture. It is new, or it has what was persisted there before. The
     /// previous one has been dropped.
     ///
     /// # Errors
@@ -57,76 +57,79 @@ pub trait Place {
     fn open(&mut self) -> std::io::Result<Self::Storage>;
 }
 
-/// A place whose storage can be made to fail.
-pub trait FailingPlace: Place {
-    /// Makes the next save fail, at a point that depends on the number: before anything is written,
-    /// after everything is written, or in between.
-    fn fail_next_save(&mut self, storage: &mut Self::Storage, point: usize);
+/// A fixture whose storage can be made to fail.
+pub trait FailingFixture: Fixture {
+    /// Makes the next write fail, at a point that depends on the number: before anything is
+    /// written, after everything is written, or in between.
+    fn fail_next_persist(&mut self, storage: &mut Self::Storage, point: usize);
 }
 
-/// Checks that a storage loads what was saved, after each of hundreds of changes like those of
+/// Checks that a storage loads what was persisted, after each of hundreds of updates like those of
 /// replicas: new entries, truncations, compactions and snapshots.
 ///
 /// # Panics
-/// At the first difference, with what was saved and what was loaded.
-pub fn check<P: Place>(new: impl Fn() -> P) {
+/// At the first difference, with what was persisted and what was loaded.
+pub fn check<P: Fixture>(new: impl Fn() -> P) {
     for seed in 0..20 {
-        let mut place = new();
+        let mut fixture = new();
         let mut writer = Writer::new(seed);
-        let mut storage = open(&mut place);
+        let mut storage = open(&mut fixture);
         assert_eq!(load(&mut storage), None, "a new storage holds nothing");
         for number in 0..40 {
-            let change = writer.next_change();
-            append(&mut writer.saved, change.clone());
-            storage.persist(change).expect("the storage must save this change");
+            let update = writer.next_update();
+            append(&mut writer.persisted, update.clone());
+            storage.persist(update).expect("the storage must persist this update");
             if writer.random.random_ratio(1, 4) {
                 drop(storage);
-                storage = open(&mut place);
+                storage = open(&mut fixture);
                 let loaded = load(&mut storage);
-                assert_eq!(loaded, writer.saved, "after save {number} with seed {seed}");
+                assert_eq!(loaded, writer.persisted, "after write {number} with seed {seed}");
             }
         }
     }
 }
 
-/// Checks that a save which fails has happened either as a whole or not at all, that the storage
-/// refuses further saves after it, and that it continues from there when it is opened again.
+/// Checks that a write which fails is atomic, that the storage
+/// refuses further writes after it, and that it continues from there when it is opened again.
 ///
 /// # Panics
-/// At the first rule that is broken.
-pub fn check_failures<P: FailingPlace>(new: impl Fn() -> P) {
+/// At the first violation.
+pub fn check_failures<P: FailingFixture>(new: impl Fn() -> P) {
     for seed in 0..40 {
-        let mut place = new();
+        let mut fixture = new();
         let mut writer = Writer::new(seed);
-        let mut storage = open(&mut place);
+        let mut storage = open(&mut fixture);
         load(&mut storage);
         for point in 0..30 {
-            let before = writer.saved.clone();
-            let change = writer.next_change();
-            append(&mut writer.saved, change.clone());
+            let before = writer.persisted.clone();
+            let update = writer.next_update();
+            append(&mut writer.persisted, update.clone());
             let fails = writer.random.random_ratio(1, 2);
             if fails {
-                place.fail_next_save(&mut storage, point);
+                fixture.fail_next_persist(&mut storage, point);
             }
-            let result = storage.persist(change.clone());
-            assert_eq!(result.is_err(), fails, "a save must fail only on request: {result:?}");
+            let result = storage.persist(update.clone());
+            assert_eq!(result.is_err(), fails, "a write must fail only on request: {result:?}");
             if !fails {
                 continue;
             }
-            assert!(storage.persist(change).is_err(), "after an error, the storage must not save");
+            assert!(
+                storage.persist(update).is_err(),
+                "after an error, the storage must not persist"
+            );
             drop(storage);
-            storage = open(&mut place);
+            storage = open(&mut fixture);
             let loaded = load(&mut storage);
-            let is_whole = loaded == before || loaded == writer.saved;
-            let after = &writer.saved;
-            assert!(is_whole, "half a save: {loaded:?} is neither {before:?} nor {after:?}");
-            writer.saved = loaded;
+            let is_whole = loaded == before || loaded == writer.persisted;
+            let after = &writer.persisted;
+            assert!(is_whole, "half a write: {loaded:?} is neither {before:?} nor {after:?}");
+            writer.persisted = loaded;
         }
     }
 }
 
-fn open<P: Place>(place: &mut P) -> P::Storage {
-    place.open().expect("the storage must open")
+fn open<P: Fixture>(fixture: &mut P) -> P::Storage {
+    fixture.open().expect("the storage must open")
 }
 
 fn load(storage: &mut impl Storage<Write>) -> Option<LogUpdate<Write>> {
@@ -137,18 +140,18 @@ fn load(storage: &mut impl Storage<Write>) -> Option<LogUpdate<Write>> {
 struct Writer {
     random: Random,
     /// What the storage must hold.
-    saved: Option<LogUpdate<Write>>,
+    persisted: Option<LogUpdate<Write>>,
     /// The number of the latest transition.
     number: u64,
 }
 
 impl Writer {
     fn new(seed: u64) -> Writer {
-        Writer { random: Random::seed_from_u64(seed), saved: None, number: 0 }
+        Writer { random: Random::seed_from_u64(seed), persisted: None, number: 0 }
     }
 
-    fn next_change(&mut self) -> LogUpdate<Write> {
-        let Some(saved) = self.saved.clone() else {
+    fn next_update(&mut self) -> LogUpdate<Write> {
+        let Some(persisted) = self.persisted.clone() else {
             let base = LogId::default();
             let membership = self.membership();
             let entries = self.entries(0, 1);
@@ -165,64 +168,65 @@ impl Writer {
             };
         };
         let is_new_term = self.random.random_ratio(1, 5);
-        let mut change = LogUpdate {
-            term: saved.term + usize::from(is_new_term),
-            voted_for: if is_new_term { None } else { saved.voted_for },
-            base: saved.base,
-            membership: saved.membership.clone(),
-            first: saved.first + saved.entries.len(),
+        let mut update = LogUpdate {
+            term: persisted.term + usize::from(is_new_term),
+            voted_for: if is_new_term { None } else { persisted.voted_for },
+            base: persisted.base,
+            membership: persisted.membership.clone(),
+            first: persisted.first + persisted.entries.len(),
             entries: Vec::new(),
             snapshot: None,
         };
-        if change.voted_for.is_none() && self.random.random() {
-            change.voted_for = Some(3);
+        if update.voted_for.is_none() && self.random.random() {
+            update.voted_for = Some(3);
         }
         match self.random.random_range(0..8) {
-            0 => self.truncate(&saved, &mut change),
-            1 => self.compact(&saved, &mut change),
-            2 => self.install(&saved, &mut change),
+            0 => self.truncate(&persisted, &mut update),
+            1 => self.compact(&persisted, &mut update),
+            2 => self.install(&persisted, &mut update),
             3 => {
-                self.compact(&saved, &mut change);
-                self.truncate(&saved, &mut change);
+                self.compact(&persisted, &mut update);
+                self.truncate(&persisted, &mut update);
             }
             _ => {}
         }
-        let previous_term = term_at(&saved, change.first - 1).unwrap_or(change.base.term);
-        change.entries = self.entries(previous_term, change.term);
-        change
+        let previous_term = term_at(&persisted, update.first - 1).unwrap_or(update.base.term);
+        update.entries = self.entries(previous_term, update.term);
+        update
     }
 
     /// Replaces the last entries, but none that the snapshot includes.
-    fn truncate(&mut self, saved: &LogUpdate<Write>, change: &mut LogUpdate<Write>) {
-        let snapshot = change.snapshot.as_ref().or(saved.snapshot.as_ref());
-        let least = snapshot.map_or(saved.first, |snapshot| snapshot.last_included_index + 1);
-        change.first = self.random.random_range(least..=change.first);
+    fn truncate(&mut self, persisted: &LogUpdate<Write>, update: &mut LogUpdate<Write>) {
+        let snapshot = update.snapshot.as_ref().or(persisted.snapshot.as_ref());
+        let least = snapshot.map_or(persisted.first, |snapshot| snapshot.last_included_index + 1);
+        update.first = self.random.random_range(least..=update.first);
     }
 
     /// Takes a new snapshot, and removes the entries up to the previous one.
-    fn compact(&mut self, saved: &LogUpdate<Write>, change: &mut LogUpdate<Write>) {
-        let previous = saved.snapshot.as_ref().map_or(LogId::default(), Snapshot::last);
-        let last = saved.first + saved.entries.len() - 1;
+    fn compact(&mut self, persisted: &LogUpdate<Write>, update: &mut LogUpdate<Write>) {
+        let previous = persisted.snapshot.as_ref().map_or(LogId::default(), Snapshot::last);
+        let last = persisted.first + persisted.entries.len() - 1;
         if last > previous.index {
             let index = self.random.random_range(previous.index + 1..=last);
-            let term = term_at(saved, index).expect("the log holds what no snapshot includes");
-            change.snapshot = Some(self.snapshot(LogId { term, index }));
-            if change.base != previous {
-                change.base = previous;
-                change.membership = self.membership();
+            let term = term_at(persisted, index).expect("the log holds what no snapshot includes");
+            update.snapshot = Some(self.snapshot(LogId { term, index }));
+            if update.base != previous {
+                update.base = previous;
+                update.membership = self.membership();
             }
         }
     }
 
     /// Replaces the whole log by a snapshot of the leader.
-    fn install(&mut self, saved: &LogUpdate<Write>, change: &mut LogUpdate<Write>) {
-        let snapshot = saved.snapshot.as_ref().map_or(0, |snapshot| snapshot.last_included_index);
-        let last = saved.first + saved.entries.len() - 1;
+    fn install(&mut self, persisted: &LogUpdate<Write>, update: &mut LogUpdate<Write>) {
+        let snapshot =
+            persisted.snapshot.as_ref().map_or(0, |snapshot| snapshot.last_included_index);
+        let last = persisted.first + persisted.entries.len() - 1;
         let index = self.random.random_range(snapshot + 1..last + 9);
-        change.base = LogId { term: change.term, index };
-        change.membership = self.membership();
-        change.first = index + 1;
-        change.snapshot = Some(self.snapshot(change.base));
+        update.base = LogId { term: update.term, index };
+        update.membership = self.membership();
+        update.first = index + 1;
+        update.snapshot = Some(self.snapshot(update.base));
     }
 
     fn snapshot(&mut self, last: LogId) -> Snapshot<Vec<u8>> {
@@ -279,7 +283,7 @@ impl Writer {
 }
 
 /// The term of the entry at an index, if there is one.
-fn term_at(saved: &LogUpdate<Write>, index: Index) -> Option<Term> {
-    let place = index.checked_sub(saved.first)?;
-    saved.entries.get(place).map(|entry| entry.term)
+fn term_at(persisted: &LogUpdate<Write>, index: Index) -> Option<Term> {
+    let offset = index.checked_sub(persisted.first)?;
+    persisted.entries.get(offset).map(|entry| entry.term)
 }

@@ -4,7 +4,8 @@ use std::fmt;
 
 macro_rules! counters {
     ($($(#[$doc:meta])* $name:ident)*) => {
-        /// How often things have happened. If a counter is zero after many seeds, that was not tested.
+        /// How often things have happened. If a counter is zero after many seeds, that was not
+        /// tested.
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
         pub struct Counters { $($(#[$doc])* pub $name: u64,)* }
 
@@ -23,12 +24,12 @@ macro_rules! counters {
 }
 
 counters! {
-    /// Arrivals of messages, turns, acts of clients and faults.
+    /// Arrivals of messages, iterations, acts of clients and faults.
     events
-    /// Turns of replicas.
-    turns
-    /// Times when a replica took in messages, transitions or reads while it saved.
-    inputs_while_saving
+    /// Iterations of replicas.
+    iterations
+    /// Times when a replica took in messages, transitions or reads while it persisted.
+    inputs_while_persisting
     /// Messages sent.
     sent
     /// Messages lost, also because a link was cut.
@@ -47,13 +48,13 @@ counters! {
     suspicions
     /// Requests to change the cluster that were rejected.
     rejected_requests
-    /// Changes saved.
-    saves
+    /// Updates persisted.
+    fsyncs
     /// New leaders.
     elections
-    /// Leaders that stopped leading.
+    /// Leaders that stepped down.
     depositions
-    /// Saves that removed entries from the end of the log.
+    /// Updates that truncated the log.
     truncations
     /// Snapshots taken.
     snapshots
@@ -87,17 +88,17 @@ counters! {
     reads_ready
     /// Reads that were abandoned.
     reads_abandoned
-    /// Saves that took unusually long.
-    stalled_saves
-    /// Saves that never ended.
-    endless_saves
-    /// Crashes before the turn's change was saved.
-    crashes_before_save
-    /// Crashes in a save, after which the change was lost.
-    crashes_in_save_lost
-    /// Crashes in a save, after which the change was durable.
-    crashes_in_save_kept
-    /// Crashes after the save, before all messages were sent.
+    /// Fsyncs that took unusually long.
+    stalled_fsyncs
+    /// Fsyncs that never ended.
+    endless_fsyncs
+    /// Crashes before the iteration's update was persisted.
+    crashes_before_fsync
+    /// Crashes in an fsync, after which the update was lost.
+    crashes_in_fsync_lost
+    /// Crashes in an fsync, after which the update was durable.
+    crashes_in_fsync_kept
+    /// Crashes after the fsync, before all messages were sent.
     crashes_before_messages
     /// Crashes while transitions were applied, or after that.
     crashes_applying
@@ -113,7 +114,7 @@ counters! {
     permanent_faults
     /// Runs in which all replicas crashed at the end.
     restarts_of_all
-    /// Histories that took too long to judge. Nothing is known about them.
+    /// Histories that took too long to check. Nothing is known about them.
     undecided
 }
 

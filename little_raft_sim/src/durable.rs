@@ -1,5 +1,5 @@
-//! What the disk of one replica must hold. The invariants keep their own record of it, so they do not depend on
-//! the storage under test.
+//! What the disk of one replica must hold. The invariants keep their own record of it, so they do
+//! not depend on the storage under test.
 
 use crate::invariants::{INDEX_ORDER, LOG_MATCHING, ONE_VOTE_PER_TERM, Violation, violation};
 use little_raft::{Entry, Index, LogId, LogUpdate, Membership, ReplicaID, Term};
@@ -23,7 +23,7 @@ impl Summary {
     }
 }
 
-/// Everything that a replica has saved.
+/// Everything that a replica has persisted.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Durable {
     pub(crate) term: Term,
@@ -47,11 +47,11 @@ impl Durable {
         if index == self.base.index {
             return Some(self.base.term);
         }
-        let place = index.checked_sub(self.base.index + 1)?;
-        self.entries.get(place).map(|entry| entry.term)
+        let position = index.checked_sub(self.base.index + 1)?;
+        self.entries.get(position).map(|entry| entry.term)
     }
 
-    /// Whether an entry is durable here, in the log or in the snapshot.
+    /// Whether an entry is durable here, or was compacted.
     pub(crate) fn has(&self, id: LogId) -> bool {
         id.index <= self.base.index || self.term_at(id.index) == Some(id.term)
     }
@@ -60,23 +60,23 @@ impl Durable {
         self.memberships.values()
     }
 
-    /// Takes over a change, if Raft allows it.
+    /// Merges an update, if Raft allows it.
     pub(crate) fn persist<T: Hash, D>(
-        &mut self, change: &LogUpdate<T, D>,
+        &mut self, update: &LogUpdate<T, D>,
     ) -> Result<(), Violation> {
-        self.save_vote(change.term, change.voted_for)?;
-        let snapshot = change.snapshot.as_ref().map_or(self.snapshot, |snapshot| snapshot.last());
-        if snapshot.index < self.snapshot.index || change.base.index < self.base.index {
+        self.persist_vote(update.term, update.voted_for)?;
+        let snapshot = update.snapshot.as_ref().map_or(self.snapshot, |snapshot| snapshot.last());
+        if snapshot.index < self.snapshot.index || update.base.index < self.base.index {
             return violation(INDEX_ORDER, format!("snapshot {snapshot:?} or base goes back"));
         }
-        if change.base.index > snapshot.index {
-            let base = change.base;
+        if update.base.index > snapshot.index {
+            let base = update.base;
             return violation(INDEX_ORDER, format!("base {base:?} is after {snapshot:?}"));
         }
-        self.truncate(change.first, change.base)?;
-        self.compact(change.base, change.membership.clone());
+        self.truncate(update.first, update.base)?;
+        self.compact(update.base, update.membership.clone());
         self.snapshot = snapshot;
-        for entry in &change.entries {
+        for entry in &update.entries {
             if entry.term < self.last().term || entry.term > self.term {
                 let last = self.last();
                 return violation(LOG_MATCHING, format!("term {} after {last:?}", entry.term));
@@ -92,7 +92,7 @@ impl Durable {
         Ok(())
     }
 
-    fn save_vote(&mut self, term: Term, voted_for: Option<ReplicaID>) -> Result<(), Violation> {
+    fn persist_vote(&mut self, term: Term, voted_for: Option<ReplicaID>) -> Result<(), Violation> {
         let changes_vote = self.voted_for.is_some() && self.voted_for != voted_for;
         if term < self.term || (term == self.term && changes_vote) {
             let before = (self.term, self.voted_for);
@@ -112,7 +112,7 @@ impl Durable {
         let next = self.last().index + 1;
         let replaces_log = first == base.index + 1 && base.index >= next;
         if first <= base.index || (first > next && !replaces_log) {
-            return violation(INDEX_ORDER, format!("saves from {first} on, after {next}"));
+            return violation(INDEX_ORDER, format!("persists from {first} on, after {next}"));
         }
         self.entries.truncate(first - self.base.index - 1);
         self.memberships.split_off(&first);

@@ -11,8 +11,8 @@ use std::time::Duration;
 /// A chance in a million.
 pub type PerMillion = u32;
 
-/// The settings of a simulated cluster, and what happens to it. Faults that have a `Duration` happen at
-/// random times, with this mean interval; `None` means never.
+/// The settings of a simulated cluster, and what happens to it. Faults that have a `Duration`
+/// happen at random times, with this mean interval; `None` means never.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Faults {
     /// The number of first voters. They are the replicas 0 to `voters - 1`.
@@ -39,10 +39,10 @@ pub struct Faults {
     pub state_on_disk: bool,
     /// Whether the cluster begins with a state, instead of an empty one.
     pub initial_state: bool,
-    /// The longest time that a save takes.
-    pub save_time: Duration,
-    /// Whether replicas take in messages, transitions and reads while they save.
-    pub inputs_while_saving: bool,
+    /// The longest time that an fsync takes.
+    pub fsync_time: Duration,
+    /// Whether replicas take in messages, transitions and reads while they persist.
+    pub inputs_while_persisting: bool,
     /// The least delay of a message.
     pub least_delay: Duration,
     /// What comes on top of that, on average.
@@ -65,11 +65,11 @@ pub struct Faults {
     pub clock_skew: PerMillion,
     /// Clocks show only multiples of this. Zero: a clock shows another time whenever it is read.
     pub clock_granularity: Duration,
-    /// Crashes of a replica, at any point of a turn.
+    /// Crashes of a replica, at any point of an iteration.
     pub crashes: Option<Duration>,
     /// How long a replica is down after a crash, on average.
     pub downtime: Duration,
-    /// Saves that take long, or never end.
+    /// Fsyncs that take long, or never end.
     pub stalls: Option<Duration>,
     /// Cuts of links. Each time, either all links are restored or more are cut.
     pub cuts: Option<Duration>,
@@ -89,13 +89,14 @@ pub struct Faults {
     pub reads: PerMillion,
     /// The greatest number of transitions that are proposed together.
     pub batch: usize,
-    /// The greatest number of transitions that are applied in one turn.
+    /// The greatest number of transitions that are applied in one iteration.
     pub applied_at_once: usize,
-    /// How long a replica leaves messages unread on average, so that many are read in one turn.
+    /// How long a replica leaves messages unread on average, so that many are read in one
+    /// iteration.
     pub idleness: Duration,
     /// Whether all replicas crash at the end.
     pub restart_all: bool,
-    /// Whether some faults do not end: replicas stay dead and links stay cut, but a majority is
+    /// Whether some faults do not end: replicas stay dead and links stay cut, but a quorum is
     /// connected.
     pub permanent: bool,
 }
@@ -116,8 +117,8 @@ impl Faults {
             snapshot_time: Duration::ZERO,
             state_on_disk: false,
             initial_state: false,
-            save_time: Duration::ZERO,
-            inputs_while_saving: false,
+            fsync_time: Duration::ZERO,
+            inputs_while_persisting: false,
             least_delay: Duration::from_millis(1),
             more_delay: Duration::from_millis(3),
             lost: 0,
@@ -215,9 +216,9 @@ impl Faults {
     }
 
     fn draw_disks(&mut self, random: &mut Random) {
-        self.inputs_while_saving = random.random();
+        self.inputs_while_persisting = random.random();
         if random.random() {
-            self.save_time = milliseconds(random, 1..60);
+            self.fsync_time = milliseconds(random, 1..60);
         }
         self.stalls = interval(random, 1, 4, 300..5_000);
     }

@@ -1,10 +1,10 @@
 //! The invariants of Raft. The simulator, the model checker, the lab and the test scripts all check
 //! this one set.
 //!
-//! Whoever drives a cluster of [`Raft`]s reports to [`Invariants`] what each replica persists, sends
-//! and applies. The checks keep their own history, and share no logic with the code under test.
-//! The constants of this module name the invariants. The first five are those of Figure 3 of the
-//! Raft paper.
+//! Whoever drives a cluster of [`Raft`]s reports to [`Invariants`] what each replica persists,
+//! sends and applies. The checks keep their own history, and share no logic with the code under
+//! test. The constants of this module name the invariants. The first five are those of Figure 3 of
+//! the Raft paper.
 
 use crate::durable::{Digest, Durable, Map, Summary, digest_of};
 use little_raft::{
@@ -203,8 +203,8 @@ pub struct Invariants {
 
 /// The history.
 impl Invariants {
-    /// The history of a new cluster, whose log begins after `base` with this membership. All ids are
-    /// less than `replicas`.
+    /// The history of a new cluster, whose log begins after `base` with this membership. All ids
+    /// are less than `replicas`.
     pub fn new(replicas: usize, membership: Membership, base: LogId) -> Invariants {
         let beginning = Committed {
             id: base,
@@ -445,8 +445,8 @@ impl Invariants {
 
 /// Commits.
 impl Invariants {
-    /// Checks a leader's new commit index. The leader may have changed its configuration since then,
-    /// so a quorum of the one before counts too.
+    /// Checks a leader's new commit index. The leader may have changed its configuration since
+    /// then, so a quorum of the one before counts too.
     fn check_commit_rule<T: Clone, D>(
         &self, raft: &Raft<T, D>, earlier: &Membership,
     ) -> Result<(), Violation> {
@@ -543,8 +543,8 @@ impl Invariants {
     }
 
     /// Checks that the committed entries are durable on a quorum. The outgoing voters of a joint
-    /// configuration need them only up to that configuration: the next one does without these voters,
-    /// and a leader uses it before it is committed.
+    /// configuration need them only up to that configuration: the next one does without these
+    /// voters, and a leader uses it before it is committed.
     fn check_durability(&self) -> Result<(), Violation> {
         let Committed { id, membership, configured_by, .. } = self.last_committed();
         if self.is_tampered || *id == self.base {
@@ -578,8 +578,8 @@ impl Invariants {
             }
         }
         self.check_base(id, update)?;
-        // A leader of an earlier term than the one that committed the entry may still remove it from a
-        // replica that was not part of the quorum.
+        // A leader of an earlier term than the one that committed the entry may still remove it
+        // from a replica that was not part of the quorum.
         let remover_term = update.entries.first().map(|entry| entry.term);
         if let Some(held) = held
             && !self.disk(id).has(held)
@@ -678,8 +678,8 @@ impl Invariants {
         Ok(())
     }
 
-    /// Checks that the index and the term of the entry after `prev` stand for only one content and one
-    /// predecessor. By induction, that is Log Matching. Returns the entry's id.
+    /// Checks that the index and the term of the entry after `prev` stand for only one content and
+    /// one predecessor. By induction, that is Log Matching. Returns the entry's id.
     fn record_entry<T: Hash>(&mut self, prev: LogId, entry: &Entry<T>) -> Result<LogId, Violation> {
         let id = LogId { term: entry.term, index: prev.index + 1 };
         let summary = Summary::of(entry);
@@ -753,7 +753,8 @@ impl Invariants {
 
 /// State machines and their clients.
 impl Invariants {
-    /// A replica has loaded the snapshot that ends with `last`. `state` is a digest of its state now.
+    /// A replica has loaded the snapshot that ends with `last`. `state` is a digest of its state
+    /// now.
     pub fn restores(
         &mut self, id: ReplicaID, last: LogId, state: &impl Hash,
     ) -> Result<(), Violation> {
@@ -778,8 +779,8 @@ impl Invariants {
         violation(STATE_MACHINE_SAFETY, detail)
     }
 
-    /// The state machine of a replica contains the log up to `index`. `state` is its state, or a digest
-    /// of it.
+    /// The state machine of a replica contains the log up to `index`. `state` is its state, or a
+    /// digest of it.
     pub fn applied(
         &mut self, id: ReplicaID, index: Index, state: &impl Hash,
     ) -> Result<(), Violation> {
@@ -796,8 +797,8 @@ impl Invariants {
         violation(STATE_MACHINE_SAFETY, detail)
     }
 
-    /// A replica answers a read. `committed` is what [`commit`](Self::commit) returned when the read
-    /// began.
+    /// A replica answers a read. `committed` is what [`commit`](Self::commit) returned when the
+    /// read began.
     pub fn reads(&self, id: ReplicaID, committed: Index) -> Result<(), Violation> {
         let applied = self.replicas[id].applied;
         if applied >= committed {
@@ -829,9 +830,9 @@ impl Invariants {
 
 /// For tests that step outside Raft's fault model, to set a scene or to see how a replica copes.
 impl Invariants {
-    /// A test forges a message or a disk, so the history lacks events. Three checks need all of them, and
-    /// end here: that a leader is the first to commit an entry, that committed entries stay on a
-    /// quorum, and [`JOINT_CONSENSUS`].
+    /// A test forges a message or a disk, so the history lacks events. Three checks need all of
+    /// them, and end here: that a leader is the first to commit an entry, that committed entries
+    /// stay on a quorum, and [`JOINT_CONSENSUS`].
     pub fn tamper(&mut self) {
         self.is_tampered = true;
     }
@@ -842,8 +843,8 @@ impl Invariants {
         self.replicas[id] = Replica { has_lost_data: true, ..Replica::default() };
     }
 
-    /// A test gives a replica this disk. `committed` are the entries in its snapshot, from the beginning
-    /// of the log on.
+    /// A test gives a replica this disk. `committed` are the entries in its snapshot, from the
+    /// beginning of the log on.
     pub fn replaces_disk<T: Hash, D>(
         &mut self, id: ReplicaID, committed: &[Entry<T>], disk: &LogUpdate<T, D>,
     ) -> Result<(), Violation> {
@@ -889,8 +890,8 @@ impl Monitor {
     }
 }
 
-/// Whether a condition holds for a majority of the voters, and of the outgoing voters if there are any.
-/// This does not use [`Membership::reached_by_quorum`], which is under test.
+/// Whether a condition holds for a majority of the voters, and of the outgoing voters if there are
+/// any. This does not use [`Membership::reached_by_quorum`], which is under test.
 pub(crate) fn has_quorum(membership: &Membership, condition: impl Fn(ReplicaID) -> bool) -> bool {
     let Membership { voters, outgoing, .. } = membership;
     is_majority(voters, &condition) && (outgoing.is_empty() || is_majority(outgoing, &condition))

@@ -1,10 +1,10 @@
 //! Deterministic simulation testing for [Little Raft](little_raft): clusters in virtual time, on a
 //! network that drops, duplicates, delays and misdelivers messages, with transports that give wrong
-//! hints, slow disks, and replicas that crash at any point. A seed determines the whole run, so each
-//! failure can be reproduced.
+//! hints, slow disks, and replicas that crash at any point. A seed determines the whole run, so
+//! each failure can be reproduced.
 //!
-//! The simulator runs the [`Raft`](little_raft::Raft) that you use, not a model of it. After each event
-//! it checks the [`invariants`] of Raft. It also checks these properties of a whole run:
+//! The simulator runs the [`Raft`](little_raft::Raft) that you use, not a model of it. After each
+//! event it checks the [`invariants`] of Raft. It also checks these properties of a whole run:
 //!
 //! | property | |
 //! | --- | --- |
@@ -34,16 +34,17 @@
 //!
 //! `examples/your_state_machine.rs` has a state machine and a storage of its own.
 //!
-//! When a seed fails, [`Simulation::traced`] writes down what happens, and [`shrink()`] searches for a
-//! simpler run. [`Simulation::recorded`] writes a file that the lab (`examples/lab`) shows in the browser.
-//! [`Counters`] show what a run has really tested.
+//! When a seed fails, [`Simulation::traced`] records what happens, and [`shrink()`] searches for a
+//! simpler run. [`Simulation::recorded`] writes a file that the lab (`examples/lab`) shows in the
+//! browser. [`Counters`] show what a run has really tested.
 //!
 //! # Parts that can be used alone
 //!
-//! * [`MemoryStorage`] keeps what a replica saves in memory.
+//! * [`MemoryStorage`] keeps what a replica persists in memory.
+//! * [`invariants`] checks any cluster of `Raft`s that you drive yourself.
 //! * [`conformance`] is a test suite for storages.
-//! * [`linearizability`] judges what the clients of your program have seen.
-//! * [`trace`] writes down what a cluster does, also outside of the simulator.
+//! * [`linearizability`] checks what the clients of your program have seen.
+//! * [`trace`] records what a cluster does, also outside the simulator.
 
 mod address;
 mod clock;
@@ -52,6 +53,7 @@ mod counters;
 mod durable;
 mod faults;
 pub mod invariants;
+mod iteration;
 pub mod linearizability;
 mod liveness;
 mod nemesis;
@@ -66,7 +68,6 @@ mod shrink;
 mod simulation;
 mod subject;
 pub mod trace;
-mod turn;
 
 pub use address::free_address;
 pub use counters::Counters;

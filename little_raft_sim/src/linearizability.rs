@@ -1,10 +1,10 @@
-//! Judges whether one order of all calls explains what clients have seen, so that each call takes effect
-//! at some moment between its invocation and its return.
+//! Checks whether one order of all calls explains what clients have seen, so that each call takes
+//! effect at some moment between its invocation and its return.
 //!
-//! The search is by Wing and Gong, with an improvement by Lowe ("Testing for linearizability", 2017): it
-//! places one call after another, and does not continue from a set of calls and a state that it has seen
-//! before. Check independent objects, such as keys, one by one: that is much faster, and leads to
-//! the same result.
+//! The search is by Wing and Gong, with an improvement by Lowe ("Testing for linearizability",
+//! 2017): it linearizes one call after another, and does not continue from a set of calls and a
+//! state that it has seen before. Check independent objects, such as keys, one by one: that is much
+//! faster, and leads to the same result.
 
 use std::collections::HashSet;
 use std::hash::Hash;
@@ -19,11 +19,12 @@ pub trait Model {
     /// The state before all calls.
     fn initial(&self) -> Self::State;
 
-    /// The state after an operation. `None` if the operation cannot return this result in this state.
+    /// The state after an operation. `None` if the operation cannot return this result in this
+    /// state.
     fn apply(&self, state: &Self::State, operation: &Self::Operation) -> Option<Self::State>;
 
-    /// Whether an operation changes no state. The search is much shorter if it knows that, because it
-    /// can place such a call as soon as the result fits.
+    /// Whether an operation changes no state. The search is much shorter if it knows that, because
+    /// it can linearize such a call as soon as the result fits.
     fn only_reads(&self, _operation: &Self::Operation) -> bool {
         false
     }
@@ -68,39 +69,40 @@ pub fn check<M: Model>(model: &M, calls: &[Call<M::Operation>], steps: usize) ->
 struct Event {
     at: u64,
     is_return: bool,
-    /// The place of the call in the history.
+    /// The index of the call in the history.
     call: usize,
 }
 
-/// A call that has been placed.
-struct Placed<S> {
-    /// The place of its invocation among the events.
+/// A call that has been linearized.
+struct Linearized<S> {
+    /// The index of its invocation among the events.
     event: usize,
-    /// The state before it. Nothing if the call only reads: no other call has to be tried in its place.
+    /// The state before it. Nothing if the call only reads: no other call has to be tried in its
+    /// place.
     before: Option<S>,
 }
 
-/// The calls that are placed, and the events of the others.
+/// The calls that are linearized, and the events of the others.
 struct Search<'a, M: Model> {
     model: &'a M,
     calls: &'a [Call<M::Operation>],
     /// All events, in the order of time.
     events: Vec<Event>,
-    /// For each call, the place of its return among the events.
+    /// For each call, the index of its return among the events.
     returns: Vec<Option<usize>>,
-    /// The events of calls that are not placed, as a linked list. `events.len()` is both its beginning
-    /// and its end.
+    /// The events of calls that are not linearized, as a linked list. `events.len()` is both its
+    /// beginning and its end.
     next: Vec<usize>,
     previous: Vec<usize>,
     /// The event that is looked at.
     at: usize,
-    /// In each state, the calls that only read are placed first.
-    places_reads: bool,
+    /// In each state, the calls that only read are linearized first.
+    linearizes_reads: bool,
     state: M::State,
-    /// One bit for each call that is placed.
-    placed: Vec<u64>,
-    order: Vec<Placed<M::State>>,
-    /// Sets of placed calls, with the states that they have led to.
+    /// One bit for each call that is linearized.
+    linearized: Vec<u64>,
+    order: Vec<Linearized<M::State>>,
+    /// Sets of linearized calls, with the states that they have led to.
     seen: HashSet<(Vec<u64>, M::State)>,
 }
 
@@ -115,9 +117,9 @@ impl<'a, M: Model> Search<'a, M> {
         }
         events.sort_unstable();
         let mut returns = vec![None; calls.len()];
-        for (place, event) in events.iter().enumerate() {
+        for (index, event) in events.iter().enumerate() {
             if event.is_return {
-                returns[event.call] = Some(place);
+                returns[event.call] = Some(index);
             }
         }
         let end = events.len();
@@ -133,9 +135,9 @@ impl<'a, M: Model> Search<'a, M> {
             next,
             previous,
             at: 0,
-            places_reads: true,
+            linearizes_reads: true,
             state: model.initial(),
-            placed: vec![0; calls.len().div_ceil(64)],
+            linearized: vec![0; calls.len().div_ceil(64)],
             order: Vec::new(),
             seen: HashSet::new(),
         }
@@ -145,65 +147,65 @@ impl<'a, M: Model> Search<'a, M> {
         self.next[self.events.len()]
     }
 
-    /// Places a call, skips one, or removes the last one.
+    /// Linearizes a call, skips one, or removes the last one.
     fn step(&mut self) -> Option<Verdict> {
         let event = self.events.get(self.at).copied();
         let Some(Event { is_return: false, call, .. }) = event else {
-            // Only calls that were invoked before the first return can be placed next.
-            if self.places_reads {
-                self.places_reads = false;
+            // Only calls that were invoked before the first return can be linearized next.
+            if self.linearizes_reads {
+                self.linearizes_reads = false;
                 self.at = self.first_event();
                 return None;
             }
             if event.is_none() {
-                // Each call that has returned is placed.
+                // Each call that has returned is linearized.
                 return Some(Verdict::Linearizable);
             }
             return self.remove_last();
         };
         let operation = &self.calls[call].operation;
-        if self.places_reads == self.model.only_reads(operation)
+        if self.linearizes_reads == self.model.only_reads(operation)
             && let Some(after) = self.model.apply(&self.state, operation)
         {
-            self.flip_placed(call);
-            if self.seen.insert((self.placed.clone(), after.clone())) {
-                self.place(call, after);
+            self.flip_linearized(call);
+            if self.seen.insert((self.linearized.clone(), after.clone())) {
+                self.linearize(call, after);
                 return None;
             }
-            self.flip_placed(call);
+            self.flip_linearized(call);
         }
         self.at = self.next[self.at];
         None
     }
 
-    fn flip_placed(&mut self, call: usize) {
-        self.placed[call / 64] ^= 1 << (call % 64);
+    fn flip_linearized(&mut self, call: usize) {
+        self.linearized[call / 64] ^= 1 << (call % 64);
     }
 
-    fn place(&mut self, call: usize, after: M::State) {
+    fn linearize(&mut self, call: usize, after: M::State) {
         let before = std::mem::replace(&mut self.state, after);
-        let before = if self.places_reads { None } else { Some(before) };
-        self.order.push(Placed { event: self.at, before });
+        let before = if self.linearizes_reads { None } else { Some(before) };
+        self.order.push(Linearized { event: self.at, before });
         self.unlink(self.at);
-        if let Some(place) = self.returns[call] {
-            self.unlink(place);
+        if let Some(index) = self.returns[call] {
+            self.unlink(index);
         }
-        self.places_reads = true;
+        self.linearizes_reads = true;
         self.at = self.first_event();
     }
 
-    /// No call can be placed next, so an earlier choice was wrong.
+    /// No call can be linearized next, so an earlier choice was wrong.
     fn remove_last(&mut self) -> Option<Verdict> {
         while let Some(last) = self.order.pop() {
             let call = self.events[last.event].call;
-            if let Some(place) = self.returns[call] {
-                self.link(place);
+            if let Some(index) = self.returns[call] {
+                self.link(index);
             }
             self.link(last.event);
-            self.flip_placed(call);
+            self.flip_linearized(call);
             if let Some(before) = last.before {
                 self.state = before;
-                self.places_reads = false;
+                self.linearizes_reads = false;
                 self.at = self.next[last.event];
                 return None;
             }
@@ -211,17 +213,17 @@ impl<'a, M: Model> Search<'a, M> {
         Some(Verdict::NotLinearizable)
     }
 
-    fn unlink(&mut self, place: usize) {
-        let previous = self.previous[place];
-        let next = self.next[place];
+    fn unlink(&mut self, index: usize) {
+        let previous = self.previous[index];
+        let next = self.next[index];
         self.next[previous] = next;
         self.previous[next] = previous;
     }
 
-    fn link(&mut self, place: usize) {
-        let previous = self.previous[place];
-        let next = self.next[place];
-        self.next[previous] = place;
-        self.previous[next] = place;
+    fn link(&mut self, index: usize) {
+        let previous = self.previous[index];
+        let next = self.next[index];
+        self.next[previous] = index;
+        self.previous[next] = index;
     }
 }

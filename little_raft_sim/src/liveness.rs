@@ -1,5 +1,5 @@
-//! The liveness phase, which ends a run: when a quorum is connected, the cluster must make progress again, whatever happened
-//! before.
+//! The liveness phase, which ends a run: when a quorum is connected, the cluster must make progress
+//! again, whatever happened before.
 
 use crate::clock::{Time, nanos};
 use crate::invariants::{Violation, has_quorum, violation};
@@ -13,8 +13,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 impl<S: Subject> Simulation<S> {
-    /// Ends the faults, or makes some of them permanent, and waits until the cluster has shown that it
-    /// works.
+    /// Ends the faults, or makes some of them permanent, and waits until the cluster has shown that
+    /// it works.
     pub(crate) fn check_liveness(&mut self) -> Result<(), Violation> {
         self.end_faults();
         let connected = self.choose_connected();
@@ -65,8 +65,8 @@ impl<S: Subject> Simulation<S> {
         100 * self.election_timeout() + 10_000_000_000 + copying
     }
 
-    /// Chooses the replicas that are connected in the end: all of them or, if some faults are permanent,
-    /// a majority of each configuration that may be in force.
+    /// Chooses the replicas that are connected in the end: all of them or, if some faults are
+    /// permanent, a majority of each configuration that may be in force.
     fn choose_connected(&mut self) -> BTreeSet<ReplicaID> {
         let mut connected: BTreeSet<ReplicaID> = (0..self.nodes.len()).collect();
         if !self.faults.permanent {
@@ -95,7 +95,7 @@ impl<S: Subject> Simulation<S> {
         let mut messages: Vec<&Message<_, _>> = self.network.messages().collect();
         for node in &self.nodes {
             if let Some(replica) = &node.replica {
-                configurations.push(replica.seen.membership.clone());
+                configurations.push(replica.observed.membership.clone());
                 messages.extend(&replica.messages);
             }
         }
@@ -160,13 +160,13 @@ impl<S: Subject> Simulation<S> {
             let node = &mut self.nodes[id];
             node.paused_until = self.now;
             node.clock.change(self.now, Duration::ZERO, 1_000_000);
-            node.turn_at = Time::MAX;
+            node.iteration_at = Time::MAX;
             match &node.replica {
                 None => self.schedule(self.now, Event::Start(id)),
                 Some(replica) => {
-                    if let Some(saving) = &replica.saving {
-                        let number = saving.number;
-                        self.schedule(self.now, Event::SaveEnds(id, number));
+                    if let Some(persisting) = &replica.persisting {
+                        let number = persisting.number;
+                        self.schedule(self.now, Event::FsyncEnds(id, number));
                     }
                     self.wake_at(id, self.now);
                 }
@@ -183,7 +183,7 @@ impl<S: Subject> Simulation<S> {
             if self.now >= deadline {
                 let mut replicas = Vec::new();
                 for node in &self.nodes {
-                    replicas.push(node.replica.as_ref().map(|replica| &replica.seen));
+                    replicas.push(node.replica.as_ref().map(|replica| &replica.observed));
                 }
                 return violation("liveness", format!("not in time: {goal}. {replicas:#?}"));
             }
@@ -229,7 +229,8 @@ impl<S: Subject> Simulation<S> {
         })
     }
 
-    /// Waits until all proposals and reads have ended, also at replicas that are no members any more.
+    /// Waits until all proposals and reads have ended, also at replicas that are no members any
+    /// more.
     fn wait_for_endings(&mut self, deadline: Time) -> Result<(), Violation> {
         self.wait_until("all proposals and reads have ended", deadline, |simulation| {
             simulation.nodes.iter().all(|node| {
@@ -239,7 +240,7 @@ impl<S: Subject> Simulation<S> {
         })
     }
 
-    /// Waits until no change of the members is in progress, and all members have applied everything.
+    /// Waits until no membership change is in progress, and all members have applied everything.
     fn wait_for_members(&mut self, deadline: Time) -> Result<(), Violation> {
         self.wait_until("all members have caught up", deadline, |simulation| {
             let commit = simulation.invariants.commit();
@@ -248,7 +249,7 @@ impl<S: Subject> Simulation<S> {
             };
             let has_applied = |id: ReplicaID| {
                 let replica = simulation.nodes[id].replica.as_ref();
-                replica.is_some_and(|replica| replica.seen.applied == commit)
+                replica.is_some_and(|replica| replica.observed.applied == commit)
             };
             membership.outgoing.is_empty() && membership.members().into_iter().all(has_applied)
         })
@@ -283,11 +284,11 @@ impl<S: Subject> Simulation<S> {
         self.wait_for_members(deadline)
     }
 
-    /// An idle cluster sends only heartbeats, and saves nothing.
+    /// An idle cluster sends only heartbeats, and persists nothing.
     fn check_idle_cluster(&mut self) -> Result<(), Violation> {
         let term = |simulation: &Self| {
             let leader = simulation.nodes[simulation.leader()?].replica.as_ref();
-            leader.map(|leader| leader.seen.term)
+            leader.map(|leader| leader.observed.term)
         };
         let term_before = term(self);
         // A snapshot may be in progress, and another one due.
@@ -296,14 +297,14 @@ impl<S: Subject> Simulation<S> {
         let before = self.counters;
         let heartbeats = 20;
         self.run_until(self.now + heartbeats * nanos(self.faults.heartbeat_timeout))?;
-        // Each heartbeat has an answer. A replica that is no member any more may ask all others for votes,
-        // and learn that there is a newer term.
+        // Each heartbeat has a response. A replica that is no member any more may ask all others
+        // for votes, and learn that there is a newer term.
         let replicas = self.nodes.len() as u64;
         let most = 2 * (heartbeats + 1) * replicas * replicas.max(2);
         let sent = self.counters.sent - before.sent;
-        let saves = self.counters.saves - before.saves;
-        if term(self) == term_before && (sent > most || saves > replicas) {
-            let detail = format!("{sent} messages and {saves} saves in {heartbeats} heartbeats");
+        let fsyncs = self.counters.fsyncs - before.fsyncs;
+        if term(self) == term_before && (sent > most || fsyncs > replicas) {
+            let detail = format!("{sent} messages and {fsyncs} fsyncs in {heartbeats} heartbeats");
             return violation("quiescence", detail);
         }
         Ok(())

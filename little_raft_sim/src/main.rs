@@ -71,7 +71,8 @@ fn run_seed(mut seed: u64, arguments: &Arguments) -> bool {
     run_one(&name, Simulation::with_faults(Registers::default(), faults, seed), arguments)
 }
 
-/// Shows a write by its number. The first transition of a leader has the number 0, and is not shown.
+/// Shows a write by its number. The first transition of a leader has the number 0, and is not
+/// shown.
 fn text_of(write: &Write) -> String {
     if write.number == 0 { String::new() } else { write.number.to_string() }
 }

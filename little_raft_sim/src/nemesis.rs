@@ -24,13 +24,13 @@ const RECURRING: [Event; 9] = [
 ];
 
 const CRASH_POINTS: [CrashPoint; 7] = [
-    CrashPoint::BeforeOutputs,
+    CrashPoint::BeforeReady,
     CrashPoint::AfterAppends,
-    CrashPoint::InSave,
-    CrashPoint::AfterSave,
+    CrashPoint::InFsync,
+    CrashPoint::AfterFsync,
     CrashPoint::AmongMessages,
     CrashPoint::Applying,
-    CrashPoint::AfterTurn,
+    CrashPoint::AfterIteration,
 ];
 
 impl<S: Subject> Simulation<S> {
@@ -83,7 +83,7 @@ impl<S: Subject> Simulation<S> {
     /// Usually a leader, which may have been replaced already, and sometimes any replica.
     fn likely_leader(&mut self) -> ReplicaID {
         let is_leader = |id: &ReplicaID| {
-            self.nodes[*id].replica.as_ref().is_some_and(|replica| replica.seen.leads)
+            self.nodes[*id].replica.as_ref().is_some_and(|replica| replica.observed.leads)
         };
         let leaders: Vec<ReplicaID> = (0..self.nodes.len()).filter(is_leader).collect();
         match leaders.choose(&mut self.random) {
@@ -141,19 +141,19 @@ impl<S: Subject> Simulation<S> {
         self.crash_one(id)
     }
 
-    /// Crashes a replica, in the save that is in progress or else somewhere in its next turn.
+    /// Crashes a replica, in the fsync that is in progress or else somewhere in its next iteration.
     pub(crate) fn crash_one(&mut self, id: ReplicaID) -> Result<(), Violation> {
         let node = &mut self.nodes[id];
-        let Some(mut replica) = node.replica.take_if(|replica| replica.saving.is_some()) else {
+        let Some(mut replica) = node.replica.take_if(|replica| replica.persisting.is_some()) else {
             node.crash = CRASH_POINTS.choose(&mut self.random).copied();
             return Ok(());
         };
-        if let Some(saving) = replica.saving.take()
-            && let Some(change) = saving.ready.update
+        if let Some(persisting) = replica.persisting.take()
+            && let Some(update) = persisting.ready.update
         {
-            self.save(id, &mut replica, change, Some(CrashPoint::InSave))?;
+            self.persist(id, &mut replica, update, Some(CrashPoint::InFsync))?;
         }
-        self.crash(id, replica, "while it saves");
+        self.crash(id, replica, "while it persists");
         Ok(())
     }
 

@@ -1,4 +1,4 @@
-//! The messages that are on their way, and the links between the replicas.
+//! The messages that are in flight, and the links between the replicas.
 
 use crate::clock::{Time, nanos};
 use crate::counters::Counters;
@@ -6,7 +6,7 @@ use crate::{Faults, PerMillion, Random};
 use little_raft::{Message, ReplicaID};
 use rand::RngExt;
 
-/// A message on its way.
+/// A message in flight.
 #[derive(Clone, Debug)]
 pub(crate) struct Packet<T, D> {
     pub(crate) from: ReplicaID,
@@ -25,7 +25,7 @@ pub(crate) struct Arrival {
 pub(crate) struct Network<T, D> {
     /// Which links are cut, by sender and receiver.
     cuts: Vec<Vec<bool>>,
-    /// The packets on their way. A free slot is empty.
+    /// The packets in flight. A free slot is empty.
     packets: Vec<Option<Packet<T, D>>>,
     free_slots: Vec<usize>,
     /// Whether the faults have ended.
@@ -98,7 +98,7 @@ impl<T: Clone, D: Clone> Network<T, D> {
         if self.cuts[packet.from][packet.to] { None } else { Some(packet) }
     }
 
-    /// The messages on their way.
+    /// The messages in flight.
     pub(crate) fn messages(&self) -> impl Iterator<Item = &Message<T, D>> {
         self.packets().map(|packet| &packet.message)
     }

@@ -1,4 +1,4 @@
-//! Writes down a run for the lab (`examples/lab`), which shows it in the browser.
+//! Records a run for the lab (`examples/lab`), which shows it in the browser.
 
 use crate::durable::Durable;
 use crate::simulation::{Node, Simulation};
@@ -17,15 +17,15 @@ pub(crate) struct Recording<S: Subject> {
 }
 
 impl<S: Subject> Simulation<S> {
-    /// Writes down the state after each event, for the lab (`examples/lab`). `text` writes a transition in
-    /// a few letters. See [`recording`](Self::recording).
+    /// Records the state after each event, for the lab (`examples/lab`). `text` writes a transition
+    /// in a few letters. See [`recording`](Self::recording).
     pub fn recorded(self, title: &str, text: fn(&S::Transition) -> String) -> Self {
         let recorder = Recorder::new(title);
         let recording = Recording { recorder, text, lines: 0, seen: BTreeMap::new() };
         Simulation { recording: Some(recording), ..self.traced() }
     }
 
-    /// What was written down until now, if this run is [`recorded`](Self::recorded).
+    /// What was recorded until now, if this run is [`recorded`](Self::recorded).
     pub fn recording(&mut self) -> Option<&mut Recorder> {
         self.record();
         self.recording.as_mut().map(|recording| &mut recording.recorder)
@@ -62,9 +62,9 @@ impl<S: Subject> Recording<S> {
             return view;
         }
         let text = self.text;
-        let nothing = || ReplicaView::of_saved::<S::Transition, ()>(id, None, text);
+        let nothing = || ReplicaView::of_persisted::<S::Transition, ()>(id, None, text);
         let mut view = self.seen.get(&id).cloned().unwrap_or_else(nothing);
-        // It is down, so only what it has saved is left.
+        // It is down, so only what it has persisted is left.
         let last = disk.last();
         view.role = RoleView::Down;
         view.term = disk.term;
@@ -75,7 +75,7 @@ impl<S: Subject> Recording<S> {
         view.transferee = None;
         view.term_start = None;
         view.entries.truncate((last.index + 1).saturating_sub(view.first));
-        view.saved = last.index;
+        view.durable = last.index;
         view.commit = 0;
         view.applied = 0;
         view

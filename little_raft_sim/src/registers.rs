@@ -182,7 +182,7 @@ impl Model for Register {
     }
 }
 
-/// The most steps to judge the history of one register. Nearly all need far fewer.
+/// The most steps to check the history of one register. Nearly all need far fewer.
 const STEPS: usize = 50_000_000;
 
 /// Registers, with the history of what clients have seen.
@@ -225,7 +225,7 @@ impl Default for Registers {
 }
 
 impl Registers {
-    /// Gives up judging the history of a register after this many steps.
+    /// Gives up checking the history of a register after this many steps.
     pub fn with_steps(mut self, steps: usize) -> Self {
         self.steps = steps;
         self

@@ -30,8 +30,8 @@ const SIMPLIFICATIONS: &[fn(&mut Faults)] = &[
     |faults| faults.batch = 1,
     |faults| faults.applied_at_once = 1_000,
     |faults| faults.idleness = Duration::ZERO,
-    |faults| faults.inputs_while_saving = false,
-    |faults| faults.save_time = Duration::ZERO,
+    |faults| faults.inputs_while_persisting = false,
+    |faults| faults.fsync_time = Duration::ZERO,
     |faults| faults.state_on_disk = false,
     |faults| faults.initial_state = false,
     |faults| faults.snapshot_time = Duration::ZERO,
@@ -62,8 +62,8 @@ impl Failure {
     }
 }
 
-/// Searches for the simplest faults, and a seed, that violate the same invariant. A simplification is kept if
-/// one of `seeds` seeds still breaks it. Returns nothing if the run does not fail.
+/// Searches for the simplest faults, and a seed, that violate the same invariant. A simplification
+/// is kept if one of `seeds` seeds still breaks it. Returns nothing if the run does not fail.
 pub fn shrink<S: Subject>(
     subject: impl Fn() -> S, faults: Faults, seed: u64, seeds: u64,
 ) -> Option<(Faults, u64, Violation)> {

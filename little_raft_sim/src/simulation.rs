@@ -19,16 +19,16 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Where in a turn a replica crashes.
+/// Where in an iteration a replica crashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CrashPoint {
-    BeforeOutputs,
+    BeforeReady,
     AfterAppends,
-    InSave,
-    AfterSave,
+    InFsync,
+    AfterFsync,
     AmongMessages,
     Applying,
-    AfterTurn,
+    AfterIteration,
 }
 
 /// Something that happens at a certain time.
@@ -36,10 +36,10 @@ pub(crate) enum CrashPoint {
 pub(crate) enum Event {
     /// The packet in this slot of the network arrives.
     Arrival(usize),
-    /// A replica takes a turn.
-    Turn(ReplicaID),
-    /// The save with this number ends.
-    SaveEnds(ReplicaID, u64),
+    /// A replica runs an iteration.
+    Iteration(ReplicaID),
+    /// The fsync with this number ends.
+    FsyncEnds(ReplicaID, u64),
     /// A replica starts.
     Start(ReplicaID),
     /// A client proposes transitions, or reads.
@@ -75,8 +75,8 @@ pub(crate) struct OpenReads {
     pub(crate) committed: Index,
 }
 
-/// A save in progress, and what must be done after it.
-pub(crate) struct Saving<S: Subject> {
+/// An fsync in progress, and what must be done after it.
+pub(crate) struct Persisting<S: Subject> {
     pub(crate) number: u64,
     pub(crate) began: Time,
     pub(crate) ready: Ready<S::Transition, S::Data>,
@@ -89,7 +89,7 @@ pub(crate) struct Running<S: Subject> {
     pub(crate) storage: S::Storage,
     pub(crate) machine: S::Machine,
     /// What was last seen of it.
-    pub(crate) seen: Observed,
+    pub(crate) observed: Observed,
     pub(crate) messages: Vec<MessageOf<S>>,
     pub(crate) hints: Vec<Hint>,
     pub(crate) requests: Vec<Request>,
@@ -100,7 +100,7 @@ pub(crate) struct Running<S: Subject> {
     /// The numbers of the proposals that have not ended.
     pub(crate) open: Map<Digest, u64>,
     pub(crate) reads: Vec<OpenReads>,
-    pub(crate) saving: Option<Saving<S>>,
+    pub(crate) persisting: Option<Persisting<S>>,
     /// How many transitions of the next entry have been applied.
     pub(crate) applied_in_entry: usize,
     pub(crate) applied_since_snapshot: usize,
@@ -113,7 +113,7 @@ impl<S: Subject> Running<S> {
         raft: Raft<S::Transition, S::Data>, storage: S::Storage, machine: S::Machine,
     ) -> Running<S> {
         Running {
-            seen: Observed::of(&raft),
+            observed: Observed::of(&raft),
             raft,
             storage,
             machine,
@@ -125,7 +125,7 @@ impl<S: Subject> Running<S> {
             proposals: BTreeMap::new(),
             open: Map::default(),
             reads: Vec::new(),
-            saving: None,
+            persisting: None,
             applied_in_entry: 0,
             applied_since_snapshot: 0,
             unfinished_snapshot: None,
@@ -137,13 +137,13 @@ impl<S: Subject> Running<S> {
 pub(crate) struct Node<S: Subject> {
     pub(crate) replica: Option<Running<S>>,
     pub(crate) clock: Clock,
-    /// When the next turn is.
-    pub(crate) turn_at: Time,
+    /// When the next iteration is.
+    pub(crate) iteration_at: Time,
     pub(crate) paused_until: Time,
-    /// Where in the next turn the replica crashes.
+    /// Where in the next iteration the replica crashes.
     pub(crate) crash: Option<CrashPoint>,
     pub(crate) starts: u64,
-    /// How long the next save takes, if it takes unusually long.
+    /// How long the next fsync takes, if it takes unusually long.
     pub(crate) stall: Option<Time>,
 }
 
@@ -152,7 +152,7 @@ impl<S: Subject> Node<S> {
         Node {
             replica: None,
             clock: Clock::new(0, 1_000_000, Duration::ZERO),
-            turn_at: Time::MAX,
+            iteration_at: Time::MAX,
             paused_until: 0,
             crash: None,
             starts: 0,
@@ -161,7 +161,7 @@ impl<S: Subject> Node<S> {
     }
 }
 
-/// A cluster with faults. Everything that happens follows from one seed.
+/// A cluster with faults. It is deterministic: one seed decides the whole run.
 pub struct Simulation<S: Subject> {
     pub(crate) subject: S,
     pub(crate) faults: Faults,
@@ -206,7 +206,7 @@ impl<S: Subject> Simulation<S> {
         Self::with_faults(subject, faults, seed)
     }
 
-    /// A cluster with these faults, at random times and places.
+    /// A cluster with these faults, at random times and replicas.
     pub fn with_faults(mut subject: S, faults: Faults, seed: u64) -> Self {
         subject.begin(&faults);
         let replicas = faults.voters + faults.joining;
@@ -244,7 +244,7 @@ impl<S: Subject> Simulation<S> {
         simulation
     }
 
-    /// Writes down everything that happens; see [`trace`](Self::trace).
+    /// Records everything that happens; see [`trace`](Self::trace).
     pub fn traced(mut self) -> Self {
         self.trace = Some(Vec::new());
         self
@@ -265,7 +265,7 @@ impl<S: Subject> Simulation<S> {
         self.trace.as_deref().unwrap_or_default()
     }
 
-    /// Runs to the end: first with faults, and then until the cluster has shown that it works.
+    /// Runs to the end: first with faults, and then through the liveness phase.
     ///
     /// # Errors
     /// The first invariant that was violated.
@@ -323,8 +323,8 @@ impl<S: Subject> Simulation<S> {
                 self.arrive(slot);
                 Ok(())
             }
-            Event::Turn(id) => self.take_turn_if_due(id),
-            Event::SaveEnds(id, number) => self.end_save_if_due(id, number),
+            Event::Iteration(id) => self.run_iteration_if_due(id),
+            Event::FsyncEnds(id, number) => self.end_fsync_if_due(id, number),
             Event::Start(id) => self.start(id),
             Event::CrashHint(crashed) => {
                 self.counters.crash_hints += 1;
@@ -346,7 +346,7 @@ impl<S: Subject> Simulation<S> {
         }
     }
 
-    /// There is something new for a replica. It takes a turn now or a little later.
+    /// There is something new for a replica. It runs an iteration now or a little later.
     pub(crate) fn wake_soon(&mut self, id: ReplicaID) {
         let idleness = nanos(self.faults.idleness);
         let mut at = self.now;
@@ -359,41 +359,41 @@ impl<S: Subject> Simulation<S> {
     pub(crate) fn wake_at(&mut self, id: ReplicaID, at: Time) {
         let node = &mut self.nodes[id];
         let at = at.max(node.paused_until);
-        if at < node.turn_at {
-            node.turn_at = at;
-            self.schedule(at, Event::Turn(id));
+        if at < node.iteration_at {
+            node.iteration_at = at;
+            self.schedule(at, Event::Iteration(id));
         }
     }
 
-    fn take_turn_if_due(&mut self, id: ReplicaID) -> Result<(), Violation> {
+    fn run_iteration_if_due(&mut self, id: ReplicaID) -> Result<(), Violation> {
         let node = &mut self.nodes[id];
-        if node.turn_at > self.now {
+        if node.iteration_at > self.now {
             return Ok(());
         }
-        node.turn_at = Time::MAX;
+        node.iteration_at = Time::MAX;
         if node.paused_until > self.now {
             let until = node.paused_until;
             self.wake_at(id, until);
             return Ok(());
         }
         match node.replica.take() {
-            Some(replica) => self.turn(id, replica),
+            Some(replica) => self.iterate(id, replica),
             None => Ok(()),
         }
     }
 
-    fn end_save_if_due(&mut self, id: ReplicaID, number: u64) -> Result<(), Violation> {
+    fn end_fsync_if_due(&mut self, id: ReplicaID, number: u64) -> Result<(), Violation> {
         let node = &mut self.nodes[id];
         let is_due = |replica: &mut Running<S>| {
-            replica.saving.as_ref().is_some_and(|saving| saving.number == number)
+            replica.persisting.as_ref().is_some_and(|persisting| persisting.number == number)
         };
         if node.paused_until > self.now {
             let until = node.paused_until;
-            self.schedule(until, Event::SaveEnds(id, number));
+            self.schedule(until, Event::FsyncEnds(id, number));
             return Ok(());
         }
         match node.replica.take_if(is_due) {
-            Some(replica) => self.end_save(id, replica),
+            Some(replica) => self.end_fsync(id, replica),
             None => Ok(()),
         }
     }
@@ -405,13 +405,13 @@ impl<S: Subject> Simulation<S> {
         }
         let mut storage = self.subject.storage(id);
         let mut machine = self.subject.machine(id);
-        let saved = match storage.load() {
-            Ok(saved) => saved,
+        let persisted = match storage.load() {
+            Ok(persisted) => persisted,
             Err(error) => return violation("storage", format!("{id} cannot load: {error}")),
         };
-        self.recovered(id, saved.as_ref())?;
-        let saved = match saved {
-            Some(saved) => Some(saved),
+        self.recovered(id, persisted.as_ref())?;
+        let persisted = match persisted {
+            Some(persisted) => Some(persisted),
             // The others get their state from the leader.
             None if id < self.faults.voters => {
                 self.begin_with_state(id, &mut storage, &mut machine)?
@@ -424,7 +424,7 @@ impl<S: Subject> Simulation<S> {
             self.invariants.applied(id, applied, &self.subject.digest(&machine))?;
         }
         let mut raft = self.new_raft(id);
-        if let Err(error) = raft.load(saved, applied) {
+        if let Err(error) = raft.load(persisted, applied) {
             return violation("start", format!("{id}: {error}"));
         }
         self.invariants.starts(&raft);
@@ -465,7 +465,7 @@ impl<S: Subject> Simulation<S> {
         snapshot.last_included_term = 0;
         let voters = (0..self.faults.voters).collect();
         let membership = Membership { voters, ..Membership::default() };
-        let change = LogUpdate {
+        let update = LogUpdate {
             term: 0,
             voted_for: None,
             base: snapshot.last(),
@@ -474,11 +474,11 @@ impl<S: Subject> Simulation<S> {
             entries: Vec::new(),
             snapshot: Some(snapshot),
         };
-        if let Err(error) = storage.persist(change.clone()) {
-            return violation("storage", format!("{id} cannot save its first state: {error}"));
+        if let Err(error) = storage.persist(update.clone()) {
+            return violation("storage", format!("{id} cannot persist its first state: {error}"));
         }
-        self.invariants.persists(id, &change)?;
-        Ok(Some(change))
+        self.invariants.persists(id, &update)?;
+        Ok(Some(update))
     }
 
     fn start_later(&mut self, id: ReplicaID) {
@@ -486,7 +486,7 @@ impl<S: Subject> Simulation<S> {
         self.schedule(self.now + down, Event::Start(id));
     }
 
-    /// A replica crashes. What it has not saved is lost.
+    /// A replica crashes. What it has not persisted is lost.
     pub(crate) fn crash(&mut self, id: ReplicaID, replica: Running<S>, why: &str) {
         note!(self, "{id} crashes: {why}");
         let mut numbers: Vec<u64> = replica.open.values().copied().collect();
@@ -497,7 +497,7 @@ impl<S: Subject> Simulation<S> {
         for number in numbers {
             self.end_proposal(number, Ending::Unknown, &replica.machine);
         }
-        self.nodes[id].turn_at = Time::MAX;
+        self.nodes[id].iteration_at = Time::MAX;
         self.nodes[id].paused_until = self.now;
         self.start_later(id);
         if self.faults.crash_hints {
@@ -519,9 +519,9 @@ impl<S: Subject> Simulation<S> {
         let mut latest = None;
         for (id, node) in self.nodes.iter().enumerate() {
             if let Some(replica) = &node.replica
-                && replica.seen.leads
+                && replica.observed.leads
             {
-                latest = latest.max(Some((replica.seen.term, id)));
+                latest = latest.max(Some((replica.observed.term, id)));
             }
         }
         latest.map(|(_, id)| id)

@@ -1,4 +1,4 @@
-//! What is tested: a state machine, its transitions and a storage.
+//! The system under test: a state machine, its transitions and a storage.
 
 use crate::{Faults, Random};
 use little_raft::{ReplicaID, StateMachine, StateMachineTransition, Storage};
@@ -16,10 +16,10 @@ pub enum Ending {
     Unknown,
 }
 
-/// A state machine and a storage that a [`Simulation`](crate::Simulation) tests.
+/// The system under test of a [`Simulation`](crate::Simulation): a state machine and a storage.
 ///
-/// The methods from [`proposed`](Subject::proposed) on report what clients see. With them you can write a
-/// history of your own, and judge it in [`verdict`](Subject::verdict).
+/// The methods from [`proposed`](Subject::proposed) on report what clients see. With them you can
+/// write a history of your own, and check it in [`verdict`](Subject::verdict).
 pub trait Subject {
     /// What is proposed. Two transitions with the same hash count as the same.
     type Transition: StateMachineTransition + Hash;
@@ -27,7 +27,7 @@ pub trait Subject {
     type Data: Clone;
     /// The state machine.
     type Machine: StateMachine<Self::Transition, Self::Data>;
-    /// Where a replica saves what it must remember after a crash.
+    /// Where a replica persists what it must remember after a crash.
     type Storage: Storage<Self::Transition, Self::Data>;
 
     /// A run begins. State machines may follow
@@ -37,8 +37,8 @@ pub trait Subject {
     /// The state machine of a replica that starts. It is empty, unless it keeps its state on disk.
     fn machine(&mut self, id: ReplicaID) -> Self::Machine;
 
-    /// The storage of a replica that starts, for the first time or after a crash. The previous one has
-    /// been dropped. What was saved there must be in this one.
+    /// The storage of a replica that starts, for the first time or after a crash. The previous one
+    /// has been dropped. What was persisted there must be in this one.
     fn storage(&mut self, id: ReplicaID) -> Self::Storage;
 
     /// The first transition of each leader.
@@ -47,7 +47,7 @@ pub trait Subject {
     /// A transition to propose. It must be different from all others; no `number` comes twice.
     fn transition(&mut self, number: u64, random: &mut Random) -> Self::Transition;
 
-    /// A summary of a state. Replicas that have applied the same transitions must have the same one.
+    /// A digest of a state. Replicas that have applied the same transitions must have the same one.
     fn digest(&self, machine: &Self::Machine) -> u64;
 
     /// A transition was proposed.
@@ -56,13 +56,14 @@ pub trait Subject {
     /// A proposal has ended. `machine` is the state machine of the replica where it was made.
     fn ended(&mut self, _at: Duration, _number: u64, _ending: Ending, _machine: &Self::Machine) {}
 
-    /// A linearizable read was asked for. The numbers of reads are independent of those of proposals.
+    /// A linearizable read was asked for. The numbers of reads are independent of those of
+    /// proposals.
     fn read(&mut self, _at: Duration, _number: u64) {}
 
     /// A read can be answered from this state machine.
     fn ready(&mut self, _at: Duration, _number: u64, _machine: &Self::Machine) {}
 
-    /// The run is over. Returns how many histories took too long to judge.
+    /// The run is over. Returns how many histories took too long to check.
     ///
     /// # Errors
     /// What clients saw, if it was wrong. This violates the invariant `linearizability`.

@@ -13,16 +13,16 @@ use std::task::Poll;
 use std::time::{Duration, SystemTime};
 
 /// What a test says that must fail.
-fn problem(test: impl FnOnce() + UnwindSafe) -> String {
-    let panic = catch_unwind(test).expect_err("the mistake must be found");
+fn failure_of(test: impl FnOnce() + UnwindSafe) -> String {
+    let panic = catch_unwind(test).expect_err("the bug must be found");
     *panic.downcast::<String>().expect("the panic has a text")
 }
 
-/// Runs `check` on a service with a mistake. Its message must contain each of these texts.
+/// Runs `check` on a service with a bug. Its message must contain each of these texts.
 fn finds<S: Service>(texts: &[&str]) {
-    let problem = problem(|| check::<S>(0..1_000));
+    let error = failure_of(|| check::<S>(0..1_000));
     for text in texts {
-        assert!(problem.contains(text), "it does not say {text:?}:\n{problem}");
+        assert!(error.contains(text), "it does not say {text:?}:\n{error}");
     }
 }
 
@@ -80,7 +80,7 @@ impl Queue {
 }
 
 #[test]
-fn a_service_without_mistakes_passes() {
+fn a_service_without_bugs_passes() {
     check::<Queue>(0..200);
 }
 
@@ -103,7 +103,7 @@ impl ReadsClock {
 #[test]
 fn a_method_that_reads_the_clock_is_named() {
     finds::<ReadsClock>(&[
-        "`ReadsClock::push` does not do the same on every node.",
+        "`ReadsClock::push` is not deterministic.",
         "\n    push()\n    take()  returns Some(SystemTime {",
         " on one node,\n            but Some(SystemTime {",
         "In the simulated cluster, node ",
@@ -130,7 +130,7 @@ impl BeginsWithClock {
 #[test]
 fn new_states_that_differ_are_found() {
     finds::<BeginsWithClock>(&[
-        "`BeginsWithClock::default` does not do the same on every node.",
+        "`BeginsWithClock::default` is not deterministic.",
         "\n    The state is then  (created:(",
     ]);
 }
@@ -154,7 +154,7 @@ impl HidesClock {
 #[test]
 fn a_difference_that_no_method_returns_is_found() {
     finds::<HidesClock>(&[
-        "`HidesClock::touch` does not do the same on every node.",
+        "`HidesClock::touch` is not deterministic.",
         "\n    touch()\n\n    The state is then  (used:Some((",
     ]);
 }
@@ -175,7 +175,7 @@ impl DiffersOnce {
 #[test]
 fn a_difference_that_happens_only_once_is_found() {
     finds::<DiffersOnce>(&[
-        "`DiffersOnce` does not do the same on every node.",
+        "`DiffersOnce` is not deterministic.",
         "`is_call_100()`",
         "This did not happen again with the same seed.",
     ]);
@@ -202,7 +202,7 @@ impl DependsOnOrder {
 #[test]
 fn a_method_that_depends_on_the_order_of_a_hash_map_is_named() {
     finds::<DependsOnOrder>(&[
-        "`DependsOnOrder::remove_any` does not do the same on every node.",
+        "`DependsOnOrder::remove_any` is not deterministic.",
         "\n    remove_any()  returns Some(\"",
         "take a `BTreeMap`",
     ]);
@@ -232,12 +232,12 @@ impl Skips {
 }
 
 #[test]
-fn a_field_that_is_not_saved_is_found() {
+fn a_field_that_is_not_serialized_is_found() {
     finds::<Skips>(&[
-        "`Skips` is not the same after it was saved and loaded.",
-        "\n    (saved and loaded)\n",
+        "`Skips` does not survive a snapshot.",
+        "\n    (snapshot and restore)\n",
         "returns 0,",
-        "but 1 if the state was not saved",
+        "but 1 without the snapshot",
         "`#[serde(skip)]`",
     ]);
 }
@@ -274,9 +274,9 @@ impl Shares {
 #[test]
 fn clones_that_share_data_are_found() {
     finds::<Shares>(&[
-        "`Shares` is not the same after it was saved and loaded.",
-        "(saved and loaded)\n    increase()          returns 2,",
-        "but 1 if the state was not saved",
+        "`Shares` does not survive a snapshot.",
+        "(snapshot and restore)\n    increase()              returns 2,",
+        "but 1 without the snapshot",
         "`Clone` that shares data",
     ]);
 }
@@ -297,7 +297,7 @@ impl Renames {
 
 #[test]
 fn a_state_that_cannot_be_loaded_is_found() {
-    finds::<Renames>(&["`Renames` cannot be loaded again.", "(saved and loaded)  fails: "]);
+    finds::<Renames>(&["`Renames` cannot be loaded again.", "(snapshot and restore)  fails: "]);
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -403,16 +403,16 @@ fn a_type_that_refuses_random_values_needs_examples() {
     let check = Check::<Sum>::new().example("add", (begin, Number(4711)));
     check.run(0..20);
     let check = check.example("add", (begin, Number(4712)));
-    let problem = problem(|| check.run(0..20));
-    assert!(problem.contains(", \"#4712\")  panics: not this one"), "{problem}");
+    let error = failure_of(|| check.run(0..20));
+    assert!(error.contains(", \"#4712\")  panics: not this one"), "{error}");
 }
 
 #[test]
 fn an_example_with_other_types_is_refused() {
-    let problem = problem(|| drop(Check::<Sum>::new().example("reset", ("4711",))));
-    let expected = "the example (\"4711\") does not fit `reset`, which takes (Number,): \"4711\" does not look \
-                    like #4711";
-    assert_eq!(problem, expected);
+    let error = failure_of(|| drop(Check::<Sum>::new().example("reset", ("4711",))));
+    let expected = "the example (\"4711\") does not fit `reset`, which takes (Number,): \"4711\" \
+                    does not look like #4711";
+    assert_eq!(error, expected);
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -442,7 +442,7 @@ fn a_result_that_cannot_be_sent_is_found() {
     ]);
 }
 
-/// Gives free places to new entries, and does not save in which order.
+/// Gives free slots to new entries, and does not serialize in which order.
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Places {
     jobs: slab::Slab<String>,
@@ -461,7 +461,7 @@ impl Places {
 
 #[test]
 fn a_container_that_uses_free_places_again_is_found() {
-    finds::<Places>(&["`Places` is not the same after it was saved and loaded.", "`Slab`"]);
+    finds::<Places>(&["`Places` does not survive a snapshot.", "`Slab`"]);
 }
 
 /// Sells seats of events.
@@ -548,7 +548,8 @@ impl Bookings {
     }
 }
 
-/// Each method needs what another one was given or has returned. `check` fails if one of them never works.
+/// Each method needs what another one was given or has returned. `check` fails if one of them never
+/// works.
 #[test]
 fn calls_meet_the_data_of_other_calls() {
     check::<Bookings>(0..200);
@@ -586,8 +587,8 @@ fn a_method_that_never_works_needs_an_example() {
     check::<Discounts>(0..20);
 
     let check = Check::<Discounts>::new().example("redeem", ("summer-28",));
-    let problem = problem(|| check.run(0..200));
-    assert!(problem.contains("`Discounts::wait` has not changed the state"), "{problem}");
+    let error = failure_of(|| check.run(0..200));
+    assert!(error.contains("`Discounts::wait` has not changed the state"), "{error}");
     check.changes_nothing("wait").run(0..200);
 }
 
@@ -618,7 +619,7 @@ impl Houses {
 #[test]
 fn examples_may_need_examples_for_the_calls_before_them() {
     let check = Check::<Houses>::new().example("buy", ("ann", "house-4711"));
-    let problem = problem(|| check.run(0..300));
+    let error = failure_of(|| check.run(0..300));
     for text in [
         "`Houses::buy` has not changed the state in any of ",
         "\n    buy(\"ann\", \"house-4711\")  returns Err(\"no account\")\n",
@@ -626,10 +627,10 @@ fn examples_may_need_examples_for_the_calls_before_them() {
         "`buy` has examples, so other calls must prepare the state",
         "These have none yet: `deposit`.",
     ] {
-        assert!(problem.contains(text), "it does not say {text:?}:\n{problem}");
+        assert!(error.contains(text), "it does not say {text:?}:\n{error}");
     }
     for text in ["Give an example of arguments", "a house that does not exist"] {
-        assert!(!problem.contains(text), "it says {text:?}:\n{problem}");
+        assert!(!error.contains(text), "it says {text:?}:\n{error}");
     }
     check.example("deposit", ("ann", 1_000_000)).run(0..300);
 }
@@ -713,7 +714,7 @@ impl ForgetsTheHour {
 
     #[call_at(next_end)]
     fn end(&mut self) {
-        // This keeps what is over, and not what is underway.
+        // This keeps what is over, and not what is still held.
         self.held.retain(|_, until| *until <= now());
     }
 }
@@ -756,7 +757,7 @@ impl EndsByClock {
 
 #[test]
 fn a_timer_that_differs_between_nodes_is_found() {
-    finds::<EndsByClock>(&["does not do the same on every node.", "(time passes)", "calls end"]);
+    finds::<EndsByClock>(&["is not deterministic.", "(time passes)", "calls end"]);
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -774,7 +775,7 @@ impl ListsMap {
 
 #[test]
 fn a_list_in_the_order_of_a_hash_map_is_found() {
-    finds::<ListsMap>(&["`ListsMap::add` does not do the same on every node."]);
+    finds::<ListsMap>(&["`ListsMap::add` is not deterministic."]);
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]

@@ -38,17 +38,17 @@ impl Model for Register {
 
 type History = Vec<Call<Operation>>;
 
-/// Tries every order of the calls that are not placed yet. This is slow, but simple.
-fn is_explained(history: &History, placed: u32, state: u8) -> bool {
-    let is_open = |place: &usize| placed & 1 << place == 0;
+/// Tries every order of the calls that are not linearized yet. This is slow, but simple.
+fn is_explained(history: &History, linearized: u32, state: u8) -> bool {
+    let is_open = |index: &usize| linearized & 1 << index == 0;
     let open: Vec<usize> = (0..history.len()).filter(is_open).collect();
-    let first_return = open.iter().filter_map(|place| history[*place].returned).min();
+    let first_return = open.iter().filter_map(|index| history[*index].returned).min();
     let Some(first_return) = first_return else { return true };
-    for place in open {
-        let call = &history[place];
+    for index in open {
+        let call = &history[index];
         if call.invoked < first_return
             && let Some(state) = Register.apply(&state, &call.operation)
-            && is_explained(history, placed | 1 << place, state)
+            && is_explained(history, linearized | 1 << index, state)
         {
             return true;
         }

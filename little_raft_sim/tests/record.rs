@@ -1,4 +1,4 @@
-//! A run can be written down for the lab, and read again.
+//! A run can be recorded for the lab, and read again.
 
 use little_raft_sim::trace::{RoleView, Trace};
 use little_raft_sim::{Registers, Simulation};

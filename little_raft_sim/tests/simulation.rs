@@ -55,25 +55,25 @@ fn a_history_that_takes_too_long_is_counted() {
 }
 
 #[test]
-fn a_save_that_never_ends_stops_only_one_replica() {
+fn a_fsync_that_never_ends_stops_only_one_replica() {
     let mut tested = 0;
     for seed in 0..80 {
         let stalls = Some(Duration::from_secs(12));
         let counters = run(Faults { stalls, ..Faults::none(3) }, seed);
-        if counters.endless_saves == 1 && counters.stalled_saves == 0 {
+        if counters.endless_fsyncs == 1 && counters.stalled_fsyncs == 0 {
             tested += 1;
             assert!(counters.acknowledged > 300, "seed {seed}: {}", counters.acknowledged);
         }
     }
-    assert!(tested > 3, "only {tested} seeds have exactly one save that never ends");
+    assert!(tested > 3, "only {tested} seeds have exactly one fsync that never ends");
 }
 
 #[test]
 fn slow_disks_do_not_cost_the_leadership() {
     for seed in 0..20 {
         let faults = Faults {
-            save_time: Duration::from_millis(1_000),
-            inputs_while_saving: true,
+            fsync_time: Duration::from_millis(1_000),
+            inputs_while_persisting: true,
             election_timeout_range: (Duration::from_millis(500), Duration::from_millis(3_000)),
             ..Faults::none(3)
         };

@@ -1,11 +1,11 @@
-//! The test suite for storages, with saves that fail.
+//! The test suite for storages, with writes that fail.
 
 use little_raft::{LogUpdate, Storage};
 use little_raft_sim::MemoryStorage;
-use little_raft_sim::conformance::{FailingPlace, Place, Write, check_failures};
+use little_raft_sim::conformance::{FailingFixture, Fixture, Write, check_failures};
 use std::io::{Error, Result};
 
-/// When the next save fails.
+/// When the next write fails.
 #[derive(Clone, Copy)]
 enum Failure {
     BeforeWriting,
@@ -23,22 +23,22 @@ impl Storage<Write> for Failing {
         self.memory.load()
     }
 
-    fn persist(&mut self, change: LogUpdate<Write>) -> Result<()> {
+    fn persist(&mut self, update: LogUpdate<Write>) -> Result<()> {
         if self.has_failed {
-            return Err(Error::other("a save has failed before"));
+            return Err(Error::other("a write has failed before"));
         }
         self.has_failed = self.next_failure.is_some();
         if let Some(Failure::BeforeWriting) = self.next_failure {
             return Err(Error::other("the disk is full"));
         }
-        self.memory.persist(change)?;
+        self.memory.persist(update)?;
         if self.has_failed { Err(Error::other("the power is lost")) } else { Ok(()) }
     }
 }
 
 struct Memory(MemoryStorage<Write>);
 
-impl Place for Memory {
+impl Fixture for Memory {
     type Storage = Failing;
 
     fn open(&mut self) -> Result<Failing> {
@@ -46,8 +46,8 @@ impl Place for Memory {
     }
 }
 
-impl FailingPlace for Memory {
-    fn fail_next_save(&mut self, storage: &mut Failing, point: usize) {
+impl FailingFixture for Memory {
+    fn fail_next_persist(&mut self, storage: &mut Failing, point: usize) {
         let is_early = point.is_multiple_of(2);
         storage.next_failure =
             Some(if is_early { Failure::BeforeWriting } else { Failure::AfterWriting });
@@ -55,6 +55,6 @@ impl FailingPlace for Memory {
 }
 
 #[test]
-fn a_save_that_fails_has_happened_as_a_whole_or_not_at_all() {
+fn a_write_that_fails_has_happened_as_a_whole_or_not_at_all() {
     check_failures(|| Memory(MemoryStorage::default()));
 }

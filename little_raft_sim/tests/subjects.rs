@@ -1,4 +1,4 @@
-//! State machines and storages with mistakes. The simulator must find each of them.
+//! State machines and storages with bugs. The simulator must find each of them.
 
 use little_raft::{
     LogUpdate, ReplicaID, Snapshot, StateMachine, StateMachineTransition, Storage, TransitionState,
@@ -11,20 +11,20 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Mistake {
+enum Bug {
     Nothing,
-    /// The storage ignores every seventh save.
-    ForgetsSaves,
+    /// The storage ignores every seventh fsync.
+    LosesWrites,
     /// The state machine does something else on replica 1.
     DependsOnReplica,
     /// The snapshot lacks a part of the state.
     ForgetsInSnapshots,
-    /// The state on disk is newer than the index that is saved with it.
+    /// The state on disk is newer than the index that is persisted with it.
     AppliesTwice,
     /// Clients see a value that was never written.
     WrongValue,
 }
-use Mistake::*;
+use Bug::*;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Add(u64);
@@ -51,7 +51,7 @@ struct StateOnDisk {
 }
 
 struct Sum {
-    mistake: Mistake,
+    bug: Bug,
     id: ReplicaID,
     state: State,
     disk: Arc<Mutex<StateOnDisk>>,
@@ -61,7 +61,7 @@ impl StateMachine<Add, State> for Sum {
     fn register_transition_state(&mut self, _: u64, _: TransitionState) {}
 
     fn apply_transition(&mut self, Add(mut number): Add) {
-        if self.mistake == DependsOnReplica && self.id == 1 && self.state.count == 20 {
+        if self.bug == DependsOnReplica && self.id == 1 && self.state.count == 20 {
             number += 1;
         }
         self.state.sum = self.state.sum.wrapping_mul(31).wrapping_add(number);
@@ -79,13 +79,13 @@ impl StateMachine<Add, State> for Sum {
     fn register_applied_index(&mut self, last_index: usize, _: usize) {
         let mut disk = self.disk.lock().unwrap();
         disk.state = self.state;
-        let is_late = self.mistake == AppliesTwice && last_index.is_multiple_of(5);
+        let is_late = self.bug == AppliesTwice && last_index.is_multiple_of(5);
         disk.applied = if is_late { last_index - 1 } else { last_index };
     }
 
     fn create_snapshot(&mut self, last_index: usize, last_term: usize) -> Snapshot<State> {
         let mut data = self.state;
-        if self.mistake == ForgetsInSnapshots {
+        if self.bug == ForgetsInSnapshots {
             data.count = 0;
         }
         Snapshot { last_included_index: last_index, last_included_term: last_term, data }
@@ -99,8 +99,8 @@ impl StateMachine<Add, State> for Sum {
 
 struct Disk {
     memory: MemoryStorage<Add, State>,
-    mistake: Mistake,
-    saves: usize,
+    bug: Bug,
+    fsyncs: usize,
 }
 
 impl Storage<Add, State> for Disk {
@@ -109,8 +109,8 @@ impl Storage<Add, State> for Disk {
     }
 
     fn persist(&mut self, change: LogUpdate<Add, State>) -> Result<()> {
-        self.saves += 1;
-        if self.mistake == ForgetsSaves && self.saves.is_multiple_of(7) {
+        self.fsyncs += 1;
+        if self.bug == LosesWrites && self.fsyncs.is_multiple_of(7) {
             return Ok(());
         }
         self.memory.persist(change)
@@ -118,14 +118,14 @@ impl Storage<Add, State> for Disk {
 }
 
 struct Sums {
-    mistake: Mistake,
+    bug: Bug,
     disks: BTreeMap<ReplicaID, MemoryStorage<Add, State>>,
     states: BTreeMap<ReplicaID, Arc<Mutex<StateOnDisk>>>,
 }
 
 impl Sums {
-    fn new(mistake: Mistake) -> Sums {
-        Sums { mistake, disks: BTreeMap::new(), states: BTreeMap::new() }
+    fn new(bug: Bug) -> Sums {
+        Sums { bug, disks: BTreeMap::new(), states: BTreeMap::new() }
     }
 }
 
@@ -138,12 +138,12 @@ impl Subject for Sums {
     fn machine(&mut self, id: ReplicaID) -> Sum {
         let disk = self.states.entry(id).or_default().clone();
         let state = disk.lock().unwrap().state;
-        Sum { mistake: self.mistake, id, state, disk }
+        Sum { bug: self.bug, id, state, disk }
     }
 
     fn storage(&mut self, id: ReplicaID) -> Disk {
         let memory = self.disks.entry(id).or_default().clone();
-        Disk { memory, mistake: self.mistake, saves: 0 }
+        Disk { memory, bug: self.bug, fsyncs: 0 }
     }
 
     fn noop(&self) -> Add {
@@ -159,7 +159,7 @@ impl Subject for Sums {
     }
 
     fn verdict(&mut self) -> std::result::Result<u64, String> {
-        if self.mistake == WrongValue { Err("this value was never written".into()) } else { Ok(0) }
+        if self.bug == WrongValue { Err("this value was never written".into()) } else { Ok(0) }
     }
 }
 
@@ -168,9 +168,9 @@ fn faults() -> Faults {
 }
 
 /// The first invariant that is violated with some seeds, if there is one.
-fn invariant_violated_by(mistake: Mistake) -> Option<&'static str> {
+fn invariant_violated_by(bug: Bug) -> Option<&'static str> {
     for seed in 0..20 {
-        let mut simulation = Simulation::with_faults(Sums::new(mistake), faults(), seed);
+        let mut simulation = Simulation::with_faults(Sums::new(bug), faults(), seed);
         if let Err(violation) = simulation.run() {
             return Some(violation.invariant);
         }
@@ -179,20 +179,20 @@ fn invariant_violated_by(mistake: Mistake) -> Option<&'static str> {
 }
 
 #[test]
-fn a_subject_without_mistakes_violates_no_invariant() {
+fn a_subject_without_bugs_violates_no_invariant() {
     assert_eq!(invariant_violated_by(Nothing), None);
 }
 
 #[test]
-fn each_mistake_violates_an_invariant() {
-    for (mistake, invariant) in [
-        (ForgetsSaves, "storage"),
+fn each_bug_violates_an_invariant() {
+    for (bug, invariant) in [
+        (LosesWrites, "storage"),
         (DependsOnReplica, STATE_MACHINE_SAFETY),
         (ForgetsInSnapshots, STATE_MACHINE_SAFETY),
         (AppliesTwice, STATE_MACHINE_SAFETY),
         (WrongValue, "linearizability"),
     ] {
-        assert_eq!(invariant_violated_by(mistake), Some(invariant), "{mistake:?}");
+        assert_eq!(invariant_violated_by(bug), Some(invariant), "{bug:?}");
     }
 }
 

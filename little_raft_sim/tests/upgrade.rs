@@ -7,7 +7,7 @@ mod seats;
 
 use little_raft_node::{Service, now, replicated, version};
 use little_raft_sim::{Check, check, check_upgrade};
-use seats::{four, three, three_by_mistake, two};
+use seats::{four, three, three_by_bug, two};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::panic::catch_unwind;
@@ -16,9 +16,9 @@ use std::time::{Duration, SystemTime};
 /// The message must contain each of these texts.
 fn finds<Old: Service, New: Service>(texts: &[&str]) {
     let panic = catch_unwind(|| check_upgrade::<Old, New>(0..1_000)).expect_err("it must fail");
-    let problem = panic.downcast_ref::<String>().expect("the panic has a text");
+    let error = panic.downcast_ref::<String>().expect("the panic has a text");
     for text in texts {
-        assert!(problem.contains(text), "it does not say {text:?}:\n{problem}");
+        assert!(error.contains(text), "it does not say {text:?}:\n{error}");
     }
 }
 
@@ -31,8 +31,8 @@ fn a_rule_may_change_with_the_version() {
 
 #[test]
 fn a_rule_that_changes_too_early_is_found() {
-    finds::<two::Seats, three_by_mistake::Seats>(&[
-        "`Seats::hold` does not do the same on all nodes during the upgrade.",
+    finds::<two::Seats, three_by_bug::Seats>(&[
+        "`Seats::hold` diverges during the upgrade.",
         "\n    (node 2 restarts with the new program)\n",
         "  node 1 returns false,\n",
         "  node 2 returns true\n",
@@ -115,9 +115,9 @@ fn fields_and_methods_may_come_and_go() {
 #[test]
 fn a_new_field_that_is_written_too_early_is_found() {
     finds::<without_field::Customers, with_field_too_early::Customers>(&[
-        "`Customers` is not the same on all nodes after the upgrade.",
+        "`Customers` has diverged after the upgrade.",
         "\n    (node 2 restarts with the new program)\n    visit(\"",
-        "\n    (both nodes have the new program, and still follow the old rules)\n",
+        "\n    (both nodes have the new program, but the old cluster version)\n",
         "visits:0",
         "visits:1",
     ]);
@@ -223,8 +223,8 @@ fn finds_with_example<New: Service>(text: &str) {
     let guest = careful::Guest { code: "summer-28".to_string(), number: None };
     let check = Check::<New>::new().example("enter", (guest,));
     let panic = catch_unwind(|| check.run_upgrade::<careful::Guests>(0..200)).unwrap_err();
-    let problem = panic.downcast_ref::<String>().unwrap();
-    assert!(problem.contains(text), "{problem}");
+    let error = panic.downcast_ref::<String>().unwrap();
+    assert!(error.contains(text), "{error}");
 }
 
 #[test]
@@ -286,7 +286,7 @@ fn a_timer_may_be_new_or_change_with_the_version() {
 #[test]
 fn a_timer_that_changes_too_early_is_found() {
     finds::<with_timer::Alarms, with_later_timer::Alarms>(&[
-        "does not do the same on all nodes during the upgrade.",
+        "diverges during the upgrade.",
         "node 1 first calls end by itself,",
         "node 2 first calls nothing by itself",
     ]);
@@ -371,7 +371,7 @@ codes!(twenty, 2, if version() >= 2 { 20 } else { 10 });
 #[test]
 fn a_test_that_does_not_reach_the_new_rule_says_so() {
     finds::<ten::Codes, twenty::Codes>(&[
-        "`Codes` did the same with version 1 and version 2 of its rules",
+        "`Codes` behaved the same with version 1 and version 2",
         "Give an example",
         "15 January 2027",
     ]);
@@ -412,11 +412,11 @@ garage!(vans, 2, Car => 2, Van => if version() >= 2 { 5 } else { 2 });
 garage!(vans_too_late, 2, Car => 2, Van => if version() >= 2 { 5 } else { unreachable!() });
 
 #[test]
-fn a_new_variant_may_arrive_before_the_new_rules_count() {
+fn a_new_variant_may_arrive_before_the_cluster_version_changes() {
     check_upgrade::<cars::Garage, vans::Garage>(0..100);
     finds::<cars::Garage, vans_too_late::Garage>(&[
         "`Garage::park` panics",
-        "still follow the old rules",
+        "but the old cluster version",
     ]);
 }
 
@@ -471,7 +471,7 @@ fn a_result_with_its_parts_in_another_order_is_found() {
 
 #[test]
 fn a_state_with_its_parts_in_another_order_is_found() {
-    let headline = "`Keeps` is not the same on all nodes after the upgrade.";
+    let headline = "`Keeps` has diverged after the upgrade.";
     finds::<pair::Keeps, swapped_pair::Keeps>(&[headline]);
     finds::<twelve::Keeps, twenty_one::Keeps>(&[headline]);
     finds::<list::Keeps, reversed_list::Keeps>(&[headline]);

@@ -1,5 +1,5 @@
-//! Guests who agree on where to eat. Each names a place, all hear the places in the same order, and all go
-//! to the first one.
+//! Guests who agree on where to eat. Each names a place, all hear the places in the same order, and
+//! all go to the first one.
 
 #![allow(unreachable_pub)] // Only public methods can be called over the network.
 
@@ -35,8 +35,8 @@ impl Table {
     }
 }
 
-/// Guests who agree on where to eat. With --listen, this process is one guest, who tells the others each
-/// line that you type.
+/// Guests who agree on where to eat. With --listen, this process is one guest, who tells the others
+/// each line that you type.
 #[derive(Parser)]
 struct Arguments {
     /// How many guests to seat in this process
@@ -51,7 +51,7 @@ struct Arguments {
     /// The addresses of the other guests
     #[arg(long, value_name = "ADDRESS,ADDRESS", value_delimiter = ',', requires = "listen")]
     peers: Vec<String>,
-    /// The folder for the data of this guest
+    /// The directory for the data of this guest
     #[arg(long, requires = "listen")]
     directory: Option<PathBuf>,
 }
@@ -128,7 +128,7 @@ fn talk(own: &str, guest: Node<Table>) -> io::Result<()> {
     Ok(guest.stop()?)
 }
 
-/// Says something once, as soon as a majority of the guests is there.
+/// Says something once, as soon as a quorum of the guests is there.
 fn say(client: &TableClient, message: &str) {
     let mut call = client.say(message);
     loop {

@@ -1,4 +1,4 @@
-// Draws the replicas, the links and the messages on their way.
+// Draws the replicas, the links and the messages in flight.
 
 import { fill, hue, narrow, setText, svg } from "./elements.js";
 
@@ -29,7 +29,7 @@ const isVoter = ({ members, id }) => [...members.voters, ...members.outgoing].in
 export function describe(machine) {
   if (machine.is_paused) return "paused";
   const { members, id } = machine;
-  if (machine.role === "leader" && machine.transferee) return `hands over to ${machine.transferee}`;
+  if (machine.role === "leader" && machine.transferee) return `transfers to ${machine.transferee}`;
   if (machine.role === "down" || machine.role === "leader") return ROLES[machine.role];
   if (!isVoter(machine)) return members.learners.includes(id) ? "learner" : "not a member";
   if (machine.role === "follower" && !machine.leader) return "waits for a leader";
@@ -51,8 +51,8 @@ export class Cluster {
     this.view = null;
   }
 
-  place(id) {
-    return this.places.get(id) ?? CENTER;
+  position(id) {
+    return this.positions.get(id) ?? CENTER;
   }
 
   /** Puts the replicas on a circle, which is wider where there is room. */
@@ -62,12 +62,12 @@ export class Cluster {
     if (this.arranged === key) return;
     this.arranged = key;
     const width = narrow.matches ? 0.98 : 1.12;
-    this.places = new Map(ids.map((id, place) => {
-      const angle = (place / ids.length) * 2 * Math.PI - Math.PI / 2;
+    this.positions = new Map(ids.map((id, position) => {
+      const angle = (position / ids.length) * 2 * Math.PI - Math.PI / 2;
       return [id, { x: CENTER.x + RADIUS * width * Math.cos(angle), y: CENTER.y + RADIUS * Math.sin(angle) }];
     }));
     // Below the lowest replica there is room for its role and state.
-    const lowest = Math.max(...[...this.places.values()].map(({ y }) => y));
+    const lowest = Math.max(...[...this.positions.values()].map(({ y }) => y));
     const height = (lowest + RING + 35).toFixed(0);
     this.root.setAttribute("viewBox", narrow.matches ? `72 10 496 ${height}` : `0 10 640 ${height}`);
     this.shownReplicas.clear();
@@ -89,13 +89,13 @@ export class Cluster {
     const chosen = selection?.link?.join("-");
     fill(this.links, [this.arranged, view.links, chosen], () => {
       const lines = [];
-      for (const one of this.places.keys()) {
-        for (const other of this.places.keys()) {
+      for (const one of this.positions.keys()) {
+        for (const other of this.positions.keys()) {
           if (other <= one) continue;
           const there = state.get(`${one}-${other}`);
           const back = state.get(`${other}-${one}`);
-          const from = this.place(one);
-          const to = this.place(other);
+          const from = this.position(one);
+          const to = this.position(other);
           const select = () => this.onSelect({ link: [one, other] });
           const kind = there === back ? (there ?? "works") : "half";
           const middle = { x: (from.x + to.x) / 2, y: (from.y + to.y) / 2 };
@@ -103,7 +103,8 @@ export class Cluster {
             "g", { class: `link ${kind} ${chosen === `${one}-${other}` ? "selected" : ""}`, onclick: select },
             svg("line", { class: "touch", x1: from.x, y1: from.y, x2: to.x, y2: to.y }),
           );
-          // If the two directions differ, each half of the line shows what happens to messages from its end.
+          // If the two directions differ, each half of the line shows what happens to messages from
+          // its end.
           if (kind === "half") {
             const half = (start, broken) => svg("line", {
               class: `visible ${broken ?? ""}`, x1: start.x, y1: start.y, x2: middle.x, y2: middle.y,
@@ -125,11 +126,11 @@ export class Cluster {
       const shown = this.shownReplicas.get(machine.id);
       const isSelected = selection?.replica === machine.id;
       const words = describe(machine);
-      // A replica without a vote cannot stand for election, although its timer ends.
+      // A replica without a vote cannot campaign, although its timer ends.
       const isAsking = isVoter(machine) && (machine.role === "candidate" || machine.role === "pre-candidate");
       const role = isAsking || machine.role === "leader" || machine.role === "down" ? machine.role : "follower";
       let name = `replica ${role} ${machine.is_paused ? "paused" : ""} ${isSelected ? "selected" : ""}`;
-      if (machine.is_saving) name += " saving";
+      if (machine.is_persisting) name += " persisting";
       if (shown.group.getAttribute("class") !== name) shown.group.setAttribute("class", name);
       const label = `Replica ${machine.id}, ${words}, term ${machine.term}`;
       if (shown.group.getAttribute("aria-label") !== label) {
@@ -144,7 +145,7 @@ export class Cluster {
   }
 
   makeReplica(id) {
-    const { x, y } = this.place(id);
+    const { x, y } = this.position(id);
     const select = () => this.onSelect({ replica: id });
     const ring = svg("circle", { class: "timer", r: RING, "stroke-dasharray": CIRCUMFERENCE, transform: "rotate(-90)" });
     const term = svg("text", { class: "term", y: 20 });
@@ -209,12 +210,12 @@ export class Cluster {
     return { group, message };
   }
 
-  /** Moves the messages and the timers to their places at this time. */
+  /** Moves the messages and the timers to their positions at this time. */
   frame(now) {
     if (!this.view) return;
     for (const { group, message } of this.shownMessages.values()) {
-      const from = this.place(message.from);
-      const to = this.place(message.to);
+      const from = this.position(message.from);
+      const to = this.position(message.to);
       const way = (now - message.sent) / Math.max(1, message.arrives - message.sent);
       const part = Math.min(1, Math.max(0, way)) * (message.is_lost ? 0.5 : 1);
       const length = Math.hypot(to.x - from.x, to.y - from.y);
@@ -231,7 +232,7 @@ export class Cluster {
       let part = 0;
       if (machine.role === "leader") part = 1;
       else if (machine.timer !== null && !machine.is_paused) {
-        part = Math.min(1, Math.max(0, (machine.timer - now) / this.view.longest_timer));
+        part = Math.min(1, Math.max(0, (machine.timer - now) / this.view.max_timer));
       }
       const offset = (CIRCUMFERENCE * (1 - part)).toFixed(0);
       if (shown.offset !== offset) {

@@ -21,7 +21,9 @@ export function setText(node, text) {
   if (node.textContent !== text) node.textContent = text;
 }
 
-/** Whether the page is as narrow as on a phone. Asking an element for its width would cost a layout. */
+/**
+ * Whether the page is as narrow as on a phone. Asking an element for its width would cost a layout.
+ */
 export const narrow = matchMedia("(max-width: 560px)");
 
 const keys = new WeakMap();

@@ -1,4 +1,4 @@
-// Shows the logs, one below the other, so that the same places can be compared.
+// Shows the logs, one below the other, so that the same indices can be compared.
 
 import { fill, hue, html } from "./elements.js";
 import { describe } from "./cluster.js";
@@ -8,7 +8,7 @@ const lastIndex = (machine) => machine.first + machine.entries.length - 1;
 
 function styleClasses(machine, index) {
   let classes = "entry";
-  if (index > machine.saved) classes += " unsaved";
+  if (index > machine.durable) classes += " volatile";
   if (index <= machine.commit) classes += " committed";
   if (index <= machine.applied) classes += " applied";
   return classes;
@@ -17,7 +17,7 @@ function styleClasses(machine, index) {
 function words(machine, index) {
   if (index <= machine.applied) return "applied";
   if (index <= machine.commit) return "committed";
-  return index <= machine.saved ? "saved, not committed as far as it knows" : "not saved yet";
+  return index <= machine.durable ? "persisted, not committed as far as it knows" : "not persisted yet";
 }
 
 function sign(entry) {
@@ -42,7 +42,10 @@ function makeEntry(machine, index, onSelect) {
 
 let columns = 12;
 
-/** Finds out how many entries fit beside each other. This costs a layout, so it is not done for each state. */
+/**
+ * Finds out how many entries fit beside each other. This costs a layout, so it is not done for each
+ * state.
+ */
 export function measureLogs(root) {
   columns = Math.max(6, Math.min(16, Math.floor((root.clientWidth - 152) / 34)));
 }
@@ -51,7 +54,7 @@ export function drawLogs(root, view, onSelect) {
   const last = Math.max(1, ...view.machines.map(lastIndex));
   const first = Math.max(1, last - columns + 1);
   const key = [first, columns, view.machines.map((machine) => [
-    machine.id, machine.role, machine.term, machine.voted_for, machine.base, machine.entries, machine.saved,
+    machine.id, machine.role, machine.term, machine.voted_for, machine.base, machine.entries, machine.durable,
     machine.commit, machine.applied, machine.state, machine.is_paused, machine.leader,
   ])];
   fill(root, key, () => {

@@ -71,13 +71,13 @@ function ask(content) {
   return answer !== null;
 }
 
-/** The simulation has panicked, and cannot go on. A link to this moment helps to find the mistake. */
+/** The simulation has panicked, and cannot go on. A link to this moment helps to find the bug. */
 function stop(error) {
   isPlaying = false;
   stopAt = null;
   hasStopped = true;
   history.replaceState(null, "", `#${view?.moment ?? ""}`);
-  say("The simulation has stopped because of a mistake in it. Please report it with the address of this page.");
+  say("The simulation has stopped because of a bug in it. Please report it with the address of this page.");
   console.error(error);
 }
 let hasStopped = false;

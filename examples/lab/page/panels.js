@@ -80,8 +80,8 @@ function replica(view, machine, lab) {
   if (machine.role !== "leader") buttons.push(button("End its timer", act("timeout")));
   const crashes = [
     "Crash it:", button("now", act("crash")),
-    button("before its next save", act("crash-before-save"), { disabled: machine.will_crash }),
-    button("after its next save", act("crash-after-save"), { disabled: machine.will_crash }),
+    button("before its next fsync", act("crash-before-fsync"), { disabled: machine.will_crash }),
+    button("after its next fsync", act("crash-after-fsync"), { disabled: machine.will_crash }),
   ];
   const links = view.machines.filter((other) => other.id !== id).map((other) => linkChoice(view, id, other.id, lab));
   return [
@@ -101,7 +101,7 @@ function membership(view, machine, lab) {
   const ask = (newVoters, newLearners) => () =>
     lab.act(`members.${newVoters.join("+")}.${newLearners.join("+")}`);
   const buttons = [];
-  if (voters.includes(id) && leader.id !== id) buttons.push(button("Make it the leader", () => lab.act(`hand-over.${id}`)));
+  if (voters.includes(id) && leader.id !== id) buttons.push(button("Make it the leader", () => lab.act(`transfer.${id}`)));
   if (!voters.includes(id)) buttons.push(button("Make it a voter", ask([...voters, id], without(learners))));
   if (!learners.includes(id) && without(voters).length) {
     buttons.push(button("Make it a learner", ask(without(voters), [...learners, id])));
@@ -157,7 +157,7 @@ const answers = new Map();
 /** Shows the questions. An answer that is open stays open while it changes. */
 export function drawAnswers(root, view) {
   const titles = new Set();
-  view.answers.forEach((answer, place) => {
+  view.answers.forEach((answer, index) => {
     titles.add(answer.title);
     let shown = answers.get(answer.title);
     if (!shown) {
@@ -166,7 +166,7 @@ export function drawAnswers(root, view) {
       answers.set(answer.title, shown);
     }
     fill(shown.body, answer, () => explanation(answer));
-    if (root.children[place] !== shown.node) root.insertBefore(shown.node, root.children[place] ?? null);
+    if (root.children[index] !== shown.node) root.insertBefore(shown.node, root.children[index] ?? null);
   });
   for (const [title, { node }] of answers) {
     if (!titles.has(title)) {
@@ -210,7 +210,7 @@ export function drawLesson(root, view, isPlaying, lab) {
   });
 }
 
-/** Shows the time, and the time until the selected replica stands for election. */
+/** Shows the time, and the time until the selected replica campaigns. */
 export function drawClock(node, view, selection, now) {
   setText(node, seconds(view.trace ? view.clock : now));
   const until = document.getElementById("until");

@@ -7,7 +7,9 @@ const { memory, prepare, call, answer } = instance.exports;
 const encoder = new TextEncoder();
 const decoder = new TextDecoder();
 
-/** Sends a request to the simulation. Returns `{kind, value}`, or throws an error with a sentence. */
+/**
+ * Sends a request to the simulation. Returns `{kind, value}`, or throws an error with a sentence.
+ */
 export function request(content) {
   const bytes = encoder.encode(JSON.stringify(content));
   // The memory may move when it grows, so it is looked up after each call.

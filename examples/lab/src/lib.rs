@@ -1,4 +1,5 @@
-//! A page that runs a Little Raft cluster in the browser: the server, and the tools that build the page.
+//! A page that runs a Little Raft cluster in the browser: the server, and the tools that build the
+//! page.
 //!
 //! The cluster itself is in the package `lab_simulation`.
 

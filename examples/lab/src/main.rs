@@ -1,4 +1,4 @@
-//! Serves the page, writes it into a folder, or builds its WebAssembly module.
+//! Serves the page, writes it into a directory, or builds its WebAssembly module.
 
 use clap::{Parser, Subcommand};
 use lab::{module, page, server};
@@ -7,7 +7,7 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-/// Runs a cluster in the browser, to watch and to disturb.
+/// Runs a cluster in the browser, with fault injection.
 #[derive(Debug, Parser)]
 struct Arguments {
     /// The port of the page on this machine.
@@ -19,12 +19,13 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Write the page into a folder, for any web server.
+    /// Write the page into a directory, for any web server.
     Build {
-        /// The folder. It is created if there is none.
-        folder: PathBuf,
+        /// The directory. It is created if there is none.
+        dir: PathBuf,
     },
-    /// Build the WebAssembly module of the page again, after a change of the library or the simulation.
+    /// Build the WebAssembly module of the page again, after a change of the library or the
+    /// simulation.
     Compile,
 }
 
@@ -40,9 +41,9 @@ fn run(arguments: Arguments) -> io::Result<()> {
             println!("open http://{}", listener.local_addr()?);
             server::serve(&listener)
         }
-        Some(Command::Build { folder }) => {
-            page::write(&folder)?;
-            println!("the page is in {}; a web server has to serve it", folder.display());
+        Some(Command::Build { dir }) => {
+            page::write(&dir)?;
+            println!("the page is in {}; a web server has to serve it", dir.display());
             Ok(())
         }
         Some(Command::Compile) => {

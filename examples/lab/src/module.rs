@@ -1,8 +1,10 @@
-//! Builds the WebAssembly module of the page, and says whether the one in the repository is current.
+//! Builds the WebAssembly module of the page, and says whether the one in the repository is
+//! current.
 //!
-//! `page/lab.wasm` is in the repository, so that the page can be served without the WebAssembly target of the
-//! compiler. Other versions of the compiler build other bytes, so the module cannot be compared with a new
-//! one. Instead, `page/lab.wasm.sources` lists the files that it was built from, with their checksums.
+//! `page/lab.wasm` is in the repository, so that the page can be served without the WebAssembly
+//! target of the compiler. Other versions of the compiler build other bytes, so the module cannot
+//! be compared with a new one. Instead, `page/lab.wasm.sources` lists the files that it was built
+//! from, with their checksums.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -12,7 +14,7 @@ use std::{env, fs, io};
 const TARGET: &str = "wasm32-unknown-unknown";
 /// The functions that the page calls.
 const EXPORTS: [&str; 3] = ["prepare", "call", "answer"];
-/// The folders with the sources of the module.
+/// The directories with the sources of the module.
 const SOURCES: [&str; 2] = ["little_raft/src", "examples/lab/simulation/src"];
 const MODULE: &str = "examples/lab/page/lab.wasm";
 const LIST: &str = "examples/lab/page/lab.wasm.sources";
@@ -29,10 +31,10 @@ fn root() -> PathBuf {
 pub fn sources() -> io::Result<String> {
     let root = root();
     let mut paths = vec![PathBuf::from(MODULE)];
-    for folder in SOURCES {
+    for dir in SOURCES {
         let mut names = Vec::new();
-        for file in fs::read_dir(root.join(folder))? {
-            names.push(Path::new(folder).join(file?.file_name()));
+        for file in fs::read_dir(root.join(dir))? {
+            names.push(Path::new(dir).join(file?.file_name()));
         }
         names.sort();
         paths.extend(names);
@@ -71,15 +73,15 @@ fn run(command: &mut Command) -> io::Result<Output> {
 /// Builds the module. Returns its size.
 ///
 /// # Errors
-/// If the compiler lacks the target, or the sources have mistakes.
+/// If the compiler lacks the target, or the sources have bugs.
 pub fn build() -> io::Result<usize> {
     let root = root().canonicalize()?;
-    let folder = root.join("target/lab");
+    let dir = root.join("target/lab");
     let cargo = env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let rustc = env::var_os("RUSTC").unwrap_or_else(|| "rustc".into());
     let home = env::var("CARGO_HOME").or_else(|_| env::var("HOME").map(|home| home + "/.cargo"));
-    // The module needs no random numbers from outside. Messages of panics contain the paths of source files,
-    // so the folders of this machine are removed from them.
+    // The module needs no random numbers from outside. Messages of panics contain the paths of
+    // source files, so the directories of this machine are removed from them.
     let mut flags = vec!["--cfg=getrandom_backend=\"unsupported\"".to_string()];
     flags.push(format!("--remap-path-prefix={}=", root.display()));
     if let Ok(home) = home {
@@ -88,10 +90,10 @@ pub fn build() -> io::Result<usize> {
     run(Command::new(cargo)
         .current_dir(&root)
         .args(["rustc", "--release", "--package", "lab_simulation", "--target", TARGET])
-        // With the package `timer`, the library brings functions for browsers along. A usual module would
-        // export them. From a static library, the linker takes only what is needed.
+        // With the package `timer`, the library brings functions for browsers along. A usual module
+        // would export them. From a static library, the linker takes only what is needed.
         .args(["--crate-type", "staticlib"])
-        .env("CARGO_TARGET_DIR", &folder)
+        .env("CARGO_TARGET_DIR", &dir)
         .env("CARGO_ENCODED_RUSTFLAGS", flags.join("\u{1f}"))
         .env("CARGO_PROFILE_RELEASE_OPT_LEVEL", "s")
         .env("CARGO_PROFILE_RELEASE_PANIC", "abort")
@@ -104,7 +106,7 @@ pub fn build() -> io::Result<usize> {
     let mut linker = Command::new(linker(&rustc)?);
     linker.args(["-flavor", "wasm", "--no-entry", "--gc-sections", "--strip-all", "-O2"]);
     linker.args(EXPORTS.map(|name| format!("--export={name}")));
-    linker.arg(folder.join(TARGET).join("release/liblab_simulation.a")).arg("-o").arg(&module);
+    linker.arg(dir.join(TARGET).join("release/liblab_simulation.a")).arg("-o").arg(&module);
     run(&mut linker)?;
     let small = without_custom_sections(&fs::read(&module)?);
     fs::write(&module, &small)?;
@@ -112,8 +114,8 @@ pub fn build() -> io::Result<usize> {
     Ok(small.len())
 }
 
-/// Removes the sections that browsers do not need. They are a third of the module, for a tool that is not
-/// used here.
+/// Removes the sections that browsers do not need. They are a third of the module, for a tool that
+/// is not used here.
 fn without_custom_sections(module: &[u8]) -> Vec<u8> {
     let (header, mut rest) = module.split_at(8);
     let mut small = header.to_vec();
@@ -139,7 +141,7 @@ fn without_custom_sections(module: &[u8]) -> Vec<u8> {
 
 /// The linker that comes with the compiler.
 fn linker(rustc: &OsStr) -> io::Result<PathBuf> {
-    let folder = run(Command::new(rustc).args(["--print", "target-libdir"]))?;
-    let folder = PathBuf::from(String::from_utf8_lossy(&folder.stdout).trim());
-    Ok(folder.with_file_name("bin").join(format!("rust-lld{}", env::consts::EXE_SUFFIX)))
+    let dir = run(Command::new(rustc).args(["--print", "target-libdir"]))?;
+    let dir = PathBuf::from(String::from_utf8_lossy(&dir.stdout).trim());
+    Ok(dir.with_file_name("bin").join(format!("rust-lld{}", env::consts::EXE_SUFFIX)))
 }

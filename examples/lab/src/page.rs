@@ -32,14 +32,14 @@ pub static FILES: &[PageFile] = &[
     file!("lab.wasm", "application/wasm"),
 ];
 
-/// Writes the page into a folder, for any web server.
+/// Writes the page into a directory, for any web server.
 ///
 /// # Errors
-/// If the folder or a file in it cannot be written.
-pub fn write(folder: &Path) -> io::Result<()> {
-    fs::create_dir_all(folder)?;
+/// If the directory or a file in it cannot be written.
+pub fn write(dir: &Path) -> io::Result<()> {
+    fs::create_dir_all(dir)?;
     for file in FILES {
-        fs::write(folder.join(file.name), file.content)?;
+        fs::write(dir.join(file.name), file.content)?;
     }
     Ok(())
 }

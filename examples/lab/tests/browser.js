@@ -127,7 +127,7 @@ const tests = {
     same(describe(other), before, "the moment");
   },
 
-  async "a damaged link gets a sentence, and a new cluster"() {
+  async "a corrupt link gets a sentence, and a new cluster"() {
     const lab = await open("#5~%E0~write.1");
     holds(!lab.find("#toast").hidden && lab.text("#toast").length > 10, "there must be a message");
     await until(() => lab.find(".replica.leader"), "a leader is elected");
@@ -193,7 +193,7 @@ const tests = {
 
   async "a click explains a message"() {
     const lab = await open();
-    await until(() => lab.find(".message"), "a message is on its way");
+    await until(() => lab.find(".message"), "a message is in flight");
     const message = lab.find(".message");
     message.dispatchEvent(new lab.frame.contentWindow.MouseEvent("click", { bubbles: true }));
     holds(lab.text("#details .section").includes("§"), "the section must be named");

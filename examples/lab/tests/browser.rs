@@ -1,5 +1,5 @@
-//! Runs the tests in `browser.js` in a headless Chromium, if there is one on the PATH. `TEST="a click"` runs only
-//! those with these words in their names.
+//! Runs the tests in `browser.js` in a headless Chromium, if there is one on the PATH.
+//! `TEST="a click"` runs only those with these words in their names.
 
 use lab::page::PageFile;
 use lab::server;
@@ -18,10 +18,10 @@ const DEADLINE: Duration = Duration::from_secs(120);
 /// Finds a browser that these tests can use.
 fn find_chromium() -> Option<PathBuf> {
     let path = env::var_os("PATH")?;
-    for folder in env::split_paths(&path) {
+    for dir in env::split_paths(&path) {
         for name in ["chromium", "chromium-browser", "google-chrome", "google-chrome-stable"] {
-            if folder.join(name).is_file() {
-                return Some(folder.join(name));
+            if dir.join(name).is_file() {
+                return Some(dir.join(name));
             }
         }
     }

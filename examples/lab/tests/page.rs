@@ -10,7 +10,8 @@ use std::{fs, thread};
 fn the_module_is_current() {
     assert!(
         module::is_current().expect("the sources are readable"),
-        "page/lab.wasm was not built from the present sources. Build it again: cargo run -p lab -- compile"
+        "page/lab.wasm was not built from the present sources. Build it again: cargo run -p lab -- \
+         compile"
     );
 }
 
@@ -21,14 +22,14 @@ fn the_page_is_small() {
 }
 
 #[test]
-fn the_page_can_be_written_into_a_folder() {
-    let folder = std::env::temp_dir().join(format!("lab-page-{}", std::process::id()));
-    page::write(&folder.join("new")).expect("the folder is writable");
+fn the_page_can_be_written_into_a_dir() {
+    let dir = std::env::temp_dir().join(format!("lab-page-{}", std::process::id()));
+    page::write(&dir.join("new")).expect("the directory is writable");
     for file in FILES {
-        let written = fs::read(folder.join("new").join(file.name)).expect("the file is there");
+        let written = fs::read(dir.join("new").join(file.name)).expect("the file is there");
         assert_eq!(written, file.content);
     }
-    fs::remove_dir_all(folder).expect("the folder can be removed");
+    fs::remove_dir_all(dir).expect("the directory can be removed");
 }
 
 /// Sends a request as it is, and returns the whole answer.

@@ -36,8 +36,8 @@ pub struct Bounds {
     /// The number of entries between two snapshots; 0 for no snapshots.
     #[arg(long, default_value_t = 0)]
     pub snapshot_delta: usize,
-    /// The voters after a change that a user asks for once, like 0,1,3. Those that do not vote at the
-    /// beginning are learners until then.
+    /// The voters after a change that a user asks for once, like 0,1,3. Those that do not vote at
+    /// the beginning are learners until then.
     #[arg(long, value_delimiter = ',', value_parser = parse_replica)]
     pub change_to: Vec<ReplicaID>,
     /// How often each thing may happen.
@@ -63,7 +63,7 @@ pub struct Budget {
     /// Messages that arrive at another replica than their receiver.
     #[arg(long, default_value_t = 0)]
     pub misdeliveries: u8,
-    /// Crashes. Each one loses everything that is not saved.
+    /// Crashes. Each one loses everything that is not persisted.
     #[arg(long, default_value_t = 1)]
     pub crashes: u8,
     /// Transitions that are proposed.

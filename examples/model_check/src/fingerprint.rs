@@ -1,39 +1,40 @@
 //! Decides which states are the same. The checker visits only one of them.
 //!
-//! Two states are the same if the same can happen after both. So the fingerprint leaves out the exact
-//! times and the names of the replicas.
+//! Two states are the same if the same can happen after both. So the fingerprint leaves out the
+//! exact times and the names of the replicas.
 //!
-//! Of the history that the invariants keep, it includes only the leaders and the committed entries. The
-//! rest, such as entries that no log holds any more, is checked along the one path on which the checker
-//! reaches a state.
+//! Of the history that the invariants keep, it includes only the leaders and the committed entries.
+//! The rest, such as entries that no log holds any more, is checked along the one path on which the
+//! checker reaches a state.
 //!
 //! # Times
 //!
 //! The clocks of different replicas are never compared. A replica uses its own clock for four
 //! decisions:
 //!
-//! 1. *Has a timer run out?* This is up to the checker, so the random part of a timeout does not matter.
-//!    What counts is how many heartbeats are left until then.
-//! 2. *Does a peer still answer?* A leader needs a majority that does. For each peer it knows when the
-//!    latest response came, and when the message was sent that it responds to. What counts is how many
-//!    heartbeats ago these were. After two, it is too long ago.
-//! 3. *Is an answer the latest one?* The time of an older one decides nothing any more. What counts is whether
-//!    the peer has already answered a later message, and if not, the order of the messages between the two.
-//! 4. *Is a refusal news?* It is if the message was sent after the time [`Progress::updated_at`]. What
-//!    counts is whether that is so for the messages on their way.
+//! 1. *Has a timer run out?* This is up to the checker, so the random part of a timeout does not
+//!    matter. What counts is how many heartbeats are left until then.
+//! 2. *Does a peer still respond?* A leader needs a quorum that does. For each peer it knows when
+//!    the latest response came, and when the message was sent that it responds to. What counts is
+//!    how many heartbeats ago these were. After two, it is too long ago.
+//! 3. *Is a response the latest one?* The time of an older one decides nothing any more. What
+//!    counts is whether the peer has already responded to a later message, and if not, the order of
+//!    the messages between the two.
+//! 4. *Is a rejection news?* It is if the message was sent after the time [`Progress::updated_at`].
+//!    What counts is whether that is so for the messages in flight.
 //!
 //! When a leadership is over, the times in its messages decide nothing, and are left out.
 //!
 //! # Names
 //!
-//! All replicas are equal, except for their part in a change of the configuration. So two states are
-//! the same if one becomes the other when replicas exchange their names. To find that out, a state is
-//! seen as a graph. The replicas are its nodes, each with a label. Whatever mentions a replica is an
-//! edge to it, from the replica that stores or sends it. The fingerprint is the least hash of this graph
-//! in all orders of the replicas.
+//! All replicas are equal, except for their part in a membership change. So two states are the same
+//! if one becomes the other when replicas exchange their names. To find that out, a state is seen
+//! as a graph. The replicas are its nodes, each with a label. Whatever mentions a replica is an
+//! edge to it, from the replica that stores or sends it. The fingerprint is the least hash of this
+//! graph in all orders of the replicas.
 //!
-//! Configurations mention replicas too, but each consists of whole groups that can be exchanged. So it
-//! is the same under all names.
+//! Configurations mention replicas too, but each consists of whole groups that can be exchanged. So
+//! it is the same under all names.
 
 use crate::bounds::{Bounds, Network};
 use crate::model::State;
@@ -81,7 +82,7 @@ pub(crate) fn fingerprint(state: &State, network: Network, orders: &[Vec<Replica
     hash((least, labels, state.left, committed, violated))
 }
 
-/// A hash of the edges if the replicas are named by their places in this order.
+/// A hash of the edges if the replicas are named by their positions in this order.
 fn hash_in_order(edges: &[Edge], order: &[ReplicaID]) -> u64 {
     let mut names = [0; 8];
     for (name, id) in order.iter().enumerate() {
@@ -100,9 +101,9 @@ pub(crate) fn all_orders(replicas: usize) -> Vec<Vec<ReplicaID>> {
     for id in 0..replicas {
         let mut longer = Vec::new();
         for order in &orders {
-            for place in 0..=order.len() {
+            for position in 0..=order.len() {
                 let mut with_id = order.clone();
-                with_id.insert(place, id);
+                with_id.insert(position, id);
                 longer.push(with_id);
             }
         }
@@ -119,24 +120,24 @@ fn all_edges(state: &State, network: Network) -> Vec<Edge> {
     for (term, leader) in state.history.invariants.leaders() {
         edges.push(Edge { from: *leader, to: *leader, detail: hash(("led", term)) });
     }
-    for (place, packet) in state.network.iter().enumerate() {
+    for (position, packet) in state.network.iter().enumerate() {
         let from = packet.message.from_id;
-        let place = match network {
+        let position = match network {
             Network::Lossy | Network::Duplicating => 0,
             Network::Ordered | Network::Instant => {
-                let earlier = state.network[..place].iter();
+                let earlier = state.network[..position].iter();
                 earlier.filter(|other| other.is_between(from, packet.message.to_id)).count()
             }
         };
-        let detail = hash((packet.hash, place, describe_time(state, packet)));
+        let detail = hash((packet.hash, position, describe_time(state, packet)));
         edges.push(Edge { from, to: packet.message.to_id, detail });
     }
     edges
 }
 
-/// What the time in a message decides: its place among the messages between the same leader and the same
-/// peer, whether a refusal is news, and how many heartbeats ago it was. Nothing if the message has no
-/// time, or if the peer has already answered a later one.
+/// What the time in a message decides: its position among the messages between the same leader and
+/// the same peer, whether a rejection is news, and how many heartbeats ago it was. Nothing if the
+/// message has no time, or if the peer has already responded to a later one.
 fn describe_time(state: &State, packet: &Packet) -> Option<(usize, bool, u128)> {
     let exchange = packet.exchange()?;
     let raft = state.replicas[exchange.leader].leader()?;
@@ -145,7 +146,7 @@ fn describe_time(state: &State, packet: &Packet) -> Option<(usize, bool, u128)> 
     if raft.term != packet.message.term || exchange.sent_at < peer.acked_at {
         return None;
     }
-    let mut place = 0;
+    let mut position = 0;
     for other in &state.network {
         if other.message.term == raft.term
             && let Some(other) = other.exchange()
@@ -153,11 +154,11 @@ fn describe_time(state: &State, packet: &Packet) -> Option<(usize, bool, u128)> 
             && other.follower == exchange.follower
             && (peer.acked_at..exchange.sent_at).contains(&other.sent_at)
         {
-            place += 1;
+            position += 1;
         }
     }
     let is_news = exchange.sent_at > peer.updated_at;
-    Some((place, is_news, heartbeats_since(exchange.sent_at, raft.now)))
+    Some((position, is_news, heartbeats_since(exchange.sent_at, raft.now)))
 }
 
 /// The part of a message that a leader compares with its own times.
@@ -214,7 +215,7 @@ fn describe_snapshot(snapshot: Option<&Snapshot<Applied>>) -> Option<(LogId, &Ap
 pub(crate) fn describe_replica(replica: &mut Replica, bounds: &Bounds) {
     let disk = &replica.disk;
     let mut edges = Edges { from: replica.id, edges: Vec::new() };
-    edges.add("saved vote", disk.voted_for);
+    edges.add("persisted vote", disk.voted_for);
     let running = replica.running.as_ref().map(|running| describe_running(running, &mut edges));
     replica.label = hash((
         bounds.part(replica.id),
@@ -252,7 +253,7 @@ fn describe_running(running: &Running, edges: &mut Edges) -> u64 {
         max_inflight: _,
         // The checker decides when a timer runs out.
         random: _,
-        // After a turn, the first is the current vote, and the others are empty.
+        // After an iteration, the first is the current vote, and the others are empty.
         prev_hard_state: _,
         persisting: _,
         before_persist: _,
@@ -285,7 +286,7 @@ fn describe_running(running: &Running, edges: &mut Edges) -> u64 {
             if *pre_vote { "pre-candidate" } else { "candidate" }
         }
         Role::Leader { peers, transferee } => {
-            edges.add("next leader", *transferee);
+            edges.add("transferee", *transferee);
             for (id, peer) in peers {
                 edges.add(describe_peer(peer, *now), Some(*id));
             }

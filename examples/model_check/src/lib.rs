@@ -1,8 +1,9 @@
 //! Model checking of [`little_raft::Raft`]: not of a model of it, but of the code itself.
 //!
-//! A state consists of the replicas, what they have saved, and the messages on their way. An action
-//! gives one replica one input, or is a fault. `stateright` visits every state that any order of
-//! actions leads to, within the [`Bounds`], and checks the invariants of Raft in each.
+//! A state consists of the replicas, what they have persisted, and the messages in flight. An
+//! action gives one replica one input, or is a fault. `stateright` visits every state that any
+//! order of actions leads to, within the [`Bounds`], and checks the invariants of Raft on each
+//! step.
 
 mod bounds;
 mod fingerprint;

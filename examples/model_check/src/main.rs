@@ -22,15 +22,15 @@ enum Command {
     Check {
         #[command(flatten)]
         bounds: Bounds,
-        /// The greatest number of steps. This finds the shortest way to a violated invariant, but takes much
-        /// more memory.
+        /// The greatest number of steps. This finds the shortest way to a violated invariant, but
+        /// takes much more memory.
         #[arg(long)]
         depth: Option<usize>,
         /// The number of threads. By default one for each core.
         #[arg(long)]
         threads: Option<usize>,
-        /// If an invariant is violated, write the steps that lead there into this file. `cargo run --release -p lab`
-        /// shows them in the browser.
+        /// If an invariant is violated, write the steps that lead there into this file.
+        /// `cargo run --release -p lab` shows them in the browser.
         #[arg(long, value_name = "FILE")]
         trace: Option<PathBuf>,
     },
@@ -64,14 +64,14 @@ fn check(
     let checker = ClusterModel::new(bounds).checker().threads(threads.unwrap_or(cores));
     let checker = checker.finish_when(HasDiscoveries::AnyFailures);
     match depth {
-        // The checker counts states, not steps, and does not judge the last ones.
+        // The checker counts states, not steps, and does not check the last ones.
         Some(steps) => report(checker.target_max_depth(steps + 2).spawn_bfs(), false, trace),
         None => report(checker.spawn_dfs(), true, trace),
     }
 }
 
-/// Waits for the end. Fails if an invariant is violated or, if all states were visited, something that must
-/// happen never does.
+/// Waits for the end. Fails if an invariant is violated or, if all states were visited, something
+/// that must happen never does.
 fn report(
     checker: impl Checker<ClusterModel> + Send + Sync, is_complete: bool, trace: Option<&Path>,
 ) -> ExitCode {

@@ -16,7 +16,7 @@ use std::sync::Arc;
 pub struct State {
     /// The replicas, by id.
     pub replicas: Vec<Arc<Replica>>,
-    /// The messages on their way, in the order in which they were sent.
+    /// The messages in flight, in the order in which they were sent.
     pub network: Vec<Arc<Packet>>,
     /// What happened on the path to this state, and the first violation of an invariant.
     pub history: Arc<Monitor>,
@@ -35,9 +35,9 @@ impl Hash for State {
 /// One step.
 #[derive(Clone)]
 pub enum Action {
-    /// A replica takes a turn with one input, and may crash during it.
-    Turn(ReplicaID, Input, Option<CrashPoint>),
-    /// A replica crashes between two turns.
+    /// A replica runs an iteration with one input, and may crash during it.
+    Iteration(ReplicaID, Input, Option<CrashPoint>),
+    /// A replica crashes between two iterations.
     Crash(ReplicaID),
     /// A message is lost.
     Drop(Arc<Packet>),
@@ -69,7 +69,7 @@ impl Model for ClusterModel {
         };
         for id in 0..self.bounds.replicas() {
             state.replicas.push(Arc::new(Replica::new(id, &self.bounds)));
-            self.take_turn(&mut state, id, &Input::Start, None);
+            self.run_iteration(&mut state, id, &Input::Start, None);
         }
         state.fingerprint = self.fingerprint(&state);
         vec![state]
@@ -77,16 +77,16 @@ impl Model for ClusterModel {
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
         if self.bounds.network == Network::Instant && !state.network.is_empty() {
-            for (place, packet) in state.network.iter().enumerate() {
-                if self.can_arrive(&state.network[..place], packet) {
+            for (index, packet) in state.network.iter().enumerate() {
+                if self.can_arrive(&state.network[..index], packet) {
                     self.add_delivery(state, packet, actions);
                     actions.push(Action::Drop(packet.clone()));
                 }
             }
             return;
         }
-        for (place, packet) in state.network.iter().enumerate() {
-            if self.can_arrive(&state.network[..place], packet) {
+        for (index, packet) in state.network.iter().enumerate() {
+            if self.can_arrive(&state.network[..index], packet) {
                 self.add_delivery(state, packet, actions);
                 self.add_faults(state, packet, actions);
             }
@@ -99,9 +99,9 @@ impl Model for ClusterModel {
     fn next_state(&self, last_state: &State, action: Action) -> Option<State> {
         let mut state = last_state.clone();
         match action {
-            Action::Turn(id, input, crash) => {
+            Action::Iteration(id, input, crash) => {
                 state.pay(id, &input, crash);
-                self.take_turn(&mut state, id, &input, crash)?;
+                self.run_iteration(&mut state, id, &input, crash)?;
             }
             Action::Crash(id) => {
                 state.left.crashes -= 1;
@@ -152,7 +152,7 @@ impl ClusterModel {
     fn add_delivery(&self, state: &State, packet: &Arc<Packet>, actions: &mut Vec<Action>) {
         for replica in state.replicas.iter().filter(|replica| replica.running.is_some()) {
             if replica.id == packet.message.to_id || state.left.misdeliveries > 0 {
-                add_turns(state, replica.id, Input::Message(packet.clone()), actions);
+                add_iterations(state, replica.id, Input::Message(packet.clone()), actions);
             }
         }
     }
@@ -171,7 +171,7 @@ impl ClusterModel {
         let id = replica.id;
         let left = &state.left;
         let Some(running) = &replica.running else {
-            actions.push(Action::Turn(id, Input::Start, None));
+            actions.push(Action::Iteration(id, Input::Start, None));
             return;
         };
         if left.crashes > 0 {
@@ -180,59 +180,60 @@ impl ClusterModel {
         let raft = &running.raft;
         let leads = matches!(raft.role, Role::Leader { .. });
         if raft.now >= raft.deadline() {
-            add_turns(state, id, Input::Tick, actions);
+            add_iterations(state, id, Input::Tick, actions);
         } else if left.timeouts > 0 || (left.heartbeats > 0 && leads) {
-            add_turns(state, id, Input::Timeout, actions);
+            add_iterations(state, id, Input::Timeout, actions);
         }
         if !leads {
             return;
         }
         if left.proposals > 0 {
             let number = self.bounds.budget.proposals - left.proposals + 1;
-            add_turns(state, id, Input::Propose(number), actions);
+            add_iterations(state, id, Input::Propose(number), actions);
         }
         if left.changes > 0 && !self.bounds.change_to.is_empty() {
-            add_turns(state, id, Input::ChangeMembers, actions);
+            add_iterations(state, id, Input::ChangeMembers, actions);
         }
         if left.transfers > 0 {
             for voter in &raft.log.membership().voters {
                 if *voter != id {
-                    add_turns(state, id, Input::TransferLeadership(*voter), actions);
+                    add_iterations(state, id, Input::TransferLeadership(*voter), actions);
                 }
             }
         }
     }
 
-    /// Lets a replica take a turn. Returns nothing if the input is refused.
-    fn take_turn(
+    /// Lets a replica run an iteration. Returns nothing if the input is refused.
+    fn run_iteration(
         &self, state: &mut State, id: ReplicaID, input: &Input, crash: Option<CrashPoint>,
     ) -> Option<()> {
         let before = state.replicas[id].clone();
         let history = Arc::make_mut(&mut state.history);
-        let turn = AssertUnwindSafe(|| before.turn(input, crash, &self.bounds, history));
-        let Ok(turn) = catch_unwind(turn) else {
+        let iteration = AssertUnwindSafe(|| before.iterate(input, crash, &self.bounds, history));
+        let Ok(iteration) = catch_unwind(iteration) else {
             let detail = format!("replica {id} panics");
             history.check(|_| Err(Violation { invariant: "panic", detail }));
             return Some(());
         };
-        let turn = turn?;
-        state.replicas[id] = turn.replica;
-        state.network.extend(turn.sent);
+        let iteration = iteration?;
+        state.replicas[id] = iteration.replica;
+        state.network.extend(iteration.sent);
         Some(())
     }
 }
 
-/// Adds a turn with this input, without a crash and, if there may be one, with each kind of crash.
-fn add_turns(state: &State, id: ReplicaID, input: Input, actions: &mut Vec<Action>) {
+/// Adds an iteration with this input, without a crash and, if there may be one, with each kind of
+/// crash.
+fn add_iterations(state: &State, id: ReplicaID, input: Input, actions: &mut Vec<Action>) {
     if state.left.crashes > 0 {
-        actions.push(Action::Turn(id, input.clone(), Some(CrashPoint::BeforeSave)));
-        actions.push(Action::Turn(id, input.clone(), Some(CrashPoint::AfterSave)));
+        actions.push(Action::Iteration(id, input.clone(), Some(CrashPoint::BeforeFsync)));
+        actions.push(Action::Iteration(id, input.clone(), Some(CrashPoint::AfterFsync)));
     }
-    actions.push(Action::Turn(id, input, None));
+    actions.push(Action::Iteration(id, input, None));
 }
 
 impl State {
-    /// Subtracts from the budget what a turn costs, and removes the message that it takes in.
+    /// Subtracts from the budget what an iteration costs, and removes the message that it takes in.
     fn pay(&mut self, id: ReplicaID, input: &Input, crash: Option<CrashPoint>) {
         if crash.is_some() {
             self.left.crashes -= 1;
@@ -254,7 +255,7 @@ impl State {
     }
 
     fn remove(&mut self, packet: &Arc<Packet>) {
-        let place = self.network.iter().position(|other| Arc::ptr_eq(other, packet));
-        self.network.remove(place.expect("only a message on its way arrives or is lost"));
+        let index = self.network.iter().position(|other| Arc::ptr_eq(other, packet));
+        self.network.remove(index.expect("only a message in flight arrives or is lost"));
     }
 }

@@ -32,7 +32,7 @@ impl Debug for State {
             writeln!(f, "{replica:?}")?;
         }
         for packet in &self.network {
-            writeln!(f, "on its way: {packet:?}")?;
+            writeln!(f, "in flight: {packet:?}")?;
         }
         write!(f, "committed:")?;
         for committed in self.history.invariants.committed() {
@@ -48,12 +48,12 @@ impl Debug for State {
 impl Debug for Action {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         match self {
-            Action::Turn(id, input, crash) => {
+            Action::Iteration(id, input, crash) => {
                 show_input(*id, input, f)?;
                 match crash {
                     None => Ok(()),
-                    Some(CrashPoint::BeforeSave) => write!(f, ", and crashes before it saves"),
-                    Some(CrashPoint::AfterSave) => write!(f, ", saves, and crashes"),
+                    Some(CrashPoint::BeforeFsync) => write!(f, ", and crashes before it persists"),
+                    Some(CrashPoint::AfterFsync) => write!(f, ", persists, and crashes"),
                 }
             }
             Action::Crash(id) => write!(f, "replica {id} crashes"),
@@ -73,7 +73,7 @@ fn show_input(id: ReplicaID, input: &Input, f: &mut Formatter<'_>) -> fmt::Resul
         Input::Propose(number) => write!(f, "proposal {number} at replica {id}"),
         Input::ChangeMembers => write!(f, "replica {id} is asked to change the configuration"),
         Input::TransferLeadership(to) => {
-            write!(f, "replica {id} is asked to hand its leadership over to {to}")
+            write!(f, "replica {id} is asked to transfer its leadership to {to}")
         }
     }
 }
@@ -93,8 +93,8 @@ impl Debug for Packet {
             Body::Append { prev, entries, commit, .. } => {
                 let kind = if entries.is_empty() { "heartbeat" } else { "append" };
                 write!(f, "{kind} after {}:", show_id(*prev))?;
-                for (place, entry) in entries.iter().enumerate() {
-                    write!(f, " {}", show_entry(prev.index + 1 + place, entry))?;
+                for (position, entry) in entries.iter().enumerate() {
+                    write!(f, " {}", show_entry(prev.index + 1 + position, entry))?;
                 }
                 write!(f, " (committed: {commit})")
             }
@@ -128,9 +128,7 @@ impl Debug for Replica {
                 }
                 Role::Candidate { pre_vote: false, votes } => write!(f, "has votes of {votes:?}")?,
                 Role::Leader { transferee: None, .. } => write!(f, "leads")?,
-                Role::Leader { transferee: Some(to), .. } => {
-                    write!(f, "leads, hands over to {to}")?
-                }
+                Role::Leader { transferee: Some(to), .. } => write!(f, "leads, transfers to {to}")?,
             },
         }
         write!(f, ", term {}", self.disk.term)?;
@@ -139,10 +137,10 @@ impl Debug for Replica {
         }
         write!(f, ", log:")?;
         if self.disk.base.index > 0 {
-            write!(f, " (removed up to {})", show_id(self.disk.base))?;
+            write!(f, " (compacted up to {})", show_id(self.disk.base))?;
         }
-        for (place, entry) in self.disk.entries.iter().enumerate() {
-            write!(f, " {}", show_entry(self.disk.base.index + 1 + place, entry))?;
+        for (position, entry) in self.disk.entries.iter().enumerate() {
+            write!(f, " {}", show_entry(self.disk.base.index + 1 + position, entry))?;
         }
         match &self.running {
             Some(running) => write!(f, " (committed: {})", running.raft.commit),

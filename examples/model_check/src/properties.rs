@@ -25,8 +25,8 @@ pub(crate) fn properties(model: &ClusterModel) -> Vec<Property<ClusterModel>> {
     if budget.transfers > 0 && model.bounds.servers > 1 {
         properties.push(Property::sometimes("a leader is elected by a transfer", has_transferred));
     }
-    // The log keeps the entries after the previous snapshot, so a leader sends its second one. With two
-    // replicas it commits nothing that the other one lacks.
+    // The log keeps the entries after the previous snapshot, so a leader sends its second one. With
+    // two replicas it commits nothing that the other one lacks.
     let entries = usize::from(budget.proposals) + 1;
     if (1..=entries / 2).contains(&model.bounds.snapshot_delta) && model.bounds.servers > 2 {
         properties.push(Property::sometimes("a snapshot is installed", has_installed));
@@ -67,8 +67,8 @@ fn has_transferred(model: &ClusterModel, state: &State) -> bool {
     state.history.invariants.leaders().len() > timeouts.into()
 }
 
-/// Whether a replica has a snapshot from a leader. It keeps no entries before that, as it does before
-/// its own.
+/// Whether a replica has a snapshot from a leader. It keeps no entries before that, as it does
+/// before its own.
 fn has_installed(_: &ClusterModel, state: &State) -> bool {
     state.replicas.iter().any(|replica| {
         let snapshot = replica.disk.snapshot.as_ref();

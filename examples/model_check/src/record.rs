@@ -9,7 +9,8 @@ use std::time::Duration;
 /// Steps have no times. In the trace, one follows another after this long.
 const BETWEEN_STEPS: Duration = Duration::from_millis(10);
 
-/// The steps to a state, as a trace. `invariant` is the name of the invariant that is violated there.
+/// The steps to a state, as a trace. `invariant` is the name of the invariant that is violated
+/// there.
 pub fn record_path(path: Path<State, Action>, invariant: &str) -> Recorder {
     let mut recorder = Recorder::new(format!("A counterexample of the model checker: {invariant}"));
     let mut at = Duration::ZERO;
@@ -32,7 +33,7 @@ pub fn record_path(path: Path<State, Action>, invariant: &str) -> Recorder {
 fn view(replica: &Replica) -> ReplicaView {
     match &replica.running {
         Some(running) => ReplicaView::of(&running.raft, text),
-        None => ReplicaView::of_saved(replica.id, Some(&replica.disk), text),
+        None => ReplicaView::of_persisted(replica.id, Some(&replica.disk), text),
     }
 }
 

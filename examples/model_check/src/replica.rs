@@ -11,10 +11,10 @@ use std::time::Duration;
 
 /// The time between two heartbeats, and how far a timeout moves the clock.
 pub(crate) const HEARTBEAT: Duration = Duration::from_secs(5);
-/// The time without a leader after which an election starts. It is always the same, because the checker
-/// decides when a timer runs out. In a real cluster it is longer than the time between two heartbeats.
-/// Here it is shorter, so that a leader without answers stops at its second heartbeat, and not later. This
-/// leaves fewer states.
+/// The time without a leader after which an election starts. It is always the same, because the
+/// checker decides when a timer runs out. In a real cluster it is longer than the time between two
+/// heartbeats. Here it is shorter, so that a leader without answers stops at its second heartbeat,
+/// and not later. This leaves fewer states.
 const ELECTION: Duration = Duration::from_secs(3);
 /// Every input takes a little time.
 const TICK: Duration = Duration::from_micros(1);
@@ -40,7 +40,7 @@ pub(crate) type Message = little_raft::Message<Transition, Applied>;
 /// One input of a replica.
 #[derive(Clone)]
 pub enum Input {
-    /// The replica starts, with what it has saved.
+    /// The replica starts, with what it has persisted.
     Start,
     /// A message arrives.
     Message(Arc<Packet>),
@@ -50,22 +50,22 @@ pub enum Input {
     Tick,
     /// A user proposes the transition with this number.
     Propose(u8),
-    /// A user asks for the change of the configuration.
+    /// A user asks for the membership change.
     ChangeMembers,
     /// A user asks for another leader.
     TransferLeadership(ReplicaID),
 }
 
-/// Where in a turn a replica crashes.
+/// Where in an iteration a replica crashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CrashPoint {
-    /// The entries are sent, but nothing is saved.
-    BeforeSave,
-    /// The change is saved, but the messages that had to wait for that are not sent.
-    AfterSave,
+    /// The entries are sent, but nothing is persisted.
+    BeforeFsync,
+    /// The update is durable, but the messages that had to wait for that are not sent.
+    AfterFsync,
 }
 
-/// A message on its way.
+/// A message in flight.
 pub struct Packet {
     /// The message, which names its sender and its receiver.
     pub message: Message,
@@ -78,7 +78,7 @@ pub struct Packet {
 pub struct Replica {
     /// Its id.
     pub id: ReplicaID,
-    /// What is saved.
+    /// What is persisted.
     pub disk: LogUpdate,
     /// What a crash destroys; nothing if the replica is down.
     pub running: Option<Running>,
@@ -100,7 +100,7 @@ pub struct Running {
 }
 
 /// What one input leads to.
-pub(crate) struct Turn {
+pub(crate) struct Iteration {
     pub(crate) replica: Arc<Replica>,
     pub(crate) sent: Vec<Arc<Packet>>,
 }
@@ -126,15 +126,15 @@ impl Replica {
         matches!(raft.role, Role::Leader { .. }).then_some(raft)
     }
 
-    /// Takes one turn, as [`little_raft::Replica`] does. Returns nothing if the input is a request
-    /// that is refused.
+    /// Runs one iteration, as [`little_raft::Replica`] does. Returns nothing if the input is a
+    /// request that is refused.
     ///
     /// # Panics
-    /// If the protocol panics, refuses to start from what it has persisted, or holds back a committed
-    /// entry.
-    pub(crate) fn turn(
+    /// If the protocol panics, refuses to start from what it has persisted, or holds back a
+    /// committed entry.
+    pub(crate) fn iterate(
         &self, input: &Input, crash: Option<CrashPoint>, bounds: &Bounds, history: &mut Monitor,
-    ) -> Option<Turn> {
+    ) -> Option<Iteration> {
         let mut next = self.clone();
         let mut running = next.running.take().unwrap_or_else(|| self.start(bounds, history));
         let raft = &mut running.raft;
@@ -146,15 +146,15 @@ impl Replica {
             history.check(|invariants| invariants.sends(self.id, message));
         }
         let mut sent = ready.before_persist;
-        if crash == Some(CrashPoint::BeforeSave) {
-            return Some(next.end_turn(sent, bounds));
+        if crash == Some(CrashPoint::BeforeFsync) {
+            return Some(next.end_iteration(sent, bounds));
         }
-        if let Some(change) = ready.update {
-            history.check(|invariants| invariants.persists(self.id, &change));
-            append_to(&mut next.disk, change);
+        if let Some(update) = ready.update {
+            history.check(|invariants| invariants.persists(self.id, &update));
+            append_to(&mut next.disk, update);
         }
-        if crash == Some(CrashPoint::AfterSave) {
-            return Some(next.end_turn(sent, bounds));
+        if crash == Some(CrashPoint::AfterFsync) {
+            return Some(next.end_iteration(sent, bounds));
         }
         raft.persisted();
         history.check(|invariants| invariants.observe(raft));
@@ -166,14 +166,14 @@ impl Replica {
         history.check(|invariants| invariants.ends_iteration(&running.raft));
         assert_eq!(running.applied.len(), running.raft.commit, "a committed entry is not applied");
         next.running = Some(running);
-        Some(next.end_turn(sent, bounds))
+        Some(next.end_iteration(sent, bounds))
     }
 
-    /// What is left after a crash between two turns.
-    pub(crate) fn crash(&self, bounds: &Bounds) -> Turn {
+    /// What is left after a crash between two iterations.
+    pub(crate) fn crash(&self, bounds: &Bounds) -> Iteration {
         let mut next = self.clone();
         next.running = None;
-        next.end_turn(Vec::new(), bounds)
+        next.end_iteration(Vec::new(), bounds)
     }
 
     fn start(&self, bounds: &Bounds, history: &mut Monitor) -> Running {
@@ -184,12 +184,13 @@ impl Replica {
         raft.max_inflight = bounds.limit;
         // The first election would come at once.
         raft.election_at = ELECTION;
-        raft.load(Some(self.disk.clone()), 0).expect("a replica must start with what it has saved");
+        raft.load(Some(self.disk.clone()), 0)
+            .expect("a replica must start with what it has persisted");
         history.invariants.starts(&raft);
         Running { raft, applied: Vec::new() }
     }
 
-    fn end_turn(mut self, sent: Vec<Message>, bounds: &Bounds) -> Turn {
+    fn end_iteration(mut self, sent: Vec<Message>, bounds: &Bounds) -> Iteration {
         let mut packets = Vec::new();
         for message in sent {
             let hash = describe_packet(&message);
@@ -197,12 +198,12 @@ impl Replica {
         }
         self.has_crashed |= self.running.is_none();
         describe_replica(&mut self, bounds);
-        Turn { replica: Arc::new(self), sent: packets }
+        Iteration { replica: Arc::new(self), sent: packets }
     }
 }
 
-/// Gives one input to the protocol. Returns the time at the end of the turn, or nothing if the input
-/// is a request that is refused.
+/// Gives one input to the protocol. Returns the time at the end of the iteration, or nothing if the
+/// input is a request that is refused.
 fn take_in(
     raft: &mut Raft, input: &Input, bounds: &Bounds, history: &mut Monitor,
 ) -> Option<Duration> {

@@ -1,4 +1,4 @@
-//! The steps that the model checker finds can be written down and read again.
+//! The steps that the model checker finds can be recorded and read again.
 
 use little_raft_sim::trace::{RoleView, Trace};
 use model_check::{Bounds, Budget, ClusterModel, Network, record_path};

@@ -27,7 +27,8 @@ fn cluster(network: Network, budget: Budget) -> Bounds {
     Bounds { servers: 3, network, limit: 100, snapshot_delta: 0, change_to: Vec::new(), budget }
 }
 
-/// Visits all states. Fails if an invariant is violated, or if something that must happen never does.
+/// Visits all states. Fails if an invariant is violated, or if something that must happen never
+/// does.
 fn visit_all(bounds: Bounds) {
     let checker = ClusterModel::new(bounds).checker().threads(2).spawn_dfs().join();
     assert!(checker.is_done());
@@ -109,9 +110,10 @@ struct Observation {
     next: BTreeSet<u64>,
 }
 
-/// States with the same fingerprint must have the same properties, and be followed by states with the
-/// same fingerprints. Otherwise the checker would take two states for one, and never see what only
-/// one of them leads to. Compares states on random paths; `MODEL_CHECK_STATES` multiplies their number.
+/// States with the same fingerprint must have the same properties, and be followed by states with
+/// the same fingerprints. Otherwise the checker would take two states for one, and never see what
+/// only one of them leads to. Compares states on random paths; `MODEL_CHECK_STATES` multiplies
+/// their number.
 fn same_fingerprint_means_same_future(bounds: Bounds) {
     let factor = std::env::var("MODEL_CHECK_STATES").map_or(1, |text| text.parse().unwrap());
     let model = ClusterModel::new(bounds);
@@ -123,8 +125,8 @@ fn same_fingerprint_means_same_future(bounds: Bounds) {
     while !pending.is_empty() && known.len() < 3_000 * factor {
         // The last state continues the same path, any other one begins a new one.
         let is_new_path = random.below(8) == 0;
-        let place = if is_new_path { random.below(pending.len()) } else { pending.len() - 1 };
-        let state = pending.swap_remove(place);
+        let index = if is_new_path { random.below(pending.len()) } else { pending.len() - 1 };
+        let state = pending.swap_remove(index);
         let next = model.next_states(&state);
         let observation = Observation {
             properties: properties
@@ -233,14 +235,14 @@ fn settle(model: &ClusterModel, mut state: State) -> State {
 }
 
 fn deliver(model: &ClusterModel, state: &State, packet: Arc<Packet>) -> State {
-    let action = Action::Turn(packet.message.to_id, Input::Message(packet), None);
+    let action = Action::Iteration(packet.message.to_id, Input::Message(packet), None);
     model.next_state(state, action).unwrap()
 }
 
 /// Replica 0 leads, and all replicas have its first entry.
 fn with_leader(model: &ClusterModel) -> State {
     let start = model.init_states().remove(0);
-    let election = model.next_state(&start, Action::Turn(0, Input::Timeout, None)).unwrap();
+    let election = model.next_state(&start, Action::Iteration(0, Input::Timeout, None)).unwrap();
     let state = settle(model, election);
     assert_eq!(state.history.invariants.commit(), 1);
     assert_eq!(state.history.violation, None);
@@ -260,7 +262,7 @@ fn rewrite_disk(
 #[test]
 fn a_lost_entry_violates_leader_completeness() {
     let model = ClusterModel::new(cluster(Network::Lossy, Budget { transfers: 1, ..ONE_TIMEOUT }));
-    let transfer = Action::Turn(0, Input::TransferLeadership(1), None);
+    let transfer = Action::Iteration(0, Input::TransferLeadership(1), None);
     let mut state = settle(&model, model.next_state(&with_leader(&model), transfer).unwrap());
     assert!(state.replicas[1].leader().is_some());
     assert_eq!(rewrite_disk(&mut state, 1, |_| {}), None);
@@ -288,7 +290,7 @@ fn after_timeouts(bounds: Bounds) -> Vec<u64> {
     let start = model.init_states().remove(0);
     let mut fingerprints = Vec::new();
     for id in 0..3 {
-        let state = model.next_state(&start, Action::Turn(id, Input::Timeout, None)).unwrap();
+        let state = model.next_state(&start, Action::Iteration(id, Input::Timeout, None)).unwrap();
         fingerprints.push(state.fingerprint);
     }
     fingerprints
@@ -311,7 +313,7 @@ fn votes_count_in_the_fingerprint() {
     let budget = Budget { drops: 1, ..ONE_TIMEOUT };
     let model = ClusterModel::new(Bounds { servers: 5, ..cluster(Network::Lossy, budget) });
     let start = model.init_states().remove(0);
-    let mut state = model.next_state(&start, Action::Turn(0, Input::Timeout, None)).unwrap();
+    let mut state = model.next_state(&start, Action::Iteration(0, Input::Timeout, None)).unwrap();
     state = deliver(&model, &state, state.network[0].clone());
     let vote = state.network.last().unwrap().clone();
     assert_eq!(vote.message.to_id, 0);

@@ -31,9 +31,9 @@ fn main() -> Result<ExitCode, Box<dyn Error>> {
         }
         match run(&mut playground, &line) {
             Ok(answer) => writeln!(stdout(), "{answer}")?,
-            Err(problem) => {
+            Err(error) => {
                 has_failed = true;
-                writeln!(stdout(), "{problem}")?;
+                writeln!(stdout(), "{error}")?;
             }
         }
         if line.trim() == "quit" {

@@ -31,8 +31,8 @@ fn the_session_in_the_readme_is_true() {
 
 #[test]
 fn a_file_is_loaded_and_wrong_commands_are_explained() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("numbers");
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("numbers");
     let lines: Vec<String> =
         (0..5_000).map(|number| format!("{number}\tnumber {number}")).collect();
     fs::write(&file, lines.join("\n")).unwrap();

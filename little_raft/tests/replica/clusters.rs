@@ -21,8 +21,8 @@ fn members_change_and_the_leadership_is_transferred() {
     assert_eq!(written.unwrap(), [NOOP, 1, NOOP, 2]);
 }
 
-/// Runs a cluster in which messages get lost, links break and replicas stop. In the end, what each user
-/// was told must fit the final state.
+/// Runs a cluster in which messages get lost, links break and replicas stop. In the end, what each
+/// user was told must fit the final state.
 fn survive(count: usize, snapshot_delta: usize, seed: u64) {
     let mut random = StdRng::seed_from_u64(seed);
     let mut cluster = start_cluster(count, snapshot_delta);

@@ -53,8 +53,12 @@ fn an_idle_replica_asks_for_nothing_and_hardly_runs() {
     let asked = ["get_pending_transitions", "get_pending_reads", "receive_messages"];
     assert!(asked.iter().all(|method| user.count(method) == 0), "{:?}", user.calls);
     assert_eq!(user.count("get_pending_requests"), 0);
-    let turns = user.turns.get();
-    assert!(turns < 300, "{turns} turns for {} statuses", user.count("register_status"));
+    let iterations = user.iterations.get();
+    assert!(
+        iterations < 300,
+        "{iterations} iterations for {} statuses",
+        user.count("register_status")
+    );
 }
 
 /// What arrives while the replica takes what was there before needs no other notification.
@@ -82,12 +86,12 @@ fn a_replica_runs_on_if_a_channel_is_disconnected() {
     // Nothing else has a sender of this channel.
     replica.notify_message = unbounded().0;
     let user = replica.user();
-    let turns_before = user.turns.get();
+    let iterations_before = user.iterations.get();
     let statuses_before = user.count("register_status");
     drop(user);
     replica.wait_until("statuses", |user| user.count("register_status") > statuses_before + 50);
-    let turns = replica.user().turns.get() - turns_before;
-    assert!(turns < 150, "{turns} turns for 50 statuses");
+    let iterations = replica.user().iterations.get() - iterations_before;
+    assert!(iterations < 150, "{iterations} iterations for 50 statuses");
 
     // This notification was sent before its channel is disconnected.
     replica.write(7);

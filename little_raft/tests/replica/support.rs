@@ -54,8 +54,8 @@ pub(crate) struct User {
     pub(crate) halt: bool,
     /// How often each method was called.
     pub(crate) calls: BTreeMap<&'static str, usize>,
-    /// How often `halt` was called. Each turn of the replica begins with that.
-    pub(crate) turns: Cell<usize>,
+    /// How often `halt` was called. Each iteration of the replica begins with that.
+    pub(crate) iterations: Cell<usize>,
     /// What happens while a method with this name is called.
     pub(crate) event: Option<(&'static str, Event)>,
 }
@@ -205,7 +205,7 @@ impl Cluster<Write, Data> for User {
     }
 
     fn halt(&self) -> bool {
-        self.turns.set(self.turns.get() + 1);
+        self.iterations.set(self.iterations.get() + 1);
         self.halt
     }
 

@@ -13,7 +13,7 @@
 //! wait n1 300                  the clock of n1 moves on, and of no other replica
 //! run 1000 [delay=50]          time passes everywhere, and messages take 1 ms, or `delay`
 //! elect n1                     the others hear no leader any more, and n1 becomes the next one
-//! win n1                       the same, but its first appends are still on their way
+//! win n1                       the same, but its first appends are still in flight
 //!
 //! propose n1 a b+c             n1 is asked to append an entry with a, and one with b and c
 //! read n1                      n1 is asked for a linearizable read
@@ -23,10 +23,10 @@
 //! streaming n2 n1              it says that a long message between the two makes progress
 //! snapshot n1                  n1 takes a snapshot of its state machine
 //!
-//! deliver [n1->n2] [Append]    the messages on their way arrive: all, or those named
+//! deliver [n1->n2] [Append]    the messages in flight arrive: all, or those named
 //! drop, hold, copy             the same choice of messages is lost, or put aside, or copied
 //! misdeliver n1->n2 n3         the same choice of messages arrives at n3 instead
-//! release                      what was put aside or copied is on its way again
+//! release                      what was put aside or copied is in flight again
 //! settle                       messages arrive until there are none
 //! message n3@5->n1 Vote        n1 receives this from n3 in term 5, whether n3 has sent it or not
 //! cut n1-n2,n3 n2->n3          these links lose all messages, in both directions or in one
@@ -113,7 +113,7 @@ impl Cluster {
             "heartbeat" => self.heartbeat(id),
             "wait" => {
                 self.node(id).clock += Duration::from_millis(parse(words.get(2)));
-                self.turn(id);
+                self.iterate(id);
             }
             "elect" => self.elect(id),
             "win" => self.win(id),
@@ -137,7 +137,7 @@ impl Cluster {
             }
             "end-fsync" => {
                 self.end_fsync(id);
-                self.turn(id);
+                self.iterate(id);
             }
             "slow-apply" => self.node(id).applies_slowly = true,
             "apply" => {
@@ -168,7 +168,8 @@ impl Cluster {
         }
     }
 
-    /// Restarts a replica with a log on its disk. Of the entries up to `base` only the last is known.
+    /// Restarts a replica with a log on its disk. Of the entries up to `base` only the last is
+    /// known.
     fn start_from(&mut self, id: ReplicaID, words: &Words) {
         let entries = words.entries();
         let base: usize = words.value("base").map_or(0, parse);
@@ -212,7 +213,7 @@ impl Cluster {
         let election_at = self.raft(id).election_at;
         let node = self.node(id);
         node.clock = node.clock.max(election_at);
-        self.turn(id);
+        self.iterate(id);
     }
 
     fn heartbeat(&mut self, id: ReplicaID) {
@@ -220,7 +221,7 @@ impl Cluster {
         let heartbeat_at = self.raft(id).heartbeat_at;
         let node = self.node(id);
         node.clock = node.clock.max(heartbeat_at);
-        self.turn(id);
+        self.iterate(id);
     }
 
     fn win(&mut self, id: ReplicaID) {
@@ -252,8 +253,8 @@ impl Cluster {
     /// Starts an election.
     fn stand(&mut self, id: ReplicaID) {
         self.timeout(id);
-        // The only voter has won when its vote is durable, and sends in the turn after that.
-        self.turn(id);
+        // The only voter has won when its vote is durable, and sends in the iteration after that.
+        self.iterate(id);
     }
 
     fn leads(&mut self, id: ReplicaID) -> bool {
@@ -285,7 +286,7 @@ impl Cluster {
             }
             for id in &all {
                 if self.node(*id).raft.is_some() {
-                    self.turn(*id);
+                    self.iterate(*id);
                 }
             }
         }
@@ -298,14 +299,14 @@ impl Cluster {
                 self.print(format!("n{id} refuses {batch}"));
             }
         }
-        self.turn(id);
+        self.iterate(id);
     }
 
     fn read(&mut self, id: ReplicaID) {
         let read = self.raft(id).read_index();
         let last_committed = self.invariants().commit();
         self.node(id).reads.push((read, last_committed));
-        self.turn(id);
+        self.iterate(id);
     }
 
     fn request(&mut self, id: ReplicaID, request: Request) {
@@ -314,13 +315,13 @@ impl Cluster {
             Ok(()) => self.invariants().requested(term, &request),
             Err(reason) => self.print(format!("n{id} rejects the request: {reason:?}")),
         }
-        self.turn(id);
+        self.iterate(id);
     }
 
     fn hint(&mut self, id: ReplicaID, hint: Hint) {
         let now = self.now(id);
         self.raft(id).hint(now, hint);
-        self.turn(id);
+        self.iterate(id);
     }
 
     fn take_snapshot(&mut self, id: ReplicaID) {
@@ -332,7 +333,7 @@ impl Cluster {
             last_included_term: last.term,
             data,
         });
-        self.turn(id);
+        self.iterate(id);
     }
 
     /// `message n3@5->n1 Vote`

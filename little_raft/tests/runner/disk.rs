@@ -10,21 +10,21 @@ pub(crate) struct Disk {
 }
 
 impl Disk {
-    pub(crate) fn persist(&mut self, change: LogUpdate) {
+    pub(crate) fn persist(&mut self, update: LogUpdate) {
         let mut entries = Vec::new();
         let mut snapshot = None;
         if let Some(persisted) = self.persisted.take() {
             for (index, entry) in (persisted.first..).zip(persisted.entries) {
-                if index > change.base.index && index < change.first {
+                if index > update.base.index && index < update.first {
                     entries.push(entry);
                 }
             }
             snapshot = persisted.snapshot;
         }
-        assert_eq!(change.base.index + entries.len() + 1, change.first, "the log has a gap");
-        entries.extend(change.entries);
-        let first = change.base.index + 1;
-        let snapshot = change.snapshot.or(snapshot);
+        assert_eq!(update.base.index + entries.len() + 1, update.first, "the log has a gap");
+        entries.extend(update.entries);
+        let first = update.base.index + 1;
+        let snapshot = update.snapshot.or(snapshot);
         self.persisted = Some(LogUpdate { first, entries, snapshot, ..change });
     }
 }

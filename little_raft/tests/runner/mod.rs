@@ -1,5 +1,5 @@
-//! A cluster of [`Raft`]s in one thread. The script decides when messages arrive, when time passes and
-//! how long an fsync takes.
+//! A cluster of [`Raft`]s in one thread. The script decides when messages arrive, when time passes
+//! and how long an fsync takes.
 
 mod commands;
 mod disk;
@@ -48,7 +48,7 @@ struct Node {
     was_leader: bool,
 }
 
-/// A message on its way.
+/// A message in flight.
 #[derive(Clone)]
 struct Envelope {
     /// Where it arrives: at its receiver, unless the script misdelivers it.
@@ -63,7 +63,7 @@ pub(crate) struct Cluster {
     nodes: BTreeMap<ReplicaID, Node>,
     /// [`Raft::max_batch`] and [`Raft::max_inflight`].
     limit: Option<usize>,
-    /// Messages on their way, in the order in which they were sent.
+    /// Messages in flight, in the order in which they were sent.
     sent: Vec<Envelope>,
     /// Messages that the script has put aside.
     held: Vec<Envelope>,
@@ -77,7 +77,7 @@ pub(crate) struct Cluster {
     shows_messages: bool,
     output: Vec<String>,
     recorder: Option<Recorder>,
-    /// The number of steps that were written down.
+    /// The number of steps that were recorded.
     steps: u32,
 }
 
@@ -154,8 +154,8 @@ impl Cluster {
         node.clock
     }
 
-    /// Ends a turn of a replica, as [`little_raft::Replica`] does it.
-    fn turn(&mut self, id: ReplicaID) {
+    /// Ends an iteration of a replica, as [`little_raft::Replica`] does it.
+    fn iterate(&mut self, id: ReplicaID) {
         let now = self.now(id);
         if self.node(id).persisting.is_some() {
             if self.node(id).hangs {
@@ -184,9 +184,9 @@ impl Cluster {
         let node = self.node(id);
         let ready =
             node.persisting.take().unwrap_or_else(|| panic!("n{id} does not persist anything"));
-        if let Some(change) = ready.update {
-            require(self.invariants().persists(id, &change));
-            self.node(id).disk.persist(change);
+        if let Some(update) = ready.update {
+            require(self.invariants().persists(id, &update));
+            self.node(id).disk.persist(update);
         }
         self.raft(id).persisted();
         self.check(id, Invariants::observe);
@@ -265,7 +265,7 @@ impl Cluster {
             let now = self.now(id);
             self.raft(id).step(now, message);
             self.check(id, Invariants::observe);
-            self.turn(id);
+            self.iterate(id);
             self.record("");
         }
     }

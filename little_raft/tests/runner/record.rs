@@ -1,16 +1,16 @@
-//! Writes down what a script does, for the lab (`examples/lab`).
+//! Records what a script does, for the lab (`examples/lab`).
 
 use super::Cluster;
 use little_raft_sim::trace::{Packet, Recorder, ReplicaView};
 use std::time::Duration;
 
 impl Cluster {
-    /// From now on, the state is written down after each message and each command.
+    /// From now on, the state is recorded after each message and each command.
     pub(crate) fn record_as(&mut self, title: &str) {
         self.recorder = Some(Recorder::new(title));
     }
 
-    /// What was written down.
+    /// What was recorded.
     pub(crate) fn recorder(&self) -> Option<&Recorder> {
         self.recorder.as_ref()
     }
@@ -24,7 +24,7 @@ impl Cluster {
         for (id, node) in &self.nodes {
             replicas.push(match &node.raft {
                 Some(raft) => ReplicaView::of(raft, text),
-                None => ReplicaView::of_saved(*id, node.disk.persisted.as_ref(), text),
+                None => ReplicaView::of_persisted(*id, node.disk.persisted.as_ref(), text),
             });
         }
         let mut packets = Vec::new();

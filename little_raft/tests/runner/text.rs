@@ -27,14 +27,14 @@ impl Words {
         Words(words)
     }
 
-    /// The word at a place. The first one is the name of the command.
-    pub(crate) fn get(&self, place: usize) -> &str {
-        self.0.get(place).unwrap_or_else(|| panic!("word {place} is missing"))
+    /// The word at a position. The first one is the name of the command.
+    pub(crate) fn get(&self, position: usize) -> &str {
+        self.0.get(position).unwrap_or_else(|| panic!("word {position} is missing"))
     }
 
-    /// The words from a place on.
-    pub(crate) fn from(&self, place: usize) -> &[String] {
-        &self.0[place.min(self.0.len())..]
+    /// The words from a position on.
+    pub(crate) fn from(&self, position: usize) -> &[String] {
+        &self.0[position.min(self.0.len())..]
     }
 
     pub(crate) fn has(&self, word: &str) -> bool {
@@ -89,11 +89,11 @@ impl Words {
     }
 
     /// What a message says, in the words in which it is printed.
-    pub(crate) fn body(&self, place: usize, sent_at: Duration) -> Body {
+    pub(crate) fn body(&self, position: usize, sent_at: Duration) -> Body {
         let id =
             |name| parse_id(self.value(name).unwrap_or_else(|| panic!("`{name}=` is missing")));
         let commit = self.value("commit").map_or(0, parse);
-        match self.get(place) {
+        match self.get(position) {
             "RequestVote" => Body::RequestVote {
                 last: id("last"),
                 pre_vote: self.has("pre_vote"),
@@ -110,7 +110,7 @@ impl Words {
                 Body::Append { prev, entries, commit, sent_at }
             }
             "InstallSnapshot" => {
-                let last = parse_id(self.get(place + 1));
+                let last = parse_id(self.get(position + 1));
                 let snapshot = Snapshot {
                     last_included_index: last.index,
                     last_included_term: last.term,

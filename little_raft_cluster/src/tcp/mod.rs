@@ -27,7 +27,8 @@ const ALIVE: u8 = 1;
 const STREAMING: u8 = 2;
 /// The greatest length of an encoded message, in bytes.
 const MAX_MESSAGE: usize = 1 << 30;
-/// A connection is given up if its handshake takes longer, or if its other end is silent for longer.
+/// A connection is given up if its handshake takes longer, or if its other end is silent for
+/// longer.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What a connection begins with: [`MAGIC`], then the ids of the receiver and of the sender.
@@ -43,8 +44,8 @@ fn handshake(from: ReplicaID, to: ReplicaID) -> Vec<u8> {
 /// * It closes a connection that is meant for another replica or sends nonsense, and logs that.
 ///
 /// A message, and so a snapshot, may have at most 1 GiB. **Nothing is encrypted or authenticated:**
-/// whoever can reach the port can act as a replica. Replicas of different clusters must not be given
-/// each other's addresses.
+/// whoever can reach the port can act as a replica. Replicas of different clusters must not be
+/// given each other's addresses.
 pub struct TcpNetwork<T, D = Vec<u8>> {
     id: ReplicaID,
     address: SocketAddr,

@@ -1,7 +1,7 @@
-//! The power fails during a save. Every state that the files may be in afterwards is tried.
+//! The power fails during a write. Every state that the files may be in afterwards is tried.
 
-use crate::changes::{Saved, entry, next_change, next_vote};
-use crate::files::{Files, load, new_folder, read_files, write_files};
+use crate::changes::{Update, entry, next_update, next_vote};
+use crate::files::{Files, load, new_dir, read_files, write_files};
 use little_raft::Storage;
 use little_raft_disk::DiskStorage;
 use little_raft_sim::append;
@@ -14,7 +14,7 @@ const SECTOR: usize = 512;
 struct CrashStates {
     files: Files,
     states: Vec<Files>,
-    /// Whether the save has written to the file of an old segment.
+    /// Whether the write has reused the file of an old segment.
     reuses_segment: bool,
 }
 
@@ -68,9 +68,9 @@ impl CrashStates {
         let mut old = self.files[name].clone();
         let is_longer = new.len() > old.len();
         old.resize(old.len().max(new.len()), 0);
-        let changed = |place: &usize| old.get(*place) != new.get(*place);
-        let start = (0..new.len()).find(changed).expect("a save changes the file");
-        let end = (0..new.len()).rfind(changed).expect("a save changes the file") + 1;
+        let changed = |offset: &usize| old.get(*offset) != new.get(*offset);
+        let start = (0..new.len()).find(changed).expect("a write changes the file");
+        let end = (0..new.len()).rfind(changed).expect("a write changes the file") + 1;
         let start = start / SECTOR * SECTOR;
         for length in start..end {
             // In a file that becomes longer, anything may be missing at the end.
@@ -83,10 +83,10 @@ impl CrashStates {
         for chosen in 0..1_usize << count.min(8) {
             let mut mixed = old.clone();
             for sector in 0..count {
-                let place = start + sector * SECTOR;
-                let sector_end = new.len().min(place + SECTOR);
+                let offset = start + sector * SECTOR;
+                let sector_end = new.len().min(offset + SECTOR);
                 if chosen >> (sector % 8) & 1 == 1 {
-                    mixed[place..sector_end].copy_from_slice(&new[place..sector_end]);
+                    mixed[offset..sector_end].copy_from_slice(&new[offset..sector_end]);
                 }
             }
             self.add_with(name, mixed);
@@ -100,80 +100,80 @@ fn last_segment(files: &Files) -> (&str, &Vec<u8>) {
     (name, content)
 }
 
-/// A storage that is checked at each save.
+/// A storage that is checked at each write.
 struct Checked {
-    folder: TempDir,
+    dir: TempDir,
     storage: DiskStorage<Write>,
-    saved: Option<Saved>,
+    persisted: Option<Update>,
 }
 
 impl Checked {
-    fn open(folder: TempDir, segment_size: u64) -> Checked {
-        let storage = DiskStorage::with_segment_size(folder.path(), segment_size);
+    fn open(dir: TempDir, segment_size: u64) -> Checked {
+        let storage = DiskStorage::with_segment_size(dir.path(), segment_size);
         let mut storage = storage.expect("opened");
-        let saved = storage.load().expect("loaded");
-        Checked { folder, storage, saved }
+        let persisted = storage.load().expect("loaded");
+        Checked { dir, storage, persisted }
     }
 
-    /// Saves a change. Checks that a crash at any moment leaves either the state before it or the one
-    /// after it. Returns what was tried.
-    fn save(&mut self, change: Saved) -> CrashStates {
-        let before = read_files(self.folder.path());
-        let saved_before = self.saved.clone();
-        append(&mut self.saved, change.clone());
-        self.storage.persist(change).expect("saved");
-        let crash = CrashStates::new(&before, &read_files(self.folder.path()));
-        let crashed = new_folder();
+    /// Persists an update. Checks that a crash at any moment leaves either the state before it or
+    /// the one after it. Returns what was tried.
+    fn persist(&mut self, update: Update) -> CrashStates {
+        let before = read_files(self.dir.path());
+        let persisted_before = self.persisted.clone();
+        append(&mut self.persisted, update.clone());
+        self.storage.persist(update).expect("persisted");
+        let crash = CrashStates::new(&before, &read_files(self.dir.path()));
+        let crashed = new_dir();
         for (number, state) in crash.states.iter().enumerate() {
             write_files(crashed.path(), state);
-            let loaded = load(crashed.path()).expect("a crash is no damage");
-            let is_whole = loaded == saved_before || loaded == self.saved;
-            assert!(is_whole, "state {number} after {saved_before:?} is {loaded:?}");
+            let loaded = load(crashed.path()).expect("a crash is no corruption");
+            let is_whole = loaded == persisted_before || loaded == self.persisted;
+            assert!(is_whole, "state {number} after {persisted_before:?} is {loaded:?}");
         }
         crash
     }
 }
 
 /// Returns how often the file of an old segment was used again.
-fn check_saves(segment_size: u64, count: usize) -> usize {
-    let mut checked = Checked::open(new_folder(), segment_size);
+fn check_writes(segment_size: u64, count: usize) -> usize {
+    let mut checked = Checked::open(new_dir(), segment_size);
     let mut reused = 0;
     for _ in 0..count {
-        let crash = checked.save(next_change(&checked.saved));
+        let crash = checked.persist(next_update(&checked.persisted));
         reused += usize::from(crash.reuses_segment);
     }
     reused
 }
 
 #[test]
-fn a_crash_during_a_save_leaves_all_of_it_or_nothing() {
-    assert!(check_saves(2_000, 24) > 2);
+fn a_crash_during_a_write_leaves_all_of_it_or_nothing() {
+    assert!(check_writes(2_000, 24) > 2);
 }
 
-/// The twelfth save compacts all entries, so the segments have only a term and a vote.
+/// The twelfth write compacts all entries, so the segments have only a term and a vote.
 #[test]
 fn a_crash_at_the_start_of_a_segment_loses_no_vote() {
-    assert!(check_saves(1, 14) > 1);
+    assert!(check_writes(1, 14) > 1);
 }
 
 #[test]
-fn parts_of_two_interrupted_saves_do_not_mix() {
-    let mut checked = Checked::open(new_folder(), 3_000);
+fn parts_of_two_torn_writes_do_not_mix() {
+    let mut checked = Checked::open(new_dir(), 3_000);
     for _ in 0..3 {
-        checked.save(next_change(&checked.saved));
+        checked.persist(next_update(&checked.persisted));
     }
-    let saved = checked.saved.clone();
-    let mut first = next_vote(&saved);
+    let persisted = checked.persisted.clone();
+    let mut first = next_vote(&persisted);
     first.entries.push(entry(first.term, 1_200));
     let mut second = first.clone();
     second.entries[0] = entry(first.term + 2, 1_200);
-    let crash = checked.save(first);
+    let crash = checked.persist(first);
     // The record has three sectors, of which any may be missing. The last state has all of them.
     for state in crash.states.iter().rev().take(8).skip(1) {
-        let folder = new_folder();
-        write_files(folder.path(), state);
-        let mut checked = Checked::open(folder, 3_000);
-        assert_eq!(checked.saved, saved);
-        checked.save(second.clone());
+        let dir = new_dir();
+        write_files(dir.path(), state);
+        let mut checked = Checked::open(dir, 3_000);
+        assert_eq!(checked.persisted, persisted);
+        checked.persist(second.clone());
     }
 }

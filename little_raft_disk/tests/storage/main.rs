@@ -1,22 +1,22 @@
-//! What the storage does after crashes, with damaged files, on a full disk and with two processes.
+//! What the storage does after crashes, with corrupt files, on a full disk and with two processes.
 
 mod changes;
+mod corruption;
 mod crashes;
-mod damage;
 mod files;
 mod processes;
 
 use little_raft::{Entry, LogId, LogUpdate, Storage};
 use little_raft_disk::DiskStorage;
-use little_raft_sim::conformance::{Place, Write, check};
+use little_raft_sim::conformance::{Fixture, Write, check};
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::sync::Arc;
 use tempfile::TempDir;
 
-struct Folder(TempDir);
+struct Dir(TempDir);
 
-impl Place for Folder {
+impl Fixture for Dir {
     type Storage = DiskStorage<Write>;
 
     fn open(&mut self) -> io::Result<DiskStorage<Write>> {
@@ -26,30 +26,30 @@ impl Place for Folder {
 
 #[test]
 fn the_storage_conforms() {
-    check(|| Folder(files::new_folder()));
+    check(|| Dir(files::new_dir()));
 }
 
 #[test]
-fn saving_needs_a_loaded_storage() {
-    let folder = files::new_folder();
-    let mut storage = files::open(folder.path());
-    let error = storage.persist(changes::next_change(&None)).expect_err("not loaded");
+fn persist_needs_a_loaded_storage() {
+    let dir = files::new_dir();
+    let mut storage = files::open(dir.path());
+    let error = storage.persist(changes::next_update(&None)).expect_err("not loaded");
     assert!(error.to_string().contains("was not loaded"), "{error}");
 }
 
 #[test]
-fn nothing_is_saved_after_a_failed_save() {
-    let folder = files::new_folder();
-    let mut storage = files::open(folder.path());
+fn nothing_is_persisted_after_a_failed_write() {
+    let dir = files::new_dir();
+    let mut storage = files::open(dir.path());
     storage.load().expect("loaded");
-    // The first segment cannot be created, because there is a folder with its name.
-    let obstacle = folder.path().join("000000000001.segment");
+    // The first segment cannot be created, because there is a directory with its name.
+    let obstacle = dir.path().join("000000000001.segment");
     std::fs::create_dir(&obstacle).expect("created");
-    let error = storage.persist(changes::next_change(&None)).expect_err("no file");
+    let error = storage.persist(changes::next_update(&None)).expect_err("no file");
     assert!(error.to_string().contains("000000000001.segment"), "{error}");
     std::fs::remove_dir(&obstacle).expect("removed");
-    let error = storage.persist(changes::next_change(&None)).expect_err("a save has failed");
-    assert!(error.to_string().contains("a save has failed"), "{error}");
+    let error = storage.persist(changes::next_update(&None)).expect_err("a write has failed");
+    assert!(error.to_string().contains("a write has failed"), "{error}");
 }
 
 /// A type that `postcard` can write, but not read.
@@ -61,8 +61,8 @@ enum Tagged {
 
 #[test]
 fn transitions_that_cannot_be_read_back_are_refused() {
-    let folder = files::new_folder();
-    let mut storage: DiskStorage<Tagged> = DiskStorage::open(folder.path()).expect("opened");
+    let dir = files::new_dir();
+    let mut storage: DiskStorage<Tagged> = DiskStorage::open(dir.path()).expect("opened");
     storage.load().expect("loaded");
     let transitions = Arc::new(vec![Tagged::Add { amount: 1 }]);
     let error = storage.persist(LogUpdate {

@@ -1,7 +1,7 @@
-//! Other processes: a second one in the same folder, one on a full disk, one that is killed.
+//! Other processes: a second one in the same directory, one on a full disk, one that is killed.
 
-use crate::changes::{entry, next_change, next_vote, saved_after};
-use crate::files::{load, new_folder, open};
+use crate::changes::{entry, next_update, next_vote, persisted_after};
+use crate::files::{load, new_dir, open};
 use little_raft::Storage;
 use little_raft_disk::DiskStorage;
 use little_raft_sim::append;
@@ -11,16 +11,17 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-const FOLDER: &str = "LITTLE_RAFT_DISK_FOLDER";
+const DIR: &str = "LITTLE_RAFT_DISK_DIR";
 
-/// Runs a test of this file in a process of its own. If there is a `launcher`, this command starts it.
-fn start(launcher: &[&str], test: &str, folder: &Path) -> Child {
+/// Runs a test of this file in a process of its own. If there is a `launcher`, this command starts
+/// it.
+fn start(launcher: &[&str], test: &str, dir: &Path) -> Child {
     let program = std::env::current_exe().expect("this program");
     let mut words: Vec<String> = launcher.iter().map(|word| (*word).to_owned()).collect();
     words.push(program.to_string_lossy().into_owned());
     let mut command = Command::new(&words[0]);
     command.args(&words[1..]).arg("--exact").arg(format!("processes::{test}"));
-    command.args(["--ignored", "--nocapture"]).env(FOLDER, folder);
+    command.args(["--ignored", "--nocapture"]).env(DIR, dir);
     command.stdout(Stdio::piped()).spawn().expect("started")
 }
 
@@ -29,116 +30,117 @@ fn output(child: Child) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// The folder for the process that `start` has started.
-fn given_folder() -> PathBuf {
-    std::env::var(FOLDER).expect("only another test runs this one").into()
+/// The directory for the process that `start` has started.
+fn given_dir() -> PathBuf {
+    std::env::var(DIR).expect("only another test runs this one").into()
 }
 
 #[test]
 #[ignore = "runs in a process of its own"]
-fn open_the_same_folder() {
-    match DiskStorage::<Transition>::open(given_folder()) {
+fn open_the_same_dir() {
+    match DiskStorage::<Transition>::open(given_dir()) {
         Ok(_) => println!("opened"),
         Err(error) => println!("refused: {error}"),
     }
 }
 
 #[test]
-fn a_folder_is_used_by_one_process_at_a_time() {
-    let folder = new_folder();
-    let storage = open(folder.path());
-    let text = output(start(&[], "open_the_same_folder", folder.path()));
-    let expected = format!("refused: {} is in use by another replica", folder.path().display());
+fn a_dir_is_used_by_one_process_at_a_time() {
+    let dir = new_dir();
+    let storage = open(dir.path());
+    let text = output(start(&[], "open_the_same_dir", dir.path()));
+    let expected = format!("refused: {} is in use by another replica", dir.path().display());
     assert!(text.contains(&expected), "{text}");
     drop(storage);
-    let text = output(start(&[], "open_the_same_folder", folder.path()));
+    let text = output(start(&[], "open_the_same_dir", dir.path()));
     assert!(text.contains("opened"), "{text}");
 }
 
 #[test]
 #[ignore = "runs in a process of its own"]
 fn fill_the_disk() {
-    let disk = given_folder();
-    let folder = disk.join("log");
+    let disk = given_dir();
+    let dir = disk.join("log");
     let reserve = disk.join("reserve");
     fs::write(&reserve, vec![1; 100_000]).expect("written");
-    let mut saved = None;
-    let mut storage = open(&folder);
+    let mut persisted = None;
+    let mut storage = open(&dir);
     storage.load().expect("loaded");
     let error = loop {
-        let mut change = next_vote(&saved);
-        change.entries.push(entry(change.term, 1_000));
-        match storage.persist(change.clone()) {
-            Ok(()) => append(&mut saved, change),
+        let mut update = next_vote(&persisted);
+        update.entries.push(entry(update.term, 1_000));
+        match storage.persist(update.clone()) {
+            Ok(()) => append(&mut persisted, update),
             Err(error) => break error,
         }
     };
     println!("{error}");
     assert!(error.to_string().contains("free some space"));
     drop(storage);
-    assert!(load(&folder).expect("loaded while the disk is full") == saved);
+    assert!(load(&dir).expect("loaded while the disk is full") == persisted);
     fs::remove_file(reserve).expect("removed");
-    let mut storage = open(&folder);
+    let mut storage = open(&dir);
     storage.load().expect("loaded");
-    let change = next_vote(&saved);
-    append(&mut saved, change.clone());
-    storage.persist(change).expect("there is space again");
+    let update = next_vote(&persisted);
+    append(&mut persisted, update.clone());
+    storage.persist(update).expect("there is space again");
     drop(storage);
-    assert!(load(&folder).expect("loaded") == saved);
+    assert!(load(&dir).expect("loaded") == persisted);
     println!("nothing was lost");
 }
 
 #[test]
 fn a_full_disk_loses_nothing() {
-    let folder = new_folder();
-    let mount = format!("mount -t tmpfs -o size=400k none ${FOLDER} && exec \"$0\" \"$@\"");
+    let dir = new_dir();
+    let mount = format!("mount -t tmpfs -o size=400k none ${DIR} && exec \"$0\" \"$@\"");
     let launcher = ["unshare", "--map-root-user", "--mount", "sh", "-c", &mount];
     let can_mount = Command::new("unshare").args(["--map-root-user", "--mount", "true"]).status();
     if !can_mount.is_ok_and(|status| status.success()) {
         eprintln!("SKIPPED: this user cannot mount a small disk");
         return;
     }
-    let text = output(start(&launcher, "fill_the_disk", folder.path()));
+    let text = output(start(&launcher, "fill_the_disk", dir.path()));
     assert!(text.contains("nothing was lost"), "{text}");
 }
 
 #[test]
 #[ignore = "runs in a process of its own"]
-fn save_until_killed() {
-    let mut storage = open(&given_folder());
-    let mut saved = storage.load().expect("loaded");
+fn persist_until_killed() {
+    let mut storage = open(&given_dir());
+    let mut persisted = storage.load().expect("loaded");
     loop {
-        let change = next_change(&saved);
-        append(&mut saved, change.clone());
-        let term = change.term;
-        storage.persist(change).expect("saved");
-        writeln!(std::io::stdout(), "\nsaved {term}").expect("the other process reads");
+        let update = next_update(&persisted);
+        append(&mut persisted, update.clone());
+        let term = update.term;
+        storage.persist(update).expect("persisted");
+        writeln!(std::io::stdout(), "\npersisted {term}").expect("the other process reads");
     }
 }
 
 #[test]
 fn a_killed_process_loses_nothing_that_it_acknowledged() {
-    let folder = new_folder();
+    let dir = new_dir();
     for kill in 0..40 {
-        let mut child = start(&[], "save_until_killed", folder.path());
+        let mut child = start(&[], "persist_until_killed", dir.path());
         let lines = BufReader::new(child.stdout.take().expect("piped")).lines();
         let mut acknowledged = 0;
         let mut count = 0;
         for line in lines.map_while(Result::ok) {
-            if let Some(term) = line.strip_prefix("saved ") {
+            if let Some(term) = line.strip_prefix("persisted ") {
                 acknowledged = term.parse().expect("a number");
                 count += 1;
             }
-            // The process goes on while it is killed. What it acknowledged meanwhile is read as well.
+            // The process goes on while it is killed. What it acknowledged meanwhile is read as
+            // well.
             if count == 1 + kill * 7 % 50 {
                 child.kill().expect("killed");
             }
         }
         child.wait().expect("ended");
-        let loaded = load(folder.path()).expect("a killed process is no damage");
-        let found = loaded.as_ref().map_or(0, |saved| saved.term);
-        assert!(count > 0 && found >= acknowledged, "{found} saves of {acknowledged}");
-        assert!(found <= acknowledged + 1, "{found} saves, but {acknowledged} were acknowledged");
-        assert_eq!(loaded, saved_after(found));
+        let loaded = load(dir.path()).expect("a killed process is no corruption");
+        let found = loaded.as_ref().map_or(0, |persisted| persisted.term);
+        assert!(count > 0 && found >= acknowledged, "{found} writes of {acknowledged}");
+        assert!(found <= acknowledged + 1, "{found} writes, but {acknowledged} were acknowledged");
+        assert_eq!(loaded, persisted_after(found));
     }
 }

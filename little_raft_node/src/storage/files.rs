@@ -1,7 +1,7 @@
 //! Files that are written as a whole or not at all, with checksums.
 
 use crate::logging::{label, with_label};
-use little_raft_disk::sync_folder;
+use little_raft_disk::sync_dir;
 use std::fs::{self, File};
 use std::io::{self, BufWriter, ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
@@ -34,7 +34,7 @@ pub(crate) fn write_checked_file(
         check(&new)?;
         fs::rename(&new, path)?;
         // Otherwise the name of the file could be lost with the power.
-        sync_folder(path.parent().unwrap_or(path))
+        sync_dir(path.parent().unwrap_or(path))
     };
     write().map_err(|error| {
         let _ = fs::remove_file(&new);

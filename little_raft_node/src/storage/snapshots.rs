@@ -5,7 +5,7 @@ use crate::proto::log::SnapshotFile;
 use crate::storage::backup::{Backup, write_backup};
 use crate::storage::files::{Summing, explained, invalid, write_file};
 use little_raft::{Index, LogId};
-use little_raft_disk::sync_folder;
+use little_raft_disk::sync_dir;
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
@@ -159,7 +159,7 @@ impl Snapshots {
             )));
         }
         fs::rename(&path, self.dir.join(&file.name))?;
-        sync_folder(&self.dir)?;
+        sync_dir(&self.dir)?;
         Ok(size)
     }
 

@@ -5,7 +5,7 @@
 //! files of the old one open.
 
 use crate::storage::files::{explained, read_file, write_file};
-use little_raft_disk::sync_folder;
+use little_raft_disk::sync_dir;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -45,9 +45,9 @@ impl StateDirs {
     pub(crate) fn keep_only(&self, dir: &Path) -> io::Result<()> {
         let (Some(root), Some(name)) = (&self.root, dir.file_name()) else { return Ok(()) };
         if self.current()?.as_deref() != Some(dir) {
-            sync_folder(dir)?;
-            sync_folder(root)?;
-            sync_folder(root.parent().unwrap_or(root))?;
+            sync_dir(dir)?;
+            sync_dir(root)?;
+            sync_dir(root.parent().unwrap_or(root))?;
             write_file(&root.join(CURRENT), |to| to.write_all(name.as_encoded_bytes()))?;
         }
         self.delete_unused()

@@ -1,7 +1,7 @@
 //! Hides the type of a service. So the simulator is compiled once, and not for each service.
 
 use super::Check;
-use super::draw::short_name;
+use super::generator::short_name;
 use super::methods::{AllMethods, Call};
 use crate::node::Binary;
 use crate::node::held::Held;
@@ -15,7 +15,7 @@ pub(crate) trait AnyService: Sync {
     /// Its name, without its module.
     fn name(&self) -> String;
     fn methods(&self) -> &AllMethods;
-    /// The latest version of the rules.
+    /// The latest version that it supports.
     fn version(&self) -> u32;
     /// Whether a node with this program can do a call.
     fn accepts(&self, call: &Call) -> bool;

@@ -1,10 +1,10 @@
 //! Runs a service in a simulated cluster, and compares what it has returned with a run without one.
 
-use super::alone::{Instance, Step, difference, forgets, query_writes, with_saves};
 use super::any::AnyService;
+use super::corpus::Corpus;
+use super::coverage::MethodCoverage;
 use super::methods::Call;
-use super::reached::Reached;
-use super::seen::Seen;
+use super::reference::{Instance, Step, difference, forgets, query_writes, with_snapshots};
 use crate::Random;
 use crate::node::{self, BEGIN, Binary, Execution, Fault, History, Scenario, Workload};
 use little_raft_node::simulation::Code;
@@ -44,7 +44,7 @@ pub(crate) struct Calls<'s> {
     /// By their IDs.
     calls: Vec<Call>,
     /// What was in the calls and in their results.
-    seen: Seen,
+    corpus: Corpus,
     /// A call whose arguments the nodes cannot read. It is not made: the leader would refuse it.
     unreadable: Option<Call>,
 }
@@ -60,8 +60,8 @@ impl Workload for Calls<'_> {
 
     fn next_call(&mut self, random: &mut Random) -> Option<node::Call> {
         let methods = self.service.methods();
-        let query = random.random_ratio(1, 4).then(|| methods.draw_query(random, &mut self.seen));
-        let call = query.flatten().or_else(|| methods.draw_command(random, &mut self.seen))?;
+        let query = random.random_ratio(1, 4).then(|| methods.draw_query(random, &mut self.corpus));
+        let call = query.flatten().or_else(|| methods.draw_command(random, &mut self.corpus))?;
         if call.method.changes_state && !self.service.accepts(&call) {
             self.unreadable.get_or_insert(call);
             return None;
@@ -75,7 +75,7 @@ impl Workload for Calls<'_> {
     }
 
     fn observe(&mut self, call: usize, result: &[u8]) {
-        self.calls[call].remember(&reply(result), &mut self.seen);
+        self.calls[call].remember(&reply(result), &mut self.corpus);
     }
 
     fn is_same_result(&self, call: usize, one: &[u8], other: &[u8]) -> bool {
@@ -96,7 +96,12 @@ pub(crate) fn executions(history: &History) -> Vec<Execution> {
 
 impl<'s> Calls<'s> {
     pub(crate) fn new(service: &'s dyn AnyService) -> Calls<'s> {
-        Calls { service, calls: Vec::new(), unreadable: None, seen: service.methods().seen.clone() }
+        Calls {
+            service,
+            calls: Vec::new(),
+            unreadable: None,
+            corpus: service.methods().corpus.clone(),
+        }
     }
 
     pub(crate) fn steps(&self, executions: &[Execution]) -> Vec<Step> {
@@ -108,12 +113,12 @@ impl<'s> Calls<'s> {
         unreadable.into_iter().chain(executions.iter().map(step)).collect()
     }
 
-    /// Does the same calls without a cluster, and compares the results.
-    pub(crate) fn compare(&self, executions: &[Execution]) -> Result<Reached, String> {
+    /// Runs the same calls without a cluster, and compares the results.
+    pub(crate) fn compare(&self, executions: &[Execution]) -> Result<MethodCoverage, String> {
         let steps = self.steps(executions);
-        let mut alone = Instance::new(self.service);
-        alone.run(&steps, false).map_err(|_| "a method fails")?;
-        for (execution, expected) in executions.iter().zip(&alone.replies) {
+        let mut reference = Instance::new(self.service);
+        reference.run(&steps, false).map_err(|_| "a method fails")?;
+        for (execution, expected) in executions.iter().zip(&reference.replies) {
             let Some(call) = execution.call.map(|call| &self.calls[call]) else { continue };
             let reply = reply(execution.result.as_deref().unwrap_or_default());
             if !call.method.is_same_reply(&reply, expected) {
@@ -124,16 +129,17 @@ impl<'s> Calls<'s> {
                 ));
             }
         }
-        if self.service.is_durable() && forgets(self.service, &with_saves(&steps, 7)).is_some() {
+        if self.service.is_durable() && forgets(self.service, &with_snapshots(&steps, 7)).is_some()
+        {
             return Err("the state is not as of its checkpoint after a crash".into());
         }
         if query_writes(self.service, &steps).is_some() {
             return Err("a method with `&self` changes the state".into());
         }
-        let mut reached = Reached::default();
+        let mut coverage = MethodCoverage::default();
         let mut other = Instance::new(self.service);
-        reached.run(&mut other, &steps).map_err(|_| "a method fails")?;
-        let Some(failure) = difference(&alone, &other, &steps) else { return Ok(reached) };
+        coverage.run(&mut other, &steps).map_err(|_| "a method fails")?;
+        let Some(failure) = difference(&reference, &other, &steps) else { return Ok(coverage) };
         match steps.get(failure.at) {
             Some(Step::Call { call, .. }) => {
                 Err(format!("the same calls, up to `{call}`, do not always have the same result"))

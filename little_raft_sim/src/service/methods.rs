@@ -1,7 +1,7 @@
 //! The methods of a service, and random calls of them.
 
-use super::draw::{Refusal, draw, draw_like, short_name};
-use super::seen::{Seen, Value};
+use super::corpus::{Corpus, Value};
+use super::generator::{Refusal, draw, draw_like, short_name};
 use crate::Random;
 use little_raft_node::simulation::{self, Code};
 use little_raft_node::{Methods, NoResult, decode};
@@ -52,9 +52,9 @@ pub(crate) struct Method {
     changes_nothing: bool,
     /// The type of its arguments, a tuple.
     pub(crate) types: String,
-    draw: fn(&mut Random, &mut Seen) -> Result<Arguments, Refusal>,
+    draw: fn(&mut Random, &mut Corpus) -> Result<Arguments, Refusal>,
     /// Draws arguments like these.
-    draw_like: fn(&Value, &mut Random, &mut Seen) -> Option<Arguments>,
+    draw_like: fn(&Value, &mut Random, &mut Corpus) -> Option<Arguments>,
     /// Reads the arguments of an example.
     read_example: fn(&[u8]) -> Result<Value, NoResult>,
     /// If there are any, the arguments are taken from here.
@@ -66,7 +66,7 @@ pub(crate) struct Method {
     /// The structural hash of a result.
     digest: fn(&[u8]) -> Option<u64>,
     /// Adds a result to the values that were seen.
-    remember: fn(&[u8], &mut Seen),
+    remember: fn(&[u8], &mut Corpus),
 }
 
 impl Method {
@@ -80,9 +80,9 @@ impl Method {
             changes_state,
             changes_nothing: false,
             types: short_name(type_name::<A>()),
-            draw: |random, seen| Ok(remember_arguments::<A>(&draw(random, seen)?, seen)),
-            draw_like: |value, random, seen| {
-                Some(remember_arguments::<A>(&draw_like(value, random, seen)?, seen))
+            draw: |random, corpus| Ok(remember_arguments::<A>(&draw(random, corpus)?, corpus)),
+            draw_like: |value, random, corpus| {
+                Some(remember_arguments::<A>(&draw_like(value, random, corpus)?, corpus))
             },
             read_example: read_example::<A>,
             examples: Vec::new(),
@@ -131,13 +131,15 @@ impl Method {
         self.changes_state && !self.changes_nothing
     }
 
-    fn draw(&self, random: &mut Random, seen: &mut Seen) -> Result<Arguments, Refusal> {
-        let Some(example) = self.examples.choose(random) else { return (self.draw)(random, seen) };
+    fn draw(&self, random: &mut Random, corpus: &mut Corpus) -> Result<Arguments, Refusal> {
+        let Some(example) = self.examples.choose(random) else {
+            return (self.draw)(random, corpus);
+        };
         if random.random_ratio(1, 4) {
             // The example may not reach all that the method does.
             let mut value = example.value.clone();
             value.forget_one(random);
-            if let Some(arguments) = (self.draw_like)(&value, random, seen) {
+            if let Some(arguments) = (self.draw_like)(&value, random, corpus) {
                 return Ok(arguments);
             }
         }
@@ -146,9 +148,9 @@ impl Method {
 }
 
 fn remember_arguments<A: Serialize + Deserialize<'static>>(
-    arguments: &A, seen: &mut Seen,
+    arguments: &A, corpus: &mut Corpus,
 ) -> Arguments {
-    seen.add(arguments);
+    corpus.add(arguments);
     Arguments::new(simulation::arguments(arguments), arguments)
 }
 
@@ -158,9 +160,9 @@ fn read_example<A: Serialize + Deserialize<'static>>(bytes: &[u8]) -> Result<Val
     Ok(Value::whole(&arguments))
 }
 
-fn remember<R: Serialize + DeserializeOwned>(result: &[u8], seen: &mut Seen) {
+fn remember<R: Serialize + DeserializeOwned>(result: &[u8], corpus: &mut Corpus) {
     if let Ok(result) = simulation::read::<R>(result) {
-        seen.add(&result);
+        corpus.add(&result);
     }
 }
 
@@ -179,9 +181,9 @@ pub(crate) struct Call {
 }
 
 impl Call {
-    fn draw(methods: &[Arc<Method>], random: &mut Random, seen: &mut Seen) -> Option<Call> {
+    fn draw(methods: &[Arc<Method>], random: &mut Random, corpus: &mut Corpus) -> Option<Call> {
         let method = methods.choose(random)?.clone();
-        let arguments = method.draw(random, seen).ok()?;
+        let arguments = method.draw(random, corpus).ok()?;
         Some(Call { method, arguments })
     }
 
@@ -193,9 +195,9 @@ impl Call {
     }
 
     /// The client has this reply. What it says may become an argument of later calls.
-    pub(crate) fn remember(&self, reply: &[u8], seen: &mut Seen) {
+    pub(crate) fn remember(&self, reply: &[u8], corpus: &mut Corpus) {
         if let Some((Code::Done, result)) = Code::read(reply) {
-            (self.method.remember)(result, seen);
+            (self.method.remember)(result, corpus);
         }
     }
 
@@ -239,7 +241,7 @@ pub(crate) struct AllMethods {
     /// The methods that the cluster calls by itself.
     pub(crate) timers: Vec<&'static str>,
     /// The values in all examples. They are tried for every method.
-    pub(crate) seen: Seen,
+    pub(crate) corpus: Corpus,
 }
 
 impl AllMethods {
@@ -262,11 +264,11 @@ impl AllMethods {
         let method = self.find(name);
         let example = Arguments::new(simulation::untyped_arguments(arguments), arguments);
         let text = example.text.clone();
-        if let Err(NoResult::Arguments(problem)) = method.add_example(example) {
+        if let Err(NoResult::Arguments(error)) = method.add_example(example) {
             let types = &method.types;
-            panic!("the example {text} does not fit `{name}`, which takes {types}: {problem}");
+            panic!("the example {text} does not fit `{name}`, which takes {types}: {error}");
         }
-        self.seen.add(arguments);
+        self.corpus.add(arguments);
     }
 
     /// See [`Check::changes_nothing`](crate::Check::changes_nothing).
@@ -297,14 +299,14 @@ impl AllMethods {
     }
 
     /// Why the methods cannot be tested, if that is so.
-    pub(crate) fn problem(&self) -> Option<String> {
+    pub(crate) fn error(&self) -> Option<String> {
         if self.commands.is_empty() && self.queries.is_empty() {
             let advice = "put `#[replicated]` on its methods, or write `Service::list_methods`";
             return Some(format!("there are no methods to call: {advice}"));
         }
         let mut random = Random::seed_from_u64(0);
         for method in self.all() {
-            if let Err(refusal) = method.draw(&mut random, &mut self.seen.clone()) {
+            if let Err(refusal) = method.draw(&mut random, &mut self.corpus.clone()) {
                 let advice = method.example_advice();
                 let name = method.name;
                 return Some(format!(
@@ -317,13 +319,13 @@ impl AllMethods {
     }
 
     /// Draws a call that changes the state.
-    pub(crate) fn draw_command(&self, random: &mut Random, seen: &mut Seen) -> Option<Call> {
-        Call::draw(&self.commands, random, seen)
+    pub(crate) fn draw_command(&self, random: &mut Random, corpus: &mut Corpus) -> Option<Call> {
+        Call::draw(&self.commands, random, corpus)
     }
 
     /// Draws a call that reads the state.
-    pub(crate) fn draw_query(&self, random: &mut Random, seen: &mut Seen) -> Option<Call> {
-        Call::draw(&self.queries, random, seen)
+    pub(crate) fn draw_query(&self, random: &mut Random, corpus: &mut Corpus) -> Option<Call> {
+        Call::draw(&self.queries, random, corpus)
     }
 }
 

@@ -1,27 +1,27 @@
 //! Tests of a service: any struct with `#[replicated]` methods.
 
-mod alone;
 mod any;
 mod cluster;
-mod draw;
+mod corpus;
+mod coverage;
+mod generator;
 mod methods;
 mod panics;
-mod reached;
+mod reference;
 mod report;
-mod seen;
 mod upgrade;
 
 use crate::Violation;
 use crate::node::{BEGIN, Cluster, SAME_RESULTS};
-use alone::{Step, diagnose};
 use any::AnyService;
 use cluster::{Calls, executions, scenario};
 use little_raft_node::Service;
 use little_raft_node::simulation::system_time;
 use methods::AllMethods;
 use panics::caught;
+use reference::{Step, diagnose};
 
-use reached::Reached;
+use coverage::MethodCoverage;
 use serde::Serialize;
 use std::fmt;
 use std::io::{self, Write};
@@ -38,16 +38,18 @@ use upgrade::Upgrade;
 /// With fewer seeds, a test of an upgrade may miss what is new by chance.
 const ENOUGH_SEEDS: u64 = 100;
 
-/// Tests a struct with [`#[replicated]`](little_raft_node::replicated) methods in simulated clusters.
+/// Tests a struct with [`#[replicated]`](little_raft_node::replicated) methods in simulated
+/// clusters.
 ///
-/// For each seed, clients call its methods with random arguments, while nodes crash and restart, disks
-/// fail, the network loses messages, leaders change, and clients send calls again that have no answer
-/// yet. Each result must be the one that the struct returns when the same calls are made without a
-/// cluster.
+/// For each seed, clients call its methods with random arguments, while nodes crash and restart,
+/// disks fail, the network loses messages, leaders change, and clients retry calls that have no
+/// reply yet. Each result must be the one that the struct returns when the same calls are made
+/// without a cluster.
 ///
-/// Arguments are small numbers, short texts, and what other calls were given or have returned. The clusters begin
-/// on 15 January 2027, at 8:00 UTC, and dates are near that. At the end, a table is printed with the calls of each
-/// method, and how many have changed the state: run the test with `--nocapture` to see it.
+/// Arguments are small numbers, short texts, and what other calls were given or have returned. The
+/// clusters begin on 15 January 2027, at 8:00 UTC, and dates are near that. At the end, a table is
+/// printed with the calls of each method, and how many have changed the state: run the test with
+/// `--nocapture` to see it.
 ///
 /// ```
 /// use little_raft_node::replicated;
@@ -77,18 +79,19 @@ const ENOUGH_SEEDS: u64 = 100;
 /// # Panics
 /// If something goes wrong. The message has the shortest calls that show it, and what to do.
 ///
-/// Also if a method with `&mut self` was called 2,000 times or more, and has never changed the state: then the
-/// test says nothing about it. Give examples of its arguments with [`Check`].
+/// Also if a method with `&mut self` was called 2,000 times or more, and has never changed the
+/// state: then the test says nothing about it. Give examples of its arguments with [`Check`].
 #[track_caller]
 pub fn check<S: Service>(seeds: Range<u64>) {
     Check::<S>::new().run(seeds);
 }
 
-/// Tests whether a cluster can change from one version of your program to the next, one node after the other.
+/// Tests whether a cluster survives a rolling upgrade from one version of your program to the next.
 ///
-/// Two nodes do the same random calls. One keeps the old program. The other one restarts again and again, with the
-/// new program or the old one, and both must return the same, until all have the new program. `Old` is a copy of the
-/// struct and its methods, as they are in the version of your program that runs now:
+/// Two nodes make the same random calls. One keeps the old program. The other one restarts again
+/// and again, with the new program or the old one, and both must return the same, until all have
+/// the new program. `Old` is a copy of the struct and its methods, as they are in the version of
+/// your program that runs now:
 ///
 /// ```
 /// mod old {
@@ -136,10 +139,10 @@ pub fn check<S: Service>(seeds: Range<u64>) {
 /// It prints the same table as [`check`].
 ///
 /// # Panics
-/// If the nodes do not do the same. The message has the shortest calls that show it, and what to do.
+/// If the nodes diverge. The message has the shortest calls that show it, and what to do.
 ///
-/// Also if the rules have a new version, and no call in 100 seeds or more has reached what is different. Then give
-/// examples with [`Check`].
+/// Also if the version has changed, and no call in 100 seeds or more has reached what is different.
+/// Then give examples with [`Check`].
 #[track_caller]
 pub fn check_upgrade<Old: Service, New: Service>(seeds: Range<u64>) {
     Check::<New>::new().run_upgrade::<Old>(seeds);
@@ -178,17 +181,17 @@ impl<S: Service> Check<S> {
     pub fn new() -> Check<S> {
         let mut methods = AllMethods::default();
         for minutes in [10, 24 * 60] {
-            methods.seen.add(&system_time(BEGIN + minutes * 60_000_000));
+            methods.corpus.add(&system_time(BEGIN + minutes * 60_000_000));
         }
         S::list_methods(&mut methods);
         Check { methods, service: PhantomData }
     }
 
-    /// Calls a method with these arguments, a tuple, instead of random ones. With several examples for a
-    /// method, one is chosen for each call. Other methods may get the same values.
+    /// Calls a method with these arguments, a tuple, instead of random ones. With several examples
+    /// for a method, one is chosen for each call. Other methods may get the same values.
     ///
-    /// In one of four calls, one value in the example becomes a random one, such as a field that is `None`. So the test
-    /// also reaches rules that the example alone does not.
+    /// In one of four calls, one value in the example becomes a random one, such as a field that is
+    /// `None`. So the test also reaches code that the example alone does not.
     ///
     /// If a call needs a certain state, give examples for the calls before it too.
     ///
@@ -200,7 +203,8 @@ impl<S: Service> Check<S> {
         self
     }
 
-    /// Says that a method with `&mut self` never changes the state. Otherwise, the test fails because of it.
+    /// Says that a method with `&mut self` never changes the state. Otherwise, the test fails
+    /// because of it.
     ///
     /// # Panics
     /// If there is no such method.
@@ -216,8 +220,8 @@ impl<S: Service> Check<S> {
     /// See [`check`].
     #[track_caller]
     pub fn run(&self, seeds: Range<u64>) {
-        if let Some(problem) = find_problem(self, seeds) {
-            panic!("{problem}");
+        if let Some(error) = find_error(self, seeds) {
+            panic!("{error}");
         }
     }
 
@@ -229,15 +233,15 @@ impl<S: Service> Check<S> {
     pub fn run_upgrade<Old: Service>(&self, seeds: Range<u64>) {
         let mut old = Check::<Old>::new();
         old.methods.take_examples(&self.methods);
-        let upgrade = Upgrade { old: &old, new: self, has_reached_rules: AtomicBool::new(false) };
+        let upgrade = Upgrade { old: &old, new: self, has_covered_change: AtomicBool::new(false) };
         let is_long = seeds.end.saturating_sub(seeds.start) >= ENOUGH_SEEDS;
-        let problem = match run_seeds(self, seeds, |seed| upgrade.run_seed(seed)) {
+        let error = match run_seeds(self, seeds, |seed| upgrade.run_seed(seed)) {
             Ok(_) if is_long => upgrade.blind_spot(),
             Ok(_) => None,
-            Err(problem) => Some(problem),
+            Err(error) => Some(error),
         };
-        if let Some(problem) = problem {
-            panic!("{problem}");
+        if let Some(error) = error {
+            panic!("{error}");
         }
     }
 }
@@ -254,27 +258,27 @@ impl<S> fmt::Debug for Check<S> {
     }
 }
 
-/// Runs all seeds, on all processors. Returns the first problem that is found.
-fn find_problem(service: &dyn AnyService, seeds: Range<u64>) -> Option<String> {
-    if let Some(problem) = service.methods().problem() {
-        return Some(problem);
+/// Runs all seeds, on all cores. Returns the first error that is found.
+fn find_error(service: &dyn AnyService, seeds: Range<u64>) -> Option<String> {
+    if let Some(error) = service.methods().error() {
+        return Some(error);
     }
     match run_seeds(service, seeds, |seed| run_cluster(service, seed)) {
-        Ok(reached) => reached.problem(service),
-        Err(problem) => Some(problem),
+        Ok(coverage) => coverage.error(service),
+        Err(error) => Some(error),
     }
 }
 
-/// Runs a test with each of these seeds, on all processors, and prints what all have reached.
+/// Runs a test with each of these seeds, on all cores, and prints what all have reached.
 ///
 /// # Errors
-/// The first problem that is found. The test ends with it.
+/// The first error that is found. The test ends with it.
 fn run_seeds(
     service: &dyn AnyService, seeds: Range<u64>,
-    run: impl Fn(u64) -> Result<Reached, String> + Sync,
-) -> Result<Reached, String> {
+    run: impl Fn(u64) -> Result<MethodCoverage, String> + Sync,
+) -> Result<MethodCoverage, String> {
     let next = AtomicU64::new(seeds.start);
-    let total = Mutex::new(Reached::default());
+    let total = Mutex::new(MethodCoverage::default());
     let found = OnceLock::new();
     let run_some = || {
         while found.get().is_none() {
@@ -283,8 +287,8 @@ fn run_seeds(
                 break;
             }
             match run(seed) {
-                Ok(reached) => total.lock().unwrap_or_else(PoisonError::into_inner).add(reached),
-                Err(problem) => drop(found.set(problem)),
+                Ok(coverage) => total.lock().unwrap_or_else(PoisonError::into_inner).add(coverage),
+                Err(error) => drop(found.set(error)),
             }
         }
     };
@@ -293,8 +297,8 @@ fn run_seeds(
             scope.spawn(run_some);
         }
     });
-    if let Some(problem) = found.into_inner() {
-        return Err(problem);
+    if let Some(error) = found.into_inner() {
+        return Err(error);
     }
     let total = total.into_inner().unwrap_or_else(PoisonError::into_inner);
     // Tests show this with `--nocapture`, or if they fail.
@@ -306,7 +310,7 @@ fn run_seeds(
 
 /// What has happened in one cluster.
 struct Run {
-    result: Result<Reached, Violation>,
+    result: Result<MethodCoverage, Violation>,
     steps: Vec<Step>,
     trace: Vec<String>,
 }
@@ -328,12 +332,13 @@ fn run_once(service: &dyn AnyService, seed: u64) -> Run {
 ///
 /// # Errors
 /// What went wrong.
-fn run_cluster(service: &dyn AnyService, seed: u64) -> Result<Reached, String> {
+fn run_cluster(service: &dyn AnyService, seed: u64) -> Result<MethodCoverage, String> {
     let Run { result, steps, trace } = run_once(service, seed);
     result.map_err(|violation| match diagnose(service, &steps) {
         Some(diagnosis) => {
-            let seen = (violation.invariant == SAME_RESULTS).then_some(violation.detail.as_str());
-            report::service(service, &diagnosis, seed, seen)
+            let divergence =
+                (violation.invariant == SAME_RESULTS).then_some(violation.detail.as_str());
+            report::service(service, &diagnosis, seed, divergence)
         }
         None => report::cluster(service, seed, &violation, &trace),
     })

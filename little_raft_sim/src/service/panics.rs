@@ -26,17 +26,17 @@ pub(crate) fn caught<R>(run: impl FnOnce() -> R) -> Result<R, String> {
     result.map_err(|_| text.unwrap_or_default())
 }
 
-/// Writes down a panic. Returns false if this thread does not keep its panics quiet.
+/// Records a panic. Returns false if this thread does not keep its panics quiet.
 fn note(panic: &PanicHookInfo<'_>) -> bool {
     // The type depends on whether the message has arguments.
     let text = match panic.payload().downcast_ref::<String>() {
         Some(text) => text,
         None => panic.payload().downcast_ref().copied().unwrap_or("without a message"),
     };
-    let place = panic.location().map_or(String::new(), |place| format!(", at {place}"));
+    let location = panic.location().map_or(String::new(), |location| format!(", at {location}"));
     LATEST.with_borrow_mut(|latest| match latest {
         Some(latest) => {
-            *latest = format!("{text}{place}");
+            *latest = format!("{text}{location}");
             true
         }
         None => false,

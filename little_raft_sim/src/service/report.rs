@@ -1,14 +1,14 @@
 //! What went wrong, in words.
 
-use super::alone::{Defect, Diagnosis, Failure, Instance, Step};
 use super::any::AnyService;
+use super::reference::{Defect, Diagnosis, Failure, Instance, Step};
 
 use crate::Violation;
 
 /// How many lines of a run are shown.
 const LINES: usize = 40;
 /// A state with a longer text is not shown.
-const LONGEST_STATE: usize = 300;
+const MAX_STATE: usize = 300;
 
 /// What an example with a date needs to know.
 pub(crate) const BEGINNING: &str = "All tests begin on 15 January 2027, at 8:00 UTC.";
@@ -27,7 +27,7 @@ A method with `&self` runs on one node, and is not in the log, so what it change
 also if the compiler does not ask for that, as with a `Cell` or the connection to a database.";
 
 const CHECKPOINT_ADVICE: &str = "\
-Only `Durable::checkpoint` may make changes durable. Otherwise the node would do calls twice when it
+Only `Durable::checkpoint` may make changes durable. Otherwise the node would apply calls twice when it
 replays its log. Keep one transaction open from each checkpoint to the next.";
 
 const FORMAT_ADVICE: &str = "\
@@ -36,23 +36,23 @@ Serde must be able to read what it has written. Look for
 - a `Serialize` and a `Deserialize` that do not match.";
 
 const SNAPSHOT_ADVICE: &str = "\
-A node loads a saved state when it starts, or has missed much. All of the state must come back. Look for
+A node loads a snapshot when it starts, or has missed much. All of the state must come back. Look for
 - a field with `#[serde(skip)]`;
 - a `Serialize` and a `Deserialize` that do not match;
 - a `Clone` that shares data with the original, such as an `Arc`;
-- containers that use free places again, such as `Slab`, `SlotMap` and `StableGraph`: take a `BTreeMap`;
-- a `PriorityQueue` with equal priorities, or a `HashMap` with a fixed hasher: their order is not saved.";
+- containers that use free slots again, such as `Slab`, `SlotMap` and `StableGraph`: take a `BTreeMap`;
+- a `PriorityQueue` with equal priorities, or a `HashMap` with a fixed hasher: their order is not serialized.";
 
 const DETERMINISM_ADVICE: &str = "\
-Each node calls the methods, and all must come to the same state. So they may use only the state
-and their arguments:
+Every node runs the methods, so they must be deterministic. They may use only the state and their
+arguments:
 - no clock: call `little_raft_node::now()`, which is the same on every node;
 - no random numbers and no files: let the caller pass them as arguments;
 - not the order of a `HashMap`, and no `HashSet`, with any hasher: take a `BTreeMap` or a `BTreeSet`.";
 
-/// A defect of the service itself. `seen` is how nodes have differed in the cluster.
+/// A defect of the service itself. `divergence` is how nodes have differed in the cluster.
 pub(crate) fn service(
-    service: &dyn AnyService, diagnosis: &Diagnosis, seed: u64, seen: Option<&str>,
+    service: &dyn AnyService, diagnosis: &Diagnosis, seed: u64, divergence: Option<&str>,
 ) -> String {
     let name = service.name();
     let headline = headline(&name, diagnosis);
@@ -60,8 +60,8 @@ pub(crate) fn service(
     let mut text = format!("{headline}\n\n{calls}\n");
     let failure = &diagnosis.failure;
     let differs = matches!(failure.defect, Defect::DifferentResults | Defect::DifferentStates);
-    if differs && let Some(seen) = seen {
-        text += &format!("In the simulated cluster, {seen}.\n\n");
+    if differs && let Some(divergence) = divergence {
+        text += &format!("In the simulated cluster, {divergence}.\n\n");
     }
     let advice = advice(failure.defect);
     text += &format!("{advice}\n\n{}", repeat(seed));
@@ -69,9 +69,9 @@ pub(crate) fn service(
 }
 
 fn headline(name: &str, diagnosis: &Diagnosis) -> String {
-    let method = |place: usize| match diagnosis.steps.get(place) {
+    let method = |index: usize| match diagnosis.steps.get(index) {
         Some(Step::Call { call, .. }) => format!("{name}::{}", call.method.name),
-        Some(Step::Save | Step::Timers { .. }) => name.to_string(),
+        Some(Step::Snapshot | Step::Timers { .. }) => name.to_string(),
         // New instances differ already.
         None => format!("{name}::default"),
     };
@@ -87,13 +87,13 @@ fn headline(name: &str, diagnosis: &Diagnosis) -> String {
         }
         Defect::QueryWrites => format!("`{failing}` takes `&self`, but changes the state."),
         Defect::NotAtCheckpoint => format!("`{name}` is not as of its checkpoint after a crash."),
-        Defect::CannotBeSaved => format!("`{name}` cannot be saved."),
+        Defect::CannotBeSerialized => format!("`{name}` cannot be serialized."),
         Defect::CannotBeLoaded => format!("`{name}` cannot be loaded again."),
-        Defect::ForgetsWhenSaved => {
-            format!("`{name}` is not the same after it was saved and loaded.")
+        Defect::LostInSnapshot => {
+            format!("`{name}` does not survive a snapshot.")
         }
         Defect::DifferentResults | Defect::DifferentStates => {
-            format!("`{}` does not do the same on every node.", method(diagnosis.differing))
+            format!("`{}` is not deterministic.", method(diagnosis.differing))
         }
     }
 }
@@ -105,7 +105,7 @@ fn advice(defect: Defect) -> &'static str {
         Defect::QueryWrites => QUERY_ADVICE,
         Defect::NotAtCheckpoint => CHECKPOINT_ADVICE,
         Defect::UnreadableArguments | Defect::UnreadableResult => FORMAT_ADVICE,
-        Defect::CannotBeSaved | Defect::CannotBeLoaded | Defect::ForgetsWhenSaved => {
+        Defect::CannotBeSerialized | Defect::CannotBeLoaded | Defect::LostInSnapshot => {
             SNAPSHOT_ADVICE
         }
         Defect::DifferentResults | Defect::DifferentStates => DETERMINISM_ADVICE,
@@ -124,7 +124,7 @@ fn calls(service: &dyn AnyService, diagnosis: &Diagnosis) -> String {
     for step in steps {
         texts.push(match step {
             Step::Call { call, .. } => call.to_string(),
-            Step::Save => "(saved and loaded)".into(),
+            Step::Snapshot => "(snapshot and restore)".into(),
             Step::Timers { .. } => "(time passes)".into(),
         });
     }
@@ -132,11 +132,11 @@ fn calls(service: &dyn AnyService, diagnosis: &Diagnosis) -> String {
     // If a call fails, this has the replies before it.
     let _ = instance.run(steps, false);
     let mut rows = Vec::new();
-    for (place, text) in texts.into_iter().enumerate() {
-        let results = if place == failure.at {
+    for (index, text) in texts.into_iter().enumerate() {
+        let results = if index == failure.at {
             failing_results(failure)
         } else {
-            usual_result(&steps[place], instance.replies.get(place))
+            usual_result(&steps[index], instance.replies.get(index))
         };
         rows.push((text, results));
     }
@@ -146,7 +146,7 @@ fn calls(service: &dyn AnyService, diagnosis: &Diagnosis) -> String {
 /// If states differ, and are short: both.
 pub(crate) fn states(failure: &Failure) -> String {
     let Failure { defect, what, other, .. } = failure;
-    if *defect != Defect::DifferentStates || what.len().max(other.len()) >= LONGEST_STATE {
+    if *defect != Defect::DifferentStates || what.len().max(other.len()) >= MAX_STATE {
         return String::new();
     }
     format!("\n    The state is then  {what}\n    on another node    {other}\n")
@@ -174,7 +174,7 @@ fn usual_result(step: &Step, reply: Option<&Vec<u8>>) -> Vec<String> {
             let called = reply.map(|names| String::from_utf8_lossy(names).into_owned());
             return called.map(|names| format!("calls {names}")).into_iter().collect();
         }
-        Step::Save => return Vec::new(),
+        Step::Snapshot => return Vec::new(),
     };
     let result = reply.map(|reply| call.show_reply(reply)).unwrap_or_default();
     // A method that returns nothing has no result to show.
@@ -186,14 +186,14 @@ pub(crate) fn failing_results(failure: &Failure) -> Vec<String> {
     let Failure { defect, what, other, .. } = failure;
     match defect {
         Defect::Panics => vec![format!("panics: {what}")],
-        Defect::CannotBeSaved
+        Defect::CannotBeSerialized
         | Defect::CannotBeLoaded
         | Defect::NotAtCheckpoint
         | Defect::StaysDue
         | Defect::UnreadableArguments
         | Defect::UnreadableResult => vec![format!("fails: {what}")],
-        Defect::ForgetsWhenSaved => {
-            vec![format!("returns {what},"), format!("but {other} if the state was not saved")]
+        Defect::LostInSnapshot => {
+            vec![format!("returns {what},"), format!("but {other} without the snapshot")]
         }
         Defect::DifferentResults => {
             vec![format!("returns {what} on one node,"), format!("but {other} on another")]
@@ -213,7 +213,7 @@ pub(crate) fn cluster(
     if super::run_once(service, seed).result.err().as_ref() != Some(violation) {
         // The simulator repeats a run exactly, so the difference comes from the service.
         return format!(
-            "`{name}` does not do the same on every node.\n\n{detail}\n\n\
+            "`{name}` is not deterministic.\n\n{detail}\n\n\
              This did not happen again with the same seed.\n\n{DETERMINISM_ADVICE}\n\n{repeat}"
         );
     }

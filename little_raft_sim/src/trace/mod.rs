@@ -1,7 +1,8 @@
-//! Files that say what the replicas of a cluster did, step by step. The lab (`examples/lab`) shows them.
+//! Files that say what the replicas of a cluster did, step by step. The lab (`examples/lab`) shows
+//! them.
 //!
-//! A [`Recorder`] gets the whole state after each step, and writes what has changed. [`Trace::parse`] puts
-//! it together again.
+//! A [`Recorder`] gets the whole state after each step, and writes what has changed.
+//! [`Trace::parse`] puts it together again.
 //!
 //! ```
 //! use little_raft::Raft;
@@ -13,11 +14,12 @@
 //! let mut raft: Raft<String> =
 //!     Raft::new(1, BTreeSet::from([1]), String::new(), heartbeat, election, 7);
 //! let mut recorder = Recorder::new("a single replica");
-//! for turn in 0..25 {
-//!     let now = turn * Duration::from_millis(50);
+//! for iteration in 0..25 {
+//!     let now = iteration * Duration::from_millis(50);
 //!     let ready = raft.ready(now);
 //!     raft.persisted();
-//!     recorder.add(now, vec!["a turn".into()], vec![ReplicaView::of(&raft, String::clone)], vec![]);
+//!     let replicas = vec![ReplicaView::of(&raft, String::clone)];
+//!     recorder.add(now, vec!["an iteration".into()], replicas, vec![]);
 //! }
 //!
 //! let mut file = Vec::new();
@@ -29,7 +31,7 @@
 mod text;
 mod view;
 
-pub(crate) use text::{change, message};
+pub(crate) use text::{message, update};
 pub use view::{EntryView, PeerView, ReplicaView, RoleView};
 
 use little_raft::{Body, Entry, Message, Snapshot};
@@ -46,7 +48,7 @@ const VERSION: u32 = 1;
 /// The greatest number of steps in a file. Of a longer run, these are the last ones.
 const MAX_STEPS: usize = 10_000;
 
-/// A message on its way.
+/// A message in flight.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Packet {
     /// The message, with its transitions as text.
@@ -113,11 +115,11 @@ pub struct Step {
     pub notes: Vec<String>,
     /// The replicas, in the order of their ids.
     pub replicas: Vec<Arc<ReplicaView>>,
-    /// The messages on their way.
+    /// The messages in flight.
     pub packets: Vec<Arc<Numbered>>,
 }
 
-/// A run, as it was written down.
+/// A run, as it was recorded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Trace {
     /// What it is about.
@@ -144,7 +146,7 @@ struct Changes {
     gone: Vec<u64>,
 }
 
-/// Writes down a run.
+/// Records a run.
 #[derive(Clone, Debug)]
 pub struct Recorder {
     title: String,
@@ -158,8 +160,8 @@ impl Recorder {
         Recorder { title: title.into(), steps: VecDeque::new(), sent: 0 }
     }
 
-    /// Adds the state after a step: all replicas, also those that are down, and all messages on their way.
-    /// Does nothing if that is the same as before.
+    /// Adds the state after a step: all replicas, also those that are down, and all messages in
+    /// flight. Does nothing if that is the same as before.
     pub fn add(
         &mut self, at: Duration, notes: Vec<String>, replicas: Vec<ReplicaView>,
         packets: Vec<Packet>,
@@ -174,7 +176,7 @@ impl Recorder {
         for packet in packets {
             let same = old_packets.iter().position(|old| old.packet == packet);
             step.packets.push(match same {
-                Some(place) => old_packets.remove(place),
+                Some(index) => old_packets.remove(index),
                 None => {
                     self.sent += 1;
                     Arc::new(Numbered { number: self.sent, packet })
@@ -264,7 +266,7 @@ impl Trace {
         let mut trace = Trace { title: header.title, steps: Vec::new() };
         for (number, line) in (2..).zip(lines) {
             let changes: Changes = serde_json::from_str(line)
-                .map_err(|error| format!("line {number} of the trace is damaged: {error}"))?;
+                .map_err(|error| format!("line {number} of the trace is corrupt: {error}"))?;
             let next = trace.next_step(changes);
             trace.steps.push(next);
         }
@@ -279,8 +281,8 @@ impl Trace {
         let mut replicas = last.map(|last| last.replicas.clone()).unwrap_or_default();
         for replica in changes.replicas {
             match replicas.binary_search_by_key(&replica.id, |old| old.id) {
-                Ok(place) => replicas[place] = replica,
-                Err(place) => replicas.insert(place, replica),
+                Ok(index) => replicas[index] = replica,
+                Err(index) => replicas.insert(index, replica),
             }
         }
         let mut packets = last.map(|last| last.packets.clone()).unwrap_or_default();

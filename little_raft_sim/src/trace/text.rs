@@ -19,12 +19,12 @@ fn entries<T>(first: Index, entries: &[Entry<T>]) -> String {
     texts.join(", ")
 }
 
-/// A change in one line.
-pub(crate) fn change<T, D>(change: &LogUpdate<T, D>) -> String {
-    let vote = change.voted_for.map_or("no vote".into(), |id| format!("vote for {id}"));
-    let mut text = format!("term {}, {vote}, base {}", change.term, id(change.base));
-    text += &format!(", from {} [{}]", change.first, entries(change.first, &change.entries));
-    if let Some(snapshot) = &change.snapshot {
+/// An update in one line.
+pub(crate) fn update<T, D>(update: &LogUpdate<T, D>) -> String {
+    let vote = update.voted_for.map_or("no vote".into(), |id| format!("vote for {id}"));
+    let mut text = format!("term {}, {vote}, base {}", update.term, id(update.base));
+    text += &format!(", from {} [{}]", update.first, entries(update.first, &update.entries));
+    if let Some(snapshot) = &update.snapshot {
         text += &format!(", snapshot {}", id(snapshot.last()));
     }
     text

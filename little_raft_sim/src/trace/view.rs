@@ -35,7 +35,7 @@ impl EntryView {
 pub struct PeerView {
     /// The other replica.
     pub id: ReplicaID,
-    /// It has saved the same log up to here.
+    /// It has persisted the same log up to here.
     pub matched: Index,
 }
 
@@ -43,7 +43,7 @@ pub struct PeerView {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum RoleView {
-    /// It is down. The view shows what it has saved.
+    /// It is down. The view shows what it has persisted.
     Down,
     /// It follows a leader, or waits for one.
     Follower,
@@ -76,7 +76,7 @@ pub struct ReplicaView {
     pub peers: Vec<PeerView>,
     /// The index of the first entry of its leadership.
     pub term_start: Option<Index>,
-    /// The last entry that was removed from the beginning of the log.
+    /// The last entry that was compacted.
     pub base: LogId,
     /// The index of the first one of `entries`.
     pub first: Index,
@@ -85,7 +85,7 @@ pub struct ReplicaView {
     /// The last entry of the latest snapshot.
     pub snapshot: Index,
     /// The log is durable up to here.
-    pub saved: Index,
+    pub durable: Index,
     /// The log is committed up to here, as far as this replica knows.
     pub commit: Index,
     /// The log is applied up to here.
@@ -112,7 +112,7 @@ impl ReplicaView {
             first: log.base.index + 1,
             entries: Vec::new(),
             snapshot: log.snapshot_last().index,
-            saved: log.durable,
+            durable: log.durable,
             commit: raft.commit,
             applied: raft.applied,
             members: Membership::clone(log.membership()),
@@ -139,9 +139,9 @@ impl ReplicaView {
         view
     }
 
-    /// What a replica that is down has saved.
-    pub fn of_saved<T, D>(
-        id: ReplicaID, saved: Option<&LogUpdate<T, D>>, text: impl Fn(&T) -> String,
+    /// What a replica that is down has persisted.
+    pub fn of_persisted<T, D>(
+        id: ReplicaID, persisted: Option<&LogUpdate<T, D>>, text: impl Fn(&T) -> String,
     ) -> ReplicaView {
         let mut view = ReplicaView {
             id,
@@ -157,28 +157,29 @@ impl ReplicaView {
             first: 1,
             entries: Vec::new(),
             snapshot: 0,
-            saved: 0,
+            durable: 0,
             commit: 0,
             applied: 0,
             members: Membership::default(),
         };
-        let Some(saved) = saved else { return view };
-        view.term = saved.term;
-        view.voted_for = saved.voted_for;
-        view.base = saved.base;
-        view.members = Membership::clone(&saved.membership);
-        for entry in &saved.entries {
+        let Some(persisted) = persisted else { return view };
+        view.term = persisted.term;
+        view.voted_for = persisted.voted_for;
+        view.base = persisted.base;
+        view.members = Membership::clone(&persisted.membership);
+        for entry in &persisted.entries {
             if let Some(members) = &entry.membership {
                 view.members = Membership::clone(members);
             }
         }
-        let removed = saved.entries.len().saturating_sub(MAX_ENTRIES);
-        view.first = saved.base.index + 1 + removed;
-        for entry in &saved.entries[removed..] {
+        let removed = persisted.entries.len().saturating_sub(MAX_ENTRIES);
+        view.first = persisted.base.index + 1 + removed;
+        for entry in &persisted.entries[removed..] {
             view.entries.push(EntryView::of(entry, &text));
         }
-        view.saved = view.last().index;
-        view.snapshot = saved.snapshot.as_ref().map_or(0, |snapshot| snapshot.last_included_index);
+        view.durable = view.last().index;
+        view.snapshot =
+            persisted.snapshot.as_ref().map_or(0, |snapshot| snapshot.last_included_index);
         view
     }
 

@@ -13,9 +13,9 @@ pub enum Action {
     Write(ReplicaID),
     /// Ask a replica for all letters.
     Read(ReplicaID),
-    /// Crash a replica now, or at its next save.
+    /// Crash a replica now, or at its next fsync.
     Crash(ReplicaID, CrashPoint),
-    /// Start a replica from what it has saved.
+    /// Start a replica from what it has persisted.
     Restart(ReplicaID),
     /// Stop a replica for a while. It keeps everything, but does nothing.
     Pause(ReplicaID),
@@ -27,7 +27,7 @@ pub enum Action {
     Link(ReplicaID, ReplicaID, LinkState),
     /// Make all links work again.
     Heal,
-    /// Lose a message that is on its way.
+    /// Lose a message that is in flight.
     Lose(u64),
     /// Let a message arrive now.
     Deliver(u64),
@@ -41,7 +41,7 @@ pub enum Action {
         learners: BTreeSet<ReplicaID>,
     },
     /// Ask the leader to make this replica the next leader.
-    HandOver(ReplicaID),
+    TransferLeadership(ReplicaID),
 }
 
 fn join(ids: &BTreeSet<ReplicaID>) -> String {
@@ -55,8 +55,8 @@ impl Display for Action {
             Action::Write(id) => write!(f, "write.{id}"),
             Action::Read(id) => write!(f, "read.{id}"),
             Action::Crash(id, CrashPoint::Now) => write!(f, "crash.{id}"),
-            Action::Crash(id, CrashPoint::BeforeSave) => write!(f, "crash-before-save.{id}"),
-            Action::Crash(id, CrashPoint::AfterSave) => write!(f, "crash-after-save.{id}"),
+            Action::Crash(id, CrashPoint::BeforeFsync) => write!(f, "crash-before-fsync.{id}"),
+            Action::Crash(id, CrashPoint::AfterFsync) => write!(f, "crash-after-fsync.{id}"),
             Action::Restart(id) => write!(f, "restart.{id}"),
             Action::Pause(id) => write!(f, "pause.{id}"),
             Action::Resume(id) => write!(f, "resume.{id}"),
@@ -71,7 +71,7 @@ impl Display for Action {
             Action::Members { voters, learners } => {
                 write!(f, "members.{}.{}", join(voters), join(learners))
             }
-            Action::HandOver(id) => write!(f, "hand-over.{id}"),
+            Action::TransferLeadership(id) => write!(f, "transfer.{id}"),
         }
     }
 }
@@ -100,8 +100,8 @@ impl FromStr for Action {
             "write" => Action::Write(parse(next())?),
             "read" => Action::Read(parse(next())?),
             "crash" => Action::Crash(parse(next())?, CrashPoint::Now),
-            "crash-before-save" => Action::Crash(parse(next())?, CrashPoint::BeforeSave),
-            "crash-after-save" => Action::Crash(parse(next())?, CrashPoint::AfterSave),
+            "crash-before-fsync" => Action::Crash(parse(next())?, CrashPoint::BeforeFsync),
+            "crash-after-fsync" => Action::Crash(parse(next())?, CrashPoint::AfterFsync),
             "restart" => Action::Restart(parse(next())?),
             "pause" => Action::Pause(parse(next())?),
             "resume" => Action::Resume(parse(next())?),
@@ -116,7 +116,7 @@ impl FromStr for Action {
             "members" => {
                 Action::Members { voters: parse_ids(next())?, learners: parse_ids(next())? }
             }
-            "hand-over" => Action::HandOver(parse(next())?),
+            "transfer" => Action::TransferLeadership(parse(next())?),
             _ => return Err(format!("{name:?} is not an action")),
         })
     }
@@ -142,11 +142,11 @@ pub struct TimedAction {
     pub action: Action,
 }
 
-/// A moment of a run. Everything that happens follows from the setup and the actions, so this is all
-/// that a link has to contain.
+/// A moment of a run. Everything that happens follows from the setup and the actions, so this is
+/// all that a link has to contain.
 ///
-/// As text: `5~7~election~1200.crash.2~@3000`. These are the number of replicas, the seed, the lesson, the
-/// actions with their times in microseconds, and the time of the moment.
+/// As text: `5~7~election~1200.crash.2~@3000`. These are the number of replicas, the seed, the
+/// lesson, the actions with their times in microseconds, and the time of the moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Moment {
     /// How the run begins.
@@ -168,8 +168,9 @@ impl Display for Moment {
     }
 }
 
-/// The longest run that a link may describe: an hour. It keeps a damaged link from running for ever.
-const LONGEST_RUN: Time = 3_600_000_000;
+/// The longest run that a link may describe: an hour. It keeps a corrupt link from running for
+/// ever.
+const MAX_RUN: Time = 3_600_000_000;
 
 impl FromStr for Moment {
     type Err = String;
@@ -197,7 +198,7 @@ impl FromStr for Moment {
             moment.actions.push(TimedAction { at, action: action.parse()? });
         }
         let last_action = moment.actions.last().map_or(0, |action| action.at);
-        if moment.at.max(last_action) > LONGEST_RUN {
+        if moment.at.max(last_action) > MAX_RUN {
             return Err("the run is longer than an hour".into());
         }
         Ok(moment)

@@ -59,8 +59,9 @@ pub fn explain<T, D>(message: &Message<T, D>, text: impl Fn(&T) -> String) -> Ex
                 term + 1
             ),
             format!(
-                "Replica {from} has heard no leader for an election timeout. Before it starts a new term, it \
-                 asks whether it would win, because a new term would disturb a leader that others still hear."
+                "Replica {from} has heard no leader for an election timeout. Before it starts a \
+                 new term, it asks whether it would win, because a new term would disrupt a leader \
+                 that others still hear."
             ),
             "thesis §9.6",
         ),
@@ -74,8 +75,8 @@ pub fn explain<T, D>(message: &Message<T, D>, text: impl Fn(&T) -> String) -> Ex
             "Vote for me",
             format!("My log ends with {}. Vote for me in term {term}.", entry_name(*last)),
             format!(
-                "Replica {from} has won the pre-vote, so it has started term {term} and voted for itself. With a \
-                 majority of the votes it leads."
+                "Replica {from} has won the pre-vote, so it has started term {term} and voted for \
+                 itself. With a majority of the votes it leads."
             ),
             "§5.2",
         ),
@@ -83,8 +84,8 @@ pub fn explain<T, D>(message: &Message<T, D>, text: impl Fn(&T) -> String) -> Ex
             "I would vote for you",
             format!("You would get my vote in term {}.", term + 1),
             format!(
-                "Replica {from} hears no leader either, and its log is not more up-to-date than that of replica {to}. \
-                 This promises nothing."
+                "Replica {from} hears no leader either, and its log is not more up-to-date than \
+                 that of replica {to}. This promises nothing."
             ),
             "thesis §9.6",
         ),
@@ -92,8 +93,9 @@ pub fn explain<T, D>(message: &Message<T, D>, text: impl Fn(&T) -> String) -> Ex
             "You have my vote",
             format!("I vote for you in term {term}."),
             format!(
-                "Replica {from} has not voted for another replica in term {term}, and its log is not more up-to-date than \
-                 that of replica {to}. The vote is saved, so it cannot vote again after a crash."
+                "Replica {from} has not voted for another replica in term {term}, and its log is \
+                 not more up-to-date than that of replica {to}. The vote is persisted, so it \
+                 cannot vote again after a crash."
             ),
             "§5.2, §5.4.1",
         ),
@@ -104,7 +106,8 @@ pub fn explain<T, D>(message: &Message<T, D>, text: impl Fn(&T) -> String) -> Ex
                 entry_name(*prev)
             ),
             format!(
-                "Replica {from} leads. If the others do not hear it for a while, they elect another leader."
+                "Replica {from} leads. If the others do not hear it for a while, they elect \
+                 another leader."
             ),
             "§5.2",
         ),
@@ -118,8 +121,9 @@ pub fn explain<T, D>(message: &Message<T, D>, text: impl Fn(&T) -> String) -> Ex
                     contents.join(", ")
                 ),
                 format!(
-                    "Replica {to} does not have these entries yet, as far as the leader knows. It takes them only if it \
-                     has the entry before them. So two logs with the same last entry are the same everywhere."
+                    "Replica {to} does not have these entries yet, as far as the leader knows. It \
+                     takes them only if it has the entry before them. So two logs with the same \
+                     last entry are the same everywhere."
                 ),
                 "§5.3",
             )
@@ -131,25 +135,30 @@ pub fn explain<T, D>(message: &Message<T, D>, text: impl Fn(&T) -> String) -> Ex
                 entry_name(snapshot.last())
             ),
             format!(
-                "Replica {to} needs entries that the leader has already removed from its log, so it gets the state that \
-                 they led to."
+                "Replica {to} needs entries that the leader has already compacted, so it gets the \
+                 state that they led to."
             ),
             "§7",
         ),
         Body::AppendResponse { success: true, last, .. } => (
             "I have that",
-            format!("My log is the same as yours up to {}, and it is saved.", entry_name(*last)),
-            format!("Replica {to} counts such answers. What a majority has saved is committed."),
+            format!("My log is the same as yours up to {}, and it is durable.", entry_name(*last)),
+            format!(
+                "Replica {to} counts such acknowledgements. What a quorum has persisted is \
+                 committed."
+            ),
             "§5.3",
         ),
         Body::AppendResponse { last, commit, .. } => (
             "Something is missing",
             format!(
-                "I do not have the entry before these. My log ends with {}, and is committed up to entry {commit}.",
+                "I do not have the entry before these. My log ends with {}, and is committed up to \
+                 entry {commit}.",
                 entry_name(*last)
             ),
             format!(
-                "Replica {to} now looks for the place up to which both logs are the same, and goes on from there."
+                "Replica {to} now looks for the index up to which both logs are the same, and goes \
+                 on from there."
             ),
             "§5.3",
         ),
@@ -157,7 +166,7 @@ pub fn explain<T, D>(message: &Message<T, D>, text: impl Fn(&T) -> String) -> Ex
             "Take over",
             "Start an election at once.".into(),
             format!(
-                "Replica {from} hands its leadership over to replica {to}, which has the whole log."
+                "Replica {from} transfers its leadership to replica {to}, which has the whole log."
             ),
             "thesis §3.10",
         ),
@@ -165,7 +174,8 @@ pub fn explain<T, D>(message: &Message<T, D>, text: impl Fn(&T) -> String) -> Ex
             "Your term is over",
             format!("There is already term {term}."),
             format!(
-                "Replica {to} has sent something in an older term. Now it knows the newer one, and follows."
+                "Replica {to} has sent something in an older term. Now it knows the newer one, and \
+                 follows."
             ),
             "§5.1",
         ),

@@ -1,4 +1,5 @@
-//! The functions that the page calls. A request and its answer are JSON in the memory of the module.
+//! The functions that the page calls. A request and its answer are JSON in the memory of the
+//! module.
 //!
 //! This needs no generated code, so the module can be built with nothing but the Rust toolchain.
 

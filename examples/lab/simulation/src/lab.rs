@@ -34,7 +34,7 @@ enum Request {
     Back,
     /// Do something to the cluster.
     Act { action: String },
-    /// Explain a message that is on its way.
+    /// Explain a message that is in flight.
     Message { number: u64 },
     /// Show a trace.
     Trace { text: String },
@@ -50,7 +50,7 @@ struct Machine {
     #[serde(flatten)]
     replica: ReplicaView,
     is_paused: bool,
-    is_saving: bool,
+    is_persisting: bool,
     will_crash: bool,
     /// When the timer ends, if the replica has one.
     timer: Option<Time>,
@@ -58,7 +58,7 @@ struct Machine {
     state: String,
 }
 
-/// A message on its way.
+/// A message in flight.
 #[derive(Debug, Serialize)]
 struct MessageView {
     number: u64,
@@ -115,7 +115,7 @@ struct View {
     /// The latest time that was reached.
     end: Time,
     /// The longest time on a timer.
-    longest_timer: Time,
+    max_timer: Time,
     machines: Vec<Machine>,
     messages: Vec<MessageView>,
     links: Vec<LinkView>,
@@ -190,7 +190,7 @@ impl Lab {
             Request::Open { moment } => {
                 let moment = moment
                     .parse::<Moment>()
-                    .map_err(|error| format!("this link is damaged: {error}"))?;
+                    .map_err(|error| format!("this link is corrupt: {error}"))?;
                 self.source = Source::Run(Run::at(moment));
             }
             Request::Trace { text } => {
@@ -212,7 +212,8 @@ impl Lab {
     }
 }
 
-/// A script of the library's tests is not a trace, but its test can write one. The error then says how.
+/// A script of the library's tests is not a trace, but its test can write one. The error then says
+/// how.
 fn with_advice(error: String, text: &str) -> String {
     if !text.lines().any(|line| line.starts_with("cluster n")) {
         return error;
@@ -256,9 +257,9 @@ const REMOVED: &str = "this entry is not there any more";
 fn answer_in_playback(playback: &mut Playback, request: Request) -> Result<Answer, String> {
     match request {
         Request::Advance { to } => {
-            let before = playback.place();
+            let before = playback.index();
             playback.go(to);
-            if playback.place() == before {
+            if playback.index() == before {
                 return Ok(Answer::Now(playback.now));
             }
         }
@@ -339,7 +340,7 @@ fn view_run(run: &Run) -> View {
         now: world.now,
         next: run.next_event(),
         end: run.end,
-        longest_timer: ELECTION.1,
+        max_timer: ELECTION.1,
         machines,
         messages,
         links,
@@ -360,21 +361,21 @@ fn replicas(step: &Step) -> Vec<ReplicaView> {
 const STEPS_WITH_NOTES: usize = 20;
 
 fn view_playback(playback: &Playback) -> View {
-    let place = playback.place();
+    let index = playback.index();
     let step = playback.step();
     let mut machines = Vec::new();
     for replica in replicas(step) {
         machines.push(Machine {
             replica,
             is_paused: false,
-            is_saving: false,
+            is_persisting: false,
             will_crash: false,
             timer: None,
             state: String::new(),
         });
     }
     let mut notes = Vec::new();
-    for earlier in place.saturating_sub(STEPS_WITH_NOTES)..=place {
+    for earlier in index.saturating_sub(STEPS_WITH_NOTES)..=index {
         let step = &playback.trace.steps[earlier];
         let clock = step.at.as_micros() as Time;
         for text in &step.notes {
@@ -390,7 +391,7 @@ fn view_playback(playback: &Playback) -> View {
         now: playback.now,
         next: playback.next(),
         end: playback.end(),
-        longest_timer: 1,
+        max_timer: 1,
         messages,
         links: Vec::new(),
         notes,
@@ -399,7 +400,7 @@ fn view_playback(playback: &Playback) -> View {
         lesson: None,
         trace: Some(TraceView {
             title: playback.trace.title.clone(),
-            step: place + 1,
+            step: index + 1,
             steps: playback.trace.steps.len(),
         }),
         clock: step.at.as_micros() as Time,
@@ -410,12 +411,12 @@ fn view_playback(playback: &Playback) -> View {
 fn machine(node: &Node) -> Machine {
     let replica = match &node.raft {
         Some(raft) => ReplicaView::of(raft, String::clone),
-        None => ReplicaView::of_saved(node.id, node.disk.as_ref(), String::clone),
+        None => ReplicaView::of_persisted(node.id, node.disk.as_ref(), String::clone),
     };
     Machine {
         replica,
         is_paused: node.is_paused,
-        is_saving: node.saving.is_some(),
+        is_persisting: node.persisting.is_some(),
         will_crash: node.crash.is_some(),
         timer: node.timer(),
         state: node.state.clone(),

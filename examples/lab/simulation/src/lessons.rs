@@ -1,5 +1,5 @@
-//! Lessons of about a minute. Each sets up a situation, explains it step by step, and leaves the visitor
-//! with a cluster to go on with.
+//! Lessons of about a minute. Each sets up a situation, explains it step by step, and leaves the
+//! visitor with a cluster to go on with.
 
 use crate::action::Action;
 use crate::world::{CrashPoint, LinkState, World};
@@ -121,8 +121,8 @@ pub static LESSONS: &[Lesson] = &[
         steps: &[
             Step {
                 text: "Five replicas have just started, and there is no leader yet. The ring \
-                       around each replica is its timer. The first one whose timer ends stands for \
-                       election.",
+                       around each replica is its election timer. The first one whose timer ends \
+                       campaigns.",
                 actions: nothing,
                 until: |world| {
                     raft(world, 3).is_some_and(|raft| matches!(raft.role, Role::Candidate { .. }))
@@ -140,21 +140,21 @@ pub static LESSONS: &[Lesson] = &[
                 },
             },
             Step {
-                text: "A majority has answered. Now replica 3 starts term 1, votes for itself, and \
-                       asks for votes. Each replica has one vote in each term, and saves it before \
-                       it answers.",
+                text: "A quorum, which is a majority of the voters, has answered. Now replica 3 \
+                       starts term 1, votes for itself, and asks for votes. Each replica has one \
+                       vote in each term, and persists it before it answers.",
                 actions: nothing,
                 until: |world| leads(world, 3),
             },
             Step {
-                text: "Three of five votes are a majority: replica 3 leads. It adds an empty entry \
+                text: "Three of five votes are a quorum: replica 3 leads. It adds an empty entry \
                        to its log, and sends it to the others.",
                 actions: nothing,
                 until: |world| leads_calmly(world, 3),
             },
             Step {
-                text: "From now on, the leader sends heartbeats. Each one restarts the timers of the \
-                       others. Crash the leader, and see what happens when the timers end.",
+                text: "From now on, the leader sends heartbeats. Each one restarts the timers of \
+                       the others. Crash the leader, and see what happens when the timers end.",
                 actions: nothing,
                 until: never,
             },
@@ -169,7 +169,7 @@ pub static LESSONS: &[Lesson] = &[
         limit: 100,
         steps: &[
             Step {
-                text: "With four replicas, a majority is three. The timers of replicas 1 and 2 \
+                text: "With four replicas, a quorum is three. The timers of replicas 1 and 2 \
                        will end at the same time. Two links are slow, so replica 3 gets the \
                        request of replica 1 first, and replica 4 that of replica 2.",
                 actions: |_| {
@@ -227,9 +227,9 @@ pub static LESSONS: &[Lesson] = &[
                 until: |world| leads_calmly(world, 1),
             },
             Step {
-                text: "Replica 1 is cut off, but still leads its term. It adds A and B to its log. \
-                       It cannot commit them, because no majority saves them. So the client gets \
-                       no answer.",
+                text: "Replica 1 is partitioned, but still leads its term. It adds A and B to its \
+                       log. It cannot commit them, because no quorum persists them. So the client \
+                       gets no answer.",
                 actions: |_| {
                     let mut actions = cut(&[(1, 2), (1, 3), (1, 4), (1, 5)]);
                     actions.extend([Action::Write(1), Action::Write(1)]);
@@ -239,13 +239,13 @@ pub static LESSONS: &[Lesson] = &[
             },
             Step {
                 text: "The others got no heartbeats, and elected a new leader. C is written there, \
-                       and a majority saves it: C is committed.",
+                       and a quorum persists it: C is committed.",
                 actions: |world| other_leader(world, 1).map(Action::Write).into_iter().collect(),
                 until: |world| other_leader_is_calm(world, 1),
             },
             Step {
                 text: "The links work again. Replica 1 learns of the newer term, and follows the \
-                       new leader. The new leader finds the place where the logs differ, and \
+                       new leader. The new leader finds the index where the logs differ, and \
                        replaces A and B there.",
                 actions: |_| vec![Action::Heal],
                 until: all_agree,
@@ -260,7 +260,7 @@ pub static LESSONS: &[Lesson] = &[
     },
     Lesson {
         name: "figure-8",
-        title: "Figure 8: a majority is not always enough",
+        title: "Figure 8: a quorum is not always enough",
         section: "§5.4.2",
         replicas: 5,
         first_candidates: &[1],
@@ -269,7 +269,7 @@ pub static LESSONS: &[Lesson] = &[
         steps: &[
             Step {
                 text: "Figure 8 of the Raft paper shows why a leader must not commit every entry \
-                       that a majority has saved. Replica 1 leads first.",
+                       that a quorum has persisted. Replica 1 leads first.",
                 actions: nothing,
                 until: |world| leads_calmly(world, 1),
             },
@@ -298,9 +298,9 @@ pub static LESSONS: &[Lesson] = &[
                 until: |world| leads(world, 5),
             },
             Step {
-                text: "Replica 5 saves its first entry, at the same place in the log as A. Then it \
-                       crashes, before it sends the entry.",
-                actions: |_| vec![Action::Crash(5, CrashPoint::AfterSave)],
+                text: "Replica 5 persists its first entry, at the same index in the log as A. Then \
+                       it crashes, before it sends the entry.",
+                actions: |_| vec![Action::Crash(5, CrashPoint::AfterFsync)],
                 until: |world| raft(world, 5).is_none(),
             },
             Step {
@@ -322,9 +322,9 @@ pub static LESSONS: &[Lesson] = &[
                 },
             },
             Step {
-                text: "Three of five replicas have saved A: a majority. Then the link to replica 3 \
-                       fails. Replica 1 does not commit A, because A is of an older term. A leader \
-                       counts only entries of its own term.",
+                text: "Three of five replicas have persisted A: a quorum. Then the link to replica \
+                       3 fails. Replica 1 does not commit A, because A is of an older term. A \
+                       leader counts only entries of its own term.",
                 actions: |_| cut(&[(1, 3)]),
                 until: |world| {
                     world.progress.is_some_and(|progress| world.now > progress.since + 100_000)
@@ -342,7 +342,7 @@ pub static LESSONS: &[Lesson] = &[
                 until: |world| leads(world, 5),
             },
             Step {
-                text: "Replica 5 leads, and replaces A everywhere, although a majority had saved \
+                text: "Replica 5 leads, and replaces A everywhere, although a quorum had persisted \
                        it. If replica 1 had committed A, a client would have been told that A is \
                        done. Now it would be lost.",
                 actions: |_| vec![Action::Heal, Action::Restart(1)],
@@ -372,8 +372,8 @@ pub static LESSONS: &[Lesson] = &[
                 until: |world| leads_calmly(world, 1),
             },
             Step {
-                text: "Replica 3 is cut off. When its timer ends, it asks for pre-votes. There is \
-                       no answer, so it stays in its term.",
+                text: "Replica 3 is partitioned. When its timer ends, it asks for pre-votes. There \
+                       is no answer, so it stays in its term.",
                 actions: |_| cut(&[(1, 3), (2, 3)]),
                 until: |world| {
                     raft(world, 3).is_some_and(|raft| matches!(raft.role, Role::Candidate { .. }))
@@ -415,7 +415,7 @@ pub static LESSONS: &[Lesson] = &[
     },
     Lesson {
         name: "joint-change",
-        title: "A joint change of the members",
+        title: "A membership change by joint consensus",
         section: "§6",
         replicas: 3,
         first_candidates: &[1],
@@ -459,7 +459,7 @@ pub static LESSONS: &[Lesson] = &[
                 },
             },
             Step {
-                text: "The change is complete. At no time could two majorities decide different \
+                text: "The change is complete. At no time could two quorums decide different \
                        things. Replica 3 can be switched off.",
                 actions: nothing,
                 until: never,
@@ -480,9 +480,9 @@ pub static LESSONS: &[Lesson] = &[
                 until: |world| leads_calmly(world, 1),
             },
             Step {
-                text: "Replica 3 is cut off, and eight letters are written. After some entries, \
-                       each replica saves a snapshot of its state, and removes old entries from \
-                       its log.",
+                text: "Replica 3 is partitioned, and eight letters are written. After some \
+                       entries, each replica persists a snapshot of its state, and compacts old \
+                       entries out of its log.",
                 actions: |_| {
                     let mut actions = cut(&[(1, 3), (2, 3)]);
                     actions.extend(vec![Action::Write(1); 8]);
@@ -501,7 +501,7 @@ pub static LESSONS: &[Lesson] = &[
                 },
             },
             Step {
-                text: "The links work again. Replica 3 refuses the new entries, because it lacks \
+                text: "The links work again. Replica 3 rejects the new entries, because it lacks \
                        those before them. So the leader sends its snapshot.",
                 actions: |_| vec![Action::Heal],
                 until: |world| {
@@ -518,8 +518,8 @@ pub static LESSONS: &[Lesson] = &[
                 until: all_agree,
             },
             Step {
-                text: "Replica 3 has the same state as the others, although some letters reached it \
-                       only in the snapshot.",
+                text: "Replica 3 has the same state as the others, although some letters reached \
+                       it only in the snapshot.",
                 actions: nothing,
                 until: never,
             },
@@ -548,14 +548,14 @@ pub static LESSONS: &[Lesson] = &[
                 },
             },
             Step {
-                text: "A majority has answered, so the read was answered too. Now replica 1 is cut \
-                       off, and the others will elect a new leader.",
+                text: "A quorum has answered, so the read was answered too. Now replica 1 is \
+                       partitioned, and the others will elect a new leader.",
                 actions: |_| cut(&[(1, 2), (1, 3), (1, 4), (1, 5)]),
                 until: |world| other_leader_is_calm(world, 1),
             },
             Step {
                 text: "There is a new leader, and B is written there. Then replica 1 is asked for \
-                       a read. It does not know of the new leader, and its state is old: it has \
+                       a read. It does not know of the new leader, and its state is stale: it has \
                        only A.",
                 actions: |world| {
                     let mut actions: Vec<Action> =
@@ -571,7 +571,7 @@ pub static LESSONS: &[Lesson] = &[
                 },
             },
             Step {
-                text: "No majority answers replica 1, so it does not answer the read. When the \
+                text: "No quorum answers replica 1, so it does not answer the read. When the \
                        links work again, it learns of the new leader and gives up. The client can \
                        ask the new leader instead.",
                 actions: |_| vec![Action::Heal],
@@ -581,7 +581,8 @@ pub static LESSONS: &[Lesson] = &[
                 },
             },
             Step {
-                text: "No client has got an old state. Try a read at the new leader.",
+                text: "No client has read a stale state: reads are linearizable. Try a read at the \
+                       new leader.",
                 actions: nothing,
                 until: never,
             },

@@ -1,8 +1,8 @@
 //! The cluster that the page of the lab shows.
 //!
-//! The replicas are the [`Raft`](little_raft::Raft) of the library. Around them are a simulated clock,
-//! network and disks. Everything is deterministic, so a run can go back in time, and a link can lead to any
-//! moment of it.
+//! The replicas are the [`Raft`](little_raft::Raft) of the library. Around them are a simulated
+//! clock, network and disks. Everything is deterministic, so a run can go back in time, and a link
+//! can lead to any moment of it.
 //!
 //! * [`world`]: the clock and the network; [`node`]: a machine with a replica and a disk.
 //! * [`action`]: what a visitor can do, and how a link describes it; [`run`]: goes back in time.

@@ -1,6 +1,6 @@
 //! One machine: a [`Raft`], its disk, its clock, and the state machine. It does what
-//! [`little_raft::Replica`] does in each turn, but a save takes simulated time, and a visitor may crash it
-//! in the middle of one.
+//! [`little_raft::Replica`] does in each iteration, but an fsync takes simulated time, and a
+//! visitor may crash it in the middle of one.
 
 use crate::world::{CrashPoint, Time};
 use crate::{warnings, why};
@@ -23,8 +23,8 @@ pub(crate) type Text = String;
 pub const HEARTBEAT: Time = 100_000;
 /// The shortest and the longest time without a leader before an election.
 pub const ELECTION: (Time, Time) = (300_000, 600_000);
-/// How long a save takes.
-const SAVE: Time = 8_000;
+/// How long an fsync takes.
+const FSYNC: Time = 8_000;
 /// The number of entries that are applied between two snapshots.
 const ENTRIES_BETWEEN_SNAPSHOTS: usize = 6;
 
@@ -50,14 +50,14 @@ pub struct Refusal {
     pub reason: String,
 }
 
-/// A save in progress.
+/// An fsync in progress.
 #[derive(Clone, Debug)]
-pub(crate) struct Saving {
+pub(crate) struct Persisting {
     ready: Ready<Letter, Text>,
     pub(crate) ends: Time,
 }
 
-/// What a turn leads to.
+/// What an iteration leads to.
 pub(crate) struct Effects<'a> {
     /// Checks each event against the invariants.
     monitor: &'a mut Monitor,
@@ -94,17 +94,17 @@ pub struct Node {
     pub id: ReplicaID,
     /// The protocol, unless the replica is down.
     pub raft: Option<Raft<Letter, Text>>,
-    /// Everything that the replica has saved.
+    /// Everything that the replica has persisted.
     pub disk: Option<LogUpdate<Letter, Text>>,
     /// The state of the state machine.
     pub state: Text,
     /// Whether the machine is paused, and does nothing.
     pub is_paused: bool,
-    /// At which point of its next save it crashes, if it must.
+    /// At which point of its next fsync it crashes, if it must.
     pub crash: Option<CrashPoint>,
     /// The latest vote that it refused to each candidate.
     pub refusals: BTreeMap<ReplicaID, Refusal>,
-    pub(crate) saving: Option<Saving>,
+    pub(crate) persisting: Option<Persisting>,
     pub(crate) inbox: Vec<Input>,
     /// The voters of a new cluster. Empty if this machine waits to be added to a cluster.
     first_voters: BTreeSet<ReplicaID>,
@@ -133,7 +133,7 @@ impl Node {
             is_paused: false,
             crash: None,
             refusals: BTreeMap::new(),
-            saving: None,
+            persisting: None,
             inbox: Vec::new(),
             first_voters,
             seed: seed.wrapping_mul(SEED_STEP).wrapping_add(id as u64),
@@ -148,7 +148,7 @@ impl Node {
         }
     }
 
-    /// Starts the replica from what it has saved.
+    /// Starts the replica from what it has persisted.
     pub(crate) fn start(&mut self, now: Time, monitor: &mut Monitor) {
         self.starts += 1;
         self.started_at = now;
@@ -169,7 +169,7 @@ impl Node {
         }
         // The state was in memory only, so nothing is applied yet.
         if let Err(error) = raft.load(self.disk.clone(), 0) {
-            // Only this file writes the disk, so the mistake would be in this file.
+            // Only this file writes the disk, so the bug would be in this file.
             log::warn!("cannot start: {error}");
             return;
         }
@@ -177,11 +177,11 @@ impl Node {
         self.raft = Some(raft);
         self.state = String::new();
         self.last_snapshot = 0;
-        // This loads the snapshot, if one was saved. The notes about it are not shown.
+        // This loads the snapshot, if one was persisted. The notes about it are not shown.
         self.update_state_machine(&mut Effects::new(monitor));
     }
 
-    /// Makes these replicas stand for election first. `limit` is [`Raft::max_batch`] and
+    /// Makes these replicas campaign first. `limit` is [`Raft::max_batch`] and
     /// [`Raft::max_inflight`], also after a restart.
     pub(crate) fn prepare(&mut self, first_candidates: &[ReplicaID], limit: usize) {
         self.limit = limit;
@@ -192,13 +192,13 @@ impl Node {
         raft.election_at = Duration::from_micros(if is_first { 30_000 } else { ELECTION.1 });
     }
 
-    /// Stops the replica at once. What it has not saved is lost.
+    /// Stops the replica at once. What it has not persisted is lost.
     pub(crate) fn stop(&mut self) {
         self.raft = None;
         self.state.clear();
         self.is_paused = false;
         self.crash = None;
-        self.saving = None;
+        self.persisting = None;
         self.inbox.clear();
         self.refusals.clear();
 
@@ -217,7 +217,7 @@ impl Node {
         (self.started_at + clock).saturating_sub(self.ahead)
     }
 
-    /// When the replica sends heartbeats or, if it does not lead, stands for election.
+    /// When the replica sends heartbeats or, if it does not lead, campaigns.
     pub fn timer(&self) -> Option<Time> {
         let raft = self.raft.as_ref()?;
         let leads = matches!(raft.role, Role::Leader { .. });
@@ -231,7 +231,8 @@ impl Node {
         }
     }
 
-    /// For each read that waits here, the replicas that have confirmed since then that this one leads.
+    /// For each read that waits here, the replicas that have confirmed since then that this one
+    /// leads.
     pub fn waiting_reads(&self) -> Vec<BTreeSet<ReplicaID>> {
         let Some(Raft { role: Role::Leader { peers, .. }, .. }) = &self.raft else {
             return Vec::new();
@@ -254,23 +255,23 @@ impl Node {
         if self.is_paused || self.raft.is_none() {
             return None;
         }
-        match &self.saving {
-            Some(saving) => Some(saving.ends),
+        match &self.persisting {
+            Some(persisting) => Some(persisting.ends),
             None if !self.inbox.is_empty() => Some(0),
             None => self.timer(),
         }
     }
 
-    /// Takes a turn, or ends its save.
-    pub(crate) fn turn<'a>(&mut self, now: Time, monitor: &'a mut Monitor) -> Effects<'a> {
+    /// Runs an iteration, or ends its fsync.
+    pub(crate) fn iterate<'a>(&mut self, now: Time, monitor: &'a mut Monitor) -> Effects<'a> {
         let mut effects = Effects::new(monitor);
         if self.is_paused || self.raft.is_none() {
             return effects;
         }
-        match self.saving.take() {
-            Some(saving) if saving.ends > now => self.saving = Some(saving),
-            Some(saving) => self.end_save(saving.ready, &mut effects),
-            None => self.begin_turn(now, &mut effects),
+        match self.persisting.take() {
+            Some(persisting) if persisting.ends > now => self.persisting = Some(persisting),
+            Some(persisting) => self.end_fsync(persisting.ready, &mut effects),
+            None => self.begin_iteration(now, &mut effects),
         }
         for warning in warnings::take() {
             effects.notes.push(format!("Replica {} warns: {warning}.", self.id));
@@ -278,28 +279,28 @@ impl Node {
         effects
     }
 
-    fn begin_turn(&mut self, now: Time, effects: &mut Effects) {
+    fn begin_iteration(&mut self, now: Time, effects: &mut Effects) {
         let clock = self.clock(now);
         for input in take(&mut self.inbox) {
             self.take_in(input, now, clock, effects);
         }
         let Some(raft) = &mut self.raft else { return };
-        let before = Seen::of(raft);
+        let before = Observed::of(raft);
         // A message that is sent after a read was asked for must have a later time.
         let mut ready = raft.ready(clock + Duration::from_nanos(1));
         before.compare(raft, effects);
         effects.monitor.check(|invariants| invariants.ready(raft, &ready));
         effects.send(self.id, take(&mut ready.before_persist));
         if ready.update.is_some() {
-            self.saving = Some(Saving { ready, ends: now + SAVE });
+            self.persisting = Some(Persisting { ready, ends: now + FSYNC });
         } else {
-            self.end_save(ready, effects);
+            self.end_fsync(ready, effects);
         }
     }
 
     fn take_in(&mut self, input: Input, now: Time, clock: Duration, effects: &mut Effects) {
         let Some(raft) = &mut self.raft else { return };
-        let before = Seen::of(raft);
+        let before = Observed::of(raft);
         match input {
             Input::Message(message) => self.take_message(message, now, clock, effects),
             Input::Write(letter) => self.write(letter, effects),
@@ -327,8 +328,8 @@ impl Node {
         let id = self.id;
         let Some(raft) = &mut self.raft else { return };
         let Some(entry) = raft.propose(Arc::new(vec![letter.clone()])) else {
-            let reason = "it does not lead, or is handing over";
-            return effects.notes.push(format!("Replica {id} does not take {letter}: {reason}."));
+            let reason = "it does not lead, or is transferring its leadership";
+            return effects.notes.push(format!("Replica {id} rejects {letter}: {reason}."));
         };
         effects.notes.push(format!("Replica {id} appends {letter} to its log."));
         self.proposals.insert(entry, letter);
@@ -362,23 +363,23 @@ impl Node {
         self.refusals.insert(from, Refusal { term, at: now, pre_vote, reason });
     }
 
-    fn end_save(&mut self, ready: Ready<Letter, Text>, effects: &mut Effects) {
+    fn end_fsync(&mut self, ready: Ready<Letter, Text>, effects: &mut Effects) {
         let id = self.id;
-        let saves = ready.update.is_some();
-        if saves && self.crash == Some(CrashPoint::BeforeSave) {
-            effects.notes.push(format!("Replica {id} crashes before its save is complete."));
+        let fsyncs = ready.update.is_some();
+        if fsyncs && self.crash == Some(CrashPoint::BeforeFsync) {
+            effects.notes.push(format!("Replica {id} crashes before its fsync is complete."));
             return self.stop();
         }
-        if let Some(change) = ready.update {
-            effects.monitor.check(|invariants| invariants.persists(id, &change));
-            append(&mut self.disk, change);
+        if let Some(update) = ready.update {
+            effects.monitor.check(|invariants| invariants.persists(id, &update));
+            append(&mut self.disk, update);
         }
-        if saves && self.crash == Some(CrashPoint::AfterSave) {
-            effects.notes.push(format!("Replica {id} crashes after its save, before it answers."));
+        if fsyncs && self.crash == Some(CrashPoint::AfterFsync) {
+            effects.notes.push(format!("Replica {id} crashes after its fsync, before it answers."));
             return self.stop();
         }
         let Some(raft) = &mut self.raft else { return };
-        let before = Seen::of(raft);
+        let before = Observed::of(raft);
         raft.persisted();
         before.compare(raft, effects);
         effects.monitor.check(|invariants| invariants.observe(raft));
@@ -394,7 +395,7 @@ impl Node {
         let id = self.id;
         let Some(raft) = &mut self.raft else { return };
         if let Some(snapshot) = raft.take_restore() {
-            effects.notes.push(format!("Replica {id} takes over a snapshot."));
+            effects.notes.push(format!("Replica {id} restores a snapshot."));
             self.last_snapshot = snapshot.last_included_index;
             effects
                 .monitor
@@ -411,13 +412,15 @@ impl Node {
             if let Some(letter) = self.proposals.remove(&applied) {
                 effects.notes.push(format!("Replica {id} tells the client that {letter} is done."));
             }
-            // The ids in a log only grow. So a proposal with a smaller id that is still here was replaced.
+            // The ids in a log only grow. So a proposal with a smaller id that is still here was
+            // replaced.
             while let Some(proposal) = self.proposals.first_entry()
                 && *proposal.key() <= applied
             {
                 let letter = proposal.remove();
                 effects.notes.push(format!(
-                    "Replica {id} tells the client that {letter} is lost: another leader replaced it."
+                    "Replica {id} tells the client that {letter} is lost: another leader replaced \
+                     it."
                 ));
             }
         }
@@ -460,8 +463,8 @@ fn why_rejected(reason: RejectionReason) -> &'static str {
     }
 }
 
-/// Why a replica in this state does not give a candidate its vote. This only makes the text: the library
-/// decides.
+/// Why a replica in this state does not give a candidate its vote. This only makes the text: the
+/// library decides.
 fn why_refused(
     raft: &Raft<Letter, Text>, message: &Message<Letter, Text>, clock: Duration,
 ) -> String {
@@ -484,8 +487,8 @@ fn why_refused(
     }
     if *last < own_last {
         return format!(
-            "its own log is more up-to-date. It ends with entry {} of term {}, and that of the candidate \
-             with entry {} of term {}",
+            "its own log is more up-to-date. It ends with entry {} of term {}, and that of the \
+             candidate with entry {} of term {}",
             own_last.index, own_last.term, last.index, last.term
         );
     }
@@ -498,7 +501,7 @@ fn why_refused(
 }
 
 /// The part of a replica's state whose changes are noted.
-struct Seen {
+struct Observed {
     term: Term,
     role: &'static str,
     commit: usize,
@@ -513,9 +516,9 @@ fn role_of(raft: &Raft<Letter, Text>) -> &'static str {
     }
 }
 
-impl Seen {
-    fn of(raft: &Raft<Letter, Text>) -> Seen {
-        Seen { term: raft.term, role: role_of(raft), commit: raft.commit }
+impl Observed {
+    fn of(raft: &Raft<Letter, Text>) -> Observed {
+        Observed { term: raft.term, role: role_of(raft), commit: raft.commit }
     }
 
     /// Adds a note for each change since then.

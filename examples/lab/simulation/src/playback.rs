@@ -1,16 +1,17 @@
-//! Shows a trace: a run of the simulator, a counterexample of the model checker, or a script of the tests.
+//! Shows a trace: a run of the simulator, a counterexample of the model checker, or a script of the
+//! tests.
 
 use crate::world::Time;
 use little_raft_sim::trace::{Numbered, Step, Trace};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// How long a message is shown on its way, if it takes the median time of all messages in the trace.
+/// How long a message is shown in flight, if it takes the median time of all messages in the trace.
 const USUAL_FLIGHT: Time = 30_000;
 /// The longest time between two steps.
-const LONGEST_PAUSE: Time = 60_000;
+const MAX_PAUSE: Time = 60_000;
 /// The shortest time between two steps.
-const SHORTEST_PAUSE: Time = 2_000;
+const MIN_PAUSE: Time = 2_000;
 
 /// When a message is shown.
 #[derive(Clone, Copy, Debug)]
@@ -21,7 +22,7 @@ pub struct Flight {
     pub gone: Time,
 }
 
-/// A trace, and the place in it that is shown.
+/// A trace, and the step in it that is shown.
 pub struct Playback {
     /// The trace.
     pub trace: Trace,
@@ -32,13 +33,14 @@ pub struct Playback {
     pub now: Time,
 }
 
-/// For each message, the place of the first step that has it, and of the first one after it is gone.
+/// For each message, the index of the first step that has it, and of the first one after it is
+/// gone.
 fn find_flights(steps: &[Step]) -> BTreeMap<u64, (usize, usize)> {
     let mut flights = BTreeMap::new();
-    for (place, step) in steps.iter().enumerate() {
+    for (index, step) in steps.iter().enumerate() {
         for packet in &step.packets {
-            let (_, gone) = flights.entry(packet.number).or_insert((place, place));
-            *gone = place + 1;
+            let (_, gone) = flights.entry(packet.number).or_insert((index, index));
+            *gone = index + 1;
         }
     }
     flights
@@ -49,15 +51,15 @@ impl Playback {
     pub fn new(trace: Trace) -> Playback {
         let steps = &trace.steps;
         let flights = find_flights(steps);
-        let micros = |place: usize| steps[place.min(steps.len() - 1)].at.as_micros() as Time;
+        let micros = |index: usize| steps[index.min(steps.len() - 1)].at.as_micros() as Time;
         let mut durations: Vec<Time> =
             flights.values().map(|(sent, gone)| micros(*gone) - micros(*sent)).collect();
         durations.sort_unstable();
         let usual = durations.get(durations.len() / 2).copied().unwrap_or(0).max(1);
         let mut times = vec![0];
-        for place in 1..=steps.len() {
-            let passed = (micros(place) - micros(place - 1)).saturating_mul(USUAL_FLIGHT) / usual;
-            times.push(times[place - 1] + passed.clamp(SHORTEST_PAUSE, LONGEST_PAUSE));
+        for index in 1..=steps.len() {
+            let passed = (micros(index) - micros(index - 1)).saturating_mul(USUAL_FLIGHT) / usual;
+            times.push(times[index - 1] + passed.clamp(MIN_PAUSE, MAX_PAUSE));
         }
         let mut shown = BTreeMap::new();
         for (number, (sent, gone)) in flights {
@@ -66,25 +68,25 @@ impl Playback {
         Playback { trace, times, flights: shown, now: 0 }
     }
 
-    /// The place of the step that is shown.
-    pub fn place(&self) -> usize {
+    /// The index of the step that is shown.
+    pub fn index(&self) -> usize {
         let last = self.trace.steps.len() - 1;
         self.times[..=last].partition_point(|time| *time <= self.now).max(1) - 1
     }
 
     /// The step that is shown.
     pub fn step(&self) -> &Step {
-        &self.trace.steps[self.place()]
+        &self.trace.steps[self.index()]
     }
 
     /// When a step is shown.
-    pub fn time(&self, place: usize) -> Time {
-        self.times[place]
+    pub fn time(&self, index: usize) -> Time {
+        self.times[index]
     }
 
     /// When the next step is shown.
     pub fn next(&self) -> Time {
-        self.times[(self.place() + 1).min(self.trace.steps.len() - 1)]
+        self.times[(self.index() + 1).min(self.trace.steps.len() - 1)]
     }
 
     /// When the last step is shown.
@@ -99,7 +101,7 @@ impl Playback {
 
     /// Goes to the step before.
     pub fn back(&mut self) {
-        self.now = self.times[self.place().saturating_sub(1)];
+        self.now = self.times[self.index().saturating_sub(1)];
     }
 
     /// When a message is shown.

@@ -57,8 +57,8 @@ impl Run {
         self.end = self.end.max(self.world.now);
     }
 
-    /// Lets time pass, but only to the beginning of the next step of a lesson, so that its text can be
-    /// read.
+    /// Lets time pass, but only to the beginning of the next step of a lesson, so that its text can
+    /// be read.
     pub fn advance_in_lesson(&mut self, to: Time) {
         let step = |run: &Run| run.world.progress.map(|progress| progress.step);
         let before = step(self);
@@ -100,8 +100,8 @@ impl Run {
     /// Goes to any time, earlier or later.
     pub fn go(&mut self, to: Time) {
         if to < self.world.now {
-            let place = self.copies.partition_point(|(_, copy)| copy.now <= to).max(1) - 1;
-            let (done, copy) = &self.copies[place];
+            let index = self.copies.partition_point(|(_, copy)| copy.now <= to).max(1) - 1;
+            let (done, copy) = &self.copies[index];
             self.done = *done;
             self.world = copy.clone();
         }

@@ -90,8 +90,8 @@ fn why_read_waits(views: &[ReplicaView], read: &WaitingRead) -> Option<Explanati
     let leader = views.iter().find(|view| view.id == read.replica)?;
     let question = format!("Why does replica {} not answer the read?", read.replica);
     let text = format!(
-        "There may be a newer leader that it does not know of, and then its state is old. So it waits until a \
-         majority has answered a message that it sent after the read was asked for. Until now: {}.",
+        "There may be a newer leader that it does not know of, and then its state is stale. So it waits until a
+         quorum has answered a message that it sent after the read was asked for. That is ReadIndex. So far: {}.",
         majorities(&leader.members, &read.confirmed).join(", and ")
     );
     Some(answer(question, vec![text], "thesis §6.4"))
@@ -153,7 +153,7 @@ fn why_no_leader(views: &[ReplicaView]) -> Explanation {
     }
     if text.is_empty() {
         text.push(
-            "All wait. When the timer of a replica ends, and it has heard no leader, it stands for election."
+            "All wait. When the timer of a replica ends, and it has heard no leader, it campaigns."
                 .into(),
         );
     }
@@ -164,16 +164,16 @@ fn why_two_leaders(leader: &ReplicaView, old: &ReplicaView) -> Explanation {
     let question = "Why do two replicas lead?".to_string();
     if leader.term == old.term {
         let text = format!(
-            "Replicas {} and {} both lead term {}. That must never happen, because they could commit different \
-             things. In this run, a rule of Raft was broken.",
+            "Replicas {} and {} both lead term {}. That must never happen, because they could \
+             commit different things. In this run, Election Safety is violated.",
             old.id, leader.id, leader.term
         );
         return answer(question, vec![text], "§5.2");
     }
     let text = format!(
-        "Replica {} leads term {}, and a majority elected it. Replica {} led term {} before, and has not heard of the \
-         newer term yet. It can still append to its own log, but it gets no majority, so it commits nothing and \
-         answers no reads.",
+        "Replica {} leads term {}, and a quorum elected it. Replica {} led term {} before, and has \
+         not heard of the newer term yet. It can still append to its own log, but it gets no \
+         quorum, so it commits nothing and answers no reads.",
         leader.id, leader.term, old.id, old.term
     );
     answer(question, vec![text], "§5.1, §5.2")
@@ -198,7 +198,7 @@ fn why_not_committed(views: &[ReplicaView], leader: &ReplicaView) -> Option<Expl
 /// What is missing until the leader commits an entry.
 fn why_waits(views: &[ReplicaView], leader: &ReplicaView, index: Index) -> Vec<String> {
     let mut have = BTreeSet::new();
-    if leader.saved >= index {
+    if leader.durable >= index {
         have.insert(leader.id);
     }
     for peer in &leader.peers {
@@ -208,9 +208,9 @@ fn why_waits(views: &[ReplicaView], leader: &ReplicaView, index: Index) -> Vec<S
     }
     let mut text = Vec::new();
     let known = match have.len() {
-        0 => "no replica has saved it yet".to_string(),
-        1 => format!("only replica {} has saved it", list(&have)),
-        _ => format!("replicas {} have saved it", list(&have)),
+        0 => "no replica has persisted it yet".to_string(),
+        1 => format!("only replica {} has persisted it", list(&have)),
+        _ => format!("replicas {} have persisted it", list(&have)),
     };
     text.push(format!(
         "As far as the leader knows, {known}. That is {}.",
@@ -220,8 +220,8 @@ fn why_waits(views: &[ReplicaView], leader: &ReplicaView, index: Index) -> Vec<S
         && index < start
     {
         text.push(format!(
-            "It is also of an older term. A leader counts only entries of its own term, here from entry {start} on. \
-             It commits the older ones together with them."
+            "It is also of an older term. A leader counts only entries of its own term, here from \
+             entry {start} on. It commits the older ones together with them."
         ));
     }
     let mut down = BTreeSet::new();
@@ -257,10 +257,10 @@ pub fn why_entry(views: &[ReplicaView], replica: ReplicaID, index: Index) -> Opt
         "has applied it. It can never be lost"
     } else if index <= view.commit {
         "knows that it is committed, and applies it next"
-    } else if index <= view.saved {
-        "has saved it, but does not know yet whether it is committed"
+    } else if index <= view.durable {
+        "has persisted it, but does not know yet whether it is committed"
     } else {
-        "is still saving it. A crash now would lose it there"
+        "is still persisting it. A crash now would lose it there"
     };
     let mut text = vec![format!("Replica {replica} {progress}.")];
     let leader =
@@ -275,11 +275,13 @@ pub fn why_entry(views: &[ReplicaView], replica: ReplicaID, index: Index) -> Opt
             )),
             Some(same) if same.term == entry.term => text.extend(why_waits(views, leader, index)),
             None if index < leader.first => text.push(format!(
-                "The leader, replica {}, may have another entry here. This part of its log is not shown.",
+                "The leader, replica {}, may have another entry here. This part of its log is not \
+                 shown.",
                 leader.id
             )),
             _ => text.push(format!(
-                "The leader of the latest term, replica {}, does not have this entry, and will replace it.",
+                "The leader of the latest term, replica {}, does not have this entry, and will \
+                 replace it.",
                 leader.id
             )),
         }
@@ -295,8 +297,8 @@ fn why_this_leader(views: &[ReplicaView], leader: &ReplicaView) -> Explanation {
         }
     }
     let text = format!(
-        "In term {}, {} voted for it. Each replica has one vote in a term, so no other replica can have a majority \
-         too.",
+        "In term {}, {} voted for it. Each replica has one vote in a term, so no other replica can \
+         have a quorum too.",
         leader.term,
         replicas(&voters)
     );

@@ -1,7 +1,7 @@
 //! The simulated clock and network around the replicas.
 //!
-//! No two things happen at the same time. So a time names one state of the world, and everything that
-//! happens follows from the [`Setup`] and the times of the actions.
+//! No two things happen at the same time. So a time names one state of the world, and everything
+//! that happens follows from the [`Setup`] and the times of the actions.
 
 use crate::action::{Action, Setup};
 use crate::lessons::{self, Lesson};
@@ -29,10 +29,10 @@ const NOTES: usize = 60;
 pub enum CrashPoint {
     /// At once.
     Now,
-    /// During its next save, which is lost.
-    BeforeSave,
-    /// After its next save, and before it sends the messages that had to wait for that.
-    AfterSave,
+    /// During its next fsync, which is lost.
+    BeforeFsync,
+    /// After its next fsync, and before it sends the messages that had to wait for that.
+    AfterFsync,
 }
 
 /// What happens to messages from one replica to another.
@@ -46,7 +46,7 @@ pub enum LinkState {
     Cut,
 }
 
-/// A message on its way.
+/// A message in flight.
 #[derive(Clone, Debug)]
 pub struct Packet {
     /// Counts from 1, in the order of sending.
@@ -59,7 +59,7 @@ pub struct Packet {
     pub sent: Time,
     /// When it arrives, or is lost.
     pub arrives: Time,
-    /// Whether it is lost on its way.
+    /// Whether it is lost in flight.
     pub is_lost: bool,
 }
 
@@ -90,7 +90,7 @@ pub struct World {
     pub now: Time,
     /// The machines. The replica with the id 1 is the first one.
     pub nodes: Vec<Node>,
-    /// The messages on their way, in the order of sending.
+    /// The messages in flight, in the order of sending.
     pub packets: Vec<Packet>,
     /// The links that are slow or cut, by sender and receiver.
     pub links: BTreeMap<(ReplicaID, ReplicaID), LinkState>,
@@ -178,8 +178,8 @@ impl World {
     /// When the next thing happens, without an action.
     pub fn next_event(&self) -> Time {
         let arrival = self.packets.iter().map(|packet| packet.arrives).min();
-        let turn = self.nodes.iter().filter_map(Node::due).min();
-        let next = arrival.into_iter().chain(turn).min().unwrap_or(Time::MAX);
+        let iteration = self.nodes.iter().filter_map(Node::due).min();
+        let next = arrival.into_iter().chain(iteration).min().unwrap_or(Time::MAX);
         next.max(self.now + 1)
     }
 
@@ -188,10 +188,10 @@ impl World {
         let at = self.next_event();
         let is_due = |time: Time| time <= at;
         self.begin_change(at);
-        if let Some(place) = self.packets.iter().position(|packet| is_due(packet.arrives)) {
-            self.arrive(place);
+        if let Some(index) = self.packets.iter().position(|packet| is_due(packet.arrives)) {
+            self.arrive(index);
         } else if let Some(node) = self.nodes.iter().find(|node| node.due().is_some_and(is_due)) {
-            self.turn(node.id);
+            self.iterate(node.id);
         }
         self.follow_lesson();
     }
@@ -208,28 +208,28 @@ impl World {
         self.follow_lesson();
     }
 
-    fn arrive(&mut self, place: usize) {
-        let packet = self.packets.remove(place);
+    fn arrive(&mut self, index: usize) {
+        let packet = self.packets.remove(index);
         if !packet.is_lost {
             self.give(packet.message.to_id, Input::Message(packet.message));
         }
     }
 
-    /// Gives something to a replica, which takes a turn at once if it can.
+    /// Gives something to a replica, which runs an iteration at once if it can.
     fn give(&mut self, id: ReplicaID, input: Input) {
         let Some(node) = self.node_mut(id) else { return };
         if node.raft.is_some() {
             node.inbox.push(input);
-            if node.saving.is_none() {
-                self.turn(id);
+            if node.persisting.is_none() {
+                self.iterate(id);
             }
         }
     }
 
-    fn turn(&mut self, id: ReplicaID) {
+    fn iterate(&mut self, id: ReplicaID) {
         let was_violated = self.monitor.violation.is_some();
         let Some(node) = self.nodes.iter_mut().find(|node| node.id == id) else { return };
-        let Effects { sent, notes, .. } = node.turn(self.now, &mut self.monitor);
+        let Effects { sent, notes, .. } = node.iterate(self.now, &mut self.monitor);
         for text in notes {
             self.note(text);
         }
@@ -274,7 +274,7 @@ impl World {
                 self.ask(*id, Input::Write(letter));
             }
             Action::Read(id) => self.ask(*id, Input::Read),
-            Action::HandOver(id) => {
+            Action::TransferLeadership(id) => {
                 self.ask_leader(Request::TransferLeadership(*id));
             }
             Action::Members { voters, learners } => {
@@ -297,9 +297,9 @@ impl World {
                 self.packets.retain(|packet| packet.number != *number);
             }
             Action::Deliver(number) => {
-                let place = self.packets.iter().position(|packet| packet.number == *number);
-                if let Some(place) = place {
-                    self.arrive(place);
+                let index = self.packets.iter().position(|packet| packet.number == *number);
+                if let Some(index) = index {
+                    self.arrive(index);
                 }
             }
             Action::Crash(id, _)
@@ -383,24 +383,24 @@ impl World {
         let text = match action {
             Action::Restart(_) if !is_up => {
                 node.start(now, &mut self.monitor);
-                "starts from what it has saved"
+                "starts from what it has persisted"
             }
             _ if !is_up => return,
             Action::Crash(_, CrashPoint::Now) => {
                 node.stop();
-                "crashes. What it has not saved is lost"
+                "crashes. What it has not persisted is lost"
             }
             Action::Crash(_, point) => {
                 node.crash = Some(*point);
-                "will crash at its next save"
+                "will crash at its next fsync"
             }
             Action::Pause(_) => {
                 node.is_paused = true;
-                "is paused, and does nothing until it goes on"
+                "is paused, and does nothing until it resumes"
             }
             Action::Resume(_) => {
                 node.is_paused = false;
-                "goes on"
+                "resumes"
             }
             Action::Timeout(_) => {
                 node.end_timer(now);

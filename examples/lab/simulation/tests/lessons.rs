@@ -8,10 +8,11 @@ use little_raft::{Raft, Role};
 use std::collections::BTreeSet;
 
 /// The longest simulated time that a lesson may take.
-const LONGEST_LESSON: Time = 10_000_000;
+const MAX_LESSON: Time = 10_000_000;
 
-/// Runs a lesson to its end, and calls `judge` after everything that happens, with the number of the step.
-fn run_lesson(name: &str, mut judge: impl FnMut(&World, usize)) {
+/// Runs a lesson to its end, and calls `check` after everything that happens, with the number of
+/// the step.
+fn run_lesson(name: &str, mut check: impl FnMut(&World, usize)) {
     let lesson = find(name).expect("there is this lesson");
     let last_step = lesson.steps.len() - 1;
     for seed in 1..=20 {
@@ -20,23 +21,23 @@ fn run_lesson(name: &str, mut judge: impl FnMut(&World, usize)) {
         loop {
             let step = run.world.progress.expect("a lesson is running").step;
             assert_eq!(run.world.monitor.violation, None, "{name} with seed {seed}");
-            judge(&run.world, step);
+            check(&run.world, step);
             if step == last_step {
                 break;
             }
             let now = run.world.now;
-            assert!(now < LONGEST_LESSON, "{name} with seed {seed} stays at step {step}");
+            assert!(now < MAX_LESSON, "{name} with seed {seed} stays at step {step}");
             run.advance(run.next_event());
         }
     }
 }
 
-/// Runs a lesson, and judges its end.
-fn end_of(name: &str, judge: impl Fn(&World)) {
+/// Runs a lesson, and checks its end.
+fn end_of(name: &str, check: impl Fn(&World)) {
     let last_step = find(name).expect("there is this lesson").steps.len() - 1;
     run_lesson(name, |world, step| {
         if step == last_step {
-            judge(world);
+            check(world);
         }
     });
 }
@@ -92,7 +93,7 @@ fn figure_8() {
             second.is_some_and(|entry| *entry.transitions == ["A"])
         };
         if step == 5 {
-            assert!(world.nodes.iter().filter(has_a).count() >= 3, "A must be on a majority");
+            assert!(world.nodes.iter().filter(has_a).count() >= 3, "A must be on a quorum");
         }
         if step == 8 {
             assert_eq!(world.nodes.iter().filter(has_a).count(), 0, "A must be gone");

@@ -93,7 +93,7 @@ fn every_message_is_explained() {
         let mut lab = Lab::new();
         ask(&mut lab, json!({"do": "lesson", "name": lesson}));
         advance_until(&mut lab, |view| {
-            // The view says which messages are on their way.
+            // The view says which messages are in flight.
             view["messages"].as_array().is_some_and(|messages| !messages.is_empty())
         });
         let mut explained = 0;
@@ -135,7 +135,7 @@ fn wrong_requests_get_a_sentence() {
 
 #[test]
 fn a_script_gets_advice() {
-    let script = include_str!("../../../../little_raft/tests/scripts/commit_needs_a_majority.txt");
+    let script = include_str!("../../../../little_raft/tests/scripts/commit_needs_a_quorum.txt");
     let (kind, error) = ask(&mut Lab::new(), json!({"do": "trace", "text": script}));
     assert_eq!(kind, "error");
     assert!(error.as_str().is_some_and(|error| error.contains("TRACE=")), "{error}");
@@ -187,15 +187,15 @@ fn a_trace_can_be_watched() {
 }
 
 #[test]
-fn a_damaged_trace_does_no_harm() {
+fn a_corrupt_trace_does_no_harm() {
     let whole = record();
     let lines: Vec<&str> = whole.lines().collect();
-    for damaged in (1..lines.len()).step_by(97) {
+    for corrupt in (1..lines.len()).step_by(97) {
         // One line is missing, or numbers are as great as they can be.
         let mut without = lines.clone();
-        without.remove(damaged);
+        without.remove(corrupt);
         let great = whole.replace(":2", ":18446744073709551615");
-        for text in [without.join("\n"), great, whole[..whole.len() - damaged].to_string()] {
+        for text in [without.join("\n"), great, whole[..whole.len() - corrupt].to_string()] {
             let mut lab = Lab::new();
             let (kind, view) = ask(&mut lab, json!({"do": "trace", "text": text}));
             if kind == "view" {

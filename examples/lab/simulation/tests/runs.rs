@@ -25,8 +25,8 @@ fn draw_action(random: &mut Xoshiro256PlusPlus) -> Action {
         0..=2 => Action::Write(id),
         3 => Action::Read(id),
         4 => Action::Crash(id, CrashPoint::Now),
-        5 => Action::Crash(id, CrashPoint::BeforeSave),
-        6 => Action::Crash(id, CrashPoint::AfterSave),
+        5 => Action::Crash(id, CrashPoint::BeforeFsync),
+        6 => Action::Crash(id, CrashPoint::AfterFsync),
         7 | 8 => Action::Restart(id),
         9 => Action::Pause(id),
         10 => Action::Resume(id),
@@ -36,7 +36,7 @@ fn draw_action(random: &mut Xoshiro256PlusPlus) -> Action {
         14 => Action::Lose(number),
         15 => Action::Deliver(number),
         16 => Action::AddMachine,
-        _ if random.random() => Action::HandOver(id),
+        _ if random.random() => Action::TransferLeadership(id),
         _ => {
             let mut draw = || (0..random.random_range(0..6)).map(|_| id.max(1)).collect();
             let voters: BTreeSet<usize> = draw();
@@ -128,7 +128,7 @@ fn an_action_replaces_what_came_later() {
 }
 
 #[test]
-fn damaged_links_are_refused() {
+fn corrupt_links_are_refused() {
     let links = [
         "",
         "x",

@@ -1,9 +1,9 @@
-//! Random values of every type that serde can deserialize: the type asks for numbers, texts and lists,
-//! and gets random ones.
+//! Generates random values of every type that serde can deserialize: the type asks for numbers,
+//! texts and lists, and gets random ones.
 //!
 //! There are few different values, so that calls often use the same ones.
 
-use super::seen::{Form, Seen, Value};
+use super::corpus::{Corpus, Form, Value};
 use crate::Random;
 use rand::RngExt;
 use rand::seq::IndexedRandom;
@@ -17,7 +17,8 @@ use std::fmt::{self, Display};
 use std::ops::Range;
 
 const WORDS: [&str; 4] = ["a", "b", "c", "d"];
-/// For types that read a text, such as dates. These are near the [`BEGIN`](super::BEGIN) of the tests.
+/// For types that read a text, such as dates. These are near the [`BEGIN`](super::BEGIN) of the
+/// tests.
 const FORMATS: [&str; 10] = [
     "1",
     "2",
@@ -45,28 +46,29 @@ const MOST_PARTS: usize = 200;
 /// # Errors
 /// Why the type refuses every value.
 pub(crate) fn draw<V: Deserialize<'static>>(
-    random: &mut Random, seen: &Seen,
+    random: &mut Random, corpus: &Corpus,
 ) -> Result<V, Refusal> {
     let mut furthest = Refusal::default();
     for tries in 0..TRIES {
         let has_formats = tries >= TRIES_WITHOUT_FORMATS;
-        match V::deserialize(&mut Source { random, seen, planned: None, parts: 0, has_formats }) {
+        match V::deserialize(&mut Source { random, corpus, planned: None, parts: 0, has_formats }) {
             Ok(value) => return Ok(value),
             // A part that refuses everything is never passed. Those before it are passed sometimes.
-            Err(refusal) if refusal.place >= furthest.place => furthest = refusal,
+            Err(refusal) if refusal.index >= furthest.index => furthest = refusal,
             Err(_) => {}
         }
     }
     Err(furthest)
 }
 
-/// Draws a value like this one. Only what is [`Value::Other`] in it is random. Returns `None` if that does not fit.
+/// Draws a value like this one. Only what is [`Value::Other`] in it is random. Returns `None` if
+/// that does not fit.
 pub(crate) fn draw_like<V: Deserialize<'static>>(
-    value: &Value, random: &mut Random, seen: &Seen,
+    value: &Value, random: &mut Random, corpus: &Corpus,
 ) -> Option<V> {
     for has_formats in [false, true] {
         let planned = Some(value);
-        let mut source = Source { random, seen, planned, parts: 0, has_formats };
+        let mut source = Source { random, corpus, planned, parts: 0, has_formats };
         if let Ok(value) = V::deserialize(&mut source) {
             return Some(value);
         }
@@ -78,27 +80,27 @@ pub(crate) fn draw_like<V: Deserialize<'static>>(
 #[derive(Debug, Default)]
 pub(crate) struct Refusal {
     message: String,
-    /// The place of the argument, the place of the part in it that refuses, and so on.
-    place: Vec<usize>,
+    /// The index of the argument, the index of the part in it that refuses, and so on.
+    index: Vec<usize>,
     /// The type of that part.
     part: &'static str,
 }
 
 impl Refusal {
-    /// The refusal comes from a part of the value, at this place.
-    fn inside<Part>(mut self, place: usize) -> Refusal {
-        if self.place.is_empty() {
+    /// The refusal comes from a part of the value, at this index.
+    fn inside<Part>(mut self, index: usize) -> Refusal {
+        if self.index.is_empty() {
             self.part = type_name::<Part>();
         }
-        self.place.insert(0, place);
+        self.index.insert(0, index);
         self
     }
 }
 
 impl Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Refusal { message, place, part } = self;
-        let Some(argument) = place.first() else { return f.write_str(message) };
+        let Refusal { message, index, part } = self;
+        let Some(argument) = index.first() else { return f.write_str(message) };
         let part = short_name(part);
         write!(f, "argument {} needs a `{part}`, which refuses them: {message}", argument + 1)
     }
@@ -127,7 +129,7 @@ pub(crate) fn short_name(name: &str) -> String {
 
 struct Source<'r> {
     random: &'r mut Random,
-    seen: &'r Seen,
+    corpus: &'r Corpus,
     /// If a seen value is used again: the next part of it.
     planned: Option<&'r Value>,
     /// How many parts the value has so far.
@@ -138,11 +140,11 @@ struct Source<'r> {
 
 impl<'r> Source<'r> {
     /// A value of this form that was seen before. Most values are taken from there.
-    fn seen(&mut self, form: Form) -> Option<&'r Value> {
+    fn corpus(&mut self, form: Form) -> Option<&'r Value> {
         let planned = self.planned.take().filter(|planned| planned.form() == Some(form));
         planned.or_else(|| {
             let uses_seen = self.random.random_ratio(3, 4);
-            if uses_seen { self.seen.choose(form, self.random) } else { None }
+            if uses_seen { self.corpus.choose(form, self.random) } else { None }
         })
     }
 
@@ -162,7 +164,7 @@ impl<'r> Source<'r> {
     }
 
     fn seen_number<N: TryFrom<i128>>(&mut self) -> Option<N> {
-        match self.seen(Form::Number) {
+        match self.corpus(Form::Number) {
             Some(Value::Number(number)) => N::try_from(*number).ok(),
             _ => None,
         }
@@ -176,7 +178,7 @@ impl<'r> Source<'r> {
     }
 
     fn text(&mut self) -> &'static str {
-        if let Some(Value::Text(text)) = self.seen(Form::Text) {
+        if let Some(Value::Text(text)) = self.corpus(Form::Text) {
             // It may become a `&str`, so it stays in memory.
             return text.clone().leak();
         }
@@ -185,7 +187,7 @@ impl<'r> Source<'r> {
     }
 
     fn bytes(&mut self) -> &'static [u8] {
-        if let Some(Value::Bytes(bytes)) = self.seen(Form::Bytes) {
+        if let Some(Value::Bytes(bytes)) = self.corpus(Form::Bytes) {
             return bytes.clone().leak();
         }
         BYTES.choose(self.random).copied().unwrap_or_default()
@@ -195,11 +197,11 @@ impl<'r> Source<'r> {
     fn parts(&mut self, form: Form, length: Option<usize>) -> Result<Parts<'_, 'r>, Refusal> {
         self.count_part()?;
         let drawn = self.random.random_range(0..4);
-        let (seen, drawn) = match self.seen(form) {
+        let (corpus, drawn) = match self.corpus(form) {
             Some(Value::Parts { parts, .. }) => (parts.as_slice(), parts.len()),
             _ => ([].as_slice(), drawn),
         };
-        Ok(Parts { source: self, seen, left: 0..length.unwrap_or(drawn) })
+        Ok(Parts { source: self, corpus, left: 0..length.unwrap_or(drawn) })
     }
 }
 
@@ -310,11 +312,11 @@ impl Deserializer<'static> for &mut Source<'_> {
             return Err(Refusal::custom("it has no values"));
         }
         let drawn = self.random.random_range(0..variants.len() as u32);
-        let (number, seen) = match self.seen(Form::Named(name)) {
+        let (number, corpus) = match self.corpus(Form::Named(name)) {
             Some(Value::Parts { variant, parts, .. }) => (*variant, parts.as_slice()),
             _ => (drawn, [].as_slice()),
         };
-        visitor.visit_enum(Variant { source: self, number, seen })
+        visitor.visit_enum(Variant { source: self, number, corpus })
     }
 
     /// The type takes several kinds of values, such as an enum that is `untagged`.
@@ -355,16 +357,16 @@ impl Deserializer<'static> for &mut Source<'_> {
 struct Parts<'s, 'r> {
     source: &'s mut Source<'r>,
     /// If the whole value was seen before: its parts.
-    seen: &'r [Value],
+    corpus: &'r [Value],
     left: Range<usize>,
 }
 
 impl Parts<'_, '_> {
     fn part<T: DeserializeSeed<'static>>(
-        &mut self, place: usize, seed: T,
+        &mut self, index: usize, seed: T,
     ) -> Result<T::Value, Refusal> {
-        self.source.planned = self.seen.get(place);
-        seed.deserialize(&mut *self.source).map_err(|refusal| refusal.inside::<T::Value>(place))
+        self.source.planned = self.corpus.get(index);
+        seed.deserialize(&mut *self.source).map_err(|refusal| refusal.inside::<T::Value>(index))
     }
 }
 
@@ -374,7 +376,7 @@ impl SeqAccess<'static> for Parts<'_, '_> {
     fn next_element_seed<T: DeserializeSeed<'static>>(
         &mut self, seed: T,
     ) -> Result<Option<T::Value>, Refusal> {
-        self.left.next().map(|place| self.part(place, seed)).transpose()
+        self.left.next().map(|index| self.part(index, seed)).transpose()
     }
 
     fn size_hint(&self) -> Option<usize> {
@@ -394,8 +396,8 @@ impl MapAccess<'static> for Parts<'_, '_> {
     fn next_value_seed<V: DeserializeSeed<'static>>(
         &mut self, seed: V,
     ) -> Result<V::Value, Refusal> {
-        let place = self.left.next().unwrap_or_default();
-        self.part(place, seed)
+        let index = self.left.next().unwrap_or_default();
+        self.part(index, seed)
     }
 
     fn size_hint(&self) -> Option<usize> {
@@ -408,12 +410,12 @@ struct Variant<'s, 'r> {
     source: &'s mut Source<'r>,
     number: u32,
     /// If the whole value was seen before: its parts.
-    seen: &'r [Value],
+    corpus: &'r [Value],
 }
 
 impl<'s, 'r> Variant<'s, 'r> {
     fn parts(self, length: usize) -> Parts<'s, 'r> {
-        Parts { source: self.source, seen: self.seen, left: 0..length }
+        Parts { source: self.source, corpus: self.corpus, left: 0..length }
     }
 }
 
@@ -479,7 +481,7 @@ mod tests {
         let mut texts = HashSet::new();
         for _ in 0..1_000 {
             let value: V =
-                draw(&mut random, &Seen::default()).expect("there are values of this type");
+                draw(&mut random, &Corpus::default()).expect("there are values of this type");
             texts.insert(format!("{:?}", to_debug(&value)));
         }
         texts.len()
@@ -529,7 +531,7 @@ mod tests {
         for _ in 0..1_000 {
             let mut value = Value::whole(&(&order,));
             value.forget_one(&mut random);
-            let drawn = draw_like::<(Order,)>(&value, &mut random, &Seen::default());
+            let drawn = draw_like::<(Order,)>(&value, &mut random, &Corpus::default());
             let Some((drawn,)) = drawn else { continue };
             let differs = [
                 drawn.guest != order.guest,
@@ -554,7 +556,8 @@ mod tests {
     fn a_type_without_values_says_why() {
         #[derive(Deserialize)]
         enum Never {}
-        let refusal = draw::<Never>(&mut Random::seed_from_u64(1), &Seen::default()).err().unwrap();
+        let refusal =
+            generator::<Never>(&mut Random::seed_from_u64(1), &Corpus::default()).err().unwrap();
         assert_eq!(refusal.to_string(), "it has no values");
     }
 }

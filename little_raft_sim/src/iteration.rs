@@ -1,11 +1,12 @@
-//! One turn of one replica, as `little_raft::Replica` takes it, with crashes at any point. In addition,
-//! it may take in messages, transitions and reads while it saves, and apply what was saved before.
+//! One iteration of one replica, as `little_raft::Replica` runs it, with crashes at any point. In
+//! addition, it may take in messages, transitions and reads while it persists, and apply what was
+//! persisted before.
 
 use crate::clock::{Time, nanos};
 use crate::durable::{Durable, digest_of};
 use crate::invariants::{Observed, PROPOSAL_OUTCOMES, Violation, WRITE_AHEAD, violation};
 use crate::simulation::{
-    CrashPoint, Event, MessageOf, OpenReads, Running, Saving, Simulation, UpdateOf, note,
+    CrashPoint, Event, MessageOf, OpenReads, Persisting, Running, Simulation, UpdateOf, note,
 };
 use crate::subject::{Ending, Subject};
 use little_raft::TransitionAbandonedReason::{ConflictWithLeader, NotLeader, OutcomeUnknown};
@@ -19,10 +20,11 @@ use std::ops::RangeBounds;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A coarse clock may not have reached a deadline when it should have. Then the replica waits so long.
+/// A coarse clock may not have reached a deadline when it should have. Then the replica waits so
+/// long.
 const MIN_WAIT: Duration = Duration::from_millis(1);
 
-/// Whether a replica has survived a part of its turn, or has crashed in it.
+/// Whether a replica has survived a part of its iteration, or has crashed in it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fate {
     Survives,
@@ -31,22 +33,24 @@ pub(crate) enum Fate {
 use Fate::{Crashes, Survives};
 
 impl<S: Subject> Simulation<S> {
-    pub(crate) fn turn(&mut self, id: ReplicaID, mut replica: Running<S>) -> Result<(), Violation> {
-        if replica.saving.is_some() {
-            if self.faults.inputs_while_saving {
+    pub(crate) fn iterate(
+        &mut self, id: ReplicaID, mut replica: Running<S>,
+    ) -> Result<(), Violation> {
+        if replica.persisting.is_some() {
+            if self.faults.inputs_while_persisting {
                 self.take_inputs(id, &mut replica)?;
-                self.go_on_while_saving(id, &mut replica)?;
+                self.go_on_while_persisting(id, &mut replica)?;
                 self.wake_at(id, self.now + nanos(self.faults.heartbeat_timeout) / 4);
             }
             self.nodes[id].replica = Some(replica);
             return Ok(());
         }
-        self.counters.turns += 1;
+        self.counters.iterations += 1;
         let crash = self.nodes[id].crash.take();
         self.take_inputs(id, &mut replica)?;
-        if crash == Some(CrashPoint::BeforeOutputs) {
-            self.counters.crashes_before_save += 1;
-            self.crash(id, replica, "before it saves");
+        if crash == Some(CrashPoint::BeforeReady) {
+            self.counters.crashes_before_fsync += 1;
+            self.crash(id, replica, "before it persists");
             return Ok(());
         }
         let now = self.nodes[id].clock.read(self.now);
@@ -55,31 +59,36 @@ impl<S: Subject> Simulation<S> {
         self.count_changes(id, &mut replica);
         self.send_all(id, take(&mut ready.before_persist))?;
         if crash == Some(CrashPoint::AfterAppends) {
-            self.counters.crashes_before_save += 1;
-            self.crash(id, replica, "after it has sent entries, before it saves");
+            self.counters.crashes_before_fsync += 1;
+            self.crash(id, replica, "after it has sent entries, before it persists");
             return Ok(());
         }
         let mut time = 0;
         if ready.update.is_some() {
-            time = self.draw_save_time(id);
+            time = self.draw_fsync_time(id);
         }
-        let number = self.counters.turns;
-        replica.saving = Some(Saving { number, began: self.now, ready, crash });
+        let number = self.counters.iterations;
+        replica.persisting = Some(Persisting { number, began: self.now, ready, crash });
         if time == 0 {
-            return self.end_save(id, replica);
+            return self.end_fsync(id, replica);
         }
         self.nodes[id].replica = Some(replica);
-        self.schedule(self.now.saturating_add(time), Event::SaveEnds(id, number));
+        self.schedule(self.now.saturating_add(time), Event::FsyncEnds(id, number));
         Ok(())
     }
 
-    /// Sends what does not depend on the save, and applies what the answers that have arrived commit.
-    fn go_on_while_saving(
+    /// Sends what does not depend on the fsync, and applies what the responses that have arrived
+    /// commit.
+    fn go_on_while_persisting(
         &mut self, id: ReplicaID, replica: &mut Running<S>,
     ) -> Result<(), Violation> {
         // A leader whose disk hangs must become silent, so that another one takes over.
-        let patience = 4 * nanos(self.faults.election_timeout_range.1);
-        if replica.saving.as_ref().is_some_and(|saving| self.now - saving.began < patience) {
+        let timeout = 4 * nanos(self.faults.election_timeout_range.1);
+        if replica
+            .persisting
+            .as_ref()
+            .is_some_and(|persisting| self.now - persisting.began < timeout)
+        {
             let now = self.nodes[id].clock.read(self.now);
             let messages = replica.raft.ready(now).before_persist;
             self.observe(id, replica)?;
@@ -91,38 +100,38 @@ impl<S: Subject> Simulation<S> {
         self.observe(id, replica)
     }
 
-    fn draw_save_time(&mut self, id: ReplicaID) -> Time {
+    fn draw_fsync_time(&mut self, id: ReplicaID) -> Time {
         if let Some(time) = self.nodes[id].stall.take() {
             note!(self, "{id} waits for its disk for {:.3} s", time as f64 / 1e9);
             if time == Time::MAX {
-                self.counters.endless_saves += 1;
+                self.counters.endless_fsyncs += 1;
             } else {
-                self.counters.stalled_saves += 1;
+                self.counters.stalled_fsyncs += 1;
             }
             return time;
         }
-        let longest = nanos(self.faults.save_time);
+        let longest = nanos(self.faults.fsync_time);
         if self.is_calm || longest == 0 { 0 } else { self.random.random_range(0..longest) }
     }
 
-    /// The second half of a turn.
-    pub(crate) fn end_save(
+    /// The second half of an iteration.
+    pub(crate) fn end_fsync(
         &mut self, id: ReplicaID, mut replica: Running<S>,
     ) -> Result<(), Violation> {
-        let Some(saving) = replica.saving.take() else { return Ok(()) };
-        if self.finish_turn(id, &mut replica, saving)? == Crashes {
-            self.crash(id, replica, "in the middle of a turn");
+        let Some(persisting) = replica.persisting.take() else { return Ok(()) };
+        if self.finish_iteration(id, &mut replica, persisting)? == Crashes {
+            self.crash(id, replica, "in the middle of an iteration");
             return Ok(());
         }
         self.invariants.ends_iteration(&replica.raft)?;
-        if !replica.seen.leads && !replica.reads.is_empty() {
+        if !replica.observed.leads && !replica.reads.is_empty() {
             let detail = format!("{id} does not lead, but reads wait there");
             return violation(PROPOSAL_OUTCOMES, detail);
         }
-        // `Replica` takes several turns per heartbeat timeout, and one at the deadline.
+        // `Replica` runs several iterations per heartbeat timeout, and one at the deadline.
         let until_deadline = replica.raft.deadline().saturating_sub(replica.raft.now);
         let wait = until_deadline.max(MIN_WAIT).min(self.faults.heartbeat_timeout / 4);
-        let mut next_turn = self.now + nanos(wait);
+        let mut next_iteration = self.now + nanos(wait);
         let has_inputs = !replica.messages.is_empty()
             || !replica.hints.is_empty()
             || !replica.requests.is_empty()
@@ -130,36 +139,36 @@ impl<S: Subject> Simulation<S> {
             || !replica.new_reads.is_empty();
         let slow_slice = nanos(self.faults.heartbeat_timeout) / 4;
         if replica.raft.next_to_apply().is_some() && !self.is_calm {
-            // It applies for a part of a heartbeat timeout, and then takes another turn.
-            next_turn = self.now + self.random.random_range(0..slow_slice);
+            // It applies for a part of a heartbeat timeout, and then runs another iteration.
+            next_iteration = self.now + self.random.random_range(0..slow_slice);
         } else if has_inputs || replica.raft.next_to_apply().is_some() {
-            next_turn = self.now + 1_000;
+            next_iteration = self.now + 1_000;
         }
         self.nodes[id].replica = Some(replica);
-        self.wake_at(id, next_turn);
+        self.wake_at(id, next_iteration);
         Ok(())
     }
 
-    fn finish_turn(
-        &mut self, id: ReplicaID, replica: &mut Running<S>, saving: Saving<S>,
+    fn finish_iteration(
+        &mut self, id: ReplicaID, replica: &mut Running<S>, persisting: Persisting<S>,
     ) -> Result<Fate, Violation> {
-        let Saving { ready, crash, .. } = saving;
-        if let Some(change) = ready.update
-            && self.save(id, replica, change, crash)? == Crashes
+        let Persisting { ready, crash, .. } = persisting;
+        if let Some(update) = ready.update
+            && self.persist(id, replica, update, crash)? == Crashes
         {
             return Ok(Crashes);
         }
         replica.raft.persisted();
         self.observe(id, replica)?;
         let mut messages = ready.after_persist;
-        if crash == Some(CrashPoint::AfterSave) {
+        if crash == Some(CrashPoint::AfterFsync) {
             messages.clear();
         } else if crash == Some(CrashPoint::AmongMessages) {
             let sent = self.random.random_range(0..=messages.len());
             messages.truncate(sent);
         }
         self.send_all(id, messages)?;
-        if matches!(crash, Some(CrashPoint::AfterSave | CrashPoint::AmongMessages)) {
+        if matches!(crash, Some(CrashPoint::AfterFsync | CrashPoint::AmongMessages)) {
             self.counters.crashes_before_messages += 1;
             return Ok(Crashes);
         }
@@ -173,8 +182,8 @@ impl<S: Subject> Simulation<S> {
     }
 
     fn take_inputs(&mut self, id: ReplicaID, replica: &mut Running<S>) -> Result<(), Violation> {
-        if replica.saving.is_some() {
-            self.counters.inputs_while_saving += 1;
+        if replica.persisting.is_some() {
+            self.counters.inputs_while_persisting += 1;
         }
         for message in take(&mut replica.messages) {
             note!(self, "{} -> {id}: {}", message.from_id, crate::trace::message(&message));
@@ -236,12 +245,12 @@ impl<S: Subject> Simulation<S> {
 
     /// Counts elections, depositions and commits since the replica was last observed.
     fn count_changes(&mut self, id: ReplicaID, replica: &mut Running<S>) {
-        let before = std::mem::replace(&mut replica.seen, Observed::of(&replica.raft));
-        let seen = &replica.seen;
-        let still_leads = before.leads && seen.leads && seen.term == before.term;
+        let before = std::mem::replace(&mut replica.observed, Observed::of(&replica.raft));
+        let observed = &replica.observed;
+        let still_leads = before.leads && observed.leads && observed.term == before.term;
         self.counters.depositions += u64::from(before.leads && !still_leads);
-        if seen.leads && !still_leads {
-            note!(self, "{id} leads term {}", seen.term);
+        if observed.leads && !still_leads {
+            note!(self, "{id} leads term {}", observed.term);
             self.counters.elections += 1;
         }
         self.count_committed();
@@ -299,37 +308,37 @@ impl<S: Subject> Simulation<S> {
         Ok(())
     }
 
-    pub(crate) fn save(
-        &mut self, id: ReplicaID, replica: &mut Running<S>, change: UpdateOf<S>,
+    pub(crate) fn persist(
+        &mut self, id: ReplicaID, replica: &mut Running<S>, update: UpdateOf<S>,
         crash: Option<CrashPoint>,
     ) -> Result<Fate, Violation> {
-        let crashes = crash == Some(CrashPoint::InSave);
+        let crashes = crash == Some(CrashPoint::InFsync);
         if crashes && self.random.random() {
-            self.counters.crashes_in_save_lost += 1;
+            self.counters.crashes_in_fsync_lost += 1;
             return Ok(Crashes);
         }
-        note!(self, "{id} saves {}", crate::trace::change(&change));
-        self.counters.saves += 1;
+        note!(self, "{id} persists {}", crate::trace::update(&update));
+        self.counters.fsyncs += 1;
         let last = self.invariants.disk(id).last().index;
-        self.counters.truncations += u64::from(change.first <= last);
-        self.invariants.persists(id, &change)?;
-        if let Err(error) = replica.storage.persist(change) {
-            return violation("storage", format!("{id} cannot save: {error}"));
+        self.counters.truncations += u64::from(update.first <= last);
+        self.invariants.persists(id, &update)?;
+        if let Err(error) = replica.storage.persist(update) {
+            return violation("storage", format!("{id} cannot persist: {error}"));
         }
         if crashes {
-            self.counters.crashes_in_save_kept += 1;
+            self.counters.crashes_in_fsync_kept += 1;
             return Ok(Crashes);
         }
         Ok(Survives)
     }
 
-    /// Checks that a storage has loaded what was saved.
+    /// Checks that a storage has loaded what was persisted.
     pub(crate) fn recovered(
-        &self, id: ReplicaID, saved: Option<&UpdateOf<S>>,
+        &self, id: ReplicaID, persisted: Option<&UpdateOf<S>>,
     ) -> Result<(), Violation> {
         let mut loaded = Durable::default();
-        if let Some(saved) = saved
-            && let Err(error) = loaded.persist(saved)
+        if let Some(persisted) = persisted
+            && let Err(error) = loaded.persist(persisted)
         {
             return violation("storage", format!("{id} loads an impossible state: {error}"));
         }
@@ -337,7 +346,7 @@ impl<S: Subject> Simulation<S> {
         if loaded != *expected {
             return violation(
                 "storage",
-                format!("{id} has saved {expected:?}, but loads {loaded:?}"),
+                format!("{id} has persisted {expected:?}, but loads {loaded:?}"),
             );
         }
         Ok(())

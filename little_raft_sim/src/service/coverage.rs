@@ -1,14 +1,15 @@
-//! What a test has reached: how often each method was called, and how often it has changed the state.
+//! The coverage of a test: how often each method was called, and how often it has changed the
+//! state.
 
-use super::alone::{Failure, Instance, Step};
 use super::any::AnyService;
 use super::methods::{AllMethods, Method};
+use super::reference::{Failure, Instance, Step};
 use super::report::BEGINNING;
 use std::collections::BTreeMap;
 use std::mem::{replace, take};
 
-/// A method that has not changed the state in so many calls probably never will. With fewer, the right
-/// arguments may only not have come yet.
+/// A method that has not changed the state in so many calls probably never will. With fewer, the
+/// right arguments may only not have come yet.
 const ENOUGH_CALLS: u64 = 2_000;
 /// A method needs examples if no more than one in so many of its calls changes the state.
 const SELDOM: u64 = 50;
@@ -17,7 +18,7 @@ const SHOWN_CALLS: usize = 3;
 
 /// What all clusters together have reached.
 #[derive(Default)]
-pub(crate) struct Reached {
+pub(crate) struct MethodCoverage {
     clusters: u64,
     methods: BTreeMap<&'static str, Uses>,
     /// The state can be written. Otherwise nobody knows whether it has changed.
@@ -34,7 +35,8 @@ struct Uses {
 }
 
 impl Uses {
-    /// Keeps those calls that come first in the alphabet. So it does not matter which cluster was first.
+    /// Keeps those calls that come first in the alphabet. So it does not matter which cluster was
+    /// first.
     fn add_in_vain(&mut self, result: String, call: String) {
         let known = self.in_vain.entry(result).or_insert_with(|| call.clone());
         *known = call.min(take(known));
@@ -44,8 +46,8 @@ impl Uses {
     }
 }
 
-impl Reached {
-    /// Does these steps, and counts what they do.
+impl MethodCoverage {
+    /// Runs these steps, and counts what they do.
     pub(crate) fn run(
         &mut self, instance: &mut Instance<'_>, steps: &[Step],
     ) -> Result<(), Failure> {
@@ -89,7 +91,7 @@ impl Reached {
     }
 
     /// Adds what another cluster has reached.
-    pub(crate) fn add(&mut self, other: Reached) {
+    pub(crate) fn add(&mut self, other: MethodCoverage) {
         self.clusters += 1;
         self.is_visible |= other.is_visible;
         for (name, other) in other.methods {
@@ -104,7 +106,7 @@ impl Reached {
 
     /// A table for the user.
     pub(crate) fn table(&self, service: &dyn AnyService) -> String {
-        let Reached { clusters, .. } = self;
+        let MethodCoverage { clusters, .. } = self;
         let mut table = format!("`{}` in {clusters} simulated clusters:\n\n", service.name());
         table += &format!("    {:>9}  {:>17}  method\n", "calls", "changed the state");
         for method in service.methods().all() {
@@ -135,7 +137,7 @@ impl Reached {
                 let service = service.name();
                 warnings += &format!(
                     "warning: `{service}::{name}` has changed the state in only {changes} of {calls} calls, so this \
-                     test may miss some of its rules. Give it arguments that work: `.example(\"{name}\", …)`\n"
+                     test may miss some of its code. Give it arguments that work: `.example(\"{name}\", …)`\n"
                 );
             }
         }
@@ -143,7 +145,7 @@ impl Reached {
     }
 
     /// Says so if a method was never able to change the state.
-    pub(crate) fn problem(&self, service: &dyn AnyService) -> Option<String> {
+    pub(crate) fn error(&self, service: &dyn AnyService) -> Option<String> {
         if !self.is_visible {
             return None;
         }
@@ -219,9 +221,9 @@ mod tests {
     #[test]
     fn a_method_that_seldom_changes_the_state_needs_an_example() {
         let warnings = |changes, check: Check<Auction>| {
-            let mut reached = Reached::default();
-            reached.methods.insert("bid", Uses { calls: 10_000, changes, ..Uses::default() });
-            reached.warnings(&check)
+            let mut coverage = MethodCoverage::default();
+            coverage.methods.insert("bid", Uses { calls: 10_000, changes, ..Uses::default() });
+            coverage.warnings(&check)
         };
         let warning = warnings(100, Check::new());
         assert!(warning.contains("`Auction::bid` has changed the state in only 100 of 10000"));

@@ -1,4 +1,5 @@
-//! Runs a service without a cluster. This gives the right results, and finds defects of the service itself.
+//! The reference model: the service without a cluster. It gives the expected results, and finds
+//! defects of the service itself.
 
 use super::any::{AnyService, AnyState};
 use super::methods::Call;
@@ -7,8 +8,8 @@ use crate::node::term_at;
 use little_raft_node::simulation::{Code, system_time as time_of};
 use little_raft_node::{NoResult, Records, at, at_term, at_version};
 
-/// How often two instances do the same, to see whether they differ. A `HashMap` with two entries has the
-/// same order in every other instance.
+/// How often two instances run the same steps, to see whether they diverge. A `HashMap` with two
+/// entries has the same order in every other instance.
 const TRIES: usize = 12;
 
 /// What happens to a service.
@@ -18,9 +19,9 @@ pub(crate) enum Step {
     Call { call: Call, time: u64 },
     /// The cluster calls the methods whose time has come, at a time in microseconds since 1970.
     Timers { time: u64 },
-    /// The state is saved and loaded, as for a snapshot. A durable one also crashes between two
+    /// The state is written to a snapshot and restored. A durable one also crashes between two
     /// checkpoints.
-    Save,
+    Snapshot,
 }
 
 /// What is wrong with a service.
@@ -34,14 +35,14 @@ pub(crate) enum Defect {
     UnreadableArguments,
     /// The result that a method returns cannot be read by a client.
     UnreadableResult,
-    /// The state cannot be saved.
-    CannotBeSaved,
-    /// What was saved cannot be loaded.
+    /// The state cannot be serialized.
+    CannotBeSerialized,
+    /// What was serialized cannot be loaded.
     CannotBeLoaded,
     /// After a crash, a durable state is not as of its checkpoint.
     NotAtCheckpoint,
-    /// A state that was saved and loaded leads to another result.
-    ForgetsWhenSaved,
+    /// A state that was restored from a snapshot leads to another result.
+    LostInSnapshot,
     /// Two instances return different results for the same calls.
     DifferentResults,
     /// Two instances are different after the same calls.
@@ -54,7 +55,7 @@ pub(crate) enum Defect {
 #[derive(Clone, Debug)]
 pub(crate) struct Failure {
     pub(crate) defect: Defect,
-    /// The place of the step.
+    /// The index of the step.
     pub(crate) at: usize,
     /// What went wrong there or, if two instances differ, what the first one returned.
     pub(crate) what: String,
@@ -72,8 +73,8 @@ impl Failure {
 pub(crate) struct Instance<'s> {
     service: &'s dyn AnyService,
     state: Box<dyn AnyState>,
-    /// The program whose rules the cluster follows.
-    rules: &'s dyn AnyService,
+    /// The program whose version is the cluster version.
+    version_of: &'s dyn AnyService,
     pub(crate) replies: Vec<Vec<u8>>,
     /// The methods that the cluster has called by itself in the latest [`Step::Timers`].
     pub(crate) called_timers: Vec<&'static str>,
@@ -84,37 +85,39 @@ impl<'s> Instance<'s> {
         Instance {
             service,
             state: service.create(),
-            rules: service,
+            version_of: service,
             replies: Vec::new(),
             called_timers: Vec::new(),
         }
     }
 
-    /// A node of a cluster that follows the rules of another program.
-    pub(crate) fn with_rules(
-        service: &'s dyn AnyService, rules: &'s dyn AnyService,
+    /// A node of a cluster that has the version of another program.
+    pub(crate) fn with_version_of(
+        service: &'s dyn AnyService, version_of: &'s dyn AnyService,
     ) -> Instance<'s> {
-        Instance { rules, ..Instance::new(service) }
+        Instance { version_of, ..Instance::new(service) }
     }
 
     /// Stops, and goes on with another program.
     pub(crate) fn restart(
-        &mut self, place: usize, service: &'s dyn AnyService, rules: &'s dyn AnyService,
+        &mut self, index: usize, service: &'s dyn AnyService, version_of: &'s dyn AnyService,
     ) -> Result<(), Failure> {
         self.service = service;
-        self.rules = rules;
-        self.save_and_load(place, &[])
+        self.version_of = version_of;
+        self.snapshot_and_restore(index, &[])
     }
 
-    /// Does these steps. Ignores where the state is saved, unless `saves`.
-    pub(crate) fn run(&mut self, steps: &[Step], saves: bool) -> Result<(), Failure> {
-        for (place, step) in steps.iter().enumerate() {
+    /// Runs these steps. Skips the snapshots, unless `takes_snapshots`.
+    pub(crate) fn run(&mut self, steps: &[Step], takes_snapshots: bool) -> Result<(), Failure> {
+        for (index, step) in steps.iter().enumerate() {
             let mut reply = Vec::new();
             match step {
-                Step::Call { call, time } => reply = self.call(place, call, *time)?,
-                Step::Timers { time } => reply = self.call_timers(place, *time)?,
-                Step::Save if saves => self.save_and_load(place, &steps[place + 1..])?,
-                Step::Save => {}
+                Step::Call { call, time } => reply = self.call(index, call, *time)?,
+                Step::Timers { time } => reply = self.call_timers(index, *time)?,
+                Step::Snapshot if takes_snapshots => {
+                    self.snapshot_and_restore(index, &steps[index + 1..])?
+                }
+                Step::Snapshot => {}
             }
             self.replies.push(reply);
         }
@@ -122,12 +125,12 @@ impl<'s> Instance<'s> {
     }
 
     /// Calls the methods whose time has come. Returns their names.
-    pub(crate) fn call_timers(&mut self, place: usize, time: u64) -> Result<Vec<u8>, Failure> {
-        let Instance { state, rules, .. } = self;
-        let run = || state.call_timers(&rules.methods().timers);
-        match at_time(time, || at_version(rules.version(), || caught(run))) {
-            Err(panic) => Err(Failure::new(Defect::Panics, place, panic)),
-            Ok(Err(problem)) => Err(Failure::new(Defect::StaysDue, place, problem)),
+    pub(crate) fn call_timers(&mut self, index: usize, time: u64) -> Result<Vec<u8>, Failure> {
+        let Instance { state, version_of, .. } = self;
+        let run = || state.call_timers(&version_of.methods().timers);
+        match at_time(time, || at_version(version_of.version(), || caught(run))) {
+            Err(panic) => Err(Failure::new(Defect::Panics, index, panic)),
+            Ok(Err(error)) => Err(Failure::new(Defect::StaysDue, index, error)),
             Ok(Ok(called)) => {
                 self.called_timers = called;
                 Ok(self.called_timers.join(", ").into_bytes())
@@ -136,7 +139,7 @@ impl<'s> Instance<'s> {
     }
 
     pub(crate) fn call(
-        &mut self, place: usize, call: &Call, time: u64,
+        &mut self, index: usize, call: &Call, time: u64,
     ) -> Result<Vec<u8>, Failure> {
         let mut reply = vec![Code::Done as u8];
         let run = || {
@@ -147,33 +150,33 @@ impl<'s> Instance<'s> {
                 self.state.query(name, &call.arguments.bytes, &mut reply)
             }
         };
-        let run = || at_version(self.rules.version(), || caught(run));
+        let run = || at_version(self.version_of.version(), || caught(run));
         match at_time(time, run) {
-            Err(panic) => Err(Failure::new(Defect::Panics, place, panic)),
+            Err(panic) => Err(Failure::new(Defect::Panics, index, panic)),
             Ok(Err(NoResult::NotYet)) => Ok(vec![Code::NotYet as u8]),
             Ok(Err(NoResult::Method)) => {
-                Err(Failure::new(Defect::UnreadableArguments, place, "there is no such method"))
+                Err(Failure::new(Defect::UnreadableArguments, index, "there is no such method"))
             }
-            Ok(Err(NoResult::Arguments(problem))) => {
-                Err(Failure::new(Defect::UnreadableArguments, place, problem))
+            Ok(Err(NoResult::Arguments(error))) => {
+                Err(Failure::new(Defect::UnreadableArguments, index, error))
             }
             Ok(Ok(())) => match call.try_read(&reply[1..]) {
                 Ok(()) => Ok(reply),
-                Err(problem) => Err(Failure::new(Defect::UnreadableResult, place, problem)),
+                Err(error) => Err(Failure::new(Defect::UnreadableResult, index, error)),
             },
         }
     }
 
     /// Makes a checkpoint, goes on, and comes back to the checkpoint after a crash.
-    fn crash(&mut self, place: usize, next: &[Step], is_killed: bool) -> Result<(), String> {
-        let record = |key: u8| (vec![key], place.to_le_bytes().to_vec());
+    fn crash(&mut self, index: usize, next: &[Step], is_killed: bool) -> Result<(), String> {
+        let record = |key: u8| (vec![key], index.to_le_bytes().to_vec());
         let expected = Records::from([record(2), record(3)]);
         let text = |error: std::io::Error| error.to_string();
         self.state.checkpoint(&Records::from([record(1), (vec![2], vec![])]), &[]).map_err(text)?;
         self.state.checkpoint(&expected, &[vec![1]]).map_err(text)?;
         let before = self.fingerprint();
         if let Some(Step::Call { call, time }) = next.first() {
-            let _ = self.call(place, call, *time);
+            let _ = self.call(index, call, *time);
         }
         let state = std::mem::replace(&mut self.state, self.service.create());
         let (state, records) = state.reopen(is_killed).map_err(text)?;
@@ -183,44 +186,44 @@ impl<'s> Instance<'s> {
         }
         if self.fingerprint() != before {
             let how = if is_killed { "its process was killed" } else { "it was dropped" };
-            return Err(format!("it exports something else than at the checkpoint, after {how}"));
+            return Err(format!("it exports another state than at the checkpoint, after {how}"));
         }
         Ok(())
     }
 
-    fn save_and_load(&mut self, place: usize, next: &[Step]) -> Result<(), Failure> {
+    fn snapshot_and_restore(&mut self, index: usize, next: &[Step]) -> Result<(), Failure> {
         if self.service.is_durable() {
             for is_killed in [true, false] {
-                let crashed = caught(|| self.crash(place, next, is_killed)).flatten();
-                crashed.map_err(|what| Failure::new(Defect::NotAtCheckpoint, place, what))?;
+                let crashed = caught(|| self.crash(index, next, is_killed)).flatten();
+                crashed.map_err(|what| Failure::new(Defect::NotAtCheckpoint, index, what))?;
             }
         }
         let mut bytes = Vec::new();
-        let save = || {
+        let serialize = || {
             let capture = self.state.capture();
             // While the captured state is written, the original goes on changing.
             if let Some(Step::Call { call, time }) = next.first() {
-                let _ = self.call(place, call, *time);
+                let _ = self.call(index, call, *time);
             }
             capture(&mut bytes).map_err(|error| error.to_string())
         };
-        if let Err(problem) = caught(save).flatten() {
-            return Err(Failure::new(Defect::CannotBeSaved, place, problem));
+        if let Err(error) = caught(serialize).flatten() {
+            return Err(Failure::new(Defect::CannotBeSerialized, index, error));
         }
         let load = || self.service.load(&mut bytes.as_slice()).map_err(|error| error.to_string());
         match caught(load).flatten() {
             Ok(state) => self.state = state,
-            Err(problem) => return Err(Failure::new(Defect::CannotBeLoaded, place, problem)),
+            Err(error) => return Err(Failure::new(Defect::CannotBeLoaded, index, error)),
         }
         Ok(())
     }
 
-    /// The state as bytes. Empty if it cannot be saved.
-    pub(crate) fn saved(&self) -> Vec<u8> {
+    /// The state as bytes. Empty if it cannot be serialized.
+    pub(crate) fn serialized(&self) -> Vec<u8> {
         caught(|| self.state.text()).unwrap_or_default()
     }
 
-    /// The state as for a snapshot, which is faster. Empty if it cannot be saved.
+    /// The state as for a snapshot, which is faster. Empty if it cannot be serialized.
     pub(crate) fn captured(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         let _ = caught(|| self.state.capture()(&mut bytes));
@@ -232,13 +235,13 @@ impl<'s> Instance<'s> {
         match caught(|| self.state.digest()).ok().flatten() {
             Some(digest) => digest.to_le_bytes().to_vec(),
             // A state with a format of its own has no structure that could be compared.
-            None => self.saved(),
+            None => self.serialized(),
         }
     }
 
     /// Two instances with this state.
     fn two_copies(&self) -> Option<[Instance<'s>; 2]> {
-        let bytes = self.saved();
+        let bytes = self.serialized();
         let instance = || {
             let state = caught(|| self.service.load(&mut bytes.as_slice())).ok()?.ok()?;
             Some(Instance { state, ..Instance::new(self.service) })
@@ -270,12 +273,12 @@ pub(crate) fn query_writes(service: &dyn AnyService, steps: &[Step]) -> Option<F
     None
 }
 
-/// Whether instances become different although they do the same.
+/// Whether instances diverge although they run the same steps.
 fn differs(service: &dyn AnyService, steps: &[Step]) -> Option<Failure> {
     (0..TRIES).find_map(|_| compare(Instance::new(service), Instance::new(service), steps))
 }
 
-/// Does the same steps with two instances, and compares them.
+/// Runs the same steps with two instances, and compares them.
 fn compare(mut first: Instance<'_>, mut second: Instance<'_>, steps: &[Step]) -> Option<Failure> {
     first.run(steps, false).ok()?;
     second.run(steps, false).ok()?;
@@ -292,27 +295,27 @@ pub(crate) fn difference(
     different_states(first, second, steps.len().saturating_sub(1))
 }
 
-/// How the states of two instances differ after the step at this place.
+/// How the states of two instances differ after the step at this index.
 pub(crate) fn different_states(
     first: &Instance<'_>, second: &Instance<'_>, at: usize,
 ) -> Option<Failure> {
     if first.fingerprint() == second.fingerprint() {
         return None;
     }
-    let what = String::from_utf8(first.saved()).unwrap_or_default();
-    let other = String::from_utf8(second.saved()).unwrap_or_default();
+    let what = String::from_utf8(first.serialized()).unwrap_or_default();
+    let other = String::from_utf8(second.serialized()).unwrap_or_default();
     Some(Failure { defect: Defect::DifferentStates, at, what, other })
 }
 
-/// Whether a state that is saved and loaded is not the same afterwards.
+/// Whether a snapshot loses a part of the state.
 pub(crate) fn forgets(service: &dyn AnyService, steps: &[Step]) -> Option<Failure> {
-    let mut unsaved = Instance::new(service);
-    unsaved.run(steps, false).ok()?;
-    let mut saved = Instance::new(service);
-    if let Err(failure) = saved.run(steps, true) {
+    let mut original = Instance::new(service);
+    original.run(steps, false).ok()?;
+    let mut restored = Instance::new(service);
+    if let Err(failure) = restored.run(steps, true) {
         return Some(failure);
     }
-    different_results(Defect::ForgetsWhenSaved, steps, &saved, &unsaved)
+    different_results(Defect::LostInSnapshot, steps, &restored, &original)
 }
 
 /// The first call to which two instances have given different replies.
@@ -337,7 +340,7 @@ fn different_results(
 pub(crate) struct Diagnosis {
     pub(crate) steps: Vec<Step>,
     pub(crate) failure: Failure,
-    /// If instances differ: the place of the call that made them different.
+    /// If instances differ: the index of the call that made them different.
     pub(crate) differing: usize,
 }
 
@@ -362,39 +365,39 @@ pub(crate) fn diagnose(service: &dyn AnyService, calls: &[Step]) -> Option<Diagn
         diagnosis.differing = first_difference(service, &diagnosis.steps);
         return Some(diagnosis);
     }
-    let steps = with_saves(calls, 1);
+    let steps = with_snapshots(calls, 1);
     let failure = forgets(service, &steps)?;
     Some(Diagnosis::new(shorten(&steps, failure, |steps| forgets(service, steps))))
 }
 
-/// The same steps, with a [`Step::Save`] before each `period` of them.
-pub(crate) fn with_saves(steps: &[Step], period: usize) -> Vec<Step> {
-    steps.chunks(period).flat_map(|steps| [&[Step::Save], steps].concat()).collect()
+/// The same steps, with a [`Step::Snapshot`] before each `period` of them.
+pub(crate) fn with_snapshots(steps: &[Step], period: usize) -> Vec<Step> {
+    steps.chunks(period).flat_map(|steps| [&[Step::Snapshot], steps].concat()).collect()
 }
 
-/// Leaves out whatever is not needed for the same defect.
+/// Shrinks the steps to those that are needed for the same defect.
 pub(crate) fn shorten<S: Clone>(
     steps: &[S], failure: Failure, test: impl Fn(&[S]) -> Option<Failure>,
 ) -> (Vec<S>, Failure) {
     let mut steps = steps.to_vec();
     let mut failure = failure;
-    // A save looks at the call after it.
+    // A snapshot step looks at the call after it.
     let length =
         |failure: &Failure| failure.at + 1 + usize::from(failure.defect == Defect::NotAtCheckpoint);
     steps.truncate(length(&failure));
     let mut size = steps.len() / 2;
     while size > 0 {
-        let mut place = 0;
-        while place < steps.len() {
+        let mut index = 0;
+        while index < steps.len() {
             let mut fewer = steps.clone();
-            fewer.drain(place..steps.len().min(place + size));
+            fewer.drain(index..steps.len().min(index + size));
             match test(&fewer) {
                 Some(found) if found.defect == failure.defect => {
                     fewer.truncate(length(&found));
                     steps = fewer;
                     failure = found;
                 }
-                _ => place += size,
+                _ => index += size,
             }
         }
         size /= 2;
@@ -404,15 +407,15 @@ pub(crate) fn shorten<S: Clone>(
 
 /// The last call before which two instances are still the same.
 fn first_difference(service: &dyn AnyService, steps: &[Step]) -> usize {
-    for place in (0..steps.len()).rev() {
+    for index in (0..steps.len()).rev() {
         let mut before = Instance::new(service);
-        if before.run(&steps[..place], false).is_err() {
+        if before.run(&steps[..index], false).is_err() {
             continue;
         }
         for _ in 0..TRIES {
             let Some([first, second]) = before.two_copies() else { break };
-            if compare(first, second, &steps[place..]).is_some() {
-                return place;
+            if compare(first, second, &steps[index..]).is_some() {
+                return index;
             }
         }
     }

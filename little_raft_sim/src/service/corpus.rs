@@ -1,7 +1,7 @@
-//! The values that methods were given or have returned. They are tried as arguments of other methods: a call
-//! can only pay for a ticket if it names one that was sold.
+//! The corpus: values that methods were given or have returned. They are tried as arguments of
+//! other methods: a call can only pay for a ticket if it names one that was sold.
 
-use super::draw::Refusal;
+use super::generator::Refusal;
 use crate::Random;
 use rand::RngExt;
 use rand::seq::IndexedMutRandom;
@@ -12,11 +12,11 @@ use serde::ser::{
 };
 use std::collections::BTreeMap;
 
-/// Larger numbers are not tried again. A method may add them up, and return the sum: with each call it would
-/// double, until it overflows.
+/// Larger numbers are not tried again. A method may add them up, and return the sum: with each call
+/// it would double, until it overflows.
 const LARGEST_NUMBER: i128 = 1_000;
 /// The same for texts, in bytes.
-const LONGEST_TEXT: usize = 100;
+const MAX_TEXT: usize = 100;
 /// How much is looked at in one value. A method may return the whole state.
 const MOST_PARTS: usize = 50;
 /// How many values of each form are kept.
@@ -47,7 +47,7 @@ impl Value {
     /// All of a value.
     pub(crate) fn whole(value: &impl Serialize) -> Value {
         let mut left = usize::MAX;
-        let look = Look { seen: &mut Seen::default(), left: &mut left, is_whole: true };
+        let look = Look { corpus: &mut Corpus::default(), left: &mut left, is_whole: true };
         value.serialize(look).unwrap_or(Value::Other)
     }
 
@@ -91,18 +91,18 @@ pub(crate) enum Form {
     Named(&'static str),
 }
 
-/// See above.
+/// The values that have been seen, by their form.
 #[derive(Clone, Default)]
-pub(crate) struct Seen {
+pub(crate) struct Corpus {
     values: BTreeMap<Form, Vec<Value>>,
 }
 
-impl Seen {
+impl Corpus {
     /// Adds a value and all that is in it.
     pub(crate) fn add(&mut self, value: &(impl Serialize + ?Sized)) {
         let mut left = MOST_PARTS;
         // If it has too many parts, the first ones have been added.
-        let _ = value.serialize(Look { seen: self, left: &mut left, is_whole: false });
+        let _ = value.serialize(Look { corpus: self, left: &mut left, is_whole: false });
     }
 
     /// One of the values of this form.
@@ -125,10 +125,11 @@ impl Seen {
 
 /// Looks at a value.
 struct Look<'s> {
-    seen: &'s mut Seen,
+    corpus: &'s mut Corpus,
     /// How many more parts are looked at.
     left: &'s mut usize,
-    /// Large numbers and long texts belong to it: in an example, and in a `SystemTime`, which cannot be added up.
+    /// Large numbers and long texts belong to it: in an example, and in a `SystemTime`, which
+    /// cannot be added up.
     is_whole: bool,
 }
 
@@ -142,7 +143,7 @@ struct Parts<'s> {
 
 impl<'s> Look<'s> {
     fn keep(self, value: Value) -> Result<Value, Refusal> {
-        self.seen.keep(&value);
+        self.corpus.keep(&value);
         Ok(value)
     }
 
@@ -163,9 +164,9 @@ impl<'s> Look<'s> {
 
 impl Parts<'_> {
     fn add(&mut self, part: &(impl Serialize + ?Sized)) -> Result<(), Refusal> {
-        let Look { seen, left, is_whole } = &mut self.look;
+        let Look { corpus, left, is_whole } = &mut self.look;
         **left = left.checked_sub(1).ok_or_else(|| Refusal::custom("it has too many parts"))?;
-        self.parts.push(part.serialize(Look { seen, left, is_whole: *is_whole })?);
+        self.parts.push(part.serialize(Look { corpus, left, is_whole: *is_whole })?);
         Ok(())
     }
 
@@ -227,14 +228,14 @@ impl<'s> Serializer for Look<'s> {
     }
 
     fn serialize_str(self, text: &str) -> Result<Value, Refusal> {
-        if text.len() > LONGEST_TEXT && !self.is_whole {
+        if text.len() > MAX_TEXT && !self.is_whole {
             return Ok(Value::Other);
         }
         self.keep(Value::Text(text.to_string()))
     }
 
     fn serialize_bytes(self, bytes: &[u8]) -> Result<Value, Refusal> {
-        if bytes.len() > LONGEST_TEXT && !self.is_whole {
+        if bytes.len() > MAX_TEXT && !self.is_whole {
             return Ok(Value::Other);
         }
         self.keep(Value::Bytes(bytes.to_vec()))
@@ -334,7 +335,7 @@ macro_rules! parts {
             }
 
             $(fn $skip(&mut self, _: &'static str) -> Result<(), Refusal> {
-                // The fields after it keep their places.
+                // The fields after it keep their positions.
                 self.parts.push(Value::None);
                 Ok(())
             })?
