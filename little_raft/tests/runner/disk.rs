@@ -25,6 +25,6 @@ impl Disk {
         entries.extend(update.entries);
         let first = update.base.index + 1;
         let snapshot = update.snapshot.or(snapshot);
-        self.persisted = Some(LogUpdate { first, entries, snapshot, ..change });
+        self.persisted = Some(LogUpdate { first, entries, snapshot, ..update });
     }
 }
