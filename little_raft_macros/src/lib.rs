@@ -12,23 +12,25 @@ use syn::{
 
 /// Makes the public methods of an `impl` block callable on a replicated state.
 ///
-/// For a type `Queue` it writes `QueueClient`, which has the same methods. Each returns a `Call` with the
-/// result. Methods with `&mut self` change the state, and those with `&self` read it.
+/// For a type `Queue` it writes `QueueClient`, which has the same methods. Each returns a `Call`
+/// with the result. Methods with `&mut self` change the state, and those with `&self` read it.
 ///
-/// Arguments and results must implement serde's `Serialize` and `Deserialize`. Arguments may be references,
-/// such as `&str`, but results may not. Private methods, and functions without `self`, stay as they are.
-/// A type has one such block. Its methods may call those of ordinary blocks.
+/// Arguments and results must implement serde's `Serialize` and `Deserialize`. Arguments may be
+/// references, such as `&str`, but results may not. Private methods, and functions without `self`,
+/// stay as they are. A type has one such block. Its methods may call those of ordinary blocks.
 ///
-/// `#[replicated(version = 2)]` says that some method does something else than in an earlier version of your
-/// program, and asks for `little_raft_node::version()`. The cluster changes its version when every node has it.
+/// `#[replicated(version = 2)]` says that some method behaves differently from an earlier version
+/// of your program, and asks for `little_raft_node::version()`. The cluster changes its version
+/// when every node has it.
 ///
 /// `#[replicated(durable)]` is for a state that implements `Durable`, and keeps its own data.
 ///
-/// A method with `&self` may return a `Poll`, to wait for something: it is called again whenever the state
-/// has changed, and each second, until it is `Ready`. The call of the client ends with what is in it.
+/// A method with `&self` may return a `Poll`, to wait for something: it is called again whenever
+/// the state has changed, and each second, until it is `Ready`. The call of the client ends with
+/// what is in it.
 ///
-/// The cluster itself calls a method with `#[call_at(next_end)]`, at the time that the method `next_end` returns.
-/// The guide to timers in `little_raft_node` says more.
+/// The cluster itself calls a method with `#[call_at(next_end)]`, at the time that the method
+/// `next_end` returns. The guide to timers in `little_raft_node` says more.
 #[proc_macro_attribute]
 pub fn replicated(arguments: TokenStream, item: TokenStream) -> TokenStream {
     let mut block = syn::parse_macro_input!(item as ItemImpl);
@@ -66,8 +68,8 @@ fn read_options(arguments: Tokens) -> Result<Options> {
     Ok(options)
 }
 
-/// Removes each `#[call_at(next_end)]`, which only this attribute knows. Returns the names of the methods, and of those
-/// that say when to call them.
+/// Removes each `#[call_at(next_end)]`, which only this attribute knows. Returns the names of the
+/// methods, and of those that say when to call them.
 fn take_timers(block: &mut ItemImpl) -> Result<Vec<(Ident, Ident)>> {
     let mut timers = Vec::new();
     for item in &mut block.items {
@@ -76,8 +78,8 @@ fn take_timers(block: &mut ItemImpl) -> Result<Vec<(Ident, Ident)>> {
         for attribute in item.attrs.extract_if(.., is_timer) {
             timers.push((item.sig.ident.clone(), attribute.parse_args()?));
             if item.sig.inputs.len() > 1 {
-                let problem = "the cluster calls this method by itself, so it takes no arguments";
-                return Err(Error::new(item.sig.inputs.span(), problem));
+                let error = "the cluster calls this method by itself, so it takes no arguments";
+                return Err(Error::new(item.sig.inputs.span(), error));
             }
         }
     }
@@ -192,38 +194,38 @@ fn method<'a>(item: &'a ImplItemFn, called_at: Option<&'a Ident>) -> Result<Meth
         return Err(Error::new(signature.generics.span(), "a replicated method cannot be generic"));
     }
     if signature.ident == "connect" {
-        let problem = "the client has a function `connect` already: give this method another name";
-        return Err(Error::new(signature.ident.span(), problem));
+        let error = "the client has a function `connect` already: give this method another name";
+        return Err(Error::new(signature.ident.span(), error));
     }
     if let Some(attribute) = item.attrs.iter().find(|attribute| attribute.path().is_ident("cfg")) {
-        let problem =
+        let error =
             "all nodes need the same methods, so a replicated method cannot have a `#[cfg]`";
-        return Err(Error::new(attribute.span(), problem));
+        return Err(Error::new(attribute.span(), error));
     }
     let inputs = signature.inputs.iter().skip(1).map(ToTokens::to_token_stream);
     let types: Tokens = inputs.chain([signature.output.to_token_stream()]).collect();
     if let Some(word) = find_word(types.clone(), "impl") {
-        let problem = "arguments and results travel between processes, so they need a type with a \
+        let error = "arguments and results are serialized, so they need a type with a \
                        name: take a `&str` or a `String` instead of an `impl Into<String>`, for example";
-        return Err(Error::new(word.span(), problem));
+        return Err(Error::new(word.span(), error));
     }
     if has_io_error(&signature.output) {
-        let problem = "an `io::Error` cannot travel, and is not the same on every node. If the \
+        let error = "an `io::Error` cannot be serialized, and is not the same on every node. If the \
                        machine has failed, call `little_raft_node::OrStop::or_stop` on the result. \
                        Otherwise return an error type of your own";
-        return Err(Error::new(signature.output.span(), problem));
+        return Err(Error::new(signature.output.span(), error));
     }
     if let Some(name) = find_word(types, "Self") {
-        let problem =
+        let error =
             "write the name of the type instead of `Self`, because the client has this method too";
-        return Err(Error::new(name.span(), problem));
+        return Err(Error::new(name.span(), error));
     }
     if let ReturnType::Type(_, ty) = &signature.output
         && has_reference(ty.to_token_stream())
     {
-        let problem = "the result travels to the client, so it cannot be a reference: return a \
+        let error = "the result is sent to the client, so it cannot be a reference: return a \
                        `String` instead of a `&str`, for example";
-        return Err(Error::new(ty.span(), problem));
+        return Err(Error::new(ty.span(), error));
     }
     let mut arguments = Vec::new();
     let mut changes_state = false;
@@ -232,8 +234,8 @@ fn method<'a>(item: &'a ImplItemFn, called_at: Option<&'a Ident>) -> Result<Meth
             FnArg::Receiver(receiver) => match &receiver.kind {
                 ReceiverKind::Reference(_, _, mutability) => changes_state = mutability.is_some(),
                 _ => {
-                    let problem = "a replicated method takes `&self` or `&mut self`";
-                    return Err(Error::new(receiver.span(), problem));
+                    let error = "a replicated method takes `&self` or `&mut self`";
+                    return Err(Error::new(receiver.span(), error));
                 }
             },
             FnArg::Typed(typed) => {
@@ -246,16 +248,16 @@ fn method<'a>(item: &'a ImplItemFn, called_at: Option<&'a Ident>) -> Result<Meth
         }
     }
     if called_at.is_some() && !changes_state {
-        let problem = "the cluster calls this method to change the state, so it takes `&mut self`";
-        return Err(Error::new(signature.ident.span(), problem));
+        let error = "the cluster calls this method to change the state, so it takes `&mut self`";
+        return Err(Error::new(signature.ident.span(), error));
     }
     let mut waits = false;
     let reply = match &signature.output {
         ReturnType::Default => quote!(()),
         ReturnType::Type(_, ty) => match in_poll(ty) {
             Some(_) if changes_state => {
-                let problem = "only a method with `&self` can wait, and return a `Poll`";
-                return Err(Error::new(ty.span(), problem));
+                let error = "only a method with `&self` can wait, and return a `Poll`";
+                return Err(Error::new(ty.span(), error));
             }
             Some(reply) => {
                 waits = true;
@@ -292,7 +294,7 @@ fn has_reference(ty: Tokens) -> bool {
     })
 }
 
-/// Whether a type is `&[u8]` or `Vec<u8>`. These travel in one piece, not number by number.
+/// Whether a type is `&[u8]` or `Vec<u8>`. These are serialized in one piece, not number by number.
 fn is_bytes(ty: &impl ToTokens) -> bool {
     let text = ty.to_token_stream().to_string().replace(' ', "");
     ["&[u8]", "Vec<u8>"].contains(&text.as_str())

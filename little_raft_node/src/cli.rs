@@ -45,7 +45,7 @@ struct Arguments {
     /// Nodes of clusters with different names do not talk to each other
     #[arg(long, env = "RAFT_CLUSTER", global = true, value_name = "NAME")]
     cluster: Option<String>,
-    /// Encrypts all connections. PEM files: the certificate of the authority, the own one that it
+    /// Encrypts all connections. PEM files: the certificate of the CA, the own one that it
     /// has signed, and its private key
     #[arg(long, env = "RAFT_TLS", global = true, value_name = "CA,CERT,KEY")]
     tls: Option<String>,
@@ -85,7 +85,7 @@ struct NodeOptions {
     /// A call that runs for longer counts as stuck [default: 5]
     #[arg(long, env = "RAFT_STUCK_AFTER", value_name = "SECONDS")]
     stuck_after: Option<u64>,
-    /// In a debug build: no second copy of the state does the same calls
+    /// In a debug build: no shadow state repeats each call to test determinism
     #[arg(long, env = "RAFT_NO_CHECK")]
     no_check: bool,
 }
@@ -139,8 +139,8 @@ enum Command {
 }
 
 /// Does what the command line and the environment say: runs a node until the process is told to
-/// stop, or a command. `--help` lists the options and the commands. Unless the program has a logger,
-/// this installs `env_logger`.
+/// stop, or a command. `--help` lists the options and the commands. Unless the program has a
+/// logger, this installs `env_logger`.
 ///
 /// ```no_run
 /// # use little_raft_node::{Service, serve};
@@ -221,10 +221,10 @@ impl Arguments {
 
     fn tls(&self) -> Result<Option<Tls>, AnyError> {
         let Some(files) = &self.tls else { return Ok(None) };
-        let [authority, certificate, key] = files.split(',').collect::<Vec<_>>()[..] else {
+        let [ca, certificate, key] = files.split(',').collect::<Vec<_>>()[..] else {
             return Err("--tls needs three files, such as ca.pem,node.pem,node.key".into());
         };
-        Ok(Some(Tls::open(authority, certificate, key)?))
+        Ok(Some(Tls::open(ca, certificate, key)?))
     }
 
     fn client(&self) -> Result<Client, AnyError> {
@@ -289,7 +289,7 @@ fn in_thread<R: Send + 'static>(run: impl FnOnce() -> R + Send + 'static) -> Rec
 fn run_node<S: Service>(
     builder: NodeBuilder<S>, beside: Option<Beside<S>>,
 ) -> Result<(), AnyError> {
-    // A large state takes long to load. Until then, there is nothing to hand over.
+    // A large state takes long to load. Until then, there is no leadership to transfer.
     let is_starting = Arc::new(AtomicBool::new(true));
     for signal in TERM_SIGNALS {
         signal_hook::flag::register_conditional_shutdown(*signal, 0, is_starting.clone())?;

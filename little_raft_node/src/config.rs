@@ -104,7 +104,7 @@ pub struct Timeouts {
     pub throttled: Duration,
     /// A client's pause before it sends a call again, or dials the next node.
     pub retry: Duration,
-    /// A client looks after its calls at least this often.
+    /// A client polls its calls at least this often.
     pub client_tick: Duration,
     /// A client leaves a node that has sent no handshake, or could not help, for this long. It
     /// pings a node that is silent for this long, and leaves it after three times as long. Twice

@@ -89,28 +89,30 @@ impl From<Error> for io::Error {
 /// Why a call has no result.
 #[derive(Clone, PartialEq, Eq)]
 pub enum CallError {
-    /// The method was not called, and will not be, unless you wait for the same [`Call`](crate::Call) again. The text says why. Later,
-    /// the same may succeed.
+    /// The method was not called, and will not be, unless you wait for the same
+    /// [`Call`](crate::Call) again. The text says why. Later, the same may succeed.
     NotDone(String),
-    /// The method was not called, and the same call can never succeed. Its arguments are too large or cannot travel, its
-    /// key is too long, or its key was used before, for a call with other arguments. The text says which.
+    /// The method was not called, and the same call can never succeed. Its arguments are too large
+    /// or cannot be serialized, its key is too long, or its key was used before, for a call with
+    /// other arguments. The text says which.
     Invalid(String),
-    /// The method was called, and has panicked. What it had changed before stays changed. The log of the nodes
-    /// shows the panic.
+    /// The method was called, and has panicked. What it had changed before stays changed. The log
+    /// of the nodes shows the panic.
     Panicked,
-    /// No answer came in time: the method may have been called, or not. Wait for the same [`Call`](crate::Call) again
-    /// to find out: that asks again, and the method is still called only once.
+    /// No answer came in time: the method may have been called, or not. Wait for the same
+    /// [`Call`](crate::Call) again to find out: that asks again, and the method is still called
+    /// only once.
     ///
     /// A change of the cluster also ends so if the leader gives it up after a step of it has been
     /// taken. The client logs why, and the status shows how far it has come.
     Unknown,
-    /// The call had to be sent again, but the cluster has forgotten this client meanwhile: after a day, or after 100,000
-    /// newer clients. Or the time of the call had run out, and the client has made 10,000 others since. The method may
-    /// have been called, or not. Further calls work.
+    /// The call had to be sent again, but the cluster has forgotten this client meanwhile: after a
+    /// day, or after 100,000 newer clients. Or the time of the call had run out, and the client has
+    /// made 10,000 others since. The method may have been called, or not. Further calls work.
     Expired,
-    /// The method was called, but its result cannot be read here. The text says why. Perhaps the nodes run
-    /// another version of the program, where it has another type. Or it was large, got lost on its way, and the nodes
-    /// have forgotten it.
+    /// The method was called, but its result cannot be read here. The text says why. Perhaps the
+    /// nodes run another version of the program, where it has another type. Or it was large, got
+    /// lost on its way, and the nodes have forgotten it.
     Unreadable(String),
 }
 

@@ -4,19 +4,13 @@
 //!
 #![doc = concat!("```no_run\n", include_str!("../examples/queue.rs"), "```")]
 //!
-//! `#[replicated]` writes `QueueClient`, which has the same methods. They can be called from anywhere, and
-//! return a [`Call`]: call [`wait`](Call::wait) on it, or `.await` it. Each call is done exactly once,
-//! in the same order on every server, and is on the disks of a majority before it returns.
+//! `#[replicated]` writes `QueueClient`, which has the same methods. They can be called from
+//! anywhere, and return a [`Call`]: call [`wait`](Call::wait) on it, or `.await` it. Calls are
+//! linearizable, and a write is fsynced on a quorum before it returns: see the
+//! [guarantees](guide::guarantees). Writes must be deterministic.
 //!
-//! Start a node on each server with [`serve`], which reads the command line, or with [`Node::open`] in a
-//! program of your own.
-//!
-//! The [`guide`] has a page for each of these: [the types that a state and a call may
-//! hold](guide::types), [a large state](guide::large_state), [a state in
-//! SQLite](guide::sqlite), [async programs](guide::asynchronous), [reacting to
-//! changes](guide::watching), [timers](guide::timers), [dead nodes](guide::dead_node), [backups](guide::backups),
-//! [monitoring](guide::monitoring), [upgrades](guide::upgrading), [tests](guide::testing) and
-//! [security](guide::security).
+//! Start a node on each server with [`serve`], which reads the command line, or with [`Node::open`]
+//! in a program of your own. The [`guide`] has the rest.
 
 // For the code that `#[replicated]` writes in unit tests.
 #[cfg(test)]
@@ -85,38 +79,65 @@ pub mod macros {
     }
 }
 
-/// How to do things that every service needs sooner or later.
+/// The guide.
+///
+/// | | |
+/// |---|---|
+/// | Tutorial | [`testing`](guide::testing) |
+/// | Write it | [`asynchronous`](guide::asynchronous), [`reads`](guide::reads), [`leader`](guide::leader), [`timers`](guide::timers), [`on_disk`](guide::on_disk) |
+/// | Run it | [`members`](guide::members), [`containers`](guide::containers), [`upgrading`](guide::upgrading), [`backups`](guide::backups), [`security`](guide::security), [`runbook`](guide::runbook) |
+/// | Reference | [`guarantees`](guide::guarantees), [`types`](guide::types), [`limits`](guide::limits), [`command_line`](guide::command_line), [`monitoring`](guide::monitoring) |
 pub mod guide {
-    #[doc = include_str!("../docs/types.md")]
-    pub mod types {}
-
-    #[doc = include_str!("../docs/large-state.md")]
-    pub mod large_state {}
+    #[doc = include_str!("../docs/testing.md")]
+    pub mod testing {}
 
     #[doc = include_str!("../docs/async.md")]
     pub mod asynchronous {}
 
-    #[doc = include_str!("../docs/watching.md")]
-    pub mod watching {}
+    #[doc = include_str!("../docs/reads.md")]
+    pub mod reads {}
+
+    #[doc = include_str!("../docs/leader.md")]
+    pub mod leader {}
 
     #[doc = include_str!("../docs/timers.md")]
     pub mod timers {}
 
-    #[doc = include_str!("../docs/dead-node.md")]
-    pub mod dead_node {}
+    #[doc = include_str!("../docs/on-disk.md")]
+    #[doc = concat!("## With redb\n```no_run\n", include_str!("../docs/on-disk/with_redb.rs"), "```")]
+    #[doc = concat!("## With SQLite\n```no_run\n", include_str!("../docs/on-disk/with_sqlite.rs"), "```")]
+    pub mod on_disk {}
 
-    #[doc = include_str!("../docs/backups.md")]
-    pub mod backups {}
+    #[doc = include_str!("../docs/members.md")]
+    pub mod members {}
 
-    #[doc = include_str!("../docs/monitoring.md")]
-    pub mod monitoring {}
+    #[doc = include_str!("../docs/containers.md")]
+    pub mod containers {}
 
     #[doc = include_str!("../docs/upgrading.md")]
     pub mod upgrading {}
 
-    #[doc = include_str!("../docs/testing.md")]
-    pub mod testing {}
+    #[doc = include_str!("../docs/backups.md")]
+    pub mod backups {}
 
     #[doc = include_str!("../docs/security.md")]
     pub mod security {}
+
+    #[doc = include_str!("../docs/runbook.md")]
+    pub mod runbook {}
+
+    #[doc = include_str!("../docs/guarantees.md")]
+    pub mod guarantees {}
+
+    #[doc = include_str!("../docs/types.md")]
+    pub mod types {}
+
+    #[doc = include_str!("../docs/limits.md")]
+    pub mod limits {}
+
+    #[doc = include_str!("../docs/command-line.md")]
+    pub mod command_line {}
+
+    #[doc = include_str!("../docs/monitoring.md")]
+    pub mod monitoring {}
 }

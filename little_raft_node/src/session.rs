@@ -266,7 +266,8 @@ impl<T: Clone> Session<T> {
     /// Begins a call, and returns its tag.
     pub fn begin(&mut self, now: Now, caller: T, request: Request, timeout: Duration) -> u64 {
         if let Request::Command { .. } = request {
-            // The cluster forgets a session after a day. If no call is in it, it is replaced in time.
+            // The cluster forgets a session after a day. If no call is in it, it is replaced in
+            // time.
             let idle = Duration::from_micros(now.wall.saturating_sub(self.used_at));
             if idle > self.timeouts.idle_session && !self.calls.values().any(Pending::is_command) {
                 self.id = None;
@@ -562,18 +563,18 @@ impl<T: Clone> Session<T> {
 
     /// Leaves a node that is silent, or that cannot help.
     fn check_health(&mut self, now: Duration) {
-        let patience = self.timeouts.unhelpful + 2 * self.round_trip;
+        let timeout = self.timeouts.unhelpful + 2 * self.round_trip;
         let max_silence = match self.link {
             Link::Down | Link::Dialing => return,
-            Link::Handshake { is_encrypted: false } => patience,
-            Link::Handshake { is_encrypted: true } | Link::Up => 3 * patience,
+            Link::Handshake { is_encrypted: false } => timeout,
+            Link::Handshake { is_encrypted: true } | Link::Up => 3 * timeout,
         };
         let silence = now.saturating_sub(self.heard_at);
         if silence > max_silence {
             self.disconnected(now, "the node does not answer");
-        } else if self.failing_since.is_some_and(|since| now - since > patience) {
+        } else if self.failing_since.is_some_and(|since| now - since > timeout) {
             self.disconnected(now, "the node accepts no calls at the moment");
-        } else if silence > patience {
+        } else if silence > timeout {
             self.ping();
         }
     }

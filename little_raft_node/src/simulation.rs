@@ -24,7 +24,7 @@ pub use crate::session::{Answer, Key, Outcome, Request, Session};
 pub use crate::storage::state_dir::copy_dir;
 pub use crate::time::{Now, system_time};
 
-use crate::codec::survey::{Between, survey};
+use crate::codec::structure::{Between, structure_of};
 use crate::codec::values::{
     MAX_DEPTH, or_failed, pack, pack_untyped, read_back, unpack, without_seal,
 };
@@ -61,8 +61,8 @@ pub fn read<R: DeserializeOwned>(result: &[u8]) -> Result<R, String> {
 /// The structural hash of a result, as a client reads it. Nothing if it cannot be read.
 pub fn result_digest<R: Serialize + DeserializeOwned>(result: &[u8]) -> Option<u64> {
     let result: R = unpack(result).ok()?;
-    let survey = survey(&result, Between::SameProgram, MAX_DEPTH).ok()?;
-    Some(survey.digest)
+    let structure = structure_of(&result, Between::SameProgram, MAX_DEPTH).ok()?;
+    Some(structure.digest)
 }
 
 /// A state that was captured as text, to show it. Empty if it cannot be serialized.

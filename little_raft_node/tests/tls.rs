@@ -25,7 +25,7 @@ use support::{Tickets, TicketsClient, keep_warnings, wait_for, warning_with};
 /// An authority, and the files with the certificates that it has signed.
 struct Authority {
     issuer: CertifiedIssuer<'static, KeyPair>,
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
 }
 
 impl Authority {
@@ -33,13 +33,13 @@ impl Authority {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
-        let folder = tempfile::tempdir().unwrap();
-        fs::write(folder.path().join("ca.pem"), issuer.pem()).unwrap();
-        Authority { issuer, folder }
+        let directory = tempfile::tempdir().unwrap();
+        fs::write(directory.path().join("ca.pem"), issuer.pem()).unwrap();
+        Authority { issuer, directory }
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.directory.path().join(name)
     }
 
     /// Writes a certificate and its key.
@@ -65,21 +65,21 @@ impl Authority {
 }
 
 struct Nodes {
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
     addresses: BTreeMap<NodeID, String>,
     nodes: Vec<Node<Tickets>>,
 }
 
 impl Nodes {
     fn start(change: impl Fn(NodeBuilder<Tickets>) -> NodeBuilder<Tickets>) -> Nodes {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let addresses: BTreeMap<_, _> = (1..=3).map(|id| (id, free_address())).collect();
         let mut nodes = Vec::new();
         for id in 1..=3 {
-            let node = Node::open(folder.path().join(id.to_string()));
+            let node = Node::open(directory.path().join(id.to_string()));
             nodes.push(change(node.member(id, addresses.clone())).start().unwrap());
         }
-        Nodes { folder, addresses, nodes }
+        Nodes { directory, addresses, nodes }
     }
 
     /// Why a client cannot call anything.
@@ -108,7 +108,7 @@ fn nodes_and_clients_with_certificates_work_together() {
     }
     assert_eq!(nodes.nodes[1].client().count().wait(), Ok(501));
     assert_eq!(tickets.client().status().wait().unwrap().nodes.len(), 3);
-    tickets.client().backup(nodes.folder.path().join("backup")).wait().unwrap();
+    tickets.client().backup(nodes.directory.path().join("backup")).wait().unwrap();
 }
 
 #[test]
@@ -178,17 +178,17 @@ fn a_node_accepts_no_client_without_a_valid_certificate() {
     let authority = Authority::new();
     let tls = authority.tls("node");
     let nodes = Nodes::start(|node| node.tls(tls.clone()));
-    let problem = |certificate| {
+    let error = |certificate| {
         let mut stream = connect(&nodes, &authority, certificate);
         stream.read(&mut [0]).unwrap_err().to_string()
     };
-    let none = problem(None);
+    let none = error(None);
     assert!(none.contains("CertificateRequired"), "{none}");
     authority.sign("old", |params| {
         params.not_before = date_time_ymd(2001, 1, 1);
         params.not_after = date_time_ymd(2002, 1, 1);
     });
-    let old = problem(Some("old"));
+    let old = error(Some("old"));
     assert!(old.contains("CertificateExpired"), "{old}");
 }
 
@@ -205,7 +205,7 @@ fn nodes_agree_on_keys_that_a_quantum_computer_cannot_find() {
     // What a node asks for when it opens a connection itself.
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let addresses = [(1, listener.local_addr().unwrap().to_string()), (3, free_address())];
-    let node = Node::<Tickets>::open(nodes.folder.path().join("other")).member(3, addresses);
+    let node = Node::<Tickets>::open(nodes.directory.path().join("other")).member(3, addresses);
     let _node = node.tls(tls).start().unwrap();
     let mut socket = listener.accept().unwrap().0;
     let mut acceptor = Acceptor::default();
@@ -224,19 +224,19 @@ fn a_client_cannot_pretend_to_be_a_node() {
     let authority = Authority::new();
     let tls = authority.tls("node");
     let nodes = Nodes::start(|node| node.tls(tls.clone()));
-    // Records the greeting that a node sends to another one.
+    // Records the handshake that a node sends to another one.
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let addresses = [(1, listener.local_addr().unwrap().to_string()), (3, free_address())];
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::<Tickets>::open(folder.path()).member(3, addresses).start().unwrap();
-    let mut greeting = vec![0; 64 << 10];
-    let length = listener.accept().unwrap().0.read(&mut greeting).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let node = Node::<Tickets>::open(directory.path()).member(3, addresses).start().unwrap();
+    let mut handshake = vec![0; 64 << 10];
+    let length = listener.accept().unwrap().0.read(&mut handshake).unwrap();
     drop(node);
 
     authority.sign("client", |_| {});
     for (certificate, is_answered) in [("client", false), ("node", true)] {
         let mut stream = connect(&nodes, &authority, Some(certificate));
-        stream.write_all(&greeting[..length]).unwrap();
+        stream.write_all(&handshake[..length]).unwrap();
         let answer = stream.read(&mut [0]);
         assert_eq!(matches!(answer, Ok(1)), is_answered, "{certificate}: {answer:?}");
     }
@@ -257,29 +257,28 @@ fn files_that_cannot_be_used_are_refused_with_the_reason() {
         params.not_before = date_time_ymd(2001, 1, 1);
         params.not_after = date_time_ymd(2002, 1, 1);
     });
-    let problem = |tls: std::io::Result<Tls>| tls.unwrap_err().to_string();
-    assert!(problem(authority.open("old")).contains("it has expired"));
+    let error = |tls: std::io::Result<Tls>| tls.unwrap_err().to_string();
+    assert!(error(authority.open("old")).contains("it has expired"));
     authority.sign("new", |params| params.not_before = date_time_ymd(3000, 1, 1));
-    assert!(problem(authority.open("new")).contains("do the clocks agree"));
-    assert!(problem(authority.open("missing")).contains("cannot read"));
+    assert!(error(authority.open("new")).contains("do the clocks agree"));
+    assert!(error(authority.open("missing")).contains("cannot read"));
 
     authority.sign("client", |_| {});
     let ca = authority.path("ca.pem");
     let certificate = authority.path("client.pem");
-    let other_key = problem(Tls::open(&ca, &certificate, authority.path("old.key")));
+    let other_key = error(Tls::open(&ca, &certificate, authority.path("old.key")));
     assert!(other_key.contains("does not belong to"), "{other_key}");
-    let no_key = problem(Tls::open(&ca, &certificate, &certificate));
+    let no_key = error(Tls::open(&ca, &certificate, &certificate));
     assert!(no_key.contains("has no private key"), "{no_key}");
     let other = Authority::new();
-    let other =
-        problem(Tls::open(other.path("ca.pem"), &certificate, authority.path("client.key")));
+    let other = error(Tls::open(other.path("ca.pem"), &certificate, authority.path("client.key")));
     assert!(other.contains("another authority has signed it"), "{other}");
 
     let client = authority.open("client").unwrap();
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::<Tickets>::open(folder.path()).member(1, [(1, free_address())]);
-    let problem = node.tls(client).start().err().unwrap().to_string();
-    assert!(problem.contains("little-raft-node"), "{problem}");
+    let directory = tempfile::tempdir().unwrap();
+    let node = Node::<Tickets>::open(directory.path()).member(1, [(1, free_address())]);
+    let error = node.tls(client).start().err().unwrap().to_string();
+    assert!(error.contains("little-raft-node"), "{error}");
 }
 
 #[test]
@@ -297,9 +296,9 @@ fn a_node_says_when_its_certificate_expires() {
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
         let end = date_time_ymd(1970, 1, 1) + since + Duration::from_secs(seconds);
         authority.sign("node", |params| params.not_after = end);
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         // The nodes of other tests have other ids.
-        let node = Node::<Tickets>::open(folder.path()).member(9, [(9, free_address())]);
+        let node = Node::<Tickets>::open(directory.path()).member(9, [(9, free_address())]);
         let _node = node.tls(authority.open("node").unwrap()).start().unwrap();
         wait_for("the metric", || {
             let text = prometheus.render();

@@ -147,7 +147,8 @@ impl Bookings {
         (self.claimed_in, self.outbox.iter().take(100).filter_map(confirmation).collect())
     }
 
-    /// The confirmation for a seat has arrived. That does not count if a later leader has claimed it.
+    /// The confirmation for a seat has arrived. That does not count if a later leader has claimed
+    /// it.
     pub fn acknowledge(&mut self, seat: Seat, term: usize) -> bool {
         term >= self.claimed_in && self.outbox.remove(&seat)
     }
@@ -174,7 +175,8 @@ impl Bookings {
         self.events.clone()
     }
 
-    /// The seats of an event that are not free, each as its row, its number, and what has become of it.
+    /// The seats of an event that are not free, each as its row, its number, and what has become of
+    /// it.
     pub fn bookings(&self, event: Uuid) -> Vec<(u16, u16, Booking)> {
         let seats = self.bookings.range((event, 0, 0)..=(event, u16::MAX, u16::MAX));
         seats.map(|((_, row, number), booking)| (*row, *number, booking.clone())).collect()

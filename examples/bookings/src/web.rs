@@ -82,8 +82,8 @@ async fn pay(
     Ok(once(&bookings, &headers).pay(seat, &customer, amount).await??)
 }
 
-/// A browser that got no answer asks again, maybe another server. With the same key, it gets the answer to its first
-/// request, and nothing is done twice.
+/// A browser that got no answer asks again, maybe another server. With the same key, it gets the
+/// answer to its first request, and nothing is done twice.
 fn once(bookings: &BookingsClient, headers: &HeaderMap) -> BookingsClient {
     match headers.get("Idempotency-Key").and_then(|key| key.to_str().ok()) {
         Some(key) => bookings.with_key(key, HOUR),

@@ -1,5 +1,5 @@
-//! Customers book over HTTP while servers are killed and upgraded. Each who was told that he has a seat must have it,
-//! and nobody else.
+//! Customers book over HTTP while servers are killed and upgraded. Each who was told that he has a
+//! seat must have it, and nobody else.
 
 #![cfg(unix)]
 
@@ -32,7 +32,8 @@ const SEATS: u16 = 100;
 /// How many more seats must be sold after each fault.
 const PROGRESS: usize = 20;
 
-/// Not a test: a server with the first version of the program, which the test below runs as a process of its own.
+/// Not a test: a server with the first version of the program, which the test below runs as a
+/// process of its own.
 #[test]
 fn server_with_version_1() {
     let Ok(arguments) = env::var("SERVER") else { return };
@@ -45,7 +46,7 @@ fn server_with_version_1() {
 }
 
 struct Servers {
-    folder: TempDir,
+    directory: TempDir,
     /// Where the nodes talk to each other.
     nodes: Vec<String>,
     /// Where they answer customers.
@@ -57,7 +58,7 @@ struct Servers {
 impl Servers {
     fn new(count: usize) -> Servers {
         Servers {
-            folder: tempfile::tempdir().unwrap(),
+            directory: tempfile::tempdir().unwrap(),
             nodes: (0..count).map(|_| free_address()).collect(),
             http: (0..count).map(|_| free_address()).collect(),
             processes: BTreeMap::new(),
@@ -91,9 +92,13 @@ impl Servers {
 
     fn start(&mut self, place: usize, version: u32) {
         let nodes: Vec<_> = (1..).zip(&self.nodes).map(|(id, at)| format!("{id}={at}")).collect();
-        let folder: PathBuf = self.folder.path().join(place.to_string());
-        let arguments =
-            format!("--id {} --data {} --nodes {}", place + 1, folder.display(), nodes.join(","));
+        let directory: PathBuf = self.directory.path().join(place.to_string());
+        let arguments = format!(
+            "--id {} --data {} --nodes {}",
+            place + 1,
+            directory.display(),
+            nodes.join(",")
+        );
         let mut command = if version == 1 {
             let mut command = Command::new(env::current_exe().unwrap());
             command.args(["server_with_version_1", "--exact", "--nocapture"]);
@@ -127,8 +132,8 @@ impl Drop for Servers {
     }
 }
 
-/// Sends a request to one server after the other until one answers, always with the same key. Returns whether it was
-/// granted, and the answer.
+/// Sends a request to one server after the other until one answers, always with the same key.
+/// Returns whether it was granted, and the answer.
 fn ask(servers: &[String], path: &str, body: &Value) -> (bool, String) {
     let key = Uuid::new_v4().to_string();
     let agent = ureq::Agent::config_builder()

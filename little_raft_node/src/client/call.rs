@@ -17,9 +17,9 @@ use std::task::{Context, Poll};
 ///
 /// Call [`wait`](Self::wait) in a thread, or `.await` it in any async runtime.
 ///
-/// If you drop it without an answer, for example because a browser has gone away, the call is still done, unless the
-/// client and all its clones are dropped as well, or its time runs out: then it may be done or not. A
-/// change of the members takes no further step when it is dropped.
+/// If you drop it without an answer, for example because a browser has gone away, the call is still
+/// done, unless the client and all its clones are dropped as well, or its time runs out: then it
+/// may be done or not. A change of the members takes no further step when it is dropped.
 #[must_use = "a call may fail: `wait` for its result, or `.await` it"]
 pub struct Call<R> {
     slot: Arc<Slot>,
@@ -63,7 +63,8 @@ impl<R: DeserializeOwned> Call<R> {
         Some(self.slot.lock().result.as_ref()?.as_ref().ok()?.index)
     }
 
-    /// Renews a call that has ended without an answer, if the caller knows that: later calls may be done first.
+    /// Renews a call that has ended without an answer, if the caller knows that: later calls may be
+    /// done first.
     fn ask_again(&self) {
         if !take(&mut self.slot.lock().was_returned) {
             return;
@@ -73,7 +74,8 @@ impl<R: DeserializeOwned> Call<R> {
         };
         let result = self.slot.lock().result.take_if(may_be_renewed);
         let Some(Err(error)) = result else { return };
-        // If the client does not know a call any more that may have been done, its result is on its way to the slot.
+        // If the client does not know a call any more that may have been done, its result is on its
+        // way to the slot.
         if !self.client.driver.renew(self.tag) && error != CallError::Unknown {
             self.slot.end(Err(error));
         }

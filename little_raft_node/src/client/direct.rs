@@ -1,4 +1,4 @@
-//! A short connection to one node, for questions that each node answers for itself.
+//! A short connection to one node, for queries that each node answers for itself.
 
 use crate::config::{NodeID, Timeouts};
 use crate::net::connection::Connection;
@@ -72,10 +72,10 @@ impl DirectConnection {
     }
 
     /// Asks for something, and returns the answer.
-    fn ask(&mut self, kind: Kind, question: &impl Serialize) -> io::Result<Vec<u8>> {
+    fn ask(&mut self, kind: Kind, query: &impl Serialize) -> io::Result<Vec<u8>> {
         let tag = self.next_tag;
         self.next_tag += 1;
-        write_value(&mut self.connection.output, kind, tag, question);
+        write_value(&mut self.connection.output, kind, tag, query);
         let reply = self.receive(Kind::Reply)?;
         match Code::read(&reply) {
             Some((Code::Done, answer)) => Ok(answer.to_vec()),
@@ -87,7 +87,8 @@ impl DirectConnection {
         }
     }
 
-    /// Sends what was written, and waits for the next frame of a kind, as long as the node is there.
+    /// Sends what was written, and waits for the next frame of a kind, as long as the node is
+    /// there.
     fn receive(&mut self, kind: Kind) -> io::Result<Vec<u8>> {
         let mut events = Events::with_capacity(1);
         self.connection.heard_at = Instant::now();
@@ -121,7 +122,8 @@ impl DirectConnection {
 }
 
 impl Cluster {
-    /// Asks all nodes how they are. Also returns where each has answered, which need not be where the others reach it.
+    /// Asks all nodes how they are. Also returns where each has answered, which need not be where
+    /// the others reach it.
     pub(crate) fn status(&self) -> (ClusterStatus, BTreeMap<NodeID, String>) {
         let mut reached_at = BTreeMap::new();
         let mut result = ClusterStatus::default();

@@ -69,7 +69,8 @@ pub(super) struct ClientThread {
 }
 
 impl ClientThread {
-    /// Makes the thread look at a client: it has calls again, or another connection, or it is closed.
+    /// Makes the thread look at a client: it has calls again, or another connection, or it is
+    /// closed.
     fn look_at(&self, client: &Arc<Driver>) {
         let _ = self.clients.send(client.clone());
         if let Err(error) = self.waker.wake() {

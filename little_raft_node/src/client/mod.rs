@@ -42,10 +42,10 @@ const NO_TAG: u64 = 0;
 /// Clones share one connection. A client can be used by many threads, and have any number of calls
 /// in flight. A process that was forked needs clients of its own.
 ///
-/// Calls that change the state are done in the order in which they were made, also if no thread waits for one
-/// before it makes the next, and if the leader changes meanwhile. Clones have this order together, two clients that
-/// were connected separately have not. A call that has ended as [`Unknown`](CallError::Unknown) has lost its
-/// place: if it is done, that may be after later ones.
+/// Calls that change the state are done in the order in which they were made, also if no thread
+/// waits for one before it makes the next, and if the leader changes meanwhile. Clones have this
+/// order together, two clients that were connected separately have not. A call that has ended as
+/// [`Unknown`](CallError::Unknown) has lost its place: if it is done, that may be after later ones.
 #[derive(Clone, Debug)]
 pub struct Client {
     handle: Arc<Handle>,
@@ -94,8 +94,8 @@ impl Connect for Client {
 }
 
 impl Client {
-    /// A client of the cluster to which these nodes belong. One address is enough; with more, the client
-    /// works as long as one of them answers. It connects in the background.
+    /// A client of the cluster to which these nodes belong. One address is enough; with more, the
+    /// client works as long as one of them answers. It connects in the background.
     pub fn connect(addresses: impl IntoIterator<Item = impl Into<String>>) -> Client {
         Client::connect_to(None, None, String::new(), addresses)
     }
@@ -150,16 +150,17 @@ impl Client {
         Client { consistency, ..self.clone() }
     }
 
-    /// The same client, whose calls wait for this long, or up to a tenth of a second longer. Without this,
-    /// they wait for 10 seconds, and changes of the members for 10 minutes. This has no effect on
-    /// [`status`](Self::status) and [`backup`](Self::backup).
+    /// The same client, whose calls wait for this long, or up to a tenth of a second longer.
+    /// Without this, they wait for 10 seconds, and changes of the members for 10 minutes. This has
+    /// no effect on [`status`](Self::status) and [`backup`](Self::backup).
     pub fn with_timeout(&self, timeout: Duration) -> Client {
         Client { timeout: Some(timeout), ..self.clone() }
     }
 
-    /// The same client, whose calls carry a key that you choose, such as the number of an order. When a call of the
-    /// same method had this key already, the method is not called: this call returns what the first one has returned,
-    /// also if another client has made it. So a browser that asks another server after a crash books once.
+    /// The same client, whose calls carry a key that you choose, such as the number of an order.
+    /// When a call of the same method had this key already, the method is not called: this call
+    /// returns what the first one has returned, also if another client has made it. So a browser
+    /// that asks another server after a crash books once.
     ///
     /// ```no_run
     /// # use little_raft_node::{CallError, Connect, replicated};
@@ -174,9 +175,10 @@ impl Client {
     /// # }
     /// ```
     ///
-    /// The cluster keeps the result in memory for the time `keep`, which may be up to 30 days, and a key has 1 to 256
-    /// bytes. The call ends as [`Invalid`](CallError::Invalid) if that is not so, or if the first call with the key had
-    /// other arguments. It ends as [`NotDone`](CallError::NotDone) if the cluster remembers too much already (see
+    /// The cluster keeps the result in memory for the time `keep`, which may be up to 30 days, and
+    /// a key has 1 to 256 bytes. The call ends as [`Invalid`](CallError::Invalid) if that is not
+    /// so, or if the first call with the key had other arguments. It ends as
+    /// [`NotDone`](CallError::NotDone) if the cluster remembers too much already (see
     /// [`max_keys`](crate::NodeBuilder::max_keys)). A call that was not done does not use up its
     /// key. Calls that only read ignore it.
     pub fn with_key(&self, key: impl Into<String>, keep: Duration) -> Client {
@@ -196,20 +198,20 @@ impl Client {
         self.call_method(method, false, arguments, pack_untyped(arguments))
     }
 
-    /// Calls a method whose arguments have these types. `read_back` reads them as a node does, and `problems` tries
-    /// each of them by itself. For the code that `#[replicated]` writes.
+    /// Calls a method whose arguments have these types. `read_back` reads them as a node does, and
+    /// `errors` tries each of them by itself. For the code that `#[replicated]` writes.
     #[doc(hidden)]
     pub fn call_typed<R: DeserializeOwned, const ARGUMENTS: usize>(
         &self, method: &str, changes_state: bool, arguments: &impl Serialize,
         read_back: impl Fn(&[u8]) -> Result<u64, String>,
-        problems: impl FnOnce() -> [(&'static str, Result<(), String>); ARGUMENTS],
+        errors: impl FnOnce() -> [(&'static str, Result<(), String>); ARGUMENTS],
     ) -> Call<R> {
         let packed = pack(arguments, read_back).map_err(|error| {
-            let mut problems = problems().into_iter();
-            let found = problems.find_map(|(name, result)| Some((name, result.err()?)));
+            let mut errors = errors().into_iter();
+            let found = errors.find_map(|(name, result)| Some((name, result.err()?)));
             match found {
-                Some((name, error)) => format!("`{name}` cannot travel: {error}"),
-                None => format!("the arguments cannot travel: {error}"),
+                Some((name, error)) => format!("`{name}` cannot be serialized: {error}"),
+                None => format!("the arguments cannot be serialized: {error}"),
             }
         });
         self.call_method(method, changes_state, arguments, packed)
@@ -253,8 +255,8 @@ impl Client {
         )
     }
 
-    /// Like [`add_node`](Self::add_node), but the node never votes: it is a copy to read from, and the
-    /// cluster does not need it. If the node votes, its vote is taken away.
+    /// Like [`add_node`](Self::add_node), but the node never votes: it is a copy to read from, and
+    /// the cluster does not need it. If the node votes, its vote is taken away.
     pub fn add_learner(&self, id: NodeID, address: impl Into<String>) -> Call<()> {
         let address = address.into();
         self.call(
@@ -263,8 +265,8 @@ impl Client {
         )
     }
 
-    /// Removes a node from the cluster for good. The call ends when the cluster has forgotten it. If
-    /// the rest would have no quorum, it ends as `NotDone` within a second or two.
+    /// Removes a node from the cluster for good. The call ends when the cluster has forgotten it.
+    /// If the rest would have no quorum, it ends as `NotDone` within a second or two.
     pub fn remove_node(&self, id: NodeID) -> Call<()> {
         self.call(Request::Admin(AdminRequest::Remove { node: id }), LONG_TIMEOUT)
     }
@@ -274,7 +276,8 @@ impl Client {
         self.call(Request::Admin(AdminRequest::Transfer { to: id }), TIMEOUT)
     }
 
-    /// The status of the cluster, as each node that can be reached sees it. This works without a leader, too.
+    /// The status of the cluster, as each node that can be reached sees it. This works without a
+    /// leader, too.
     pub fn status(&self) -> Call<ClusterStatus> {
         let driver = self.handle.driver.clone();
         self.work(move |cluster| {
@@ -297,10 +300,10 @@ impl Client {
         cluster.node_status(cluster.addresses.first().map_or("", String::as_str))
     }
 
-    /// Writes a backup of the state to a file on this machine. It has all changes that were complete
-    /// before. If no node leads, it may lack some, and the log has a warning. If the node has not
-    /// even caught up with its own log, this fails: use [`recover`](crate::recover). A new cluster can begin with
-    /// it, see [`restore`](crate::NodeBuilder::restore).
+    /// Writes a backup of the state to a file on this machine. It has all changes that were
+    /// complete before. If no node leads, it may lack some, and the log has a warning. If the node
+    /// has not even caught up with its own log, this fails: use [`recover`](crate::recover). A new
+    /// cluster can begin with it, see [`restore`](crate::NodeBuilder::restore).
     pub fn backup(&self, path: impl Into<PathBuf>) -> Call<()> {
         let path = path.into();
         self.work(move |cluster| {

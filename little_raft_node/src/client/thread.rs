@@ -1,4 +1,5 @@
-//! The thread that all clients of a process share: it waits for replies, and for the time when something is due.
+//! The thread that all clients of a process share: it waits for replies, and for the time when
+//! something is due.
 
 use super::driver::{Afterwards, ClientThread, Driver};
 use crossbeam_channel::{Receiver, unbounded};

@@ -3,5 +3,5 @@
 
 pub(crate) mod encoding;
 pub(crate) mod nesting;
-pub(crate) mod survey;
+pub(crate) mod structure;
 pub(crate) mod values;

@@ -23,7 +23,8 @@ pub(crate) fn with_new_arguments<R>(read: impl FnOnce() -> R) -> Result<R, Box<d
     result
 }
 
-/// Looks through MessagePack without knowing its type. Then an enum is one map or two, and maps are counted.
+/// Looks through MessagePack without knowing its type. Then an enum is one map or two, and maps are
+/// counted.
 pub(crate) fn check_named(bytes: &[u8], levels: usize) -> Result<(), rmp_serde::decode::Error> {
     if !IS_LIMITED.get() {
         return Ok(());

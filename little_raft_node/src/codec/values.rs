@@ -1,11 +1,11 @@
 //! The values of users as bytes: arguments, results, and the state.
 //!
-//! They are written with the names of their fields and variants, so that a new version of a program can read
-//! what an old one has written. Each is read again on trial by the one who writes it, because serde cannot
-//! promise that a type can read what it has written.
+//! They are written with the names of their fields and variants, so that a new version of a program
+//! can read what an old one has written. Each is read again on trial by the one who writes it,
+//! because serde cannot promise that a type can read what it has written.
 
 use crate::codec::nesting::check_named;
-use crate::codec::survey::{Between, Field, Survey, survey, survey_fields};
+use crate::codec::structure::{Between, Field, Structure, structure_of, structure_with_fields};
 use rmp_serde::config::BytesMode;
 use ron::extensions::Extensions;
 use serde::de::DeserializeOwned;
@@ -14,7 +14,8 @@ use std::borrow::Cow;
 use std::fmt;
 use std::io::{self, BufReader, BufWriter, Read, Write};
 
-/// Arguments and results may be nested this deep. A type that contains itself could otherwise fill the stack.
+/// Arguments and results may be nested this deep. A type that contains itself could otherwise fill
+/// the stack.
 pub(crate) const MAX_DEPTH: usize = 128;
 /// The same for states, whose threads have more stack, see [`spawn`](crate::storage::files::spawn).
 const MAX_STATE_DEPTH: usize = 50_000;
@@ -37,8 +38,8 @@ pub(crate) enum Format {
     Failed = 3,
 }
 
-/// The ways to write arguments and results, in the order in which they are tried. The first one writes bytes in one
-/// piece, which is fast. Some types cannot read that.
+/// The ways to write arguments and results, in the order in which they are tried. The first one
+/// writes bytes in one piece, which is fast. Some types cannot read that.
 const ATTEMPTS: [(Format, BytesMode); 3] = [
     (Format::Named, BytesMode::ForceIterables),
     (Format::Named, BytesMode::Normal),
@@ -57,19 +58,19 @@ fn write_named<V: Serialize + ?Sized>(
     value.serialize(&mut to.with_bytes(mode)).map_err(message)
 }
 
-/// Writes arguments or a result, so that the receiver reads the same value. `read_back` reads them as the
-/// receiver will, and returns the digest of what it has read.
+/// Writes arguments or a result, so that the receiver reads the same value. `read_back` reads them
+/// as the receiver will, and returns the digest of what it has read.
 ///
 /// # Errors
 /// If this is impossible. The text says why.
 pub(crate) fn pack<V: Serialize + ?Sized>(
     value: &V, read_back: impl Fn(&[u8]) -> Result<u64, String>,
 ) -> Result<Vec<u8>, String> {
-    pack_surveyed(value, survey(value, Between::RoundTrip, MAX_DEPTH)?, read_back)
+    pack_structureed(value, structure_of(value, Between::RoundTrip, MAX_DEPTH)?, read_back)
 }
 
-fn pack_surveyed<V: Serialize + ?Sized>(
-    value: &V, original: Survey, read_back: impl Fn(&[u8]) -> Result<u64, String>,
+fn pack_structureed<V: Serialize + ?Sized>(
+    value: &V, original: Structure, read_back: impl Fn(&[u8]) -> Result<u64, String>,
 ) -> Result<Vec<u8>, String> {
     let mut first_error = None;
     for (format, mode) in ATTEMPTS {
@@ -85,11 +86,11 @@ fn pack_surveyed<V: Serialize + ?Sized>(
 
 /// Writes arguments whose types at the receiver are not known.
 pub(crate) fn pack_untyped<V: Serialize + ?Sized>(value: &V) -> Result<Vec<u8>, String> {
-    let original = survey(value, Between::RoundTrip, MAX_DEPTH)?;
+    let original = structure_of(value, Between::RoundTrip, MAX_DEPTH)?;
     if original.has_nested_none {
         return write_value(value, Format::Text, BytesMode::Normal);
     }
-    pack_surveyed(value, original, |_| Ok(original.digest))
+    pack_structureed(value, original, |_| Ok(original.digest))
 }
 
 /// `()`: the arguments of a method that has none, or the result of a change of the cluster.
@@ -169,16 +170,17 @@ pub(crate) fn as_text(bytes: &[u8]) -> String {
 
 /// Reads arguments or a result on trial, and returns a digest of them.
 pub fn read_back<'a, V: Serialize + Deserialize<'a>>(bytes: &'a [u8]) -> Result<u64, String> {
-    Ok(survey(&unpack::<V>(bytes)?, Between::RoundTrip, MAX_DEPTH)?.digest)
+    Ok(structure_of(&unpack::<V>(bytes)?, Between::RoundTrip, MAX_DEPTH)?.digest)
 }
 
 /// The structural hash of arguments or a result, on which all versions of a program agree. It is 0
 /// for what cannot be serialized.
 pub(crate) fn value_digest<V: Serialize + ?Sized>(value: &V) -> u64 {
-    survey(value, Between::Versions, MAX_DEPTH).map_or(0, |survey| survey.digest)
+    structure_of(value, Between::Versions, MAX_DEPTH).map_or(0, |structure| structure.digest)
 }
 
-/// Whether an argument can travel. `read_back` reads it as its receiver will.
+/// Whether an argument survives a serialization round trip. `read_back` reads it as its receiver
+/// will.
 pub fn try_argument<V: Serialize + ?Sized>(
     value: &V, read_back: impl Fn(&[u8]) -> Result<u64, String>,
 ) -> Result<(), String> {
@@ -202,9 +204,9 @@ struct Seal {
 }
 
 impl Seal {
-    fn new(survey: Survey, fields: Vec<Field>) -> Seal {
+    fn new(structure: Structure, fields: Vec<Field>) -> Seal {
         let owned = |(name, field): Field| (name.to_string(), field.to_string());
-        Seal { digest: survey.digest, fields: fields.into_iter().map(owned).collect() }
+        Seal { digest: structure.digest, fields: fields.into_iter().map(owned).collect() }
     }
 }
 
@@ -212,12 +214,12 @@ impl Seal {
 pub(crate) fn write_state<S: Serialize + DeserializeOwned>(
     state: &S, as_text: bool, to: &mut dyn Write,
 ) -> io::Result<()> {
-    let (survey, fields) =
-        survey_fields(state, MAX_STATE_DEPTH, usize::MAX).map_err(unserializable)?;
-    let seal = Seal::new(survey, fields);
+    let (structure, fields) =
+        structure_with_fields(state, MAX_STATE_DEPTH, usize::MAX).map_err(unserializable)?;
+    let seal = Seal::new(structure, fields);
     // Most writes and reads are small.
     let mut to = BufWriter::with_capacity(1 << 16, to);
-    if as_text || (survey.has_nested_none && !is_same_as_named(state, &seal)) {
+    if as_text || (structure.has_nested_none && !is_same_as_named(state, &seal)) {
         text_format().to_io_writer(&mut to, state).map_err(io::Error::other)?;
         // RON takes this for a comment.
         let seal = ron::to_string(&seal).map_err(io::Error::other)?;
@@ -239,7 +241,8 @@ fn write_named_state<S: Serialize>(state: &S, seal: &Seal, to: &mut impl Write) 
     to.write_all(&postcard::to_stdvec(seal).map_err(io::Error::other)?)
 }
 
-/// Types that are made for JSON keep `Some(None)` and `None` apart by themselves, and cannot be read from text.
+/// Types that are made for JSON keep `Some(None)` and `None` apart by themselves, and cannot be
+/// read from text.
 fn is_same_as_named<S: Serialize + DeserializeOwned>(state: &S, seal: &Seal) -> bool {
     let mut saved = Vec::new();
     write_named_state(state, seal, &mut saved).is_ok()
@@ -262,7 +265,7 @@ pub(crate) fn without_seal(text: &mut Vec<u8>) {
 /// # Errors
 /// If this state cannot be saved.
 pub(crate) fn state_digest<S: Serialize>(state: &S, between: Between) -> Result<u64, String> {
-    Ok(survey(state, between, MAX_STATE_DEPTH)?.digest)
+    Ok(structure_of(state, between, MAX_STATE_DEPTH)?.digest)
 }
 
 fn text_format() -> ron::Options {
@@ -333,7 +336,7 @@ fn lost_fields<S: Serialize>(state: &S, written: &Seal) -> Result<Vec<String>, S
     let mut lost: Vec<_> = written.fields.iter().collect();
     // Usually the first entries of each list show that nothing is lost.
     for entries in [100, usize::MAX] {
-        let (_, fields) = survey_fields(state, MAX_STATE_DEPTH, entries)?;
+        let (_, fields) = structure_with_fields(state, MAX_STATE_DEPTH, entries)?;
         for (name, field) in &fields {
             // A struct with a new name may be one that has gone.
             let is_new = written.fields.iter().all(|(old, _)| old != name);

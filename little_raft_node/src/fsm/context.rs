@@ -18,15 +18,18 @@ thread_local! {
 
 /// The time of the cluster. In a call that changes the state, it is the same on every node.
 ///
-/// - It never goes back, also not when the leader changes. Only in a method that has waited for something, it may be a
-///   tenth of a second ahead. And if it is ahead of the clocks when all nodes stop, it goes on from the latest change,
-///   although methods that only read may have seen a later time.
-/// - It is the time that a majority of the clocks has reached. So one wrong clock of three, or two of five, change
-///   nothing, whether they are set wrong or run too fast. It lags behind them by as long as a message takes from node to node.
-/// - If the clocks of a majority were ahead and are set right, the time goes on from where it was, 1 % slower than
-///   the clocks until they are there. If they were behind, it jumps ahead.
+/// - It never goes back, also not when the leader changes. Only in a method that has waited for
+///   something, it may be a tenth of a second ahead. And if it is ahead of the clocks when all
+///   nodes stop, it goes on from the latest change, although methods that only read may have seen a
+///   later time.
+/// - It is the time that a quorum of the clocks has reached. So one wrong clock of three, or two of
+///   five, change nothing, whether they are set wrong or run too fast. It lags behind them by as
+///   long as a message takes from node to node.
+/// - If the clocks of a quorum were ahead and are set right, the time goes on from where it was, 1
+///   % slower than the clocks until they are there. If they were behind, it jumps ahead.
 ///
-/// Outside of a node, it is the clock of the machine, or the time that a test has chosen with [`at`].
+/// Outside of a node, it is the clock of the machine, or the time that a test has chosen with
+/// [`at`].
 pub fn now() -> SystemTime {
     NOW.get().unwrap_or_else(SystemTime::now)
 }
@@ -44,7 +47,7 @@ pub fn at<R>(time: SystemTime, run: impl FnOnce() -> R) -> R {
     with(&NOW, Some(time), run)
 }
 
-/// The version of the rules that the cluster follows. Ask for it where a method does something else than in an
+/// The cluster version. Ask for it where a method behaves differently from an
 /// earlier version of your program:
 ///
 /// ```
@@ -59,10 +62,11 @@ pub fn at<R>(time: SystemTime, run: impl FnOnce() -> R) -> R {
 /// }
 /// ```
 ///
-/// The cluster changes to version 2 when the program of every node has it, at one log index. So all nodes
-/// do the same, also when they repeat older calls after a restart.
+/// The cluster changes to version 2 when the program of every node has it, at one log index. So no
+/// node diverges, also not when it replays its log.
 ///
-/// Outside of a node, it is greater than every version, or the one that a test has chosen with [`at_version`].
+/// Outside of a node, it is greater than every version, or the one that a test has chosen with
+/// [`at_version`].
 pub fn version() -> u32 {
     VERSION.get()
 }
@@ -120,8 +124,8 @@ pub(crate) fn take_failure() -> Option<String> {
     FAILURE.take()
 }
 
-/// Runs a method. Returns also the digest of its result, to compare it with the other nodes. There is none if the
-/// author of the service writes results without [`answer`](crate::answer).
+/// Runs a method. Returns also the digest of its result, to compare it with the other nodes. There
+/// is none if the author of the service writes results without [`answer`](crate::answer).
 pub(crate) fn with_digest<R>(run: impl FnOnce() -> R) -> (R, Option<u64>) {
     let result = with(&WANTS_DIGEST, true, run);
     (result, DIGEST.take())
@@ -136,17 +140,17 @@ pub(crate) fn tell_digest(digest: impl FnOnce() -> u64) {
 
 /// Runs a function with another value, and restores the one before, even after a panic.
 fn with<T: Copy + 'static, R>(
-    place: &'static LocalKey<Cell<T>>, value: T, run: impl FnOnce() -> R,
+    variable: &'static LocalKey<Cell<T>>, value: T, run: impl FnOnce() -> R,
 ) -> R {
     struct Before<T: Copy + 'static> {
-        place: &'static LocalKey<Cell<T>>,
+        variable: &'static LocalKey<Cell<T>>,
         value: T,
     }
     impl<T: Copy> Drop for Before<T> {
         fn drop(&mut self) {
-            self.place.set(self.value);
+            self.variable.set(self.value);
         }
     }
-    let _before = Before { place, value: place.replace(value) };
+    let _before = Before { variable, value: variable.replace(value) };
     run()
 }

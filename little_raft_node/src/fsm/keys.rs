@@ -1,4 +1,5 @@
-//! Exactly once beyond one client: the replicated state remembers what the first call with each key has returned.
+//! Exactly once beyond one client: the replicated state remembers what the first call with each key
+//! has returned.
 
 use crate::codec::encoding::encoded;
 use crate::proto::frame::Code;
@@ -10,7 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 /// What a key takes beside its text and its result, roughly, in bytes.
 const OVERHEAD: usize = 300;
 
-/// The keys that are not over yet. Most of it is shared with its clones, so a snapshot costs little.
+/// The keys that are not over yet. Most of it is shared with its clones, so a snapshot costs
+/// little.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Keys {
     /// The first call with each key, by [`name`].
@@ -39,7 +41,8 @@ fn name(method: &str, key: &IdempotencyKey<'_>) -> Bytes {
     encoded(&(method, key.text)).into()
 }
 
-/// The memory that a key and its result take. After a restart, `first_calls` and `ends` do not share the name any more.
+/// The memory that a key and its result take. After a restart, `first_calls` and `ends` do not
+/// share the name any more.
 fn size(name: &Bytes, reply: &Bytes) -> u64 {
     (2 * name.len() + reply.len() + OVERHEAD) as u64
 }
@@ -77,7 +80,8 @@ impl Keys {
         )))
     }
 
-    /// The reply to a call that must not be done: its key is known, or there is no room for another one.
+    /// The reply to a call that must not be done: its key is known, or there is no room for another
+    /// one.
     pub(crate) fn reply(&self, method: &str, key: &IdempotencyKey<'_>) -> Option<Bytes> {
         if let Some(reply) = self.known_reply(method, key) {
             return Some(reply);

@@ -2,7 +2,7 @@
 
 use crate::codec::encoding::encode;
 use crate::codec::nesting::with_new_arguments;
-use crate::codec::survey::mix_bytes;
+use crate::codec::structure::mix_bytes;
 use crate::codec::values::packed_unit;
 use crate::error::{Error, ErrorKind};
 use crate::fsm::activity::Activity;
@@ -100,7 +100,8 @@ impl<S: Service> Machine<S> {
         take(&mut self.has_changed)
     }
 
-    /// What this node says about the latest results, if an entry has asked for it since it was last taken.
+    /// What this node says about the latest results, if an entry has asked for it since it was last
+    /// taken.
     pub(crate) fn take_digests(&mut self) -> Option<(DigestReport, Vec<u8>)> {
         self.digests.take()
     }
@@ -115,12 +116,12 @@ impl<S: Service> Machine<S> {
         Duration::from_micros(self.system.header.now)
     }
 
-    /// Applies the entry at this log index. Calls `reply` with the result of each of its commands, in their
-    /// order.
+    /// Applies the entry at this log index. Calls `reply` with the result of each of its commands,
+    /// in their order.
     ///
     /// # Errors
-    /// If this program does not have a method that the cluster has already called, cannot read its arguments, or
-    /// does something else than the other nodes. The node must stop then.
+    /// If this program does not have a method that the cluster has already called, cannot read its
+    /// arguments, or diverges from the other nodes. The node must stop then.
     pub(crate) fn apply(
         &mut self, id: LogId, batch: &Batch, mut reply: impl FnMut(Bytes),
     ) -> Result<(), Error> {
@@ -166,7 +167,7 @@ impl<S: Service> Machine<S> {
             format!(
                 "`{method}` has returned something else on this node than on a quorum, at log index \
                  {index}. If its program is a new version, start the previous one again. Otherwise \
-                 `{method}` is not deterministic, or the state is damaged: see \"Diverged\" in the \
+                 `{method}` is not deterministic, or the state is corrupt: see \"Diverged\" in the \
                  runbook"
             ),
         ))
@@ -192,9 +193,7 @@ impl<S: Service> Machine<S> {
                 self.system.header.enabled.extend(capabilities.into_iter().map(str::to_string));
                 let version = usable_version::<S>(&self.system.header.enabled)?;
                 if replace(&mut self.version, version) != version {
-                    info!(
-                        "the cluster follows version {version} of the rules since log index {index}"
-                    );
+                    info!("the cluster version is {version} since log index {index}");
                 }
             }
         }
@@ -241,8 +240,8 @@ impl<S: Service> Machine<S> {
         Ok(())
     }
 
-    /// The next time at which the cluster calls a method by itself, in microseconds since 1970, and its name. A timer
-    /// counts when the log says that all nodes have it.
+    /// The next time at which the cluster calls a method by itself, in microseconds since 1970, and
+    /// its name. A timer counts when the log says that all nodes have it.
     pub(crate) fn next_timer(&self) -> Option<(u64, &'static str)> {
         let enabled = &self.system.header.enabled;
         let is_enabled = |method: &str| enabled.contains(method);
@@ -281,8 +280,8 @@ impl<S: Service> Machine<S> {
         let run = |state: &mut S| {
             let mut reply = vec![Code::Done as u8];
             let apply = || state.apply(method, arguments, &mut reply);
-            // A panic happens on every node alike, so the states stay the same. What the method has changed before
-            // stays changed.
+            // A panic happens on every node alike, so the states stay the same. What the method has
+            // changed before stays changed.
             let apply = || catch_unwind(AssertUnwindSafe(apply));
             let (called, digest) = with_digest(|| context.run(apply));
             match called {
@@ -306,12 +305,13 @@ impl<S: Service> Machine<S> {
             let next = second.compare(&self.state, method, arguments, &returned, &on_copy);
             self.shadow = next.map_err(|text| Error::new(ErrorKind::Diverged, text))?;
         }
-        let place = S::COMMANDS.iter().position(|name| *name == method).unwrap_or(usize::MAX);
-        self.results.add(index, place, returned.digest.unwrap_or_default());
+        let position = S::COMMANDS.iter().position(|name| *name == method).unwrap_or(usize::MAX);
+        self.results.add(index, position, returned.digest.unwrap_or_default());
         self.limits.result_sizes.record(method, returned.reply.len());
         match returned.called {
             Ok(()) => Ok(returned.reply.into()),
-            // The leader has read them before the call entered the log. So this program has other types.
+            // The leader has read them before the call entered the log. So this program has other
+            // types.
             Err(NoResult::Arguments(error)) => Err(incompatible(format!(
                 "the log has a call of `{method}` whose arguments this program cannot read: {error}. Nothing \
                  is lost: run the version of the program that made the call on this node"
@@ -461,7 +461,7 @@ pub(crate) fn check_machine(method: &str, index: Index) -> Result<(), Error> {
     Err(Error::new(ErrorKind::MachineFailed, text))
 }
 
-/// The version of the rules that the cluster follows.
+/// The cluster version.
 ///
 /// # Errors
 /// If this program does not have it.
@@ -470,7 +470,7 @@ fn usable_version<S: Service>(enabled: &BTreeSet<String>) -> Result<u32, Error> 
     let version = (2..).take_while(is_enabled).last().unwrap_or(1);
     if version > S::VERSION {
         return Err(incompatible(format!(
-            "the cluster follows version {version} of the rules, and this program has only version {}: run a \
+            "the cluster version is {version}, and this program has only version {}: run a \
              newer version of it on this node",
             S::VERSION
         )));
@@ -485,7 +485,7 @@ fn incompatible(text: String) -> Error {
 fn store_failed(method: &str, error: &io::Error) -> Error {
     let text = format!(
         "this machine has failed in `Durable::{method}`: {error}. Nothing is lost. Repair that, and \
-         start the node again. If the store is damaged, replace the replica"
+         start the node again. If the store is corrupt, replace the replica"
     );
     Error::new(ErrorKind::MachineFailed, text)
 }

@@ -11,8 +11,8 @@ use std::path::Path;
 /// The state with all entries of a log before the index `before`, committed or not. What other
 /// nodes had returned for them does not count.
 ///
-/// It begins with the state in `dir`, or with the log's `snapshot` if that is newer. A durable state
-/// goes into `new_dir` then.
+/// It begins with the state in `dir`, or with the log's `snapshot` if that is newer. A durable
+/// state goes into `new_dir` then.
 pub(crate) fn replay<S: Service>(
     log: &NodeUpdate, before: Index, dir: &Path, new_dir: &Path, snapshot: &mut dyn Read,
 ) -> Result<Machine<S>, Error> {

@@ -4,7 +4,7 @@
 //! it reports them to the leader. If a quorum has the same digest, that enters the log as
 //! [`Agreed`]. A node with other results stops there, also when it replays the log after a restart.
 
-use crate::codec::survey::mix;
+use crate::codec::structure::mix;
 use crate::proto::log::Agreed;
 use crate::proto::message::DigestReport;
 use little_raft::Index;
@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 
 /// If nodes cannot agree, no more calls than this are remembered.
-const MOST_CALLS: usize = 1_000_000;
+const MAX_CALLS: usize = 1_000_000;
 
 /// What the latest calls on this node have returned.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -30,7 +30,7 @@ struct CallResult {
     digest: u32,
 }
 
-/// A call that has returned something else on this node than on a majority.
+/// A call that has returned something else on this node than on a quorum.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Difference {
     pub(crate) index: Index,
@@ -47,7 +47,7 @@ impl Results {
     /// Remembers what a call has returned.
     pub(crate) fn add(&mut self, index: Index, method: usize, digest: u64) {
         self.calls.push_back(CallResult { index, method: method as u16, digest: digest as u32 });
-        if self.calls.len() > MOST_CALLS
+        if self.calls.len() > MAX_CALLS
             && let Some(first) = self.calls.front()
         {
             self.forget(first.index);
@@ -68,7 +68,8 @@ impl Results {
         (report, calls.map(|call| call.digest as u8).collect())
     }
 
-    /// Compares the results of this node with those of a majority, and forgets them if they are the same.
+    /// Compares the results of this node with those of a quorum, and forgets them if they are the
+    /// same.
     pub(crate) fn compare(&mut self, agreed: &Agreed<'_>) -> Result<(), Difference> {
         let own: Vec<_> = self.between(agreed.since, agreed.at).copied().collect();
         let has_all = self.since <= agreed.since;
@@ -86,7 +87,8 @@ impl Results {
                 return Err(Difference { index: call.index, method: Some(call.method.into()) });
             }
             if has_all {
-                // The others have made calls, such as those of a timer, and this node has made none.
+                // The others have made calls, such as those of a timer, and this node has made
+                // none.
                 return Err(Difference { index: agreed.at, method: None });
             }
         }

@@ -20,14 +20,15 @@ pub trait Service: Storable {
     /// the cluster runs a version that has it.
     const COMMANDS: &'static [&'static str];
 
-    /// The version of the rules that the methods follow, see [`version`](crate::version). Count in steps of one.
+    /// The latest cluster version that the methods have, see [`version`](crate::version). Count in
+    /// steps of one.
     const VERSION: u32 = 1;
 
     /// The client with typed methods. Without the attribute, this can be [`Client`](crate::Client).
     type Client: Connect;
 
-    /// Calls a method that changes the state, and appends what it returns to `reply`. Use [`decode`] and
-    /// [`answer`].
+    /// Calls a method that changes the state, and appends what it returns to `reply`. Use
+    /// [`decode`] and [`answer`].
     ///
     /// It runs on every node, in the same order. So its result must depend on nothing but the state
     /// and the arguments: no clock (use [`now`](crate::now)), no random numbers, no files.
@@ -38,8 +39,9 @@ pub trait Service: Storable {
         &mut self, method: &str, arguments: &[u8], reply: &mut Vec<u8>,
     ) -> Result<(), NoResult>;
 
-    /// Looks whether the arguments of a method that changes the state can be read. The leader does this before
-    /// a call enters the log, because a node that cannot read a call in its log has to stop.
+    /// Looks whether the arguments of a method that changes the state can be read. The leader does
+    /// this before a call enters the log, because a node that cannot read a call in its log has to
+    /// stop.
     ///
     /// # Errors
     /// If there is no such method, or [`apply`](Self::apply) could not read the arguments.
@@ -51,9 +53,9 @@ pub trait Service: Storable {
     /// If there is no such method, the arguments cannot be read, or the method waits for something.
     fn query(&self, method: &str, arguments: &[u8], reply: &mut Vec<u8>) -> Result<(), NoResult>;
 
-    /// The next time at which the cluster calls a method by itself, and the name of that method, which is one of
-    /// [`COMMANDS`](Self::COMMANDS) and takes no arguments. Every node asks for this at each entry of the log, so it
-    /// should be fast.
+    /// The next time at which the cluster calls a method by itself, and the name of that method,
+    /// which is one of [`COMMANDS`](Self::COMMANDS) and takes no arguments. Every node asks for
+    /// this at each entry of the log, so it should be fast.
     ///
     /// Leave out the methods for which `is_enabled` is false: some nodes do not have them yet.
     fn next_timer(&self, _is_enabled: &dyn Fn(&str) -> bool) -> Option<(SystemTime, &'static str)> {
@@ -72,10 +74,11 @@ pub fn capabilities<S: Service>() -> BTreeSet<String> {
 
 /// The capability of a program that has this cluster version.
 pub(crate) fn version_capability(version: u32) -> String {
-    format!("version {version} of the rules")
+    format!("cluster version {version}")
 }
 
-/// Receives the methods of a [`Service`], one by one. `Arguments` is the tuple of a method's arguments.
+/// Receives the methods of a [`Service`], one by one. `Arguments` is the tuple of a method's
+/// arguments.
 pub trait Methods {
     /// A method that changes the state.
     fn command<Arguments, Reply>(&mut self, name: &'static str)
@@ -100,7 +103,8 @@ pub enum NoResult {
     Method,
     /// The arguments are not those of the method. The text says why.
     Arguments(String),
-    /// The method only reads, and waits for a change of the state. It is called again after each one.
+    /// The method only reads, and waits for a change of the state. It is called again after each
+    /// one.
     NotYet,
 }
 
@@ -118,7 +122,7 @@ pub fn answer<R: Serialize + DeserializeOwned>(result: &R, reply: &mut Vec<u8>) 
     reply.extend(or_failed(pack(result, |bytes| read_back::<R>(bytes))));
 }
 
-/// The same for a result that is a `Vec<u8>`, which travels in one piece.
+/// The same for a result that is a `Vec<u8>`, which is serialized in one piece.
 pub fn answer_bytes(result: &[u8], reply: &mut Vec<u8>) {
     let result = as_bytes(result);
     tell_digest(|| value_digest(result));

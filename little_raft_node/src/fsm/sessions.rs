@@ -47,7 +47,8 @@ struct Session {
 }
 
 impl Sessions {
-    /// Opens a session. Forgets old ones, the same on every node, because the time comes from the log.
+    /// Opens a session. Forgets old ones, the same on every node, because the time comes from the
+    /// log.
     pub(crate) fn open(&mut self, now: u64) -> u64 {
         while let Some(&oldest) = self.by_use.first()
             && (oldest.at.saturating_add(LIFETIME) <= now || self.sessions.len() >= MAX_SESSIONS)
@@ -56,8 +57,8 @@ impl Sessions {
             self.sessions.remove(&oldest.session);
             self.note_change(oldest.session);
         }
-        // Numbers are not used again, not even by a cluster that begins anew or from a backup: a client
-        // of the old cluster may still ask for its session.
+        // Numbers are not used again, not even by a cluster that begins anew or from a backup: a
+        // client of the old cluster may still ask for its session.
         self.latest = now.max(self.latest.wrapping_add(1));
         self.sessions.insert(self.latest, Session { used_at: now, ..Session::default() });
         self.by_use.insert(LastUse { at: now, session: self.latest });
@@ -89,7 +90,8 @@ impl Sessions {
         Ok(())
     }
 
-    /// The reply to a call that must not be done: it was done already, or nobody knows whether it was.
+    /// The reply to a call that must not be done: it was done already, or nobody knows whether it
+    /// was.
     pub(crate) fn reply(&mut self, call: &SessionCall<'_>, now: u64) -> Option<Bytes> {
         self.note_change(call.session);
         let Some(session) = self.sessions.get_mut(&call.session) else {
@@ -155,8 +157,8 @@ impl Sessions {
 }
 
 impl Session {
-    /// Keeps the latest large results until they have at least so many bytes, and forgets the others. Returns the bytes
-    /// that stay, and whether there were others.
+    /// Keeps the latest large results until they have at least so many bytes, and forgets the
+    /// others. Returns the bytes that stay, and whether there were others.
     fn keep_results(&mut self, bytes: usize) -> (usize, bool) {
         let mut kept = 0;
         let mut has_forgotten = false;

@@ -1,5 +1,5 @@
-//! In debug builds, a second copy of the state does the same calls. Again and again it is saved and loaded, as on a
-//! node that was restarted. So a method that would do something else on another node shows on the machine of its
+//! In debug builds, a shadow state repeats each call. Again and again it is saved and loaded, as on
+//! a node that was restarted. So a method that is not deterministic shows on the machine of its
 //! author.
 
 use crate::codec::values::as_text;
@@ -8,7 +8,7 @@ use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-/// A state whose snapshot is larger has no second copy.
+/// A state whose snapshot is larger has no shadow.
 pub(crate) const MAX_SHADOW_STATE: u64 = 1 << 20;
 /// The same if it takes longer than this to save and load it.
 const MAX_RELOAD: Duration = Duration::from_millis(100);
@@ -53,13 +53,14 @@ impl<S: Service> Shadow<S> {
         let copy = catch_unwind(reload).unwrap_or_default()?;
         let cost = stopwatch().saturating_sub(began);
         if cost > MAX_RELOAD {
-            info!("the state is large now, so no second copy of it looks for mistakes any more");
+            info!("the state is large now, so no shadow state tests its determinism any more");
             return None;
         }
         Some(Shadow { stopwatch, copy, next_load: stopwatch() + PAUSE * cost })
     }
 
-    /// Compares what a call has done with the state and with the copy. Returns the copy for the next call.
+    /// Compares what a call has done with the state and with the copy. Returns the copy for the
+    /// next call.
     ///
     /// # Errors
     /// If there is a difference.

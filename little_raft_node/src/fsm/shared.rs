@@ -136,8 +136,9 @@ impl Limits {
     }
 }
 
-/// For each method that changes the state: the size of its largest recent result, or 0 before the first one. A call of
-/// a few bytes may return megabytes, so a node must know that before it takes in many such calls.
+/// For each method that changes the state: the size of its largest recent result, or 0 before the
+/// first one. A call of a few bytes may return megabytes, so a node must know that before it takes
+/// in many such calls.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ResultSizes(Arc<HashMap<&'static str, AtomicUsize>>);
 

@@ -1,6 +1,6 @@
 //! The two kinds of state: one in memory, which the node saves, and one that keeps its own data.
 
-use crate::codec::survey::Between;
+use crate::codec::structure::Between;
 use crate::codec::values::{read_state, state_digest, unserializable, write_state};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -10,8 +10,8 @@ use std::io::{self, Read, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 
-/// A state in memory that can be saved and loaded. Every type that implements `Clone`, `Default` and serde's
-/// `Serialize` and `Deserialize` does this already.
+/// A state in memory that can be saved and loaded. Every type that implements `Clone`, `Default`
+/// and serde's `Serialize` and `Deserialize` does this already.
 ///
 /// Implement it yourself for a format of your own. For a state in a database, see [`Durable`].
 pub trait State: Send + 'static {
@@ -20,7 +20,7 @@ pub trait State: Send + 'static {
     where
         Self: Sized;
 
-    /// A new cluster begins with this state, which comes from a backup. This must do the same on every node.
+    /// A new cluster begins with this state, which comes from a backup. This must be deterministic.
     fn restored(&mut self) {}
 
     /// Captures the present state. The returned function writes it; it runs in a thread of its own,
@@ -41,8 +41,9 @@ pub trait State: Send + 'static {
     where
         Self: Sized;
 
-    /// Looks whether a state that was written can be loaded. Only then does a node rely on it, and cut its log.
-    /// By default, this loads the state, beside the one that is in use, and drops it again.
+    /// Looks whether a state that was written can be loaded. Only then does a node rely on it, and
+    /// cut its log. By default, this loads the state, beside the one that is in use, and drops it
+    /// again.
     ///
     /// # Errors
     /// If it cannot be loaded, or comes back changed.
@@ -53,8 +54,8 @@ pub trait State: Send + 'static {
         Self::load(from).map(drop)
     }
 
-    /// A copy that was saved and loaded. In debug builds, it does the same calls, and the node stops if it does
-    /// something else. Types whose data lives elsewhere have none.
+    /// A copy that was saved and loaded. In debug builds, it is the shadow state: it repeats each
+    /// call, and the node stops if it diverges. Types whose data lives elsewhere have none.
     fn reloaded(&self) -> Option<io::Result<Self>>
     where
         Self: Sized,
@@ -125,11 +126,12 @@ pub type Export = Box<dyn FnOnce(&mut dyn Write) -> StoreResult<()> + Send>;
 /// A state that keeps its own data in a directory, and may be larger than the memory. Its methods
 /// need `#[replicated(durable)]`. The [guide](crate::guide::on_disk) has two examples.
 ///
-/// The contract: **only a checkpoint makes changes durable.** After a crash, and after the state was
-/// dropped, [`open`](Self::open) returns it exactly as of the last one. The node replays its log
-/// from there. With most stores, keep one transaction open from each checkpoint to the next.
+/// The contract: **only a checkpoint makes changes durable.** After a crash, and after the state
+/// was dropped, [`open`](Self::open) returns it exactly as of the last one. The node replays its
+/// log from there. With most stores, keep one transaction open from each checkpoint to the next.
 ///
-/// Any error stops this node, and loses nothing. In methods, use [`OrStop`](crate::OrStop) for that.
+/// Any error stops this node, and loses nothing. In methods, use [`OrStop`](crate::OrStop) for
+/// that.
 #[allow(clippy::missing_errors_doc)]
 pub trait Durable: Sized + Send + 'static {
     /// Opens the state in a directory that is its own. If that is empty, the state is new.

@@ -1,7 +1,7 @@
 //! The part of the replicated state that is not the user's.
 //!
-//! A snapshot has all of it. A checkpoint of a durable state has what has changed since the previous
-//! one, as records: one for each session, one for each idempotency key, and a header.
+//! A snapshot has all of it. A checkpoint of a durable state has what has changed since the
+//! previous one, as records: one for each session, one for each idempotency key, and a header.
 
 use crate::codec::encoding::encoded;
 use crate::fsm::keys::Keys;

@@ -16,7 +16,7 @@ use std::path::Path;
 
 /// How long results are kept.
 const KEEP: u64 = 100;
-const VERSION_2: &str = "version 2 of the rules";
+const VERSION_2: &str = "cluster version 2";
 
 /// Counts what is done.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -188,7 +188,7 @@ fn the_cluster_version_changes_at_one_log_index() {
     // An older program can neither load the snapshot nor apply the entry.
     let error =
         Machine::<Bookings>::load(None, Path::new(""), &mut saved.as_slice()).err().unwrap();
-    assert!(error.to_string().contains("follows version 2 of the rules"), "{error}");
+    assert!(error.to_string().contains("the cluster version is 2"), "{error}");
     let error = enable(&mut new_node(), &[VERSION_2]).unwrap_err();
     assert!(error.to_string().contains("run a newer version"), "{error}");
 }

@@ -1,21 +1,23 @@
 //! Methods that the cluster calls by itself, when their time has come.
 //!
-//! The log decides when that is: at each entry, every node first calls the methods whose time is not after that of the
-//! entry. If there is nothing else to write, the leader writes an empty entry at the next such time.
+//! The log decides when that is: at each entry, every node first calls the methods whose time is
+//! not after that of the entry. If there is nothing else to write, the leader writes an empty entry
+//! at the next such time.
 
 use crate::codec::values::packed_unit;
 use crate::fsm::context::now;
 use crate::fsm::service::Service;
 
 /// At one entry of the log, no more methods are called than this.
-const MOST_CALLS: usize = 100;
+const MAX_CALLS: usize = 100;
 
-/// Calls methods as long as one is due. Returns the method that is still due after [`MOST_CALLS`] calls.
+/// Calls methods as long as one is due. Returns the method that is still due after [`MAX_CALLS`]
+/// calls.
 pub(crate) fn call_due<T, E>(
     target: &mut T, due: impl Fn(&T) -> Option<&'static str>,
     mut call: impl FnMut(&mut T, &'static str) -> Result<(), E>,
 ) -> Result<Option<&'static str>, E> {
-    for _ in 0..MOST_CALLS {
+    for _ in 0..MAX_CALLS {
         let Some(method) = due(target) else { return Ok(None) };
         call(target, method)?;
     }
@@ -25,13 +27,13 @@ pub(crate) fn call_due<T, E>(
 /// Why a method is called again and again.
 pub(crate) fn stays_due(method: &str) -> String {
     format!(
-        "`{method}` was called {MOST_CALLS} times, and its time has still come. It must change the state so that its \
+        "`{method}` was called {MAX_CALLS} times, and its time has still come. It must change the state so that its \
          next time is later, or that there is none"
     )
 }
 
-/// Calls the methods with `#[call_at(…)]` whose time has come, as the cluster does by itself. For tests of your
-/// methods, together with [`at`](crate::at). Returns the names of the methods.
+/// Calls the methods with `#[call_at(…)]` whose time has come, as the cluster does by itself. For
+/// tests of your methods, together with [`at`](crate::at). Returns the names of the methods.
 ///
 /// # Panics
 /// If a method does not change the time at which it is called next, or cannot be called.

@@ -38,7 +38,8 @@ pub(crate) struct Connection {
     pub(crate) is_node: bool,
     /// An event has said that the other side sends no more.
     pub(crate) is_closing: bool,
-    /// When something last arrived. Before the other side has said who it is, this is when it connected.
+    /// When something last arrived. Before the other side has said who it is, this is when it
+    /// connected.
     pub(crate) heard_at: Instant,
     /// Since when output has waited, and none of it has left.
     pub(crate) stalled_at: Option<Instant>,
@@ -86,7 +87,8 @@ impl Connection {
         }
     }
 
-    /// Connects a client to a node, whose answers are events with this token. This may take seconds.
+    /// Connects a client to a node, whose answers are events with this token. This may take
+    /// seconds.
     pub(crate) fn open(
         address: &str, tls: Option<&Tls>, registry: &Registry, token: Token,
     ) -> io::Result<Connection> {
@@ -199,8 +201,9 @@ impl Connection {
     }
 }
 
-/// Like `read_to_end`, but with one call of the system if little has arrived. On Linux, a read that does not fill its
-/// buffer has taken everything, see epoll(7). Then this ends with `WouldBlock`, as the next read would.
+/// Like `read_to_end`, but with one call of the system if little has arrived. On Linux, a read that
+/// does not fill its buffer has taken everything, see epoll(7). Then this ends with `WouldBlock`,
+/// as the next read would.
 fn read_what_is_there(
     mut stream: &TcpStream, limit: usize, input: &mut Vec<u8>,
 ) -> io::Result<usize> {

@@ -257,7 +257,8 @@ impl Network {
         Ok(arrived)
     }
 
-    /// Lets the transport wait instead of this node, if it wants to. Returns how long there is still to wait.
+    /// Lets the transport wait instead of this node, if it wants to. Returns how long there is
+    /// still to wait.
     #[cfg(unix)]
     fn lend_thread(&mut self, timeout: Duration) -> Duration {
         let Some(transport) = &mut self.transport else { return timeout };

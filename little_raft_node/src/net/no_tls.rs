@@ -14,7 +14,7 @@ pub(crate) enum TlsSession {}
 impl Tls {
     #[cfg(feature = "cli")]
     pub(crate) fn open(
-        _authority: impl AsRef<Path>, _certificate: impl AsRef<Path>, _key: impl AsRef<Path>,
+        _ca: impl AsRef<Path>, _certificate: impl AsRef<Path>, _key: impl AsRef<Path>,
     ) -> io::Result<Tls> {
         let error = "this program was built without TLS: add `features = [\"tls\"]` to \
                        `little_raft_node` in Cargo.toml";

@@ -16,8 +16,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// The certificates of nodes are valid for this name, and those of clients are not. So a client cannot
-/// pretend to be a node, and a node may change its address.
+/// The certificates of nodes are valid for this name, and those of clients are not. So a client
+/// cannot pretend to be a node, and a node may change its address.
 const NODE_NAME: &str = "little-raft-node";
 
 /// The end of the year 9999, since the beginning of 1970. No certificate is valid for longer.
@@ -25,8 +25,8 @@ const CERTAINLY_EXPIRED: Duration = Duration::from_secs(253_402_300_800);
 
 /// The certificate of a node or of a client, for connections that are encrypted by TLS.
 ///
-/// Each side shows its certificate to the other, and accepts those that the same authority has signed. See
-/// the [guide](crate::guide::security) for how to make them.
+/// Each side shows its certificate to the other, and accepts those that the same authority has
+/// signed. See the [guide](crate::guide::security) for how to make them.
 ///
 /// When the files change, new connections use the new ones.
 #[derive(Clone, Debug)]
@@ -38,7 +38,7 @@ pub struct Tls {
 /// Where the certificates are.
 #[derive(Debug)]
 struct Files {
-    authority: PathBuf,
+    ca: PathBuf,
     certificate: PathBuf,
     key: PathBuf,
 }
@@ -58,16 +58,16 @@ struct Loaded {
 }
 
 impl Tls {
-    /// Reads PEM files: the certificate of the authority, the own certificate that it has signed, and the
+    /// Reads PEM files: the certificate of the CA, the own certificate that it has signed, and the
     /// private key of that.
     ///
     /// # Errors
     /// If a file cannot be read, or if the others would not accept the certificate.
     pub fn open(
-        authority: impl AsRef<Path>, certificate: impl AsRef<Path>, key: impl AsRef<Path>,
+        ca: impl AsRef<Path>, certificate: impl AsRef<Path>, key: impl AsRef<Path>,
     ) -> io::Result<Tls> {
         let files = Files {
-            authority: authority.as_ref().to_path_buf(),
+            ca: ca.as_ref().to_path_buf(),
             certificate: certificate.as_ref().to_path_buf(),
             key: key.as_ref().to_path_buf(),
         };
@@ -127,16 +127,16 @@ impl Files {
 
     fn changed_at(&self) -> [Option<SystemTime>; 3] {
         let changed_at = |path| fs::metadata(path).and_then(|metadata| metadata.modified()).ok();
-        [&self.authority, &self.certificate, &self.key].map(changed_at)
+        [&self.ca, &self.certificate, &self.key].map(changed_at)
     }
 
     fn load(&self) -> io::Result<Loaded> {
         // If a file changes after this, it is read again.
         let changed_at = self.changed_at();
-        let Files { authority, certificate, key } = self;
+        let Files { ca, certificate, key } = self;
         let mut roots = RootCertStore::empty();
-        for root in read_certificates(authority)? {
-            roots.add(root).map_err(|error| invalid(authority, &error.to_string()))?;
+        for root in read_certificates(ca)? {
+            roots.add(root).map_err(|error| invalid(ca, &error.to_string()))?;
         }
         let roots = Arc::new(roots);
         let chain = read_certificates(certificate)?;
@@ -146,7 +146,7 @@ impl Files {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let verifier =
             WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone()).build();
-        let verifier = verifier.map_err(|error| invalid(authority, &error.to_string()))?;
+        let verifier = verifier.map_err(|error| invalid(ca, &error.to_string()))?;
         let now = UnixTime::now();
         verifier
             .verify_client_cert(&chain[0], &chain[1..], now)
@@ -157,8 +157,7 @@ impl Files {
         if is_node {
             let verifier =
                 WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone());
-            let verifier =
-                verifier.build().map_err(|error| invalid(authority, &error.to_string()))?;
+            let verifier = verifier.build().map_err(|error| invalid(ca, &error.to_string()))?;
             verifier
                 .verify_server_cert(&chain[0], &chain[1..], &node_name(), &[], now)
                 .map_err(|error| invalid(certificate, &reason(&error)))?;

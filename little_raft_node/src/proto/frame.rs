@@ -54,7 +54,8 @@ pub(crate) enum Kind {
     Backup = 9,
     /// A `Query`.
     Query = 10,
-    /// The reply to a command or a query from the state: its log index as `u64`, and then a `Reply`.
+    /// The reply to a command or a query from the state: its log index as `u64`, and then a
+    /// `Reply`.
     Result = 11,
     /// A follower asks the leader for a `ReadPoint`.
     ReadIndex = 12,

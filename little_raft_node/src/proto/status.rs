@@ -36,7 +36,7 @@ pub struct NodeStatus {
     pub crashed_in: Option<CallSite>,
     /// Other nodes that have stopped because of an error, and what it was.
     pub stopped: BTreeMap<NodeID, String>,
-    /// At the leader: nodes whose program lacks a method or a version of the rules, and which. That
+    /// At the leader: nodes whose program lacks a method or a cluster version, and which. That
     /// is enabled when all nodes have it.
     pub old_programs: BTreeMap<NodeID, String>,
 }
@@ -64,7 +64,8 @@ pub struct Member {
     pub replica: ReplicaID,
     /// Where it is reached.
     pub address: String,
-    /// Whether its vote counts. A new node does not vote before it has the data, and a learner never.
+    /// Whether its vote counts. A new node does not vote before it has the data, and a learner
+    /// never.
     pub is_voter: bool,
     /// What it does at the moment.
     pub state: MemberState,
@@ -89,8 +90,8 @@ pub enum MemberState {
         /// The time since it last answered, or since it was first dialed.
         duration: Duration,
     },
-    /// It loads its state after a start, and has this much of it. Until it has all, it answers no calls, even if it
-    /// [leads](NodeStatus::leader).
+    /// It loads its state after a start, and has this much of it. Until it has all, it answers no
+    /// calls, even if it [leads](NodeStatus::leader).
     LoadingState {
         /// From 0 to 99.
         percent: u8,
@@ -160,8 +161,8 @@ pub struct ClusterStatus {
 }
 
 impl ClusterStatus {
-    /// The node whose view of the cluster counts: the latest leader, or the node with the latest term if
-    /// none leads. Nothing if no node has answered.
+    /// The node whose view of the cluster counts: the latest leader, or the node with the latest
+    /// term if none leads. Nothing if no node has answered.
     pub fn best(&self) -> Option<&NodeStatus> {
         let leads = |status: &NodeStatus| status.leader == Some(status.id);
         self.nodes.values().max_by_key(|status| (leads(status), status.term, status.committed))
@@ -172,7 +173,8 @@ impl ClusterStatus {
         self.best().filter(|status| status.leader == Some(status.id)).map(|status| status.id)
     }
 
-    /// Whether a node leads, and all members answer and have their data. Then one of them may be restarted.
+    /// Whether a node leads, and all members answer and have their data. Then one of them may be
+    /// restarted.
     pub fn is_ready(&self) -> bool {
         let Some(leader) = self.leader().and_then(|id| self.nodes.get(&id)) else { return false };
         leader.members.iter().all(|(id, member)| {
@@ -221,10 +223,7 @@ impl fmt::Display for ClusterStatus {
                 writeln!(f, "node {id} has ended in {call} before its restart")?;
             }
             if let Some(error) = &status.snapshot_error {
-                writeln!(
-                    f,
-                    "the log of node {id} grows, because its state cannot be saved: {error}"
-                )?;
+                writeln!(f, "log compaction is suspended at node {id}: {error}")?;
             }
         }
         for (id, error) in &best.stopped {

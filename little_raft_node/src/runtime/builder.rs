@@ -101,7 +101,8 @@ impl<S: Service> NodeBuilder<S> {
         self
     }
 
-    /// The name of the cluster, also in metrics and log lines. Nodes of clusters with different names do not talk to each other.
+    /// The name of the cluster, also in metrics and log lines. Nodes of clusters with different
+    /// names do not talk to each other.
     pub fn cluster(mut self, name: impl Into<String>) -> Self {
         self.config.cluster = name.into();
         self
@@ -119,8 +120,8 @@ impl<S: Service> NodeBuilder<S> {
         self
     }
 
-    /// Begins a new cluster with the state of a backup. Start each of its nodes with the same file and an
-    /// empty data directory. The addresses and ids need not be those of the old cluster.
+    /// Begins a new cluster with the state of a backup. Start each of its nodes with the same file
+    /// and an empty data directory. The addresses and ids need not be those of the old cluster.
     ///
     /// When the node is restarted later, this changes nothing.
     pub fn restore(mut self, backup: impl Into<PathBuf>) -> Self {
@@ -128,7 +129,7 @@ impl<S: Service> NodeBuilder<S> {
         self
     }
 
-    /// Encrypts all connections, and accepts only those with a certificate of the same authority.
+    /// Encrypts all connections, and accepts only those with a certificate of the same CA.
     #[cfg(feature = "tls")]
     pub fn tls(mut self, tls: Tls) -> Self {
         self.host.tls = Some(tls);
@@ -148,17 +149,18 @@ impl<S: Service> NodeBuilder<S> {
         self
     }
 
-    /// Accepts only the clients of [`Node::client`]. They stay connected to this node, which passes their
-    /// calls on to the leader. This is for programs with an interface of their own, and with a
-    /// [`transport`](Self::transport) whose addresses clients cannot use. Let such a node
+    /// Accepts only the clients of [`Node::client`]. They stay connected to this node, which passes
+    /// their calls on to the leader. This is for programs with an interface of their own, and with
+    /// a [`transport`](Self::transport) whose addresses clients cannot use. Let such a node
     /// [`listen`](Self::listen) at `127.0.0.1:0`.
     pub fn only_own_clients(mut self) -> Self {
         self.config.client_secret = Some(format!("{:032x}", rand::random::<u128>()));
         self
     }
 
-    /// Sets the time between two heartbeats of the leader, and the shortest and the longest time without one
-    /// after which a node starts an election. The defaults are 50 ms, and 300 to 600 ms.
+    /// Sets the time between two heartbeats of the leader, and the shortest and the longest time
+    /// without one after which a node starts an election. The defaults are 50 ms, and 300 to 600
+    /// ms.
     pub fn timeouts(mut self, heartbeat: Duration, election: (Duration, Duration)) -> Self {
         self.config.timeouts.heartbeat = heartbeat;
         (self.config.timeouts.min_election, self.config.timeouts.max_election) = election;
@@ -171,7 +173,8 @@ impl<S: Service> NodeBuilder<S> {
         self
     }
 
-    /// Calls this function before each write of the WAL, to test what happens when the disk is slow or hangs.
+    /// Calls this function before each write of the WAL, to test what happens when the disk is slow
+    /// or hangs.
     pub fn before_save(mut self, wait: fn()) -> Self {
         self.host.before_fsync = wait;
         self
@@ -188,7 +191,8 @@ impl<S: Service> NodeBuilder<S> {
     /// of them may need a snapshot. The default is 48 MB, or for a state in memory three times its
     /// size if that is more. See the [guide](crate::guide::limits).
     pub fn max_log(mut self, bytes: usize) -> Self {
-        // It has the entries since the last snapshot but one, and those come at up to 1.5 times this.
+        // It has the entries since the last snapshot but one, and those come at up to 1.5 times
+        // this.
         self.config.snapshot_growth = bytes as u64 / 3;
         self.config.is_log_bounded = true;
         self
@@ -201,17 +205,17 @@ impl<S: Service> NodeBuilder<S> {
         self
     }
 
-    /// While the results that are remembered for calls [with a key](crate::Connect::with_key) take more memory than
-    /// this, in bytes, calls with new keys are refused. No key is forgotten before its time. The default is 64 MB. Give
-    /// all nodes the same, because that of the leader counts.
+    /// While the results that are remembered for calls [with a key](crate::Connect::with_key) take
+    /// more memory than this, in bytes, calls with new keys are refused. No key is forgotten before
+    /// its time. The default is 64 MB. Give all nodes the same, because that of the leader counts.
     pub fn max_keys(mut self, bytes: usize) -> Self {
         self.config.max_keys = bytes;
         self
     }
 
-    /// In debug builds, a node has a second copy of its state, which does the same calls. If something differs, the
-    /// node stops, and says which method would do something else on another node. This switches it off, for example
-    /// if a method must not run twice.
+    /// In debug builds, a shadow state repeats each call. If it diverges, the node stops, and names
+    /// the method that is not deterministic. This switches it off, for example if a method must not
+    /// run twice.
     pub fn without_check(mut self) -> Self {
         self.has_shadow = false;
         self
@@ -361,6 +365,10 @@ impl<S: Service> NodeBuilder<S> {
             crashed_in: read_call(dir)?,
             ..Stored::default()
         };
+        // The exports of a durable state are of no use after a restart.
+        if let Some(log) = stored.log.as_ref().filter(|_| S::KIND.is_durable) {
+            snapshots.delete_after(log.snapshot.as_ref().map_or(0, |it| it.last_included_index));
+        }
         let mut restored = None;
         if let Some(backup) = backup {
             if stored.is_new() {

@@ -45,8 +45,8 @@ pub(super) struct Inner {
 
 /// Who leads which term, as one node sees it.
 ///
-/// A leader that is cut off or paused learns late that it is deposed. So **two nodes can believe
-/// that they lead**, in different terms. Use the term as a fencing token: see the
+/// A leader that is partitioned or paused learns late that it is deposed. So **two nodes can
+/// believe that they lead**, in different terms. Use the term as a fencing token: see the
 /// [guide](crate::guide::leader).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Leadership {
@@ -111,7 +111,8 @@ impl<S: Service> Node<S> {
         })
     }
 
-    /// A [stale](Consistency::Stale) read that blocks: `read_with(Consistency::Stale, look).wait()`.
+    /// A [stale](Consistency::Stale) read that blocks: `read_with(Consistency::Stale,
+    /// look).wait()`.
     ///
     /// # Errors
     /// See [`read_with`](Self::read_with).
@@ -157,7 +158,7 @@ impl<S: Service> Node<S> {
     /// [`ControlFlow::Break`]. When many calls arrive at once, they are one change.
     ///
     /// This does not block. But calls wait while the function runs, so it should only note what is
-    /// new, or send it to a channel. See the [guide](crate::guide::watching).
+    /// new, or send it to a channel. See the [guide](crate::guide::reads).
     pub fn watch(&self, mut look: impl FnMut(&S) -> ControlFlow<()> + Send + 'static) {
         let look = move |state: &dyn Any| match state.downcast_ref::<S>() {
             Some(state) => look(state),

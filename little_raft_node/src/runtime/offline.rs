@@ -59,7 +59,7 @@ pub struct DataDirSummary {
 /// in memory from it. The store of a durable state is not opened, because that may change it.
 ///
 /// # Errors
-/// [`ErrorKind::Corrupt`] if it is damaged or of another kind, and [`ErrorKind::Io`] if it cannot
+/// [`ErrorKind::Corrupt`] if it is corrupt or of another kind, and [`ErrorKind::Io`] if it cannot
 /// be read or its node runs.
 pub fn inspect<S: Service>(path: impl AsRef<Path>) -> Result<Inspection, Error> {
     let path = path.as_ref().to_path_buf();

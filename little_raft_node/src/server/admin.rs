@@ -64,7 +64,7 @@ impl Admin<'_> {
         for (node, address) in applicants {
             let member = self.rosters.replica_of(self.raft, node);
             let member = member.and_then(|member| self.rosters.get(member));
-            // A member elsewhere may only be cut off. One whose address answers is gone.
+            // A member elsewhere may only be partitioned. One whose address answers is gone.
             let result = match member {
                 Some(member) if member.address != address => Err(Refused(format!(
                     "a member with that ID is at {}. If that is lost: `add {node}={address}`",
@@ -184,7 +184,7 @@ impl Admin<'_> {
         }
         // A leader does not take its own vote away. The next one does.
         if !voters.contains(&self.raft.id) {
-            if !hand_over(self.raft, self.peers) {
+            if !transfer_leadership(self.raft, self.peers) {
                 return Err(Blocked("no other node can take the leadership over".into()));
             }
             return Err(Blocked("the leadership is being transferred".into()));
@@ -246,7 +246,7 @@ pub(super) fn successor(raft: &NodeRaft, peers: &Peers) -> Option<ReplicaID> {
 }
 
 /// Transfers the leadership to the [`successor`]. Returns whether there is one.
-pub(super) fn hand_over(raft: &mut NodeRaft, peers: &Peers) -> bool {
+pub(super) fn transfer_leadership(raft: &mut NodeRaft, peers: &Peers) -> bool {
     let Some(next) = successor(raft, peers) else { return false };
     // This is rejected while a transfer is in progress.
     let _ = raft.request(Request::TransferLeadership(next));

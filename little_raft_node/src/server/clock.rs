@@ -78,11 +78,12 @@ impl Clock {
     }
 }
 
-/// If the clocks of a quorum jump by more microseconds than this, the time does not follow them back.
+/// If the clocks of a quorum jump by more microseconds than this, the time does not follow them
+/// back.
 const MAX_STEP: u64 = 100_000;
 
-/// The time of the cluster, in microseconds since 1970. It never goes back. If it is ahead of the clocks, it goes on
-/// 1 % slower until they are there.
+/// The time of the cluster, in microseconds since 1970. It never goes back. If it is ahead of the
+/// clocks, it goes on 1 % slower until they are there.
 #[derive(Debug, Default)]
 struct ClusterTime {
     latest: u64,
@@ -112,7 +113,8 @@ impl ClusterTime {
             self.ahead = expected.saturating_sub(clocks);
             self.by_monotonic = expected;
         }
-        // Either may run too fast: the monotonic clock on a bad machine, and the clocks when their messages are less late than before.
+        // Either may run too fast: the monotonic clock on a bad machine, and the clocks when their
+        // messages are less late than before.
         let by_both = self.by_monotonic.min(clocks.saturating_add(self.ahead));
         self.latest = self.latest.max(clocks).max(by_both);
         self.at = now;
@@ -138,8 +140,8 @@ mod tests {
 
     const SECOND: u64 = 1_000_000;
 
-    /// A leader whose monotonic clock runs at this speed in percent looks at the clocks each 20 ms for 100 seconds. Returns
-    /// how far the time is ahead of them then.
+    /// A leader whose monotonic clock runs at this speed in percent looks at the clocks each 20 ms
+    /// for 100 seconds. Returns how far the time is ahead of them then.
     fn run(time: &mut ClusterTime, clocks: u64, speed: u64) -> u64 {
         let start = time.at;
         let mut latest = time.latest;

@@ -3,8 +3,7 @@
 //! Invariant: the log is compacted only up to a snapshot that is durable, can be loaded, and holds
 //! no result that the divergence check has not confirmed.
 //!
-//! For a durable state, a checkpoint takes the place of the snapshot. A file is written only when a
-//! peer needs one.
+//! For a durable state, a checkpoint takes the place of the snapshot. Followers get an `export`.
 //!
 //! The latest file is verified now and then, and when a peer begins to fetch it. If it is
 //! corrupt, a new one is written from the state.
@@ -13,11 +12,11 @@ use super::io::{Action, Outbox};
 use crate::config::Config;
 use crate::fsm::tasks::Task;
 use crate::proto::log::{NodeRaft, NodeSnapshot, SnapshotFile, SnapshotHeader};
-use crate::time::Interval;
+use crate::time::{Interval, Warning};
 use little_raft::{Index, ReplicaID, Role};
 use rand::{Rng, RngExt};
 use std::collections::BTreeMap;
-use std::mem::{replace, take};
+use std::mem::replace;
 use std::time::Duration;
 
 /// While followers fetch its snapshot, a leader puts off compaction for so many times its usual
@@ -27,8 +26,6 @@ const MORE_LOG: u64 = 8;
 #[derive(Debug, Default)]
 pub(super) struct Compaction {
     is_durable: bool,
-    /// A peer needs a snapshot, and the latest one has no file.
-    is_file_needed: bool,
     /// The bytes that were committed since the latest snapshot began.
     growth: u64,
     /// The next one begins at this growth.
@@ -46,6 +43,7 @@ pub(super) struct Compaction {
     /// The bytes that were committed since compaction was first put off.
     deferred_growth: u64,
     uploads: BTreeMap<ReplicaID, Upload>,
+    overruns: Warning,
     /// The last index of the latest snapshot that the WAL has got since the start.
     persisted: Index,
     /// Why the latest snapshot has failed.
@@ -98,7 +96,6 @@ impl Compaction {
         &mut self, now: Duration, raft: &NodeRaft, config: &Config, io: &mut Outbox,
     ) -> bool {
         let latest = latest_file(raft);
-        self.is_file_needed &= latest.is_none();
         self.corrupt.take_if(|name| latest.is_none_or(|file| file.name != *name));
         // The one that is there at the start has just been loaded.
         let is_due = self.scrubs.is_due(now, config.timeouts.scrub) && now >= config.timeouts.scrub;
@@ -108,27 +105,27 @@ impl Compaction {
         if self.is_writing {
             return false;
         }
-        let has_next_file = self.deferred.as_ref().is_some_and(|next| next.data.file.is_some());
-        let must_rewrite = (self.corrupt.is_some() || self.is_file_needed)
-            && !has_next_file
+        let must_rewrite = self.corrupt.is_some()
+            && self.deferred.is_none()
             && self.rewrites.is_due(now, config.timeouts.digests);
         if must_rewrite || self.growth >= self.threshold {
             self.is_writing = true;
             self.growth = 0;
-            let needs_file = !self.is_durable || take(&mut self.is_file_needed);
-            io.push(if needs_file {
-                Action::WriteSnapshot
-            } else {
-                Action::Apply(Task::Checkpoint)
+            io.push(match self.is_durable {
+                true => Action::Apply(Task::Checkpoint),
+                false => Action::WriteSnapshot,
             });
         }
         must_rewrite
     }
 
     /// The core sends a peer the latest snapshot.
-    pub(super) fn begin_upload(&mut self, now: Duration, to: ReplicaID, raft: &NodeRaft) {
+    pub(super) fn begin_upload(&mut self, now: Duration, to: ReplicaID) {
         self.set_uploaded(now, to, self.uploaded(to));
-        self.is_file_needed = latest_file(raft).is_none();
+    }
+
+    pub(super) fn has_uploads(&self) -> bool {
+        !self.uploads.is_empty()
     }
 
     pub(super) fn set_corrupt(&mut self, name: String, raft: &NodeRaft) {
@@ -182,10 +179,14 @@ impl Compaction {
         let Some(snapshot) = &self.deferred else { return };
         let index = snapshot.last_included_index;
         let has_room = self.deferred_growth / MORE_LOG < self.threshold;
-        let is_fetchable = latest_file(raft).is_some() && self.corrupt.is_none();
-        let is_fetched = is_fetchable && self.is_needed_by_upload(raft, index);
+        let is_fetched = self.corrupt.is_none() && self.is_needed_by_upload(raft, index);
         if raft.applied < index || (has_room && is_fetched) {
             return;
+        }
+        if is_fetched {
+            let text = "the log is compacted while a follower fetches a snapshot, so it may have \
+                        to begin again. If it never catches up, raise --max-log";
+            self.overruns.warn(now, text);
         }
         // The leader may have sent a newer one meanwhile.
         if let Some(snapshot) =

@@ -10,7 +10,7 @@ use crate::proto::log::{Agreed, Command, NodeRaft};
 use crate::proto::message::DigestReport;
 use little_raft::{Index, ReplicaID, Term};
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ pub(super) struct Divergence {
     has_reported: bool,
     /// The bytes that were committed since.
     new_bytes: usize,
-    /// All voters have reported, and no quorum agrees.
+    /// Voters have reported different digests, and no quorum agrees.
     disagreement: Option<String>,
 }
 
@@ -40,7 +40,7 @@ enum Verdict {
     Agreed,
     /// A quorum has others.
     Diverged,
-    /// All have reported, and no quorum has the same.
+    /// Some differ, and no quorum has the same.
     NoQuorum,
     /// Reports are missing.
     Open,
@@ -57,6 +57,12 @@ impl Divergence {
 
     pub(super) fn set_report(&mut self, replica: ReplicaID, report: DigestReport) {
         self.reports.insert(replica, report);
+    }
+
+    /// The process of a replica has ended, and the next one may have other results.
+    pub(super) fn forget(&mut self, replica: ReplicaID) {
+        self.reports.remove(&replica);
+        self.disagreement = None;
     }
 
     pub(super) fn set_own_report(&mut self, own: ReplicaID, report: DigestReport, bytes: Vec<u8>) {
@@ -116,14 +122,14 @@ impl Divergence {
             report.digest.filter(|_| report.since == own.since && report.at == own.at)
         };
         let membership = raft.log.membership();
-        let voters = membership.all_voters();
+        let digests: BTreeSet<u64> =
+            membership.all_voters().into_iter().filter_map(digest_of).collect();
         let has_quorum =
             |digest: &u64| membership.reached_by_quorum(|id| digest_of(id) == Some(*digest));
-        let agreed = voters.iter().filter_map(|id| digest_of(*id)).find(has_quorum);
-        match (agreed, own.digest) {
+        match (digests.iter().copied().find(has_quorum), own.digest) {
             (Some(agreed), Some(own)) if agreed == own => Verdict::Agreed,
             (Some(_), Some(_)) => Verdict::Diverged,
-            _ if voters.iter().all(|id| digest_of(*id).is_some()) => Verdict::NoQuorum,
+            _ if digests.len() > 1 => Verdict::NoQuorum,
             _ => Verdict::Open,
         }
     }
@@ -134,8 +140,8 @@ impl Divergence {
             Verdict::NoQuorum if self.disagreement.is_none() => {
                 let text = format!(
                     "the nodes have returned different results for calls between the log indices {} \
-                     and {}, and no majority agrees. Find out which node is right, and replace the \
-                     others, see docs/dead-node.md",
+                     and {}, and no quorum agrees. Find out which node is right, and replace the \
+                     others: see the runbook",
                     own.since, own.at
                 );
                 error!("{text}");

@@ -17,7 +17,8 @@ use std::mem::take;
 /// So many bytes may wait for any connection, whatever the others hold.
 const FREE_OUTPUT: usize = 64 << 10;
 
-/// Something that has happened. Bytes that arrive go to [`Server::receive`](super::Server::receive).
+/// Something that has happened. Bytes that arrive go to
+/// [`Server::receive`](super::Server::receive).
 #[derive(Debug)]
 #[allow(missing_docs)] // The variants explain their fields.
 pub enum Event {

@@ -18,6 +18,7 @@ mod clock;
 mod compaction;
 mod divergence;
 mod download;
+mod export;
 mod forwarder;
 pub(crate) mod identity;
 pub(crate) mod io;
@@ -51,7 +52,7 @@ use crate::proto::log::{
 use crate::proto::message::{AdminRequest, Consistency, Fetch, PeerMessage, Query, ReadPoint};
 use crate::proto::status::NodeStatus;
 use crate::time::{Interval, Now, Warning};
-use admin::{Admin, Incomplete, hand_over, successor};
+use admin::{Admin, Incomplete, successor, transfer_leadership};
 use admission::{Admission, Need, Paused};
 use backups::Backups;
 use bootstrap::Bootstrap;
@@ -60,6 +61,7 @@ use clock::Clock;
 use compaction::{Compaction, latest_file};
 use divergence::Divergence;
 use download::{Download, FETCH_TAG};
+use export::Export;
 use forwarder::Forwarder;
 use identity::{Registry, Stored};
 use io::{Action, Event, Outbox, Party};
@@ -106,6 +108,7 @@ pub struct Server {
     recovery: Recovery,
     compaction: Compaction,
     download: Download,
+    export: Export,
     backups: Backups,
     divergence: Divergence,
     upgrade: Upgrade,
@@ -260,6 +263,7 @@ impl Server {
             recovery: Recovery::new(&raft, shared.progress.clone()),
             compaction: Compaction::new(program.is_durable),
             download: Download::default(),
+            export: Export::default(),
             backups: Backups::default(),
             divergence: Divergence::default(),
             upgrade: Upgrade::new(program),
@@ -277,7 +281,8 @@ impl Server {
         Ok(server)
     }
 
-    /// Gives the applier all that the core counts as applied at the start, and that the state lacks.
+    /// Gives the applier all that the core counts as applied at the start, and that the state
+    /// lacks.
     fn replay(&mut self, checkpoint: Index) {
         let last = self.raft.log.snapshot_last().index;
         if checkpoint < last && self.raft.applied >= last {
@@ -336,6 +341,7 @@ impl Server {
                 self.io.forget(connection);
                 let replica = self.peers.handle_closed(now, connection, &reason);
                 if let Some(replica) = replica.filter(|_| is_refused) {
+                    self.divergence.forget(replica);
                     self.raft.hint(now, Hint::Down(replica));
                     self.follow_leadership();
                 }
@@ -348,10 +354,18 @@ impl Server {
                 self.publish();
             }
             Event::Report(report) => self.handle_report(report),
+            Event::SnapshotCorrupt(name)
+                if self.export.file().is_some_and(|it| it.name == name) =>
+            {
+                self.export.discard(&mut self.io);
+            }
             Event::SnapshotCorrupt(name) => self.compaction.set_corrupt(name, &self.raft),
             Event::SnapshotWritten(result) => {
                 let result = result.map(|(last, file)| self.snapshot(last, Some(file)));
-                self.compaction.written(result);
+                match self.upgrade.program.is_durable {
+                    true => self.export.written(now, result),
+                    false => self.compaction.written(result),
+                }
             }
             Event::BackupWritten { origin, result } => {
                 self.backups.end(origin, result, &mut self.io)
@@ -685,18 +699,28 @@ impl Server {
 
     fn send(&mut self, messages: Vec<RaftMessage>) {
         let clock = self.clock.message(self.now);
-        for message in messages {
-            // The core sends it again, when a durable state has been exported.
-            if let Body::InstallSnapshot { snapshot, .. } = &message.body {
-                self.compaction.begin_upload(self.now.monotonic, message.to_id, &self.raft);
-                if snapshot.data.file.is_none() {
-                    continue;
+        for mut message in messages {
+            if let Body::InstallSnapshot { snapshot, membership, .. } = &mut message.body {
+                self.compaction.begin_upload(self.now.monotonic, message.to_id);
+                if self.upgrade.program.is_durable {
+                    // The core sends the message again and again.
+                    let Some(export) = self.export() else { continue };
+                    *membership = self.raft.log.membership_at(export.last_included_index).clone();
+                    *snapshot = export;
                 }
             }
             if let Some(connection) = self.peers.connection_to(message.to_id) {
                 replication::send(message, &clock, connection, &mut self.io);
             }
         }
+    }
+
+    fn export(&mut self) -> Option<NodeSnapshot> {
+        let agreed = self.shared.progress.agreed();
+        let is_disputed = self.divergence.disagreement().is_some();
+        let timeouts = &self.config.timeouts;
+        self.export.tick(true, &self.raft, &mut self.io);
+        self.export.get(self.now.monotonic, agreed, is_disputed, timeouts, &mut self.io).cloned()
     }
 
     /// Acts on a change of the leader or the term.
@@ -859,7 +883,7 @@ impl Server {
         }
         if let Some(replica) = self.peers.sender(origin.connection) {
             self.compaction.set_uploaded(self.now.monotonic, replica, fetch.offset);
-            if let Some(file) = latest_file(&self.raft)
+            if let Some(file) = self.export.file().or(latest_file(&self.raft))
                 && fetch.offset == 0
             {
                 self.io.push(Action::VerifySnapshot(file.clone()));
@@ -1019,7 +1043,7 @@ impl Server {
         // Clients need not wait for an election if the leadership is transferred first.
         if let Some(since) = self.schedule.shutdown_at {
             let has_time = now - since < 2 * self.config.timeouts.max_election;
-            if !has_time || !hand_over(&mut self.raft, &self.peers) {
+            if !has_time || !transfer_leadership(&mut self.raft, &self.peers) {
                 self.stop(Ok(()));
             }
         }
@@ -1033,8 +1057,8 @@ impl Server {
         if self.upgrade.is_past_barrier(raft)
             && self.divergence.tick(now, raft, timeouts, proposals)
         {
-            error!("this node leads, but has diverged from a quorum: it hands the leadership over");
-            hand_over(raft, peers);
+            error!("this node leads, but has diverged from a quorum: it transfers the leadership");
+            transfer_leadership(raft, peers);
         }
         let skew = self.clock.check_skew(self.now, raft, rosters, timeouts.max_clock_skew);
         self.shared.metrics.clock_skew.set(skew.as_secs_f64());
@@ -1051,7 +1075,7 @@ impl Server {
             && let Some(next) = successor(raft, peers).and_then(|next| peers.info(next))
             && next.loading.is_none()
         {
-            hand_over(raft, peers);
+            transfer_leadership(raft, peers);
         }
         // Most obstacles end by themselves within a moment.
         match self.admin().admit_applicants() {
@@ -1102,6 +1126,7 @@ impl Server {
             self.compaction.accept(snapshot, &self.config, &mut self.random, &mut self.io);
         }
         self.compaction.tick(self.now.monotonic, &mut self.raft, &self.config);
+        self.export.tick(self.compaction.has_uploads(), &self.raft, &mut self.io);
         let needs_entry =
             self.compaction.poll(self.now.monotonic, &self.raft, &self.config, &mut self.io);
         if needs_entry && self.leads() {

@@ -309,7 +309,8 @@ impl Peers {
         self.broadcast(&PeerMessage::Keepalive, io);
         self.warn_of_outages(now, registry);
         self.warn_of_clones(now);
-        // A link to anybody but a member counts as silent. The address may lead elsewhere next time.
+        // A link to anybody but a member counts as silent. The address may lead elsewhere next
+        // time.
         let heard_at = |link: &Link| if link.is_subscribed { link.heard_at } else { link.dial_at };
         let dialed =
             self.links.values().filter_map(|link| Some((link.connection?, heard_at(link))));

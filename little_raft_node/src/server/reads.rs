@@ -187,8 +187,8 @@ impl Reads {
 
     /// Gives up the reads for which this state stays too old, and those of this process for which
     /// there is no leader. For the others, a slow leader is better than none.
-    pub(super) fn tick(&mut self, now: Duration, patience: Duration, io: &mut Outbox) {
-        let is_late = |pending: &mut Pending| now - pending.arrived_at > patience;
+    pub(super) fn tick(&mut self, now: Duration, timeout: Duration, io: &mut Outbox) {
+        let is_late = |pending: &mut Pending| now - pending.arrived_at > timeout;
         let is_own = |pending: &mut Pending| matches!(pending.read, Read::Local(_));
         let unconfirmed = self.unconfirmed.values_mut().map(|(_, reads)| reads);
         let mut late = Vec::new();

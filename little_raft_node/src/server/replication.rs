@@ -77,8 +77,8 @@ pub(super) fn conflict(raft: &NodeRaft, message: &RaftMessage) -> Option<Index> 
     ids.find(|id| !raft.log.contains_or_compacted(*id)).map(|id| id.index)
 }
 
-/// Divides a message whose entries have more bytes than `limit` together. Several messages with some of the
-/// entries have the same effect as one with all of them.
+/// Divides a message whose entries have more bytes than `limit` together. Several messages with
+/// some of the entries have the same effect as one with all of them.
 fn split(message: RaftMessage, limit: usize) -> Vec<RaftMessage> {
     let Message { from_id, to_id, term, body } = message;
     let Body::Append { mut prev, entries, commit, sent_at } = body else {

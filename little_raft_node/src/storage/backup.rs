@@ -16,7 +16,7 @@ fn title() -> Vec<u8> {
     format!("{MAGIC}{FORMAT}\n").into_bytes()
 }
 
-/// A backup that is complete and undamaged.
+/// A backup that is complete and not corrupt.
 #[derive(Debug)]
 pub(crate) struct Backup {
     pub(crate) path: PathBuf,
@@ -54,7 +54,7 @@ impl Backup {
         match check() {
             Ok(true) => Ok(Backup { path: path.to_path_buf(), number }),
             Ok(false) => {
-                let error = format!("{name} is damaged or incomplete: use another backup");
+                let error = format!("{name} is corrupt or incomplete: use another backup");
                 Err(invalid(error))
             }
             Err(error) => Err(explained(&error, format!("cannot read the backup {name}"))),

@@ -42,8 +42,8 @@ pub(crate) fn write_checked_file(
     })
 }
 
-/// Syncs a file while it grows. If the system had to sync all of a large file at once, the log would have to wait for
-/// that.
+/// Syncs a file while it grows. If the system had to sync all of a large file at once, the log
+/// would have to wait for that.
 struct Steady {
     file: File,
     unsaved: usize,
@@ -65,8 +65,8 @@ impl Write for Steady {
     }
 }
 
-/// Starts a thread that clones, writes, loads or drops states. Each level of a nested state needs some of its stack,
-/// so this is large. Only the part that is used takes memory.
+/// Starts a thread that clones, writes, loads or drops states. Each level of a nested state needs
+/// some of its stack, so this is large. Only the part that is used takes memory.
 pub(crate) fn spawn<R: Send + 'static>(
     name: &str, run: impl FnOnce() -> R + Send + 'static,
 ) -> io::Result<JoinHandle<R>> {

@@ -173,6 +173,11 @@ impl Snapshots {
         self.delete_if(|name| SnapshotFile::index_in(name).is_some_and(|last| last < index));
     }
 
+    /// Deletes all snapshots that end after this index.
+    pub(crate) fn delete_after(&self, index: Index) {
+        self.delete_if(|name| SnapshotFile::index_in(name).is_some_and(|last| last > index));
+    }
+
     fn delete_if(&self, is_unused: impl Fn(&str) -> bool) {
         for file in fs::read_dir(&self.dir).into_iter().flatten().flatten() {
             if is_unused(&file.file_name().to_string_lossy()) {

@@ -119,7 +119,8 @@ impl Drop for StopAtEnd<'_> {
     }
 }
 
-/// Makes calls without waiting for the ones before. Each must get a later ticket than the previous one.
+/// Makes calls without waiting for the ones before. Each must get a later ticket than the previous
+/// one.
 fn draw_in_order(tickets: &TicketsClient, stop: &AtomicBool, drawn: &AtomicU64) {
     let tickets = TicketsClient::with(tickets.client().with_timeout(Duration::from_secs(60)));
     let (sender, calls) = mpsc::sync_channel(2_000);
@@ -224,7 +225,7 @@ fn a_call_with_wrong_arguments_stops_no_node() {
 }
 
 #[test]
-fn a_leader_that_is_cut_off_answers_nothing_old() {
+fn a_leader_that_is_partitioned_answers_nothing_old() {
     let network = MemoryNetwork::default();
     let cluster = Cluster::new(3, Some(network.clone()));
     let old = cluster.leader();
@@ -305,7 +306,7 @@ fn a_new_method_can_be_called_when_all_nodes_know_it() {
         let refused = client.give_back(1).wait();
         assert!(matches!(refused, Err(CallError::NotDone(_))), "{refused:?} with {id} new nodes");
         cluster.halt(id);
-        let node = Node::<upgraded::Tickets>::open(cluster.folder(id));
+        let node = Node::<upgraded::Tickets>::open(cluster.directory(id));
         nodes.push(node.member(id, cluster.addresses.clone()).start().unwrap());
         assert_eq!(client.draw("b").wait(), Ok(id as u64 + 1));
     }
@@ -338,7 +339,7 @@ fn a_node_stops_at_a_call_in_its_log_that_it_cannot_read() {
     let mut cluster = Cluster::new(1, None);
     assert_eq!(cluster.client().draw("a").wait(), Ok(1));
     cluster.halt(1);
-    let node = Node::<changed::Tickets>::open(cluster.folder(1));
+    let node = Node::<changed::Tickets>::open(cluster.directory(1));
     let error = error_of(node.member(1, cluster.addresses.clone()).start()).to_string();
     assert!(error.contains("a call of `draw` whose arguments this program cannot read"), "{error}");
     // The program that made the call still has everything.
@@ -404,10 +405,10 @@ mod slow {
 
 #[test]
 fn a_leader_that_still_loads_its_state_allows_no_new_methods() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let addresses = BTreeMap::from([(1, free_address()), (2, free_address())]);
     let old = |id: usize| {
-        let node = Node::<slow::Old>::open(folder.path().join(id.to_string()));
+        let node = Node::<slow::Old>::open(directory.path().join(id.to_string()));
         node.member(id, addresses.clone()).start().unwrap()
     };
     let nodes = [old(1), old(2)];
@@ -415,7 +416,7 @@ fn a_leader_that_still_loads_its_state_allows_no_new_methods() {
     for node in nodes {
         node.halt().unwrap();
     }
-    let new = Node::<slow::New>::open(folder.path().join("1"));
+    let new = Node::<slow::New>::open(directory.path().join("1"));
     let new = new.member(1, addresses.clone()).start().unwrap();
     let _old = old(2);
     let client = new.client();
@@ -437,14 +438,14 @@ fn a_state_can_get_new_fields() {
 
 #[test]
 fn a_node_with_an_older_program_gets_no_vote() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let address = free_address();
-    let node = Node::<upgraded::Tickets>::open(folder.path().join("1"));
+    let node = Node::<upgraded::Tickets>::open(directory.path().join("1"));
     let node = node.member(1, [(1, address)]).start().unwrap();
     let client = node.client().client().with_timeout(Duration::from_secs(1));
     upgraded::TicketsClient::with(client.clone()).give_back(1).wait().unwrap();
     let address = free_address();
-    let old = Node::<Tickets>::open(folder.path().join("2"));
+    let old = Node::<Tickets>::open(directory.path().join("2"));
     let _old = old.member(2, [(2, address.clone())]).join().start().unwrap();
     let refused = client.add_node(2, address).wait().unwrap_err().to_string();
     assert!(refused.contains("older version of the program, without `give_back`"), "{refused}");

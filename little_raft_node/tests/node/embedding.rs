@@ -35,7 +35,7 @@ impl Probe {
 
 fn start_probes(cluster: &Cluster, network: &MemoryNetwork) -> BTreeMap<NodeID, Node<Probe>> {
     let start = |id: &NodeID| {
-        let node = Node::open(cluster.folder(*id)).member(*id, cluster.addresses.clone());
+        let node = Node::open(cluster.directory(*id)).member(*id, cluster.addresses.clone());
         (*id, node.transport(network.transport(*id)).start().unwrap())
     };
     cluster.addresses.keys().map(start).collect()
@@ -65,10 +65,10 @@ fn a_program_learns_when_its_node_leads_and_methods_know_the_term() {
 
 #[test]
 fn terms_do_not_go_back_when_a_cluster_is_restored() {
-    let folder = tempfile::tempdir().unwrap();
-    let backup = folder.path().join("backup");
+    let directory = tempfile::tempdir().unwrap();
+    let backup = directory.path().join("backup");
     let open =
-        |name| Node::<Probe>::open(folder.path().join(name)).member(1, [(1, free_address())]);
+        |name| Node::<Probe>::open(directory.path().join(name)).member(1, [(1, free_address())]);
     open("old").start().unwrap().backup(&backup).unwrap();
     let old = wait_for("the directory is free", || open("old").start().ok());
     let latest = old.client().claim().wait().unwrap();
@@ -97,7 +97,7 @@ fn linearizable_reads_are_done_at_the_node_that_is_asked() {
 }
 
 #[test]
-fn a_node_that_is_cut_off_answers_only_stale_reads() {
+fn a_node_that_is_partitioned_answers_only_stale_reads() {
     let network = MemoryNetwork::default();
     let cluster = Cluster::new(3, Some(network.clone()));
     let tickets = cluster.nodes[&1].client();
@@ -130,8 +130,8 @@ fn a_node_that_is_cut_off_answers_only_stale_reads() {
 
 #[test]
 fn all_clones_of_a_handle_learn_why_the_node_has_stopped() {
-    let folder = tempfile::tempdir().unwrap();
-    let open = || Node::<Probe>::open(folder.path()).member(1, [(1, free_address())]);
+    let directory = tempfile::tempdir().unwrap();
+    let open = || Node::<Probe>::open(directory.path()).member(1, [(1, free_address())]);
     let node = open().start().unwrap();
     let clone = node.clone();
     drop(node);
@@ -160,11 +160,11 @@ fn a_read_that_nobody_waits_for_is_forgotten() {
 
 #[test]
 fn a_node_is_healthy_again_when_a_stuck_call_returns() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::<Probe>::open(folder.path()).member(1, [(1, free_address())]);
+    let directory = tempfile::tempdir().unwrap();
+    let node = Node::<Probe>::open(directory.path()).member(1, [(1, free_address())]);
     let node = node.stuck_after(Duration::from_millis(100)).start().unwrap();
     let (go_on, gate) = mpsc::channel::<()>();
-    let read = node.read_with(Consistency::Stale, move |_| drop(gate.recv()));
+    let read = node.read_with(Consistency::Stale, move |_| gate.recv().unwrap_or_default());
     let call = wait_for("it is named", || node.status().stuck_in);
     assert_eq!(call.method, "Node::read");
     assert!(node.status().health().is_err());
@@ -178,9 +178,9 @@ fn a_node_is_healthy_again_when_a_stuck_call_returns() {
 fn two_clusters_in_one_process_have_their_own_metrics_and_log_lines() {
     keep_warnings();
     let recorder = PrometheusBuilder::new().build_recorder();
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let start = |name: &str, count: usize| {
-        let node = Node::<Tickets>::open(folder.path().join(name)).cluster(name);
+        let node = Node::<Tickets>::open(directory.path().join(name)).cluster(name);
         let node = node.member(1, (1..=count).map(|id| (id, free_address())));
         metrics::with_local_recorder(&recorder, || node.start().unwrap())
     };

@@ -18,8 +18,8 @@ use std::time::Duration;
 /// The size of a saved state.
 const SIZE: usize = 100_000;
 
-/// The next states of a cluster that are loaded wait in the middle until the sender is gone. A quarter more is loaded
-/// when something is sent.
+/// The next states of a cluster that are loaded wait in the middle until the sender is gone. A
+/// quarter more is loaded when something is sent.
 static GATES: Mutex<Vec<(u8, Receiver<()>)>> = Mutex::new(Vec::new());
 
 /// Counts. The first byte of a saved state is the number of its cluster.
@@ -82,21 +82,21 @@ impl Counter {
 /// Three nodes that have snapshots. None of them runs.
 struct Nodes {
     cluster: u8,
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
     addresses: BTreeMap<NodeID, String>,
 }
 
 impl Nodes {
     fn new(cluster: u8) -> Nodes {
-        let folder = tempfile::tempdir().unwrap();
-        let first = Node::<Counter>::open(folder.path().join("first"));
+        let directory = tempfile::tempdir().unwrap();
+        let first = Node::<Counter>::open(directory.path().join("first"));
         let first = first.member(1, [(1, free_address())]).start().unwrap();
         first.client().belong_to(cluster).wait().unwrap();
-        let backup = folder.path().join("backup");
+        let backup = directory.path().join("backup");
         first.backup(&backup).unwrap();
 
         let addresses = (1..=3).map(|id| (id, free_address())).collect();
-        let nodes = Nodes { cluster, folder, addresses };
+        let nodes = Nodes { cluster, directory, addresses };
         let started: Vec<_> =
             (1..=3).map(|id| nodes.builder(id).restore(&backup).start().unwrap()).collect();
         assert_eq!(nodes.client(&[1, 2, 3]).add().wait(), Ok(1));
@@ -106,12 +106,12 @@ impl Nodes {
         nodes
     }
 
-    fn folder(&self, id: NodeID) -> PathBuf {
-        self.folder.path().join(id.to_string())
+    fn directory(&self, id: NodeID) -> PathBuf {
+        self.directory.path().join(id.to_string())
     }
 
     fn builder(&self, id: NodeID) -> NodeBuilder<Counter> {
-        Node::open(self.folder(id)).member(id, self.addresses.clone())
+        Node::open(self.directory(id)).member(id, self.addresses.clone())
     }
 
     /// The next state that is loaded waits until the sender is dropped.
@@ -202,7 +202,7 @@ fn the_status_says_how_much_of_its_state_a_node_has_loaded() {
 fn a_node_that_does_not_know_yet_what_is_committed_is_not_current() {
     let nodes = Nodes::new(5);
     // As after a power cut: this file is not synced.
-    fs::write(nodes.folder(1).join("commit"), "torn").unwrap();
+    fs::write(nodes.directory(1).join("commit"), "torn").unwrap();
     let first = nodes.builder(1).start().unwrap();
     assert!(!nodes.status(1).nodes[&1].is_current);
     assert_eq!(first.read(|state| state.count).unwrap_err().kind(), ErrorKind::NotCurrent);
@@ -217,10 +217,10 @@ fn a_leader_that_loads_its_state_hands_over_to_a_node_that_has_it() {
     let starts = [nodes.start_slowly(2), nodes.start_slowly(3)];
     let leader = wait_for("a leader", || nodes.status(2).leader());
     let counter = nodes.client(&[leader]);
-    let question = counter.count();
+    let query = counter.count();
     let _first = nodes.builder(1).start().unwrap();
     wait_for("node 1 leads", || (nodes.status(1).leader() == Some(1)).then_some(()));
-    assert_eq!(question.wait(), Ok(1));
+    assert_eq!(query.wait(), Ok(1));
     // The node to which the client is connected passes its calls on.
     for count in 2..5 {
         assert_eq!(counter.add().wait(), Ok(count));
@@ -253,7 +253,7 @@ fn a_new_node_loads_the_state_that_it_has_got() {
 #[test]
 fn a_node_whose_state_cannot_be_loaded_does_not_start() {
     let nodes = Nodes::new(3);
-    for file in fs::read_dir(nodes.folder(1).join("snapshots")).unwrap() {
+    for file in fs::read_dir(nodes.directory(1).join("snapshots")).unwrap() {
         let path = file.unwrap().path();
         let mut snapshot = fs::read(&path).unwrap();
         *snapshot.last_mut().unwrap() += 1;

@@ -4,17 +4,17 @@
 
 mod architecture;
 mod cluster;
-mod comparison;
 mod disks;
+mod divergence;
+mod documents;
 mod embedding;
 mod keys;
 mod loading;
 mod monitoring;
 mod on_disk;
 mod operations;
-mod readme;
 mod replicas;
-mod second_copy;
+mod shadow;
 mod snapshots;
 mod states;
 mod support;

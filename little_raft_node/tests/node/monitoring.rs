@@ -30,8 +30,8 @@ impl Slow {
 fn calls_wait_at_the_client_while_the_state_is_busy() {
     let recorder = PrometheusBuilder::new().build_recorder();
     let prometheus = recorder.handle();
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::<Slow>::open(folder.path()).member(7, [(7, free_address())]);
+    let directory = tempfile::tempdir().unwrap();
+    let node = Node::<Slow>::open(directory.path()).member(7, [(7, free_address())]);
     let node = node.memory_budget(800_000).without_check();
     let node = metrics::with_local_recorder(&recorder, || node.start().unwrap());
     let slow = SlowClient::with(node.client().client().with_timeout(Duration::from_secs(60)));
@@ -74,8 +74,8 @@ fn the_status_needs_no_room_for_calls() {
     let (begun, has_begun) = channel();
     let (end, ends) = channel();
     *BUSY.lock().unwrap() = Some((begun, ends));
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::<Busy>::open(folder.path()).member(1, [(1, free_address())]);
+    let directory = tempfile::tempdir().unwrap();
+    let node = Node::<Busy>::open(directory.path()).member(1, [(1, free_address())]);
     let node = node.memory_budget(1).without_check().start().unwrap();
     let call = node.client().work();
     has_begun.recv().unwrap();
@@ -91,8 +91,8 @@ fn the_status_needs_no_room_for_calls() {
 fn there_is_room_again_when_a_key_has_ended_although_no_call_was_made() {
     let recorder = PrometheusBuilder::new().build_recorder();
     let prometheus = recorder.handle();
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::<Tickets>::open(folder.path()).member(7, [(7, free_address())]).max_keys(1);
+    let directory = tempfile::tempdir().unwrap();
+    let node = Node::<Tickets>::open(directory.path()).member(7, [(7, free_address())]).max_keys(1);
     let node = metrics::with_local_recorder(&recorder, || node.start().unwrap());
     let draw = |key| node.client().with_key(key, Duration::from_secs(3)).draw("a").wait();
     assert_eq!(draw("order 1"), Ok(1));
@@ -106,11 +106,11 @@ fn there_is_room_again_when_a_key_has_ended_although_no_call_was_made() {
 }
 
 #[test]
-fn the_page_explains_all_numbers() {
+fn the_page_explains_all_metrics() {
     let recorder = PrometheusBuilder::new().build_recorder();
     let prometheus = recorder.handle();
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::<Tickets>::open(folder.path()).member(7, [(7, free_address())]);
+    let directory = tempfile::tempdir().unwrap();
+    let node = Node::<Tickets>::open(directory.path()).member(7, [(7, free_address())]);
     let node = metrics::with_local_recorder(&recorder, || node.start().unwrap());
     let tickets = node.client().with_timeout(Duration::from_secs(60));
     for _ in 0..10 {

@@ -20,7 +20,7 @@ use std::time::Duration;
 const MAX_LOG: usize = 300_000;
 
 fn open<S: Service>(cluster: &Cluster, id: NodeID) -> NodeBuilder<S> {
-    Node::open(cluster.folder(id)).member(id, cluster.addresses.clone()).max_log(MAX_LOG)
+    Node::open(cluster.directory(id)).member(id, cluster.addresses.clone()).max_log(MAX_LOG)
 }
 
 fn client(cluster: &Cluster) -> Client {
@@ -73,13 +73,13 @@ fn survives_crashes_and_is_exported_only_for_others<S: Service>() {
     add(&once, 1);
     nodes[2].halt().unwrap();
     let count = add_until_compacted(&notes, 1);
-    assert!(files(&cluster.folder(1).join("snapshots")).is_empty());
+    assert!(files(&cluster.directory(1).join("snapshots")).is_empty());
 
     for id in [1, 2] {
         nodes[id - 1].halt().unwrap();
     }
     // A crash in the middle of an import has left this.
-    fs::create_dir(cluster.folder(1).join("state/0123")).unwrap();
+    fs::create_dir(cluster.directory(1).join("state/0123")).unwrap();
     nodes = [start(1), start(2), start(3)];
     // The key is in the checkpoint, and its call is not in the log any more.
     add(&once, 1);
@@ -87,23 +87,23 @@ fn survives_crashes_and_is_exported_only_for_others<S: Service>() {
     for node in &nodes {
         assert_has(node, count + 1);
     }
-    assert!(!files(&cluster.folder(3).join("snapshots")).is_empty(), "it needed an export");
+    assert!(!files(&cluster.directory(3).join("snapshots")).is_empty(), "it needed an export");
     for id in 1..=3 {
-        assert_eq!(files(&cluster.folder(id).join("state")).len(), 2, "the state, and its name");
+        assert_eq!(files(&cluster.directory(id).join("state")).len(), 2, "the state, and its name");
     }
 
-    let backups = ["online", "offline"].map(|name| cluster.folder.path().join(name));
+    let backups = ["online", "offline"].map(|name| cluster.directory.path().join(name));
     notes.backup(&backups[0]).wait().unwrap();
     nodes[0].halt().unwrap();
-    recover::<S>(cluster.folder(1), &backups[1], None).unwrap();
+    recover::<S>(cluster.directory(1), &backups[1], None).unwrap();
     for backup in backups {
         inspect::<S>(&backup).unwrap();
         let restored = Cluster::prepare(1, None);
         assert_has(&open::<S>(&restored, 1).restore(backup).start().unwrap(), count + 1);
     }
-    assert_eq!(files(cluster.folder.path()).len(), 5, "three nodes, and two backups");
+    assert_eq!(files(cluster.directory.path()).len(), 5, "three nodes, and two backups");
 
-    fs::remove_dir_all(cluster.folder(1).join("state")).unwrap();
+    fs::remove_dir_all(cluster.directory(1).join("state")).unwrap();
     let started = open::<S>(&cluster, 1).start();
     // It can begin again only if it has exported its latest checkpoint.
     match started {

@@ -102,9 +102,9 @@ fn a_call_whose_time_has_run_out_is_not_done_later_unless_its_caller_knows() {
 }
 
 #[test]
-fn questions_that_wait_do_not_fill_the_memory() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::<Page>::open(folder.path()).member(1, [(1, free_address())]);
+fn queries_that_wait_do_not_fill_the_memory() {
+    let directory = tempfile::tempdir().unwrap();
+    let node = Node::<Page>::open(directory.path()).member(1, [(1, free_address())]);
     let node = node.memory_budget(128 << 20).without_check().start().unwrap();
     let page = node.client().with_timeout(Duration::from_secs(60));
     page.set("").wait().unwrap();
@@ -113,7 +113,7 @@ fn questions_that_wait_do_not_fill_the_memory() {
     let refused = waiting.pop().unwrap().wait().unwrap_err().to_string();
     assert!(refused.contains("too many queries"), "{refused}");
     page.set(&text).wait().unwrap();
-    wait_for("room for questions", || page.wait_for_text(&text).wait().ok());
+    wait_for("room for queries", || page.wait_for_text(&text).wait().ok());
 }
 
 #[test]
@@ -151,8 +151,8 @@ impl Lease {
 
 #[test]
 fn a_caller_can_wait_for_a_time_although_nothing_changes() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::<Lease>::open(folder.path());
+    let directory = tempfile::tempdir().unwrap();
+    let node = Node::<Lease>::open(directory.path());
     let node = node.member(1, [(1, free_address())]).start().unwrap();
     let lease = node.client();
     lease.take(Duration::from_millis(200)).wait().unwrap();
@@ -167,17 +167,17 @@ fn a_caller_can_wait_for_a_time_although_nothing_changes() {
 fn commands_that_cannot_be_understood_are_explained() {
     // Otherwise `serve_with` would install its logger.
     keep_warnings();
-    let problem = |arguments: &str| {
+    let error = |arguments: &str| {
         let arguments: Vec<String> = arguments.split(' ').map(str::to_string).collect();
         serve_with::<Tickets>(&arguments).unwrap_err().to_string()
     };
-    assert!(problem("backup --nodes 127.0.0.1:1").contains("<FILE>"));
-    assert!(problem("add 4 --nodes 127.0.0.1:1").contains("is not ID=ADDRESS"));
+    assert!(error("backup --nodes 127.0.0.1:1").contains("<FILE>"));
+    assert!(error("add 4 --nodes 127.0.0.1:1").contains("is not ID=ADDRESS"));
     assert!(
-        problem("--id 1 --data --nodes 1=127.0.0.1:1").contains("a value is required for '--data")
+        error("--id 1 --data --nodes 1=127.0.0.1:1").contains("a value is required for '--data")
     );
-    assert!(problem("delete 4 --nodes 127.0.0.1:1").contains("unrecognized subcommand 'delete'"));
-    assert!(problem("status --nodes 127.0.0.1:1").contains("no node has answered"));
+    assert!(error("delete 4 --nodes 127.0.0.1:1").contains("unrecognized subcommand 'delete'"));
+    assert!(error("status --nodes 127.0.0.1:1").contains("no node has answered"));
 }
 
 #[test]
@@ -194,10 +194,10 @@ fn a_new_cluster_begins_with_a_backup() {
     for _ in 0..20 {
         tickets.draw("a").wait().unwrap();
     }
-    let folder = tempfile::tempdir().unwrap();
-    let fetched = folder.path().join("fetched");
+    let directory = tempfile::tempdir().unwrap();
+    let fetched = directory.path().join("fetched");
     tickets.client().backup(&fetched).wait().unwrap();
-    let written = folder.path().join("written");
+    let written = directory.path().join("written");
     wait_for("node 3 has all tickets", || {
         old.nodes[&3].read(|tickets| tickets.latest == 20).unwrap().then_some(())
     });
@@ -233,18 +233,18 @@ fn many_backups_at_once_do_not_fill_the_disk() {
     let cluster = Cluster::new(1, None);
     let client = cluster.client().client().clone();
     cluster.client().draw("a").wait().unwrap();
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let calls: Vec<_> =
-        (0..50).map(|number| client.backup(folder.path().join(number.to_string()))).collect();
+        (0..50).map(|number| client.backup(directory.path().join(number.to_string()))).collect();
     let results: Vec<_> = calls.iter().map(|call| call.wait()).collect();
     assert!(results.contains(&Ok(())), "{results:?}");
     for result in results {
         let is_busy = result.as_ref().is_err_and(|error| error.to_string().contains("try again"));
         assert!(is_busy || result == Ok(()), "{result:?}");
     }
-    let files = || fs::read_dir(cluster.folder(1).join("snapshots")).unwrap().count();
+    let files = || fs::read_dir(cluster.directory(1).join("snapshots")).unwrap().count();
     wait_for("nothing is left", || (files() == 0).then_some(()));
-    client.backup(folder.path().join("last")).wait().unwrap();
+    client.backup(directory.path().join("last")).wait().unwrap();
 }
 
 #[test]
@@ -253,14 +253,14 @@ fn clients_of_an_old_cluster_get_no_answers_of_others() {
     let old = cluster.client();
     assert_eq!(old.draw("old").wait(), Ok(1));
     cluster.halt(1);
-    fs::remove_dir_all(cluster.folder(1)).unwrap();
+    fs::remove_dir_all(cluster.directory(1)).unwrap();
     cluster.start(1);
     let new = cluster.client();
     for number in 1..=3 {
         assert_eq!(new.draw("new").wait(), Ok(number));
     }
     // Its session is unknown here, whatever numbers the sessions of the new cluster have.
-    // Several calls are underway when it learns that.
+    // Several calls are in flight when it learns that.
     let calls: Vec<_> = (0..50).map(|_| old.draw("old")).collect();
     // Those that were first sent to the old cluster may have been done there.
     let is_expired = |result: &Result<u64, CallError>| *result == Err(CallError::Expired);
@@ -273,16 +273,17 @@ fn clients_of_an_old_cluster_get_no_answers_of_others() {
 }
 
 #[test]
-fn a_file_that_is_damaged_or_no_backup_is_refused() {
+fn a_file_that_is_corrupt_or_no_backup_is_refused() {
     let old = Cluster::new(1, None);
     old.client().draw("a").wait().unwrap();
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("backup");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("backup");
     old.nodes[&1].backup(&path).unwrap();
     let good = fs::read(&path).unwrap();
-    let problem = |content: &[u8]| {
+    let error = |content: &[u8]| {
         fs::write(&path, content).unwrap();
-        let node = Node::<Tickets>::open(folder.path().join("1")).member(1, [(1, free_address())]);
+        let node =
+            Node::<Tickets>::open(directory.path().join("1")).member(1, [(1, free_address())]);
         match node.restore(&path).start() {
             Ok(_) => panic!("the backup was accepted"),
             Err(error) => error.to_string(),
@@ -291,19 +292,19 @@ fn a_file_that_is_damaged_or_no_backup_is_refused() {
     for place in 0..good.len() {
         let mut bad = good.clone();
         bad[place] ^= 1;
-        let error = problem(&bad);
-        let expected = if place < 26 { "is not a backup" } else { "is damaged or incomplete" };
+        let error = error(&bad);
+        let expected = if place < 26 { "is not a backup" } else { "is corrupt or incomplete" };
         assert!(error.contains(expected), "byte {place}: {error}");
     }
     for length in 0..good.len() {
-        let error = problem(&good[..length]);
+        let error = error(&good[..length]);
         // A title of 26 bytes, and a number.
-        let expected = if length < 34 { "is not a backup" } else { "is damaged or incomplete" };
+        let expected = if length < 34 { "is not a backup" } else { "is corrupt or incomplete" };
         assert!(error.contains(expected), "{length} bytes: {error}");
     }
     fs::write(&path, &good).unwrap();
     let address = free_address();
-    let node = Node::<Tickets>::open(folder.path().join("1")).member(1, [(1, address)]);
+    let node = Node::<Tickets>::open(directory.path().join("1")).member(1, [(1, address)]);
     let node = node.restore(&path).start().unwrap();
     assert_eq!(node.client().draw("b").wait(), Ok(2));
 }
@@ -337,8 +338,8 @@ fn a_learner_stays_one_until_it_is_promoted() {
     assert_eq!(tickets.draw("a").wait(), Ok(4));
 }
 
-/// In the first entries of the log, only node 1 is a member. So a new node must also follow a leader that is
-/// no member in the part of the log that it has.
+/// In the first entries of the log, only node 1 is a member. So a new node must also follow a
+/// leader that is no member in the part of the log that it has.
 fn all_nodes_are_replaced(network: Option<MemoryNetwork>) {
     let mut cluster = Cluster::new(1, network);
     let tickets = cluster.client();
@@ -417,7 +418,7 @@ fn a_client_can_ask_for_the_status_without_a_leader() {
         let state = status.best()?.members.get(&follower)?.state;
         matches!(state, MemberState::Unreachable { .. }).then_some(())
     });
-    // Without a majority, it still answers.
+    // Without a quorum, it still answers.
     cluster.halt(leader);
     let last = 6 - leader - follower;
     let client = Client::connect(cluster.addresses.values().cloned());
@@ -476,13 +477,13 @@ impl Unwritable {
 
 #[test]
 fn a_state_that_cannot_be_written_does_not_stop_the_node() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::<Unwritable>::open(folder.path()).member(1, [(1, free_address())]);
+    let directory = tempfile::tempdir().unwrap();
+    let node = Node::<Unwritable>::open(directory.path()).member(1, [(1, free_address())]);
     let node = node.start().unwrap();
     let client = node.client();
     client.work().wait().unwrap();
     for _ in 0..5 {
-        let error = client.client().backup(folder.path().join("backup")).wait().unwrap_err();
+        let error = client.client().backup(directory.path().join("backup")).wait().unwrap_err();
         assert!(error.to_string().contains("the state panicked"), "{error}");
     }
     client.work().wait().unwrap();
@@ -517,10 +518,10 @@ impl OnlyText {
 
 #[test]
 fn a_backup_that_needs_the_second_format_can_be_restored() {
-    let folder = tempfile::tempdir().unwrap();
-    let backup = folder.path().join("backup");
+    let directory = tempfile::tempdir().unwrap();
+    let backup = directory.path().join("backup");
     let open =
-        |name| Node::<OnlyText>::open(folder.path().join(name)).member(1, [(1, free_address())]);
+        |name| Node::<OnlyText>::open(directory.path().join(name)).member(1, [(1, free_address())]);
     let old = open("old").start().unwrap();
     old.client().work().wait().unwrap();
     old.backup(&backup).unwrap();
@@ -553,8 +554,9 @@ impl Page {
 
 #[test]
 fn a_method_that_panics_does_not_count_as_not_done() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::<Page>::open(folder.path()).member(1, [(1, free_address())]).start().unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let node =
+        Node::<Page>::open(directory.path()).member(1, [(1, free_address())]).start().unwrap();
     let page = node.client();
     assert_eq!(page.fail().wait(), Err(CallError::Panicked));
     assert!(node.read(|page| page.text == "half").unwrap());
@@ -595,8 +597,9 @@ fn read_until(stream: &mut TcpStream, text: &str) {
 
 #[test]
 fn a_node_refuses_a_call_that_is_too_large() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::<Page>::open(folder.path()).member(1, [(1, free_address())]).start().unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let node =
+        Node::<Page>::open(directory.path()).member(1, [(1, free_address())]).start().unwrap();
     node.client().set("small").wait().unwrap();
     let mut stream = TcpStream::connect(node.address()).unwrap();
     send_frame(&mut stream, 1, CLIENT_HELLO);
@@ -663,26 +666,26 @@ fn a_data_directory_of_another_format_version_is_refused_and_unchanged() {
     let mut cluster = Cluster::new(1, None);
     cluster.client().draw("a").wait().unwrap();
     cluster.halt(1);
-    let path = cluster.folder(1).join("node");
+    let path = cluster.directory(1).join("node");
     let metadata = fs::read(&path).unwrap();
     let without_title = metadata.strip_prefix(b"little_raft_node data 4\n").unwrap();
     for title in ["", "little_raft_node data 2\n"] {
         fs::write(&path, [title.as_bytes(), without_title].concat()).unwrap();
-        let before = files_in(&cluster.folder(1));
+        let before = files_in(&cluster.directory(1));
         let error = cluster.builder(1).start().err().unwrap().to_string();
         assert!(error.contains("is not a data directory of format version 4"), "{error}");
-        assert_eq!(files_in(&cluster.folder(1)), before);
+        assert_eq!(files_in(&cluster.directory(1)), before);
     }
 }
 
 #[test]
 fn a_backup_of_another_format_version_is_refused_and_leaves_nothing() {
     let cluster = Cluster::prepare(1, None);
-    let backup = cluster.folder.path().join("backup");
+    let backup = cluster.directory.path().join("backup");
     fs::write(&backup, "little_raft_node backup 1\nand a state of that version").unwrap();
     let error = cluster.builder(1).restore(&backup).start().err().unwrap().to_string();
     assert!(error.contains("is not a backup of format version 4"), "{error}");
-    assert!(!cluster.folder(1).exists());
+    assert!(!cluster.directory(1).exists());
 }
 
 #[test]
@@ -705,7 +708,8 @@ fn a_frame_that_is_too_large_is_refused_before_it_has_arrived() {
 fn a_reply_does_not_wait_until_the_state_has_nothing_to_do() {
     let cluster = Cluster::new(1, None);
     let node = &cluster.nodes[&1];
-    // These functions run in the thread of the state. Each holds it up until the test lets it go on.
+    // These functions run in the thread of the state. Each holds it up until the test lets it go
+    // on.
     let hold = || {
         let (tell_held, is_held) = mpsc::channel();
         let (go_on, may_go_on) = mpsc::channel::<()>();
@@ -822,8 +826,8 @@ impl SlowWriter {
 
 #[test]
 fn stop_waits_for_a_snapshot_that_is_being_written() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::<SlowWriter>::open(folder.path()).member(1, [(1, free_address())]);
+    let directory = tempfile::tempdir().unwrap();
+    let node = Node::<SlowWriter>::open(directory.path()).member(1, [(1, free_address())]);
     let node = node.start().unwrap();
     let client = node.client();
     wait_for("a snapshot", || {
@@ -834,24 +838,24 @@ fn stop_waits_for_a_snapshot_that_is_being_written() {
     assert!(WRITER_HAS_ENDED.load(Ordering::SeqCst));
 }
 
-/// The names of the snapshots in the folder of a node.
-fn snapshots(folder: &Path) -> BTreeSet<String> {
-    let files = fs::read_dir(folder.join("snapshots")).unwrap();
+/// The names of the snapshots in the directory of a node.
+fn snapshots(directory: &Path) -> BTreeSet<String> {
+    let files = fs::read_dir(directory.join("snapshots")).unwrap();
     let names = files.map(|file| file.unwrap().file_name().into_string().unwrap());
     names.filter(|name| name.ends_with(".snapshot")).collect()
 }
 
 #[test]
 fn a_new_node_gets_the_state_when_the_log_does_not_begin_at_the_start() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let addresses = [free_address(), free_address()];
     let open = |id: NodeID| {
-        let node = Node::<Page>::open(folder.path().join(id.to_string()));
+        let node = Node::<Page>::open(directory.path().join(id.to_string()));
         node.member(id, [(id, addresses[id - 1].clone())])
     };
     let first = open(1).start().unwrap();
     let page = first.client();
-    let snapshots = |id: NodeID| snapshots(&folder.path().join(id.to_string()));
+    let snapshots = |id: NodeID| snapshots(&directory.path().join(id.to_string()));
     // When the first snapshot is deleted, the log begins after the second one.
     let mut seen = BTreeSet::new();
     let mut text = String::new();
@@ -892,12 +896,12 @@ impl Library {
 
 #[test]
 fn a_client_that_reads_no_answers_gets_no_more_of_them() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::<Library>::open(folder.path()).member(1, [(1, free_address())]);
+    let directory = tempfile::tempdir().unwrap();
+    let node = Node::<Library>::open(directory.path()).member(1, [(1, free_address())]);
     let node = node.start().unwrap();
     let address = node.address().to_string();
     node.client().lend().wait().unwrap();
-    // Brings the node's greeting to the client, and then nothing more.
+    // Brings the node's handshake to the client, and then nothing more.
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let client = LibraryClient::connect([listener.local_addr().unwrap().to_string()]);
     let calls: Vec<_> = (0..100).map(|_| client.lend()).collect();
@@ -906,12 +910,12 @@ fn a_client_that_reads_no_answers_gets_no_more_of_them() {
     let mut from_client = to_client.try_clone().unwrap();
     let mut from_node = to_node.try_clone().unwrap();
     let passing_on = thread::spawn(move || io::copy(&mut from_client, &mut to_node));
-    let mut greeting = [0; 1000];
-    let length = from_node.read(&mut greeting).unwrap();
-    to_client.write_all(&greeting[..length]).unwrap();
+    let mut handshake = [0; 1000];
+    let length = from_node.read(&mut handshake).unwrap();
+    to_client.write_all(&handshake[..length]).unwrap();
     // The client gives the connection up, because nothing arrives.
     let _ = passing_on.join().unwrap();
-    // By then, the state has looked at all questions that have reached the node.
+    // By then, the state has looked at all queries that have reached the node.
     node.read(|_| ()).unwrap();
     let lent = LENT.load(Ordering::Relaxed);
     assert!(
@@ -988,7 +992,7 @@ fn commands_with_large_results_wait_at_a_follower_too() {
 fn take_parcels_without_reading(asked: NodeID) {
     let cluster = Cluster::prepare(2, None);
     let nodes = [1, 2].map(|id| {
-        let node = Node::<Depot>::open(cluster.folder(id)).member(id, cluster.addresses.clone());
+        let node = Node::<Depot>::open(cluster.directory(id)).member(id, cluster.addresses.clone());
         node.memory_budget(128 * PARCEL).without_check().start().unwrap()
     });
     let depot = nodes[0].client().with_timeout(Duration::from_secs(60));
@@ -1061,17 +1065,18 @@ fn read_frame(from: &mut TcpStream) -> Vec<u8> {
 
 #[test]
 fn a_backup_is_fetched_where_the_client_reaches_the_node() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     // As in a container, whose port has another number outside.
     let outside = free_address();
-    let node = Node::<Tickets>::open(folder.path().join("data")).member(1, [(1, free_address())]);
+    let node =
+        Node::<Tickets>::open(directory.path().join("data")).member(1, [(1, free_address())]);
     let _node = node.listen(&outside).start().unwrap();
     let tickets = TicketsClient::connect([outside]);
     tickets.draw("a").wait().unwrap();
-    tickets.client().backup(folder.path().join("backup")).wait().unwrap();
+    tickets.client().backup(directory.path().join("backup")).wait().unwrap();
 }
 
-/// Passes connections on to a node. What follows the greeting of a client waits for the gate.
+/// Passes connections on to a node. What follows the handshake of a client waits for the gate.
 fn pass_on(listener: &TcpListener, node: &str, gate: &Arc<Mutex<()>>, held: &mpsc::Sender<()>) {
     for from_client in listener.incoming() {
         let mut from_client = from_client.unwrap();
@@ -1082,9 +1087,9 @@ fn pass_on(listener: &TcpListener, node: &str, gate: &Arc<Mutex<()>>, held: &mps
         let gate = gate.clone();
         let held = held.clone();
         thread::spawn(move || {
-            let mut greeting = [0; 1000];
-            let length = from_client.read(&mut greeting)?;
-            to_node.write_all(&greeting[..length])?;
+            let mut handshake = [0; 1000];
+            let length = from_client.read(&mut handshake)?;
+            to_node.write_all(&handshake[..length])?;
             from_client.peek(&mut [0])?;
             let _ = held.send(());
             drop(gate.lock());
@@ -1097,12 +1102,12 @@ fn pass_on(listener: &TcpListener, node: &str, gate: &Arc<Mutex<()>>, held: &mps
 fn a_node_that_does_not_read_or_answer_holds_up_only_its_own_client() {
     const CALLS: u64 = 40;
     const OTHERS: u64 = 50;
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let address = free_address();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let slow_address = listener.local_addr().unwrap().to_string();
     // Clients that connect again learn the address of the slow connection, and not the other one.
-    let builder = Node::<Tickets>::open(folder.path()).member(1, [(1, slow_address.clone())]);
+    let builder = Node::<Tickets>::open(directory.path()).member(1, [(1, slow_address.clone())]);
     let _node = builder.listen(address.clone()).start().unwrap();
     let gate = Arc::new(Mutex::new(()));
     let closed = gate.lock().unwrap();
@@ -1182,9 +1187,9 @@ fn an_address_that_does_not_answer_holds_up_only_its_own_client() {
 
 #[test]
 fn a_node_can_refuse_the_clients_of_other_programs() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let address = free_address();
-    let builder = Node::<Tickets>::open(folder.path()).member(1, [(1, address.clone())]);
+    let builder = Node::<Tickets>::open(directory.path()).member(1, [(1, address.clone())]);
     let node = builder.only_own_clients().start().unwrap();
     assert_eq!(node.client().draw("a").wait(), Ok(1));
     let status = node.client().client().status().wait().unwrap();
@@ -1239,11 +1244,11 @@ impl<T: Transport> Transport for SlowConnection<T> {
 
 #[test]
 fn a_slow_node_gets_a_snapshot_although_newer_ones_are_written() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let addresses = [free_address(), free_address()];
     let network = MemoryNetwork::default();
     let open = |id: NodeID| {
-        let node = Node::<Page>::open(folder.path().join(id.to_string()));
+        let node = Node::<Page>::open(directory.path().join(id.to_string()));
         let node = node.member(id, [(id, addresses[id - 1].clone())]);
         // The leader announces a snapshot again after 100 heartbeats.
         let election = (Duration::from_millis(100), Duration::from_millis(200));
@@ -1261,7 +1266,7 @@ fn a_slow_node_gets_a_snapshot_although_newer_ones_are_written() {
     let page = first.client();
     // It has three parts.
     let text = "x".repeat(3_000_000);
-    let of_node = |id: NodeID| snapshots(&folder.path().join(id.to_string()));
+    let of_node = |id: NodeID| snapshots(&directory.path().join(id.to_string()));
     let write_snapshot = || {
         let before = of_node(1);
         wait_for("a newer snapshot", || {
@@ -1301,7 +1306,7 @@ fn a_slow_node_gets_a_snapshot_although_newer_ones_are_written() {
 fn a_node_can_be_added_while_the_log_grows_fast() {
     let cluster = Cluster::prepare(2, None);
     let open = |id: NodeID| {
-        let node = Node::<Depot>::open(cluster.folder(id)).without_check();
+        let node = Node::<Depot>::open(cluster.directory(id)).without_check();
         node.member(id, [(id, cluster.addresses[&id].clone())])
     };
     let first = open(1).start().unwrap();
@@ -1324,16 +1329,17 @@ fn a_node_can_be_added_while_the_log_grows_fast() {
 
 #[test]
 fn a_log_that_grows_fast_is_cut_soon() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::<Depot>::open(folder.path()).member(1, [(1, free_address())]);
+    let directory = tempfile::tempdir().unwrap();
+    let node = Node::<Depot>::open(directory.path()).member(1, [(1, free_address())]);
     let node = node.without_check().start().unwrap();
     let depot = node.client().with_timeout(Duration::from_secs(60));
     let parcel = vec![7; PARCEL];
     let mut written = BTreeSet::new();
-    // A snapshot is due after 24 MB at the latest. Each needs a comparison of the results before the next can begin.
+    // A snapshot is due after 24 MB at the latest. Each needs a comparison of the results before
+    // the next can begin.
     for _ in 0..150 {
         depot.throw_away(&parcel).wait().unwrap();
-        written.extend(snapshots(folder.path()));
+        written.extend(snapshots(directory.path()));
     }
     assert!(written.len() >= 4, "{written:?}");
 }

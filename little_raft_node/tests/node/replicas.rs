@@ -29,7 +29,7 @@ fn copy(from: &Path, to: &Path) {
 
 fn wipe(cluster: &mut Cluster, id: NodeID) {
     cluster.halt(id);
-    fs::remove_dir_all(cluster.folder(id)).unwrap();
+    fs::remove_dir_all(cluster.directory(id)).unwrap();
 }
 
 fn wait_for_notice(node: &Node<Tickets>, text: &str) {
@@ -72,7 +72,7 @@ fn cluster_in_use(network: Option<MemoryNetwork>) -> Cluster {
 /// Adds an empty node that knows only its own address.
 fn grow(cluster: &mut Cluster, id: NodeID) {
     let address = free_address();
-    let node = Node::open(cluster.folder(id)).member(id, [(id, &address)]).join();
+    let node = Node::open(cluster.directory(id)).member(id, [(id, &address)]).join();
     cluster.nodes.insert(id, node.start().unwrap());
     cluster.client().client().add_node(id, &address).wait().unwrap();
     cluster.addresses.insert(id, address);
@@ -117,7 +117,7 @@ fn nodes_with_different_lists_found_no_cluster() {
 fn two_of_three_nodes_do_not_go_back_to_a_backup_when_they_are_restarted() {
     let old = Cluster::new(1, None);
     old.client().draw("a").wait().unwrap();
-    let backup = old.folder.path().join("backup");
+    let backup = old.directory.path().join("backup");
     old.nodes[&1].backup(&backup).unwrap();
     // Node 1 is down, and may be the only one that has not lost its disk.
     let cluster = Cluster::prepare(3, None);
@@ -195,7 +195,7 @@ fn a_wiped_first_node_of_a_grown_cluster_stops_serving() {
     grow(&mut cluster, 3);
     wipe(&mut cluster, 1);
     let address = cluster.addresses[&1].clone();
-    let open = || Node::<Tickets>::open(cluster.folder(1)).member(1, [(1, &address)]);
+    let open = || Node::<Tickets>::open(cluster.directory(1)).member(1, [(1, &address)]);
     let alone = open().start().unwrap();
     wait_for_notice(&alone, "has stopped serving");
     assert_eq!(alone.status().leader, None);
@@ -206,7 +206,7 @@ fn a_wiped_first_node_of_a_grown_cluster_stops_serving() {
 
     // The advice works.
     alone.halt().unwrap();
-    fs::remove_dir_all(cluster.folder(1)).unwrap();
+    fs::remove_dir_all(cluster.directory(1)).unwrap();
     let joined = open().join().start().unwrap();
     cluster.client().client().add_node(1, &address).wait().unwrap();
     wait_for_ticket(&joined, 2);
@@ -216,14 +216,14 @@ fn a_wiped_first_node_of_a_grown_cluster_stops_serving() {
 fn a_node_that_has_founded_a_cluster_of_its_own_is_not_added() {
     let cluster = cluster_in_use(None);
     let address = free_address();
-    let open = || Node::<Tickets>::open(cluster.folder(4)).member(4, [(4, &address)]);
+    let open = || Node::<Tickets>::open(cluster.directory(4)).member(4, [(4, &address)]);
     let add = || cluster.client().client().add_node(4, &address).wait();
     let alone = open().start().unwrap();
     assert_eq!(alone.client().draw("alone").wait(), Ok(1));
     let Err(CallError::NotDone(reason)) = add() else { panic!("it was added") };
     assert!(reason.contains("--join"), "{reason}");
     alone.halt().unwrap();
-    fs::remove_dir_all(cluster.folder(4)).unwrap();
+    fs::remove_dir_all(cluster.directory(4)).unwrap();
     let joined = open().join().start().unwrap();
     add().unwrap();
     assert_eq!(joined.client().draw("together").wait(), Ok(2));
@@ -251,14 +251,14 @@ fn a_rolled_back_directory_stops_when_the_nodes_use_a_transport() {
 
 fn roll_back(network: Option<MemoryNetwork>) {
     let mut cluster = cluster_in_use(network);
-    let older = cluster.folder(4);
+    let older = cluster.directory(4);
     cluster.halt(3);
-    copy(&cluster.folder(3), &older);
+    copy(&cluster.directory(3), &older);
     cluster.start(3);
     wait_until_connected(&cluster);
     cluster.halt(3);
     // The next start repeats the counter of the incarnation that the others remember.
-    copy(&older, &cluster.folder(3));
+    copy(&older, &cluster.directory(3));
     let error = error_of(cluster.builder(3).start());
     assert_eq!(error.kind(), ErrorKind::StaleData, "{error}");
     assert_eq!(cluster.client().draw("b").wait(), Ok(2));
@@ -268,7 +268,7 @@ fn roll_back(network: Option<MemoryNetwork>) {
     cluster.halt(2);
     assert_eq!(cluster.builder(3).start().err(), Some(error));
 
-    fs::remove_dir_all(cluster.folder(3)).unwrap();
+    fs::remove_dir_all(cluster.directory(3)).unwrap();
     for id in 1..=3 {
         cluster.start(id);
     }
@@ -289,7 +289,7 @@ fn a_node_that_has_lost_what_it_had_acknowledged_stops() {
     tickets.draw("a").wait().unwrap();
     tickets.client().make_leader(1).wait().unwrap();
     wait_for_ticket(&cluster.nodes[&2], 1);
-    let (dir, older) = (cluster.folder(2), cluster.folder(4));
+    let (dir, older) = (cluster.directory(2), cluster.directory(4));
     cluster.halt(2);
     copy(&dir, &older);
     cluster.start(2);
@@ -328,9 +328,9 @@ fn lose_committed_entries(is_restarted: bool) {
     let tickets = cluster.client();
     // So no other node leads in the latest term that node 1 knows.
     tickets.client().make_leader(1).wait().unwrap();
-    let older = cluster.folder(4);
+    let older = cluster.directory(4);
     cluster.halt(2);
-    copy(&cluster.folder(2), &older);
+    copy(&cluster.directory(2), &older);
     cluster.start(2);
     cluster.halt(3);
     for number in 2..=9 {
@@ -343,7 +343,7 @@ fn lose_committed_entries(is_restarted: bool) {
         cluster.start(1);
     }
     cluster.halt(2);
-    roll_back_within_incarnation(&older, &cluster.folder(2));
+    roll_back_within_incarnation(&older, &cluster.directory(2));
     cluster.start(2);
     cluster.start(3);
     let others = TicketsClient::connect([&cluster.addresses[&3]]);
@@ -363,7 +363,7 @@ fn a_clone_is_ignored() {
     // A clone of an earlier incarnation, and one of the present one.
     for is_recent in [false, true] {
         let mut cluster = cluster_in_use(None);
-        let (dir, clone) = (cluster.folder(3), cluster.folder(4));
+        let (dir, clone) = (cluster.directory(3), cluster.directory(4));
         cluster.halt(3);
         copy(&dir, &clone);
         cluster.start(3);
@@ -398,7 +398,7 @@ fn a_restart_without_a_leader_never_shows_an_older_state() {
         cluster.halt(id);
     }
     // As after a power cut: this file is not synced.
-    fs::write(cluster.folder(3).join("commit"), "torn").unwrap();
+    fs::write(cluster.directory(3).join("commit"), "torn").unwrap();
     for id in 1..=3 {
         cluster.start(id);
         let (sender, seen) = mpsc::channel();
@@ -475,7 +475,7 @@ fn all_nodes_move_at_once() {
 fn a_node_without_its_log_does_not_start() {
     let mut cluster = cluster_in_use(None);
     cluster.halt(2);
-    fs::remove_dir_all(cluster.folder(2).join("log")).unwrap();
+    fs::remove_dir_all(cluster.directory(2).join("log")).unwrap();
     let error = cluster.builder(2).start().err().unwrap();
     assert_eq!(error.kind(), ErrorKind::Corrupt);
     assert!(error.to_string().contains("the log is missing"), "{error}");
@@ -515,7 +515,7 @@ fn a_node_with_the_directory_of_another_cluster_is_ignored() {
     for id in 1..=3 {
         other.halt(id);
     }
-    let wrong = Node::<Tickets>::open(other.folder(3)).member(3, cluster.addresses.clone());
+    let wrong = Node::<Tickets>::open(other.directory(3)).member(3, cluster.addresses.clone());
     let wrong = wrong.start().unwrap();
     let warning = format!("node 3 at {} belongs to another cluster", cluster.addresses[&3]);
     wait_for("a warning", || warning_with(&warning));

@@ -39,10 +39,11 @@ impl NamedArchive {
     }
 }
 
-/// One program writes a snapshot. Then another one leads with it, and a third one is added within so many seconds.
+/// One program writes a snapshot. Then another one leads with it, and a third one is added within
+/// so many seconds.
 fn add_node<Writer: Service, Leader: Service, New: Service>(seconds: u64) -> Result<(), CallError> {
-    let folder = tempfile::tempdir().unwrap();
-    let path = |name| folder.path().join(name);
+    let directory = tempfile::tempdir().unwrap();
+    let path = |name| directory.path().join(name);
     let first_address = free_address();
     let only_node = || [(1, &first_address)];
     let first = Node::<Writer>::open(path("first")).member(1, only_node()).start().unwrap();

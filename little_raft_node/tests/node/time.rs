@@ -62,7 +62,7 @@ impl Diary {
 struct Cluster {
     clocks: BTreeMap<NodeID, fn() -> SystemTime>,
     addresses: BTreeMap<NodeID, String>,
-    folder: TempDir,
+    directory: TempDir,
     nodes: BTreeMap<NodeID, Node<Diary>>,
 }
 
@@ -71,7 +71,7 @@ impl Cluster {
         let mut cluster = Cluster {
             clocks: (1..).zip(clocks).collect(),
             addresses: (1..=3).map(|id| (id, free_address())).collect(),
-            folder: tempfile::tempdir().unwrap(),
+            directory: tempfile::tempdir().unwrap(),
             nodes: BTreeMap::new(),
         };
         for id in 1..=3 {
@@ -81,7 +81,7 @@ impl Cluster {
     }
 
     fn start(&mut self, id: NodeID) {
-        let node = Node::open(self.folder.path().join(id.to_string()))
+        let node = Node::open(self.directory.path().join(id.to_string()))
             .member(id, self.addresses.clone())
             .clock(self.clocks[&id])
             .start()
@@ -89,7 +89,8 @@ impl Cluster {
         self.nodes.insert(id, node);
     }
 
-    /// Waits until the log does not grow. After calls, the nodes compare their results each second for a while.
+    /// Waits until the log does not grow. After calls, the nodes compare their results each second
+    /// for a while.
     fn wait_until_quiet(&self) {
         let committed = || self.nodes.values().map(|node| node.status().committed).max();
         let mut latest = (committed(), Instant::now());
@@ -141,7 +142,8 @@ fn the_time_does_not_go_back_when_the_leader_changes() {
     let diary = cluster.client();
     diary.client().make_leader(1).wait().unwrap();
     for round in 1..10 {
-        // All clocks are ahead while something is read. Only the node that leads answers, and nothing is written.
+        // All clocks are ahead while something is read. Only the node that leads answers, and
+        // nothing is written.
         DAYS_AHEAD.store(round, Ordering::SeqCst);
         let before = diary.read().wait().unwrap();
         DAYS_AHEAD.store(0, Ordering::SeqCst);

@@ -151,8 +151,8 @@ impl Shelf {
     }
 }
 
-fn start(folder: &Path, address: &str) -> Node<Shelf> {
-    Node::open(folder).member(1, [(1, address.to_string())]).start().unwrap()
+fn start(directory: &Path, address: &str) -> Node<Shelf> {
+    Node::open(directory).member(1, [(1, address.to_string())]).start().unwrap()
 }
 
 /// Calls until the node should write a snapshot, which it does after 16 to 24 MB.
@@ -168,39 +168,40 @@ fn assert_same(one: &impl Debug, other: &impl Debug) {
 }
 
 #[test]
-fn everything_travels_and_comes_back_from_a_snapshot() {
+fn everything_is_sent_and_comes_back_from_a_snapshot() {
     // `Some(None)` makes a difference: only one of the formats can hold it.
     for options in [vec![None, Some(Some(()))], vec![None, Some(None), Some(Some(()))], vec![None]]
     {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let address = free_address();
-        let node = start(folder.path(), &address);
+        let node = start(directory.path(), &address);
         let thing = everything(options);
         let shelf = node.client();
         assert_same(&shelf.put(thing.clone()).wait().unwrap(), &thing);
         grow(&shelf);
         wait_for("a snapshot", || {
-            let mut files = std::fs::read_dir(folder.path().join("snapshots")).unwrap().flatten();
+            let mut files =
+                std::fs::read_dir(directory.path().join("snapshots")).unwrap().flatten();
             files.find(|file| file.file_name().to_string_lossy().ends_with(".snapshot"))
         });
         assert_eq!(node.status().snapshot_error, None);
         node.halt().unwrap();
-        let node = start(folder.path(), &address);
+        let node = start(directory.path(), &address);
         assert_same(&node.client().things().wait().unwrap(), &[thing]);
     }
 }
 
 #[test]
-fn the_first_question_to_a_new_node_may_return_any_type() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = start(folder.path(), &free_address());
+fn the_first_query_to_a_new_node_may_return_any_type() {
+    let directory = tempfile::tempdir().unwrap();
+    let node = start(directory.path(), &free_address());
     assert_eq!(node.client().json().wait(), Ok(serde_json::json!({ "things": 0 })));
 }
 
 #[test]
-fn bytes_travel_in_every_place() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = start(folder.path(), &free_address());
+fn bytes_are_sent_in_every_place() {
+    let directory = tempfile::tempdir().unwrap();
+    let node = start(directory.path(), &free_address());
     let shelf = node.client();
     assert_eq!(shelf.measure("a", b"", None).wait(), Ok(1));
     assert_eq!(shelf.measure("a", b"bc", Some(b"def")).wait(), Ok(6));
@@ -210,13 +211,13 @@ fn bytes_travel_in_every_place() {
 
 #[test]
 fn a_state_that_cannot_be_loaded_again_stays_in_the_log() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let address = free_address();
-    let node = start(folder.path(), &address);
+    let node = start(directory.path(), &address);
     let shelf = node.client();
     let empty = Labels { labels: Vec::new() };
     let refused = shelf.label(1, empty).wait().unwrap_err();
-    let reason = "in the call of `label`, `labels` cannot travel: missing field `labels`";
+    let reason = "in the call of `label`, `labels` cannot be serialized: missing field `labels`";
     assert_eq!(refused, CallError::Invalid(reason.into()));
     assert_eq!(shelf.is_labelled().wait(), Ok(false));
     // The method is called all the same, because nobody can know its result before.
@@ -225,16 +226,16 @@ fn a_state_that_cannot_be_loaded_again_stays_in_the_log() {
     assert_eq!(shelf.is_labelled().wait(), Ok(true));
 
     grow(&shelf);
-    let problem = wait_for("a problem", || node.status().snapshot_error);
-    assert!(problem.contains("`labels`"), "{problem}");
+    let error = wait_for("a error", || node.status().snapshot_error);
+    assert!(error.contains("`labels`"), "{error}");
     let status = node.client().0.status().wait().unwrap().to_string();
     assert!(status.contains("the log of node 1 grows"), "{status}");
-    let backup = folder.path().join("backup");
-    let problem = node.backup(&backup).unwrap_err().to_string();
-    assert!(problem.contains("`labels`"), "{problem}");
+    let backup = directory.path().join("backup");
+    let error = node.backup(&backup).unwrap_err().to_string();
+    assert!(error.contains("`labels`"), "{error}");
     assert!(!backup.exists());
     node.halt().unwrap();
-    let node = start(folder.path(), &address);
+    let node = start(directory.path(), &address);
     assert_eq!(node.client().is_labelled().wait(), Ok(true), "the log still has everything");
 }
 
@@ -258,20 +259,20 @@ mod changed {
 
 #[test]
 fn a_node_that_cannot_load_the_state_gets_no_vote() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let address = free_address();
-    let node = start(&folder.path().join("1"), &address);
+    let node = start(&directory.path().join("1"), &address);
     let shelf = node.client();
     shelf.put(everything(vec![None])).wait().unwrap();
     grow(&shelf);
     // The log before the snapshot must be gone, or the new node would get that.
     wait_for("a snapshot", || {
-        let mut files = std::fs::read_dir(folder.path().join("1/snapshots")).unwrap().flatten();
+        let mut files = std::fs::read_dir(directory.path().join("1/snapshots")).unwrap().flatten();
         files.find(|file| file.file_name().to_string_lossy().ends_with(".snapshot"))
     });
     shelf.is_labelled().wait().unwrap();
     let new_address = free_address();
-    let new = Node::<changed::Shelf>::open(folder.path().join("2"));
+    let new = Node::<changed::Shelf>::open(directory.path().join("2"));
     let new = new.member(2, [(2, new_address.clone())]).join().start().unwrap();
     let client = shelf.0.with_timeout(Duration::from_secs(3));
     keep_warnings();
@@ -312,8 +313,9 @@ impl Drop for Chain {
 
 #[test]
 fn a_state_that_grows_deeper_and_deeper_does_not_end_the_process() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = Node::<Chain>::open(folder.path()).member(1, [(1, free_address())]).start().unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let node =
+        Node::<Chain>::open(directory.path()).member(1, [(1, free_address())]).start().unwrap();
     let chain = node.client().with_timeout(Duration::from_secs(60));
     let fill_log = || {
         for _ in 0..30 {
@@ -322,11 +324,11 @@ fn a_state_that_grows_deeper_and_deeper_does_not_end_the_process() {
     };
     chain.add_links(30_000).wait().unwrap();
     fill_log();
-    let problem = wait_for("a problem", || node.status().snapshot_error);
-    assert!(problem.contains("nested too deeply"), "{problem}");
+    let error = wait_for("a error", || node.status().snapshot_error);
+    assert!(error.contains("nested too deeply"), "{error}");
     // A clone of this would fill the stack.
     chain.add_links(5_000_000).wait().unwrap();
     fill_log();
-    let problem = node.backup(folder.path().join("backup")).unwrap_err().to_string();
-    assert!(problem.contains("nested too deeply"), "{problem}");
+    let error = node.backup(directory.path().join("backup")).unwrap_err().to_string();
+    assert!(error.contains("nested too deeply"), "{error}");
 }

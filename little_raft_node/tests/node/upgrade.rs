@@ -151,7 +151,7 @@ fn node() {
 
 /// Three nodes, each in a process of its own.
 struct Servers {
-    folder: TempDir,
+    directory: TempDir,
     addresses: BTreeMap<NodeID, String>,
     processes: BTreeMap<NodeID, Child>,
     client: Client,
@@ -161,8 +161,8 @@ impl Servers {
     fn new(version: &str) -> Servers {
         let addresses: BTreeMap<_, _> = (1..=3).map(|id| (id, free_address())).collect();
         let client = Client::connect(addresses.values().cloned());
-        let folder = tempfile::tempdir().unwrap();
-        let mut servers = Servers { folder, addresses, processes: BTreeMap::new(), client };
+        let directory = tempfile::tempdir().unwrap();
+        let mut servers = Servers { directory, addresses, processes: BTreeMap::new(), client };
         for id in 1..=3 {
             servers.start(id, version);
         }
@@ -172,7 +172,7 @@ impl Servers {
     fn start(&mut self, id: NodeID, version: &str) {
         let nodes = self.addresses.iter().map(|(id, address)| format!("{id}={address}"));
         let nodes = nodes.collect::<Vec<_>>().join(",");
-        let data = self.folder.path().join(id.to_string());
+        let data = self.directory.path().join(id.to_string());
         let errors = File::options().create(true).append(true).open(self.errors()).unwrap();
         let process = Command::new(env::current_exe().unwrap())
             .args(["--exact", "upgrade::node", "--nocapture"])
@@ -186,7 +186,7 @@ impl Servers {
 
     /// Where all nodes write their errors.
     fn errors(&self) -> PathBuf {
-        self.folder.path().join("errors")
+        self.directory.path().join("errors")
     }
 
     /// Stops a node as an operator does, and starts another version of the program.
@@ -199,8 +199,8 @@ impl Servers {
 
     /// Waits until all nodes are there and have nearly everything, as `docs/upgrading.md` says.
     fn wait_until_complete(&self) {
-        if let Err(problem) = self.wait("60") {
-            panic!("{problem}{}", fs::read_to_string(self.errors()).unwrap());
+        if let Err(error) = self.wait("60") {
+            panic!("{error}{}", fs::read_to_string(self.errors()).unwrap());
         }
     }
 

@@ -1,7 +1,8 @@
-//! Three processes that are killed, paused, cut off, attacked, replaced, and run out of disk space, while
-//! clients check each of their calls.
+//! Three processes that are killed, paused, cut off, attacked, replaced, and run out of disk space,
+//! while clients check each of their calls.
 //!
-//! `DRILL_SECONDS=3600 cargo test --release -p little_raft_node --test processes` does it for an hour.
+//! `DRILL_SECONDS=3600 cargo test --release -p little_raft_node --test processes` does it for an
+//! hour.
 
 #![cfg(unix)]
 #![allow(missing_docs, unreachable_pub)]
@@ -61,7 +62,8 @@ fn node() {
     // The usual limit for open files.
     let limit = Rlimit { current: Some(1024), maximum: Some(1024) };
     setrlimit(Resource::Nofile, limit).unwrap();
-    // So a write to a file that may not grow is an error, as on a full disk, and does not end the process.
+    // So a write to a file that may not grow is an error, as on a full disk, and does not end the
+    // process.
     signal_hook::flag::register(SIGXFSZ, Arc::new(AtomicBool::new(false))).unwrap();
     let arguments: Vec<String> = arguments.split(' ').map(str::to_string).collect();
     if let Err(error) = serve_with::<Diary>(&arguments) {
@@ -203,7 +205,8 @@ fn fill_disk(nodes: &mut Nodes, id: NodeID) {
     }
 }
 
-/// More connections than the node can have: silent ones, and some that send half a request or nonsense.
+/// More connections than the node can have: silent ones, and some that send half a request or
+/// nonsense.
 fn open_many(address: &str) -> Vec<TcpStream> {
     let mut connections = Vec::new();
     for number in 0..1_040 {

@@ -19,7 +19,8 @@ pub struct Proxy {
 
 #[derive(Default)]
 struct Faults {
-    /// Each connection belongs to one of eight groups, with a bit each. Nothing passes in these groups.
+    /// Each connection belongs to one of eight groups, with a bit each. Nothing passes in these
+    /// groups.
     cut: AtomicU8,
     /// The next message breaks off, and its connection with it.
     breaks: AtomicBool,
@@ -50,8 +51,8 @@ impl Proxy {
         proxy
     }
 
-    /// Nothing passes any more in some connections, or in all of them. What is sent meanwhile arrives when
-    /// the cut is over.
+    /// Nothing passes any more in some connections, or in all of them. What is sent meanwhile
+    /// arrives when the cut is over.
     pub fn cut(&self, groups: u8) {
         self.faults.cut.store(groups, Ordering::Relaxed);
     }

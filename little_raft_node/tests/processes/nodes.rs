@@ -12,7 +12,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 pub struct Nodes {
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
     pub nodes: BTreeMap<NodeID, NodeProcess>,
     latest_id: NodeID,
 }
@@ -25,8 +25,8 @@ pub struct NodeProcess {
 
 impl Nodes {
     pub fn start() -> Nodes {
-        let folder = tempfile::tempdir().unwrap();
-        let mut nodes = Nodes { folder, nodes: BTreeMap::new(), latest_id: 3 };
+        let directory = tempfile::tempdir().unwrap();
+        let mut nodes = Nodes { directory, nodes: BTreeMap::new(), latest_id: 3 };
         let proxies: BTreeMap<NodeID, Proxy> = (1..=3).map(|id| (id, Proxy::new())).collect();
         let addresses = proxies.iter().map(|(id, proxy)| (*id, proxy.address.clone())).collect();
         for (id, proxy) in proxies {
@@ -45,12 +45,12 @@ impl Nodes {
     }
 
     fn data(&self, id: NodeID) -> PathBuf {
-        self.folder.path().join(id.to_string())
+        self.directory.path().join(id.to_string())
     }
 
     /// What a node has logged.
     pub fn log(&self, id: NodeID) -> String {
-        fs::read_to_string(self.folder.path().join(format!("{id}.log"))).unwrap()
+        fs::read_to_string(self.directory.path().join(format!("{id}.log"))).unwrap()
     }
 
     fn run(
@@ -68,7 +68,7 @@ impl Nodes {
             data.display(),
             proxy.listen
         );
-        let log = self.folder.path().join(format!("{id}.log"));
+        let log = self.directory.path().join(format!("{id}.log"));
         let log = File::options().create(true).append(true).open(log).unwrap();
         Command::new(env::current_exe().unwrap())
             .args(["--exact", "node", "--nocapture"])

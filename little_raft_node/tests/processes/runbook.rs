@@ -126,7 +126,7 @@ fn one_directory_is_enough_when_two_are_lost() {
     assert!(cluster.shell.run("./queue inspect rescue.backup").contains("a sound backup"));
     cluster.shell.run("printf X | dd of=rescue.backup bs=1 seek=60 conv=notrunc");
     let error = cluster.shell.try_run("./queue inspect rescue.backup").unwrap_err();
-    assert!(error.contains("is damaged or incomplete"), "{error}");
+    assert!(error.contains("is corrupt or incomplete"), "{error}");
 }
 
 #[test]

@@ -339,7 +339,9 @@ impl<'w> Cluster<'w> {
     }
 
     fn start(&mut self, host: usize) -> Result<(), Broken> {
-        if self.hosts[host].process.is_some() || self.operator.roles[host] == Role::Retired {
+        let stays_down =
+            self.operator.roles[host] == Role::Retired || self.operator.absent == Some(host);
+        if self.hosts[host].process.is_some() || stays_down {
             return Ok(());
         }
         let number = self.unique();

@@ -110,6 +110,7 @@ impl Cluster<'_> {
         self.misroutes_until = self.now;
         self.first_calm_call = Some(self.history.len());
         self.upgrade_new_node();
+        self.keep_a_node_down();
         for number in self.hosts_in_use() {
             let host = &mut self.hosts[number];
             host.max_fsync = self.scenario.max_fsync;

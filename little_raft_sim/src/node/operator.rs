@@ -9,7 +9,7 @@ use super::traced::{CHECKPOINT, CURRENT, LOADED, take_executions};
 use super::{Binary, Cluster, Due, Fault, address};
 use crate::laws::{Broken, broken};
 use little_raft_node::simulation::{AdminRequest, FOUNDING, Outcome, Request, Restored};
-use little_raft_node::{Error, ErrorKind, MemberState, NodeID, NodeStatus};
+use little_raft_node::{Error, ErrorKind, Member, MemberState, NodeID, NodeStatus};
 use rand::RngExt;
 use std::collections::BTreeMap;
 use std::io;
@@ -66,6 +66,10 @@ pub(super) struct Operator {
     /// An earlier copy of a machine's data directory.
     images: BTreeMap<usize, Disk>,
     next_node: NodeID,
+    /// The cluster has three voters or more, and no change has begun since that was seen.
+    can_spare_a_node: bool,
+    /// This machine stays down after the faults, until the others have served a call.
+    pub(super) absent: Option<usize>,
 }
 
 impl Operator {
@@ -80,6 +84,8 @@ impl Operator {
             error: String::new(),
             images: BTreeMap::new(),
             next_node: 10,
+            can_spare_a_node: false,
+            absent: None,
         }
     }
 
@@ -172,6 +178,7 @@ impl Cluster<'_> {
             _ => return false,
         };
         self.operator.change = Some(change);
+        self.operator.can_spare_a_node = false;
         true
     }
 
@@ -327,6 +334,7 @@ impl Cluster<'_> {
             self.operator.roles[host] = Role::Retired;
         }
         self.history.restore(position, replayed);
+        self.operator.can_spare_a_node = false;
         let backup = self.unique();
         for host in self.found() {
             let host = &mut self.hosts[host];
@@ -399,9 +407,41 @@ impl Cluster<'_> {
         }
     }
 
+    /// Whether the nodes cannot decide which one has diverged, because another waits for a snapshot.
+    fn is_disputed(&self) -> bool {
+        let mut all = (0..self.hosts.len()).filter_map(|host| self.status(host));
+        all.any(|status| {
+            let waits = |member: &Member| matches!(member.state, MemberState::GettingData { .. });
+            status.snapshot_error.as_ref().is_some_and(|error| error.contains("no quorum agrees"))
+                && status.members.values().any(waits)
+        })
+    }
+
+    /// A quorum must be enough for liveness. So one member stays down for now, if there is one more.
+    pub(super) fn keep_a_node_down(&mut self) {
+        if self.operator.can_spare_a_node {
+            let host = pick(&self.members(), &mut self.random);
+            self.note(format_args!("host{host} stays down"));
+            self.kill(host, false);
+            self.operator.absent = Some(host);
+        }
+    }
+
     /// Takes the next step of the present change.
     pub(super) fn operate(&mut self) {
+        let status = self.leader().and_then(|leader| self.status(leader));
+        let voters = status.map_or(0, |status| status.voters().len());
+        let is_idle = self.operator.change.is_none();
+        self.operator.can_spare_a_node |= is_idle && voters >= 3 && self.is_settled();
+        if let Some(host) = self.operator.absent.take_if(|_| self.has_recovered) {
+            self.coverage.count("recoveries of a bare quorum");
+            self.schedule(self.now, Due::Start(host));
+        }
         match self.operator.change.clone() {
+            Some(Change::Replace(host)) if self.hosts[host].diverges && self.is_disputed() => {
+                self.coverage.count("disagreements settled by the operator");
+                self.operator.change = Some(self.wipe(host));
+            }
             Some(Change::Replace(host)) => {
                 let is_fenced = self
                     .status(host)

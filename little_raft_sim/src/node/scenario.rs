@@ -152,6 +152,9 @@ impl Scenario {
         faults.retain(|fault| random.random_ratio(1, if is_rare(fault) { 12 } else { 2 }));
         let millis =
             |choices: &[u64], random: &mut Random| Duration::from_millis(pick(choices, random));
+        let is_durable = random.random();
+        // The log of a durable state must hold the writes during the transfer of a snapshot.
+        let least_growth = if is_durable { 3_000 } else { 300 };
         Scenario {
             founders: pick(&[1, 2, 3, 3, 3, 3, 4, 5], random),
             clients: random.random_range(1..=3),
@@ -163,10 +166,10 @@ impl Scenario {
             max_latency: millis(&[1, 1, 5, 30], random),
             bandwidth: pick(&[None, None, None, Some(100_000)], random),
             max_fsync: millis(&[1, 1, 10, 40], random),
-            snapshot_growth: pick(&[300, 3_000, 1 << 20], random),
+            snapshot_growth: pick(&[least_growth, 3_000, 1 << 20], random),
             memory_budget: pick(&[8_000, 128 << 20, 128 << 20], random),
             auto_joins: random.random_ratio(1, 3),
-            is_durable: random.random(),
+            is_durable,
             compare: Duration::from_secs(1),
             tick: Duration::from_millis(20),
             corruption: 0.0,

@@ -120,7 +120,13 @@ impl<S: Service, const IS_DURABLE: bool> Traced<S, IS_DURABLE> {
     }
 
     fn write(&self, as_text: bool) -> Capture {
-        let state = self.state.capture(as_text);
+        let mut state = self.state.capture(as_text);
+        // The store may be closed, and its directory deleted, before the simulated disk is ready.
+        if S::KIND.is_durable {
+            let mut bytes = Vec::new();
+            let exported = state(&mut bytes);
+            state = Box::new(move |to| exported.and_then(|()| to.write_all(&bytes)));
+        }
         let position = self.position;
         Box::new(move |to| {
             to.write_all(&position.to_le_bytes())?;

@@ -1,4 +1,5 @@
-//! The first version of the program, as it was in production. `check_upgrade` compares it with the present one.
+//! The first version of the program, as it was in production. `check_upgrade` compares it with the
+//! present one.
 
 #![allow(dead_code, unreachable_pub)] // One of the tests needs no web front.
 
@@ -139,7 +140,8 @@ impl Bookings {
         self.events.clone()
     }
 
-    /// The seats of an event that are not free, each as its row, its number, and what has become of it.
+    /// The seats of an event that are not free, each as its row, its number, and what has become of
+    /// it.
     pub fn bookings(&self, event: Uuid) -> Vec<(u16, u16, Booking)> {
         let seats = self.bookings.range((event, 0, 0)..=(event, u16::MAX, u16::MAX));
         seats.map(|((_, row, number), booking)| (*row, *number, booking.clone())).collect()

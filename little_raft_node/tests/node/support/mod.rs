@@ -48,7 +48,7 @@ impl Tickets {
 
 /// A cluster whose nodes can be stopped and started.
 pub struct Cluster {
-    pub folder: tempfile::TempDir,
+    pub directory: tempfile::TempDir,
     pub addresses: BTreeMap<NodeID, String>,
     pub network: Option<MemoryNetwork>,
     pub nodes: BTreeMap<NodeID, Node<Tickets>>,
@@ -69,16 +69,16 @@ impl Cluster {
         for id in 1..=count {
             addresses.insert(id, free_address());
         }
-        let folder = tempfile::tempdir().unwrap();
-        Cluster { folder, addresses, network, nodes: BTreeMap::new() }
+        let directory = tempfile::tempdir().unwrap();
+        Cluster { directory, addresses, network, nodes: BTreeMap::new() }
     }
 
-    pub fn folder(&self, id: NodeID) -> PathBuf {
-        self.folder.path().join(id.to_string())
+    pub fn directory(&self, id: NodeID) -> PathBuf {
+        self.directory.path().join(id.to_string())
     }
 
     pub fn builder(&self, id: NodeID) -> NodeBuilder<Tickets> {
-        let builder = Node::open(self.folder(id)).member(id, self.addresses.clone());
+        let builder = Node::open(self.directory(id)).member(id, self.addresses.clone());
         match &self.network {
             Some(network) => builder.transport(network.transport(id)),
             None => builder,

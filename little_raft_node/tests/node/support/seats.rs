@@ -1,5 +1,5 @@
-//! Seats that customers hold, in several versions. The rule is how many each may have. The tests of `little_raft_sim`
-//! use them too.
+//! Seats that customers hold, in several versions. The rule is how many each may have. The tests of
+//! `little_raft_sim` use them too.
 
 #![allow(dead_code)] // No test needs all of them.
 

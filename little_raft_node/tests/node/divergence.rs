@@ -39,10 +39,10 @@ impl Calculator {
 
 type Nodes = BTreeMap<NodeID, Node<Calculator>>;
 
-fn start(folder: &Path, count: usize) -> Nodes {
+fn start(directory: &Path, count: usize) -> Nodes {
     let addresses: Vec<_> = (1..=count).map(|id| (id, free_address())).collect();
     let start = |id: NodeID| {
-        let node = Node::open(folder.join(id.to_string())).member(id, addresses.clone());
+        let node = Node::open(directory.join(id.to_string())).member(id, addresses.clone());
         (id, node.start().unwrap())
     };
     (1..=count).map(start).collect()
@@ -54,10 +54,10 @@ fn leader(nodes: &Nodes) -> NodeID {
 }
 
 #[test]
-fn a_leader_that_differs_from_the_majority_stops() {
+fn a_leader_that_diverges_from_a_quorum_stops() {
     let _numbers = NUMBERS.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
-    let folder = tempfile::tempdir().unwrap();
-    let mut nodes = start(folder.path(), 3);
+    let directory = tempfile::tempdir().unwrap();
+    let mut nodes = start(directory.path(), 3);
     let client = nodes[&1].client();
     assert_eq!(client.double(1).wait(), Ok(2));
 
@@ -66,8 +66,8 @@ fn a_leader_that_differs_from_the_majority_stops() {
     WRONG.store(number, Ordering::Relaxed);
     assert_eq!(client.double(2).wait(), Ok(5));
     wait_for("end of the wrong node", || (!nodes[&wrong].is_running()).then_some(()));
-    let problem = nodes.remove(&wrong).unwrap().stop().unwrap_err().to_string();
-    assert!(problem.contains("`double` has returned something else on this node"), "{problem}");
+    let error = nodes.remove(&wrong).unwrap().stop().unwrap_err().to_string();
+    assert!(error.contains("`double` has returned something else on this node"), "{error}");
 
     let client = nodes.values().next().unwrap().client();
     assert_eq!(client.double(2).wait(), Ok(4));
@@ -84,16 +84,15 @@ fn a_leader_that_differs_from_the_majority_stops() {
 #[test]
 fn two_nodes_that_differ_go_on_and_say_so() {
     let _numbers = NUMBERS.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
-    let folder = tempfile::tempdir().unwrap();
-    let nodes = start(folder.path(), 2);
+    let directory = tempfile::tempdir().unwrap();
+    let nodes = start(directory.path(), 2);
     let client = nodes[&1].client();
     assert_eq!(client.double(1).wait(), Ok(2));
 
     WRONG.store(nodes[&1].read(|calculator| calculator.number).unwrap(), Ordering::Relaxed);
     client.double(2).wait().unwrap();
-    let problem =
-        wait_for("problem", || nodes.values().find_map(|node| node.status().snapshot_error));
-    assert!(problem.contains("no majority agrees"), "{problem}");
+    let error = wait_for("error", || nodes.values().find_map(|node| node.status().snapshot_error));
+    assert!(error.contains("no quorum agrees"), "{error}");
     assert!(nodes.values().all(Node::is_running));
     client.double(2).wait().unwrap();
 }
@@ -118,12 +117,13 @@ mod next_version {
 #[test]
 fn a_node_alone_compares_with_its_log() {
     let _numbers = NUMBERS.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let address = free_address();
-    let node = Node::<Calculator>::open(folder.path()).member(1, [(1, &address)]).start().unwrap();
+    let node =
+        Node::<Calculator>::open(directory.path()).member(1, [(1, &address)]).start().unwrap();
     let client = node.client();
-    // The log begins with three other entries. What follows besides calls are the comparisons, and the second one has
-    // the first results. One more does no harm.
+    // The log begins with three other entries. What follows besides calls are the comparisons, and
+    // the second one has the first results. One more does no harm.
     let mut calls = 0;
     wait_for("comparison", || {
         assert_eq!(client.double(5).wait(), Ok(10));
@@ -134,10 +134,11 @@ fn a_node_alone_compares_with_its_log() {
     });
     node.halt().unwrap();
 
-    let next = Node::<next_version::Calculator>::open(folder.path()).member(1, [(1, &address)]);
-    let problem = error_of(next.start()).to_string();
-    assert!(problem.contains("`double` has returned something else"), "{problem}");
+    let next = Node::<next_version::Calculator>::open(directory.path()).member(1, [(1, &address)]);
+    let error = error_of(next.start()).to_string();
+    assert!(error.contains("`double` has returned something else"), "{error}");
 
-    let node = Node::<Calculator>::open(folder.path()).member(1, [(1, &address)]).start().unwrap();
+    let node =
+        Node::<Calculator>::open(directory.path()).member(1, [(1, &address)]).start().unwrap();
     assert_eq!(node.client().double(6).wait(), Ok(12));
 }

@@ -18,7 +18,7 @@ const MAP: u64 = 12;
 
 /// What there is in a value.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Survey {
+pub(crate) struct Structure {
     /// The same for equal values, and almost never for others.
     pub(crate) digest: u64,
     /// There is nothing in it: it is 0, or an empty list, or the like.
@@ -46,22 +46,22 @@ pub(crate) enum Between {
 ///
 /// # Errors
 /// If it is deeper, or cannot be serialized.
-pub(crate) fn survey<V: Serialize + ?Sized>(
+pub(crate) fn structure_of<V: Serialize + ?Sized>(
     value: &V, between: Between, depth: usize,
-) -> Result<Survey, String> {
+) -> Result<Structure, String> {
     let look = Look { between, depth, entries: usize::MAX, fields: None };
     value.serialize(look).map_err(|error| error.to_string())
 }
 
 /// The same for a round trip, with the fields of all structs. Of most lists and maps, it looks only
 /// at the first `entries`.
-pub(crate) fn survey_fields<V: Serialize + ?Sized>(
+pub(crate) fn structure_with_fields<V: Serialize + ?Sized>(
     value: &V, depth: usize, entries: usize,
-) -> Result<(Survey, Vec<Field>), String> {
+) -> Result<(Structure, Vec<Field>), String> {
     let fields = RefCell::default();
     let look = Look { between: Between::RoundTrip, depth, entries, fields: Some(&fields) };
-    let survey = value.serialize(look).map_err(|error| error.to_string())?;
-    Ok((survey, fields.into_inner()))
+    let structure = value.serialize(look).map_err(|error| error.to_string())?;
+    Ok((structure, fields.into_inner()))
 }
 
 #[derive(Clone, Copy)]
@@ -77,7 +77,7 @@ struct Look<'a> {
 /// A value that has others in it.
 struct Parts<'a> {
     look: Look<'a>,
-    survey: Survey,
+    structure: Structure,
     /// The digest of the latest key of a map.
     key: u64,
     /// The name of the struct or the variant.
@@ -100,13 +100,13 @@ pub(crate) fn mix_bytes(bytes: &[u8]) -> u64 {
     rest.iter().fold(digest, |digest, byte| mix(digest, u64::from(*byte)))
 }
 
-impl Survey {
-    fn new(digest: u64) -> Survey {
-        Survey { digest, is_blank: false, has_nested_none: false, is_none: false }
+impl Structure {
+    fn new(digest: u64) -> Structure {
+        Structure { digest, is_blank: false, has_nested_none: false, is_none: false }
     }
 
-    fn blank_if(self, is_blank: bool) -> Survey {
-        Survey { is_blank, ..self }
+    fn blank_if(self, is_blank: bool) -> Structure {
+        Structure { is_blank, ..self }
     }
 }
 
@@ -117,25 +117,26 @@ impl<'a> Look<'a> {
         Ok(Look { depth, ..self })
     }
 
-    /// Lets the name of the type count. Nothing else may tell two variants of an `untagged` enum apart.
+    /// Lets the name of the type count. Nothing else may tell two variants of an `untagged` enum
+    /// apart.
     #[inline]
-    fn of_type(self, name: &str, survey: Survey) -> Survey {
+    fn of_type(self, name: &str, structure: Structure) -> Structure {
         if self.between == Between::Versions {
-            return survey;
+            return structure;
         }
-        Survey { digest: mix(survey.digest, mix_bytes(name.as_bytes())), ..survey }
+        Structure { digest: mix(structure.digest, mix_bytes(name.as_bytes())), ..structure }
     }
 
     /// A variant holds something, even if its fields do not.
     fn variant(self, kind: u64, name: &'static str) -> Result<Parts<'a>, Error> {
         let parts = self.parts(kind, name)?;
-        Ok(Parts { survey: parts.survey.blank_if(false), ..parts })
+        Ok(Parts { structure: parts.structure.blank_if(false), ..parts })
     }
 
     fn parts(self, kind: u64, name: &'static str) -> Result<Parts<'a>, Error> {
         Ok(Parts {
             look: self.inside()?,
-            survey: self.of_type(name, Survey::new(kind).blank_if(true)),
+            structure: self.of_type(name, Structure::new(kind).blank_if(true)),
             key: 0,
             name,
             skips_blanks: self.between == Between::Versions,
@@ -144,16 +145,16 @@ impl<'a> Look<'a> {
 }
 
 impl Parts<'_> {
-    fn look_at<V: Serialize + ?Sized>(&mut self, value: &V) -> Result<Survey, Error> {
-        let survey = value.serialize(self.look)?;
-        self.survey.has_nested_none |= survey.has_nested_none;
-        Ok(survey)
+    fn look_at<V: Serialize + ?Sized>(&mut self, value: &V) -> Result<Structure, Error> {
+        let structure = value.serialize(self.look)?;
+        self.structure.has_nested_none |= structure.has_nested_none;
+        Ok(structure)
     }
 
     fn in_order<V: Serialize + ?Sized>(&mut self, value: &V) -> Result<(), Error> {
         let part = self.look_at(value)?;
-        self.survey.digest = mix(self.survey.digest, part.digest);
-        self.survey.is_blank &= part.is_blank;
+        self.structure.digest = mix(self.structure.digest, part.digest);
+        self.structure.is_blank &= part.is_blank;
         Ok(())
     }
 
@@ -175,30 +176,30 @@ impl Parts<'_> {
             self.in_any_order(name, part);
             return Ok(());
         }
-        self.survey.digest = mix(self.survey.digest, name);
+        self.structure.digest = mix(self.structure.digest, name);
         self.in_order(value)
     }
 
     /// Adds an entry of a map, or a field whose place does not matter.
-    fn in_any_order(&mut self, name: u64, part: Survey) {
+    fn in_any_order(&mut self, name: u64, part: Structure) {
         if !(self.skips_blanks && part.is_blank) {
-            self.survey.digest = self.survey.digest.wrapping_add(mix(name, part.digest));
-            self.survey.is_blank = false;
+            self.structure.digest = self.structure.digest.wrapping_add(mix(name, part.digest));
+            self.structure.is_blank = false;
         }
     }
 }
 
 macro_rules! numbers {
     ($($name:ident: $type:ty),*) => {$(
-        fn $name(self, value: $type) -> Result<Survey, Error> {
-            let survey = Survey::new(mix(value as u64, 3)).blank_if(value as u64 == 0);
-            Ok(self.of_type(stringify!($type), survey))
+        fn $name(self, value: $type) -> Result<Structure, Error> {
+            let structure = Structure::new(mix(value as u64, 3)).blank_if(value as u64 == 0);
+            Ok(self.of_type(stringify!($type), structure))
         }
     )*};
 }
 
 impl<'a> ser::Serializer for Look<'a> {
-    type Ok = Survey;
+    type Ok = Structure;
     type Error = Error;
     type SerializeSeq = Parts<'a>;
     type SerializeTuple = Parts<'a>;
@@ -221,69 +222,69 @@ impl<'a> ser::Serializer for Look<'a> {
         serialize_char: char
     );
 
-    fn serialize_i128(self, value: i128) -> Result<Survey, Error> {
+    fn serialize_i128(self, value: i128) -> Result<Structure, Error> {
         self.serialize_u128(value as u128)
     }
 
-    fn serialize_u128(self, value: u128) -> Result<Survey, Error> {
-        Ok(Survey::new(mix(value as u64, (value >> 64) as u64)).blank_if(value == 0))
+    fn serialize_u128(self, value: u128) -> Result<Structure, Error> {
+        Ok(Structure::new(mix(value as u64, (value >> 64) as u64)).blank_if(value == 0))
     }
 
     // So -0.0 and 0.0 are different, and NaN is equal to itself.
-    fn serialize_f32(self, value: f32) -> Result<Survey, Error> {
+    fn serialize_f32(self, value: f32) -> Result<Structure, Error> {
         Ok(self.of_type("f32", self.serialize_u32(value.to_bits())?))
     }
 
-    fn serialize_f64(self, value: f64) -> Result<Survey, Error> {
+    fn serialize_f64(self, value: f64) -> Result<Structure, Error> {
         Ok(self.of_type("f64", self.serialize_u64(value.to_bits())?))
     }
 
-    fn serialize_str(self, value: &str) -> Result<Survey, Error> {
+    fn serialize_str(self, value: &str) -> Result<Structure, Error> {
         self.serialize_bytes(value.as_bytes())
     }
 
-    fn serialize_bytes(self, value: &[u8]) -> Result<Survey, Error> {
-        Ok(Survey::new(mix_bytes(value)).blank_if(value.is_empty()))
+    fn serialize_bytes(self, value: &[u8]) -> Result<Structure, Error> {
+        Ok(Structure::new(mix_bytes(value)).blank_if(value.is_empty()))
     }
 
-    fn serialize_none(self) -> Result<Survey, Error> {
-        Ok(Survey { is_none: true, is_blank: true, ..Survey::new(4) })
+    fn serialize_none(self) -> Result<Structure, Error> {
+        Ok(Structure { is_none: true, is_blank: true, ..Structure::new(4) })
     }
 
-    fn serialize_some<V: Serialize + ?Sized>(self, value: &V) -> Result<Survey, Error> {
+    fn serialize_some<V: Serialize + ?Sized>(self, value: &V) -> Result<Structure, Error> {
         let inner = value.serialize(self.inside()?)?;
         let has_nested_none = inner.has_nested_none || inner.is_none;
         let digest =
             if self.between == Between::Versions { inner.digest } else { mix(inner.digest, 5) };
-        Ok(Survey { digest, has_nested_none, ..inner })
+        Ok(Structure { digest, has_nested_none, ..inner })
     }
 
-    fn serialize_unit(self) -> Result<Survey, Error> {
-        Ok(Survey { is_none: true, is_blank: true, ..Survey::new(6) })
+    fn serialize_unit(self) -> Result<Structure, Error> {
+        Ok(Structure { is_none: true, is_blank: true, ..Structure::new(6) })
     }
 
-    fn serialize_unit_struct(self, name: &'static str) -> Result<Survey, Error> {
-        Ok(self.of_type(name, Survey::new(7).blank_if(true)))
+    fn serialize_unit_struct(self, name: &'static str) -> Result<Structure, Error> {
+        Ok(self.of_type(name, Structure::new(7).blank_if(true)))
     }
 
     fn serialize_unit_variant(
         self, _: &'static str, _: u32, variant: &'static str,
-    ) -> Result<Survey, Error> {
-        Ok(Survey::new(mix(mix_bytes(variant.as_bytes()), 8)))
+    ) -> Result<Structure, Error> {
+        Ok(Structure::new(mix(mix_bytes(variant.as_bytes()), 8)))
     }
 
     fn serialize_newtype_struct<V: Serialize + ?Sized>(
         self, name: &'static str, value: &V,
-    ) -> Result<Survey, Error> {
+    ) -> Result<Structure, Error> {
         Ok(self.of_type(name, value.serialize(self.inside()?)?))
     }
 
     fn serialize_newtype_variant<V: Serialize + ?Sized>(
         self, _: &'static str, _: u32, variant: &'static str, value: &V,
-    ) -> Result<Survey, Error> {
+    ) -> Result<Structure, Error> {
         let inner = value.serialize(self.inside()?)?;
         let digest = mix(inner.digest, mix_bytes(variant.as_bytes()));
-        Ok(Survey { digest, is_blank: false, is_none: false, ..inner })
+        Ok(Structure { digest, is_blank: false, is_none: false, ..inner })
     }
 
     fn serialize_seq(self, _: Option<usize>) -> Result<Parts<'a>, Error> {
@@ -312,24 +313,24 @@ impl<'a> ser::Serializer for Look<'a> {
         Ok(parts)
     }
 
-    fn collect_seq<I: IntoIterator<Item: Serialize>>(self, list: I) -> Result<Survey, Error> {
+    fn collect_seq<I: IntoIterator<Item: Serialize>>(self, list: I) -> Result<Structure, Error> {
         let mut parts = self.serialize_seq(None)?;
         for entry in list.into_iter().take(self.entries) {
             parts.serialize_element(&entry)?;
         }
-        Ok(parts.survey)
+        Ok(parts.structure)
     }
 
     fn collect_map<K: Serialize, V: Serialize, I: IntoIterator<Item = (K, V)>>(
         self, map: I,
-    ) -> Result<Survey, Error> {
+    ) -> Result<Structure, Error> {
         let map = map.into_iter();
         let (length, _) = map.size_hint();
         let mut parts = self.serialize_map(Some(length))?;
         for (key, value) in map.take(self.entries) {
             parts.serialize_entry(&key, &value)?;
         }
-        Ok(parts.survey)
+        Ok(parts.structure)
     }
 
     fn serialize_struct(self, name: &'static str, _: usize) -> Result<Parts<'a>, Error> {
@@ -345,11 +346,11 @@ impl<'a> ser::Serializer for Look<'a> {
 }
 
 impl SerializeSeq for Parts<'_> {
-    type Ok = Survey;
+    type Ok = Structure;
     type Error = Error;
 
     fn serialize_element<V: Serialize + ?Sized>(&mut self, value: &V) -> Result<(), Error> {
-        self.survey.is_blank = false;
+        self.structure.is_blank = false;
         if self.look.between != Between::RoundTrip {
             return self.in_order(value);
         }
@@ -358,13 +359,13 @@ impl SerializeSeq for Parts<'_> {
         Ok(())
     }
 
-    fn end(self) -> Result<Survey, Error> {
-        Ok(self.survey)
+    fn end(self) -> Result<Structure, Error> {
+        Ok(self.structure)
     }
 }
 
 impl SerializeMap for Parts<'_> {
-    type Ok = Survey;
+    type Ok = Structure;
     type Error = Error;
 
     fn serialize_key<V: Serialize + ?Sized>(&mut self, key: &V) -> Result<(), Error> {
@@ -378,8 +379,8 @@ impl SerializeMap for Parts<'_> {
         Ok(())
     }
 
-    fn end(self) -> Result<Survey, Error> {
-        Ok(self.survey)
+    fn end(self) -> Result<Structure, Error> {
+        Ok(self.structure)
     }
 }
 
@@ -387,15 +388,15 @@ impl SerializeMap for Parts<'_> {
 macro_rules! ordered {
     ($($trait:ident: $function:ident),*) => {$(
         impl ser::$trait for Parts<'_> {
-            type Ok = Survey;
+            type Ok = Structure;
             type Error = Error;
 
             fn $function<V: Serialize + ?Sized>(&mut self, value: &V) -> Result<(), Error> {
                 self.in_order(value)
             }
 
-            fn end(self) -> Result<Survey, Error> {
-                Ok(self.survey)
+            fn end(self) -> Result<Structure, Error> {
+                Ok(self.structure)
             }
         }
     )*};
@@ -405,7 +406,7 @@ macro_rules! ordered {
 macro_rules! named {
     ($($trait:ident),*) => {$(
         impl ser::$trait for Parts<'_> {
-            type Ok = Survey;
+            type Ok = Structure;
             type Error = Error;
 
             fn serialize_field<V: Serialize + ?Sized>(
@@ -414,8 +415,8 @@ macro_rules! named {
                 self.field(name, value)
             }
 
-            fn end(self) -> Result<Survey, Error> {
-                Ok(self.survey)
+            fn end(self) -> Result<Structure, Error> {
+                Ok(self.structure)
             }
         }
     )*};
@@ -434,7 +435,7 @@ mod tests {
     use std::collections::{BTreeMap, HashMap, HashSet};
 
     fn hash(value: &impl Serialize, between: Between) -> u64 {
-        survey(value, between, 9).unwrap().digest
+        structure_of(value, between, 9).unwrap().digest
     }
 
     #[track_caller]

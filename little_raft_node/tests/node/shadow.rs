@@ -15,8 +15,8 @@ const PATIENT: Duration = Duration::from_secs(30);
 fn run<S: Service>(
     is_checked: bool, timeout: Duration, call: impl Fn(&S::Client, u32),
 ) -> Result<(), Error> {
-    let folder = tempfile::tempdir().unwrap();
-    let mut node = Node::<S>::open(folder.path()).member(1, [(1, free_address())]);
+    let directory = tempfile::tempdir().unwrap();
+    let mut node = Node::<S>::open(directory.path()).member(1, [(1, free_address())]);
     if !is_checked {
         node = node.without_check();
     }
@@ -31,7 +31,7 @@ fn run<S: Service>(
     node.stop()
 }
 
-fn problem<S: Service>(call: impl Fn(&S::Client, u32)) -> String {
+fn error<S: Service>(call: impl Fn(&S::Client, u32)) -> String {
     // When the node has stopped, the latest call has no answer.
     run::<S>(true, Duration::from_millis(500), call).expect_err("the node must stop").to_string()
 }
@@ -60,23 +60,23 @@ impl Tasks {
 
 #[test]
 fn the_order_of_a_hash_map_is_noticed() {
-    let problem = problem::<Tasks>(|tasks, number| {
+    let error = error::<Tasks>(|tasks, number| {
         let _ = tasks.add(&format!("task {number}")).wait();
         if number > 2 {
             let _ = tasks.first().wait();
         }
     });
-    assert!(problem.contains("`first()` returned (\"task "), "{problem}");
-    assert!(problem.contains("on a copy of the state"), "{problem}");
+    assert!(error.contains("`first()` returned (\"task "), "{error}");
+    assert!(error.contains("on a copy of the state"), "{error}");
 }
 
 #[test]
 fn a_result_in_the_order_of_a_hash_map_is_noticed() {
-    let problem = problem::<Tasks>(|tasks, _| {
+    let error = error::<Tasks>(|tasks, _| {
         let _ = tasks.add("task").wait();
         let _ = tasks.all().wait();
     });
-    assert!(problem.contains("`all()` returned ("), "{problem}");
+    assert!(error.contains("`all()` returned ("), "{error}");
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -94,8 +94,8 @@ impl Jobs {
 
 #[test]
 fn a_queue_in_the_order_of_a_hash_map_is_noticed() {
-    let problem = problem::<Jobs>(|jobs, _| _ = jobs.enqueue().wait());
-    assert!(problem.contains("after `enqueue()`, the state is not the same"), "{problem}");
+    let error = error::<Jobs>(|jobs, _| _ = jobs.enqueue().wait());
+    assert!(error.contains("after `enqueue()`, the state is not the same"), "{error}");
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -117,8 +117,8 @@ impl Visits {
 
 #[test]
 fn the_clock_of_the_machine_is_noticed() {
-    let problem = problem::<Visits>(|visits, _| _ = visits.come().wait());
-    assert!(problem.contains("after `come()`, the state is not the same"), "{problem}");
+    let error = error::<Visits>(|visits, _| _ = visits.come().wait());
+    assert!(error.contains("after `come()`, the state is not the same"), "{error}");
     run::<Visits>(true, PATIENT, |visits, _| visits.come_properly().wait().unwrap()).unwrap();
     run::<Visits>(false, PATIENT, |visits, _| visits.come().wait().unwrap()).unwrap();
 }
@@ -148,14 +148,14 @@ impl Rooms {
 
 #[test]
 fn a_field_that_is_not_saved_is_noticed() {
-    let problem = problem::<Rooms>(|rooms, number| {
+    let error = error::<Rooms>(|rooms, number| {
         let _ = rooms.enter("Ann").wait();
         let _ = rooms.enter("Bob").wait();
         // The copy is saved and loaded only now and then.
         thread::sleep(Duration::from_millis(2));
         let _ = rooms.leave(number % 2).wait();
     });
-    assert!(problem.contains("`enter(\"") && problem.contains("saved and loaded"), "{problem}");
+    assert!(error.contains("`enter(\"") && error.contains("saved and loaded"), "{error}");
 }
 
 #[test]
