@@ -1,6 +1,9 @@
 //! Real servers and clients in simulated clusters.
 
-use little_raft_sim::node::{Cluster, Coverage, Fault, Ledger, Scenario};
+use little_raft_node::simulation::untyped_arguments;
+use little_raft_sim::Random;
+use little_raft_sim::node::{Binary, Call, Cluster, Coverage, Fault, Ledger, Scenario, Workload};
+use std::time::Duration;
 
 fn run(seed: u64) -> (Coverage, Vec<String>) {
     let mut ledger = Ledger;
@@ -26,6 +29,7 @@ fn all_invariants_hold_under_all_kinds_of_faults() {
         "clones stopped",
         "failed machines stopped",
         "nodes joined by themselves",
+        "recoveries of a bare quorum",
         "snapshots fetched",
         "snapshots healed",
         "stuck calls named",
@@ -49,4 +53,58 @@ fn bytes_that_make_no_sense_cause_no_panic() {
         let scenario = Scenario { corruption: 0.01, ..Scenario::draw(seed) };
         let _ = Cluster::new(&mut Ledger, scenario, seed).run();
     }
+}
+
+/// Deposits, of which one is as large as a call may be.
+#[derive(Default)]
+struct OneLargeCall {
+    calls: usize,
+    has_result: bool,
+}
+
+impl OneLargeCall {
+    const ID: usize = 5;
+}
+
+impl Workload for OneLargeCall {
+    fn binaries(&self, scenario: &Scenario) -> Vec<Binary> {
+        Ledger.binaries(scenario)
+    }
+
+    fn next_call(&mut self, _: &mut Random) -> Option<Call> {
+        let length = if self.calls == Self::ID { 4_000_000 } else { 1 };
+        self.calls += 1;
+        let arguments = untyped_arguments(&(1_u64, "x".repeat(length)));
+        Some(Call { method: "deposit", text: "deposit".into(), arguments, is_command: true })
+    }
+
+    fn observe(&mut self, call: usize, _: &[u8]) {
+        self.has_result |= call == Self::ID;
+    }
+}
+
+#[test]
+fn a_large_write_over_slow_links_costs_no_election() {
+    let mut results = 0;
+    for seed in 0..8 {
+        let scenario = Scenario {
+            founders: 3,
+            clients: 1,
+            call_interval: Duration::from_millis(500),
+            duration: Duration::from_secs(20),
+            faults: Vec::new(),
+            // 10 Mbit/s, and a round trip of up to 240 ms.
+            bandwidth: Some(1_250_000),
+            max_latency: Duration::from_millis(120),
+            memory_budget: 128 << 20,
+            ..Scenario::draw(seed)
+        };
+        let mut workload = OneLargeCall::default();
+        let mut cluster = Cluster::new(&mut workload, scenario, seed);
+        cluster.run().unwrap();
+        assert_eq!(cluster.leaderships(), 1, "seed {seed}");
+        // Some clients give up earlier.
+        results += usize::from(workload.has_result);
+    }
+    assert!(results > 0);
 }

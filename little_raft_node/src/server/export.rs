@@ -8,34 +8,47 @@
 
 use super::io::{Action, Outbox};
 use crate::config::Timeouts;
-use crate::proto::log::{NodeRaft, NodeSnapshot, SnapshotFile};
+use crate::proto::log::{NodeRaft, NodeSnapshot, RaftMessage, SnapshotFile};
 use crate::time::Interval;
-use little_raft::Index;
+use little_raft::{Body, Index, ReplicaID};
+use std::collections::BTreeMap;
+use std::mem::take;
 use std::time::Duration;
 
 #[derive(Debug, Default)]
 pub(super) struct Export {
+    /// The core's InstallSnapshot for each follower that waits.
+    waiting: BTreeMap<ReplicaID, RaftMessage>,
     is_writing: bool,
     attempts: Interval,
-    /// The latest one, and when it was written.
+    /// The latest export, and when it was written.
     written: Option<(NodeSnapshot, Duration)>,
 }
 
 impl Export {
-    /// The snapshot to send. Begins one if there is none. It waits until a quorum has had the same
-    /// results up to its end, which is so up to `agreed`, but not for nodes that do not answer.
-    pub(super) fn get(
-        &mut self, now: Duration, agreed: Index, is_disputed: bool, timeouts: &Timeouts,
+    /// Holds an InstallSnapshot back until there is an export.
+    pub(super) fn request(&mut self, message: RaftMessage) {
+        self.waiting.insert(message.to_id, message);
+    }
+
+    /// Begins an export if one is needed, and deletes one that no follower fetches, or after which
+    /// the log has a gap.
+    pub(super) fn tick(
+        &mut self, now: Duration, has_uploads: bool, raft: &NodeRaft, timeouts: &Timeouts,
         io: &mut Outbox,
-    ) -> Option<&NodeSnapshot> {
-        if self.written.is_none() && !self.is_writing && self.attempts.is_due(now, timeouts.compare)
-        {
+    ) {
+        self.waiting.retain(|_, message| has_uploads && message.term == raft.term);
+        if let Some((snapshot, _)) = &self.written {
+            if !has_uploads || !raft.log.contains(snapshot.last()) {
+                self.discard(io);
+            }
+            return;
+        }
+        let is_needed = !self.waiting.is_empty() && !self.is_writing;
+        if is_needed && self.attempts.is_due(now, timeouts.propose_again) {
             self.is_writing = true;
             io.push(Action::WriteSnapshot);
         }
-        let (snapshot, at) = self.written.as_ref()?;
-        let has_waited = now - *at > timeouts.digests && !is_disputed;
-        (snapshot.last_included_index <= agreed || has_waited).then_some(snapshot)
     }
 
     pub(super) fn written(&mut self, now: Duration, result: Result<NodeSnapshot, String>) {
@@ -46,16 +59,30 @@ impl Export {
         }
     }
 
-    pub(super) fn file(&self) -> Option<&SnapshotFile> {
-        self.written.as_ref()?.0.data.file.as_ref()
+    /// The messages that were held back, with the export in them. They wait until a quorum has had
+    /// the same results, which is so up to `agreed`, but not for nodes that do not answer.
+    pub(super) fn take_messages(
+        &mut self, now: Duration, agreed: Index, is_disputed: bool, raft: &NodeRaft,
+        timeouts: &Timeouts,
+    ) -> Vec<RaftMessage> {
+        let Some((export, written_at)) = &self.written else { return Vec::new() };
+        let has_waited = now - *written_at > timeouts.digests && !is_disputed;
+        if export.last_included_index > agreed && !has_waited {
+            return Vec::new();
+        }
+        let mut messages: Vec<_> = take(&mut self.waiting).into_values().collect();
+        for message in &mut messages {
+            if let Body::InstallSnapshot { snapshot, membership, .. } = &mut message.body {
+                *snapshot = export.clone();
+                *membership = raft.log.membership_at(export.last_included_index).clone();
+            }
+        }
+        messages
     }
 
-    /// Deletes the file if no follower needs it, or if the entries after it are compacted.
-    pub(super) fn tick(&mut self, is_needed: bool, raft: &NodeRaft, io: &mut Outbox) {
-        let Some((snapshot, _)) = &self.written else { return };
-        if !is_needed || !raft.log.contains(snapshot.last()) {
-            self.discard(io);
-        }
+    pub(super) fn file(&self) -> Option<&SnapshotFile> {
+        let (snapshot, _) = self.written.as_ref()?;
+        snapshot.data.file.as_ref()
     }
 
     pub(super) fn discard(&mut self, io: &mut Outbox) {

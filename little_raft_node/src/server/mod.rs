@@ -698,29 +698,33 @@ impl Server {
     }
 
     fn send(&mut self, messages: Vec<RaftMessage>) {
-        let clock = self.clock.message(self.now);
-        for mut message in messages {
-            if let Body::InstallSnapshot { snapshot, membership, .. } = &mut message.body {
+        for message in messages {
+            if let Body::InstallSnapshot { .. } = message.body {
                 self.compaction.begin_upload(self.now.monotonic, message.to_id);
                 if self.upgrade.program.is_durable {
-                    // The core sends the message again and again.
-                    let Some(export) = self.export() else { continue };
-                    *membership = self.raft.log.membership_at(export.last_included_index).clone();
-                    *snapshot = export;
+                    self.export.request(message);
+                    continue;
                 }
             }
-            if let Some(connection) = self.peers.connection_to(message.to_id) {
-                replication::send(message, &clock, connection, &mut self.io);
-            }
+            self.transmit(message);
         }
     }
 
-    fn export(&mut self) -> Option<NodeSnapshot> {
+    fn transmit(&mut self, message: RaftMessage) {
+        if let Some(connection) = self.peers.connection_to(message.to_id) {
+            replication::send(message, &self.clock.message(self.now), connection, &mut self.io);
+        }
+    }
+
+    fn send_export(&mut self) {
+        let now = self.now.monotonic;
+        let Server { raft, export, config: Config { timeouts, .. }, .. } = self;
+        export.tick(now, self.compaction.has_uploads(), raft, timeouts, &mut self.io);
         let agreed = self.shared.progress.agreed();
         let is_disputed = self.divergence.disagreement().is_some();
-        let timeouts = &self.config.timeouts;
-        self.export.tick(true, &self.raft, &mut self.io);
-        self.export.get(self.now.monotonic, agreed, is_disputed, timeouts, &mut self.io).cloned()
+        for message in export.take_messages(now, agreed, is_disputed, raft, timeouts) {
+            self.transmit(message);
+        }
     }
 
     /// Acts on a change of the leader or the term.
@@ -1014,6 +1018,7 @@ impl Server {
         self.wal.record_commit(now, &self.raft, &mut self.io);
         self.bootstrap();
         self.compact();
+        self.send_export();
         if self.recovery.percent(&self.raft).is_none() {
             self.schedule.loaded_at = now;
         }
@@ -1126,7 +1131,6 @@ impl Server {
             self.compaction.accept(snapshot, &self.config, &mut self.random, &mut self.io);
         }
         self.compaction.tick(self.now.monotonic, &mut self.raft, &self.config);
-        self.export.tick(self.compaction.has_uploads(), &self.raft, &mut self.io);
         let needs_entry =
             self.compaction.poll(self.now.monotonic, &self.raft, &self.config, &mut self.io);
         if needs_entry && self.leads() {
@@ -1167,7 +1171,7 @@ impl Server {
     }
 
     fn current_status(&self) -> NodeStatus {
-        let Server { raft, rosters, peers, compaction, .. } = self;
+        let Server { raft, rosters, peers, compaction, export, .. } = self;
         let leader = self.leader().and_then(|leader| match rosters.get(leader) {
             Some(member) => Some(member.node),
             None => peers.info(leader).map(|peer| peer.identity.node),
@@ -1184,7 +1188,7 @@ impl Server {
             id: self.config.node,
             leader,
             term: raft.term,
-            members: Members { now: self.now.monotonic, raft, rosters, peers, compaction }
+            members: Members { now: self.now.monotonic, raft, rosters, peers, compaction, export }
                 .describe(),
             committed: raft.commit,
             applied: self.shared.progress.applied(),

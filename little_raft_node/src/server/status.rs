@@ -1,6 +1,7 @@
 //! What a node reports about itself and the members.
 
 use super::compaction::Compaction;
+use super::export::Export;
 use super::io::{Action, Outbox};
 use super::peers::Peers;
 use super::rosters::Rosters;
@@ -88,6 +89,7 @@ pub(super) struct Members<'a> {
     pub(super) rosters: &'a Rosters,
     pub(super) peers: &'a Peers,
     pub(super) compaction: &'a Compaction,
+    pub(super) export: &'a Export,
 }
 
 impl Members<'_> {
@@ -138,7 +140,8 @@ impl Members<'_> {
         };
         let (part, whole) = match &raft.log.snapshot {
             Some(snapshot) if progress.matched < raft.log.base.index => {
-                (self.compaction.uploaded(replica), snapshot.data.size())
+                let size = self.export.file().map_or(snapshot.data.size(), |file| file.size);
+                (self.compaction.uploaded(replica), size)
             }
             _ => (progress.matched as u64, raft.commit as u64),
         };

@@ -49,7 +49,7 @@ pub struct History {
     /// The greatest position that any client has seen.
     pub(super) seen: u64,
     committed: BTreeMap<usize, Term>,
-    leaders: BTreeMap<Term, ReplicaID>,
+    pub(super) leaders: BTreeMap<Term, ReplicaID>,
 }
 
 impl History {

@@ -246,6 +246,11 @@ impl<'w> Cluster<'w> {
         &self.history
     }
 
+    /// How many terms have had a leader.
+    pub fn leaderships(&self) -> usize {
+        self.history.leaders.len()
+    }
+
     /// What the run has tested.
     pub fn coverage(&self) -> &Coverage {
         &self.coverage
