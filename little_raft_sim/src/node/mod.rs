@@ -246,6 +246,11 @@ impl<'w> Cluster<'w> {
         &self.history
     }
 
+    /// How many terms have had a leader.
+    pub fn leaderships(&self) -> usize {
+        self.history.leaders.len()
+    }
+
     /// What the run has tested.
     pub fn coverage(&self) -> &Coverage {
         &self.coverage
@@ -339,7 +344,9 @@ impl<'w> Cluster<'w> {
     }
 
     fn start(&mut self, host: usize) -> Result<(), Violation> {
-        if self.hosts[host].process.is_some() || self.operator.roles[host] == Role::Retired {
+        let stays_down =
+            self.operator.roles[host] == Role::Retired || self.operator.absent == Some(host);
+        if self.hosts[host].process.is_some() || stays_down {
             return Ok(());
         }
         let number = self.unique();
