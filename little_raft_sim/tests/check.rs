@@ -460,7 +460,7 @@ impl Places {
 }
 
 #[test]
-fn a_container_that_uses_free_places_again_is_found() {
+fn a_container_that_reuses_free_slots_is_found() {
     finds::<Places>(&["`Places` does not survive a snapshot.", "`Slab`"]);
 }
 

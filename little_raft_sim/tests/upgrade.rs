@@ -7,7 +7,7 @@ mod seats;
 
 use little_raft_node::{Service, now, replicated, version};
 use little_raft_sim::{Check, check, check_upgrade};
-use seats::{four, three, three_by_bug, two};
+use seats::{four, three, three_by_mistake, two};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::panic::catch_unwind;
@@ -31,7 +31,7 @@ fn a_rule_may_change_with_the_version() {
 
 #[test]
 fn a_rule_that_changes_too_early_is_found() {
-    finds::<two::Seats, three_by_bug::Seats>(&[
+    finds::<two::Seats, three_by_mistake::Seats>(&[
         "`Seats::hold` diverges during the upgrade.",
         "\n    (node 2 restarts with the new program)\n",
         "  node 1 returns false,\n",

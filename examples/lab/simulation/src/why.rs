@@ -90,8 +90,9 @@ fn why_read_waits(views: &[ReplicaView], read: &WaitingRead) -> Option<Explanati
     let leader = views.iter().find(|view| view.id == read.replica)?;
     let question = format!("Why does replica {} not answer the read?", read.replica);
     let text = format!(
-        "There may be a newer leader that it does not know of, and then its state is stale. So it waits until a
-         quorum has answered a message that it sent after the read was asked for. That is ReadIndex. So far: {}.",
+        "There may be a newer leader that it does not know of, and then its state is stale. So it \
+         waits until a quorum has answered a message that it sent after the read began \
+         (ReadIndex). So far: {}.",
         majorities(&leader.members, &read.confirmed).join(", and ")
     );
     Some(answer(question, vec![text], "thesis §6.4"))
