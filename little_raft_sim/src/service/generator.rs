@@ -557,7 +557,7 @@ mod tests {
         #[derive(Deserialize)]
         enum Never {}
         let refusal =
-            generator::<Never>(&mut Random::seed_from_u64(1), &Corpus::default()).err().unwrap();
+            draw::<Never>(&mut Random::seed_from_u64(1), &Corpus::default()).err().unwrap();
         assert_eq!(refusal.to_string(), "it has no values");
     }
 }

@@ -142,7 +142,7 @@ enum Answer {
 
 /// What is shown.
 enum Source {
-    Run(Run),
+    Run(Box<Run>),
     Playback(Playback),
 }
 
@@ -161,7 +161,7 @@ impl Lab {
     /// A lab with a new cluster.
     pub fn new() -> Lab {
         let setup = Setup { replicas: 5, seed: 1, lesson: None };
-        Lab { source: Source::Run(Run::new(setup)) }
+        Lab { source: Source::Run(Box::new(Run::new(setup))) }
     }
 
     /// Answers a request. Both are JSON.
@@ -179,19 +179,19 @@ impl Lab {
                 let setup = Setup { replicas, seed, lesson: None };
                 let beginning = Moment { setup, actions: Vec::new(), at: 0 };
                 // This checks the number of replicas.
-                self.source = Source::Run(Run::at(beginning.to_string().parse()?));
+                self.source = Source::Run(Box::new(Run::at(beginning.to_string().parse()?)));
             }
             Request::Lesson { name } => {
                 let lesson =
                     lessons::find(&name).ok_or_else(|| format!("there is no lesson {name:?}"))?;
                 let setup = Setup { replicas: lesson.replicas, seed: 1, lesson: Some(name) };
-                self.source = Source::Run(Run::new(setup));
+                self.source = Source::Run(Box::new(Run::new(setup)));
             }
             Request::Open { moment } => {
                 let moment = moment
                     .parse::<Moment>()
                     .map_err(|error| format!("this link is corrupt: {error}"))?;
-                self.source = Source::Run(Run::at(moment));
+                self.source = Source::Run(Box::new(Run::at(moment)));
             }
             Request::Trace { text } => {
                 let trace = Trace::parse(&text).map_err(|error| with_advice(error, &text))?;
