@@ -39,6 +39,12 @@ spec:
             - { name: RAFT_AUTO_JOIN, value: "true" }
           ports: [{ name: raft, containerPort: 7000 }]
           volumeMounts: [{ name: data, mountPath: /data }]
+          # A node listens only after it has restored a backup.
+          startupProbe:
+            exec: { command: [queue, health, --live, --nodes, "127.0.0.1:7000"] }
+            periodSeconds: 2
+            timeoutSeconds: 5
+            failureThreshold: 1800
           readinessProbe:
             exec: { command: [queue, health, --nodes, "127.0.0.1:7000"] }
             periodSeconds: 2

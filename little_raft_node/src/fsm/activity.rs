@@ -37,16 +37,25 @@ impl Activity {
         (!running.site.method.is_empty()).then(|| running.clone())
     }
 
-    /// A call begins, and the previous one has ended. Calls of one method at one log index cost one
-    /// write to the journal together.
+    /// A call that changes nothing begins.
     pub(crate) fn begin(&self, method: &str, index: Index, origin: Option<Origin>) {
+        self.set(method, index, false, origin);
+    }
+
+    pub(crate) fn begin_write(&self, method: &str, index: Index) {
+        self.set(method, index, true, None);
+    }
+
+    /// Calls of one method at one log index cost one write to the journal together.
+    fn set(&self, method: &str, index: Index, is_write: bool, origin: Option<Origin>) {
         let mut running = self.lock();
         running.serial += 1;
         running.origin = origin;
-        if running.site.method == method && running.site.index == index {
+        let site = &running.site;
+        if site.method == method && site.index == index && site.is_write == is_write {
             return;
         }
-        running.site = CallSite { method: method.into(), index };
+        running.site = CallSite { method: method.into(), index, is_write };
         let site = running.site.clone();
         // The server must not wait for the disk.
         drop(running);

@@ -275,7 +275,7 @@ impl<S: Service> Machine<S> {
             return Ok(Code::Refused.with(&not_yet_callable(method)));
         }
         self.has_changed = true;
-        self.activity.begin(method, index, None);
+        self.activity.begin_write(method, index);
         let context = self.context();
         let run = |state: &mut S| {
             let mut reply = vec![Code::Done as u8];

@@ -11,6 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 const LIFETIME: u64 = 24 * 3600 * 1_000_000;
 /// With more sessions than this, the one that was not used for the longest time is forgotten.
 const MAX_SESSIONS: usize = 100_000;
+/// A session keeps so many results at most.
+const MAX_RESULTS: usize = 30_000;
 /// Results of up to so many bytes are kept as long as their session.
 const SMALL_RESULT: usize = 256;
 /// What stays of a result that was forgotten: the call was done.
@@ -114,7 +116,10 @@ impl Sessions {
         if call.number < session.answered {
             return Some(Code::Refused.with("the result has been received already"));
         }
-        session.results.get(&call.number).cloned()
+        // The client must take its earlier results first.
+        let is_full = session.results.len() >= MAX_RESULTS && call.number > session.answered;
+        let retry = is_full.then(|| Bytes::from_static(&[Code::Retry as u8]));
+        session.results.get(&call.number).cloned().or(retry)
     }
 
     /// Whether a call was done, or the client does not want it any more.
@@ -195,6 +200,16 @@ mod tests {
             sessions.limit_results(LIMIT);
         }
         id
+    }
+
+    #[test]
+    fn a_client_that_takes_no_results_gets_no_more() {
+        let mut sessions = Sessions::default();
+        let session = use_session(&mut sessions, 1, &vec![FORGOTTEN; MAX_RESULTS]);
+        let number = MAX_RESULTS as u64 + 1;
+        let call = SessionCall { session, number, answered: 0, method: "", arguments: &[] };
+        assert_eq!(sessions.reply(&call, 1).as_deref(), Some(&[Code::Retry as u8][..]));
+        assert_eq!(sessions.reply(&SessionCall { answered: 2, ..call }, 1), None);
     }
 
     fn sizes(sessions: &Sessions, id: u64) -> Vec<usize> {

@@ -172,6 +172,24 @@ fn keys_are_in_snapshots() {
     assert_eq!(call(&mut loaded, 1 + KEEP, "hold", "order 7", 5), done(2));
 }
 
+/// The checksum of a file would refuse these first, but a peer can send one that fits.
+#[test]
+fn no_bytes_in_a_snapshot_cause_a_panic() {
+    const GREATEST: &[u8] = &[0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01];
+    let mut node = new_node();
+    call(&mut node, 1, "hold", "order 7", 5);
+    let good = save(&node);
+    for at in 0..good.len() {
+        for other in [&[][..], &[0], &[0x7f], &[0xdd], &[good[at] ^ 1], GREATEST] {
+            let bad = [&good[..at], other, &good[at + 1..]].concat();
+            if let Ok(loaded) = Machine::<Bookings>::load(None, Path::new(""), &mut &bad[..]) {
+                save(&loaded);
+            }
+        }
+        assert!(Machine::<Bookings>::load(None, Path::new(""), &mut &good[..at]).is_err());
+    }
+}
+
 #[test]
 fn the_cluster_version_changes_at_one_log_index() {
     let mut node = Machine::<NewBookings>::open(Path::new("")).unwrap();

@@ -49,11 +49,14 @@ pub struct CallSite {
     pub method: String,
     /// The log index of the call. For one that only reads, that of the state.
     pub index: usize,
+    /// The call is in the log, so each node makes it, and again after a restart.
+    pub is_write: bool,
 }
 
 impl fmt::Display for CallSite {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "`{}` at log index {}", self.method, self.index)
+        let kind = if self.is_write { "" } else { " (not a write)" };
+        write!(f, "`{}` at log index {}{kind}", self.method, self.index)
     }
 }
 

@@ -131,8 +131,7 @@ impl ApplyThread {
     fn open(
         &self, open: impl FnOnce(&Path) -> Result<Box<dyn Fsm>, Error>,
     ) -> Result<Box<dyn Fsm>, Error> {
-        self.dirs.delete_unused()?;
-        let dir = self.dirs.current()?.map_or_else(|| self.dirs.create(), Ok)?;
+        let dir = self.dirs.open()?;
         let fsm = open(&dir)?;
         self.dirs.keep_only(&dir)?;
         Ok(fsm)

@@ -248,6 +248,10 @@ impl<S: Service> NodeBuilder<S> {
         let listen = self.host.listen.as_deref().unwrap_or(self.config.address());
         let cannot_listen = |error| explained(&error, format!("cannot listen at {listen}"));
         let socket = resolve(listen, &self.config).map_err(cannot_listen)?;
+        // A new data directory would belong to this node ID, even if that is the mistake.
+        if read_metadata(&self.config.data_dir)?.is_none() {
+            TcpListener::bind(socket).map_err(cannot_listen)?;
+        }
         let (mut stored, wal, snapshots) = self.open_data_dir()?;
         let mut network = Network::listen(socket, self.host.tls.clone()).map_err(cannot_listen)?;
         let NodeBuilder { config, host, has_shadow, transport, observer, .. } = self;
@@ -366,8 +370,10 @@ impl<S: Service> NodeBuilder<S> {
             ..Stored::default()
         };
         // The exports of a durable state are of no use after a restart.
-        if let Some(log) = stored.log.as_ref().filter(|_| S::KIND.is_durable) {
-            snapshots.delete_after(log.snapshot.as_ref().map_or(0, |it| it.last_included_index));
+        if let Some(latest) = stored.log.as_ref().and_then(|log| log.snapshot.as_ref())
+            && S::KIND.is_durable
+        {
+            snapshots.delete_after(latest.last_included_index);
         }
         let mut restored = None;
         if let Some(backup) = backup {
@@ -448,8 +454,11 @@ fn restore<S: Service>(path: &Path, dir: &Path, snapshots: &Snapshots) -> Result
     let backup = Backup::open(path)?;
     info!("the cluster begins with the backup {}", path.display());
     let snapshots = snapshots.clone();
-    let dirs = StateDirs::new(dir, S::KIND.is_durable);
-    with_large_stack(move || {
+    // A durable state needs a store for this. An interrupted attempt may have left one.
+    let scratch_root = dir.join("restoring");
+    let _ = fs::remove_dir_all(&scratch_root);
+    let dirs = StateDirs::new(&scratch_root, S::KIND.is_durable);
+    let restored = with_large_stack(move || {
         let scratch = dirs.create()?;
         let machine =
             backup.read(|from| Machine::<S>::restore(&scratch, from)).map_err(|error| {
@@ -462,7 +471,9 @@ fn restore<S: Service>(path: &Path, dir: &Path, snapshots: &Snapshots) -> Result
         // Some states can be loaded only from text.
         let file = write(false).or_else(|_| write(true))?;
         Ok(Restored { backup: backup.number, file, term: machine.last().term })
-    })
+    });
+    let _ = fs::remove_dir_all(scratch_root);
+    restored
 }
 
 /// Checks that a data directory was restored from this backup, unless its file is gone.

@@ -83,7 +83,8 @@ pub fn inspect<S: Service>(path: impl AsRef<Path>) -> Result<Inspection, Error> 
 ///
 /// All entries of the log are applied, also those that may not have been committed, and whatever
 /// other nodes had returned for them. With `before`, that log index and all later ones are left
-/// out. The summary's `last_index` is the last one in the backup.
+/// out. If it is committed, it must be that of the write in which the latest process has ended. The
+/// summary's `last_index` is the last one in the backup.
 ///
 /// # Errors
 /// Those of [`inspect`], if this program cannot apply an entry, and if the file cannot be written.
@@ -96,6 +97,16 @@ pub fn recover<S: Service>(
         let (summary, log) = read_data_dir(&dir)?;
         if summary.last_index == 0 {
             let text = format!("{} has an empty log: take another node's", dir.display());
+            return Err(Error::new(ErrorKind::InvalidConfig, text));
+        }
+        let deadly =
+            summary.crashed_in.as_ref().filter(|call| call.is_write).map(|call| call.index);
+        if let Some(index) = before.filter(|it| *it <= summary.commit_index && Some(*it) != deadly)
+        {
+            let text = format!(
+                "entry {index} is committed, and the latest process has not ended in a write there. \
+                 To leave it out would lose acknowledged writes: see `inspect`"
+            );
             return Err(Error::new(ErrorKind::InvalidConfig, text));
         }
         // A durable state is changed in a copy beside the backup.
@@ -198,6 +209,10 @@ impl fmt::Display for DataDirSummary {
         if commit_index < last_index {
             let first = commit_index + 1;
             write!(f, "\nthe entries {first} to {last_index} may not have been committed")?;
+        }
+        if commit_index > last_index {
+            let first = last_index + 1;
+            write!(f, "\nit lacks the committed entries {first} to {commit_index}")?;
         }
         if let Some(call) = &self.crashed_in {
             write!(f, "\nits latest process has ended in {call}")?;

@@ -28,6 +28,9 @@ pub(super) enum Incomplete {
 
 use Incomplete::{Blocked, InProgress, Refused, Unavailable};
 
+/// A DNS name and a port.
+const MAX_ADDRESS: usize = 260;
+
 /// What the leader needs for one step.
 pub(super) struct Admin<'a> {
     pub(super) now: Duration,
@@ -126,7 +129,12 @@ impl Admin<'_> {
         &mut self, endpoint: &Endpoint, member: Option<ReplicaID>, votes: bool,
     ) -> Result<ReplicaID, Incomplete> {
         let Endpoint { node, address } = endpoint;
-        self.peers.begin_probe(self.now, *node, address);
+        if address.len() > MAX_ADDRESS {
+            return Err(Refused(format!("an address has at most {MAX_ADDRESS} bytes")));
+        }
+        if !self.peers.begin_probe(self.now, *node, address) {
+            return Err(Blocked("many other nodes are being added".into()));
+        }
         let peer = match self.peers.probe(*node, address) {
             Probe::Found(peer) => peer,
             Probe::Pending(reason) => return Err(Blocked(reason)),

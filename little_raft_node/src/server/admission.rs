@@ -7,9 +7,14 @@ use super::io::{Action, Outbox};
 use crate::budget::{Budget, Reservation};
 use crate::proto::frame::ConnectionID;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 /// A command whose result is expected to have more bytes needs room among the replies.
 pub(super) const LARGE_RESULT: usize = 1 << 10;
+
+/// While others wait for its room, an upload must bring so many bytes a second, after a grace time.
+const MIN_UPLOAD_RATE: f64 = 100_000.0;
+const UPLOAD_GRACE: Duration = Duration::from_secs(2);
 
 /// What the next frame of a client needs.
 #[derive(Clone, Copy, Debug)]
@@ -29,10 +34,18 @@ pub(super) enum Need {
 pub(super) struct Paused;
 
 #[derive(Debug)]
+struct Upload {
+    _reservation: Reservation,
+    admitted_at: Duration,
+    /// How many bytes have arrived.
+    arrived: usize,
+}
+
+#[derive(Debug)]
 pub(super) struct Admission {
     budget: Budget,
     /// The large frames that may arrive. Each counts until it is handled.
-    uploads: BTreeMap<ConnectionID, Reservation>,
+    uploads: BTreeMap<ConnectionID, Upload>,
     paused: BTreeMap<ConnectionID, Need>,
     /// The connection that was last admitted after a pause. The one after it is next.
     latest: ConnectionID,
@@ -49,7 +62,9 @@ impl Admission {
             Need::Nothing => true,
             Need::Upload => uploads.has_room(),
             Need::Command { result_bytes } if result_bytes > LARGE_RESULT => {
-                commands.has_room() && replies.used() + io.unsent_to_clients() < replies.limit
+                // Other clients' replies hold up only a client that has some to read itself.
+                let unsent = if io.unsent(connection) > 0 { io.unsent_to_clients() } else { 0 };
+                commands.has_room() && replies.used() + unsent < replies.limit
             }
             Need::Command { .. } => commands.has_room(),
             Need::Query => queries.has_room(),
@@ -70,15 +85,34 @@ impl Admission {
         Ok(())
     }
 
-    /// Lets a large frame of this length arrive.
+    /// Lets a large frame of this length arrive, of which so many bytes have.
     pub(super) fn admit_upload(
-        &mut self, connection: ConnectionID, length: usize, io: &Outbox,
+        &mut self, now: Duration, connection: ConnectionID, length: usize, arrived: usize,
+        io: &Outbox,
     ) -> Result<(), Paused> {
-        if !self.uploads.contains_key(&connection) {
-            self.admit(connection, Need::Upload, io)?;
-            self.uploads.insert(connection, self.budget.uploads.reserve(length));
+        if let Some(upload) = self.uploads.get_mut(&connection) {
+            upload.arrived = arrived;
+            return Ok(());
         }
+        self.admit(connection, Need::Upload, io)?;
+        let _reservation = self.budget.uploads.reserve(length);
+        self.uploads.insert(connection, Upload { _reservation, admitted_at: now, arrived });
         Ok(())
+    }
+
+    /// Closes connections whose uploads trickle while others wait.
+    pub(super) fn tick(&self, now: Duration, io: &mut Outbox) {
+        let is_awaited = self.paused.values().any(|need| matches!(need, Need::Upload));
+        if !is_awaited || self.budget.uploads.has_room() {
+            return;
+        }
+        for (connection, upload) in &self.uploads {
+            let time = now.saturating_sub(upload.admitted_at + UPLOAD_GRACE);
+            let is_slow = (upload.arrived as f64) < time.as_secs_f64() * MIN_UPLOAD_RATE;
+            if is_slow && !self.paused.contains_key(connection) {
+                io.close(*connection);
+            }
+        }
     }
 
     /// A frame was handled.

@@ -5,9 +5,10 @@
 
 use super::peers::{Peers, Probe};
 use crate::config::Config;
-use crate::proto::handshake::{Identity, Seed};
+use crate::proto::handshake::{Identity, PeerInfo, Seed};
 use crate::proto::log::{ClusterID, Endpoint, Roster};
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 /// What an empty replica does next.
 #[derive(Debug)]
@@ -22,7 +23,8 @@ pub(super) enum Bootstrap {
 
 /// `new_cluster` is the ID for a cluster that this node founds.
 pub(super) fn next_step(
-    config: &Config, own: &Identity, seed: Option<&Seed>, peers: &Peers, new_cluster: ClusterID,
+    now: Duration, config: &Config, own: &Identity, seed: Option<&Seed>, peers: &Peers,
+    new_cluster: ClusterID,
 ) -> Bootstrap {
     for peer in peers.inbound() {
         if let Some(cluster) = peer.identity.cluster
@@ -39,6 +41,19 @@ pub(super) fn next_step(
     let Some(seed) = seed else {
         return Bootstrap::Wait(format!("is empty, and waits to be added: {add}"));
     };
+    // A cluster that has grown can outlive all its founders. Its members dial their addresses.
+    if config.auto_joins && seed.nodes.len() > 1 {
+        let endpoint = Endpoint { node: config.node, address: config.address().into() };
+        if let Some(peer) = member_of_other_cluster(peers, &endpoint) {
+            let node = peer.identity.node;
+            return Bootstrap::Wait(format!(
+                "is empty, but a member of node {node}'s cluster: {add}"
+            ));
+        }
+        if now < 2 * config.timeouts.max_backoff {
+            return Bootstrap::Wait("is empty, and listens for a cluster that exists".into());
+        }
+    }
     let mut replicas = BTreeMap::new();
     let mut capabilities = peers.own().capabilities.clone();
     let mut obstacle = None;
@@ -76,17 +91,22 @@ pub(super) fn next_step(
     ))
 }
 
+/// A peer whose cluster has this node's name, but another ID, and has this endpoint as a member.
+fn member_of_other_cluster<'p>(peers: &'p Peers, endpoint: &Endpoint) -> Option<&'p PeerInfo> {
+    let own = &peers.own().identity;
+    peers.inbound().find(|peer| {
+        peer.identity.cluster_name == own.cluster_name
+            && peer.identity.cluster.is_some_and(|other| Some(other) != own.cluster)
+            && peer.members.values().any(|member| member == endpoint)
+    })
+}
+
 /// A node that is alone in its list founds a cluster at once, also if it has only lost its disk.
 /// Returns why it must not serve, if a peer shows that. The text completes "node 1 ...".
 pub(super) fn conflict(config: &Config, peers: &Peers) -> Option<String> {
     let own = peers.own();
-    let cluster = own.identity.cluster?;
     let endpoint = own.members.get(&own.identity.replica).filter(|_| own.members.len() == 1)?;
-    let peer = peers.inbound().find(|peer| {
-        peer.identity.cluster_name == own.identity.cluster_name
-            && peer.identity.cluster.is_some_and(|other| other != cluster)
-            && peer.members.values().any(|member| member == endpoint)
-    })?;
+    let peer = member_of_other_cluster(peers, endpoint)?;
     Some(format!(
         "has stopped serving: it has founded a cluster of its own, but node {} belongs to another \
          one that has node {} at this address. If this node has lost its data, stop it, move {} \

@@ -22,6 +22,8 @@ use std::time::Duration;
 /// While followers fetch its snapshot, a leader puts off compaction for so many times its usual
 /// growth of the log.
 const MORE_LOG: u64 = 8;
+/// The memory of an entry beside its commands, roughly.
+const ENTRY_OVERHEAD: u64 = 256;
 
 #[derive(Debug, Default)]
 pub(super) struct Compaction {
@@ -86,8 +88,8 @@ impl Compaction {
 
     /// An entry with so many bytes was committed.
     pub(super) fn count(&mut self, bytes: usize) {
-        self.growth += bytes as u64;
-        self.deferred_growth += bytes as u64;
+        self.growth += bytes as u64 + ENTRY_OVERHEAD;
+        self.deferred_growth += bytes as u64 + ENTRY_OVERHEAD;
     }
 
     /// Begins a snapshot if the log has grown enough, or if the latest one cannot be sent. Returns

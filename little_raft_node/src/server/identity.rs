@@ -11,6 +11,7 @@ use crate::proto::log::{
     Batch, ClusterID, FOUNDING, NodeSnapshot, NodeUpdate, Roster, SnapshotHeader,
 };
 use crate::proto::status::CallSite;
+use crate::time::Now;
 use little_raft::{Entry, LogId, Membership, ReplicaID, Term};
 use rand::{Rng, RngExt};
 use std::mem::take;
@@ -18,9 +19,6 @@ use std::sync::Arc;
 
 /// So many incarnations are kept. A peer that remembers an older one proves nothing.
 const MAX_HISTORY: usize = 64;
-/// A cluster that is restored begins so many terms after its backup. Terms are fencing tokens, and
-/// the old cluster may have gone on.
-const TERM_GAP: Term = 1_000_000;
 
 /// What a data directory holds at a start.
 #[derive(Clone, Debug, Default)]
@@ -149,7 +147,7 @@ impl Registry {
     }
 
     /// The first update of each replica with which a cluster is founded.
-    pub(super) fn founding_update(&self, roster: Roster) -> NodeUpdate {
+    pub(super) fn founding_update(&self, now: Now, roster: Roster) -> NodeUpdate {
         let voters = roster.replicas.keys().copied().collect();
         let membership = Arc::new(Membership { voters, ..Membership::default() });
         let roster = Arc::new(roster);
@@ -165,7 +163,10 @@ impl Registry {
             data: SnapshotHeader { file: Some(file), roster },
         });
         let first = FOUNDING.index + 1;
-        let term = backup_term.saturating_add(TERM_GAP);
+        // Terms are fencing tokens, and earlier clusters with this backup have gone on. None has
+        // had an election each second since 1970.
+        let seconds = Term::try_from(now.wall / 1_000_000).unwrap_or_default();
+        let term = backup_term.saturating_add(1).max(seconds);
         NodeUpdate { term, base: FOUNDING, membership, first, snapshot, ..empty_update() }
     }
 

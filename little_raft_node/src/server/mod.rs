@@ -368,7 +368,7 @@ impl Server {
                 }
             }
             Event::BackupWritten { origin, result } => {
-                self.backups.end(origin, result, &mut self.io)
+                self.backups.end(now, origin, result, &mut self.io)
             }
             Event::ChunkRead { origin, chunk } => self.send_chunk(origin, chunk),
             Event::ChunkStored(result) => {
@@ -501,7 +501,13 @@ impl Server {
                 self.io.reply(Origin { connection, tag }, Code::Invalid, error);
                 *used += length;
             } else if length > self.config.large_request {
-                self.admission.admit_upload(connection, length, &self.io)?;
+                self.admission.admit_upload(
+                    now,
+                    connection,
+                    length,
+                    input.len() - *used,
+                    &self.io,
+                )?;
                 return Ok(length);
             }
         } else if length > FREE_INPUT && !self.peers.is_route(connection) {
@@ -802,11 +808,14 @@ impl Server {
         if party == Party::Client {
             self.admission.admit(origin.connection, Need::Query, &self.io)?;
         }
-        let share = &self.shared.budget.queries;
         let Ok(Query { consistency, .. }) = frame.decode() else {
             self.io.reply(origin, Code::Invalid, "the query cannot be read");
             return Ok(());
         };
+        // One that waits for an index must not take the room of those that can run.
+        let waits = matches!(consistency, Consistency::AtLeast(index) if index > self.raft.applied);
+        let budget = &self.shared.budget;
+        let share = if waits { &budget.parked } else { &budget.queries };
         let needs_leader = matches!(consistency, Consistency::Leader | Consistency::Local);
         let is_useless = !self.is_member()
             || self.watchdog.stuck_in().is_some()
@@ -815,7 +824,7 @@ impl Server {
             self.io.reply(origin, Code::Invalid, error);
         } else if !self.leads() && (consistency == Consistency::Leader || is_useless) {
             self.forwarder.forward(origin, frame, Vec::new(), &mut self.io);
-        } else if party == Party::Peer && !share.has_room() {
+        } else if (waits || party == Party::Peer) && !share.has_room() {
             self.io.retry([origin]);
         } else {
             let reservation = share.reserve(frame.body.len() + REQUEST_OVERHEAD);
@@ -855,11 +864,10 @@ impl Server {
                         more than its state. If no quorum will come back, stop it, and `recover` it";
             return self.io.reply(origin, Code::Refused, text);
         }
-        if let Some(backup) = self.backups.begin(origin, &mut self.io) {
-            // At the leader, it has all that was committed before.
-            let consistency = if self.leads() { Consistency::Leader } else { Consistency::Stale };
-            self.add_read(consistency, backup);
-        }
+        self.backups.tick(self.now.monotonic, self.config.timeouts.chunk, &mut self.io);
+        // At the leader, it has all that was committed before.
+        let consistency = if self.leads() { Consistency::Leader } else { Consistency::Stale };
+        self.add_read(consistency, Read::Backup(origin));
     }
 
     fn admin(&mut self) -> Admin<'_> {
@@ -893,6 +901,7 @@ impl Server {
                 self.io.push(Action::VerifySnapshot(file.clone()));
             }
         }
+        self.backups.set_fetched(self.now.monotonic, origin.connection);
         self.io.push(Action::ReadChunk { origin, name: fetch.name.into(), offset: fetch.offset });
     }
 
@@ -968,7 +977,13 @@ impl Server {
         }
         // Another node may lead before the state is loaded. Then the clients ask there.
         if !is_loading {
-            self.reads.poll(now, &self.raft, self.recovery.is_marked(), &mut self.io);
+            self.reads.poll(
+                now,
+                &self.raft,
+                self.recovery.is_marked(),
+                &mut self.backups,
+                &mut self.io,
+            );
         }
     }
 
@@ -1014,7 +1029,8 @@ impl Server {
         self.download.tick(self.raft.leader, &self.io);
         self.reads.tick(now, self.config.timeouts.request, &mut self.io);
         self.watchdog.tick(now, &self.shared, &self.config.timeouts, &mut self.io);
-        self.backups.tick(&mut self.io);
+        self.backups.tick(now, self.config.timeouts.chunk, &mut self.io);
+        self.admission.tick(now, &mut self.io);
         self.wal.record_commit(now, &self.raft, &mut self.io);
         self.bootstrap();
         self.compact();
@@ -1106,6 +1122,7 @@ impl Server {
         let seed = self.registry.seed(&self.config);
         let own = self.registry.identity();
         match bootstrap::next_step(
+            self.now.monotonic,
             &self.config,
             own,
             seed.as_ref(),
@@ -1113,7 +1130,7 @@ impl Server {
             self.random.random(),
         ) {
             Bootstrap::Found(roster) => {
-                let update = self.registry.founding_update(roster);
+                let update = self.registry.founding_update(self.now, roster);
                 self.io.push(Action::PersistLog(update.clone()));
                 self.phase = Phase::Founding(update);
             }

@@ -18,6 +18,9 @@ use little_raft::ReplicaID;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+/// Each probe needs a thread and a socket.
+const MAX_PROBES: usize = 8;
+
 #[derive(Debug)]
 pub(super) struct Peers {
     /// What this node has told all peers.
@@ -196,10 +199,14 @@ impl Peers {
         }
     }
 
-    /// Dials an address for a while, to see what is there.
-    pub(super) fn begin_probe(&mut self, now: Duration, node: NodeID, address: &str) {
+    /// Dials an address for a while, to see what is there. Returns false if too many are dialed.
+    pub(super) fn begin_probe(&mut self, now: Duration, node: NodeID, address: &str) -> bool {
+        if self.probes.len() >= MAX_PROBES && !self.probes.contains_key(address) {
+            return false;
+        }
         let until = now + self.timeouts.peer_silence;
         self.is_dirty |= self.probes.insert(address.into(), (node, until)).is_none();
+        true
     }
 
     /// What was found at an address where this node is expected.

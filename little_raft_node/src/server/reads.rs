@@ -4,6 +4,7 @@
 //! it arrived, and after a quorum has confirmed that the leader who said so still led then. It gets
 //! no read before the state is current.
 
+use super::backups::Backups;
 use super::io::{Action, Outbox};
 use crate::budget::Reservation;
 use crate::codec::encoding::encoded;
@@ -25,10 +26,7 @@ pub(super) const READ_TAG: u64 = 1 << 62;
 pub(super) enum Read {
     Query(PendingQuery, Reservation),
     Local(LocalRead),
-    Backup {
-        origin: Origin,
-        name: String,
-    },
+    Backup(Origin),
     /// A follower asks for a [`ReadPoint`].
     Follower(Origin),
 }
@@ -64,7 +62,7 @@ impl Pending {
     fn give_up(self, io: &mut Outbox) {
         match self.read {
             Read::Query(PendingQuery { origin, .. }, _)
-            | Read::Backup { origin, .. }
+            | Read::Backup(origin)
             | Read::Follower(origin) => io.retry([origin]),
             Read::Local(read) => {
                 let text = "the state of this node has not caught up as far as the read needs: try \
@@ -133,7 +131,8 @@ impl Reads {
 
     /// Hands over the reads that are confirmed, and for which the applier has got all entries.
     pub(super) fn poll(
-        &mut self, now: Duration, raft: &NodeRaft, is_current: bool, io: &mut Outbox,
+        &mut self, now: Duration, raft: &NodeRaft, is_current: bool, backups: &mut Backups,
+        io: &mut Outbox,
     ) {
         while let Some(first) = self.unconfirmed.first_entry()
             && raft.read_state(*first.key()) == Some(ReadState::Ready)
@@ -155,14 +154,18 @@ impl Reads {
             && is_current
         {
             for Pending { read, .. } in first.remove() {
-                io.push(match read {
+                let action = match read {
                     Read::Query(query, reservation) => {
                         Action::Apply(Task::Query { query, reservation })
                     }
                     Read::Local(read) => Action::Apply(Task::Read(read)),
-                    Read::Backup { origin, name } => Action::WriteBackup { origin, name },
+                    Read::Backup(origin) => {
+                        backups.begin(origin, io);
+                        continue;
+                    }
                     Read::Follower(_) => continue,
-                });
+                };
+                io.push(action);
             }
         }
     }

@@ -4,7 +4,7 @@
 //! are deleted then, and at each start. No name is used twice, because an export may still have the
 //! files of the old one open.
 
-use crate::storage::files::{explained, read_file, write_file};
+use crate::storage::files::{explained, invalid, read_file, write_file};
 use little_raft_disk::sync_folder;
 use std::fs;
 use std::io;
@@ -26,45 +26,69 @@ impl StateDirs {
     /// The directory that counts, if there is one.
     pub(crate) fn current(&self) -> io::Result<Option<PathBuf>> {
         let Some(root) = &self.root else { return Ok(None) };
-        let name = read_file(&root.join(CURRENT))?.unwrap_or_default();
+        let content = read_file(&root.join(CURRENT))?.unwrap_or_default();
+        let name = content.trim_ascii();
         let is_name = !name.is_empty() && name.iter().all(u8::is_ascii_hexdigit);
-        let dir = root.join(String::from_utf8_lossy(&name).as_ref());
+        let dir = root.join(String::from_utf8_lossy(name).as_ref());
         Ok((is_name && dir.is_dir()).then_some(dir))
+    }
+
+    /// The directory with which a node starts. Deletes all others.
+    pub(crate) fn open(&self) -> io::Result<PathBuf> {
+        let Some(root) = &self.root else { return Ok(PathBuf::new()) };
+        if let Some(dir) = self.current()? {
+            self.keep_only(&dir)?;
+            return Ok(dir);
+        }
+        create_dir(root)?;
+        if fs::read_dir(root)?.flatten().any(|entry| entry.path().is_dir()) {
+            let file = root.join(CURRENT);
+            return Err(invalid(format!(
+                "{} is missing or corrupt: write the name of the directory beside it into it, or \
+                 replace the replica",
+                file.display()
+            )));
+        }
+        // The name comes first, so that no crash leaves a directory without one.
+        let name = new_name();
+        write_file(&root.join(CURRENT), |to| to.write_all(name.as_bytes()))?;
+        create_dir(&root.join(&name))?;
+        Ok(root.join(name))
     }
 
     /// A new, empty directory.
     pub(crate) fn create(&self) -> io::Result<PathBuf> {
         let Some(root) = &self.root else { return Ok(PathBuf::new()) };
-        let dir = root.join(format!("{:016x}", rand::random::<u64>()));
-        fs::create_dir_all(&dir)
-            .map_err(|error| explained(&error, format!("cannot create {}", dir.display())))?;
+        let dir = root.join(new_name());
+        create_dir(&dir)?;
         Ok(dir)
     }
 
     /// Makes a directory the one that counts, and deletes all others.
     pub(crate) fn keep_only(&self, dir: &Path) -> io::Result<()> {
         let (Some(root), Some(name)) = (&self.root, dir.file_name()) else { return Ok(()) };
+        sync_folder(dir)?;
         if self.current()?.as_deref() != Some(dir) {
-            sync_folder(dir)?;
-            sync_folder(root)?;
-            sync_folder(root.parent().unwrap_or(root))?;
             write_file(&root.join(CURRENT), |to| to.write_all(name.as_encoded_bytes()))?;
         }
-        self.delete_unused()
-    }
-
-    /// Deletes what a crash, or an earlier state, has left.
-    pub(crate) fn delete_unused(&self) -> io::Result<()> {
-        let Some(Ok(entries)) = self.root.as_ref().map(fs::read_dir) else { return Ok(()) };
-        let current = self.current()?;
-        for entry in entries {
+        for entry in fs::read_dir(root)? {
             let path = entry?.path();
-            if path.is_dir() && Some(&path) != current.as_ref() {
+            if path.is_dir() && path != dir {
                 fs::remove_dir_all(path)?;
             }
         }
         Ok(())
     }
+}
+
+fn new_name() -> String {
+    format!("{:016x}", rand::random::<u64>())
+}
+
+fn create_dir(dir: &Path) -> io::Result<()> {
+    fs::create_dir_all(dir)
+        .map_err(|error| explained(&error, format!("cannot create {}", dir.display())))?;
+    sync_folder(dir.parent().unwrap_or(dir))
 }
 
 /// Copies all that is in a directory into another one, which exists.

@@ -6,6 +6,7 @@ mod with_redb;
 mod with_sqlite;
 
 use crate::support::{Cluster, error_of, wait_for};
+use little_raft_node::Inspection;
 use little_raft_node::{
     Client, Connect, Consistency, Durable, ErrorKind, Export, Node, NodeBuilder, NodeID, Records,
     Service, StoreResult, inspect, recover, replicated,
@@ -49,10 +50,10 @@ fn files(dir: &Path) -> Vec<String> {
     files.map(|file| file.unwrap().file_name().into_string().unwrap()).collect()
 }
 
-/// Adds notes after `count`, until the log of a node does not begin with the first ones any more.
-fn add_until_compacted(notes: &Client, mut count: u64) -> u64 {
+/// Adds more notes after `count` than the log may have.
+fn add_many(notes: &Client, mut count: u64) -> u64 {
     // Compaction waits for the divergence check of each second.
-    for _ in 0..4 {
+    for _ in 0..3 {
         for _ in 0..20 {
             count += 1;
             add(notes, count);
@@ -72,11 +73,26 @@ fn survives_crashes_and_is_exported_only_for_others<S: Service>() {
     let once = notes.with_key("the first", Duration::from_secs(3600));
     add(&once, 1);
     nodes[2].halt().unwrap();
-    let count = add_until_compacted(&notes, 1);
-    assert!(files(&cluster.directory(1).join("snapshots")).is_empty());
-
-    for id in [1, 2] {
-        nodes[id - 1].halt().unwrap();
+    let mut count = 1;
+    // The log begins with the last checkpoint but one.
+    let mut first_checkpoint = None;
+    loop {
+        count = add_many(&notes, count);
+        let checkpoints = [1, 2].map(|id| {
+            nodes[id - 1].halt().unwrap();
+            assert!(files(&cluster.directory(id).join("snapshots")).is_empty());
+            match inspect::<S>(cluster.directory(id)).unwrap() {
+                Inspection::DataDir(summary) => summary.snapshot_index,
+                other => panic!("{other}"),
+            }
+        });
+        let older = checkpoints[0].min(checkpoints[1]);
+        if older > 0 && older > *first_checkpoint.get_or_insert(checkpoints[0].max(checkpoints[1]))
+        {
+            break;
+        }
+        nodes[0] = start(1);
+        nodes[1] = start(2);
     }
     // A crash in the middle of an import has left this.
     fs::create_dir(cluster.directory(1).join("state/0123")).unwrap();
@@ -99,17 +115,19 @@ fn survives_crashes_and_is_exported_only_for_others<S: Service>() {
     for backup in backups {
         inspect::<S>(&backup).unwrap();
         let restored = Cluster::prepare(1, None);
-        assert_has(&open::<S>(&restored, 1).restore(backup).start().unwrap(), count + 1);
+        // The first start ends before the cluster is founded.
+        open::<S>(&restored, 1).restore(backup).init().unwrap();
+        assert_has(&open::<S>(&restored, 1).start().unwrap(), count + 1);
     }
     assert_eq!(files(cluster.directory.path()).len(), 5, "three nodes, and two backups");
 
-    fs::remove_dir_all(cluster.directory(1).join("state")).unwrap();
-    let started = open::<S>(&cluster, 1).start();
-    // It can begin again only if it has exported its latest checkpoint.
-    match started {
-        Ok(node) => assert_has(&node, count + 1),
-        Err(error) => assert!(error.to_string().contains("is missing, or older"), "{error}"),
-    }
+    let state = cluster.directory(1).join("state");
+    let error = || open::<S>(&cluster, 1).start().err().unwrap().to_string();
+    fs::write(state.join("current"), "0123").unwrap();
+    assert!(error().contains("current is missing or corrupt"));
+    assert_eq!(files(&state).len(), 2, "the store is still there");
+    fs::remove_dir_all(&state).unwrap();
+    assert!(error().contains("is missing, or older"));
 }
 
 #[test]

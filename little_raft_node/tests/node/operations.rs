@@ -3,8 +3,9 @@
 use crate::support::{Cluster, Tickets, TicketsClient, keep_warnings, wait_for, warning_with};
 use little_raft_node::simulation::{Code, Command, IdempotencyKey, SessionCall, arguments};
 use little_raft_node::{
-    Arrivals, Call, CallError, Capture, Client, Connect, ConnectionID, Consistency, MemberState,
-    MemoryNetwork, Node, NodeID, State, Transport, now, replicated, serve_with,
+    Arrivals, Call, CallError, Capture, Client, Connect, ConnectionID, Consistency, ErrorKind,
+    MemberState, MemoryNetwork, Node, NodeID, State, Transport, inspect, now, replicated,
+    serve_with,
 };
 use little_raft_sim::free_address;
 use serde::de::DeserializeOwned;
@@ -270,6 +271,35 @@ fn clients_of_an_old_cluster_get_no_answers_of_others() {
     // Each of the others is done once.
     let latest = new.count().wait().unwrap();
     assert_eq!(tickets, (4..=latest).collect::<Vec<_>>());
+}
+
+#[test]
+fn no_bytes_in_a_data_directory_cause_a_panic() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::<Tickets>::open(dir.path()).member(1, [(1, free_address())]).start().unwrap();
+    node.client().draw("a").wait().unwrap();
+    node.stop().unwrap();
+    let entries = fs::read_dir(dir.path()).unwrap();
+    let entries = entries.chain(fs::read_dir(dir.path().join("log")).unwrap());
+    let mut refusals = 0;
+    for path in entries.map(|entry| entry.unwrap().path()).filter(|path| path.is_file()) {
+        let good = fs::read(&path).unwrap();
+        // The WAL is preallocated with zeros.
+        let used = good.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+        for at in 0..used.min(300) {
+            let changed = [&good[..at], &[!good[at]], &good[at + 1..used]].concat();
+            for bad in [&changed, &good[..at]] {
+                fs::write(&path, bad).unwrap();
+                if let Err(error) = inspect::<Tickets>(dir.path()) {
+                    assert_eq!(error.kind(), ErrorKind::Corrupt, "{path:?}, byte {at}: {error}");
+                    refusals += 1;
+                }
+            }
+        }
+        fs::write(&path, good).unwrap();
+    }
+    assert!(refusals > 100, "{refusals}");
+    inspect::<Tickets>(dir.path()).unwrap();
 }
 
 #[test]

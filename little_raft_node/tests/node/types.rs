@@ -229,7 +229,7 @@ fn a_state_that_cannot_be_loaded_again_stays_in_the_log() {
     let error = wait_for("a error", || node.status().snapshot_error);
     assert!(error.contains("`labels`"), "{error}");
     let status = node.client().0.status().wait().unwrap().to_string();
-    assert!(status.contains("the log of node 1 grows"), "{status}");
+    assert!(status.contains("log compaction is suspended at node 1"), "{status}");
     let backup = directory.path().join("backup");
     let error = node.backup(&backup).unwrap_err().to_string();
     assert!(error.contains("`labels`"), "{error}");
@@ -279,8 +279,7 @@ fn a_node_that_cannot_load_the_state_gets_no_vote() {
     // The node is a learner by then, so the change has begun.
     assert_eq!(client.add_node(2, new_address).wait(), Err(CallError::Unknown));
     // It is catching up, or has stopped at what it cannot read.
-    let warning = warning_with("the change may still complete").unwrap();
-    assert!(warning.contains("node 2"), "{warning}");
+    assert!(warning_with("may still complete, so look at the status: node 2").is_some());
     assert_eq!(node.status().voters(), [1]);
     drop(new);
 }

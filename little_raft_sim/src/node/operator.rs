@@ -407,7 +407,8 @@ impl Cluster<'_> {
         }
     }
 
-    /// Whether the nodes cannot decide which one has diverged, because another waits for a snapshot.
+    /// Whether the nodes cannot decide which one has diverged, because another waits for a
+    /// snapshot.
     fn is_disputed(&self) -> bool {
         let mut all = (0..self.hosts.len()).filter_map(|host| self.status(host));
         all.any(|status| {
@@ -417,9 +418,10 @@ impl Cluster<'_> {
         })
     }
 
-    /// A quorum must be enough for liveness. So one member stays down for now, if there is one more.
+    /// A quorum must be enough for liveness. So one member stays down for now, if there is one
+    /// more.
     pub(super) fn keep_a_node_down(&mut self) {
-        if self.operator.can_spare_a_node {
+        if self.operator.can_spare_a_node && !self.scenario.faults.is_empty() {
             let host = pick(&self.members(), &mut self.random);
             self.note(format_args!("host{host} stays down"));
             self.kill(host, false);

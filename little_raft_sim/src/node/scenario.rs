@@ -1,4 +1,5 @@
-//! What a run is made of. Each seed leaves out other kinds of faults, so that the rest reach deeper.
+//! What a run is made of. Each seed leaves out other kinds of faults, so that the rest reach
+//! deeper.
 
 use crate::Random;
 use rand::seq::IndexedRandom;
@@ -44,7 +45,8 @@ pub enum Fault {
     Diverge,
     /// A WAL loses entries that its node had applied. The node must not start, and is replaced.
     TruncatedLog,
-    /// A byte of the latest snapshot changes. Its node writes a new one, or is replaced if it needs it.
+    /// A byte of the latest snapshot changes. Its node writes a new one, or is replaced if it needs
+    /// it.
     RottenSnapshot,
     /// For a while, the methods of one node say that its machine has failed.
     MachineFailure,
@@ -154,7 +156,7 @@ impl Scenario {
             |choices: &[u64], random: &mut Random| Duration::from_millis(pick(choices, random));
         let is_durable = random.random();
         // The log of a durable state must hold the writes during the transfer of a snapshot.
-        let least_growth = if is_durable { 3_000 } else { 300 };
+        let least_growth = if is_durable { 20_000 } else { 1_500 };
         Scenario {
             founders: pick(&[1, 2, 3, 3, 3, 3, 4, 5], random),
             clients: random.random_range(1..=3),
@@ -166,7 +168,7 @@ impl Scenario {
             max_latency: millis(&[1, 1, 5, 30], random),
             bandwidth: pick(&[None, None, None, Some(100_000)], random),
             max_fsync: millis(&[1, 1, 10, 40], random),
-            snapshot_growth: pick(&[least_growth, 3_000, 1 << 20], random),
+            snapshot_growth: pick(&[least_growth, 20_000, 1 << 20], random),
             memory_budget: pick(&[8_000, 128 << 20, 128 << 20], random),
             auto_joins: random.random_ratio(1, 3),
             is_durable,

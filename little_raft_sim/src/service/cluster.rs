@@ -28,7 +28,7 @@ pub(crate) fn scenario(seed: u64) -> Scenario {
         max_latency: Duration::from_millis(1),
         bandwidth: None,
         max_fsync: Duration::from_millis(2),
-        snapshot_growth: 200,
+        snapshot_growth: 1_000,
         memory_budget: 128 << 20,
         auto_joins: false,
         is_durable: false,
