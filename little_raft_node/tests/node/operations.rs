@@ -735,6 +735,35 @@ fn a_frame_that_is_too_large_is_refused_before_it_has_arrived() {
 }
 
 #[test]
+fn an_upload_that_trickles_makes_room_for_others() {
+    let cluster = Cluster::prepare(1, None);
+    let node = cluster.builder(1).memory_budget(1 << 20).start().unwrap();
+    let mut stream = TcpStream::connect(node.address()).unwrap();
+    send_frame(&mut stream, 1, CLIENT_HELLO);
+    let mut frame = Vec::new();
+    send_frame(&mut frame, 3, &vec![0; 1 << 20]);
+    stream.write_all(&frame[..100]).unwrap();
+    // The node pings a client whose upload it has admitted.
+    read_frame(&mut stream);
+    read_frame(&mut stream);
+    let call = node.client().with_timeout(Duration::from_millis(300)).draw(&"a".repeat(100_000));
+    wait_for("the other upload has its turn", || {
+        let _ = stream.write(&[0]);
+        call.wait().ok()
+    });
+}
+
+#[test]
+fn requests_to_add_nodes_take_only_a_few_sockets() {
+    let cluster = Cluster::new(1, None);
+    cluster.client().draw("a").wait().unwrap();
+    let client = cluster.client().client().with_timeout(Duration::from_secs(2));
+    let calls: Vec<_> = (10..30).map(|id| client.add_node(id, free_address())).collect();
+    let errors: Vec<_> = calls.iter().map(|call| call.wait().unwrap_err().to_string()).collect();
+    assert!(errors.iter().any(|error| error.contains("many other nodes")), "{errors:?}");
+}
+
+#[test]
 fn a_reply_does_not_wait_until_the_state_has_nothing_to_do() {
     let cluster = Cluster::new(1, None);
     let node = &cluster.nodes[&1];

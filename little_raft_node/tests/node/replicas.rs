@@ -188,6 +188,27 @@ fn two_wiped_nodes_of_three_found_no_new_cluster() {
 }
 
 #[test]
+fn wiped_founders_found_no_cluster_beside_the_members_that_have_joined() {
+    let cluster = Cluster::prepare(5, None);
+    let start = |id: usize| {
+        let list = cluster.addresses.clone().into_iter().filter(|(it, _)| *it <= 2 || *it == id);
+        let builder = Node::<Tickets>::open(cluster.directory(id)).member(id, list);
+        let builder = if id > 2 { builder.join() } else { builder };
+        builder.cluster("tickets").auto_join().start().unwrap()
+    };
+    let nodes = [1, 2, 3, 4, 5].map(start);
+    wait_for("all vote", || nodes.iter().all(|it| it.status().voters().len() == 5).then_some(()));
+    assert_eq!(nodes[4].client().draw("a").wait(), Ok(1));
+    for id in [1, 2] {
+        nodes[id - 1].halt().unwrap();
+        fs::remove_dir_all(cluster.directory(id)).unwrap();
+    }
+    for founder in [1, 2].map(start) {
+        assert_eq!(wait_for("it serves", || founder.read(|tickets| tickets.latest).ok()), 1);
+    }
+}
+
+#[test]
 fn a_wiped_first_node_of_a_grown_cluster_stops_serving() {
     let mut cluster = Cluster::new(1, None);
     assert_eq!(cluster.client().draw("a").wait(), Ok(1));

@@ -177,6 +177,8 @@ fn a_call_that_kills_every_node_is_named_and_left_out() {
     cluster.shell.wait_for_end(1, "the previous process has ended in `deadly` at log index");
     cluster.shell.kill(2);
     cluster.shell.kill(3);
+    let error = cluster.shell.try_run("./queue recover data/1 less.backup --before 2").unwrap_err();
+    assert!(error.contains("would lose acknowledged writes"), "{error}");
     cluster.follow("A call that kills every node");
     cluster.assert_has_jobs(JOBS);
 }
