@@ -2,15 +2,15 @@
 
 use crate::clock::{Clock, Time, nanos};
 use crate::counters::Counters;
-use crate::durable::{Digest, Map, digest_of};
-use crate::laws::{Broken, Laws, broken};
+use crate::durable::{Digest, Map};
+use crate::invariants::{Invariants, Observed, Violation, violation};
 use crate::network::{Network, Packet};
 use crate::record::Recording;
 use crate::subject::{Ending, Subject};
 use crate::{Faults, Random};
 use little_raft::{
     Hint, Index, LogId, LogUpdate, Membership, Message, Raft, ReadIndex, ReadState, Ready,
-    ReplicaID, Request, Role, Snapshot, StateMachine, Storage, Term,
+    ReplicaID, Request, Snapshot, StateMachine, Storage,
 };
 use rand::{RngExt, SeedableRng};
 use std::cmp::Reverse;
@@ -19,16 +19,16 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Where in a turn a replica crashes.
+/// Where in an iteration a replica crashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CrashPoint {
-    BeforeOutputs,
+    BeforeReady,
     AfterAppends,
-    InSave,
-    AfterSave,
+    InFsync,
+    AfterFsync,
     AmongMessages,
     Applying,
-    AfterTurn,
+    AfterIteration,
 }
 
 /// Something that happens at a certain time.
@@ -36,10 +36,10 @@ pub(crate) enum CrashPoint {
 pub(crate) enum Event {
     /// The packet in this slot of the network arrives.
     Arrival(usize),
-    /// A replica takes a turn.
-    Turn(ReplicaID),
-    /// The save with this number ends.
-    SaveEnds(ReplicaID, u64),
+    /// A replica runs an iteration.
+    Iteration(ReplicaID),
+    /// The fsync with this number ends.
+    FsyncEnds(ReplicaID, u64),
     /// A replica starts.
     Start(ReplicaID),
     /// A client proposes transitions, or reads.
@@ -75,49 +75,12 @@ pub(crate) struct OpenReads {
     pub(crate) committed: Index,
 }
 
-/// A save in progress, and what must be done after it.
-pub(crate) struct Saving<S: Subject> {
+/// An fsync in progress, and what must be done after it.
+pub(crate) struct Persisting<S: Subject> {
     pub(crate) number: u64,
     pub(crate) began: Time,
     pub(crate) ready: Ready<S::Transition, S::Data>,
     pub(crate) crash: Option<CrashPoint>,
-    /// The replica asks for votes (`false`) or pre-votes (`true`).
-    pub(crate) election: Option<bool>,
-}
-
-/// What can be seen of a replica.
-#[derive(Clone, Debug)]
-pub(crate) struct Seen {
-    pub(crate) term: Term,
-    pub(crate) leader: Option<ReplicaID>,
-    pub(crate) leads: bool,
-    pub(crate) last: LogId,
-    pub(crate) commit: Index,
-    pub(crate) applied: Index,
-    pub(crate) membership: Arc<Membership>,
-    /// At a leader, how far the logs of the others are the same.
-    pub(crate) matched: Vec<(ReplicaID, Index)>,
-}
-
-impl Seen {
-    pub(crate) fn of<T: Clone, D: Clone>(raft: &Raft<T, D>) -> Seen {
-        let mut matched = Vec::new();
-        if let Role::Leader { peers, .. } = &raft.role {
-            for (id, peer) in peers {
-                matched.push((*id, peer.matched));
-            }
-        }
-        Seen {
-            term: raft.term,
-            leader: raft.leader,
-            leads: matches!(raft.role, Role::Leader { .. }),
-            last: raft.log.last(),
-            commit: raft.commit,
-            applied: raft.applied,
-            membership: raft.log.membership().clone(),
-            matched,
-        }
-    }
 }
 
 /// A replica between its start and its next crash.
@@ -126,9 +89,7 @@ pub(crate) struct Running<S: Subject> {
     pub(crate) storage: S::Storage,
     pub(crate) machine: S::Machine,
     /// What was last seen of it.
-    pub(crate) seen: Seen,
-    /// The last term that it was seen to lead.
-    pub(crate) led: Term,
+    pub(crate) observed: Observed,
     pub(crate) messages: Vec<MessageOf<S>>,
     pub(crate) hints: Vec<Hint>,
     pub(crate) requests: Vec<Request>,
@@ -139,7 +100,7 @@ pub(crate) struct Running<S: Subject> {
     /// The numbers of the proposals that have not ended.
     pub(crate) open: Map<Digest, u64>,
     pub(crate) reads: Vec<OpenReads>,
-    pub(crate) saving: Option<Saving<S>>,
+    pub(crate) persisting: Option<Persisting<S>>,
     /// How many transitions of the next entry have been applied.
     pub(crate) applied_in_entry: usize,
     pub(crate) applied_since_snapshot: usize,
@@ -152,11 +113,10 @@ impl<S: Subject> Running<S> {
         raft: Raft<S::Transition, S::Data>, storage: S::Storage, machine: S::Machine,
     ) -> Running<S> {
         Running {
-            seen: Seen::of(&raft),
+            observed: Observed::of(&raft),
             raft,
             storage,
             machine,
-            led: 0,
             messages: Vec::new(),
             hints: Vec::new(),
             requests: Vec::new(),
@@ -165,7 +125,7 @@ impl<S: Subject> Running<S> {
             proposals: BTreeMap::new(),
             open: Map::default(),
             reads: Vec::new(),
-            saving: None,
+            persisting: None,
             applied_in_entry: 0,
             applied_since_snapshot: 0,
             unfinished_snapshot: None,
@@ -177,13 +137,13 @@ impl<S: Subject> Running<S> {
 pub(crate) struct Node<S: Subject> {
     pub(crate) replica: Option<Running<S>>,
     pub(crate) clock: Clock,
-    /// When the next turn is.
-    pub(crate) turn_at: Time,
+    /// When the next iteration is.
+    pub(crate) iteration_at: Time,
     pub(crate) paused_until: Time,
-    /// Where in the next turn the replica crashes.
+    /// Where in the next iteration the replica crashes.
     pub(crate) crash: Option<CrashPoint>,
     pub(crate) starts: u64,
-    /// How long the next save takes, if it takes unusually long.
+    /// How long the next fsync takes, if it takes unusually long.
     pub(crate) stall: Option<Time>,
 }
 
@@ -192,7 +152,7 @@ impl<S: Subject> Node<S> {
         Node {
             replica: None,
             clock: Clock::new(0, 1_000_000, Duration::ZERO),
-            turn_at: Time::MAX,
+            iteration_at: Time::MAX,
             paused_until: 0,
             crash: None,
             starts: 0,
@@ -201,7 +161,7 @@ impl<S: Subject> Node<S> {
     }
 }
 
-/// A cluster with faults. Everything that happens follows from one seed.
+/// A cluster with faults. It is deterministic: one seed decides the whole run.
 pub struct Simulation<S: Subject> {
     pub(crate) subject: S,
     pub(crate) faults: Faults,
@@ -212,8 +172,10 @@ pub struct Simulation<S: Subject> {
     pub(crate) scheduled: u64,
     pub(crate) nodes: Vec<Node<S>>,
     pub(crate) network: Network<S::Transition, S::Data>,
-    pub(crate) laws: Laws,
+    pub(crate) invariants: Invariants,
     pub(crate) counters: Counters,
+    /// The last committed index that the counters include.
+    pub(crate) counted_commit: Index,
     pub(crate) next_proposal: u64,
     pub(crate) next_read: u64,
     /// How proposals ended, and how reads were answered, after the faults had ended.
@@ -244,11 +206,12 @@ impl<S: Subject> Simulation<S> {
         Self::with_faults(subject, faults, seed)
     }
 
-    /// A cluster with these faults, at random times and places.
+    /// A cluster with these faults, at random times and replicas.
     pub fn with_faults(mut subject: S, faults: Faults, seed: u64) -> Self {
         subject.begin(&faults);
         let replicas = faults.voters + faults.joining;
-        let noop = digest_of(&subject.noop());
+        let membership =
+            Membership { voters: (0..faults.voters).collect(), ..Membership::default() };
         let mut base = LogId::default();
         if let Some(snapshot) = subject.machine(0).get_snapshot() {
             base.index = snapshot.last_included_index;
@@ -261,7 +224,8 @@ impl<S: Subject> Simulation<S> {
             scheduled: 0,
             nodes: (0..replicas).map(|_| Node::new()).collect(),
             network: Network::new(replicas),
-            laws: Laws::new(replicas, faults.voters, base, noop),
+            invariants: Invariants::new(replicas, membership, base),
+            counted_commit: base.index,
             counters: Counters::default(),
             next_proposal: 0,
             next_read: 0,
@@ -276,11 +240,11 @@ impl<S: Subject> Simulation<S> {
             let at = simulation.random.random_range(0..50_000_000);
             simulation.schedule(at, Event::Start(id));
         }
-        simulation.schedule_disturbances();
+        simulation.schedule_faults();
         simulation
     }
 
-    /// Writes down everything that happens; see [`trace`](Self::trace).
+    /// Records everything that happens; see [`trace`](Self::trace).
     pub fn traced(mut self) -> Self {
         self.trace = Some(Vec::new());
         self
@@ -301,31 +265,31 @@ impl<S: Subject> Simulation<S> {
         self.trace.as_deref().unwrap_or_default()
     }
 
-    /// Runs to the end: first with faults, and then until the cluster has shown that it works.
+    /// Runs to the end: first with faults, and then through the liveness phase.
     ///
     /// # Errors
-    /// The first law that was broken.
-    pub fn run(&mut self) -> Result<(), Broken> {
+    /// The first invariant that was violated.
+    pub fn run(&mut self) -> Result<(), Violation> {
         self.run_until(nanos(self.faults.duration))?;
         if self.faults.must_recover {
-            self.settle()?;
+            self.check_liveness()?;
         }
         match self.subject.verdict() {
             Ok(undecided) => self.counters.undecided += undecided,
-            Err(detail) => return broken("linearizability", detail),
+            Err(detail) => return violation("linearizability", detail),
         }
         Ok(())
     }
 
-    /// Runs to the end, as [`run`](Self::run) does. A panic counts as a broken law.
+    /// Runs to the end, as [`run`](Self::run) does. A panic counts as a violated invariant.
     ///
     /// # Errors
-    /// The first law that was broken.
-    pub fn run_caught(&mut self) -> Result<(), Broken> {
+    /// The first invariant that was violated.
+    pub fn run_caught(&mut self) -> Result<(), Violation> {
         catch_unwind(AssertUnwindSafe(|| self.run())).unwrap_or_else(|panic| {
             let text = panic.downcast_ref::<&str>().map(|text| text.to_string());
             let text = text.or_else(|| panic.downcast_ref::<String>().cloned());
-            broken("panic", text.unwrap_or_default())
+            violation("panic", text.unwrap_or_default())
         })
     }
 
@@ -334,7 +298,7 @@ impl<S: Subject> Simulation<S> {
         Duration::from_nanos(self.now)
     }
 
-    pub(crate) fn run_until(&mut self, end: Time) -> Result<(), Broken> {
+    pub(crate) fn run_until(&mut self, end: Time) -> Result<(), Violation> {
         while let Some(Reverse((at, ..))) = self.queue.peek()
             && *at <= end
         {
@@ -352,15 +316,15 @@ impl<S: Subject> Simulation<S> {
         self.queue.push(Reverse((at, self.scheduled, event)));
     }
 
-    pub(crate) fn happen(&mut self, event: Event) -> Result<(), Broken> {
+    pub(crate) fn happen(&mut self, event: Event) -> Result<(), Violation> {
         self.record();
         match event {
             Event::Arrival(slot) => {
                 self.arrive(slot);
                 Ok(())
             }
-            Event::Turn(id) => self.take_turn_if_due(id),
-            Event::SaveEnds(id, number) => self.end_save_if_due(id, number),
+            Event::Iteration(id) => self.run_iteration_if_due(id),
+            Event::FsyncEnds(id, number) => self.end_fsync_if_due(id, number),
             Event::Start(id) => self.start(id),
             Event::CrashHint(crashed) => {
                 self.counters.crash_hints += 1;
@@ -370,7 +334,7 @@ impl<S: Subject> Simulation<S> {
                 Ok(())
             }
             _ if self.is_calm => Ok(()),
-            _ => self.disturb(event),
+            _ => self.inject(event),
         }
     }
 
@@ -382,7 +346,7 @@ impl<S: Subject> Simulation<S> {
         }
     }
 
-    /// There is something new for a replica. It takes a turn now or a little later.
+    /// There is something new for a replica. It runs an iteration now or a little later.
     pub(crate) fn wake_soon(&mut self, id: ReplicaID) {
         let idleness = nanos(self.faults.idleness);
         let mut at = self.now;
@@ -395,59 +359,59 @@ impl<S: Subject> Simulation<S> {
     pub(crate) fn wake_at(&mut self, id: ReplicaID, at: Time) {
         let node = &mut self.nodes[id];
         let at = at.max(node.paused_until);
-        if at < node.turn_at {
-            node.turn_at = at;
-            self.schedule(at, Event::Turn(id));
+        if at < node.iteration_at {
+            node.iteration_at = at;
+            self.schedule(at, Event::Iteration(id));
         }
     }
 
-    fn take_turn_if_due(&mut self, id: ReplicaID) -> Result<(), Broken> {
+    fn run_iteration_if_due(&mut self, id: ReplicaID) -> Result<(), Violation> {
         let node = &mut self.nodes[id];
-        if node.turn_at > self.now {
+        if node.iteration_at > self.now {
             return Ok(());
         }
-        node.turn_at = Time::MAX;
+        node.iteration_at = Time::MAX;
         if node.paused_until > self.now {
             let until = node.paused_until;
             self.wake_at(id, until);
             return Ok(());
         }
         match node.replica.take() {
-            Some(replica) => self.turn(id, replica),
+            Some(replica) => self.iterate(id, replica),
             None => Ok(()),
         }
     }
 
-    fn end_save_if_due(&mut self, id: ReplicaID, number: u64) -> Result<(), Broken> {
+    fn end_fsync_if_due(&mut self, id: ReplicaID, number: u64) -> Result<(), Violation> {
         let node = &mut self.nodes[id];
         let is_due = |replica: &mut Running<S>| {
-            replica.saving.as_ref().is_some_and(|saving| saving.number == number)
+            replica.persisting.as_ref().is_some_and(|persisting| persisting.number == number)
         };
         if node.paused_until > self.now {
             let until = node.paused_until;
-            self.schedule(until, Event::SaveEnds(id, number));
+            self.schedule(until, Event::FsyncEnds(id, number));
             return Ok(());
         }
         match node.replica.take_if(is_due) {
-            Some(replica) => self.end_save(id, replica),
+            Some(replica) => self.end_fsync(id, replica),
             None => Ok(()),
         }
     }
 
     /// Starts a replica with what its storage holds.
-    fn start(&mut self, id: ReplicaID) -> Result<(), Broken> {
+    fn start(&mut self, id: ReplicaID) -> Result<(), Violation> {
         if self.nodes[id].replica.is_some() {
             return Ok(());
         }
         let mut storage = self.subject.storage(id);
         let mut machine = self.subject.machine(id);
-        let saved = match storage.load() {
-            Ok(saved) => saved,
-            Err(error) => return broken("storage", format!("{id} cannot load: {error}")),
+        let persisted = match storage.load() {
+            Ok(persisted) => persisted,
+            Err(error) => return violation("storage", format!("{id} cannot load: {error}")),
         };
-        self.recovered(id, saved.as_ref())?;
-        let saved = match saved {
-            Some(saved) => Some(saved),
+        self.recovered(id, persisted.as_ref())?;
+        let persisted = match persisted {
+            Some(persisted) => Some(persisted),
             // The others get their state from the leader.
             None if id < self.faults.voters => {
                 self.begin_with_state(id, &mut storage, &mut machine)?
@@ -457,12 +421,13 @@ impl<S: Subject> Simulation<S> {
         let applied = machine.get_applied_index();
         if applied > 0 {
             self.counters.states_on_disk += 1;
-            self.laws.reaches(id, applied, self.subject.digest(&machine))?;
+            self.invariants.applied(id, applied, &self.subject.digest(&machine))?;
         }
         let mut raft = self.new_raft(id);
-        if let Err(error) = raft.load(saved, applied) {
-            return broken("start", format!("{id}: {error}"));
+        if let Err(error) = raft.load(persisted, applied) {
+            return violation("start", format!("{id}: {error}"));
         }
+        self.invariants.starts(&raft);
         note!(self, "{id} starts with {:?}, applied {applied}", raft.log.last());
         let rate = if self.is_calm { 1_000_000 } else { self.draw_clock_rate() };
         let node = &mut self.nodes[id];
@@ -495,12 +460,12 @@ impl<S: Subject> Simulation<S> {
     /// The first start of a replica whose state machine has a state to begin with.
     fn begin_with_state(
         &mut self, id: ReplicaID, storage: &mut S::Storage, machine: &mut S::Machine,
-    ) -> Result<Option<UpdateOf<S>>, Broken> {
+    ) -> Result<Option<UpdateOf<S>>, Violation> {
         let Some(mut snapshot) = machine.get_snapshot() else { return Ok(None) };
         snapshot.last_included_term = 0;
         let voters = (0..self.faults.voters).collect();
         let membership = Membership { voters, ..Membership::default() };
-        let change = LogUpdate {
+        let update = LogUpdate {
             term: 0,
             voted_for: None,
             base: snapshot.last(),
@@ -509,11 +474,11 @@ impl<S: Subject> Simulation<S> {
             entries: Vec::new(),
             snapshot: Some(snapshot),
         };
-        if let Err(error) = storage.persist(change.clone()) {
-            return broken("storage", format!("{id} cannot save its first state: {error}"));
+        if let Err(error) = storage.persist(update.clone()) {
+            return violation("storage", format!("{id} cannot persist its first state: {error}"));
         }
-        self.laws.saves(id, &change)?;
-        Ok(Some(change))
+        self.invariants.persists(id, &update)?;
+        Ok(Some(update))
     }
 
     fn start_later(&mut self, id: ReplicaID) {
@@ -521,7 +486,7 @@ impl<S: Subject> Simulation<S> {
         self.schedule(self.now + down, Event::Start(id));
     }
 
-    /// A replica crashes. What it has not saved is lost.
+    /// A replica crashes. What it has not persisted is lost.
     pub(crate) fn crash(&mut self, id: ReplicaID, replica: Running<S>, why: &str) {
         note!(self, "{id} crashes: {why}");
         let mut numbers: Vec<u64> = replica.open.values().copied().collect();
@@ -532,7 +497,7 @@ impl<S: Subject> Simulation<S> {
         for number in numbers {
             self.end_proposal(number, Ending::Unknown, &replica.machine);
         }
-        self.nodes[id].turn_at = Time::MAX;
+        self.nodes[id].iteration_at = Time::MAX;
         self.nodes[id].paused_until = self.now;
         self.start_later(id);
         if self.faults.crash_hints {
@@ -554,9 +519,9 @@ impl<S: Subject> Simulation<S> {
         let mut latest = None;
         for (id, node) in self.nodes.iter().enumerate() {
             if let Some(replica) = &node.replica
-                && replica.seen.leads
+                && replica.observed.leads
             {
-                latest = latest.max(Some((replica.seen.term, id)));
+                latest = latest.max(Some((replica.observed.term, id)));
             }
         }
         latest.map(|(_, id)| id)

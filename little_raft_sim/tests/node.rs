@@ -8,8 +8,8 @@ use std::time::Duration;
 fn run(seed: u64) -> (Coverage, Vec<String>) {
     let mut ledger = Ledger;
     let mut cluster = Cluster::new(&mut ledger, Scenario::draw(seed), seed);
-    if let Err(broken) = cluster.run() {
-        panic!("{}\nseed {seed} breaks {broken}", cluster.trace().join("\n"));
+    if let Err(violation) = cluster.run() {
+        panic!("{}\nseed {seed} violates {violation}", cluster.trace().join("\n"));
     }
     (cluster.coverage().clone(), cluster.trace().to_vec())
 }

@@ -1,8 +1,9 @@
-//! State machines and storages with mistakes. The simulator must find each of them.
+//! State machines and storages with bugs. The simulator must find each of them.
 
 use little_raft::{
     LogUpdate, ReplicaID, Snapshot, StateMachine, StateMachineTransition, Storage, TransitionState,
 };
+use little_raft_sim::invariants::STATE_MACHINE_SAFETY;
 use little_raft_sim::{Faults, MemoryStorage, Random, Simulation, Subject, shrink};
 use std::collections::BTreeMap;
 use std::io::Result;
@@ -10,20 +11,20 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Mistake {
+enum Bug {
     Nothing,
-    /// The storage ignores every seventh save.
-    ForgetsSaves,
+    /// The storage ignores every seventh fsync.
+    LosesWrites,
     /// The state machine does something else on replica 1.
     DependsOnReplica,
     /// The snapshot lacks a part of the state.
     ForgetsInSnapshots,
-    /// The state on disk is newer than the index that is saved with it.
+    /// The state on disk is newer than the index that is persisted with it.
     AppliesTwice,
     /// Clients see a value that was never written.
     WrongValue,
 }
-use Mistake::*;
+use Bug::*;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Add(u64);
@@ -50,7 +51,7 @@ struct StateOnDisk {
 }
 
 struct Sum {
-    mistake: Mistake,
+    bug: Bug,
     id: ReplicaID,
     state: State,
     disk: Arc<Mutex<StateOnDisk>>,
@@ -60,7 +61,7 @@ impl StateMachine<Add, State> for Sum {
     fn register_transition_state(&mut self, _: u64, _: TransitionState) {}
 
     fn apply_transition(&mut self, Add(mut number): Add) {
-        if self.mistake == DependsOnReplica && self.id == 1 && self.state.count == 20 {
+        if self.bug == DependsOnReplica && self.id == 1 && self.state.count == 20 {
             number += 1;
         }
         self.state.sum = self.state.sum.wrapping_mul(31).wrapping_add(number);
@@ -78,13 +79,13 @@ impl StateMachine<Add, State> for Sum {
     fn register_applied_index(&mut self, last_index: usize, _: usize) {
         let mut disk = self.disk.lock().unwrap();
         disk.state = self.state;
-        let is_late = self.mistake == AppliesTwice && last_index.is_multiple_of(5);
+        let is_late = self.bug == AppliesTwice && last_index.is_multiple_of(5);
         disk.applied = if is_late { last_index - 1 } else { last_index };
     }
 
     fn create_snapshot(&mut self, last_index: usize, last_term: usize) -> Snapshot<State> {
         let mut data = self.state;
-        if self.mistake == ForgetsInSnapshots {
+        if self.bug == ForgetsInSnapshots {
             data.count = 0;
         }
         Snapshot { last_included_index: last_index, last_included_term: last_term, data }
@@ -98,8 +99,8 @@ impl StateMachine<Add, State> for Sum {
 
 struct Disk {
     memory: MemoryStorage<Add, State>,
-    mistake: Mistake,
-    saves: usize,
+    bug: Bug,
+    fsyncs: usize,
 }
 
 impl Storage<Add, State> for Disk {
@@ -108,8 +109,8 @@ impl Storage<Add, State> for Disk {
     }
 
     fn persist(&mut self, change: LogUpdate<Add, State>) -> Result<()> {
-        self.saves += 1;
-        if self.mistake == ForgetsSaves && self.saves.is_multiple_of(7) {
+        self.fsyncs += 1;
+        if self.bug == LosesWrites && self.fsyncs.is_multiple_of(7) {
             return Ok(());
         }
         self.memory.persist(change)
@@ -117,14 +118,14 @@ impl Storage<Add, State> for Disk {
 }
 
 struct Sums {
-    mistake: Mistake,
+    bug: Bug,
     disks: BTreeMap<ReplicaID, MemoryStorage<Add, State>>,
     states: BTreeMap<ReplicaID, Arc<Mutex<StateOnDisk>>>,
 }
 
 impl Sums {
-    fn new(mistake: Mistake) -> Sums {
-        Sums { mistake, disks: BTreeMap::new(), states: BTreeMap::new() }
+    fn new(bug: Bug) -> Sums {
+        Sums { bug, disks: BTreeMap::new(), states: BTreeMap::new() }
     }
 }
 
@@ -137,12 +138,12 @@ impl Subject for Sums {
     fn machine(&mut self, id: ReplicaID) -> Sum {
         let disk = self.states.entry(id).or_default().clone();
         let state = disk.lock().unwrap().state;
-        Sum { mistake: self.mistake, id, state, disk }
+        Sum { bug: self.bug, id, state, disk }
     }
 
     fn storage(&mut self, id: ReplicaID) -> Disk {
         let memory = self.disks.entry(id).or_default().clone();
-        Disk { memory, mistake: self.mistake, saves: 0 }
+        Disk { memory, bug: self.bug, fsyncs: 0 }
     }
 
     fn noop(&self) -> Add {
@@ -158,7 +159,7 @@ impl Subject for Sums {
     }
 
     fn verdict(&mut self) -> std::result::Result<u64, String> {
-        if self.mistake == WrongValue { Err("this value was never written".into()) } else { Ok(0) }
+        if self.bug == WrongValue { Err("this value was never written".into()) } else { Ok(0) }
     }
 }
 
@@ -166,40 +167,41 @@ fn faults() -> Faults {
     Faults { crashes: Some(Duration::from_secs(1)), snapshot_delta: 10, ..Faults::none(3) }
 }
 
-/// The first law that is broken with some seeds, if there is one.
-fn law_broken_by(mistake: Mistake) -> Option<&'static str> {
+/// The first invariant that is violated with some seeds, if there is one.
+fn invariant_violated_by(bug: Bug) -> Option<&'static str> {
     for seed in 0..20 {
-        let mut simulation = Simulation::with_faults(Sums::new(mistake), faults(), seed);
-        if let Err(broken) = simulation.run() {
-            return Some(broken.law);
+        let mut simulation = Simulation::with_faults(Sums::new(bug), faults(), seed);
+        if let Err(violation) = simulation.run() {
+            return Some(violation.invariant);
         }
     }
     None
 }
 
 #[test]
-fn a_subject_without_mistakes_breaks_no_law() {
-    assert_eq!(law_broken_by(Nothing), None);
+fn a_subject_without_bugs_violates_no_invariant() {
+    assert_eq!(invariant_violated_by(Nothing), None);
 }
 
 #[test]
-fn each_mistake_breaks_a_law() {
-    for (mistake, law) in [
-        (ForgetsSaves, "storage"),
-        (DependsOnReplica, "same states"),
-        (ForgetsInSnapshots, "same states"),
-        (AppliesTwice, "same states"),
+fn each_bug_violates_an_invariant() {
+    for (bug, invariant) in [
+        (LosesWrites, "storage"),
+        (DependsOnReplica, STATE_MACHINE_SAFETY),
+        (ForgetsInSnapshots, STATE_MACHINE_SAFETY),
+        (AppliesTwice, STATE_MACHINE_SAFETY),
         (WrongValue, "linearizability"),
     ] {
-        assert_eq!(law_broken_by(mistake), Some(law), "{mistake:?}");
+        assert_eq!(invariant_violated_by(bug), Some(invariant), "{bug:?}");
     }
 }
 
 #[test]
 fn a_failure_is_shrunk_to_the_faults_that_matter() {
     let subject = || Sums::new(DependsOnReplica);
-    let (simpler, _, broken) = shrink(subject, faults(), 0, 3).expect("the law is broken");
-    assert_eq!(broken.law, "same states");
+    let (simpler, _, violation) =
+        shrink(subject, faults(), 0, 3).expect("the invariant is violated");
+    assert_eq!(violation.invariant, STATE_MACHINE_SAFETY);
     assert_eq!(simpler.crashes, None);
     assert!(simpler.duration < faults().duration);
     assert!(shrink(|| Sums::new(Nothing), faults(), 0, 3).is_none());

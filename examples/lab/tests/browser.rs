@@ -1,5 +1,5 @@
-//! Runs the tests in `browser.js` in a headless Chromium, if there is one on the PATH. `TEST="a click"` runs only
-//! those with these words in their names.
+//! Runs the tests in `browser.js` in a headless Chromium, if there is one on the PATH.
+//! `TEST="a click"` runs only those with these words in their names.
 
 use lab::page::PageFile;
 use lab::server;
@@ -18,10 +18,10 @@ const DEADLINE: Duration = Duration::from_secs(120);
 /// Finds a browser that these tests can use.
 fn find_chromium() -> Option<PathBuf> {
     let path = env::var_os("PATH")?;
-    for folder in env::split_paths(&path) {
+    for dir in env::split_paths(&path) {
         for name in ["chromium", "chromium-browser", "google-chrome", "google-chrome-stable"] {
-            if folder.join(name).is_file() {
-                return Some(folder.join(name));
+            if dir.join(name).is_file() {
+                return Some(dir.join(name));
             }
         }
     }
@@ -63,7 +63,7 @@ fn simulator_trace() -> Vec<u8> {
     let simulation = Simulation::new(Registers::default(), 8);
     let mut simulation =
         simulation.recorded("a run for this test", |write| write.number.to_string());
-    simulation.run().expect("all laws hold");
+    simulation.run().expect("all invariants hold");
     let recorder = simulation.recording().expect("it is recorded");
     recorder.note("the end of the run");
     let mut file = Vec::new();

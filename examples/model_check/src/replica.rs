@@ -2,18 +2,19 @@
 
 use crate::bounds::Bounds;
 use crate::fingerprint::{Edge, describe_packet, describe_replica};
-use little_raft::{Body, LogId, ReplicaID, Request, Role, Snapshot, Term};
+use little_raft::{LogId, ReplicaID, Request, Role, Snapshot};
 use little_raft_sim::append_to;
+use little_raft_sim::invariants::Monitor;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// The time between two heartbeats, and how far a timeout moves the clock.
 pub(crate) const HEARTBEAT: Duration = Duration::from_secs(5);
-/// The time without a leader after which an election starts. It is always the same, because the checker
-/// decides when a timer runs out. In a real cluster it is longer than the time between two heartbeats.
-/// Here it is shorter, so that a leader without answers stops at its second heartbeat, and not later. This
-/// leaves fewer states.
+/// The time without a leader after which an election starts. It is always the same, because the
+/// checker decides when a timer runs out. In a real cluster it is longer than the time between two
+/// heartbeats. Here it is shorter, so that a leader without answers stops at its second heartbeat,
+/// and not later. This leaves fewer states.
 const ELECTION: Duration = Duration::from_secs(3);
 /// Every input takes a little time.
 const TICK: Duration = Duration::from_micros(1);
@@ -39,7 +40,7 @@ pub(crate) type Message = little_raft::Message<Transition, Applied>;
 /// One input of a replica.
 #[derive(Clone)]
 pub enum Input {
-    /// The replica starts, with what it has saved.
+    /// The replica starts, with what it has persisted.
     Start,
     /// A message arrives.
     Message(Arc<Packet>),
@@ -49,22 +50,22 @@ pub enum Input {
     Tick,
     /// A user proposes the transition with this number.
     Propose(u8),
-    /// A user asks for the change of the configuration.
+    /// A user asks for the membership change.
     ChangeMembers,
     /// A user asks for another leader.
     TransferLeadership(ReplicaID),
 }
 
-/// Where in a turn a replica crashes.
+/// Where in an iteration a replica crashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CrashPoint {
-    /// The entries are sent, but nothing is saved.
-    BeforeSave,
-    /// The change is saved, but the messages that had to wait for that are not sent.
-    AfterSave,
+    /// The entries are sent, but nothing is persisted.
+    BeforeFsync,
+    /// The update is durable, but the messages that had to wait for that are not sent.
+    AfterFsync,
 }
 
-/// A message on its way.
+/// A message in flight.
 pub struct Packet {
     /// The message, which names its sender and its receiver.
     pub message: Message,
@@ -77,7 +78,7 @@ pub struct Packet {
 pub struct Replica {
     /// Its id.
     pub id: ReplicaID,
-    /// What is saved.
+    /// What is persisted.
     pub disk: LogUpdate,
     /// What a crash destroys; nothing if the replica is down.
     pub running: Option<Running>,
@@ -99,11 +100,9 @@ pub struct Running {
 }
 
 /// What one input leads to.
-pub(crate) struct Turn {
+pub(crate) struct Iteration {
     pub(crate) replica: Arc<Replica>,
     pub(crate) sent: Vec<Arc<Packet>>,
-    /// The terms in which the replica has acted as the leader.
-    pub(crate) led: BTreeSet<Term>,
 }
 
 impl Replica {
@@ -127,54 +126,57 @@ impl Replica {
         matches!(raft.role, Role::Leader { .. }).then_some(raft)
     }
 
-    /// Whether an entry is saved here, be it in the log or as a part of a snapshot.
-    pub fn has_saved(&self, index: usize, entry: &Entry) -> bool {
-        index <= self.disk.base.index || self.saved_entry(index) == Some(entry)
-    }
-
-    /// The saved entry at an index, unless it has been removed.
-    pub fn saved_entry(&self, index: usize) -> Option<&Entry> {
-        self.disk.entries.get(index.checked_sub(self.disk.base.index + 1)?)
-    }
-
-    /// Takes one turn, as [`little_raft::Replica`] does. Returns nothing if the input is a request
-    /// that is refused.
+    /// Runs one iteration, as [`little_raft::Replica`] does. Returns nothing if the input is a
+    /// request that is refused.
     ///
     /// # Panics
-    /// If the protocol panics, or refuses to start with what it has saved.
-    pub(crate) fn turn(
-        &self, input: &Input, crash: Option<CrashPoint>, bounds: &Bounds,
-    ) -> Option<Turn> {
+    /// If the protocol panics, refuses to start from what it has persisted, or holds back a
+    /// committed entry.
+    pub(crate) fn iterate(
+        &self, input: &Input, crash: Option<CrashPoint>, bounds: &Bounds, history: &mut Monitor,
+    ) -> Option<Iteration> {
         let mut next = self.clone();
-        let mut running = next.running.take().unwrap_or_else(|| self.start(bounds));
+        let mut running = next.running.take().unwrap_or_else(|| self.start(bounds, history));
         let raft = &mut running.raft;
-        let now = take_in(raft, input, bounds)?;
+        let now = take_in(raft, input, bounds, history)?;
+        history.check(|invariants| invariants.observe(raft));
         let ready = raft.ready(now);
+        history.check(|invariants| invariants.ready(raft, &ready));
+        for message in &ready.before_persist {
+            history.check(|invariants| invariants.sends(self.id, message));
+        }
         let mut sent = ready.before_persist;
-        if crash == Some(CrashPoint::BeforeSave) {
-            return Some(next.end_turn(sent, bounds));
+        if crash == Some(CrashPoint::BeforeFsync) {
+            return Some(next.end_iteration(sent, bounds));
         }
-        if let Some(change) = ready.update {
-            append_to(&mut next.disk, change);
+        if let Some(update) = ready.update {
+            history.check(|invariants| invariants.persists(self.id, &update));
+            append_to(&mut next.disk, update);
         }
-        if crash == Some(CrashPoint::AfterSave) {
-            return Some(next.end_turn(sent, bounds));
+        if crash == Some(CrashPoint::AfterFsync) {
+            return Some(next.end_iteration(sent, bounds));
         }
         raft.persisted();
+        history.check(|invariants| invariants.observe(raft));
+        for message in &ready.after_persist {
+            history.check(|invariants| invariants.sends(self.id, message));
+        }
         sent.extend(ready.after_persist);
-        running.update_state_machine(bounds.snapshot_delta);
+        running.update_state_machine(bounds.snapshot_delta, history);
+        history.check(|invariants| invariants.ends_iteration(&running.raft));
+        assert_eq!(running.applied.len(), running.raft.commit, "a committed entry is not applied");
         next.running = Some(running);
-        Some(next.end_turn(sent, bounds))
+        Some(next.end_iteration(sent, bounds))
     }
 
-    /// What is left after a crash between two turns.
-    pub(crate) fn crash(&self, bounds: &Bounds) -> Turn {
+    /// What is left after a crash between two iterations.
+    pub(crate) fn crash(&self, bounds: &Bounds) -> Iteration {
         let mut next = self.clone();
         next.running = None;
-        next.end_turn(Vec::new(), bounds)
+        next.end_iteration(Vec::new(), bounds)
     }
 
-    fn start(&self, bounds: &Bounds) -> Running {
+    fn start(&self, bounds: &Bounds, history: &mut Monitor) -> Running {
         let voters = BTreeSet::new();
         let mut raft =
             Raft::new(self.id, voters, Transition::Noop, HEARTBEAT, ELECTION..=ELECTION, 0);
@@ -182,32 +184,29 @@ impl Replica {
         raft.max_inflight = bounds.limit;
         // The first election would come at once.
         raft.election_at = ELECTION;
-        raft.load(Some(self.disk.clone()), 0).expect("a replica must start with what it has saved");
+        raft.load(Some(self.disk.clone()), 0)
+            .expect("a replica must start with what it has persisted");
+        history.invariants.starts(&raft);
         Running { raft, applied: Vec::new() }
     }
 
-    fn end_turn(mut self, sent: Vec<Message>, bounds: &Bounds) -> Turn {
-        let mut led = BTreeSet::new();
+    fn end_iteration(mut self, sent: Vec<Message>, bounds: &Bounds) -> Iteration {
         let mut packets = Vec::new();
         for message in sent {
-            if let Body::Append { .. } | Body::InstallSnapshot { .. } = message.body {
-                led.insert(message.term);
-            }
             let hash = describe_packet(&message);
             packets.push(Arc::new(Packet { message, hash }));
         }
-        if let Some(raft) = self.leader() {
-            led.insert(raft.term);
-        }
         self.has_crashed |= self.running.is_none();
         describe_replica(&mut self, bounds);
-        Turn { replica: Arc::new(self), sent: packets, led }
+        Iteration { replica: Arc::new(self), sent: packets }
     }
 }
 
-/// Gives one input to the protocol. Returns the time at the end of the turn, or nothing if the input
-/// is a request that is refused.
-fn take_in(raft: &mut Raft, input: &Input, bounds: &Bounds) -> Option<Duration> {
+/// Gives one input to the protocol. Returns the time at the end of the iteration, or nothing if the
+/// input is a request that is refused.
+fn take_in(
+    raft: &mut Raft, input: &Input, bounds: &Bounds, history: &mut Monitor,
+) -> Option<Duration> {
     let now = raft.now + TICK;
     match input {
         Input::Start | Input::Tick => {}
@@ -218,7 +217,9 @@ fn take_in(raft: &mut Raft, input: &Input, bounds: &Bounds) -> Option<Duration> 
         }
         Input::ChangeMembers => {
             let voters = BTreeSet::from_iter(bounds.change_to.iter().copied());
-            raft.request(Request::ChangeMembers { voters, learners: BTreeSet::new() }).ok()?;
+            let request = Request::ChangeMembers { voters, learners: BTreeSet::new() };
+            raft.request(request.clone()).ok()?;
+            history.invariants.requested(raft.term, &request);
         }
         Input::TransferLeadership(to) => raft.request(Request::TransferLeadership(*to)).ok()?,
     }
@@ -227,13 +228,17 @@ fn take_in(raft: &mut Raft, input: &Input, bounds: &Bounds) -> Option<Duration> 
 
 impl Running {
     /// Applies what is committed, and takes a snapshot if that is due.
-    fn update_state_machine(&mut self, snapshot_delta: usize) {
+    fn update_state_machine(&mut self, snapshot_delta: usize, history: &mut Monitor) {
+        let id = self.raft.id;
         if let Some(snapshot) = self.raft.take_restore() {
+            history.check(|invariants| invariants.restores(id, snapshot.last(), &snapshot.data));
             self.applied = snapshot.data;
         }
         while let Some(entry) = self.raft.next_to_apply() {
+            history.check(|invariants| invariants.applies(id, entry));
             self.applied.push(entry.clone());
-            self.raft.entry_applied();
+            let last = self.raft.entry_applied();
+            history.check(|invariants| invariants.applied(id, last.index, &self.applied));
         }
         let last = self.raft.log.id(self.raft.applied).unwrap_or_default();
         if snapshot_delta > 0 && last.index >= self.raft.log.snapshot_last().index + snapshot_delta

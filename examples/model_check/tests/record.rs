@@ -1,4 +1,4 @@
-//! The steps that the model checker finds can be written down and read again.
+//! The steps that the model checker finds can be recorded and read again.
 
 use little_raft_sim::trace::{RoleView, Trace};
 use model_check::{Bounds, Budget, ClusterModel, Network, record_path};
@@ -42,5 +42,8 @@ fn a_path_becomes_a_trace() {
     assert_eq!(trace.steps.len(), steps);
     let last = trace.steps.last().expect("there are steps");
     assert!(last.replicas.iter().any(|replica| replica.role == RoleView::Leader));
-    assert_eq!(last.notes.last().map(String::as_str), Some("This breaks a law: an example."));
+    assert_eq!(
+        last.notes.last().map(String::as_str),
+        Some("This violates an invariant: an example.")
+    );
 }

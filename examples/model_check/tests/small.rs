@@ -1,9 +1,9 @@
 //! Visits all states within small bounds, and shows that the checks can fail.
 
-use little_raft::Role;
-use model_check::laws::{committed_is_durable, leaders_are_complete, logs_match};
+use little_raft::{LogUpdate, Role};
+use little_raft_sim::invariants::{DURABILITY, LEADER_COMPLETENESS, LOG_MATCHING};
 use model_check::{
-    Action, Bounds, Budget, ClusterModel, Input, Network, Packet, Replica, State, Transition,
+    Action, Bounds, Budget, ClusterModel, Entry, Input, Network, Packet, State, Transition,
 };
 use stateright::{Checker, Model};
 use std::collections::{BTreeSet, HashMap};
@@ -27,7 +27,8 @@ fn cluster(network: Network, budget: Budget) -> Bounds {
     Bounds { servers: 3, network, limit: 100, snapshot_delta: 0, change_to: Vec::new(), budget }
 }
 
-/// Visits all states. Fails if a law is broken, or if something that must happen never does.
+/// Visits all states. Fails if an invariant is violated, or if something that must happen never
+/// does.
 fn visit_all(bounds: Bounds) {
     let checker = ClusterModel::new(bounds).checker().threads(2).spawn_dfs().join();
     assert!(checker.is_done());
@@ -109,9 +110,10 @@ struct Observation {
     next: BTreeSet<u64>,
 }
 
-/// States with the same fingerprint must have the same properties, and be followed by states with the
-/// same fingerprints. Otherwise the checker would take two states for one, and never see what only
-/// one of them leads to. Compares states on random paths; `MODEL_CHECK_STATES` multiplies their number.
+/// States with the same fingerprint must have the same properties, and be followed by states with
+/// the same fingerprints. Otherwise the checker would take two states for one, and never see what
+/// only one of them leads to. Compares states on random paths; `MODEL_CHECK_STATES` multiplies
+/// their number.
 fn same_fingerprint_means_same_future(bounds: Bounds) {
     let factor = std::env::var("MODEL_CHECK_STATES").map_or(1, |text| text.parse().unwrap());
     let model = ClusterModel::new(bounds);
@@ -123,11 +125,14 @@ fn same_fingerprint_means_same_future(bounds: Bounds) {
     while !pending.is_empty() && known.len() < 3_000 * factor {
         // The last state continues the same path, any other one begins a new one.
         let is_new_path = random.below(8) == 0;
-        let place = if is_new_path { random.below(pending.len()) } else { pending.len() - 1 };
-        let state = pending.swap_remove(place);
+        let index = if is_new_path { random.below(pending.len()) } else { pending.len() - 1 };
+        let state = pending.swap_remove(index);
         let next = model.next_states(&state);
         let observation = Observation {
-            properties: properties.iter().map(|law| (law.condition)(&model, &state)).collect(),
+            properties: properties
+                .iter()
+                .map(|property| (property.condition)(&model, &state))
+                .collect(),
             next: next.iter().map(|state| state.fingerprint).collect(),
         };
         if let Some(before) = known.get(&state.fingerprint) {
@@ -230,50 +235,53 @@ fn settle(model: &ClusterModel, mut state: State) -> State {
 }
 
 fn deliver(model: &ClusterModel, state: &State, packet: Arc<Packet>) -> State {
-    let action = Action::Turn(packet.message.to_id, Input::Message(packet), None);
+    let action = Action::Iteration(packet.message.to_id, Input::Message(packet), None);
     model.next_state(state, action).unwrap()
 }
 
 /// Replica 0 leads, and all replicas have its first entry.
 fn with_leader(model: &ClusterModel) -> State {
     let start = model.init_states().remove(0);
-    let election = model.next_state(&start, Action::Turn(0, Input::Timeout, None)).unwrap();
+    let election = model.next_state(&start, Action::Iteration(0, Input::Timeout, None)).unwrap();
     let state = settle(model, election);
-    assert_eq!(state.history.committed.len(), 1);
-    assert!(logs_match(&state));
-    assert!(leaders_are_complete(&state));
-    assert!(committed_is_durable(model, &state));
+    assert_eq!(state.history.invariants.commit(), 1);
+    assert_eq!(state.history.violation, None);
     state
 }
 
-fn replica(state: &mut State, id: usize) -> &mut Replica {
-    Arc::make_mut(&mut state.replicas[id])
+/// Lets a replica persist its disk again, after a change. Returns the invariant that this violates.
+fn rewrite_disk(
+    state: &mut State, id: usize, change: impl FnOnce(&mut LogUpdate<Transition, Vec<Entry>>),
+) -> Option<&'static str> {
+    let mut disk = state.replicas[id].disk.clone();
+    change(&mut disk);
+    let result = Arc::make_mut(&mut state.history).invariants.persists(id, &disk);
+    result.err().map(|violation| violation.invariant)
 }
 
 #[test]
-fn a_lost_entry_breaks_leader_completeness() {
-    let mut state = with_leader(&ClusterModel::new(cluster(Network::Lossy, ONE_TIMEOUT)));
-    Arc::make_mut(&mut state.history).committed[0].term = 0;
-    assert!(leaders_are_complete(&state));
-    replica(&mut state, 0).disk.entries.clear();
-    assert!(!leaders_are_complete(&state));
+fn a_lost_entry_violates_leader_completeness() {
+    let model = ClusterModel::new(cluster(Network::Lossy, Budget { transfers: 1, ..ONE_TIMEOUT }));
+    let transfer = Action::Iteration(0, Input::TransferLeadership(1), None);
+    let mut state = settle(&model, model.next_state(&with_leader(&model), transfer).unwrap());
+    assert!(state.replicas[1].leader().is_some());
+    assert_eq!(rewrite_disk(&mut state, 1, |_| {}), None);
+    assert_eq!(rewrite_disk(&mut state, 1, |disk| disk.entries.clear()), Some(LEADER_COMPLETENESS));
 }
 
 #[test]
 fn two_lost_entries_are_too_many() {
-    let model = ClusterModel::new(cluster(Network::Lossy, ONE_TIMEOUT));
-    let mut state = with_leader(&model);
-    replica(&mut state, 1).disk.entries.clear();
-    assert!(committed_is_durable(&model, &state));
-    replica(&mut state, 2).disk.entries.clear();
-    assert!(!committed_is_durable(&model, &state));
+    let mut state = with_leader(&ClusterModel::new(cluster(Network::Lossy, ONE_TIMEOUT)));
+    assert_eq!(rewrite_disk(&mut state, 1, |disk| disk.entries.clear()), None);
+    assert_eq!(rewrite_disk(&mut state, 2, |disk| disk.entries.clear()), Some(DURABILITY));
 }
 
 #[test]
-fn a_different_entry_breaks_log_matching() {
+fn a_different_entry_violates_log_matching() {
     let mut state = with_leader(&ClusterModel::new(cluster(Network::Lossy, ONE_TIMEOUT)));
-    replica(&mut state, 1).disk.entries[0].transitions = Arc::new(vec![Transition::Proposal(1)]);
-    assert!(!logs_match(&state));
+    let other = Arc::new(vec![Transition::Proposal(1)]);
+    let violated = rewrite_disk(&mut state, 1, |disk| disk.entries[0].transitions = other);
+    assert_eq!(violated, Some(LOG_MATCHING));
 }
 
 /// The fingerprints after a timeout of each replica.
@@ -282,7 +290,7 @@ fn after_timeouts(bounds: Bounds) -> Vec<u64> {
     let start = model.init_states().remove(0);
     let mut fingerprints = Vec::new();
     for id in 0..3 {
-        let state = model.next_state(&start, Action::Turn(id, Input::Timeout, None)).unwrap();
+        let state = model.next_state(&start, Action::Iteration(id, Input::Timeout, None)).unwrap();
         fingerprints.push(state.fingerprint);
     }
     fingerprints
@@ -305,7 +313,7 @@ fn votes_count_in_the_fingerprint() {
     let budget = Budget { drops: 1, ..ONE_TIMEOUT };
     let model = ClusterModel::new(Bounds { servers: 5, ..cluster(Network::Lossy, budget) });
     let start = model.init_states().remove(0);
-    let mut state = model.next_state(&start, Action::Turn(0, Input::Timeout, None)).unwrap();
+    let mut state = model.next_state(&start, Action::Iteration(0, Input::Timeout, None)).unwrap();
     state = deliver(&model, &state, state.network[0].clone());
     let vote = state.network.last().unwrap().clone();
     assert_eq!(vote.message.to_id, 0);

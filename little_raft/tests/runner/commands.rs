@@ -13,7 +13,7 @@
 //! wait n1 300                  the clock of n1 moves on, and of no other replica
 //! run 1000 [delay=50]          time passes everywhere, and messages take 1 ms, or `delay`
 //! elect n1                     the others hear no leader any more, and n1 becomes the next one
-//! win n1                       the same, but its first appends are still on their way
+//! win n1                       the same, but its first appends are still in flight
 //!
 //! propose n1 a b+c             n1 is asked to append an entry with a, and one with b and c
 //! read n1                      n1 is asked for a linearizable read
@@ -23,10 +23,10 @@
 //! streaming n2 n1              it says that a long message between the two makes progress
 //! snapshot n1                  n1 takes a snapshot of its state machine
 //!
-//! deliver [n1->n2] [Append]    the messages on their way arrive: all, or those named
+//! deliver [n1->n2] [Append]    the messages in flight arrive: all, or those named
 //! drop, hold, copy             the same choice of messages is lost, or put aside, or copied
 //! misdeliver n1->n2 n3         the same choice of messages arrives at n3 instead
-//! release                      what was put aside or copied is on its way again
+//! release                      what was put aside or copied is in flight again
 //! settle                       messages arrive until there are none
 //! message n3@5->n1 Vote        n1 receives this from n3 in term 5, whether n3 has sent it or not
 //! cut n1-n2,n3 n2->n3          these links lose all messages, in both directions or in one
@@ -44,7 +44,7 @@
 //!
 //! `show` before a command prints the messages that are sent meanwhile.
 
-use super::{Cluster, Disk, Envelope, LogUpdate, Logger, Message, Node, text::*};
+use super::{Cluster, Disk, Envelope, LogUpdate, Logger, Message, Node, require, text::*};
 use little_raft::{Hint, LogId, Membership, ReplicaID, Request, Role, Snapshot};
 use std::{collections::*, mem::take, sync::Arc, time::Duration};
 
@@ -96,7 +96,9 @@ impl Cluster {
     fn command_to(&mut self, id: ReplicaID, words: &Words) {
         match words.get(0) {
             "join" => {
-                self.nodes.insert(id, Node::default());
+                if self.nodes.insert(id, Node::default()).is_some() {
+                    self.invariants().wipes(id);
+                }
                 self.start(id);
             }
             "persisted" => self.start_from(id, words),
@@ -105,13 +107,13 @@ impl Cluster {
             "wipe" => {
                 self.stop(id);
                 self.node(id).disk = Disk::default();
-                self.node(id).has_lost_data = true;
+                self.invariants().wipes(id);
             }
             "timeout" => self.timeout(id),
             "heartbeat" => self.heartbeat(id),
             "wait" => {
                 self.node(id).clock += Duration::from_millis(parse(words.get(2)));
-                self.turn(id);
+                self.iterate(id);
             }
             "elect" => self.elect(id),
             "win" => self.win(id),
@@ -135,7 +137,7 @@ impl Cluster {
             }
             "end-fsync" => {
                 self.end_fsync(id);
-                self.turn(id);
+                self.iterate(id);
             }
             "slow-apply" => self.node(id).applies_slowly = true,
             "apply" => {
@@ -159,13 +161,15 @@ impl Cluster {
         *self = Cluster { output, limit, recorder, steps: self.steps, ..Cluster::default() };
         Logger::install();
         let voters = BTreeSet::from_iter(words.replicas());
+        self.begin_history(voters.clone());
         for id in words.replicas() {
             self.nodes.insert(id, Node { voters: voters.clone(), ..Node::default() });
             self.start(id);
         }
     }
 
-    /// Restarts a replica with a log on its disk. Of the entries up to `base` only the last is known.
+    /// Restarts a replica with a log on its disk. Of the entries up to `base` only the last is
+    /// known.
     fn start_from(&mut self, id: ReplicaID, words: &Words) {
         let entries = words.entries();
         let base: usize = words.value("base").map_or(0, parse);
@@ -175,13 +179,15 @@ impl Cluster {
         ids.extend(entries.iter().map(|(id, _)| *id));
         let voters = self.node(id).voters.clone();
         let mut membership = Arc::new(Membership { voters, ..Membership::default() });
+        let mut committed = Vec::new();
+        let mut state = Vec::new();
         for (id, entry) in &entries[..snapshot] {
-            self.laws.commits(*id, entry, id.term);
+            committed.push(entry.clone());
+            state.extend(entry.transitions.iter().cloned());
             if id.index <= base {
                 membership = entry.membership.clone().unwrap_or(membership);
             }
         }
-        let state = self.laws.state_at(snapshot).expect("the log begins at index 1");
         let last = ids[snapshot];
         let persisted = LogUpdate {
             term: words.value("term").map_or(ids[entries.len()].term, parse),
@@ -197,6 +203,7 @@ impl Cluster {
             }),
         };
         self.stop(id);
+        require(self.invariants().replaces_disk(id, &committed, &persisted));
         self.node(id).disk = Disk { persisted: Some(persisted) };
         self.start(id);
     }
@@ -206,7 +213,7 @@ impl Cluster {
         let election_at = self.raft(id).election_at;
         let node = self.node(id);
         node.clock = node.clock.max(election_at);
-        self.turn(id);
+        self.iterate(id);
     }
 
     fn heartbeat(&mut self, id: ReplicaID) {
@@ -214,7 +221,7 @@ impl Cluster {
         let heartbeat_at = self.raft(id).heartbeat_at;
         let node = self.node(id);
         node.clock = node.clock.max(heartbeat_at);
-        self.turn(id);
+        self.iterate(id);
     }
 
     fn win(&mut self, id: ReplicaID) {
@@ -246,8 +253,8 @@ impl Cluster {
     /// Starts an election.
     fn stand(&mut self, id: ReplicaID) {
         self.timeout(id);
-        // The only voter has won when its vote is durable, and sends in the turn after that.
-        self.turn(id);
+        // The only voter has won when its vote is durable, and sends in the iteration after that.
+        self.iterate(id);
     }
 
     fn leads(&mut self, id: ReplicaID) -> bool {
@@ -279,7 +286,7 @@ impl Cluster {
             }
             for id in &all {
                 if self.node(*id).raft.is_some() {
-                    self.turn(*id);
+                    self.iterate(*id);
                 }
             }
         }
@@ -292,27 +299,29 @@ impl Cluster {
                 self.print(format!("n{id} refuses {batch}"));
             }
         }
-        self.turn(id);
+        self.iterate(id);
     }
 
     fn read(&mut self, id: ReplicaID) {
         let read = self.raft(id).read_index();
-        let last_committed = self.laws.last_committed();
+        let last_committed = self.invariants().commit();
         self.node(id).reads.push((read, last_committed));
-        self.turn(id);
+        self.iterate(id);
     }
 
     fn request(&mut self, id: ReplicaID, request: Request) {
-        if let Err(reason) = self.raft(id).request(request) {
-            self.print(format!("n{id} rejects the request: {reason:?}"));
+        let term = self.raft(id).term;
+        match self.raft(id).request(request.clone()) {
+            Ok(()) => self.invariants().requested(term, &request),
+            Err(reason) => self.print(format!("n{id} rejects the request: {reason:?}")),
         }
-        self.turn(id);
+        self.iterate(id);
     }
 
     fn hint(&mut self, id: ReplicaID, hint: Hint) {
         let now = self.now(id);
         self.raft(id).hint(now, hint);
-        self.turn(id);
+        self.iterate(id);
     }
 
     fn take_snapshot(&mut self, id: ReplicaID) {
@@ -324,7 +333,7 @@ impl Cluster {
             last_included_term: last.term,
             data,
         });
-        self.turn(id);
+        self.iterate(id);
     }
 
     /// `message n3@5->n1 Vote`
@@ -334,6 +343,7 @@ impl Cluster {
         let to = parse_replica(to);
         let body = words.body(2, self.node(to).clock);
         let message = Message { from_id: parse_replica(from), to_id: to, term: parse(term), body };
+        self.invariants().tamper();
         self.receive(to, message);
     }
 

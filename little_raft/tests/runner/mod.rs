@@ -1,15 +1,14 @@
-//! A cluster of [`Raft`]s in one thread. The script decides when messages arrive, when time passes and
-//! how long an fsync takes.
+//! A cluster of [`Raft`]s in one thread. The script decides when messages arrive, when time passes
+//! and how long an fsync takes.
 
 mod commands;
 mod disk;
-mod laws;
 mod record;
 mod text;
 
 use disk::Disk;
-use laws::Laws;
-use little_raft::{Index, Raft, ReadIndex, ReadState, ReplicaID, Role};
+use little_raft::{Index, LogId, Membership, Raft, ReadIndex, ReadState, ReplicaID, Role};
+use little_raft_sim::invariants::{Invariants, Violation};
 use little_raft_sim::trace::Recorder;
 use std::{cell::RefCell, collections::*, mem::take, time::Duration};
 use text::*;
@@ -22,6 +21,9 @@ type Entry = little_raft::Entry<String>;
 type LogUpdate = little_raft::LogUpdate<String, State>;
 type Ready = little_raft::Ready<String, State>;
 
+/// Scripts name the replicas n1 to n9.
+const MAX_ID: ReplicaID = 9;
+
 /// One replica with its storage and its state machine.
 #[derive(Default)]
 struct Node {
@@ -32,7 +34,6 @@ struct Node {
     starts: u64,
     clock: Duration,
     disk: Disk,
-    has_lost_data: bool,
     /// Fsyncs take until the script ends them.
     persists_slowly: bool,
     /// It sends nothing during an fsync.
@@ -47,7 +48,7 @@ struct Node {
     was_leader: bool,
 }
 
-/// A message on its way.
+/// A message in flight.
 #[derive(Clone)]
 struct Envelope {
     /// Where it arrives: at its receiver, unless the script misdelivers it.
@@ -62,7 +63,7 @@ pub(crate) struct Cluster {
     nodes: BTreeMap<ReplicaID, Node>,
     /// [`Raft::max_batch`] and [`Raft::max_inflight`].
     limit: Option<usize>,
-    /// Messages on their way, in the order in which they were sent.
+    /// Messages in flight, in the order in which they were sent.
     sent: Vec<Envelope>,
     /// Messages that the script has put aside.
     held: Vec<Envelope>,
@@ -71,11 +72,12 @@ pub(crate) struct Cluster {
     /// The number of messages that were sent over each link during the last `run`.
     counts: BTreeMap<(ReplicaID, ReplicaID), usize>,
     time: Duration,
-    laws: Laws,
+    /// `None` until the command `cluster`.
+    invariants: Option<Invariants>,
     shows_messages: bool,
     output: Vec<String>,
     recorder: Option<Recorder>,
-    /// The number of steps that were written down.
+    /// The number of steps that were recorded.
     steps: u32,
 }
 
@@ -91,6 +93,26 @@ impl Cluster {
 
     fn raft(&mut self, id: ReplicaID) -> &mut Raft<String, State> {
         self.node(id).raft.as_mut().unwrap_or_else(|| panic!("n{id} is down"))
+    }
+
+    fn invariants(&mut self) -> &mut Invariants {
+        self.invariants.as_mut().expect("a script begins with `cluster`")
+    }
+
+    /// Begins the history of a cluster with these voters.
+    fn begin_history(&mut self, voters: BTreeSet<ReplicaID>) {
+        let membership = Membership { voters, ..Membership::default() };
+        self.invariants = Some(Invariants::new(MAX_ID + 1, membership, LogId::default()));
+    }
+
+    /// Checks an event of a running replica against the invariants.
+    fn check(
+        &mut self, id: ReplicaID,
+        event: impl FnOnce(&mut Invariants, &Raft<String, State>) -> Result<(), Violation>,
+    ) {
+        let raft = self.nodes[&id].raft.as_ref().unwrap_or_else(|| panic!("n{id} is down"));
+        let invariants = self.invariants.as_mut().expect("a script begins with `cluster`");
+        require(event(invariants, raft));
     }
 
     fn print(&mut self, text: String) {
@@ -111,8 +133,9 @@ impl Cluster {
         raft.max_batch = limit.unwrap_or(raft.max_batch);
         raft.max_inflight = limit.unwrap_or(raft.max_inflight);
         raft.load(node.disk.persisted.clone(), 0).expect("what was persisted is consistent");
-        node.raft = Some(raft);
         node.state = State::new();
+        self.invariants().starts(&raft);
+        self.node(id).raft = Some(raft);
         self.update_state(id);
     }
 
@@ -131,18 +154,17 @@ impl Cluster {
         node.clock
     }
 
-    /// Ends a turn of a replica, as [`little_raft::Replica`] does it.
-    fn turn(&mut self, id: ReplicaID) {
+    /// Ends an iteration of a replica, as [`little_raft::Replica`] does it.
+    fn iterate(&mut self, id: ReplicaID) {
         let now = self.now(id);
         if self.node(id).persisting.is_some() {
             if self.node(id).hangs {
                 return;
             }
-            let messages = self.raft(id).ready(now).before_persist;
-            return self.send(id, messages);
+            self.take_ready(id, now);
+            return;
         }
-        let mut ready = self.raft(id).ready(now);
-        self.send(id, take(&mut ready.before_persist));
+        let ready = self.take_ready(id, now);
         self.node(id).persisting = Some(ready);
         if !self.node(id).persists_slowly {
             self.end_fsync(id);
@@ -150,25 +172,33 @@ impl Cluster {
         self.report(id);
     }
 
+    /// Asks a replica what to do, and sends the messages that need not wait for an fsync.
+    fn take_ready(&mut self, id: ReplicaID, now: Duration) -> Ready {
+        let mut ready = self.raft(id).ready(now);
+        self.check(id, |invariants, raft| invariants.ready(raft, &ready));
+        self.send(id, take(&mut ready.before_persist));
+        ready
+    }
+
     fn end_fsync(&mut self, id: ReplicaID) {
         let node = self.node(id);
         let ready =
             node.persisting.take().unwrap_or_else(|| panic!("n{id} does not persist anything"));
-        if let Some(change) = ready.update {
-            let last_term = node.disk.term();
-            node.disk.persist(change);
-            self.laws.persists(id, last_term, &self.nodes[&id].disk);
+        if let Some(update) = ready.update {
+            require(self.invariants().persists(id, &update));
+            self.node(id).disk.persist(update);
         }
         self.raft(id).persisted();
+        self.check(id, Invariants::observe);
         self.send(id, ready.after_persist);
         self.update_state(id);
-        self.laws.check(id, &self.nodes);
+        self.check(id, Invariants::ends_iteration);
     }
 
     fn send(&mut self, from: ReplicaID, messages: Vec<Message>) {
         for message in messages {
             let to = message.to_id;
-            self.laws.sends(&message, &self.nodes[&from].disk);
+            require(self.invariants().sends(from, &message));
             *self.counts.entry((from, to)).or_default() += 1;
             let is_lost = self.cuts.contains(&(from, to));
             if self.shows_messages {
@@ -186,14 +216,18 @@ impl Cluster {
     fn update_state(&mut self, id: ReplicaID) {
         let node = self.nodes.get_mut(&id).expect("checked by the caller");
         let Some(raft) = &mut node.raft else { return };
+        let invariants = self.invariants.as_mut().expect("a script begins with `cluster`");
         if let Some(snapshot) = raft.take_restore() {
+            require(invariants.restores(id, snapshot.last(), &snapshot.data));
             node.state = snapshot.data;
         }
         while !node.applies_slowly
             && let Some(entry) = raft.next_to_apply()
         {
+            require(invariants.applies(id, entry));
             node.state.extend(entry.transitions.iter().cloned());
-            raft.entry_applied();
+            let last = raft.entry_applied();
+            require(invariants.applied(id, last.index, &node.state));
         }
         for (read, last_committed) in take(&mut node.reads) {
             match raft.read_state(read) {
@@ -202,8 +236,7 @@ impl Cluster {
                     self.output.push(format!("n{id} abandons the read"));
                 }
                 Some(ReadState::Ready) => {
-                    let is_fresh = raft.applied >= last_committed;
-                    assert!(is_fresh, "law: the read at n{id} misses entry {last_committed}");
+                    require(invariants.reads(id, last_committed));
                     self.output.push(format!("n{id} answers the read: {}", node.state.join(" ")));
                 }
             }
@@ -231,7 +264,8 @@ impl Cluster {
         if self.nodes.get(&id).is_some_and(|node| node.raft.is_some()) {
             let now = self.now(id);
             self.raft(id).step(now, message);
-            self.turn(id);
+            self.check(id, Invariants::observe);
+            self.iterate(id);
             self.record("");
         }
     }
@@ -250,6 +284,14 @@ impl Cluster {
     fn deliver_next(&mut self) {
         let Envelope { to, message, .. } = self.sent.remove(0);
         self.receive(to, message);
+    }
+}
+
+/// Fails the script if an invariant is violated.
+#[track_caller]
+fn require(result: Result<(), Violation>) {
+    if let Err(violation) = result {
+        panic!("this violates {violation}");
     }
 }
 

@@ -5,7 +5,7 @@
 //! files of the old one open.
 
 use crate::storage::files::{explained, invalid, read_file, write_file};
-use little_raft_disk::sync_folder;
+use little_raft_disk::sync_dir;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -67,7 +67,7 @@ impl StateDirs {
     /// Makes a directory the one that counts, and deletes all others.
     pub(crate) fn keep_only(&self, dir: &Path) -> io::Result<()> {
         let (Some(root), Some(name)) = (&self.root, dir.file_name()) else { return Ok(()) };
-        sync_folder(dir)?;
+        sync_dir(dir)?;
         if self.current()?.as_deref() != Some(dir) {
             write_file(&root.join(CURRENT), |to| to.write_all(name.as_encoded_bytes()))?;
         }
@@ -88,7 +88,7 @@ fn new_name() -> String {
 fn create_dir(dir: &Path) -> io::Result<()> {
     fs::create_dir_all(dir)
         .map_err(|error| explained(&error, format!("cannot create {}", dir.display())))?;
-    sync_folder(dir.parent().unwrap_or(dir))
+    sync_dir(dir.parent().unwrap_or(dir))
 }
 
 /// Copies all that is in a directory into another one, which exists.

@@ -1,13 +1,14 @@
 //! The simulated clock and network around the replicas.
 //!
-//! No two things happen at the same time. So a time names one state of the world, and everything that
-//! happens follows from the [`Setup`] and the times of the actions.
+//! No two things happen at the same time. So a time names one state of the world, and everything
+//! that happens follows from the [`Setup`] and the times of the actions.
 
 use crate::action::{Action, Setup};
 use crate::lessons::{self, Lesson};
-use crate::node::{Input, Letter, Node, Text};
+use crate::node::{Effects, Input, Letter, Node, Text};
 use crate::{warnings, why};
-use little_raft::{Membership, Message, ReplicaID, Request, Role};
+use little_raft::{LogId, Membership, Message, ReplicaID, Request, Role};
+use little_raft_sim::invariants::{Invariants, Monitor};
 use rand::{RngExt, SeedableRng, rngs::Xoshiro256PlusPlus};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -28,10 +29,10 @@ const NOTES: usize = 60;
 pub enum CrashPoint {
     /// At once.
     Now,
-    /// During its next save, which is lost.
-    BeforeSave,
-    /// After its next save, and before it sends the messages that had to wait for that.
-    AfterSave,
+    /// During its next fsync, which is lost.
+    BeforeFsync,
+    /// After its next fsync, and before it sends the messages that had to wait for that.
+    AfterFsync,
 }
 
 /// What happens to messages from one replica to another.
@@ -45,7 +46,7 @@ pub enum LinkState {
     Cut,
 }
 
-/// A message on its way.
+/// A message in flight.
 #[derive(Clone, Debug)]
 pub struct Packet {
     /// Counts from 1, in the order of sending.
@@ -58,7 +59,7 @@ pub struct Packet {
     pub sent: Time,
     /// When it arrives, or is lost.
     pub arrives: Time,
-    /// Whether it is lost on its way.
+    /// Whether it is lost in flight.
     pub is_lost: bool,
 }
 
@@ -89,7 +90,7 @@ pub struct World {
     pub now: Time,
     /// The machines. The replica with the id 1 is the first one.
     pub nodes: Vec<Node>,
-    /// The messages on their way, in the order of sending.
+    /// The messages in flight, in the order of sending.
     pub packets: Vec<Packet>,
     /// The links that are slow or cut, by sender and receiver.
     pub links: BTreeMap<(ReplicaID, ReplicaID), LinkState>,
@@ -99,6 +100,8 @@ pub struct World {
     pub progress: Option<Progress>,
     /// When something happened for the last time.
     pub changed: Time,
+    /// Checks each event against the invariants of Raft.
+    pub monitor: Monitor,
     seed: u64,
     random: Xoshiro256PlusPlus,
     sent: u64,
@@ -110,6 +113,8 @@ impl World {
     pub fn new(setup: &Setup) -> World {
         warnings::install();
         let voters: BTreeSet<ReplicaID> = (1..=setup.replicas).collect();
+        let membership = Membership { voters: voters.clone(), ..Membership::default() };
+        let invariants = Invariants::new(MAX_MACHINES + 1, membership, LogId::default());
         let mut world = World {
             now: 0,
             nodes: Vec::new(),
@@ -118,6 +123,7 @@ impl World {
             notes: VecDeque::new(),
             progress: None,
             changed: 0,
+            monitor: Monitor::new(invariants),
             seed: setup.seed,
             random: Xoshiro256PlusPlus::seed_from_u64(setup.seed),
             sent: 0,
@@ -125,7 +131,7 @@ impl World {
         };
         for id in &voters {
             let mut node = Node::new(*id, voters.clone(), setup.seed);
-            node.start(0);
+            node.start(0, &mut world.monitor);
             world.nodes.push(node);
         }
         let Some(lesson) = setup.lesson.as_deref().and_then(lessons::find) else {
@@ -172,8 +178,8 @@ impl World {
     /// When the next thing happens, without an action.
     pub fn next_event(&self) -> Time {
         let arrival = self.packets.iter().map(|packet| packet.arrives).min();
-        let turn = self.nodes.iter().filter_map(Node::due).min();
-        let next = arrival.into_iter().chain(turn).min().unwrap_or(Time::MAX);
+        let iteration = self.nodes.iter().filter_map(Node::due).min();
+        let next = arrival.into_iter().chain(iteration).min().unwrap_or(Time::MAX);
         next.max(self.now + 1)
     }
 
@@ -182,10 +188,10 @@ impl World {
         let at = self.next_event();
         let is_due = |time: Time| time <= at;
         self.begin_change(at);
-        if let Some(place) = self.packets.iter().position(|packet| is_due(packet.arrives)) {
-            self.arrive(place);
+        if let Some(index) = self.packets.iter().position(|packet| is_due(packet.arrives)) {
+            self.arrive(index);
         } else if let Some(node) = self.nodes.iter().find(|node| node.due().is_some_and(is_due)) {
-            self.turn(node.id);
+            self.iterate(node.id);
         }
         self.follow_lesson();
     }
@@ -202,32 +208,35 @@ impl World {
         self.follow_lesson();
     }
 
-    fn arrive(&mut self, place: usize) {
-        let packet = self.packets.remove(place);
+    fn arrive(&mut self, index: usize) {
+        let packet = self.packets.remove(index);
         if !packet.is_lost {
             self.give(packet.message.to_id, Input::Message(packet.message));
         }
     }
 
-    /// Gives something to a replica, which takes a turn at once if it can.
+    /// Gives something to a replica, which runs an iteration at once if it can.
     fn give(&mut self, id: ReplicaID, input: Input) {
         let Some(node) = self.node_mut(id) else { return };
         if node.raft.is_some() {
             node.inbox.push(input);
-            if node.saving.is_none() {
-                self.turn(id);
+            if node.persisting.is_none() {
+                self.iterate(id);
             }
         }
     }
 
-    fn turn(&mut self, id: ReplicaID) {
-        let now = self.now;
-        let Some(node) = self.node_mut(id) else { return };
-        let effects = node.turn(now);
-        for text in effects.notes {
+    fn iterate(&mut self, id: ReplicaID) {
+        let was_violated = self.monitor.violation.is_some();
+        let Some(node) = self.nodes.iter_mut().find(|node| node.id == id) else { return };
+        let Effects { sent, notes, .. } = node.iterate(self.now, &mut self.monitor);
+        for text in notes {
             self.note(text);
         }
-        for message in effects.sent {
+        if !was_violated && let Some(violation) = &self.monitor.violation {
+            self.note(format!("This violates {violation}. That is a bug: please report the link."));
+        }
+        for message in sent {
             self.send(message);
         }
     }
@@ -265,7 +274,7 @@ impl World {
                 self.ask(*id, Input::Write(letter));
             }
             Action::Read(id) => self.ask(*id, Input::Read),
-            Action::HandOver(id) => {
+            Action::TransferLeadership(id) => {
                 self.ask_leader(Request::TransferLeadership(*id));
             }
             Action::Members { voters, learners } => {
@@ -288,9 +297,9 @@ impl World {
                 self.packets.retain(|packet| packet.number != *number);
             }
             Action::Deliver(number) => {
-                let place = self.packets.iter().position(|packet| packet.number == *number);
-                if let Some(place) = place {
-                    self.arrive(place);
+                let index = self.packets.iter().position(|packet| packet.number == *number);
+                if let Some(index) = index {
+                    self.arrive(index);
                 }
             }
             Action::Crash(id, _)
@@ -330,7 +339,7 @@ impl World {
             return self.note(format!("There cannot be more than {MAX_MACHINES} replicas."));
         }
         let mut node = Node::new(id, BTreeSet::new(), self.seed);
-        node.start(self.now);
+        node.start(self.now, &mut self.monitor);
         self.nodes.push(node);
         self.note(format!("Replica {id} starts. It is empty, and waits to be added."));
         // A new replica is first a learner, so that it can catch up before its vote counts.
@@ -369,29 +378,29 @@ impl World {
     /// Starts, stops, pauses or resumes a replica, or ends its timer.
     fn control(&mut self, id: ReplicaID, action: &Action) {
         let now = self.now;
-        let Some(node) = self.node_mut(id) else { return };
+        let Some(node) = self.nodes.iter_mut().find(|node| node.id == id) else { return };
         let is_up = node.raft.is_some();
         let text = match action {
             Action::Restart(_) if !is_up => {
-                node.start(now);
-                "starts from what it has saved"
+                node.start(now, &mut self.monitor);
+                "starts from what it has persisted"
             }
             _ if !is_up => return,
             Action::Crash(_, CrashPoint::Now) => {
                 node.stop();
-                "crashes. What it has not saved is lost"
+                "crashes. What it has not persisted is lost"
             }
             Action::Crash(_, point) => {
                 node.crash = Some(*point);
-                "will crash at its next save"
+                "will crash at its next fsync"
             }
             Action::Pause(_) => {
                 node.is_paused = true;
-                "is paused, and does nothing until it goes on"
+                "is paused, and does nothing until it resumes"
             }
             Action::Resume(_) => {
                 node.is_paused = false;
-                "goes on"
+                "resumes"
             }
             Action::Timeout(_) => {
                 node.end_timer(now);

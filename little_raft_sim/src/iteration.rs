@@ -1,12 +1,12 @@
-//! One turn of one replica, as `little_raft::Replica` takes it, with crashes at any point. In addition,
-//! it may take in messages, transitions and reads while it saves, and apply what was saved before.
+//! One iteration of one replica, as `little_raft::Replica` runs it, with crashes at any point. In
+//! addition, it may take in messages, transitions and reads while it persists, and apply what was
+//! persisted before.
 
 use crate::clock::{Time, nanos};
 use crate::durable::{Durable, digest_of};
-use crate::laws::{Broken, Context, broken};
-
+use crate::invariants::{Observed, PROPOSAL_OUTCOMES, Violation, WRITE_AHEAD, violation};
 use crate::simulation::{
-    CrashPoint, Event, MessageOf, OpenReads, Running, Saving, Seen, Simulation, UpdateOf, note,
+    CrashPoint, Event, MessageOf, OpenReads, Persisting, Running, Simulation, UpdateOf, note,
 };
 use crate::subject::{Ending, Subject};
 use little_raft::TransitionAbandonedReason::{ConflictWithLeader, NotLeader, OutcomeUnknown};
@@ -20,10 +20,11 @@ use std::ops::RangeBounds;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A coarse clock may not have reached a deadline when it should have. Then the replica waits so long.
+/// A coarse clock may not have reached a deadline when it should have. Then the replica waits so
+/// long.
 const MIN_WAIT: Duration = Duration::from_millis(1);
 
-/// Whether a replica has survived a part of its turn, or has crashed in it.
+/// Whether a replica has survived a part of its iteration, or has crashed in it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fate {
     Survives,
@@ -32,62 +33,66 @@ pub(crate) enum Fate {
 use Fate::{Crashes, Survives};
 
 impl<S: Subject> Simulation<S> {
-    pub(crate) fn turn(&mut self, id: ReplicaID, mut replica: Running<S>) -> Result<(), Broken> {
-        if replica.saving.is_some() {
-            if self.faults.inputs_while_saving {
+    pub(crate) fn iterate(
+        &mut self, id: ReplicaID, mut replica: Running<S>,
+    ) -> Result<(), Violation> {
+        if replica.persisting.is_some() {
+            if self.faults.inputs_while_persisting {
                 self.take_inputs(id, &mut replica)?;
-                self.go_on_while_saving(id, &mut replica)?;
+                self.go_on_while_persisting(id, &mut replica)?;
                 self.wake_at(id, self.now + nanos(self.faults.heartbeat_timeout) / 4);
             }
             self.nodes[id].replica = Some(replica);
             return Ok(());
         }
-        self.counters.turns += 1;
+        self.counters.iterations += 1;
         let crash = self.nodes[id].crash.take();
         self.take_inputs(id, &mut replica)?;
-        if crash == Some(CrashPoint::BeforeOutputs) {
-            self.counters.crashes_before_save += 1;
-            self.crash(id, replica, "before it saves");
+        if crash == Some(CrashPoint::BeforeReady) {
+            self.counters.crashes_before_fsync += 1;
+            self.crash(id, replica, "before it persists");
             return Ok(());
         }
         let now = self.nodes[id].clock.read(self.now);
         let mut ready = replica.raft.ready(now);
-        self.observe(id, &mut replica)?;
-        let election = match replica.raft.role {
-            Role::Candidate { pre_vote, .. } => Some(pre_vote),
-            _ => None,
-        };
-        self.send_all(id, take(&mut ready.before_persist), election)?;
+        self.invariants.ready(&replica.raft, &ready)?;
+        self.count_changes(id, &mut replica);
+        self.send_all(id, take(&mut ready.before_persist))?;
         if crash == Some(CrashPoint::AfterAppends) {
-            self.counters.crashes_before_save += 1;
-            self.crash(id, replica, "after it has sent entries, before it saves");
+            self.counters.crashes_before_fsync += 1;
+            self.crash(id, replica, "after it has sent entries, before it persists");
             return Ok(());
         }
         let mut time = 0;
         if ready.update.is_some() {
-            time = self.draw_save_time(id);
+            time = self.draw_fsync_time(id);
         }
-        let number = self.counters.turns;
-        replica.saving = Some(Saving { number, began: self.now, ready, crash, election });
+        let number = self.counters.iterations;
+        replica.persisting = Some(Persisting { number, began: self.now, ready, crash });
         if time == 0 {
-            return self.end_save(id, replica);
+            return self.end_fsync(id, replica);
         }
         self.nodes[id].replica = Some(replica);
-        self.schedule(self.now.saturating_add(time), Event::SaveEnds(id, number));
+        self.schedule(self.now.saturating_add(time), Event::FsyncEnds(id, number));
         Ok(())
     }
 
-    /// Sends what does not depend on the save, and applies what the answers that have arrived commit.
-    fn go_on_while_saving(
+    /// Sends what does not depend on the fsync, and applies what the responses that have arrived
+    /// commit.
+    fn go_on_while_persisting(
         &mut self, id: ReplicaID, replica: &mut Running<S>,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), Violation> {
         // A leader whose disk hangs must become silent, so that another one takes over.
-        let patience = 4 * nanos(self.faults.election_timeout_range.1);
-        if replica.saving.as_ref().is_some_and(|saving| self.now - saving.began < patience) {
+        let timeout = 4 * nanos(self.faults.election_timeout_range.1);
+        if replica
+            .persisting
+            .as_ref()
+            .is_some_and(|persisting| self.now - persisting.began < timeout)
+        {
             let now = self.nodes[id].clock.read(self.now);
             let messages = replica.raft.ready(now).before_persist;
             self.observe(id, replica)?;
-            self.send_all(id, messages, None)?;
+            self.send_all(id, messages)?;
         }
         self.apply(id, replica, None)?;
         self.answer_reads(id, replica)?;
@@ -95,34 +100,38 @@ impl<S: Subject> Simulation<S> {
         self.observe(id, replica)
     }
 
-    fn draw_save_time(&mut self, id: ReplicaID) -> Time {
+    fn draw_fsync_time(&mut self, id: ReplicaID) -> Time {
         if let Some(time) = self.nodes[id].stall.take() {
             note!(self, "{id} waits for its disk for {:.3} s", time as f64 / 1e9);
             if time == Time::MAX {
-                self.counters.endless_saves += 1;
+                self.counters.endless_fsyncs += 1;
             } else {
-                self.counters.stalled_saves += 1;
+                self.counters.stalled_fsyncs += 1;
             }
             return time;
         }
-        let longest = nanos(self.faults.save_time);
+        let longest = nanos(self.faults.fsync_time);
         if self.is_calm || longest == 0 { 0 } else { self.random.random_range(0..longest) }
     }
 
-    /// The second half of a turn.
-    pub(crate) fn end_save(
+    /// The second half of an iteration.
+    pub(crate) fn end_fsync(
         &mut self, id: ReplicaID, mut replica: Running<S>,
-    ) -> Result<(), Broken> {
-        let Some(saving) = replica.saving.take() else { return Ok(()) };
-        if self.finish_turn(id, &mut replica, saving)? == Crashes {
-            self.crash(id, replica, "in the middle of a turn");
+    ) -> Result<(), Violation> {
+        let Some(persisting) = replica.persisting.take() else { return Ok(()) };
+        if self.finish_iteration(id, &mut replica, persisting)? == Crashes {
+            self.crash(id, replica, "in the middle of an iteration");
             return Ok(());
         }
-        self.check_consistency(id, &replica)?;
-        // `Replica` takes several turns per heartbeat timeout, and one at the deadline.
+        self.invariants.ends_iteration(&replica.raft)?;
+        if !replica.observed.leads && !replica.reads.is_empty() {
+            let detail = format!("{id} does not lead, but reads wait there");
+            return violation(PROPOSAL_OUTCOMES, detail);
+        }
+        // `Replica` runs several iterations per heartbeat timeout, and one at the deadline.
         let until_deadline = replica.raft.deadline().saturating_sub(replica.raft.now);
         let wait = until_deadline.max(MIN_WAIT).min(self.faults.heartbeat_timeout / 4);
-        let mut next_turn = self.now + nanos(wait);
+        let mut next_iteration = self.now + nanos(wait);
         let has_inputs = !replica.messages.is_empty()
             || !replica.hints.is_empty()
             || !replica.requests.is_empty()
@@ -130,36 +139,36 @@ impl<S: Subject> Simulation<S> {
             || !replica.new_reads.is_empty();
         let slow_slice = nanos(self.faults.heartbeat_timeout) / 4;
         if replica.raft.next_to_apply().is_some() && !self.is_calm {
-            // It applies for a part of a heartbeat timeout, and then takes another turn.
-            next_turn = self.now + self.random.random_range(0..slow_slice);
+            // It applies for a part of a heartbeat timeout, and then runs another iteration.
+            next_iteration = self.now + self.random.random_range(0..slow_slice);
         } else if has_inputs || replica.raft.next_to_apply().is_some() {
-            next_turn = self.now + 1_000;
+            next_iteration = self.now + 1_000;
         }
         self.nodes[id].replica = Some(replica);
-        self.wake_at(id, next_turn);
+        self.wake_at(id, next_iteration);
         Ok(())
     }
 
-    fn finish_turn(
-        &mut self, id: ReplicaID, replica: &mut Running<S>, saving: Saving<S>,
-    ) -> Result<Fate, Broken> {
-        let Saving { ready, crash, election, .. } = saving;
-        if let Some(change) = ready.update
-            && self.save(id, replica, change, crash)? == Crashes
+    fn finish_iteration(
+        &mut self, id: ReplicaID, replica: &mut Running<S>, persisting: Persisting<S>,
+    ) -> Result<Fate, Violation> {
+        let Persisting { ready, crash, .. } = persisting;
+        if let Some(update) = ready.update
+            && self.persist(id, replica, update, crash)? == Crashes
         {
             return Ok(Crashes);
         }
         replica.raft.persisted();
         self.observe(id, replica)?;
         let mut messages = ready.after_persist;
-        if crash == Some(CrashPoint::AfterSave) {
+        if crash == Some(CrashPoint::AfterFsync) {
             messages.clear();
         } else if crash == Some(CrashPoint::AmongMessages) {
             let sent = self.random.random_range(0..=messages.len());
             messages.truncate(sent);
         }
-        self.send_all(id, messages, election)?;
-        if matches!(crash, Some(CrashPoint::AfterSave | CrashPoint::AmongMessages)) {
+        self.send_all(id, messages)?;
+        if matches!(crash, Some(CrashPoint::AfterFsync | CrashPoint::AmongMessages)) {
             self.counters.crashes_before_messages += 1;
             return Ok(Crashes);
         }
@@ -172,9 +181,9 @@ impl<S: Subject> Simulation<S> {
         Ok(Survives)
     }
 
-    fn take_inputs(&mut self, id: ReplicaID, replica: &mut Running<S>) -> Result<(), Broken> {
-        if replica.saving.is_some() {
-            self.counters.inputs_while_saving += 1;
+    fn take_inputs(&mut self, id: ReplicaID, replica: &mut Running<S>) -> Result<(), Violation> {
+        if replica.persisting.is_some() {
+            self.counters.inputs_while_persisting += 1;
         }
         for message in take(&mut replica.messages) {
             note!(self, "{} -> {id}: {}", message.from_id, crate::trace::message(&message));
@@ -191,7 +200,7 @@ impl<S: Subject> Simulation<S> {
             let result = replica.raft.request(request.clone());
             note!(self, "user -> {id}: {request:?}: {result:?}");
             match result {
-                Ok(()) => self.laws.requested(replica.raft.term, &request),
+                Ok(()) => self.invariants.requested(replica.raft.term, &request),
                 Err(_) => self.counters.rejected_requests += 1,
             }
             self.observe(id, replica)?;
@@ -200,14 +209,15 @@ impl<S: Subject> Simulation<S> {
         if !replica.new_reads.is_empty() {
             let read = replica.raft.read_index();
             let numbers = take(&mut replica.new_reads);
-            replica.reads.push(OpenReads { read, numbers, committed: self.laws.commit() });
+            replica.reads.push(OpenReads { read, numbers, committed: self.invariants.commit() });
         }
         Ok(())
     }
 
-    fn propose(&mut self, id: ReplicaID, replica: &mut Running<S>) -> Result<(), Broken> {
+    fn propose(&mut self, id: ReplicaID, replica: &mut Running<S>) -> Result<(), Violation> {
         let mut transitions = Vec::new();
         for proposal in take(&mut replica.new_proposals) {
+            self.invariants.proposes(&proposal.transition);
             replica.open.insert(digest_of(&proposal.transition), proposal.number);
             transitions.push(proposal.transition);
         }
@@ -226,81 +236,35 @@ impl<S: Subject> Simulation<S> {
         Ok(())
     }
 
-    /// Judges what can be seen of a replica. Called whenever it may have changed.
-    fn observe(&mut self, id: ReplicaID, replica: &mut Running<S>) -> Result<(), Broken> {
-        let seen = Seen::of(&replica.raft);
-        let before = std::mem::replace(&mut replica.seen, seen);
-        let seen = &replica.seen;
-        if seen.term < before.term || seen.commit < before.commit || seen.applied < before.applied {
-            return broken("order of indices", format!("{id}: {before:?} is followed by {seen:?}"));
-        }
-        let is_same_term = seen.term == before.term;
-        if is_same_term && before.leader.is_some() && seen.leader.is_some() {
-            let changes = before.leader != seen.leader;
-            if changes {
-                return broken("one leader per term", format!("{id}: {before:?}, then {seen:?}"));
-            }
-        }
-        self.counters.depositions += u64::from(before.leads && !(seen.leads && is_same_term));
-        // A leader sends nothing before its term is saved, so it counts from then on.
-        if seen.leads && replica.led != seen.term && self.laws.disks[id].term == seen.term {
-            replica.led = seen.term;
-            note!(self, "{id} leads term {}", seen.term);
+    /// Checks a replica whose volatile state may have changed.
+    fn observe(&mut self, id: ReplicaID, replica: &mut Running<S>) -> Result<(), Violation> {
+        self.invariants.observe(&replica.raft)?;
+        self.count_changes(id, replica);
+        Ok(())
+    }
+
+    /// Counts elections, depositions and commits since the replica was last observed.
+    fn count_changes(&mut self, id: ReplicaID, replica: &mut Running<S>) {
+        let before = std::mem::replace(&mut replica.observed, Observed::of(&replica.raft));
+        let observed = &replica.observed;
+        let still_leads = before.leads && observed.leads && observed.term == before.term;
+        self.counters.depositions += u64::from(before.leads && !still_leads);
+        if observed.leads && !still_leads {
+            note!(self, "{id} leads term {}", observed.term);
             self.counters.elections += 1;
-            self.laws.leads(id, seen.term)?;
-            self.laws.check_votes(id, seen.term, &seen.membership)?;
-            self.laws.check_completeness(id, seen.term)?;
         }
-        if seen.leads {
-            self.check_followers(id, replica, &before)?;
-        }
-        let committed = self.laws.commit();
-        let seen = &replica.seen;
-        if seen.commit > committed {
-            if !(seen.leads || before.leads && is_same_term) {
-                let detail = format!("{id} commits {} before any leader", seen.commit);
-                return broken("commit rule", detail);
-            }
-            let memberships = [&*before.membership, &*seen.membership];
-            self.laws.commits(seen.term, seen.commit, &replica.raft.log, memberships)?;
-            self.count_committed(committed + 1, seen.commit);
-        }
-        Ok(())
+        self.count_committed();
     }
 
-    /// Checks that each follower has saved the entries that the leader counts for it.
-    fn check_followers(
-        &self, id: ReplicaID, replica: &Running<S>, before: &Seen,
-    ) -> Result<(), Broken> {
-        const LAW: &str = "leaders know their followers";
-        let seen = &replica.seen;
-        for (peer, matched) in &seen.matched {
-            let disk = &self.laws.disks[*peer];
-            let last = replica.raft.log.id(*matched);
-            if disk.term == seen.term && last.is_some_and(|last| !disk.has(last)) {
-                let end = disk.last();
-                let detail = format!("{id} counts {last:?} for {peer}, whose log ends at {end:?}");
-                return broken(LAW, detail);
-            }
-            // After a change of the members the leader may begin anew with a replica that was away.
-            let is_same = before.leads
-                && before.term == seen.term
-                && Arc::ptr_eq(&before.membership, &seen.membership);
-            let was = before.matched.iter().find(|(other, _)| other == peer);
-            if is_same && was.is_some_and(|(_, was)| was > matched) {
-                return broken(LAW, format!("{id} counts fewer entries for {peer} than before"));
-            }
-        }
-        Ok(())
-    }
-
-    fn count_committed(&mut self, first: usize, last: usize) {
-        self.counters.committed += (last + 1 - first) as u64;
-        for index in first..=last {
-            if !self.laws.is_configuration(index) {
+    fn count_committed(&mut self) {
+        while self.counted_commit < self.invariants.commit() {
+            self.counted_commit += 1;
+            self.counters.committed += 1;
+            let index = self.counted_commit;
+            if !self.invariants.is_configuration(index) {
                 continue;
             }
-            let membership = self.laws.membership_at(index);
+            let membership = self.invariants.membership_at(index);
             if membership.is_some_and(|membership| membership.outgoing.is_empty()) {
                 self.counters.final_configurations += 1;
             } else {
@@ -309,23 +273,19 @@ impl<S: Subject> Simulation<S> {
         }
     }
 
-    fn send_all(
-        &mut self, id: ReplicaID, messages: Vec<MessageOf<S>>, election: Option<bool>,
-    ) -> Result<(), Broken> {
+    fn send_all(&mut self, id: ReplicaID, messages: Vec<MessageOf<S>>) -> Result<(), Violation> {
         for message in messages {
-            self.send(id, message, election)?;
+            self.send(id, message)?;
         }
         Ok(())
     }
 
-    fn send(
-        &mut self, id: ReplicaID, message: MessageOf<S>, election: Option<bool>,
-    ) -> Result<(), Broken> {
+    fn send(&mut self, id: ReplicaID, message: MessageOf<S>) -> Result<(), Violation> {
         let to = message.to_id;
         self.counters.sent += 1;
         if to == id || to >= self.nodes.len() {
             let detail = format!("{id} sends a message to {to}, which is not another replica");
-            return broken("promises are durable", detail);
+            return violation(WRITE_AHEAD, detail);
         }
         match &message.body {
             Body::TimeoutNow => self.counters.timeouts_now += 1,
@@ -334,13 +294,7 @@ impl<S: Subject> Simulation<S> {
             Body::InstallSnapshot { .. } => self.counters.snapshots_sent += 1,
             _ => {}
         }
-        let mut context = Context { election, ..Context::default() };
-        if let Some(receiver) = &self.nodes[to].replica
-            && let Body::AppendResponse { last, .. } = &message.body
-        {
-            context.receiver_has_last = receiver.raft.log.contains(*last);
-        }
-        self.laws.sends(id, &message, &context)?;
+        self.invariants.sends(id, &message)?;
         let arrivals = self.network.send(
             self.now,
             message,
@@ -354,44 +308,46 @@ impl<S: Subject> Simulation<S> {
         Ok(())
     }
 
-    pub(crate) fn save(
-        &mut self, id: ReplicaID, replica: &mut Running<S>, change: UpdateOf<S>,
+    pub(crate) fn persist(
+        &mut self, id: ReplicaID, replica: &mut Running<S>, update: UpdateOf<S>,
         crash: Option<CrashPoint>,
-    ) -> Result<Fate, Broken> {
-        let crashes = crash == Some(CrashPoint::InSave);
+    ) -> Result<Fate, Violation> {
+        let crashes = crash == Some(CrashPoint::InFsync);
         if crashes && self.random.random() {
-            self.counters.crashes_in_save_lost += 1;
+            self.counters.crashes_in_fsync_lost += 1;
             return Ok(Crashes);
         }
-        note!(self, "{id} saves {}", crate::trace::change(&change));
-        self.counters.saves += 1;
-        let last = self.laws.disks[id].last().index;
-        self.counters.truncations += u64::from(change.first <= last);
-        self.laws.saves(id, &change)?;
-        if let Err(error) = replica.storage.persist(change.clone()) {
-            return broken("storage", format!("{id} cannot save: {error}"));
+        note!(self, "{id} persists {}", crate::trace::update(&update));
+        self.counters.fsyncs += 1;
+        let last = self.invariants.disk(id).last().index;
+        self.counters.truncations += u64::from(update.first <= last);
+        self.invariants.persists(id, &update)?;
+        if let Err(error) = replica.storage.persist(update) {
+            return violation("storage", format!("{id} cannot persist: {error}"));
         }
-        self.laws.saved(id, &change)?;
         if crashes {
-            self.counters.crashes_in_save_kept += 1;
+            self.counters.crashes_in_fsync_kept += 1;
             return Ok(Crashes);
         }
         Ok(Survives)
     }
 
-    /// Checks that a storage has loaded what was saved.
+    /// Checks that a storage has loaded what was persisted.
     pub(crate) fn recovered(
-        &self, id: ReplicaID, saved: Option<&UpdateOf<S>>,
-    ) -> Result<(), Broken> {
+        &self, id: ReplicaID, persisted: Option<&UpdateOf<S>>,
+    ) -> Result<(), Violation> {
         let mut loaded = Durable::default();
-        if let Some(saved) = saved
-            && let Err(error) = loaded.save(saved)
+        if let Some(persisted) = persisted
+            && let Err(error) = loaded.persist(persisted)
         {
-            return broken("storage", format!("{id} loads an impossible state: {error}"));
+            return violation("storage", format!("{id} loads an impossible state: {error}"));
         }
-        let expected = &self.laws.disks[id];
+        let expected = self.invariants.disk(id);
         if loaded != *expected {
-            return broken("storage", format!("{id} has saved {expected:?}, but loads {loaded:?}"));
+            return violation(
+                "storage",
+                format!("{id} has persisted {expected:?}, but loads {loaded:?}"),
+            );
         }
         Ok(())
     }
@@ -399,18 +355,15 @@ impl<S: Subject> Simulation<S> {
     /// Brings the state machine up to date, answers reads, and takes snapshots.
     fn update_state_machine(
         &mut self, id: ReplicaID, replica: &mut Running<S>, crash: Option<CrashPoint>,
-    ) -> Result<Fate, Broken> {
+    ) -> Result<Fate, Violation> {
         if let Some(snapshot) = replica.raft.take_restore() {
             let last = snapshot.last();
             note!(self, "{id} restores the snapshot {last:?}");
             self.counters.restored_snapshots += 1;
-            if self.laws.disks[id].snapshot != last {
-                return broken("promises are durable", format!("{id} restores {last:?} too early"));
-            }
             replica.applied_in_entry = 0;
             self.end(id, replica, ..=last, OutcomeUnknown)?;
             replica.machine.set_snapshot(snapshot);
-            self.laws.reaches(id, last.index, self.subject.digest(&replica.machine))?;
+            self.invariants.restores(id, last, &self.subject.digest(&replica.machine))?;
         }
         if self.apply(id, replica, crash)? == Crashes {
             return Ok(Crashes);
@@ -427,15 +380,12 @@ impl<S: Subject> Simulation<S> {
 
     fn apply(
         &mut self, id: ReplicaID, replica: &mut Running<S>, crash: Option<CrashPoint>,
-    ) -> Result<Fate, Broken> {
+    ) -> Result<Fate, Violation> {
         let mut left = self.faults.applied_at_once;
         while let Some(entry) = replica.raft.next_to_apply() {
             let entry = entry.clone();
             let index = replica.raft.applied + 1;
-            if index > self.laws.disks[id].last().index {
-                return broken("promises are durable", format!("{id} applies {index} too early"));
-            }
-            self.laws.applies(id, index, &entry)?;
+            self.invariants.applies(id, &entry)?;
             for transition in &entry.transitions[replica.applied_in_entry..] {
                 if left == 0 {
                     // If a snapshot comes before the rest is applied, only the rest has no outcome.
@@ -457,7 +407,7 @@ impl<S: Subject> Simulation<S> {
             let last = replica.raft.entry_applied();
             replica.machine.register_applied_index(last.index, last.term);
             note!(self, "{id} has applied {last:?}");
-            self.laws.reaches(id, last.index, self.subject.digest(&replica.machine))?;
+            self.invariants.applied(id, last.index, &self.subject.digest(&replica.machine))?;
             replica.proposals.remove(&last);
             self.end(id, replica, ..=last, ConflictWithLeader)?;
         }
@@ -483,7 +433,7 @@ impl<S: Subject> Simulation<S> {
     fn end(
         &mut self, id: ReplicaID, replica: &mut Running<S>, range: impl RangeBounds<LogId>,
         reason: TransitionAbandonedReason,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), Violation> {
         let ended: Vec<LogId> = replica.proposals.range(range).map(|(id, _)| *id).collect();
         for entry in ended {
             let transitions = replica.proposals.remove(&entry).unwrap_or_default();
@@ -496,14 +446,14 @@ impl<S: Subject> Simulation<S> {
     fn abandon(
         &mut self, id: ReplicaID, replica: &mut Running<S>, transitions: &[S::Transition],
         reason: TransitionAbandonedReason,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), Violation> {
         for transition in transitions {
             note!(self, "{id} abandons {transition:?}: {reason:?}");
             let state = TransitionState::Abandoned(reason.clone());
             replica.machine.register_transition_state(transition.get_id(), state);
             let digest = digest_of(transition);
             let Some(number) = replica.open.remove(&digest) else {
-                return broken("outcomes", format!("{id}: {transition:?} ends twice"));
+                return violation(PROPOSAL_OUTCOMES, format!("{id}: {transition:?} ends twice"));
             };
             let mut ending = Ending::Refused;
             match reason {
@@ -515,14 +465,14 @@ impl<S: Subject> Simulation<S> {
                 }
             }
             if ending == Ending::Refused {
-                self.laws.refuses(digest)?;
+                self.invariants.rejects(transition)?;
             }
             self.end_proposal(number, ending, &replica.machine);
         }
         Ok(())
     }
 
-    fn answer_reads(&mut self, id: ReplicaID, replica: &mut Running<S>) -> Result<(), Broken> {
+    fn answer_reads(&mut self, id: ReplicaID, replica: &mut Running<S>) -> Result<(), Violation> {
         for reads in take(&mut replica.reads) {
             let Some(state) = replica.raft.read_state(reads.read) else {
                 replica.reads.push(reads);
@@ -538,15 +488,7 @@ impl<S: Subject> Simulation<S> {
                 self.counters.reads_abandoned += reads.numbers.len() as u64;
                 continue;
             }
-            let applied = replica.raft.applied;
-            if applied < reads.committed {
-                let detail = format!(
-                    "node {id} answered a read after entry {applied}, but entry {} was committed \
-                     before the read was asked for",
-                    reads.committed
-                );
-                return broken("no stale reads", detail);
-            }
+            self.invariants.reads(id, reads.committed)?;
             for number in reads.numbers {
                 self.counters.reads_ready += 1;
                 self.subject.ready(self.now(), number, &replica.machine);
@@ -576,30 +518,5 @@ impl<S: Subject> Simulation<S> {
         } else {
             replica.unfinished_snapshot = Some((self.now + time, snapshot));
         }
-    }
-
-    /// Judges a replica at the end of a turn.
-    fn check_consistency(&self, id: ReplicaID, replica: &Running<S>) -> Result<(), Broken> {
-        let seen = &replica.seen;
-        let disk = &self.laws.disks[id];
-        let order = [seen.applied, seen.commit, seen.last.index];
-        if !order.is_sorted() || seen.commit > self.laws.commit() {
-            let committed = self.laws.commit();
-            return broken("order of indices", format!("{id}: {seen:?}, committed {committed}"));
-        }
-        let last_applied = self.laws.commit_id(seen.applied);
-        if last_applied.is_some_and(|last| !disk.has(last)) {
-            let detail = format!("{id} has applied {last_applied:?}, but not saved it");
-            return broken("promises are durable", detail);
-        }
-        if !seen.leads && !replica.reads.is_empty() {
-            return broken("outcomes", format!("{id} does not lead, but reads wait there"));
-        }
-        let membership = disk.memberships().next_back();
-        if seen.last == disk.last() && membership.is_some_and(|saved| *saved != seen.membership) {
-            let detail = format!("{id} uses {:?}, but has saved {membership:?}", seen.membership);
-            return broken("configuration in force", detail);
-        }
-        Ok(())
     }
 }
