@@ -1,4 +1,4 @@
-"""Plays scenarios against a server that speaks etcd's v3 API, and compares its answers with those of etcd 3.4.23.
+"""Plays scenarios against a server that speaks etcd's v3 API, and compares its answers with those of etcd 3.5.30.
 
     conform.py check --endpoint 127.0.0.1:2379     any server; exits 1 if an answer differs
     conform.py check                               a fresh etcd, started for this (`etcd` in the PATH)
@@ -33,6 +33,8 @@ REVISIONS = {"revision", "create_revision", "mod_revision", "compact_revision", 
 MEASURED = {"raft_term", "cluster_id", "member_id", "memberID", "dbSize", "dbSizeInUse", "leader", "raftIndex",
             "raftTerm", "raftAppliedIndex", "hash", "remaining_bytes", "authRevision"}
 TEXTS = {"version", "peerURLs", "clientURLs", "token", "etcdserver", "etcdcluster"}
+# Fields of later versions, which a server may have.
+LATER = {"storageVersion", "dbSizeQuota", "downgradeInfo"}
 BYTES = {"key", "range_end", "value", "keys", "blob"}
 
 
@@ -81,7 +83,7 @@ class Names:
         if isinstance(value, dict):
             if len(value) == 4 and {"cluster_id", "member_id", "revision", "raft_term"} == set(value):
                 return self.readable(value["revision"], "revision", "", over_http)
-            shown = {k: self.readable(v, k, message, over_http) for k, v in value.items()}
+            shown = {k: self.readable(v, k, message, over_http) for k, v in value.items() if k not in LATER}
             if "grantedTTL" in value and 0 < int(value.get("TTL", 0)) <= int(value["grantedTTL"]):
                 shown["TTL"] = "running"
             return shown
@@ -145,7 +147,7 @@ class Protocol:
             field = message.DESCRIPTOR.fields_by_name[name]
             target = getattr(message, name)
             one = lambda v: (names.to_bytes(v) if field.type == field.TYPE_BYTES
-                             else field.enum_type.values_by_name[v].number if field.enum_type
+                             else field.enum_type.values_by_name[v].number if field.enum_type and isinstance(v, str)
                              else names.number(v) if isinstance(v, str) and field.type != field.TYPE_STRING else v)
             if field.message_type and isinstance(value, list):
                 for item in value:
@@ -386,7 +388,7 @@ def play(address, parts, chosen, recording, report):
 
 
 def main():
-    options = argparse.ArgumentParser(description="Compares a server with etcd 3.4.23.")
+    options = argparse.ArgumentParser(description="Compares a server with etcd 3.5.30.")
     options.add_argument("command", choices=["check", "record"])
     options.add_argument("--endpoint", metavar="HOST:PORT", help="a server that runs; without it, a fresh etcd is started")
     options.add_argument("scenarios", nargs="*", help="names of files or scenarios; all if none is given")

@@ -11,8 +11,15 @@ use std::time::Duration;
 const HEARTBEAT: u64 = 100;
 const ELECTION: [u64; 2] = [500, 1000];
 const REQUEST: u64 = 5000;
+const WATCH_PROGRESS: u64 = 5000;
+const HISTORY_SECONDS: u64 = 600;
+/// The release of etcd from which the answers in `conformance` were recorded.
+const ETCD_VERSION: &str = "3.5.30";
+const MAX_FOUNDERS: usize = 9;
+/// The least `memory_bytes`. Each share of the budget must hold the largest request or answer.
+const MIN_MEMORY: usize = 32 << 20;
 /// The greatest `transaction_bytes`. Larger messages are not read.
-const MAX_TRANSACTION: usize = 2 << 20;
+pub(crate) const MAX_TRANSACTION: usize = 2 << 20;
 
 /// A cluster and its nodes, checked.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,6 +28,8 @@ pub struct Config {
     pub cluster: String,
     /// The nodes.
     pub nodes: Vec<NodeConfig>,
+    /// If the nodes are numbered replicas: what their addresses look like. `nodes` has the founders.
+    pub replicas: Option<Replicas>,
     /// Each node has a folder of its name in here.
     pub data_directory: PathBuf,
     /// The host at which nodes listen, if it is not that of their addresses.
@@ -31,6 +40,13 @@ pub struct Config {
     pub election_timeout: (Duration, Duration),
     /// After this time a client is told that the outcome is unknown.
     pub request_timeout: Duration,
+    /// How long a revision stays readable after the next one was written, unless a client compacts
+    /// it or the quota is near.
+    pub history: Duration,
+    /// How often a watch that asks for it is told the current revision.
+    pub watch_progress: Duration,
+    /// The version of etcd that nodes report, as `major.minor.patch`. Clients choose features by it.
+    pub etcd_version: String,
     /// Larger requests are refused.
     pub limits: Limits,
     /// The certificates. Without them, nothing is encrypted.
@@ -45,15 +61,51 @@ pub struct Config {
 pub struct NodeConfig {
     /// Its name, unique in the cluster.
     pub name: String,
-    /// Its id, unique in the cluster. It must never be used again with an empty disk.
+    /// Its id, unique in the cluster.
     pub id: usize,
     /// Where the other nodes reach it, as `host:port`.
     pub raft: String,
     /// Where clients reach it, as `host:port`.
     pub http: String,
+    /// Where it serves health and metrics without TLS, as `host:port`.
+    #[serde(default)]
+    pub metrics: Option<String>,
     /// It is not a member from the beginning, but is added later.
     #[serde(default)]
     pub joining: bool,
+}
+
+/// Nodes that differ only in a number, such as those of a StatefulSet. In their addresses, `{}`
+/// stands for it. Replica 0 of the cluster `shop` has the name `shop-0`, and the id 1.
+///
+/// An empty replica joins the cluster by itself, and takes the place of a lost one with its number.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Replicas {
+    /// So many replicas found the cluster. This stays the same when it grows.
+    pub founders: usize,
+    /// See [`NodeConfig::raft`].
+    pub raft: String,
+    /// See [`NodeConfig::http`].
+    pub http: String,
+    /// See [`NodeConfig::metrics`].
+    #[serde(default)]
+    pub metrics: Option<String>,
+}
+
+impl Replicas {
+    fn node(&self, cluster: &str, ordinal: usize) -> NodeConfig {
+        let address = |pattern: &str| pattern.replace("{}", &ordinal.to_string());
+        NodeConfig {
+            name: format!("{cluster}-{ordinal}"),
+            // In etcd's API, the id 0 stands for no member.
+            id: ordinal.saturating_add(1),
+            raft: address(&self.raft),
+            http: address(&self.http),
+            metrics: self.metrics.as_deref().map(address),
+            joining: ordinal >= self.founders,
+        }
+    }
 }
 
 /// How large requests and data may be.
@@ -64,9 +116,10 @@ pub struct Limits {
     pub transaction_bytes: usize,
     /// Compares of a transaction, and operations in each of its branches.
     pub transaction_steps: usize,
-    /// Bytes of all transactions that a node is carrying out.
-    pub bytes_in_flight: usize,
-    /// Bytes of all keys and values. If there are more, writes are refused.
+    /// The memory budget: bytes that a node spends on requests, answers and replication.
+    pub memory_bytes: usize,
+    /// Bytes of memory for keys, values, leases and history. History gives way. When the others
+    /// have this many, puts and new leases are refused.
     pub quota_bytes: u64,
 }
 
@@ -75,7 +128,7 @@ impl Default for Limits {
         Limits {
             transaction_bytes: 3 << 19,
             transaction_steps: 128,
-            bytes_in_flight: 64 << 20,
+            memory_bytes: 256 << 20,
             quota_bytes: 2 << 30,
         }
     }
@@ -94,6 +147,9 @@ pub struct Tls {
     /// Whether clients are served with TLS, too.
     #[serde(default)]
     pub clients: bool,
+    /// Whether a client must show a certificate of the authority. Otherwise it may.
+    #[serde(default)]
+    pub require_client_certificates: bool,
 }
 
 impl Tls {
@@ -105,7 +161,7 @@ impl Tls {
             authority: path(&self.authority),
             certificate: path(&self.certificate),
             key: path(&self.key),
-            clients: self.clients,
+            ..*self
         }
     }
 }
@@ -140,7 +196,10 @@ impl std::error::Error for ConfigError {}
 #[serde(deny_unknown_fields)]
 struct File {
     cluster: Spanned<String>,
+    #[serde(default = "no_nodes")]
     nodes: Spanned<Vec<Spanned<NodeConfig>>>,
+    #[serde(default)]
+    replicas: Option<Spanned<Replicas>>,
     #[serde(default = "default_directory")]
     data_directory: PathBuf,
     #[serde(default)]
@@ -151,10 +210,16 @@ struct File {
     election_timeout_milliseconds: Spanned<(u64, u64)>,
     #[serde(default = "default_request")]
     request_timeout_milliseconds: Spanned<u64>,
+    #[serde(default = "default_history")]
+    history_seconds: u64,
+    #[serde(default = "default_watch_progress")]
+    watch_progress_milliseconds: Spanned<u64>,
+    #[serde(default = "default_etcd_version")]
+    etcd_version: Spanned<String>,
     #[serde(default = "default_limits")]
     limits: Spanned<Limits>,
     #[serde(default)]
-    tls: Option<Tls>,
+    tls: Option<Spanned<Tls>>,
     #[serde(default)]
     root_token_sha256: Option<Spanned<String>>,
 }
@@ -162,6 +227,10 @@ struct File {
 /// A default is on no line of the file.
 fn without_line<T>(value: T) -> Spanned<T> {
     Spanned::new(value, Location::UNKNOWN, Location::UNKNOWN)
+}
+
+fn no_nodes() -> Spanned<Vec<Spanned<NodeConfig>>> {
+    without_line(Vec::new())
 }
 
 fn default_directory() -> PathBuf {
@@ -180,6 +249,18 @@ fn default_request() -> Spanned<u64> {
     without_line(REQUEST)
 }
 
+fn default_history() -> u64 {
+    HISTORY_SECONDS
+}
+
+fn default_watch_progress() -> Spanned<u64> {
+    without_line(WATCH_PROGRESS)
+}
+
+fn default_etcd_version() -> Spanned<String> {
+    without_line(ETCD_VERSION.to_string())
+}
+
 fn default_limits() -> Spanned<Limits> {
     without_line(Limits::default())
 }
@@ -190,11 +271,15 @@ impl Config {
         Config {
             cluster: cluster.to_string(),
             nodes,
+            replicas: None,
             data_directory: data_directory.to_path_buf(),
             listen: None,
             heartbeat: Duration::from_millis(HEARTBEAT),
             election_timeout: ELECTION.map(Duration::from_millis).into(),
             request_timeout: Duration::from_millis(REQUEST),
+            history: Duration::from_secs(HISTORY_SECONDS),
+            watch_progress: Duration::from_millis(WATCH_PROGRESS),
+            etcd_version: ETCD_VERSION.to_string(),
             limits: Limits::default(),
             tls: None,
             root_token_sha256: None,
@@ -249,6 +334,28 @@ impl Config {
         })
     }
 
+    /// Makes sure that `nodes` has the replica with this number. Returns its name.
+    ///
+    /// # Errors
+    /// If the configuration has no `replicas`.
+    pub fn add_replica(&mut self, ordinal: usize) -> Result<String, ConfigError> {
+        let Some(replicas) = &self.replicas else {
+            let reason = "the configuration lists `nodes`, and has no `replicas`".to_string();
+            return Err(ConfigError { line: None, file: None, reason });
+        };
+        let node = replicas.node(&self.cluster, ordinal);
+        if !self.nodes.contains(&node) {
+            self.nodes.push(node.clone());
+        }
+        Ok(node.name)
+    }
+
+    /// The version of etcd without its patch level, as etcd reports it for a whole cluster.
+    pub(crate) fn etcd_cluster_version(&self) -> String {
+        let (minor_version, _) = self.etcd_version.rsplit_once('.').unwrap_or_default();
+        format!("{minor_version}.0")
+    }
+
     /// Where a node listens that others reach at this address.
     pub fn listen_address(&self, address: &str) -> String {
         match (&self.listen, address.rsplit_once(':')) {
@@ -275,7 +382,7 @@ fn refuse<T, R>(place: &Spanned<T>, reason: impl Into<String>) -> Result<R, Conf
 }
 
 /// Whether a name can be part of a path.
-fn is_plain(name: &str) -> bool {
+pub fn is_plain(name: &str) -> bool {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
     !name.is_empty() && !name.starts_with('.') && name.bytes().all(is_plain)
 }
@@ -303,7 +410,7 @@ fn check_node(place: &Spanned<NodeConfig>) -> Result<(), ConfigError> {
             format!("{name:?} cannot be the name of a node; use letters, digits, - and _"),
         );
     }
-    for address in [&node.raft, &node.http] {
+    for address in [&node.raft, &node.http].into_iter().chain(&node.metrics) {
         if !is_address(address) {
             return refuse(place, format!("{address:?} is not an address; write host:port"));
         }
@@ -312,16 +419,29 @@ fn check_node(place: &Spanned<NodeConfig>) -> Result<(), ConfigError> {
 }
 
 impl File {
-    fn check(self) -> Result<Config, ConfigError> {
+    fn check(mut self) -> Result<Config, ConfigError> {
         if !is_plain(&self.cluster.value) {
             let name = &self.cluster.value;
             let reason =
                 format!("{name:?} cannot be the name of a cluster; use letters, digits, - and _");
             return refuse(&self.cluster, reason);
         }
+        self.list_founders()?;
         self.check_nodes()?;
         self.check_times()?;
         self.check_limits()?;
+        let version: Vec<_> = self.etcd_version.value.split('.').map(str::parse::<u32>).collect();
+        if !matches!(version[..], [Ok(3), Ok(_), Ok(_)]) {
+            let reason =
+                format!("etcd_version must be a version of etcd 3, such as {ETCD_VERSION}");
+            return refuse(&self.etcd_version, reason);
+        }
+        if let Some(tls) = &self.tls
+            && tls.value.require_client_certificates
+            && !tls.value.clients
+        {
+            return refuse(tls, "require_client_certificates needs `clients: true`");
+        }
         if let Some(hash) = &self.root_token_sha256
             && (hash.value.len() != 64 || !hash.value.bytes().all(|byte| byte.is_ascii_hexdigit()))
         {
@@ -334,20 +454,43 @@ impl File {
         Ok(Config {
             cluster: self.cluster.value,
             nodes: self.nodes.value.into_iter().map(|node| node.value).collect(),
+            replicas: self.replicas.map(|replicas| replicas.value),
             data_directory: self.data_directory,
             listen: self.listen,
             heartbeat: milliseconds(self.heartbeat_milliseconds.value),
             election_timeout: (milliseconds(least), milliseconds(greatest)),
             request_timeout: milliseconds(self.request_timeout_milliseconds.value),
+            history: Duration::from_secs(self.history_seconds),
+            watch_progress: milliseconds(self.watch_progress_milliseconds.value),
+            etcd_version: self.etcd_version.value,
             limits: self.limits.value,
-            tls: self.tls,
+            tls: self.tls.map(|tls| tls.value),
             root_token_sha256: self.root_token_sha256.map(|hash| hash.value.to_lowercase()),
         })
     }
 
+    fn list_founders(&mut self) -> Result<(), ConfigError> {
+        let Some(place) = &self.replicas else { return Ok(()) };
+        let replicas = &place.value;
+        if !self.nodes.value.is_empty() {
+            return refuse(place, "write either `nodes` or `replicas`");
+        }
+        if !(1..=MAX_FOUNDERS).contains(&replicas.founders) {
+            return refuse(place, format!("founders must be from 1 to {MAX_FOUNDERS}, usually 3"));
+        }
+        if !replicas.raft.contains("{}") || !replicas.http.contains("{}") {
+            return refuse(place, "`raft` and `http` need {} for the number of the replica");
+        }
+        for ordinal in 0..replicas.founders {
+            let node = replicas.node(&self.cluster.value, ordinal);
+            self.nodes.value.push(Spanned::new(node, place.referenced, place.defined));
+        }
+        Ok(())
+    }
+
     fn check_nodes(&self) -> Result<(), ConfigError> {
         if self.nodes.value.iter().all(|node| node.value.joining) {
-            let reason = "at least one node without `joining: true` is required";
+            let reason = "at least one node without `joining: true` is required, or `replicas`";
             return refuse(&self.nodes, reason);
         }
         let mut seen: HashMap<String, u64> = HashMap::new();
@@ -377,6 +520,10 @@ impl File {
             let reason = "heartbeat_milliseconds must be greater than 0, for example 100";
             return refuse(&self.heartbeat_milliseconds, reason);
         }
+        if !(1..=3_600_000).contains(&self.watch_progress_milliseconds.value) {
+            let reason = "watch_progress_milliseconds must be from 1 to 3600000, for example 5000";
+            return refuse(&self.watch_progress_milliseconds, reason);
+        }
         if heartbeat * 2 > least || least > greatest {
             let reason = format!(
                 "the election timeout must be a range that begins at two heartbeats or more, for \
@@ -401,8 +548,8 @@ impl File {
         {
             return refuse(&self.limits, "a limit of 0 would refuse everything");
         }
-        if limits.transaction_bytes > limits.bytes_in_flight {
-            let reason = "bytes_in_flight must be at least transaction_bytes";
+        if limits.memory_bytes < MIN_MEMORY {
+            let reason = format!("memory_bytes must be at least {MIN_MEMORY}");
             return refuse(&self.limits, reason);
         }
         if limits.transaction_bytes > MAX_TRANSACTION {

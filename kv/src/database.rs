@@ -4,52 +4,56 @@
 //! leader, and are then answered from the store of this node. `batches` decides what "together" means.
 
 use crate::batches::{Batches, ENOUGH, LONGEST_WAIT, MANY};
+use crate::budget::{Budget, Charge};
 use crate::config::{Config, NodeConfig};
-use crate::proto::etcdserverpb::request_op::Request as Op;
-use crate::proto::etcdserverpb::{RequestOp, TxnRequest};
-use crate::proto::kv::command::{Action, Caller};
+use crate::metrics::Metrics;
+use crate::proto::kv::caller::Credential;
+use crate::proto::kv::command::Action;
 use crate::proto::kv::outcome::Result as Answer;
-use crate::proto::kv::{Command, NodeRecord, Outcome};
-use crate::store::{Store, StoreClient};
+use crate::proto::kv::{Caller, Command, NodeRecord, Outcome, UnstartedMember};
+use crate::store::{Retention, Store, StoreClient};
+use crate::tls::Certificates;
 use crate::transport::{Grpc, GrpcTransport, ReportStatus};
-use aws_lc_rs::digest;
 use bytes::Bytes;
 use futures_util::FutureExt;
-use little_raft_node::{
-    Call, CallError, Client, Connect, Error, Node, NodeBuilder, NodeID, NodeStatus,
-};
+use little_raft_node::{Call, CallError, Client, Connect, Node, NodeBuilder, NodeID, NodeStatus};
+use metrics::{Counter, counter};
 use prost::Message;
 use std::io;
+use std::mem::take;
 use std::ops::ControlFlow;
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout};
 
 /// A call gets no further writes when it has this many bytes. With the last one, it must have less than the 4 MB that a
 /// node takes in.
 const MAX_BATCH: usize = 1 << 20;
 /// How often this node looks whether it must make a call of its own.
-const TICK: Duration = Duration::from_millis(50);
-/// While leases exist, the leader lets no more time pass without a call. The store counts a second at most.
-const LONGEST_SILENCE: Duration = Duration::from_millis(300);
-/// How many bytes the answer to a write may have that reads a range, for the size of a call.
-const RANGE_BYTES: usize = 256 << 10;
+const TICK: Duration = Duration::from_millis(100);
+/// How long the leader waits for a member that has not started, before it tries the next one.
+const ADD_ATTEMPT: Duration = Duration::from_secs(2);
 
 /// A running node with its store.
 pub struct Database {
     config: Config,
     own: NodeConfig,
-    /// None when the node is stopped.
-    node: RwLock<Option<Node<Store>>>,
+    node: Node<Store>,
+    /// For reads and the node's own calls. When writes wait for memory, it goes on.
     client: StoreClient,
     /// For changes of the cluster, which may take long.
     cluster: Client,
     grpc: Grpc,
+    metrics: Metrics,
+    failed_proposals: Counter,
+    certificates: Option<Arc<Certificates>>,
     store: Stores,
     role: watch::Receiver<Role>,
     writes: mpsc::UnboundedSender<Write>,
+    /// Renewals of leases have a client of their own, so that they do not queue behind writes.
+    renewals: mpsc::UnboundedSender<Write>,
     reads: mpsc::UnboundedSender<Reply<Arc<Store>>>,
 }
 
@@ -75,17 +79,21 @@ struct Role {
 struct RolePublisher {
     role: watch::Sender<Role>,
     store: watch::Sender<Option<Arc<Store>>>,
+    leader_changes: Counter,
 }
 
 impl RolePublisher {
     fn publish(&self, status: &NodeStatus) {
         let is_fenced = !status.is_current && status.notice.is_some();
-        self.role.send_if_modified(|role| {
+        let has_new_leader = self.role.send_if_modified(|role| {
             let has_new_leader = role.leader != status.leader;
             let since = if has_new_leader { Instant::now() } else { role.since };
             *role = Role { leader: status.leader, term: status.term as u64, since, is_fenced };
             has_new_leader
         });
+        if has_new_leader && status.leader.is_some() {
+            self.leader_changes.increment(1);
+        }
         // Those who follow the store must learn that it is not valid any more.
         self.store.send_if_modified(|store| is_fenced && store.is_some());
     }
@@ -113,9 +121,10 @@ impl Changes {
 /// A command that waits for its outcome.
 struct Write {
     command: Bytes,
-    /// The bytes of the command and its answer.
-    size: usize,
+    answer_limit: usize,
     outcome: Reply<Bytes>,
+    /// It lasts until the call has ended, even if the client has gone.
+    _charge: Option<Charge>,
 }
 
 /// Why a request has no answer.
@@ -152,26 +161,34 @@ impl Database {
     /// If an address is in use, or a file cannot be read.
     pub async fn start(config: Config, name: &str) -> io::Result<Arc<Database>> {
         let own = config.node(name).map_err(io::Error::other)?.clone();
-        let transport = GrpcTransport::listen(&config, &own)?;
+        let metrics = Metrics::new()?;
+        let files = config.tls.as_ref().map(|tls| tls.for_node(name));
+        let certificates = files.map(Certificates::load).transpose()?;
+        let transport =
+            GrpcTransport::listen(&config, &own, certificates.clone(), metrics.clone())?;
         let grpc = transport.grpc();
         let (publish, store) = watch::channel(None);
         let unknown = Role { leader: None, term: 0, since: Instant::now(), is_fenced: false };
         let (publish_role, role) = watch::channel(unknown);
-        let publisher = RolePublisher { role: publish_role, store: publish.clone() };
+        let leader_changes = metrics.scope(|| counter!("etcd_server_leader_changes_seen_total"));
+        let publisher =
+            RolePublisher { role: publish_role, store: publish.clone(), leader_changes };
         let builder = open(&config, &own).transport(transport);
         let builder = builder.on_status(move |status| publisher.publish(status));
-        let starting = tokio::task::spawn_blocking(move || builder.start());
+        let registry = metrics.clone();
+        let starting = tokio::task::spawn_blocking(move || registry.scope(|| builder.start()));
         let node = starting.await.map_err(io::Error::other)??;
 
         node.watch(move |state: &Store| {
             publish.send_replace(Some(Arc::new(state.clone())));
             ControlFlow::Continue(())
         });
+        let new_client = || node.client().with_timeout(config.request_timeout);
         let cluster = node.client().client().clone();
-        let client = StoreClient::with(cluster.with_timeout(config.request_timeout));
-        let (writes, new_writes) = mpsc::unbounded_channel();
+        let client = new_client();
+        let writes = start_writer(new_client(), &config);
+        let renewals = start_writer(new_client(), &config);
         let (reads, new_reads) = mpsc::unbounded_channel();
-        tokio::spawn(carry_out_writes(Batches::new(new_writes), client.clone()));
         let patience = config.request_timeout;
         tokio::spawn(answer_reads(
             Batches::new(new_reads),
@@ -182,16 +199,21 @@ impl Database {
         let database = Arc::new(Database {
             config,
             own,
-            node: RwLock::new(Some(node)),
+            node,
             client,
             cluster,
             grpc,
+            failed_proposals: metrics.scope(|| counter!("etcd_server_proposals_failed_total")),
+            metrics,
+            certificates,
             store,
             role,
             writes,
+            renewals,
             reads,
         });
         tokio::spawn(make_own_calls(database.clone()));
+        tokio::spawn(add_unstarted_members(database.clone()));
         Ok(database)
     }
 
@@ -212,6 +234,15 @@ impl Database {
 
     pub(crate) fn grpc(&self) -> &Grpc {
         &self.grpc
+    }
+
+    pub(crate) fn metrics(&self) -> &Metrics {
+        &self.metrics
+    }
+
+    /// None without TLS.
+    pub(crate) fn certificates(&self) -> Option<&Arc<Certificates>> {
+        self.certificates.as_ref()
     }
 
     /// Sets the function that answers when another node asks for the status.
@@ -269,16 +300,36 @@ impl Database {
         store.await.unwrap_or(Err(Failure::Stopped))
     }
 
-    /// Carries out a command.
+    /// The cluster time, in milliseconds since 1970.
+    pub(crate) async fn cluster_time(&self) -> Result<u64, Failure> {
+        self.wait_for_leader().await?;
+        self.client.time().await.map_err(|_| Failure::NoLeader)
+    }
+
+    /// Carries out a command. The charge is given back when nothing of it is left in this node.
     ///
     /// # Errors
     /// See [`Failure`].
-    pub(crate) async fn write(&self, command: &Command) -> Result<Answer, Failure> {
+    pub(crate) async fn write(
+        &self, command: &Command, charge: Option<Charge>,
+    ) -> Result<Answer, Failure> {
+        let outcome = self.propose(command, charge).await;
+        if outcome.is_err() {
+            self.failed_proposals.increment(1);
+        }
+        outcome
+    }
+
+    async fn propose(&self, command: &Command, charge: Option<Charge>) -> Result<Answer, Failure> {
         self.wait_for_leader().await?;
         let (reply, outcome) = oneshot::channel();
-        let size = command.encoded_len() + answer_bytes(command, &*self.wait_for_store().await?);
+        let queue = match command.action {
+            Some(Action::KeepAlive(_)) => &self.renewals,
+            _ => &self.writes,
+        };
+        let answer_limit = command.answer_limit as usize;
         let command = command.encode_to_vec().into();
-        let _ = self.writes.send(Write { command, size, outcome: reply });
+        let _ = queue.send(Write { command, answer_limit, outcome: reply, _charge: charge });
         let outcome = outcome.await.unwrap_or(Err(Failure::Stopped))?;
         let outcome = Outcome::decode(outcome).ok().and_then(|outcome| outcome.result);
         outcome.ok_or(Failure::OutcomeUnknown)
@@ -302,8 +353,7 @@ impl Database {
 
     /// The status of the node, if it runs.
     pub fn node_status(&self) -> Option<NodeStatus> {
-        let node = self.node.read().unwrap_or_else(PoisonError::into_inner);
-        node.as_ref().filter(|node| node.is_running()).map(Node::status)
+        self.node.is_running().then(|| self.node.status())
     }
 
     /// The leader. Without one, no requests are carried out.
@@ -318,28 +368,30 @@ impl Database {
 
     /// Returns when this node has known no leader for longer than an election takes.
     pub(crate) async fn lost_leader(&self) {
-        while !matches!(self.wait_for_leader().await, Err(Failure::NoLeader)) {
-            tokio::time::sleep(10 * TICK).await;
+        let mut role = self.role.clone();
+        while role.wait_for(|role| role.leader.is_none()).await.is_ok() {
+            match self.wait_for_leader().await {
+                Ok(()) => {}
+                Err(Failure::NoLeader) => return,
+                Err(_) => break,
+            }
         }
+        // The node has stopped, which callers learn in other ways.
+        std::future::pending().await
     }
 
     /// Whether the node runs.
     pub fn is_running(&self) -> bool {
-        self.node_status().is_some()
+        self.node.is_running()
     }
 
     /// Writes a backup of the present state into a file.
     ///
     /// # Errors
     /// If the file cannot be written.
-    pub async fn backup(self: &Arc<Self>, path: PathBuf) -> io::Result<()> {
-        let database = self.clone();
-        let write = move || {
-            let node = database.node.read().unwrap_or_else(PoisonError::into_inner);
-            let node = node.as_ref().ok_or(io::Error::other("the node is stopped"))?;
-            node.backup(path)
-        };
-        tokio::task::spawn_blocking(write).await.map_err(io::Error::other)?
+    pub async fn backup(&self, path: PathBuf) -> io::Result<()> {
+        let node = self.node.clone();
+        tokio::task::spawn_blocking(move || node.backup(path)).await.map_err(io::Error::other)?
     }
 
     /// Stops the node. If it leads, it hands the leadership over first.
@@ -347,7 +399,7 @@ impl Database {
     /// # Errors
     /// The reason, if the node had already failed.
     pub async fn stop(&self) -> io::Result<()> {
-        self.stop_with(Node::stop).await
+        Ok(self.node.shutdown().await?)
     }
 
     /// Stops the node like a crash, without handing the leadership over.
@@ -355,111 +407,72 @@ impl Database {
     /// # Errors
     /// The reason, if the node had already failed.
     pub async fn halt(&self) -> io::Result<()> {
-        self.stop_with(Node::halt).await
-    }
-
-    async fn stop_with(&self, stop: fn(&Node<Store>) -> Result<(), Error>) -> io::Result<()> {
-        let node = self.node.write().unwrap_or_else(PoisonError::into_inner).take();
-        let Some(node) = node else { return Ok(()) };
-        let stopped = tokio::task::spawn_blocking(move || stop(&node)).await;
-        Ok(stopped.map_err(io::Error::other)??)
+        let node = self.node.clone();
+        Ok(tokio::task::spawn_blocking(move || node.halt()).await.map_err(io::Error::other)??)
     }
 }
 
 /// Prepares the node whose data is in the folder of its name.
-fn open(config: &Config, own: &NodeConfig) -> NodeBuilder<Store> {
+pub(crate) fn open(config: &Config, own: &NodeConfig) -> NodeBuilder<Store> {
     let nodes = config.nodes.iter().filter(|node| node.id == own.id || !node.joining);
     let nodes: Vec<_> = nodes.map(|node| (node.id, node.raft.clone())).collect();
     let builder = Node::open(config.data_directory.join(&own.name))
         .member(own.id, nodes)
         .cluster(&config.cluster)
         .timeouts(config.heartbeat, config.election_timeout)
+        .memory_budget(Budget::replication_share(config.limits.memory_bytes))
         .listen("127.0.0.1:0")
         .only_own_clients();
+    let builder = if config.replicas.is_some() { builder.auto_join() } else { builder };
     if own.joining { builder.join() } else { builder }
 }
 
-/// `etcdctl snapshot save` accepts only backups whose length is a multiple of this, before the checksum.
-const BACKUP_BLOCK: u64 = 512;
-const CHECKSUM: usize = 32;
-
-/// What follows a backup when it is sent: zeros, and its length. A checksum of everything comes last.
-pub(crate) fn backup_trailer(length: u64) -> Vec<u8> {
-    let zeros = BACKUP_BLOCK - (length + 8) % BACKUP_BLOCK;
-    let mut trailer = vec![0; zeros as usize];
-    trailer.extend_from_slice(&length.to_le_bytes());
-    trailer
+/// A command of the node itself, which may do everything.
+pub(crate) fn own_command(action: Action) -> Command {
+    let caller = Caller { credential: Some(Credential::Root(true)), requires_user: false };
+    Command { caller: Some(caller), answer_limit: 0, action: Some(action) }
 }
 
-/// The backup in a file that was sent. Files that a node has written itself have no trailer.
-fn without_trailer(content: &[u8]) -> &[u8] {
-    let Some((all, checksum)) = content.split_last_chunk::<CHECKSUM>() else { return content };
-    let Some((_, length)) = all.split_last_chunk::<8>() else { return content };
-    if digest::digest(&digest::SHA256, all).as_ref() != checksum {
-        return content;
-    }
-    all.get(..u64::from_le_bytes(*length) as usize).unwrap_or(content)
+fn retention(config: &Config) -> Retention {
+    let milliseconds = u64::try_from(config.history.as_millis()).unwrap_or(u64::MAX);
+    Retention { milliseconds, quota_bytes: config.limits.quota_bytes }
 }
 
-/// Begins a new node with a backup, so that it can be started later.
-///
-/// # Errors
-/// If the backup is damaged, or the node is not new.
-pub fn restore_backup(config: &Config, name: &str, backup: &Path) -> io::Result<()> {
-    let own = config.node(name).map_err(io::Error::other)?;
-    if own.joining {
-        let problem = "it has `joining: true` in the configuration, so it gets its data from the cluster; \
-                       restore the other nodes";
-        return Err(io::Error::other(problem));
-    }
-    let folder = config.data_directory.join(name);
-    if folder.exists() {
-        let problem = format!("it is not new; move {} away first", folder.display());
-        return Err(io::Error::other(problem));
-    }
-    let content = std::fs::read(backup)?;
-    std::fs::create_dir_all(&config.data_directory)?;
-    let plain = tempfile::NamedTempFile::new_in(&config.data_directory)?;
-    std::fs::write(plain.path(), without_trailer(&content))?;
-    Ok(open(config, own).restore(plain.path()).init()?)
+/// Starts a task that carries out the writes of a queue.
+fn start_writer(client: StoreClient, config: &Config) -> mpsc::UnboundedSender<Write> {
+    let (queue, new) = mpsc::unbounded_channel();
+    // The node keeps results of so many bytes for a client, in case that their replies get lost.
+    let max_results = Budget::replication_share(config.limits.memory_bytes) / 8;
+    let max_results = u32::try_from(max_results).unwrap_or(u32::MAX);
+    tokio::spawn(carry_out_writes(Batches::new(new), client, retention(config), max_results));
+    queue
 }
 
-/// About how many bytes the answer to a command has. It travels between the nodes, so it counts for the size of a call.
-fn answer_bytes(command: &Command, store: &Store) -> usize {
-    let Some(Action::Txn(TxnRequest { success, failure, .. })) = &command.action else { return 0 };
-    let value = |key: &Bytes| store.get(key).map_or(0, |entry| entry.value.len());
-    let mut bytes = 0;
-    for RequestOp { request } in success.iter().chain(failure) {
-        bytes += match request {
-            Some(Op::RequestPut(put)) if put.prev_kv => value(&put.key),
-            Some(Op::RequestPut(_)) | None => 0,
-            Some(Op::RequestRange(range)) if range.range_end.is_empty() => value(&range.key),
-            Some(Op::RequestDeleteRange(delete)) if !delete.prev_kv => 0,
-            Some(Op::RequestDeleteRange(delete)) if delete.range_end.is_empty() => {
-                value(&delete.key)
-            }
-            Some(_) => RANGE_BYTES,
-        };
-    }
-    bytes
-}
-
-/// Sends the writes that have arrived together as one call.
-async fn carry_out_writes(mut writes: Batches<Write>, client: StoreClient) {
+/// Sends the writes that have arrived together as one call. The calls in flight have results of at
+/// most `max_results` bytes together, or are a single one.
+async fn carry_out_writes(
+    mut writes: Batches<Write>, client: StoreClient, retention: Retention, max_results: u32,
+) {
+    let results = Arc::new(Semaphore::new(max_results as usize));
     while writes.gather().await {
         let mut size = 0;
+        let mut result_bytes = 0;
         let mut commands = Vec::new();
         let mut waiting = Vec::new();
         while size < MAX_BATCH
-            && let Some(next) = writes.gathered.pop_front()
+            && let Some(mut next) = writes.gathered.pop_front()
         {
-            size += next.size;
-            commands.push(next.command);
-            waiting.push(next.outcome);
+            size += next.command.len() + next.answer_limit;
+            result_bytes += next.answer_limit;
+            commands.push(take(&mut next.command));
+            waiting.push(next);
         }
+        let result_bytes = result_bytes.min(max_results as usize) as u32;
+        let Ok(room) = results.clone().acquire_many_owned(result_bytes).await else { return };
         let requests = commands.len();
         let began = Instant::now();
-        let answering = tokio::spawn(answer_writes(client.apply(commands), waiting));
+        let call = client.apply(commands, retention);
+        let answering = tokio::spawn(answer_writes(call, waiting, room));
         // With many clients, what arrives meanwhile goes into the next call. Few clients are faster if their calls
         // overlap, and so are full calls.
         if (MANY..ENOUGH).contains(&requests) && size < MAX_BATCH {
@@ -470,11 +483,11 @@ async fn carry_out_writes(mut writes: Batches<Write>, client: StoreClient) {
 }
 
 /// Gives each write of a call its outcome.
-async fn answer_writes(call: Call<Vec<Bytes>>, waiting: Vec<Reply<Bytes>>) {
+async fn answer_writes(call: Call<Vec<Bytes>>, waiting: Vec<Write>, _room: OwnedSemaphorePermit) {
     match call.await {
         Ok(outcomes) => {
             for (writer, outcome) in waiting.into_iter().zip(outcomes) {
-                let _ = writer.send(Ok(outcome));
+                let _ = writer.outcome.send(Ok(outcome));
             }
         }
         Err(error) => {
@@ -483,7 +496,7 @@ async fn answer_writes(call: Call<Vec<Bytes>>, waiting: Vec<Reply<Bytes>>) {
                 error => Failure::from(error),
             };
             for writer in waiting {
-                let _ = writer.send(Err(failure.clone()));
+                let _ = writer.outcome.send(Err(failure.clone()));
             }
         }
     }
@@ -520,32 +533,64 @@ async fn latest_store(client: &StoreClient, store: &mut Stores) -> Result<Arc<St
     latest.clone().ok_or(Failure::NotCurrent)
 }
 
-/// Makes the calls that do not come from clients, while the node runs: it announces this node, and lets the clock of
-/// the leases go on.
+/// Makes the calls that do not come from clients, while the node runs: it announces this node, and
+/// makes the first call of a term, with which the time of the leases begins anew.
 async fn make_own_calls(database: Arc<Database>) {
     let own = &database.own;
     let id = own.id as u64;
-    let record = NodeRecord { id, name: own.name.clone(), http: own.http.clone() };
-    let mut latest_call = 0;
-    let mut latest_at = Instant::now();
-    while let Some(status) = database.node_status() {
+    let record = NodeRecord { id, name: own.name.clone(), http: own.http.clone(), unstarted: None };
+    loop {
         tokio::time::sleep(TICK).await;
+        let Some(status) = database.node_status() else { return };
         let Some(leader) = status.leader else { continue };
         let Ok(store) = database.store() else { continue };
-        if store.position() != latest_call {
-            latest_call = store.position();
-            latest_at = Instant::now();
-        }
         let mut commands = Vec::new();
-        if status.members.contains_key(&own.id) && store.nodes().get(&id) != Some(&record) {
-            let action = Some(Action::Announce(record.clone()));
-            let command = Command { caller: Some(Caller::Root(true)), action };
-            commands.push(command.encode_to_vec().into());
+        if let Some(member) = status.members.get(&own.id) {
+            let known = store.nodes().get(&id);
+            // A voter stays unstarted until it votes, or the leader would not finish adding it.
+            let unstarted = known.and_then(|known| known.unstarted.as_ref());
+            let is_added = unstarted.is_none_or(|planned| planned.is_learner || member.is_voter);
+            if is_added && known != Some(&record) {
+                commands.push(own_command(Action::Announce(record.clone())).encode_to_vec().into());
+            }
         }
-        let is_call_due =
-            leader == own.id && store.needs_calls() && latest_at.elapsed() >= LONGEST_SILENCE;
-        if is_call_due || !commands.is_empty() {
-            let _ = database.client.apply(commands).await;
+        let is_new_term = store.term() < status.term as u64;
+        let must_renew = leader == own.id && is_new_term && store.lease_count() > 0;
+        drop(store);
+        if must_renew || !commands.is_empty() {
+            let _ = database.client.apply(commands, retention(&database.config)).await;
+        }
+    }
+}
+
+/// While this node leads, adds the members that were added before they ran, as soon as they answer.
+async fn add_unstarted_members(database: Arc<Database>) {
+    let cluster = database.cluster.with_timeout(ADD_ATTEMPT);
+    while database.is_running() {
+        tokio::time::sleep(TICK).await;
+        if database.leader() != Some(database.own.id) {
+            continue;
+        }
+        let unstarted = |id: u64| database.store().ok()?.nodes().get(&id)?.unstarted.clone();
+        let Ok(nodes) = database.store().map(|store| store.nodes().clone()) else { continue };
+        for &id in nodes.keys() {
+            let Some(member) = unstarted(id) else { continue };
+            let UnstartedMember { raft, is_learner } = &member;
+            let mut changes = database.follow();
+            let withdrawn = async {
+                while unstarted(id).as_ref() == Some(&member) && changes.changed().await.is_ok() {}
+            };
+            let adding = match is_learner {
+                true => cluster.add_learner(id as NodeID, raft),
+                false => cluster.add_node(id as NodeID, raft),
+            };
+            tokio::select! {
+                Err(error) = adding => {
+                    log::info!("member {id} at {raft} has not started: {error}");
+                    tokio::time::sleep(ADD_ATTEMPT).await;
+                }
+                _ = timeout(2 * ADD_ATTEMPT, withdrawn) => {}
+            }
         }
     }
 }

@@ -6,18 +6,30 @@
 //! 2. [`database`]: a running node with its store;
 //! 3. `transport`: how nodes reach each other;
 //! 4. [`api`]: the services of etcd;
-//! 5. [`http`]: the port for clients, JSON and the page.
+//! 5. [`http`]: the port for clients, JSON and the page;
+//! 6. `budget` and `dispatcher`: what bounds the memory, and the cost of watches.
 
 pub mod api;
+pub mod backup;
 mod batches;
+mod budget;
 pub mod config;
 pub mod database;
+mod dispatcher;
 pub mod http;
+mod metrics;
 pub mod proto;
 pub mod status;
 pub mod store;
-
+mod tls;
 mod transport;
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// Locks a mutex, even if a thread has panicked with it.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
 
 /// The first cause of an error, which tells most.
 pub fn cause(error: &dyn std::error::Error) -> String {

@@ -1,6 +1,7 @@
 //! The messages of all protocols, generated from the files in `proto`.
 #![allow(missing_docs, clippy::all, clippy::pedantic)]
 
+use bytes::{BufMut, Bytes};
 use prost::Message;
 use std::marker::PhantomData;
 use tonic::codec::{BufferSettings, Codec};
@@ -29,6 +30,25 @@ pub mod health {
 /// What the nodes tell each other, and what they keep.
 pub mod kv {
     tonic::include_proto!("kv");
+}
+
+/// Before each message of gRPC stand a byte for its compression, and four for its length.
+pub(crate) const GRPC_PREFIX: usize = 5;
+
+/// A message as gRPC sends it.
+pub(crate) fn grpc_frame(message: &impl Message) -> Bytes {
+    let length = message.encoded_len();
+    let mut frame = Vec::with_capacity(GRPC_PREFIX + length);
+    frame.put_u8(0);
+    frame.put_u32(length as u32);
+    message.encode_raw(&mut frame);
+    frame.into()
+}
+
+/// The bytes of the message with which this begins, with its prefix. None if that is not there yet.
+pub(crate) fn grpc_frame_length(start: &[u8]) -> Option<usize> {
+    let [_compression, length @ ..] = *start.first_chunk::<GRPC_PREFIX>()?;
+    Some(GRPC_PREFIX.saturating_add(u32::from_be_bytes(length) as usize))
 }
 
 /// Reads and writes the messages of a call. By default, each call begins with two buffers of 8 KB. Most need far less,

@@ -44,12 +44,14 @@ pub struct NodeReport {
     pub committed: usize,
     /// The last index of the log that the node has applied.
     pub applied: usize,
-    /// The latest write that the node has applied. Like the next three, 0 while it is not current.
+    /// The latest write that the node has applied. Like the next four, 0 while it is not current.
     pub revision: i64,
     /// The number of keys.
     pub keys: usize,
     /// The bytes of all keys and values.
     pub bytes: u64,
+    /// About how many bytes of memory the keys, leases and history need.
+    pub size_bytes: u64,
     /// The number of leases.
     pub leases: usize,
     /// How long the node has been running.
@@ -141,7 +143,8 @@ impl Status {
                 report.revision = store.revision();
                 report.keys = store.len();
                 report.bytes = store.bytes();
-                report.leases = store.leases().count();
+                report.size_bytes = store.size_with_history();
+                report.leases = store.lease_count();
             }
             Err(_) => report.notice = Some(NOT_CURRENT.into()),
         }
@@ -168,6 +171,9 @@ impl Status {
         if let Some(notice) = node.notice {
             report.notice = Some(format!("this node {notice}"));
         }
+        if let Some(call) = node.stuck_in {
+            report.notice = Some(format!("this node is stuck in {call}"));
+        }
         report.leader = node.leader;
         report.term = node.term;
         report.committed = node.committed;
@@ -175,8 +181,7 @@ impl Status {
         report
     }
 
-    /// The name of a node, and where it serves clients. The configuration comes first, because the store may
-    /// be from a backup of another cluster.
+    /// The name of a node, and where it serves clients. The configuration comes first.
     pub(crate) fn name_and_http(&self, id: usize) -> (String, String) {
         let database = &self.database;
         if let Some(node) = database.config().nodes.iter().find(|node| node.id == id) {
@@ -184,8 +189,8 @@ impl Status {
         }
         let store = database.store().ok();
         match store.as_ref().and_then(|store| store.nodes().get(&(id as u64))) {
-            Some(node) => (node.name.clone(), node.http.clone()),
-            None => (format!("node{id}"), String::new()),
+            Some(node) if node.unstarted.is_none() => (node.name.clone(), node.http.clone()),
+            _ => (format!("node{id}"), String::new()),
         }
     }
 }

@@ -1,30 +1,40 @@
 //! Users: their passwords and tokens, and the requests that manage them.
+//!
+//! The store has a bcrypt hash of each password. The token of a user is derived from the password
+//! itself, and the store has only its SHA-256. So every node can check a token, it ends when the
+//! password changes, and neither the log nor a backup lets its reader log in.
 
-use crate::api::{Answer, Server};
+use crate::api::{Answer, Client, Server, client_of};
+use crate::database::own_command;
 use crate::proto::etcdserverpb::auth_server::Auth;
 use crate::proto::etcdserverpb::{
-    AuthStatusResponse, AuthenticateResponse, Done, Empty, GrantPermissionRequest,
-    RevokePermissionRequest, Role, RoleGetResponse, RoleName, RolesResponse, User,
-    UserRevokeRoleRequest, UserRole, UsersResponse,
+    AuthStatusResponse, AuthenticateResponse, ChangePasswordRequest, Done, Empty,
+    GrantPermissionRequest, RevokePermissionRequest, Role, RoleGetResponse, RoleName,
+    RolesResponse, User, UserRevokeRoleRequest, UserRole, UsersResponse,
 };
-use crate::proto::kv::UserRecord;
-use crate::proto::kv::command::{Action, Caller};
-use crate::store::{ROOT, Store};
-use aws_lc_rs::{digest, hmac, pbkdf2};
+use crate::proto::kv::caller::Credential;
+use crate::proto::kv::command::Action;
+use crate::proto::kv::{Caller, Token, UserRecord};
+use crate::store::{ROOT, WRONG_PASSWORD};
+use aws_lc_rs::digest::{SHA256, digest};
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use bcrypt::HashParts;
 use hyper::HeaderMap;
 use hyper::header::{AUTHORIZATION, HeaderName};
-use percent_encoding::{CONTROLS, percent_decode_str, utf8_percent_encode};
-use std::num::NonZeroU32;
+use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
 const TOKEN: HeaderName = HeaderName::from_static("token");
-const NO_USER: &str = "etcdserver: user name is empty";
-const WRONG_PASSWORD: &str = "etcdserver: authentication failed, invalid user ID or password";
 const NOT_ENABLED: &str = "etcdserver: authentication is not enabled";
-/// How often a password is hashed, so that guessing takes long.
-const ROUNDS: NonZeroU32 = NonZeroU32::new(100_000).unwrap();
-const SALT_BYTES: usize = 16;
+const NO_PASSWORD: &str = "auth: authentication failed, password was given for no password user";
+/// The cost of bcrypt, as in etcd.
+const COST: u32 = 10;
+/// With a higher cost, each attempt to log in would take seconds.
+const MAX_COST: u32 = 14;
+/// What a header cannot hold of the name of a user, beside all that is not ASCII.
+const ESCAPED: &AsciiSet = &CONTROLS.add(b'%').add(b' ');
 
 fn hexadecimal(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
@@ -32,7 +42,7 @@ fn hexadecimal(bytes: &[u8]) -> String {
 
 /// The SHA-256 of a token, in hexadecimal.
 pub fn sha256(token: &str) -> String {
-    hexadecimal(digest::digest(&digest::SHA256, token.as_bytes()).as_ref())
+    hexadecimal(digest(&SHA256, token.as_bytes()).as_ref())
 }
 
 /// A new token, of 256 random bits.
@@ -41,51 +51,38 @@ pub fn new_token() -> String {
     format!("kv_{:032x}{:032x}", bits[0], bits[1])
 }
 
-/// The hash of a password: the salt, and the result. A user without a password has none.
-async fn hash(password: String, salt: [u8; SALT_BYTES]) -> Result<String, Status> {
-    let hashing = tokio::task::spawn_blocking(move || {
-        let mut hash = [0; 32];
-        pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, ROUNDS, &salt, password.as_bytes(), &mut hash);
-        format!("{}{}", hexadecimal(&salt), hexadecimal(&hash))
-    });
-    hashing.await.map_err(|error| Status::internal(error.to_string()))
+/// The token that belongs to a password, whether that is the right one or not. Its salt depends on
+/// the stored hash, and differs from the salt of that.
+fn derive_token(user: &UserRecord, password: &str) -> Option<String> {
+    let salt = *digest(&SHA256, user.password_hash.as_bytes()).as_ref().first_chunk()?;
+    let cost = user.password_hash.parse().map_or(COST, |hash: HashParts| hash.get_cost());
+    let secret = bcrypt::hash_with_salt(password, cost, salt).ok()?;
+    let name = utf8_percent_encode(&user.name, ESCAPED);
+    Some(format!("{name}.{}", sha256(&secret.to_string())))
 }
 
-/// The salt at the beginning of a hash.
-fn salt_of(hash: &str) -> Option<[u8; SALT_BYTES]> {
-    let digits = hash.get(..2 * SALT_BYTES)?;
-    u128::from_str_radix(digits, 16).ok().map(u128::to_be_bytes)
+/// The token of a user, if the password is right. A wrong one takes the same time for any user.
+fn check_password(user: &UserRecord, password: &str) -> Option<String> {
+    let token = derive_token(user, password)?;
+    if user.password_hash.is_empty() {
+        derive_token(user, password);
+        return None;
+    }
+    let is_right = sha256(&token) == user.token_sha256
+        || bcrypt::verify(password, &user.password_hash).unwrap_or(false);
+    is_right.then_some(token)
 }
 
-async fn with_hash(mut user: User) -> Result<User, Status> {
-    let has_none = user.options.as_ref().is_some_and(|options| options.no_password);
-    user.password =
-        if has_none { String::new() } else { hash(user.password, rand::random()).await? };
-    Ok(user)
-}
-
-/// The token of a user: the name, signed with the hash of the password. So every node can check it, and it ends when
-/// the password changes.
-fn token_of(user: &UserRecord) -> String {
-    let key = hmac::Key::new(hmac::HMAC_SHA256, user.password.as_bytes());
-    // A header holds only ASCII.
-    let name = utf8_percent_encode(&user.name, CONTROLS);
-    format!("{name}.{}", hexadecimal(hmac::sign(&key, user.name.as_bytes()).as_ref()))
-}
-
-/// Whether two secrets are equal. The time does not tell how much of them is.
-fn is_equal(one: &str, other: &str) -> bool {
-    sha256(one) == sha256(other)
-}
-
-/// The user whose token this is.
-fn user_of(store: &Store, token: &str) -> Option<Caller> {
-    let (name, _) = token.rsplit_once('.')?;
-    let users = &store.access().users;
-    let user =
-        users.get(name).or_else(|| users.get(&*percent_decode_str(name).decode_utf8_lossy()))?;
-    let is_right = !user.password.is_empty() && is_equal(&token_of(user), token);
-    is_right.then(|| Caller::User(user.name.clone()))
+/// Reads the field `hashedPassword`.
+fn decode_hash(encoded: &str) -> Result<String, Status> {
+    let decoded = BASE64_STANDARD.decode(encoded).unwrap_or_default();
+    let hash = String::from_utf8(decoded).unwrap_or_default();
+    match hash.parse::<HashParts>() {
+        Ok(parts) if (4..=MAX_COST).contains(&parts.get_cost()) => Ok(hash),
+        _ => Err(Status::invalid_argument(format!(
+            "hashedPassword must be a bcrypt hash with a cost from 4 to {MAX_COST}, in base 64"
+        ))),
+    }
 }
 
 impl Server {
@@ -93,50 +90,58 @@ impl Server {
         self.database.config().root_token_sha256.as_ref().is_some_and(|root| sha256(token) == *root)
     }
 
-    /// Who has sent a request with these headers. None if nobody has to say.
-    pub(crate) async fn caller(&self, headers: &HeaderMap) -> Result<Option<Caller>, Status> {
-        let is_protected = self.database.config().root_token_sha256.is_some();
+    /// Who has sent a request with these headers, through a connection with this certificate. A
+    /// token comes first, as in etcd. Whether the user exists is not checked here.
+    pub(crate) fn caller(&self, headers: &HeaderMap, common_name: Option<&str>) -> Caller {
+        let requires_user = self.database.config().root_token_sha256.is_some();
         let header = headers.get(TOKEN).or(headers.get(AUTHORIZATION));
-        let Some(header) = header else {
-            return if is_protected { Err(Status::invalid_argument(NO_USER)) } else { Ok(None) };
+        let token = header.map(|header| header.to_str().unwrap_or_default());
+        let token = token.map(|token| token.strip_prefix("Bearer ").unwrap_or(token));
+        let credential = match (token, common_name) {
+            (Some(token), _) if self.is_root_token(token) => Some(Credential::Root(true)),
+            (Some(token), _) => {
+                let (name, _) = token.rsplit_once('.').unwrap_or_default();
+                let user = percent_decode_str(name).decode_utf8_lossy().into_owned();
+                Some(Credential::Token(Token { user, sha256: sha256(token) }))
+            }
+            // With a root token, this user exists without having been added.
+            (None, Some(ROOT)) if requires_user => Some(Credential::Root(true)),
+            (None, Some(name)) => Some(Credential::CommonName(name.to_string())),
+            (None, None) => None,
         };
-        let token = header.to_str().unwrap_or_default();
-        let token = token.strip_prefix("Bearer ").unwrap_or(token);
-        if self.is_root_token(token) {
-            return Ok(Some(Caller::Root(true)));
-        }
-        let store = self.database.wait_for_store().await?;
-        let users_count = |store: &Store| is_protected || store.access().is_enabled;
-        if users_count(&store)
-            && let Some(caller) = user_of(&store, token)
-        {
-            return Ok(Some(caller));
-        }
-        // The user may be so new that this node does not know it yet.
-        let store = self.database.read().await?;
-        match user_of(&store, token) {
-            _ if !users_count(&store) => Ok(None),
-            None => Err(Status::unauthenticated("etcdserver: invalid auth token")),
-            caller => Ok(caller),
-        }
+        Caller { credential, requires_user }
     }
 
-    /// The latest store, for a caller that may do everything. An older one may not know yet that users are needed.
-    pub(super) async fn store_for_root<T>(
-        &self, request: &Request<T>,
-    ) -> Result<Arc<Store>, Status> {
-        let caller = self.caller(request.metadata().as_ref()).await?;
-        let store = self.database.read().await?;
-        store.access().check_root(caller.as_ref())?;
-        Ok(store)
+    /// Runs bcrypt on another thread. Few do so at a time, so that guessing cannot take all cores.
+    async fn run_bcrypt<T: Send + 'static>(
+        &self, work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Status> {
+        let permit = self.hashing.clone().acquire_owned().await;
+        let working = tokio::task::spawn_blocking(move || {
+            let _permit = permit;
+            work()
+        });
+        working.await.map_err(|error| Status::internal(error.to_string()))
+    }
+
+    /// The hash to store for a password that root has given in plain text, or hashed.
+    async fn hash_password(
+        &self, client: &Client, password: String, hashed: &str,
+    ) -> Result<String, Status> {
+        self.store_for_root(&client.caller).await?;
+        if password.is_empty() && !hashed.is_empty() {
+            return decode_hash(hashed);
+        }
+        let hash = self.run_bcrypt(|| bcrypt::non_truncating_hash(password, COST)).await?;
+        hash.map_err(|error| Status::invalid_argument(format!("the password is refused: {error}")))
     }
 
     /// Makes a change of the users or roles.
     async fn manage<T>(
         &self, request: Request<T>, action: impl FnOnce(T) -> Action,
     ) -> Answer<Done> {
-        let caller = self.caller(request.metadata().as_ref()).await?;
-        self.change_only(caller, action(request.into_inner())).await
+        let client = client_of(&request)?;
+        self.change_only(&client, action(request.into_inner())).await
     }
 }
 
@@ -150,13 +155,19 @@ impl Auth for Arc<Server> {
         self.manage(request, |_| Action::EnableAccess(false)).await
     }
 
-    async fn auth_status(&self, _: Request<Empty>) -> Answer<AuthStatusResponse> {
-        Err(Status::unimplemented(
-            "etcd has AuthStatus since version 3.5, and this is the API of 3.4",
-        ))
+    async fn auth_status(&self, request: Request<Empty>) -> Answer<AuthStatusResponse> {
+        let caller = &client_of(&request)?.caller;
+        let store = self.store_for_root(caller).await?;
+        Ok(Response::new(AuthStatusResponse {
+            header: self.header(store.revision()),
+            enabled: store.access().is_enabled || caller.requires_user,
+            // etcd's begins with 1.
+            auth_revision: store.access().revision + 1,
+        }))
     }
 
     async fn authenticate(&self, request: Request<User>) -> Answer<AuthenticateResponse> {
+        let client = client_of(&request)?;
         let User { name, password, .. } = request.into_inner();
         let store = self.database.read().await?;
         let header = self.header(store.revision());
@@ -166,33 +177,40 @@ impl Auth for Arc<Server> {
         if !store.access().is_enabled && self.database.config().root_token_sha256.is_none() {
             return Err(Status::failed_precondition(NOT_ENABLED));
         }
-        let user = store.access().users.get(&name);
-        let known = user.and_then(|user| Some((user, salt_of(&user.password)?)));
-        // An unknown user takes the same time.
-        let hash = hash(password, known.map(|(_, salt)| salt).unwrap_or_default()).await?;
-        match known {
-            Some((user, _)) if is_equal(&hash, &user.password) => {
-                Ok(Response::new(AuthenticateResponse { header, token: token_of(user) }))
-            }
-            _ => Err(Status::invalid_argument(WRONG_PASSWORD)),
+        let user = store.access().users.get(&name).cloned();
+        drop(store);
+        if user.as_ref().is_some_and(|user| user.password_hash.is_empty()) {
+            return Err(Status::unknown(NO_PASSWORD));
         }
+        let user = user.unwrap_or_default();
+        let checked = user.clone();
+        let token = self.run_bcrypt(move || check_password(&checked, &password)).await?;
+        let token = token.ok_or_else(|| Status::invalid_argument(WRONG_PASSWORD))?;
+        let token_sha256 = sha256(&token);
+        if token_sha256 != user.token_sha256 {
+            let login = Action::LogIn(UserRecord { token_sha256, ..user });
+            self.propose(&client, &own_command(login)).await?;
+        }
+        Ok(Response::new(AuthenticateResponse { header, token }))
     }
 
     async fn user_add(&self, request: Request<User>) -> Answer<Done> {
-        self.store_for_root(&request).await?;
-        let (metadata, extensions, user) = request.into_parts();
-        let user = with_hash(user).await?;
-        self.manage(Request::from_parts(metadata, extensions, user), Action::AddUser).await
+        let client = client_of(&request)?;
+        let User { name, password, options, hashed_password } = request.into_inner();
+        let password_hash = match options.is_some_and(|options| options.no_password) {
+            true => String::new(),
+            false => self.hash_password(&client, password, &hashed_password).await?,
+        };
+        let user = UserRecord { name, password_hash, ..UserRecord::default() };
+        self.change_only(&client, Action::AddUser(user)).await
     }
 
     async fn user_get(&self, request: Request<User>) -> Answer<RolesResponse> {
-        let caller = self.caller(request.metadata().as_ref()).await?;
+        let client = client_of(&request)?;
         let name = &request.get_ref().name;
         let store = self.database.read().await?;
         // Users may see their own roles.
-        if caller != Some(Caller::User(name.clone())) {
-            store.access().check_root(caller.as_ref())?;
-        }
+        store.access().check_root_or(&client.caller, |user| user.name == *name)?;
         let Some(user) = store.access().users.get(name) else {
             return Err(Status::failed_precondition("etcdserver: user name not found"));
         };
@@ -201,7 +219,7 @@ impl Auth for Arc<Server> {
     }
 
     async fn user_list(&self, request: Request<Empty>) -> Answer<UsersResponse> {
-        let store = self.store_for_root(&request).await?;
+        let store = self.store_for_root(&client_of(&request)?.caller).await?;
         let users = store.access().users.keys().cloned().collect();
         Ok(Response::new(UsersResponse { header: self.header(store.revision()), users }))
     }
@@ -210,11 +228,12 @@ impl Auth for Arc<Server> {
         self.manage(request, |user| Action::DeleteUser(user.name)).await
     }
 
-    async fn user_change_password(&self, request: Request<User>) -> Answer<Done> {
-        self.store_for_root(&request).await?;
-        let (metadata, extensions, user) = request.into_parts();
-        let user = with_hash(user).await?;
-        self.manage(Request::from_parts(metadata, extensions, user), Action::ChangePassword).await
+    async fn user_change_password(&self, request: Request<ChangePasswordRequest>) -> Answer<Done> {
+        let client = client_of(&request)?;
+        let ChangePasswordRequest { name, password, hashed_password } = request.into_inner();
+        let password_hash = self.hash_password(&client, password, &hashed_password).await?;
+        let user = UserRecord { name, password_hash, ..UserRecord::default() };
+        self.change_only(&client, Action::ChangePassword(user)).await
     }
 
     async fn user_grant_role(&self, request: Request<UserRole>) -> Answer<Done> {
@@ -233,13 +252,11 @@ impl Auth for Arc<Server> {
     }
 
     async fn role_get(&self, request: Request<RoleName>) -> Answer<RoleGetResponse> {
-        let caller = self.caller(request.metadata().as_ref()).await?;
+        let client = client_of(&request)?;
         let role = &request.get_ref().role;
         let store = self.database.read().await?;
         // Users may see what their own roles permit.
-        if !matches!(&caller, Some(Caller::User(name)) if store.access().has_role(name, role)) {
-            store.access().check_root(caller.as_ref())?;
-        }
+        store.access().check_root_or(&client.caller, |user| user.has_role(role))?;
         let Some(perm) = store.access().permissions(role) else {
             return Err(Status::failed_precondition("etcdserver: role name not found"));
         };
@@ -247,7 +264,7 @@ impl Auth for Arc<Server> {
     }
 
     async fn role_list(&self, request: Request<Empty>) -> Answer<RolesResponse> {
-        let store = self.store_for_root(&request).await?;
+        let store = self.store_for_root(&client_of(&request)?.caller).await?;
         let roles = store.access().roles.keys().cloned().collect();
         Ok(Response::new(RolesResponse { header: self.header(store.revision()), roles }))
     }

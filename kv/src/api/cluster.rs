@@ -1,40 +1,31 @@
-//! For operators: members, status, leadership, snapshots and health.
+//! The members of the cluster.
+//!
+//! A change runs only while its client waits for it. The exception is a member that is added before
+//! it runs: that is a record in the store, which is listed and can be removed.
 
-use crate::api::{Answer, Answers, NO_LEADER, Server};
-use crate::database::backup_trailer;
+use crate::api::{Answer, Client, Server, client_of};
+use crate::database::own_command;
 use crate::proto::etcdserverpb::cluster_server::Cluster;
-use crate::proto::etcdserverpb::maintenance_server::Maintenance;
 use crate::proto::etcdserverpb::{
-    AlarmRequest, AlarmResponse, Done, Empty, HashKvRequest, HashResponse, Member,
-    MemberAddRequest, MemberAddResponse, MemberChange, MembersResponse, MoveLeaderRequest,
-    SnapshotResponse, StatusResponse,
+    Member, MemberAddRequest, MemberAddResponse, MemberChange, MemberListRequest, MembersResponse,
 };
-use crate::proto::health::check_response::Status as Health;
-use crate::proto::health::health_server::Health as HealthService;
-use crate::proto::health::{CheckRequest, CheckResponse};
-use crate::proto::kv::command::{Action, Caller};
-use crate::status::MemberReport;
-use crate::store::{COMPACTED, Span, Store, key_value};
-use aws_lc_rs::digest::{Context, SHA256};
-use bytes::{Bytes, BytesMut};
-use futures_util::stream::{self, StreamExt};
+use crate::proto::kv::command::Action;
+use crate::proto::kv::{Caller, NodeRecord, UnstartedMember};
+use crate::store::Store;
 use little_raft_node::{CallError, MemberState, NodeID};
-use prost::Message;
-use std::io;
-use std::mem::take;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
-use tempfile::TempDir;
-use tokio::fs::File;
-use tokio::io::AsyncReadExt;
 use tonic::{Request, Response, Status};
 
-/// The version of etcd whose API this is.
-pub(crate) const VERSION: &str = "3.4.23";
-/// What a key needs in memory beside its own bytes and those of its value.
-const KEY_OVERHEAD: u64 = 200;
-/// Bytes of a snapshot in one message.
-const PIECE: usize = 32 << 10;
+const NOT_IN_SYNC: &str =
+    "etcdserver: can only promote a learner member which is in sync with leader";
+
+impl Caller {
+    /// The caller for the status and the list of members. Tools ask for those before they log in,
+    /// so they need a user only after `auth enable`, as in etcd.
+    pub(super) fn without_root_token(&self) -> Caller {
+        Caller { requires_user: false, ..self.clone() }
+    }
+}
 
 impl Server {
     fn members(&self) -> Vec<Member> {
@@ -54,6 +45,17 @@ impl Server {
                 is_learner: !member.is_voter,
             });
         }
+        let Ok(store) = self.database.store() else { return members };
+        for node in store.nodes().values() {
+            if let Some(UnstartedMember { raft, is_learner }) = &node.unstarted
+                && members.iter().all(|member| member.id != node.id)
+            {
+                // etcd's tools take a member without a name for one that has not started.
+                let peer_ur_ls = vec![format!("{raft_scheme}://{raft}")];
+                let is_learner = *is_learner;
+                members.push(Member { id: node.id, peer_ur_ls, is_learner, ..Member::default() });
+            }
+        }
         members
     }
 
@@ -62,27 +64,57 @@ impl Server {
         MembersResponse { header: self.header(0), members: self.members() }
     }
 
-    fn member(&self, id: u64) -> Result<Member, Status> {
+    pub(super) fn member(&self, id: u64) -> Result<Member, Status> {
         let member = self.members().into_iter().find(|member| member.id == id);
         member.ok_or_else(|| Status::not_found("etcdserver: member not found"))
     }
 
-    /// Adds a node, or changes its address or its part. This goes on when the client does not wait for it.
+    /// Records a member that does not run yet. The leader adds it as soon as it answers.
+    async fn plan_member(
+        &self, client: &Client, id: u64, unstarted: UnstartedMember,
+    ) -> Result<(), Status> {
+        let record = NodeRecord { id, unstarted: Some(unstarted), ..NodeRecord::default() };
+        self.change_only(client, Action::Announce(record)).await?;
+        self.database.read().await?;
+        Ok(())
+    }
+
+    /// The id of a new member at an address: that of the configuration, or else the next free one.
+    fn id_for(&self, raft: &str) -> Result<u64, Status> {
+        let members = self.members();
+        let is_there = |member: &Member| address(&member.peer_ur_ls).is_ok_and(|own| own == raft);
+        if members.iter().any(is_there) {
+            return Err(Status::failed_precondition("etcdserver: Peer URLs already exists"));
+        }
+        let nodes = &self.database.config().nodes;
+        let Some(node) = nodes.iter().find(|node| node.raft == raft) else {
+            let configured = nodes.iter().map(|node| node.id as u64);
+            let greatest = members.iter().map(|member| member.id).chain(configured).max();
+            return Ok(greatest.unwrap_or_default().saturating_add(1));
+        };
+        if members.iter().any(|member| member.id == node.id as u64) {
+            return Err(Status::failed_precondition("etcdserver: member ID already exist"));
+        }
+        Ok(node.id as u64)
+    }
+
+    /// Whether a member is only a record in the store so far.
+    fn is_unstarted(&self, id: u64) -> bool {
+        let status = self.database.node_status();
+        status.is_some_and(|status| !status.members.contains_key(&(id as usize)))
+    }
+
+    /// Adds a node that runs, or changes its address or whether it votes.
     async fn set_member(&self, id: u64, urls: &[String], is_learner: bool) -> Result<(), Status> {
-        let address = address(urls)?;
-        let client = self.database.cluster().clone();
-        let raft = address.clone();
-        let change = async move {
-            match is_learner {
-                true => client.add_learner(id as usize, address).await,
-                false => client.add_node(id as usize, address).await,
-            }
+        let raft = address(urls)?;
+        let cluster = self.database.cluster();
+        let change = match is_learner {
+            true => cluster.add_learner(id as usize, &raft),
+            false => cluster.add_node(id as usize, &raft),
         };
-        finish(tokio::spawn(change)).await?;
-        let is_set = |member: &MemberReport| {
-            member.id as u64 == id && member.raft == raft && member.is_voter != is_learner
-        };
-        wait_for_status(|| self.status.report(None).members.iter().any(is_set)).await;
+        change.await.map_err(change_error)?;
+        // After a read, the status of this node has the change.
+        self.database.read().await?;
         Ok(())
     }
 
@@ -97,29 +129,33 @@ impl Server {
 
     /// Removes another member, for a caller that has been checked.
     pub(super) async fn remove_member(&self, id: u64) -> Result<MembersResponse, Status> {
-        let client = self.database.cluster().clone();
-        finish(tokio::spawn(async move { client.remove_node(id as usize).await })).await?;
-        self.change_only(Some(Caller::Root(true)), Action::Forget(id)).await?;
-        wait_for_status(|| self.member(id).is_err()).await;
+        let forget = own_command(Action::Forget(id));
+        let store = self.database.store()?;
+        if store.nodes().get(&id).is_some_and(|node| node.unstarted.is_some()) {
+            // Otherwise the leader would add it again.
+            self.database.write(&forget, None).await?;
+        }
+        let cluster = self.database.cluster().with_timeout(self.database.config().request_timeout);
+        cluster.remove_node(id as usize).await.map_err(change_error)?;
+        self.database.write(&forget, None).await?;
+        self.database.read().await?;
         Ok(self.members_response())
     }
 }
 
-async fn finish(change: tokio::task::JoinHandle<Result<(), CallError>>) -> Result<(), Status> {
-    let result = change.await.map_err(|error| Status::internal(error.to_string()))?;
-    result.map_err(|error| match error {
+pub(super) fn change_error(error: CallError) -> Status {
+    match error {
         CallError::NotDone(reason) => Status::failed_precondition(reason),
         error => Status::unavailable(error.to_string()),
-    })
+    }
 }
 
-/// The status of this node shows a change of the members a little after it is complete, and the answer must contain it.
-/// This gives up after a second, because another change may have followed.
-async fn wait_for_status(shows_change: impl Fn() -> bool) {
-    let began = Instant::now();
-    while !shows_change() && began.elapsed() < Duration::from_secs(1) {
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+/// Whether a client is an `etcdctl` before 3.5.1. That takes the URL of a member for the name of
+/// its host, and HTTP/2 permits no `http://` in one.
+fn mistakes_urls_for_hosts<T>(request: &Request<T>) -> bool {
+    let agent = request.metadata().get("user-agent").and_then(|agent| agent.to_str().ok());
+    let version = agent.and_then(|agent| agent.strip_prefix("grpc-go/1.")?.split('.').next());
+    version.and_then(|minor| minor.parse::<u32>().ok()).is_some_and(|minor| minor <= 38)
 }
 
 /// The address in the first of these URLs.
@@ -136,13 +172,15 @@ fn address(urls: &[String]) -> Result<String, Status> {
 
 #[tonic::async_trait]
 impl Cluster for Arc<Server> {
-    /// Clients ask for this before they have a token, as they do for the status.
-    async fn member_list(&self, request: Request<Empty>) -> Answer<MembersResponse> {
-        self.database.wait_for_store().await?;
+    async fn member_list(&self, request: Request<MemberListRequest>) -> Answer<MembersResponse> {
+        let caller = client_of(&request)?.caller.without_root_token();
+        if request.get_ref().linearizable {
+            self.database.read().await?;
+        }
+        let may_ask = |store: &Store| store.access().check_user(&caller);
+        may_ask(&*self.own_store_for(&caller, may_ask).await?)?;
         let mut answer = self.members_response();
-        let agent = request.metadata().get("user-agent");
-        if agent.is_some_and(|agent| agent.as_bytes().starts_with(b"grpc-go/")) {
-            // `etcdctl` takes what it gets here for the name of a host, and HTTP/2 permits no `http://` in one.
+        if mistakes_urls_for_hosts(&request) {
             for url in answer.members.iter_mut().flat_map(|member| &mut member.client_ur_ls) {
                 *url = url.trim_start_matches("http://").to_string();
             }
@@ -151,31 +189,28 @@ impl Cluster for Arc<Server> {
     }
 
     async fn member_add(&self, request: Request<MemberAddRequest>) -> Answer<MemberAddResponse> {
-        self.store_for_root(&request).await?;
-        let mut request = request.into_inner();
-        if request.id == 0 {
-            let address = address(&request.peer_ur_ls)?;
-            let nodes = &self.database.config().nodes;
-            let Some(node) = nodes.iter().find(|node| node.raft == address) else {
-                let message = format!(
-                    "the configuration of this node has no node at {address}; use `kv members add`, which names its id"
-                );
-                return Err(Status::invalid_argument(message));
-            };
-            request.id = node.id as u64;
+        let client = client_of(&request)?;
+        self.store_for_root(&client.caller).await?;
+        let MemberAddRequest { peer_ur_ls, is_learner, mut id } = request.into_inner();
+        if id == 0 {
+            let raft = address(&peer_ur_ls)?;
+            id = self.id_for(&raft)?;
+            self.plan_member(&client, id, UnstartedMember { raft, is_learner }).await?;
+        } else {
+            self.set_member(id, &peer_ur_ls, is_learner).await?;
         }
-        self.set_member(request.id, &request.peer_ur_ls, request.is_learner).await?;
         let MembersResponse { header, members } = self.members_response();
-        let member = members.iter().find(|member| member.id == request.id).cloned();
+        let member = members.iter().find(|member| member.id == id).cloned();
         Ok(Response::new(MemberAddResponse { header, member, members }))
     }
 
     async fn member_remove(&self, request: Request<MemberChange>) -> Answer<MembersResponse> {
-        self.store_for_root(&request).await?;
+        self.store_for_root(&client_of(&request)?.caller).await?;
         let id = request.into_inner().id;
         self.member(id)?;
         let is_own = id == self.database.own().id as u64;
-        let answer = match self.reachable_peer().filter(|_| is_own) {
+        let helper = if is_own { self.reachable_peer() } else { None };
+        let answer = match helper {
             Some(helper) => self.database.grpc().leave(id, helper).await?,
             None => self.remove_member(id).await?,
         };
@@ -183,180 +218,36 @@ impl Cluster for Arc<Server> {
     }
 
     async fn member_update(&self, request: Request<MemberChange>) -> Answer<MembersResponse> {
-        self.store_for_root(&request).await?;
+        let client = client_of(&request)?;
+        self.store_for_root(&client.caller).await?;
         let MemberChange { id, peer_ur_ls } = request.into_inner();
-        let member = self.member(id)?;
-        self.set_member(id, &peer_ur_ls, member.is_learner).await?;
+        let is_learner = self.member(id)?.is_learner;
+        if self.is_unstarted(id) {
+            let raft = address(&peer_ur_ls)?;
+            self.plan_member(&client, id, UnstartedMember { raft, is_learner }).await?;
+        } else {
+            self.set_member(id, &peer_ur_ls, is_learner).await?;
+        }
         Ok(Response::new(self.members_response()))
     }
 
     async fn member_promote(&self, request: Request<MemberChange>) -> Answer<MembersResponse> {
-        self.store_for_root(&request).await?;
+        self.store_for_root(&client_of(&request)?.caller).await?;
         let member = self.member(request.into_inner().id)?;
         if !member.is_learner {
             let message = "etcdserver: can only promote a learner member";
             return Err(Status::failed_precondition(message));
         }
+        // Only a node that has caught up announces its name.
+        let store = self.database.store()?;
+        let has_started = store.nodes().get(&member.id).is_none_or(|node| node.unstarted.is_none());
+        let status = self.database.node_status();
+        let state =
+            status.and_then(|status| Some(status.members.get(&(member.id as usize))?.state));
+        if !has_started || state != Some(MemberState::Follower) {
+            return Err(Status::failed_precondition(NOT_IN_SYNC));
+        }
         self.set_member(member.id, &member.peer_ur_ls, false).await?;
         Ok(Response::new(self.members_response()))
-    }
-}
-
-/// A checksum of the keys at a revision. It is the same at all nodes.
-fn hash(store: &Store, revision: i64) -> Result<u32, Status> {
-    let mut context = Context::new(&SHA256);
-    let all = Span::new(&[], &[0]);
-    for (key, entry) in &store.keys_at(revision, all)? {
-        context.update(&key_value(key, entry).encode_length_delimited_to_vec());
-    }
-    let hash = context.finish();
-    let first = hash.as_ref().first_chunk().copied().unwrap_or_default();
-    Ok(u32::from_be_bytes(first).max(1))
-}
-
-impl Server {
-    async fn hash_at(&self, store: Arc<Store>, revision: i64) -> Answer<HashResponse> {
-        let wanted = if revision == 0 { store.revision() } else { revision };
-        if revision != 0 && revision <= store.compacted() {
-            return Err(Status::out_of_range(COMPACTED));
-        }
-        let header = self.header(store.revision());
-        let compact_revision = store.compacted();
-        let hashing = tokio::task::spawn_blocking(move || hash(&store, wanted));
-        let hash = hashing.await.map_err(|error| Status::internal(error.to_string()))??;
-        Ok(Response::new(HashResponse { header, hash, compact_revision }))
-    }
-}
-
-/// A backup that is being sent. Its folder is deleted with it.
-struct Backup {
-    file: File,
-    /// What follows the file, so that `etcdctl snapshot save` accepts it. See [`backup_trailer`].
-    trailer: Vec<u8>,
-    remaining: u64,
-    context: Context,
-    _folder: TempDir,
-}
-
-impl Backup {
-    async fn open(server: &Server) -> io::Result<Backup> {
-        let database = &server.database;
-        let own = database.config().data_directory.join(&database.own().name);
-        let folder = tempfile::Builder::new().prefix("backup-").tempdir_in(own)?;
-        let path = folder.path().join("backup");
-        database.backup(path.clone()).await?;
-        let file = File::open(path).await?;
-        let length = file.metadata().await?.len();
-        let trailer = backup_trailer(length);
-        let remaining = length + trailer.len() as u64;
-        Ok(Backup { file, trailer, remaining, context: Context::new(&SHA256), _folder: folder })
-    }
-
-    /// The next piece. It is empty after the last one.
-    async fn next(&mut self) -> io::Result<Bytes> {
-        let mut piece = BytesMut::with_capacity(PIECE);
-        if self.file.read_buf(&mut piece).await? == 0 {
-            piece.extend_from_slice(&take(&mut self.trailer));
-        }
-        self.remaining = self.remaining.saturating_sub(piece.len() as u64);
-        self.context.update(&piece);
-        Ok(piece.freeze())
-    }
-}
-
-#[tonic::async_trait]
-impl Maintenance for Arc<Server> {
-    async fn alarm(&self, _: Request<AlarmRequest>) -> Answer<AlarmResponse> {
-        // A node without space refuses writes until it has some again. Nothing has to be switched off.
-        Ok(Response::new(AlarmResponse::default()))
-    }
-
-    async fn status(&self, _: Request<Empty>) -> Answer<StatusResponse> {
-        // A node that is not current reports that, with revision 0.
-        let _ = self.own_store().await;
-        let report = self.status.report(None);
-        let size = report.bytes + KEY_OVERHEAD * (report.keys as u64 + 1);
-        let mut errors = Vec::new();
-        if report.leader.is_none() {
-            errors.push(NO_LEADER.to_string());
-        }
-        errors.extend(report.notice);
-        Ok(Response::new(StatusResponse {
-            header: self.header(report.revision),
-            version: VERSION.to_string(),
-            db_size: size as i64,
-            leader: report.leader.unwrap_or_default() as u64,
-            raft_index: report.committed as u64,
-            raft_term: report.term as u64,
-            raft_applied_index: report.applied as u64,
-            errors,
-            db_size_in_use: size as i64,
-            is_learner: report.role == "learner",
-        }))
-    }
-
-    async fn defragment(&self, _: Request<Empty>) -> Answer<Done> {
-        // There is nothing to do: snapshots contain no gaps.
-        Ok(Response::new(Done::default()))
-    }
-
-    async fn hash(&self, request: Request<Empty>) -> Answer<HashResponse> {
-        let store = self.store_for_root(&request).await?;
-        let mut answer = self.hash_at(store, 0).await?;
-        answer.get_mut().compact_revision = 0;
-        Ok(answer)
-    }
-
-    async fn hash_kv(&self, request: Request<HashKvRequest>) -> Answer<HashResponse> {
-        let store = self.store_for_root(&request).await?;
-        self.hash_at(store, request.into_inner().revision).await
-    }
-
-    type SnapshotStream = Answers<SnapshotResponse>;
-
-    /// Sends a backup for `kv restore`, and its SHA-256 in the last message.
-    async fn snapshot(&self, request: Request<Empty>) -> Answer<Self::SnapshotStream> {
-        // After this, the node has everything that was acknowledged before.
-        self.store_for_root(&request).await?;
-        let failed =
-            |error: io::Error| Status::internal(format!("the backup was not written: {error}"));
-        let backup = Backup::open(self).await.map_err(failed)?;
-        let pieces = stream::unfold(Some(backup), move |backup| async move {
-            let mut backup = backup?;
-            match backup.next().await {
-                Ok(blob) if blob.is_empty() => {
-                    let blob = Bytes::copy_from_slice(backup.context.finish().as_ref());
-                    Some((Ok(SnapshotResponse { blob, ..Default::default() }), None))
-                }
-                Ok(blob) => {
-                    let remaining_bytes = backup.remaining;
-                    let piece = SnapshotResponse { header: None, remaining_bytes, blob };
-                    Some((Ok(piece), Some(backup)))
-                }
-                Err(error) => Some((Err(failed(error)), None)),
-            }
-        });
-        Ok(Response::new(pieces.boxed()))
-    }
-
-    async fn move_leader(&self, request: Request<MoveLeaderRequest>) -> Answer<Done> {
-        self.store_for_root(&request).await?;
-        let member = self.member(request.into_inner().target_id)?;
-        let client = self.database.cluster().with_timeout(self.database.config().request_timeout);
-        let id = member.id as usize;
-        finish(tokio::spawn(async move { client.make_leader(id).await })).await?;
-        Ok(Response::new(Done { header: self.header(self.database.store()?.revision()) }))
-    }
-}
-
-#[tonic::async_trait]
-impl HealthService for Arc<Server> {
-    async fn check(&self, request: Request<CheckRequest>) -> Answer<CheckResponse> {
-        if !request.get_ref().service.is_empty() {
-            return Err(Status::not_found("unknown service"));
-        }
-        let is_serving = self.database.is_running() && !*self.is_stopping.borrow();
-        let status = if is_serving { Health::Serving } else { Health::NotServing };
-        Ok(Response::new(CheckResponse { status: status as i32 }))
     }
 }

@@ -1,15 +1,15 @@
 //! Leases.
 
-use crate::api::{Answer, Answers, Server, wrong_answer};
+use crate::api::{Answer, Answers, Client, Server, client_of, wrong_answer};
+use crate::budget::REQUEST_OVERHEAD;
 use crate::proto::etcdserverpb::lease_server::Lease;
 use crate::proto::etcdserverpb::permission::Type;
 use crate::proto::etcdserverpb::{
     Done, Empty, LeaseGrantRequest, LeaseGrantResponse, LeaseId, LeaseKeepAliveResponse,
     LeaseLeasesResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
-use crate::proto::kv::command::{Action, Caller};
+use crate::proto::kv::command::Action;
 use crate::proto::kv::outcome::Result as Outcome;
-use crate::store::Span;
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use std::sync::Arc;
@@ -20,12 +20,13 @@ const RENEWALS_AT_ONCE: usize = 1000;
 
 impl Server {
     pub(crate) async fn grant(
-        &self, caller: Option<Caller>, mut request: LeaseGrantRequest,
+        &self, client: &Client, mut request: LeaseGrantRequest,
     ) -> Result<LeaseGrantResponse, Status> {
+        self.check_space(&*self.store_for_user(&client.caller).await?)?;
         if request.id == 0 {
             request.id = rand::random::<i64>() & i64::MAX | 1;
         }
-        let Outcome::Grant(mut answer) = self.change(caller, Action::Grant(request)).await? else {
+        let Outcome::Grant(mut answer) = self.change(client, Action::Grant(request)).await? else {
             return Err(wrong_answer());
         };
         self.complete(&mut answer.header);
@@ -33,9 +34,10 @@ impl Server {
     }
 
     pub(crate) async fn keep_alive(
-        &self, caller: Option<Caller>, lease: LeaseId,
+        &self, client: &Client, lease: LeaseId,
     ) -> Result<LeaseKeepAliveResponse, Status> {
-        let Outcome::KeepAlive(mut answer) = self.change(caller, Action::KeepAlive(lease)).await?
+        let _pending = client.memory.charge_small(REQUEST_OVERHEAD);
+        let Outcome::KeepAlive(mut answer) = self.change(client, Action::KeepAlive(lease)).await?
         else {
             return Err(wrong_answer());
         };
@@ -47,13 +49,13 @@ impl Server {
 #[tonic::async_trait]
 impl Lease for Arc<Server> {
     async fn lease_grant(&self, request: Request<LeaseGrantRequest>) -> Answer<LeaseGrantResponse> {
-        let caller = self.caller(request.metadata().as_ref()).await?;
-        self.grant(caller, request.into_inner()).await.map(Response::new)
+        let client = client_of(&request)?;
+        self.grant(&client, request.into_inner()).await.map(Response::new)
     }
 
     async fn lease_revoke(&self, request: Request<LeaseId>) -> Answer<Done> {
-        let caller = self.caller(request.metadata().as_ref()).await?;
-        self.change_only(caller, Action::Revoke(request.into_inner())).await
+        let client = client_of(&request)?;
+        self.change_only(&client, Action::Revoke(request.into_inner())).await
     }
 
     type LeaseKeepAliveStream = Answers<LeaseKeepAliveResponse>;
@@ -61,16 +63,12 @@ impl Lease for Arc<Server> {
     async fn lease_keep_alive(
         &self, request: Request<Streaming<LeaseId>>,
     ) -> Answer<Self::LeaseKeepAliveStream> {
-        let caller = match self.caller(request.metadata().as_ref()).await {
-            // This needs no token, so one that has ended must not cost the lease.
-            Err(_) if self.database.config().root_token_sha256.is_none() => None,
-            caller => caller?,
-        };
+        let client = client_of(&request)?;
         let server = self.clone();
         let renew = move |lease| {
             let server = server.clone();
-            let caller = caller.clone();
-            async move { server.keep_alive(caller, lease).await }
+            let client = client.clone();
+            async move { server.keep_alive(&client, lease).await }
         };
         let renewals = request.into_inner().map_ok(renew).try_buffered(RENEWALS_AT_ONCE);
         let server = self.clone();
@@ -89,28 +87,42 @@ impl Lease for Arc<Server> {
     async fn lease_time_to_live(
         &self, request: Request<LeaseTimeToLiveRequest>,
     ) -> Answer<LeaseTimeToLiveResponse> {
-        let caller = self.caller(request.metadata().as_ref()).await?;
+        let client = client_of(&request)?;
         let LeaseTimeToLiveRequest { id, keys: with_keys } = request.into_inner();
-        let store = self.database.read().await?;
-        let header = self.header(store.revision());
-        let mut answer = LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() };
-        if let Some((lease, left)) = store.lease(id) {
-            answer.ttl = left;
+        let now = self.database.cluster_time().await?;
+        self.database.read().await?;
+        let answer = self.answer_from_store(&client, |store| {
+            store.access().check_user(&client.caller)?;
+            let header = self.header(store.revision());
+            let mut answer = LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() };
+            let Some(lease) = store.lease(id) else { return Ok(answer) };
             answer.granted_ttl = lease.ttl;
+            answer.ttl = match store.term() < self.database.term() {
+                // The first call of this term renews it.
+                true => lease.ttl,
+                false => lease.ttl.min((lease.expires_at.saturating_sub(now) / 1000) as i64),
+            };
             if with_keys {
-                for key in &lease.keys {
-                    store.access().check_keys(caller.as_ref(), Span::new(key, &[]), Type::Read)?;
-                    answer.keys.push(Bytes::copy_from_slice(key));
-                }
+                store.check_lease(&client.caller, id, Type::Read)?;
+                answer.keys = lease.keys.iter().map(|key| Bytes::copy_from_slice(key)).collect();
             }
-        }
-        Ok(Response::new(answer))
+            Ok(answer)
+        });
+        answer.await.map(Response::new)
     }
 
     async fn lease_leases(&self, request: Request<Empty>) -> Answer<LeaseLeasesResponse> {
-        self.caller(request.metadata().as_ref()).await?;
-        let store = self.database.read().await?;
-        let leases = store.leases().map(|(id, _)| LeaseId { id: *id }).collect();
-        Ok(Response::new(LeaseLeasesResponse { header: self.header(store.revision()), leases }))
+        let client = client_of(&request)?;
+        self.database.read().await?;
+        let answer = self.answer_from_store(&client, |store| {
+            store.access().check_user(&client.caller)?;
+            let mut leases = Vec::new();
+            for id in store.leases() {
+                store.check_lease(&client.caller, id, Type::Read)?;
+                leases.push(LeaseId { id });
+            }
+            Ok(LeaseLeasesResponse { header: self.header(store.revision()), leases })
+        });
+        answer.await.map(Response::new)
     }
 }

@@ -1,16 +1,18 @@
 //! Locks and elections. They are keys with leases: who has created the oldest one with a prefix holds the lock, or leads.
 
-use crate::api::{Answer, Answers, Server, wrong_answer};
-use crate::database::{Changes, Failure};
-use crate::http::ClientConnection;
+use crate::api::{Answer, Answers, Client, Server, client_of, wrong_answer};
+use crate::database::Failure;
+use crate::dispatcher::Subscription;
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use crate::proto::etcdserverpb::permission::Type;
 use crate::proto::etcdserverpb::request_op::Request as Op;
 use crate::proto::etcdserverpb::response_op::Response as OpResponse;
 use crate::proto::etcdserverpb::{
     Compare, DeleteRangeRequest, Done, KeyValue, LeaseGrantRequest, LeaseId, PutRequest,
     RangeRequest, RequestOp, TxnRequest,
 };
-use crate::proto::kv::command::{Action, Caller};
+use crate::proto::kv::Caller;
+use crate::proto::kv::command::Action;
 use crate::proto::v3electionpb::election_server::Election;
 use crate::proto::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderChange, LeaderKey, LeaderRequest, LeaderResponse,
@@ -20,6 +22,7 @@ use crate::proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest};
 use crate::store::{Entry, Key, NO_LEASE, Span, Store, key_value};
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
+use prost::Message;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,7 +37,7 @@ const NOT_LEADER: &str = "election: not leader";
 /// A place in the queue for a lock. It is given up when this is dropped, unless its turn has come.
 struct Place {
     server: Arc<Server>,
-    caller: Option<Caller>,
+    client: Arc<Client>,
     name: Bytes,
     key: Bytes,
     created: i64,
@@ -57,8 +60,8 @@ impl Drop for Place {
             failure: operation(Op::RequestTxn(deletion)),
         };
         let server = self.server.clone();
-        let caller = self.caller.take();
-        tokio::spawn(async move { server.transact(caller, txn).await });
+        let client = self.client.clone();
+        tokio::spawn(async move { server.transact(&client, txn).await });
     }
 }
 
@@ -118,24 +121,18 @@ impl Server {
     async fn obtain(
         self: &Arc<Self>, request: Request<LockRequest>, value: Option<Bytes>,
     ) -> Result<(LeaderKey, i64), Status> {
-        let caller = self.caller(request.metadata().as_ref()).await?;
-        let connection = request.extensions().get::<ClientConnection>().cloned();
+        let client = client_of(&request)?;
         let LockRequest { name, mut lease } = request.into_inner();
         let (tell_obtained, obtained) = oneshot::channel();
         if lease == 0 {
             let grant = LeaseGrantRequest { ttl: OWN_TTL, id: 0 };
-            lease = self.grant(caller.clone(), grant).await?.id;
-            tokio::spawn(self.clone().look_after_lease(
-                caller.clone(),
-                lease,
-                connection,
-                obtained,
-            ));
+            lease = self.grant(&client, grant).await?.id;
+            tokio::spawn(self.clone().maintain_lease(client.clone(), lease, obtained));
         }
         // This goes on even if the caller does not wait for it. Then the place is dropped, and so given up.
-        let entering = tokio::spawn(self.clone().enter_queue(caller, name.clone(), lease, value));
+        let entering = tokio::spawn(self.clone().enter_queue(client, name.clone(), lease, value));
         let mut place = entering.await.map_err(|_| Failure::Stopped)??;
-        self.wait_for_turn(&name, &place.key, place.created).await?;
+        self.wait_for_turn(&place).await?;
         place.is_kept = true;
         let _ = tell_obtained.send(());
         let leader = LeaderKey { name, key: place.key.clone(), rev: place.created, lease };
@@ -144,7 +141,7 @@ impl Server {
 
     /// Creates the key of a lease, unless it exists.
     async fn enter_queue(
-        self: Arc<Self>, caller: Option<Caller>, name: Bytes, lease: i64, value: Option<Bytes>,
+        self: Arc<Self>, client: Arc<Client>, name: Bytes, lease: i64, value: Option<Bytes>,
     ) -> Result<Place, Status> {
         let key = Bytes::from([&name, format!("/{lease:x}").as_bytes()].concat());
         let put = PutRequest {
@@ -159,7 +156,7 @@ impl Server {
             success: operation(Op::RequestPut(put.clone())),
             failure: operation(Op::RequestRange(get)),
         };
-        let answer = self.transact(caller.clone(), txn).await.map_err(as_unknown)?;
+        let answer = self.transact(&client, txn).await.map_err(as_unknown)?;
         let asked = answer.header.map_or(0, |header| header.revision);
         let mut created = asked;
         if let Some(OpResponse::ResponseRange(range)) =
@@ -172,23 +169,26 @@ impl Server {
                 let compare = created_at(&key, created);
                 let success = operation(Op::RequestPut(put));
                 let txn = TxnRequest { compare, success, failure: Vec::new() };
-                self.transact(caller.clone(), txn).await.map_err(as_unknown)?;
+                self.transact(&client, txn).await.map_err(as_unknown)?;
             }
         }
-        Ok(Place { server: self, caller, name, key, created, asked, is_kept: false })
+        Ok(Place { server: self, client, name, key, created, asked, is_kept: false })
     }
 
     /// Waits until no key with this name is older than that of the caller.
-    async fn wait_for_turn(&self, name: &[u8], key: &[u8], created: i64) -> Result<(), Status> {
+    async fn wait_for_turn(&self, place: &Place) -> Result<(), Status> {
+        let Place { client, name, key, .. } = place;
+        let created = place.created;
         let is_own = |entry: &&Entry| entry.created == created;
         let (start, end) = range(name);
-        let mut changes = self.database.follow();
+        let changes = self.dispatcher.follow(Span::new(&start, &end), &*self.database.store()?);
         let mut stopped = pin!(self.stopped());
         // The youngest of the older keys. As long as it exists, nothing else needs to be looked at.
         let mut before: Option<(Key, i64)> = None;
         loop {
-            let store = self.database.store()?;
+            let (store, _) = changes.take()?;
             if store.revision() >= created {
+                store.access().check_keys(&client.caller, Span::new(key, &[]), Type::Write)?;
                 if store.get(key).filter(is_own).is_none() {
                     return Err(Status::unknown(NO_LEASE));
                 }
@@ -205,8 +205,10 @@ impl Server {
                     break;
                 }
             }
+            // An old store must not stay in memory while this waits.
+            drop(store);
             tokio::select! {
-                changed = changes.changed() => changed?,
+                () = changes.changed() => {}
                 status = &mut stopped => return Err(status),
             }
         }
@@ -218,34 +220,31 @@ impl Server {
     }
 
     /// Renews a lease of this node. Revokes it if `obtained` ends without a message.
-    async fn look_after_lease(
-        self: Arc<Self>, caller: Option<Caller>, id: i64, connection: Option<ClientConnection>,
-        obtained: oneshot::Receiver<()>,
+    async fn maintain_lease(
+        self: Arc<Self>, client: Arc<Client>, id: i64, obtained: oneshot::Receiver<()>,
     ) {
         tokio::select! {
-            () = self.renew_while_connected(&caller, id, connection) => {}
+            () = self.renew_while_connected(&client, id) => {}
             Err(_) = obtained => {
                 // If this fails, the lease ends by itself.
-                let _ = self.change_only(caller.clone(), Action::Revoke(LeaseId { id })).await;
+                let _ = self.change_only(&client, Action::Revoke(LeaseId { id })).await;
             }
         }
     }
 
     /// Renews a lease while it has a key, and the connection of the caller is open.
-    async fn renew_while_connected(
-        &self, caller: &Option<Caller>, id: i64, connection: Option<ClientConnection>,
-    ) {
+    async fn renew_while_connected(&self, client: &Client, id: i64) {
         loop {
             sleep(Duration::from_secs(OWN_TTL as u64 / 4)).await;
-            let is_connected = connection.as_ref().is_some_and(ClientConnection::keep_open);
+            let is_connected = client.connection.keep_open();
             if !is_connected || !self.database.is_running() {
                 return;
             }
             // If something fails, the lease has time for two more attempts.
             let Ok(store) = self.database.read().await else { continue };
-            let Some((lease, _)) = store.lease(id) else { return };
+            let Some(lease) = store.lease(id) else { return };
             if !lease.keys.is_empty() {
-                let _ = self.keep_alive(caller.clone(), LeaseId { id }).await;
+                let _ = self.keep_alive(client, LeaseId { id }).await;
             }
         }
     }
@@ -260,22 +259,20 @@ impl Lock for Arc<Server> {
     }
 
     async fn unlock(&self, request: Request<UnlockRequest>) -> Answer<Done> {
-        let caller = self.caller(request.metadata().as_ref()).await?;
+        let client = client_of(&request)?;
         let key = request.into_inner().key;
         let delete = DeleteRangeRequest { key, ..DeleteRangeRequest::default() };
-        let header = self.delete_keys(caller, delete).await.map_err(as_unknown)?.header;
+        let header = self.delete_keys(&client, delete).await.map_err(as_unknown)?.header;
         Ok(Response::new(Done { header }))
     }
 }
 
 impl Server {
     /// Does something with the key of a leader, if it still leads.
-    async fn change_leader(
-        &self, caller: Option<Caller>, leader: &LeaderKey, change: Op,
-    ) -> Answer<Done> {
+    async fn change_leader(&self, client: &Client, leader: &LeaderKey, change: Op) -> Answer<Done> {
         let compare = created_at(&leader.key, leader.rev);
         let txn = TxnRequest { compare, success: operation(change), failure: Vec::new() };
-        let answer = self.transact(caller, txn).await.map_err(as_unknown)?;
+        let answer = self.transact(client, txn).await.map_err(as_unknown)?;
         if !answer.succeeded {
             return Err(Status::unknown(NOT_LEADER));
         }
@@ -294,7 +291,7 @@ impl Election for Arc<Server> {
     }
 
     async fn proclaim(&self, request: Request<LeaderChange>) -> Answer<Done> {
-        let caller = self.caller(request.metadata().as_ref()).await?;
+        let client = client_of(&request)?;
         let LeaderChange { leader, value } = request.into_inner();
         let leader = leader.ok_or_else(|| Status::unknown("\"leader\" field must be provided"))?;
         let key = leader.key.clone();
@@ -302,34 +299,40 @@ impl Election for Arc<Server> {
         let ignore_lease = leader.lease == 0;
         let put =
             PutRequest { key, value, lease: leader.lease, ignore_lease, ..PutRequest::default() };
-        self.change_leader(caller, &leader, Op::RequestPut(put)).await
+        self.change_leader(&client, &leader, Op::RequestPut(put)).await
     }
 
     async fn resign(&self, request: Request<LeaderChange>) -> Answer<Done> {
-        let caller = self.caller(request.metadata().as_ref()).await?;
+        let client = client_of(&request)?;
         let leader = request.into_inner().leader;
         let leader = leader.ok_or_else(|| Status::unknown("\"leader\" field must be provided"))?;
         let txn = delete_if_created(leader.key, leader.rev);
-        let header = self.transact(caller, txn).await.map_err(as_unknown)?.header;
+        let header = self.transact(&client, txn).await.map_err(as_unknown)?.header;
         Ok(Response::new(Done { header }))
     }
 
     async fn leader(&self, request: Request<LeaderRequest>) -> Answer<LeaderResponse> {
-        let caller = self.caller(request.metadata().as_ref()).await?;
+        let client = client_of(&request)?;
         let name = request.into_inner().name;
-        let store = self.readable_election(caller.as_ref(), &name).await?;
-        let kv = leader(&store, &name).ok_or_else(|| Status::unknown("election: no leader"))?;
-        Ok(Response::new(LeaderResponse { header: self.header(store.revision()), kv: Some(kv) }))
+        self.database.read().await?;
+        let answer = self.answer_from_store(&client, |store| {
+            check_election(store, &client.caller, &name)?;
+            let kv = leader(store, &name).ok_or_else(|| Status::unknown("election: no leader"))?;
+            Ok(LeaderResponse { header: self.header(store.revision()), kv: Some(kv) })
+        });
+        answer.await.map(Response::new)
     }
 
     type ObserveStream = Answers<LeaderResponse>;
 
     async fn observe(&self, request: Request<LeaderRequest>) -> Answer<Self::ObserveStream> {
-        let caller = self.caller(request.metadata().as_ref()).await?;
+        let client = client_of(&request)?;
         let name = request.into_inner().name;
-        self.readable_election(caller.as_ref(), &name).await?;
-        let changes = self.database.follow();
-        let observer = Observer { server: self.clone(), changes, name, latest: None };
+        let store = self.database.read().await?;
+        check_election(&store, &client.caller, &name)?;
+        let (start, end) = range(&name);
+        let changes = self.dispatcher.follow(Span::new(&start, &end), &store);
+        let observer = Observer { server: self.clone(), client, changes, name, latest: None };
         let leaders = stream::try_unfold(observer, |mut observer| async {
             Ok(Some((observer.next().await?, observer)))
         });
@@ -340,7 +343,8 @@ impl Election for Arc<Server> {
 /// A client that observes an election.
 struct Observer {
     server: Arc<Server>,
-    changes: Changes,
+    client: Arc<Client>,
+    changes: Subscription,
     name: Bytes,
     /// The key that it was last told.
     latest: Option<KeyValue>,
@@ -349,7 +353,8 @@ struct Observer {
 impl Observer {
     async fn next(&mut self) -> Result<LeaderResponse, Status> {
         loop {
-            let store = self.server.database.store()?;
+            let (store, _) = self.changes.take()?;
+            check_election(&store, &self.client.caller, &self.name)?;
             let present = leader(&store, &self.name);
             if present != self.latest {
                 let proclaimed = self.next_value(&store);
@@ -357,11 +362,18 @@ impl Observer {
                 self.latest = proclaimed.or(present);
                 if self.latest.is_some() {
                     let header = self.server.header(revision);
-                    return Ok(LeaderResponse { header, kv: self.latest.clone() });
+                    drop(store);
+                    let build = || Ok(LeaderResponse { header, kv: self.latest.clone() });
+                    return self
+                        .client
+                        .memory
+                        .build_answer(LeaderResponse::encoded_len, build)
+                        .await;
                 }
             }
+            drop(store);
             tokio::select! {
-                changed = self.changes.changed() => changed?,
+                () = self.changes.changed() => {}
                 status = self.server.stopped() => return Err(status),
             }
         }
@@ -376,15 +388,8 @@ impl Observer {
     }
 }
 
-impl Server {
-    /// The store, if the caller may read the keys of an election.
-    async fn readable_election(
-        &self, caller: Option<&Caller>, name: &[u8],
-    ) -> Result<Arc<Store>, Status> {
-        let store = self.database.read().await?;
-        let (start, end) = range(name);
-        let kind = crate::proto::etcdserverpb::permission::Type::Read;
-        store.access().check_keys(caller, Span::new(&start, &end), kind)?;
-        Ok(store)
-    }
+/// Checks that the caller may read the keys of an election.
+fn check_election(store: &Store, caller: &Caller, name: &[u8]) -> Result<(), Status> {
+    let (start, end) = range(name);
+    Ok(store.access().check_keys(caller, Span::new(&start, &end), Type::Read)?)
 }

@@ -1,321 +1,452 @@
-//! Watches: the changes of keys, as they happen and from the past. One stream can have many of them.
+//! Watches: the changes of keys, as they happen and from the past. A stream can have many of them.
+//!
+//! A stream works in rounds. A round sends each watch its changes up to one revision, and only then
+//! reports progress. Each message is built when the client can take it.
 
-use crate::api::{Answer, Answers, Server};
+use crate::api::{Client, Server, client_of};
+use crate::budget::{SMALL, SmallCharge};
 use crate::database::Failure;
+use crate::dispatcher::{Pending, Subscription};
 use crate::proto::etcdserverpb::event::EventType;
 use crate::proto::etcdserverpb::permission::Type;
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
-use crate::proto::etcdserverpb::watch_server::Watch;
 use crate::proto::etcdserverpb::{
     Event, KeyValue, WatchCreateRequest, WatchRequest, WatchResponse,
 };
-use crate::proto::kv::command::Caller;
-use crate::store::{Change, Span, Store, key_value};
+use crate::proto::kv::{Caller, Refusal};
+use crate::proto::{SmallBuffers, grpc_frame};
+use crate::store::{COMPACTED, Change, Sequence, Span, Store, key_value};
 use bytes::Bytes;
-use futures_util::StreamExt;
+use futures_util::{FutureExt, stream};
+use http_body_util::StreamBody;
+use hyper::HeaderMap;
+use hyper::body::Frame;
+use hyper::header::{CONTENT_TYPE, HeaderValue};
 use prost::Message;
-use std::collections::{BTreeMap, BTreeSet};
-use std::iter;
+use std::collections::{BTreeMap, VecDeque};
+use std::convert::Infallible;
+use std::future::{Ready, pending, ready};
+use std::mem::take;
+use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
-use tokio::sync::mpsc;
+use std::task::{Context, Poll};
 use tokio::time::{Instant, sleep_until};
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::body::Body;
+use tonic::codec::Codec;
+use tonic::codegen::Service;
+use tonic::server::NamedService;
+use tonic::{Status, Streaming};
 
-/// A watch that asks for progress gets it when it was sent nothing for this long.
-const PROGRESS: Duration = Duration::from_secs(60);
 /// A message gets no further events when it has this many bytes. Most clients take in 4 MB.
 const MAX_EVENTS: usize = 1 << 20;
-/// Answers that wait for a slow client. Its changes wait in the store.
-const QUEUE: usize = 4;
-const DENIED: &str = "etcdserver: permission denied";
+/// About how many bytes a watch needs beside the copies of its keys.
+const WATCH_OVERHEAD: usize = 512;
 /// The id in answers that belong to no watch.
 const NO_WATCH: i64 = -1;
 
+/// The gRPC service. It frames its messages itself, because the encoder of `tonic` would keep the
+/// buffer of the largest message for as long as the stream lives.
+#[derive(Clone)]
+pub(super) struct WatchService {
+    pub(super) server: Arc<Server>,
+}
+
 /// The watches of one stream.
-struct Watches {
+struct WatchStream {
     server: Arc<Server>,
-    caller: Option<Caller>,
-    watches: BTreeMap<i64, Watched>,
-    /// Watches that this node has ended. Clients cancel them as well, and wait for the answer.
-    ended: BTreeSet<i64>,
+    client: Arc<Client>,
+    /// None when the client has sent its last request.
+    requests: Option<Streaming<WatchRequest>>,
+    subscription: Subscription,
+    watches: BTreeMap<i64, Watch>,
+    /// Watches that this node has cancelled. Clients cancel them as well, and wait for the answer.
+    cancelled: BTreeMap<i64, SmallCharge>,
     next_id: i64,
-    answers: mpsc::Sender<Result<WatchResponse, Status>>,
+    /// Answers without events, which leave before the next events.
+    notices: VecDeque<WatchResponse>,
+    /// The revision up to which this round sends changes.
+    revision: i64,
+    /// What this round has not sent yet.
+    pending: Pending,
+    /// The revision of the permissions with which all watches were last checked.
+    access_revision: u64,
+    is_progress_requested: bool,
+    /// When quiet watches are next told their progress. None if none has asked for that.
+    next_progress: Option<Instant>,
 }
 
 /// One watch.
-struct Watched {
+struct Watch {
     request: WatchCreateRequest,
-    /// The first revision that was not sent yet.
-    next: i64,
-    latest_answer: Instant,
+    /// The first revision that it wants.
+    start: i64,
+    /// The oldest readable revision when it began. What came before that is not shown as `prev_kv`.
+    compacted: i64,
+    /// It was sent no event since the last progress notification.
+    is_quiet: bool,
+    charge: SmallCharge,
 }
 
-/// The events of one message.
+/// The next message for a watch.
 struct Part {
-    events: Vec<Event>,
-    /// The revision in its header. Some clients go on after it when they have lost their connection.
-    complete_until: i64,
-    /// The next part continues the same revision. Clients put such parts together first.
-    fragment: bool,
+    response: WatchResponse,
+    /// The pending changes after it.
+    rest: Range<Sequence>,
 }
 
-#[tonic::async_trait]
-impl Watch for Arc<Server> {
-    type WatchStream = Answers<WatchResponse>;
+impl NamedService for WatchService {
+    const NAME: &'static str = "etcdserverpb.Watch";
+}
 
-    async fn watch(&self, request: Request<Streaming<WatchRequest>>) -> Answer<Self::WatchStream> {
-        let caller = self.caller(request.metadata().as_ref()).await?;
-        let needs_leader = request.metadata().get("hasleader").is_some_and(|value| value == "true");
-        let (answers, receiver) = mpsc::channel(QUEUE);
-        let watches = Watches {
-            server: self.clone(),
-            caller,
+impl Service<hyper::Request<Body>> for WatchService {
+    type Response = hyper::Response<Body>;
+    type Error = Infallible;
+    type Future = Ready<Result<Self::Response, Infallible>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: hyper::Request<Body>) -> Self::Future {
+        ready(Ok(self.open(request).unwrap_or_else(Status::into_http)))
+    }
+}
+
+impl WatchService {
+    fn open(&self, request: hyper::Request<Body>) -> Result<hyper::Response<Body>, Status> {
+        let server = self.server.clone();
+        let needs_leader = request.headers().get("hasleader").is_some_and(|value| value == "true");
+        let request = tonic::Request::from_http(request);
+        let client = client_of(&request)?;
+        let decoder = SmallBuffers::<WatchResponse, WatchRequest>::default().decoder();
+        let watches = WatchStream {
+            server: server.clone(),
+            client,
+            requests: Some(Streaming::new_request(
+                decoder,
+                request.into_inner(),
+                None,
+                Some(SMALL),
+            )),
+            subscription: server.dispatcher.subscribe(),
             watches: BTreeMap::new(),
-            ended: BTreeSet::new(),
+            cancelled: BTreeMap::new(),
             next_id: 0,
-            answers: answers.clone(),
+            notices: VecDeque::new(),
+            revision: 0,
+            pending: Pending::new(),
+            access_revision: 0,
+            is_progress_requested: false,
+            next_progress: None,
         };
-        let requests = request.into_inner();
-        let server = self.clone();
-        tokio::spawn(async move {
-            let status = tokio::select! {
-                Err(status) = watches.run(requests) => status,
-                () = answers.closed() => return,
+        let interrupted = async move {
+            tokio::select! {
                 status = server.stopped() => status,
                 () = server.database.lost_leader(), if needs_leader => Failure::NoLeader.into(),
+            }
+        };
+        let frames = stream::unfold(Some((watches, interrupted.boxed())), |open| async move {
+            let (mut watches, mut interrupted) = open?;
+            let next = tokio::select! {
+                next = watches.next() => next,
+                status = &mut interrupted => Err(status),
             };
-            let _ = answers.send(Err(status)).await;
+            Some(match next {
+                Ok(response) => {
+                    (Ok(Frame::data(grpc_frame(&response))), Some((watches, interrupted)))
+                }
+                Err(status) => (trailers(&status), None),
+            })
         });
-        Ok(Response::new(ReceiverStream::new(receiver).boxed()))
+        let mut response = hyper::Response::new(Body::new(StreamBody::new(frames)));
+        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+        Ok(response)
     }
 }
 
-impl Watches {
-    async fn run(mut self, mut requests: Streaming<WatchRequest>) -> Result<(), Status> {
-        let mut changes = self.server.database.follow();
-        let mut has_requests = true;
+fn trailers(status: &Status) -> Result<Frame<Bytes>, Status> {
+    let mut trailers = HeaderMap::new();
+    status.add_header(&mut trailers)?;
+    Ok(Frame::trailers(trailers))
+}
+
+async fn next_request(
+    requests: &mut Option<Streaming<WatchRequest>>,
+) -> Result<WatchRequest, Status> {
+    if let Some(open) = requests
+        && let Some(request) = open.message().await?
+    {
+        return Ok(request);
+    }
+    *requests = None;
+    pending().await
+}
+
+async fn reach(time: Option<Instant>) {
+    match time {
+        Some(time) => sleep_until(time).await,
+        None => pending().await,
+    }
+}
+
+impl WatchStream {
+    async fn next(&mut self) -> Result<WatchResponse, Status> {
         loop {
-            let progress_at = self.next_progress();
-            tokio::select! {
-                request = requests.message(), if has_requests => match request {
-                    Ok(Some(request)) => self.take(request).await?,
-                    Ok(None) => has_requests = false,
-                    Err(status) => return Err(status),
-                },
-                changed = changes.changed() => {
-                    changed?;
-                    let latest = self.server.database.store()?;
-                    self.send_events(&latest).await?;
+            if let Some(notice) = self.notices.pop_front() {
+                return Ok(notice);
+            }
+            if let Some((id, changes)) = self.pending.pop_first() {
+                match self.next_events(id, changes).await? {
+                    Some(response) => return Ok(response),
+                    None => tokio::task::coop::consume_budget().await,
                 }
-                () = sleep_until(progress_at) => self.send_progress().await?,
+                continue;
             }
+            self.report_progress();
+            if !self.notices.is_empty() {
+                continue;
+            }
+            tokio::select! {
+                request = next_request(&mut self.requests) => self.handle(request?).await?,
+                () = self.subscription.changed() => {}
+                () = reach(self.next_progress) => {}
+            }
+            self.begin_round()?;
         }
     }
 
-    /// When a watch must get a message although nothing has changed.
-    fn next_progress(&self) -> Instant {
-        let waiting = self.watches.values().filter(|watched| watched.request.progress_notify);
-        let latest = waiting.map(|watched| watched.latest_answer).min();
-        latest.unwrap_or_else(Instant::now) + PROGRESS
-    }
-
-    /// Tells watches that there was nothing for them up to the present revision. This node knows that it is the present
-    /// one, and has sent everything before it.
-    async fn send_progress(&mut self) -> Result<(), Status> {
-        let Ok(latest) = self.server.database.read().await else {
-            // Nothing can be promised now. The next attempt comes after the usual time.
-            self.watches.values_mut().for_each(|watched| watched.latest_answer = Instant::now());
-            return Ok(());
-        };
-        self.send_events(&latest).await?;
-        let now = Instant::now();
-        let mut answers = Vec::new();
-        for (id, watched) in &mut self.watches {
-            if watched.request.progress_notify && now >= watched.latest_answer + PROGRESS {
-                watched.latest_answer = now;
-                let header = self.server.header(latest.revision());
-                answers.push(WatchResponse { header, watch_id: *id, ..WatchResponse::default() });
+    fn begin_round(&mut self) -> Result<(), Status> {
+        let (store, pending) = self.subscription.take()?;
+        self.revision = store.revision();
+        self.pending = pending;
+        if store.access().revision != self.access_revision {
+            self.access_revision = store.access().revision;
+            // Permissions are checked before each message, also before an empty one.
+            let end = store.history().end();
+            for id in self.watches.keys() {
+                self.pending.entry(*id).or_insert(end..end);
             }
-        }
-        for answer in answers {
-            send(&self.answers, answer).await?;
         }
         Ok(())
     }
 
-    async fn take(&mut self, request: WatchRequest) -> Result<(), Status> {
-        // A node that has lost the others would answer with an old revision.
-        let store = self.server.database.read().await?;
-        let header = self.server.header(store.revision());
-        match request.request_union {
-            Some(RequestUnion::CreateRequest(create)) => {
-                self.create(create, &store).await?;
+    fn notice(&self, watch_id: i64, revision: i64) -> WatchResponse {
+        WatchResponse { header: self.server.header(revision), watch_id, ..WatchResponse::default() }
+    }
+
+    /// At the end of a round: tells that everything up to its revision was sent. A watch that began
+    /// at a node which is further ahead is told nothing, or it would go on from too early a revision.
+    fn report_progress(&mut self) {
+        let revision = self.revision;
+        let has_begun = |watch: &Watch| watch.start <= revision + 1;
+        if take(&mut self.is_progress_requested) && self.watches.values().all(has_begun) {
+            self.notices.push_back(self.notice(NO_WATCH, revision));
+        }
+        if self.next_progress.is_none_or(|time| time > Instant::now()) {
+            return;
+        }
+        self.next_progress = Some(Instant::now() + self.server.database.config().watch_progress);
+        let header = self.server.header(revision);
+        for (&watch_id, watch) in &mut self.watches {
+            if watch.request.progress_notify && watch.is_quiet && has_begun(watch) {
+                self.notices.push_back(WatchResponse { header, watch_id, ..Default::default() });
             }
+            watch.is_quiet = true;
+        }
+    }
+
+    async fn handle(&mut self, request: WatchRequest) -> Result<(), Status> {
+        self.server.database.wait_for_store().await?;
+        match request.request_union {
+            Some(RequestUnion::CreateRequest(create)) => self.create(create).await?,
             Some(RequestUnion::CancelRequest(cancel)) => {
-                let watch_id = cancel.watch_id;
-                if self.watches.remove(&watch_id).is_some() || self.ended.remove(&watch_id) {
-                    let canceled = true;
-                    send(
-                        &self.answers,
-                        WatchResponse { header, watch_id, canceled, ..Default::default() },
-                    )
-                    .await?;
+                let id = cancel.watch_id;
+                self.subscription.remove(id);
+                if self.watches.remove(&id).is_some() || self.cancelled.remove(&id).is_some() {
+                    let notice = self.notice(id, self.server.own_store().await?.revision());
+                    self.notices.push_back(WatchResponse { canceled: true, ..notice });
                 }
             }
             Some(RequestUnion::ProgressRequest(_)) => {
-                // First everything that the answer promises.
-                self.send_events(&store).await?;
-                send(
-                    &self.answers,
-                    WatchResponse { header, watch_id: NO_WATCH, ..Default::default() },
-                )
-                .await?;
+                self.server.own_store().await?;
+                self.is_progress_requested = true;
             }
             None => {}
         }
         Ok(())
     }
 
-    async fn create(
-        &mut self, mut request: WatchCreateRequest, store: &Store,
-    ) -> Result<(), Status> {
-        let header = self.server.header(store.revision());
+    async fn create(&mut self, mut request: WatchCreateRequest) -> Result<(), Status> {
         if request.key.is_empty() {
             request.key = Bytes::from_static(&[0]);
         }
+        let caller = &self.client.caller;
+        let may_read = |store: &Store| check_permission(store, caller, &request);
+        let store = self.server.own_store_for(caller, may_read).await?;
         let span = Span::new(&request.key, &request.range_end);
-        let permitted = store.access().check_keys(self.caller.as_ref(), span, Type::Read);
-        let reason = if let Err(status) = permitted.map_err(Status::from) {
-            &format!("rpc error: code = {:?} desc = {}", status.code(), status.message())
-        } else if !matches!(&request.range_end[..], [] | [0]) && request.key >= request.range_end {
-            "mvcc: watcher range is empty"
+        let refusal = if request.start_revision < 0 {
+            Some(COMPACTED.to_string())
+        } else if let Err(status) = may_read(&store).map_err(Status::from) {
+            Some(format!("rpc error: code = {:?} desc = {}", status.code(), status.message()))
+        } else if !span.contains(&request.key) {
+            Some("mvcc: watcher range is empty".to_string())
         } else if self.watches.contains_key(&request.watch_id) && request.watch_id != 0 {
-            "mvcc: duplicate watch ID provided on the WatchStream"
+            Some("mvcc: duplicate watch ID provided on the WatchStream".to_string())
         } else {
-            ""
+            None
         };
-        let mut answer = WatchResponse { header, created: true, ..WatchResponse::default() };
-        if !reason.is_empty() {
-            answer.watch_id = NO_WATCH;
-            answer.canceled = true;
-            answer.cancel_reason = reason.to_string();
-            return send(&self.answers, answer).await;
+        let created = WatchResponse { created: true, ..self.notice(NO_WATCH, store.revision()) };
+        if let Some(cancel_reason) = refusal {
+            self.notices.push_back(WatchResponse { canceled: true, cancel_reason, ..created });
+            return Ok(());
         }
-        let mut id = request.watch_id;
-        if id == 0 {
-            while self.watches.contains_key(&self.next_id) {
-                self.next_id += 1;
-            }
-            id = self.next_id;
-            self.next_id += 1;
-        }
-        answer.watch_id = id;
-        send(&self.answers, answer).await?;
-        let next = match request.start_revision {
-            ..=0 => store.revision() + 1,
+
+        let watch_id = if request.watch_id == 0 { self.unused_id() } else { request.watch_id };
+        self.notices.push_back(WatchResponse { watch_id, ..created });
+        let charge = self.client.memory.charge_small(WATCH_OVERHEAD + 3 * request.encoded_len());
+        let start = match request.start_revision {
+            0 => store.revision() + 1,
             revision => revision,
         };
-        self.watches.insert(id, Watched { request, next, latest_answer: Instant::now() });
-        self.send_events(store).await
-    }
-
-    /// Sends to all watches what they have not got yet.
-    async fn send_events(&mut self, store: &Store) -> Result<(), Status> {
-        let mut ended = Vec::new();
-        for (&watch_id, watched) in &mut self.watches {
-            if watched.next > store.revision() {
-                continue;
-            }
-            let span = Span::new(&watched.request.key, &watched.request.range_end);
-            let caller = self.caller.as_ref();
-            let is_permitted = store.access().check_keys(caller, span, Type::Read).is_ok();
-            if watched.next < store.compacted() || !is_permitted {
-                let mut answer = WatchResponse { watch_id, canceled: true, ..Default::default() };
-                answer.header = self.server.header(0);
-                if is_permitted {
-                    // The client has to begin again, with this revision at the earliest.
-                    answer.compact_revision = store.compacted();
-                } else {
-                    answer.cancel_reason = DENIED.to_string();
-                }
-                ended.push(answer);
-                continue;
-            }
-            let mut has_sent = false;
-            for Part { events, complete_until, fragment } in watched.events(store) {
-                let header = self.server.header(complete_until);
-                let answer =
-                    WatchResponse { header, watch_id, events, fragment, ..Default::default() };
-                send(&self.answers, answer).await?;
-                has_sent = true;
-            }
-            if has_sent {
-                watched.latest_answer = Instant::now();
-            }
-            watched.next = store.revision() + 1;
+        let compacted = store.compacted();
+        if start < compacted {
+            let notice = self.notice(watch_id, 0);
+            let cancellation =
+                WatchResponse { canceled: true, compact_revision: compacted, ..notice };
+            self.notices.push_back(cancellation);
+            self.cancelled.insert(watch_id, charge);
+            return Ok(());
         }
-        for answer in ended {
-            self.watches.remove(&answer.watch_id);
-            self.ended.insert(answer.watch_id);
-            send(&self.answers, answer).await?;
+        if request.progress_notify && self.next_progress.is_none() {
+            self.next_progress =
+                Some(Instant::now() + self.server.database.config().watch_progress);
         }
+        self.subscription.add(watch_id, span, store.history().sequence_of(start));
+        self.watches.insert(watch_id, Watch { request, start, compacted, is_quiet: true, charge });
         Ok(())
     }
+
+    fn unused_id(&mut self) -> i64 {
+        while self.watches.contains_key(&self.next_id) {
+            self.next_id += 1;
+        }
+        self.next_id += 1;
+        self.next_id - 1
+    }
+
+    /// The next message for a watch, if any of these changes is an event for it.
+    async fn next_events(
+        &mut self, id: i64, changes: Range<Sequence>,
+    ) -> Result<Option<WatchResponse>, Status> {
+        let WatchStream { server, client, revision, .. } = &*self;
+        let Some(watch) = self.watches.get(&id) else { return Ok(None) };
+        let build = || {
+            // While the budget is full, one write at a time is most likely small enough not to wait.
+            let has_room = client.memory.has_room_for_answer(2 * MAX_EVENTS);
+            let max_bytes = if has_room { MAX_EVENTS } else { 0 };
+            let store = server.database.store()?;
+            let mut part = watch.next_part(&store, &client.caller, changes.clone(), max_bytes);
+            part.response.watch_id = id;
+            part.response.header = server.header(part.complete_until().unwrap_or(*revision));
+            Ok(part)
+        };
+        let size = |part: &Part| part.response.encoded_len();
+        let Part { response, rest } = client.memory.build_answer(size, build).await?;
+        if response.canceled {
+            self.subscription.remove(id);
+            self.cancelled.extend(self.watches.remove(&id).map(|watch| (id, watch.charge)));
+            return Ok(Some(response));
+        }
+        if response.events.is_empty() {
+            return Ok(None);
+        }
+        if !rest.is_empty() {
+            self.pending.insert(id, rest);
+        }
+        self.watches.entry(id).and_modify(|watch| watch.is_quiet = false);
+        Ok(Some(response))
+    }
 }
 
-async fn send(
-    answers: &mpsc::Sender<Result<WatchResponse, Status>>, answer: WatchResponse,
-) -> Result<(), Status> {
-    answers.send(Ok(answer)).await.map_err(|_| Status::cancelled("the client is gone"))
+fn check_permission(
+    store: &Store, caller: &Caller, request: &WatchCreateRequest,
+) -> Result<(), Refusal> {
+    store.access().check_keys(caller, Span::new(&request.key, &request.range_end), Type::Read)
 }
 
-impl Watched {
+impl Part {
+    fn cancellation(response: WatchResponse) -> Part {
+        Part { response: WatchResponse { canceled: true, ..response }, rest: 0..0 }
+    }
+
+    /// The revision for the header, unless the watch has the whole round with this part. Some
+    /// clients go on after that revision when they have lost their connection.
+    fn complete_until(&self) -> Option<i64> {
+        if self.response.canceled {
+            return Some(0);
+        }
+        if self.rest.is_empty() {
+            return None;
+        }
+        Some(self.response.events.last()?.kv.as_ref()?.mod_revision)
+    }
+}
+
+impl Watch {
     fn wants(&self, change: &Change) -> bool {
         let filtered = if change.new.is_some() { FilterType::Noput } else { FilterType::Nodelete };
-        Span::new(&self.request.key, &self.request.range_end).contains(&change.key)
+        change.revision >= self.start
+            && Span::new(&self.request.key, &self.request.range_end).contains(&change.key)
             && !self.request.filters.contains(&(filtered as i32))
     }
 
-    fn event(&self, change: &Change, store: &Store) -> Event {
-        let (kind, kv) = match &change.new {
-            Some(entry) => (EventType::Put, key_value(&change.key, entry)),
-            None => {
-                let key = Bytes::copy_from_slice(&change.key);
-                (
-                    EventType::Delete,
-                    KeyValue { key, mod_revision: change.revision, ..KeyValue::default() },
-                )
-            }
+    fn event(&self, change: &Change) -> Event {
+        let wants_previous = self.request.prev_kv && change.revision > self.compacted;
+        let prev_kv = if wants_previous { change.previous() } else { None };
+        let Some(entry) = &change.new else {
+            let key = Bytes::copy_from_slice(&change.key);
+            let kv = KeyValue { key, mod_revision: change.revision, ..KeyValue::default() };
+            return Event { r#type: EventType::Delete as i32, kv: Some(kv), prev_kv };
         };
-        let is_known = change.revision > store.compacted();
-        let prev_kv = if self.request.prev_kv && is_known { change.previous() } else { None };
-        Event { r#type: kind as i32, kv: Some(kv), prev_kv }
+        Event { r#type: EventType::Put as i32, kv: Some(key_value(&change.key, entry)), prev_kv }
     }
 
-    /// The events for this watch. Each part is made when it is needed, because the client may read slowly.
-    fn events(&self, store: &Store) -> impl Iterator<Item = Part> {
-        let mut changes = store.changes(self.next).filter(|change| self.wants(change)).peekable();
-        iter::from_fn(move || {
-            let mut events = Vec::new();
-            let mut bytes = 0;
-            let mut latest = 0;
-            while let Some(&change) = changes.peek() {
-                let is_same_write = change.revision == latest;
-                // Only clients that have asked for it can put the parts of one write together.
-                if bytes > MAX_EVENTS && (!is_same_write || self.request.fragment) {
-                    return Some(Part { events, complete_until: latest, fragment: is_same_write });
-                }
-                let event = self.event(change, store);
-                bytes += event.encoded_len();
-                latest = change.revision;
-                events.push(event);
-                changes.next();
+    /// The first events among these changes: a message gets no more once it has `max_bytes`.
+    fn next_part(
+        &self, store: &Store, caller: &Caller, pending: Range<Sequence>, max_bytes: usize,
+    ) -> Part {
+        let mut response = WatchResponse::default();
+        if let Err(refusal) = check_permission(store, caller, &self.request) {
+            return Part::cancellation(WatchResponse {
+                cancel_reason: refusal.message,
+                ..response
+            });
+        }
+        let end = pending.end;
+        let Some(changes) = store.history().slice(pending.clone()) else {
+            // The client has to begin again, with this revision at the earliest.
+            let compact_revision = store.compacted();
+            return Part::cancellation(WatchResponse { compact_revision, ..response });
+        };
+        let mut bytes = 0;
+        let mut latest_revision = 0;
+        for (sequence, change) in pending.zip(changes) {
+            if !self.wants(change) {
+                continue;
             }
-            let complete_until = store.revision();
-            (!events.is_empty()).then_some(Part { events, complete_until, fragment: false })
-        })
+            let is_same_write = change.revision == latest_revision;
+            // Only clients that have asked for it can put the parts of one write together.
+            let may_split = !is_same_write || (self.request.fragment && bytes > SMALL / 2);
+            if bytes > max_bytes && may_split {
+                response.fragment = is_same_write;
+                return Part { response, rest: sequence..end };
+            }
+            let event = self.event(change);
+            bytes += event.encoded_len();
+            latest_revision = change.revision;
+            response.events.push(event);
+        }
+        Part { response, rest: end..end }
     }
 }

@@ -1,14 +1,15 @@
 //! Talks to a cluster by gRPC: to one node, and to the next one if that cannot help.
 
 use crate::cli::failure::{Failure, Kind};
+use clap::Args;
 use kv::api::TIMED_OUT;
 use kv::cause;
 use std::error::Error;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tokio::time::timeout;
 use tonic::metadata::{Ascii, MetadataValue};
-use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint};
+use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 use tonic::{Code, ConnectError, Request, Response, Status};
 
 /// The pause after all nodes were asked in vain.
@@ -30,6 +31,43 @@ pub(crate) enum Repeat {
     No,
 }
 
+#[derive(Args)]
+pub(crate) struct TlsFiles {
+    /// Use TLS, and trust the nodes that this authority has certified
+    #[arg(long, env = "KV_CA", global = true, value_name = "FILE")]
+    ca: Option<PathBuf>,
+    /// Show this client certificate; its common name is the user
+    #[arg(long, env = "KV_CERT", global = true, value_name = "FILE")]
+    cert: Option<PathBuf>,
+    /// The private key of that certificate
+    #[arg(long, env = "KV_CERT_KEY", global = true, value_name = "FILE")]
+    cert_key: Option<PathBuf>,
+}
+
+impl TlsFiles {
+    fn read(&self) -> Result<Option<ClientTlsConfig>, Failure> {
+        let read = |path: &Path| {
+            let unreadable = |error| Failure::usage(format!("{}: {error}", path.display()));
+            std::fs::read(path).map_err(unreadable)
+        };
+        let identity = match (&self.ca, &self.cert, &self.cert_key) {
+            (_, None, None) => None,
+            (Some(_), Some(cert), Some(key)) => Some(Identity::from_pem(read(cert)?, read(key)?)),
+            _ => {
+                return Err(Failure::usage(
+                    "a client certificate needs --ca, --cert and --cert-key",
+                ));
+            }
+        };
+        let Some(authority) = &self.ca else { return Ok(None) };
+        let tls = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(read(authority)?));
+        Ok(Some(match identity {
+            Some(identity) => tls.identity(identity),
+            None => tls,
+        }))
+    }
+}
+
 /// A client of a cluster.
 #[derive(Clone)]
 pub(crate) struct Client {
@@ -48,19 +86,18 @@ struct Node {
 
 impl Client {
     pub(crate) fn new(
-        nodes: &[String], timeout: Duration, authority: Option<&Path>, token: Option<String>,
+        nodes: &[String], timeout: Duration, tls: &TlsFiles, token: Option<String>,
     ) -> Result<Client, Failure> {
-        let mut client = Client { nodes: Vec::new(), timeout, token: None, tls: None };
-        if let Some(token) = token {
-            let token = token.parse().map_err(|_| Failure::usage("the token is not plain text"))?;
-            client.token = Some(token);
+        let client = Client { nodes: Vec::new(), timeout, token: None, tls: tls.read()? };
+        match token {
+            Some(token) => client.with_token(&token)?.only(nodes),
+            None => client.only(nodes),
         }
-        if let Some(authority) = authority {
-            let pem = std::fs::read(authority)
-                .map_err(|error| Failure::usage(format!("{}: {error}", authority.display())))?;
-            client.tls = Some(ClientTlsConfig::new().ca_certificate(Certificate::from_pem(pem)));
-        }
-        client.only(nodes)
+    }
+
+    pub(crate) fn with_token(self, token: &str) -> Result<Client, Failure> {
+        let token = token.parse().map_err(|_| Failure::usage("the token is not plain text"))?;
+        Ok(Client { token: Some(token), ..self })
     }
 
     /// The same client for other nodes.

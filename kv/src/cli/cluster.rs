@@ -9,8 +9,8 @@ use kv::api::NO_LEADER;
 use kv::proto::etcdserverpb::cluster_client::ClusterClient;
 use kv::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use kv::proto::etcdserverpb::{
-    Empty, Member, MemberAddRequest, MemberChange, MembersResponse, MoveLeaderRequest,
-    StatusResponse,
+    Empty, Member, MemberAddRequest, MemberChange, MemberListRequest, MembersResponse,
+    MoveLeaderRequest, StatusResponse,
 };
 use serde_json::json;
 use std::io::Write;
@@ -24,8 +24,8 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 const LONGEST_CHANGE: Duration = Duration::from_secs(3600);
 
 async fn list(client: &Client) -> Result<Vec<Member>, Failure> {
-    let listing =
-        client.call(Repeat::Yes, Empty {}, ClusterClient::new, ClusterClient::member_list);
+    let request = MemberListRequest::default();
+    let listing = client.call(Repeat::Yes, request, ClusterClient::new, ClusterClient::member_list);
     Ok(listing.await?.members)
 }
 

@@ -80,6 +80,7 @@ fn config(listeners: &[TcpListener], folder: &Path) -> Result<Config, Failure> {
             id,
             raft: raft.local_addr()?.to_string(),
             http: listener.local_addr()?.to_string(),
+            metrics: None,
             joining: false,
         });
         chosen.push(raft);

@@ -3,7 +3,7 @@
 use crate::cli::failure::Failure;
 use clap::Args;
 use kv::api::{new_token, sha256};
-use kv::config::{Config, without_port};
+use kv::config::{Config, NodeConfig, Replicas, is_plain, without_port};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyPair, KeyUsagePurpose,
@@ -30,9 +30,66 @@ pub(crate) struct Init {
         default_value = "127.0.0.1,127.0.0.1,127.0.0.1"
     )]
     hosts: Vec<String>,
+    /// In place of --hosts: the host name of numbered replicas, such as kv-{}.kv.default.svc
+    #[arg(long, value_name = "PATTERN", conflicts_with = "hosts")]
+    replicas: Option<String>,
+    /// Also write a client certificate for this user, as USER.pem and USER.key
+    #[arg(long = "client", value_name = "USER")]
+    clients: Vec<String>,
+}
+
+/// The files of the certificate for the API server of Kubernetes are named after this.
+const API_SERVER: &str = "apiserver";
+/// The same for the certificate that all replicas share.
+const REPLICA: &str = "replica";
+
+/// A certificate that the folder must have.
+struct Wanted<'a> {
+    /// The name of its files, without the extension.
+    file: &'a str,
+    common_name: &'a str,
+    /// The names of a node. A client has none.
+    hosts: Vec<String>,
+}
+
+impl<'a> Wanted<'a> {
+    fn node(node: &'a NodeConfig) -> Wanted<'a> {
+        let mut hosts = vec!["localhost".to_string(), "127.0.0.1".to_string()];
+        hosts.extend([&node.raft, &node.http].map(|address| without_port(address).to_string()));
+        hosts.sort();
+        hosts.dedup();
+        Wanted { file: &node.name, common_name: &node.name, hosts }
+    }
+
+    /// One certificate for any number of replicas, whose host names differ in their first part.
+    fn replicas(replicas: &Replicas) -> Result<Wanted<'a>, Failure> {
+        let mut hosts = vec!["localhost".to_string(), "127.0.0.1".to_string()];
+        for address in [&replicas.raft, &replicas.http] {
+            let (_, domain) = without_port(address).split_once('.').unwrap_or_default();
+            if !domain.contains('.') || domain.contains("{}") {
+                return Err(Failure::usage(format!(
+                    "no certificate fits all of {address}; use a name like kv-{{}}.kv.default.svc"
+                )));
+            }
+            // The domain itself is the name of a headless service.
+            hosts.extend([format!("*.{domain}"), domain.to_string()]);
+        }
+        hosts.sort();
+        hosts.dedup();
+        Ok(Wanted { file: REPLICA, common_name: REPLICA, hosts })
+    }
+
+    fn client(file: &'a str, user: &'a str) -> Wanted<'a> {
+        Wanted { file, common_name: user, hosts: Vec::new() }
+    }
 }
 
 pub(crate) fn init(init: Init) -> Result<(), Failure> {
+    if let Some(user) = init.clients.iter().find(|user| !is_plain(user)) {
+        return Err(Failure::usage(format!(
+            "{user:?} cannot name a file; use letters, digits, - and _"
+        )));
+    }
     std::fs::create_dir_all(&init.folder)?;
     let file = init.folder.join("cluster.yaml");
     let is_new = !file.exists();
@@ -43,18 +100,30 @@ pub(crate) fn init(init: Init) -> Result<(), Failure> {
     }
     let config = Config::load(&file).map_err(|error| Failure::usage(error.to_string()))?;
     let authority = Authority::open(&init.folder, &config.cluster)?;
+    let mut wanted = match &config.replicas {
+        Some(replicas) => vec![Wanted::replicas(replicas)?],
+        None => config.nodes.iter().map(Wanted::node).collect(),
+    };
+    wanted.push(Wanted::client(API_SERVER, "root"));
+    wanted.extend(init.clients.iter().map(|user| Wanted::client(user, user)));
     let mut names = Vec::new();
-    for node in &config.nodes {
-        let certificate = init.folder.join(format!("{}.pem", node.name));
-        if !certificate.exists() {
-            authority.certify(&node.name, [&node.raft, &node.http], &init.folder)?;
-            names.push(node.name.as_str());
+    for certificate in wanted {
+        if !init.folder.join(format!("{}.pem", certificate.file)).exists() {
+            names.push(certificate.file);
+            authority.certify(certificate, &init.folder)?;
         }
     }
     let folder = init.folder.display();
     if !is_new {
         let names = if names.is_empty() { "none".to_string() } else { names.join(", ") };
         println!("{folder}/cluster.yaml exists; new certificates: {names}");
+        return Ok(());
+    }
+    if config.replicas.is_some() {
+        println!(
+            "{folder} has a configuration, certificates and the root token; each replica needs \
+                  cluster.yaml, ca.pem, {REPLICA}.pem and {REPLICA}.key"
+        );
         return Ok(());
     }
     let addresses: Vec<_> = config.nodes.iter().map(|node| node.http.as_str()).collect();
@@ -68,6 +137,7 @@ pub(crate) fn init(init: Init) -> Result<(), Failure> {
          \n\
          \x20 export KV_NODES={} KV_CA={folder}/ca.pem KV_TOKEN=$(cat {folder}/root.token)\n\
          \n\
+         {API_SERVER}.pem is a client certificate of the user root, for Kubernetes.\n\
          To add a node later, add it to cluster.yaml, and run `kv init {folder}` again.\n",
         names.first().unwrap_or(&"node1"),
         addresses.join(",")
@@ -76,16 +146,29 @@ pub(crate) fn init(init: Init) -> Result<(), Failure> {
 }
 
 fn configuration(init: &Init, root_token_sha256: &str) -> String {
+    if let Some(host) = &init.replicas {
+        return format!(
+            "cluster: {}\n\
+             replicas: {{ founders: 3, raft: \"{host}:7101\", http: \"{host}:2379\", metrics: \"{host}:7201\" }}\n\
+             listen: 0.0.0.0\n\
+             data_directory: /var/lib/kv\n\
+             tls: {{ authority: ca.pem, certificate: {REPLICA}.pem, key: {REPLICA}.key, clients: true }}\n\
+             root_token_sha256: {root_token_sha256}\n",
+            init.cluster
+        );
+    }
     let mut text = format!("cluster: {}\nnodes:\n", init.cluster);
     for (number, host) in init.hosts.iter().enumerate() {
         // Nodes on the same machine need different ports.
         let before = init.hosts[..number].iter().filter(|other| *other == host).count();
         let raft = 7101 + before;
         let http = 2379 + before;
+        let metrics = 7201 + before;
         let id = number + 1;
         let _ = writeln!(
             text,
-            "  - {{ name: node{id}, id: {id}, raft: \"{host}:{raft}\", http: \"{host}:{http}\" }}"
+            "  - {{ name: node{id}, id: {id}, raft: \"{host}:{raft}\", http: \"{host}:{http}\", \
+             metrics: \"{host}:{metrics}\" }}"
         );
     }
     text += "tls: { authority: ca.pem, certificate: \"{name}.pem\", key: \"{name}.key\", clients: true }\n";
@@ -93,8 +176,10 @@ fn configuration(init: &Init, root_token_sha256: &str) -> String {
     text
 }
 
-/// The authority that signs the certificates of the nodes.
-struct Authority(Issuer<'static, KeyPair>);
+/// The authority that signs the certificates of nodes and clients.
+struct Authority {
+    issuer: Issuer<'static, KeyPair>,
+}
 
 impl Authority {
     /// Opens the authority in a folder, or creates it.
@@ -107,30 +192,36 @@ impl Authority {
         let file = folder.join("ca.key");
         if file.exists() {
             let key = KeyPair::from_pem(&std::fs::read_to_string(file)?).map_err(failed)?;
-            return Ok(Authority(Issuer::new(params, key)));
+            return Ok(Authority { issuer: Issuer::new(params, key) });
+        }
+        if folder.join("ca.pem").exists() {
+            let folder = folder.display();
+            return Err(Failure::usage(format!(
+                "{folder} has no ca.key; run this where that file is"
+            )));
         }
         let key = KeyPair::generate().map_err(failed)?;
         write_new(&file, &key.serialize_pem(), true)?;
         let certificate = params.self_signed(&key).map_err(failed)?;
         write_new(&folder.join("ca.pem"), &certificate.pem(), false)?;
-        Ok(Authority(Issuer::new(params, key)))
+        Ok(Authority { issuer: Issuer::new(params, key) })
     }
 
-    /// Writes the certificate and the key of a node.
-    fn certify(&self, name: &str, addresses: [&String; 2], folder: &Path) -> Result<(), Failure> {
-        let mut hosts = vec!["localhost".to_string(), "127.0.0.1".to_string()];
-        hosts.extend(addresses.map(|address| without_port(address).to_string()));
-        hosts.sort();
-        hosts.dedup();
+    /// Writes a certificate and its key.
+    fn certify(&self, wanted: Wanted, folder: &Path) -> Result<(), Failure> {
+        let Wanted { file, common_name, hosts } = wanted;
+        let mut usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+        if !hosts.is_empty() {
+            usages.push(ExtendedKeyUsagePurpose::ServerAuth);
+        }
         let mut params = CertificateParams::new(hosts).map_err(failed)?;
         params.distinguished_name = DistinguishedName::new();
-        params.distinguished_name.push(DnType::CommonName, name);
-        params.extended_key_usages =
-            vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        params.distinguished_name.push(DnType::CommonName, common_name);
+        params.extended_key_usages = usages;
         let key = KeyPair::generate().map_err(failed)?;
-        let certificate = params.signed_by(&key, &self.0).map_err(failed)?;
-        write_new(&folder.join(format!("{name}.key")), &key.serialize_pem(), true)?;
-        write_new(&folder.join(format!("{name}.pem")), &certificate.pem(), false)
+        let certificate = params.signed_by(&key, &self.issuer).map_err(failed)?;
+        write_new(&folder.join(format!("{file}.key")), &key.serialize_pem(), true)?;
+        write_new(&folder.join(format!("{file}.pem")), &certificate.pem(), false)
     }
 }
 

@@ -2,18 +2,20 @@
 
 use crate::cli::client::{Client, Repeat};
 use crate::cli::failure::{Failure, Kind};
+use crate::cli::guard::{Guarded, machine_time};
+use crate::cli::keys::range;
 use crate::cli::serve::stop_signal;
+use crate::cli::watch;
 use clap::Args;
 use futures_util::stream;
 use kv::proto::etcdserverpb::lease_client::LeaseClient;
-use kv::proto::etcdserverpb::{LeaseGrantRequest, LeaseId};
+use kv::proto::etcdserverpb::watch_create_request::FilterType;
+use kv::proto::etcdserverpb::{LeaseGrantRequest, LeaseId, RangeRequest, WatchCreateRequest};
 use kv::proto::v3electionpb::CampaignRequest;
 use kv::proto::v3electionpb::election_client::ElectionClient;
-use rustix::process::{Pid, Signal, kill_process, kill_process_group, test_kill_process_group};
-use std::io::{IsTerminal, stdin};
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
-use tokio::process::{Child, Command};
+use std::time::Duration;
+use tokio::sync::watch::{Receiver, Sender};
 use tonic::transport::Channel;
 use tonic::{Request, Response};
 
@@ -50,8 +52,37 @@ struct HoldOptions {
 struct Held {
     key: String,
     ttl: Duration,
+    /// The machine time at which the program must begin to end, unless the lease is renewed.
+    deadline: Receiver<Duration>,
     /// The revision at which it was created. It is greater each time, so that others can recognize an old holder.
     revision: i64,
+}
+
+/// Why a key cannot be relied on any more.
+enum Loss {
+    /// Another client may hold it already.
+    Ended(&'static str),
+    /// Its lease could not be renewed, and expires soon.
+    Expiring(String),
+}
+
+impl From<Loss> for Failure {
+    fn from(loss: Loss) -> Failure {
+        let reason = match &loss {
+            Loss::Ended(reason) => reason,
+            Loss::Expiring(reason) => reason.as_str(),
+        };
+        Failure::new(
+            Kind::Unavailable,
+            "lock_lost",
+            format!("the key is not held any more: {reason}"),
+        )
+    }
+}
+
+/// The last quarter of a lease is left for the program to end.
+fn deadline_after(renewed_at: Duration, ttl: Duration) -> Duration {
+    renewed_at + ttl * 3 / 4
 }
 
 pub(crate) async fn lock(client: &Client, lock: Lock) -> Result<ExitCode, Failure> {
@@ -69,19 +100,28 @@ async fn hold(
     let stop = stop_signal()?;
     tokio::pin!(stop);
     let grant = LeaseGrantRequest { ttl: options.ttl as i64, id: 0 };
-    let granted_at = Instant::now();
+    let ttl = Duration::from_secs(options.ttl);
+    let deadline = Sender::new(deadline_after(machine_time(), ttl));
     let lease =
         client.call(Repeat::Yes, grant, LeaseClient::new, LeaseClient::lease_grant).await?.id;
-    let ttl = Duration::from_secs(options.ttl);
-    let lost = renew_until_lost(client, lease, ttl, granted_at);
+    let lost = renew_until_lost(client, lease, ttl, &deadline);
     tokio::pin!(lost);
     let taken = tokio::select! {
         taken = take(client, name, value, lease) => taken,
-        lost = &mut lost => Err(lost),
+        loss = &mut lost => Err(loss.into()),
         () = &mut stop => Err(Failure::new(Kind::Unavailable, "stopped", "stopped while waiting")),
     };
     let result = match taken {
-        Ok((key, revision)) => Held { key, ttl, revision }.run(&options.command, lost, stop).await,
+        Ok((key, revision)) => {
+            let lost = async {
+                tokio::select! {
+                    loss = lost => loss,
+                    () = deletion(client, &key, revision) => Loss::Ended("it was deleted"),
+                }
+            };
+            let held = Held { key: key.clone(), ttl, deadline: deadline.subscribe(), revision };
+            held.run(&options.command, lost, stop).await
+        }
         Err(failure) => Err(failure),
     };
     let _ = client
@@ -115,46 +155,79 @@ async fn take(
     }
 }
 
+/// Returns when the key that was created at this revision is gone.
+async fn deletion(client: &Client, key: &str, created: i64) {
+    let read = RangeRequest { key: key.to_string().into(), ..RangeRequest::default() };
+    loop {
+        if let Ok(found) = range(client, read.clone()).await {
+            if found.kvs.first().is_none_or(|kv| kv.create_revision != created) {
+                return;
+            }
+            let create = WatchCreateRequest {
+                key: read.key.clone(),
+                start_revision: found.header.unwrap_or_default().revision + 1,
+                filters: vec![FilterType::Noput as i32],
+                ..WatchCreateRequest::default()
+            };
+            if let Ok(mut answers) = watch::open(client, create).await {
+                while let Ok(Some(answer)) = answers.message().await
+                    && !answer.canceled
+                {
+                    if !answer.events.is_empty() {
+                        return;
+                    }
+                }
+            }
+        }
+        tokio::time::sleep(RETRY).await;
+    }
+}
+
 impl Held {
-    /// Runs a command while the key is held.
+    /// Runs a command while the key is held. When this returns, nothing of the command runs.
     async fn run(
-        &self, command: &[String], lost: impl Future<Output = Failure>,
+        mut self, command: &[String], lost: impl Future<Output = Loss>,
         stop: impl Future<Output = ()>,
     ) -> Result<ExitCode, Failure> {
-        let Some((program, arguments)) = command.split_first() else {
+        let Some(program) = command.first() else {
             println!("{} is held since revision {}; Ctrl-C releases it", self.key, self.revision);
             return tokio::select! {
-                lost = lost => Err(lost),
+                loss = lost => Err(loss.into()),
                 () = stop => Ok(ExitCode::SUCCESS),
             };
         };
-        let mut command = Command::new(program);
-        // A program in a group of its own can be stopped with everything that it has started. But it could not
-        // read from the terminal.
-        let has_group = !stdin().is_terminal();
-        if has_group {
-            command.process_group(0);
-        }
-        let mut child = command
-            .args(arguments)
-            .env("KV_KEY", &self.key)
-            .env("KV_REVISION", self.revision.to_string())
-            .spawn()
-            .map_err(|error| Failure::usage(format!("{program} cannot be started: {error}")))?;
-        let failure = tokio::select! {
-            status = child.wait() => {
-                let code = status?.code().and_then(|code| u8::try_from(code).ok());
-                return Ok(ExitCode::from(code.unwrap_or(5)));
-            }
-            lost = lost => lost,
-            () = stop => Failure::new(Kind::Other, "stopped", format!("{program} was stopped")),
+        let environment = [("KV_KEY", self.key), ("KV_REVISION", self.revision.to_string())];
+        let mut guarded =
+            Guarded::start(command, environment, MAX_GRACE.min(self.ttl / 5))
+                .await
+                .map_err(|error| Failure::other(format!("{program} cannot be started: {error}")))?;
+        tokio::pin!(lost, stop);
+        let failure = loop {
+            let deadline = *self.deadline.borrow_and_update();
+            guarded.set_deadline(deadline).await;
+            let failure = tokio::select! {
+                biased;
+                loss = &mut lost => match loss {
+                    Loss::Ended(_) => {
+                        guarded.kill().await;
+                        break loss.into();
+                    }
+                    Loss::Expiring(_) => loss.into(),
+                },
+                () = &mut stop => Failure::new(Kind::Other, "stopped", format!("{program} was stopped")),
+                code = guarded.wait() => return Ok(code?),
+                Ok(()) = self.deadline.changed() => continue,
+            };
+            guarded.set_deadline(deadline.min(machine_time())).await;
+            break failure;
         };
-        // The program has to end before another client can take the key.
-        end(&mut child, has_group, self.ttl / 4).await?;
+        guarded.wait().await?;
         Err(failure)
     }
 }
 
+/// The most time between SIGTERM and SIGKILL.
+const MAX_GRACE: Duration = Duration::from_secs(30);
 /// How long to wait before something is tried or looked at again.
 const RETRY: Duration = Duration::from_millis(100);
 /// After this time, a client that waits for a lock asks again.
@@ -162,30 +235,29 @@ const LONGEST_WAIT: Duration = Duration::from_secs(3600);
 
 /// Renews a lease again and again. Returns when it is lost.
 async fn renew_until_lost(
-    client: &Client, lease: i64, ttl: Duration, mut renewed_at: Instant,
-) -> Failure {
+    client: &Client, lease: i64, ttl: Duration, deadline: &Sender<Duration>,
+) -> Loss {
     let mut client = client.clone();
     let mut pause = ttl / 4;
     loop {
         tokio::time::sleep(pause).await;
-        let started = Instant::now();
-        // The last quarter is left for the program to end.
-        let left = (ttl * 3 / 4).saturating_sub(renewed_at.elapsed());
+        let started = machine_time();
+        let left = deadline.borrow().saturating_sub(started);
         client.timeout = left;
         match tokio::time::timeout(left, renew(&client, lease)).await {
-            Err(_) => return lost("no node could be reached in time"),
+            Err(_) => return Loss::Expiring("no node could be reached in time".into()),
             Ok(Ok(true)) => {
-                renewed_at = started;
+                deadline.send_replace(deadline_after(started, ttl));
                 pause = ttl / 4;
             }
-            Ok(Ok(false)) => return lost("the lease has ended"),
+            Ok(Ok(false)) => return Loss::Ended("the lease has ended"),
             Ok(Err(failure))
                 if matches!(failure.kind, Kind::Unavailable | Kind::OutcomeUnknown) =>
             {
                 log::debug!("{failure}");
                 pause = RETRY;
             }
-            Ok(Err(failure)) => return lost(&failure.to_string()),
+            Ok(Err(failure)) => return Loss::Expiring(failure.to_string()),
         }
     }
 }
@@ -200,32 +272,4 @@ async fn renew(client: &Client, lease: i64) -> Result<bool, Failure> {
         Ok(Response::new(answer.is_some_and(|answer| answer.ttl > 0)))
     };
     client.call(Repeat::Yes, lease, LeaseClient::new, renew).await
-}
-
-fn lost(reason: &str) -> Failure {
-    Failure::new(Kind::Unavailable, "lock_lost", format!("the key is not held any more: {reason}"))
-}
-
-/// Sends SIGTERM to a process, or to its group, and kills what does not end in time.
-async fn end(child: &mut Child, has_group: bool, patience: Duration) -> Result<(), Failure> {
-    let id = child.id().and_then(|id| Pid::from_raw(id as i32));
-    let send = |signal| match id {
-        Some(id) if has_group => drop(kill_process_group(id, signal)),
-        Some(id) => drop(kill_process(id, signal)),
-        None => {}
-    };
-    send(Signal::TERM);
-    let deadline = Instant::now() + patience;
-    while Instant::now() < deadline {
-        let has_ended = child.try_wait()?.is_some();
-        // What a shell has started may run longer than the shell.
-        let others_run = has_group && id.is_some_and(|id| test_kill_process_group(id).is_ok());
-        if has_ended && !others_run {
-            return Ok(());
-        }
-        tokio::time::sleep(RETRY).await;
-    }
-    send(Signal::KILL);
-    child.wait().await?;
-    Ok(())
 }

@@ -4,6 +4,8 @@ mod client;
 mod cluster;
 mod demo;
 mod failure;
+mod guard;
+mod import;
 mod init;
 mod keys;
 mod lock;
@@ -13,10 +15,9 @@ mod token;
 mod watch;
 
 use clap::{Args, Parser, Subcommand};
-use client::Client;
+use client::{Client, TlsFiles};
 use failure::Failure;
 use output::Output;
-use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -64,9 +65,8 @@ struct Shared {
         default_value = "127.0.0.1:2379,127.0.0.1:2380,127.0.0.1:2381"
     )]
     nodes: Vec<String>,
-    /// Use TLS, and trust the nodes that this authority has certified
-    #[arg(long, env = "KV_CA", global = true, value_name = "FILE")]
-    ca: Option<PathBuf>,
+    #[command(flatten)]
+    tls: TlsFiles,
     /// The token to send
     #[arg(long, env = "KV_TOKEN", global = true, hide_env_values = true)]
     token: Option<String>,
@@ -90,7 +90,8 @@ enum Command {
     #[command(
         after_help = "Examples:\n  kv init                      three nodes on this machine\n  kv init \
                             shop --hosts 10.0.0.1,10.0.0.2,10.0.0.3\n\nIf the configuration exists, only \
-                            certificates that are missing are written: for nodes that you have added to it."
+                            certificates that are missing are written: for nodes that you have added to it, \
+                            for --client, and for those that you have deleted to renew them."
     )]
     Init(init::Init),
     /// Run three nodes in this process, with data in a temporary folder
@@ -128,8 +129,9 @@ enum Command {
     /// Run a program while holding a lock
     #[command(
         after_help = "Example:\n  kv lock deploy -- ./deploy.sh\n\nThe program finds the key in KV_KEY, and in \
-                            KV_REVISION a number that is greater for each holder.\nIt gets SIGTERM if the lock is \
-                            lost, for example because no node can be reached."
+                            KV_REVISION a number that is greater for each holder.\nIt ends before the lock does, with all that it \
+                            has started: SIGTERM comes a quarter of --ttl before the lease\nmay expire, and SIGKILL \
+                            in time before that happens. If somebody deletes the key, SIGKILL comes at once."
     )]
     Lock(lock::Lock),
     /// Run a program while being the elected leader
@@ -161,6 +163,25 @@ enum Command {
                             monday.backup --config cluster.yaml --name node1"
     )]
     Restore(serve::Restore),
+    /// Copy the keys and leases of a running etcd into a backup
+    #[command(
+        after_help = "Example:\n  kv import etcd.backup --from 10.0.0.1:2379 --ca ca.crt --cert client.crt \
+                            --cert-key client.key\n\nStop the clients of etcd first: later writes are not copied. \
+                            Neither are users and roles."
+    )]
+    Import(import::Import),
+    /// Verify a backup, or the data directory of a stopped node, and say what it holds
+    Inspect(serve::Inspect),
+    /// Write a backup from the data directory of a stopped node, when the quorum is lost for good
+    #[command(
+        after_help = "Example:\n  kv recover data/node1 last.backup\n\nTake the node for which `kv inspect` \
+                            shows the greatest term, and then the greatest index."
+    )]
+    Recover(serve::Recover),
+    #[command(hide = true)]
+    Guard(guard::Guard),
+    #[command(hide = true)]
+    Exec(guard::Exec),
 }
 
 /// Runs the command.
@@ -193,8 +214,8 @@ fn fail(output: Output, failure: &Failure) -> ExitCode {
 }
 
 async fn execute(arguments: Arguments) -> Result<ExitCode, Failure> {
-    let Shared { nodes, ca, token, output, timeout } = arguments.shared;
-    let client = Client::new(&nodes, Duration::from_secs(timeout), ca.as_deref(), token)?;
+    let Shared { nodes, tls, token, output, timeout } = arguments.shared;
+    let client = Client::new(&nodes, Duration::from_secs(timeout), &tls, token)?;
     match arguments.command {
         Command::Serve(arguments) => serve::serve(arguments).await,
         Command::Init(arguments) => init::init(arguments),
@@ -213,6 +234,11 @@ async fn execute(arguments: Arguments) -> Result<ExitCode, Failure> {
         Command::Token(arguments) => token::token(&client, output, arguments).await,
         Command::Backup(arguments) => cluster::backup(&client, output, arguments).await,
         Command::Restore(arguments) => serve::restore(output, arguments),
+        Command::Import(arguments) => import::import(&client, output, arguments).await,
+        Command::Inspect(arguments) => serve::inspect(output, &arguments),
+        Command::Recover(arguments) => serve::recover(output, &arguments),
+        Command::Guard(arguments) => return guard::guard(arguments),
+        Command::Exec(arguments) => Err(guard::exec(arguments)),
     }?;
     Ok(ExitCode::SUCCESS)
 }

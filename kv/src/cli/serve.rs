@@ -1,41 +1,97 @@
-//! `kv serve` and `kv restore`.
+//! `kv serve`, and the commands for the files of a node: `restore`, `inspect` and `recover`.
 
 use crate::cli::failure::Failure;
 use crate::cli::output::Output;
 use clap::Args;
+use kv::backup::restore_backup;
 use kv::config::Config;
-use kv::database::{Database, restore_backup};
+use kv::database::Database;
 use kv::http;
-use serde_json::json;
+use kv::store::Store;
+use little_raft_node::{DataDirSummary, Inspection};
+use serde_json::{Value, json};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use tokio::net::TcpListener;
+use std::time::{Duration, Instant};
+use tokio::net::{TcpListener, lookup_host};
 use tokio::signal::unix::{SignalKind, signal};
+
+/// How long a node waits for its own name, and how often it asks for it.
+const DNS_PATIENCE: Duration = Duration::from_secs(120);
+const DNS_RETRY: Duration = Duration::from_millis(500);
 
 #[derive(Args)]
 pub(crate) struct Serve {
-    /// The name of this node in the configuration
-    #[arg(long)]
-    name: String,
+    /// The name of this node in the configuration; with `replicas` there, the number at the end of
+    /// the host name is enough
+    #[arg(long, env = "KV_NAME")]
+    name: Option<String>,
     /// The configuration of the cluster
-    #[arg(long, value_name = "FILE", default_value = "cluster.yaml")]
+    #[arg(long, env = "KV_CONFIG", value_name = "FILE", default_value = "cluster.yaml")]
     config: PathBuf,
 }
 
 pub(crate) async fn serve(serve: Serve) -> Result<(), Failure> {
-    let config = load(&serve.config)?;
-    let own = config.node(&serve.name).map_err(|error| Failure::usage(error.to_string()))?;
+    let mut config = load(&serve.config)?;
+    let name = choose_node(&mut config, serve.name)?;
+    let own = config.node(&name).map_err(|error| Failure::usage(error.to_string()))?;
     let http = own.http.clone();
     let scheme = if config.tls.as_ref().is_some_and(|tls| tls.clients) { "https" } else { "http" };
+    for address in [&own.raft, &own.http] {
+        wait_for_dns(&config.listen_address(address)).await?;
+    }
     let listener = listen(&config.listen_address(&http)).await?;
     let stop = stop_signal()?;
-    let database = Database::start(config, &serve.name)
+    let database = Database::start(config, &name)
         .await
-        .map_err(|error| Failure::other(format!("{} cannot start: {error}", serve.name)))?;
+        .map_err(|error| Failure::other(format!("{name} cannot start: {error}")))?;
     // On standard output, so that scripts can wait for it.
-    println!("{} serves clients at {scheme}://{http}/; Ctrl-C ends it", serve.name);
+    println!("{name} serves clients at {scheme}://{http}/; Ctrl-C ends it");
     http::serve(database, listener, stop)
         .await
-        .map_err(|error| Failure::other(format!("{} has failed: {error}", serve.name)))
+        .map_err(|error| Failure::other(format!("{name} has failed: {error}")))
+}
+
+/// The name of the node to run. A replica that is no founder is added to the configuration.
+fn choose_node(config: &mut Config, name: Option<String>) -> Result<String, Failure> {
+    let ordinal = match (&config.replicas, name) {
+        (None, Some(name)) => return Ok(name),
+        (None, None) => return Err(Failure::usage("say with --name which node this is")),
+        (Some(_), None) => little_raft_node::ordinal()
+            .map_err(|error| Failure::usage(format!("{error}; name the node with --name")))?,
+        (Some(_), Some(name)) => {
+            let number = name.strip_prefix(&format!("{}-", config.cluster));
+            let Some(ordinal) = number.and_then(|number| number.parse().ok()) else {
+                return Ok(name);
+            };
+            ordinal
+        }
+    };
+    config.add_replica(ordinal).map_err(|error| Failure::usage(error.to_string()))
+}
+
+/// Waits until the name in an address leads to this machine. The DNS may learn of a new container
+/// later than that starts.
+async fn wait_for_dns(address: &str) -> Result<(), Failure> {
+    if address.parse::<SocketAddr>().is_ok() {
+        return Ok(());
+    }
+    let is_own = |socket: SocketAddr| std::net::TcpListener::bind((socket.ip(), 0)).is_ok();
+    let began = Instant::now();
+    let mut has_warned = false;
+    while !lookup_host(address).await.is_ok_and(|mut sockets| sockets.any(is_own)) {
+        if began.elapsed() > DNS_PATIENCE {
+            return Err(Failure::usage(format!(
+                "the name in {address} does not lead to this machine; correct it, or set `listen`"
+            )));
+        }
+        if !has_warned {
+            log::warn!("waiting for the name in {address} to lead to this machine");
+            has_warned = true;
+        }
+        tokio::time::sleep(DNS_RETRY).await;
+    }
+    Ok(())
 }
 
 /// A signal that asks this process to end. A terminal that is closed sends one, too.
@@ -104,4 +160,47 @@ pub(crate) fn restore(output: Output, restore: Restore) -> Result<(), Failure> {
         output.print(&report, || format!("{name} has the data of {}", restore.file.display()))?;
     }
     Ok(())
+}
+
+#[derive(Args)]
+pub(crate) struct Inspect {
+    /// A backup, or the directory of one node, such as data/node1
+    path: PathBuf,
+}
+
+pub(crate) fn inspect(output: Output, inspect: &Inspect) -> Result<(), Failure> {
+    let path = inspect.path.display();
+    let inspection = kv::backup::inspect(&inspect.path)
+        .map_err(|error| Failure::other(format!("{path} is not usable: {error}")))?;
+    let report = match &inspection {
+        Inspection::DataDir(summary) => summary_json(summary),
+        Inspection::Backup { time, term } => json!({ "time": time, "term": term }),
+    };
+    Ok(output.print(&report, || inspection.to_string())?)
+}
+
+#[derive(Args)]
+pub(crate) struct Recover {
+    /// The directory of one node, such as data/node1
+    dir: PathBuf,
+    /// The backup to write
+    file: PathBuf,
+    /// Leave out the entry with this log index, and all later ones
+    #[arg(long, value_name = "INDEX")]
+    before: Option<usize>,
+}
+
+pub(crate) fn recover(output: Output, recover: &Recover) -> Result<(), Failure> {
+    let file = recover.file.display();
+    let summary = little_raft_node::recover::<Store>(&recover.dir, &recover.file, recover.before)
+        .map_err(|error| Failure::other(format!("{file} was not written: {error}")))?;
+    Ok(output.print(&summary_json(&summary), || format!("{file} has the data of {summary}"))?)
+}
+
+fn summary_json(summary: &DataDirSummary) -> Value {
+    json!({
+        "cluster": summary.cluster, "id": summary.node, "last_term": summary.last_term,
+        "last_index": summary.last_index, "commit_index": summary.commit_index,
+        "defect": summary.defect,
+    })
 }

@@ -77,7 +77,7 @@ async fn add(
         let grant = GrantPermissionRequest { name: name.to_string(), perm: Some(perm) };
         client.call(Repeat::No, grant, AuthClient::new, AuthClient::role_grant_permission).await?;
     }
-    let user = User { name: name.to_string(), password: kv::api::new_token(), options: None };
+    let user = User { name: name.to_string(), password: kv::api::new_token(), ..User::default() };
     client.call(Repeat::No, user.clone(), AuthClient::new, AuthClient::user_add).await?;
     let grant = UserRole { user: name.to_string(), role: name.to_string() };
     client.call(Repeat::No, grant, AuthClient::new, AuthClient::user_grant_role).await?;

@@ -28,7 +28,7 @@ pub(crate) struct Watch {
     count: Option<usize>,
 }
 
-async fn open(
+pub(super) async fn open(
     client: &Client, create: WatchCreateRequest,
 ) -> Result<Streaming<WatchResponse>, Failure> {
     let watch = async |client: &mut WatchClient<Channel>, request: Request<WatchCreateRequest>| {

@@ -1,13 +1,14 @@
 //! The connections of the clients. One thread serves them all.
 
-use crate::api::Server;
+use crate::api::{Client, Server};
+use crate::budget::{Account, CONNECTION_WINDOW, REQUEST_WINDOW};
 use crate::database::Database;
-use crate::http::Port;
+use crate::http::body::{Outgoing, PIECE};
 use crate::http::one_write::OneWrite;
-use crate::transport::read_pem;
-use bytes::Bytes;
+use crate::http::{Audience, Port};
+use crate::tls::Subject;
+use crate::transport::MAX_PEER_CONNECTIONS;
 use hyper::Version;
-use hyper::body::{Frame, SizeHint};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
@@ -15,43 +16,34 @@ use rustix::process::{Resource, getrlimit};
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::io;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
-use std::task::{Context, Poll};
-use std::time::{Duration, Instant};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::time::{Duration, Instant, SystemTime};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::AbortHandle;
-use tokio_rustls::TlsAcceptor;
-use tokio_rustls::rustls::ServerConfig;
-use tokio_rustls::rustls::crypto::aws_lc_rs::default_provider;
-use tokio_rustls::rustls::pki_types::pem::PemObject;
-use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use tonic::Status;
-use tonic::body::Body;
+use tokio::time::timeout;
 
-/// Files that the node needs beside the connections of clients.
-const OTHER_FILES: u64 = 100;
+/// Files that the node needs beside the connections that it accepts.
+const OTHER_FILES: u64 = 64;
 const MOST_CONNECTIONS: u64 = 20_000;
 /// A connection that sends no whole request for this long is closed, unless it speaks HTTP/2.
 const LONGEST_IDLE: Duration = Duration::from_secs(60);
 /// How often a silent connection with HTTP/2 is checked.
 const KEEP_ALIVE: Duration = Duration::from_secs(20);
-/// Bytes that a client may send before they are read: in a request, and in a connection.
-const REQUEST_WINDOW: u32 = 1 << 20;
-const CONNECTION_WINDOW: u32 = 8 << 20;
 /// When the server stops, it waits for the last answers this much longer than a request may take.
 const LAST_REQUESTS: Duration = Duration::from_secs(2);
 const TICK: Duration = Duration::from_millis(50);
-/// A node needs the size of its store and this much more free space: for its next snapshot, which also has the
-/// latest changes, and for the log meanwhile.
+/// A node needs the size of its store and this much more free space: for its next snapshot, and
+/// for the log meanwhile.
 const FREE_SPACE: u64 = 192 << 20;
 
 /// All connections of clients.
 struct Connections {
     started: Instant,
     connections: Mutex<HashMap<u64, Connection>>,
+    next_number: AtomicU64,
     limit: usize,
 }
 
@@ -72,29 +64,33 @@ struct Activity {
 
 /// The connection that a request came from.
 #[derive(Clone)]
-pub(crate) struct ClientConnection(Weak<Activity>);
+pub(crate) struct ClientConnection {
+    activity: Weak<Activity>,
+}
 
 impl ClientConnection {
     /// Counts this moment as a request, so that this node does not close the connection. Returns false if it is closed.
     pub(crate) fn keep_open(&self) -> bool {
-        self.0.upgrade().map(Busy::new).is_some()
+        self.activity.upgrade().map(Busy::new).is_some()
     }
 }
 
 /// While this exists, a request of the connection is being answered.
-struct Busy(Arc<Activity>);
+pub(super) struct Busy {
+    activity: Arc<Activity>,
+}
 
 impl Busy {
     fn new(activity: Arc<Activity>) -> Busy {
         activity.requests.fetch_add(1, Ordering::Relaxed);
-        Busy(activity)
+        Busy { activity }
     }
 }
 
 impl Drop for Busy {
     fn drop(&mut self) {
-        self.0.idle_since.store(self.0.connections.now(), Ordering::Relaxed);
-        self.0.requests.fetch_sub(1, Ordering::Relaxed);
+        self.activity.idle_since.store(self.activity.connections.now(), Ordering::Relaxed);
+        self.activity.requests.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -102,11 +98,11 @@ impl Drop for Busy {
 /// which hands its leadership over first.
 ///
 /// # Errors
-/// What has stopped the node, or what is wrong with the certificates.
+/// What has stopped the node, or that the address for metrics is in use.
 pub async fn serve(
     database: Arc<Database>, listener: TcpListener, stop: impl Future<Output = ()>,
 ) -> io::Result<()> {
-    let acceptor = acceptor(&database)?;
+    let monitoring = listen_for_monitoring(&database).await?;
     let server = Server::new(database.clone());
     let port = Arc::new(Port::new(server.clone()));
     let connections = Arc::new(Connections::new());
@@ -114,10 +110,13 @@ pub async fn serve(
     let recording = tokio::spawn(async move { status.record_requests().await });
     tokio::select! {
         () = stop => {}
-        () = accept(&listener, &acceptor, &port, &connections) => {}
+        () = accept(Some(&listener), Audience::Clients, &port, &connections) => {}
+        () = accept(monitoring.as_ref(), Audience::Monitoring, &port, &connections) => {}
+        () = check_files_regularly(&server) => {}
         () = check_regularly(&server, &connections) => {}
     }
     drop(listener);
+    drop(monitoring);
     // Each connection ends after its last answer, and streams end now.
     server.is_stopping.send_replace(true);
     let patience = database.config().request_timeout + LAST_REQUESTS;
@@ -129,11 +128,25 @@ pub async fn serve(
     database.stop().await
 }
 
+async fn listen_for_monitoring(database: &Database) -> io::Result<Option<TcpListener>> {
+    let Some(address) = &database.own().metrics else { return Ok(None) };
+    let address = database.config().listen_address(address);
+    TcpListener::bind(&address).await.map(Some).map_err(|error| {
+        let reason = format!(
+            "cannot listen at {address} for monitoring: {error}; stop the program that uses the \
+             address, or change `metrics` in the configuration"
+        );
+        io::Error::new(error.kind(), reason)
+    })
+}
+
+/// Never returns.
 async fn accept(
-    listener: &TcpListener, acceptor: &Option<TlsAcceptor>, port: &Arc<Port>,
+    listener: Option<&TcpListener>, audience: Audience, port: &Arc<Port>,
     connections: &Arc<Connections>,
 ) {
-    for number in 0.. {
+    let Some(listener) = listener else { return std::future::pending().await };
+    loop {
         let stream = match listener.accept().await {
             Ok((stream, _)) => stream,
             Err(error) => {
@@ -154,120 +167,155 @@ async fn accept(
             speaks_http2: AtomicBool::new(false),
             connections: connections.clone(),
         });
-        let serving = serve_stream(stream, acceptor.clone(), port.clone(), activity.clone());
+        let account = port.server.budget.open_account();
+        let accepted = Accepted {
+            port: port.clone(),
+            audience,
+            activity: activity.clone(),
+            account: account.clone(),
+        };
+        let number = connections.next_number.fetch_add(1, Ordering::Relaxed);
         let all = connections.clone();
         let task = tokio::spawn(async move {
-            serving.await;
+            tokio::select! {
+                served = accepted.serve(stream) => {
+                    if let Err(error) = served {
+                        log::debug!("lost the connection to a client: {error}");
+                    }
+                }
+                () = account.evicted() => {}
+            }
             all.lock().remove(&number);
         });
         connections.lock().insert(number, Connection { activity, task: task.abort_handle() });
+        // A connection that had to make room closes its file before the next one is opened.
+        tokio::task::yield_now().await;
     }
 }
 
-async fn serve_stream(
-    stream: TcpStream, acceptor: Option<TlsAcceptor>, port: Arc<Port>, activity: Arc<Activity>,
-) {
-    match acceptor {
-        None => serve_connection(stream, port, activity).await,
-        Some(acceptor) => match acceptor.accept(stream).await {
-            Ok(stream) => serve_connection(stream, port, activity).await,
-            Err(error) => log::debug!("the TLS handshake with a client failed: {error}"),
-        },
-    }
-}
-
-async fn serve_connection(
-    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, port: Arc<Port>,
+/// What a connection needs to be served.
+struct Accepted {
+    port: Arc<Port>,
+    audience: Audience,
     activity: Arc<Activity>,
-) {
-    let stopping = port.server.stopping();
-    let answer = |request: hyper::Request<hyper::body::Incoming>| {
-        let busy = Busy::new(activity.clone());
-        if request.version() == Version::HTTP_2 {
-            activity.speaks_http2.store(true, Ordering::Relaxed);
-        }
-        let from = ClientConnection(Arc::downgrade(&activity));
-        let port = port.clone();
-        // The future is moved several times on its way to a task. In a box, that costs little.
-        Box::pin(async move {
-            let response = port.answer(request, from).await;
-            Ok::<_, Infallible>(response.map(|body| Tracked { body, _busy: busy }))
-        })
-    };
-    let mut builder = auto::Builder::new(TokioExecutor::new());
-    builder
-        .http2()
-        .timer(TokioTimer::new())
-        .auto_date_header(false)
-        .keep_alive_interval(KEEP_ALIVE)
-        .initial_stream_window_size(REQUEST_WINDOW)
-        .initial_connection_window_size(CONNECTION_WINDOW)
-        // One client may have thousands of watches.
-        .max_concurrent_streams(u32::MAX);
-    let stream = TokioIo::new(OneWrite { stream });
-    let mut serving = pin!(builder.serve_connection(stream, service_fn(answer)));
-    let served = tokio::select! {
-        served = &mut serving => served,
-        () = stopping => {
-            serving.as_mut().graceful_shutdown();
-            serving.await
-        }
-    };
-    if let Err(error) = served {
-        log::debug!("lost the connection to a client: {error}");
+    account: Arc<Account>,
+}
+
+impl Accepted {
+    async fn serve(&self, stream: TcpStream) -> io::Result<()> {
+        let database = &self.port.server.database;
+        let has_tls = database.config().tls.as_ref().is_some_and(|tls| tls.clients);
+        let certificates = match database.certificates() {
+            Some(certificates) if has_tls && self.audience == Audience::Clients => certificates,
+            _ => return self.serve_requests(stream, None).await,
+        };
+        let stream = certificates.for_clients().accept(stream).await?;
+        let Some(subject) = Subject::of(&stream)? else {
+            return self.serve_requests(stream, None).await;
+        };
+        let validity = subject.expires_at.duration_since(SystemTime::now()).unwrap_or_default();
+        let serving = self.serve_requests(stream, subject.common_name.as_deref());
+        timeout(validity, serving)
+            .await
+            .map_err(|_| io::Error::other("its certificate has expired"))?
+    }
+
+    async fn serve_requests(
+        &self, stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        common_name: Option<&str>,
+    ) -> io::Result<()> {
+        let Accepted { port, activity, account, .. } = self;
+        let audience = self.audience;
+        let answer = |request: hyper::Request<hyper::body::Incoming>| {
+            let busy = Busy::new(activity.clone());
+            if request.version() == Version::HTTP_2 {
+                activity.speaks_http2.store(true, Ordering::Relaxed);
+            }
+            let client = Arc::new(Client {
+                caller: port.server.caller(request.headers(), common_name),
+                memory: account.begin_request(),
+                connection: ClientConnection { activity: Arc::downgrade(activity) },
+            });
+            let port = port.clone();
+            // The future is moved several times on its way to a task. In a box, that costs little.
+            Box::pin(async move {
+                let (response, call) = port.answer(request, &client, audience).await;
+                Ok::<_, Infallible>(response.map(|body| Outgoing::new(body, client, call, busy)))
+            })
+        };
+        let mut builder = auto::Builder::new(TokioExecutor::new());
+        builder.http1().max_buf_size(PIECE);
+        builder
+            .http2()
+            .timer(TokioTimer::new())
+            .auto_date_header(false)
+            .keep_alive_interval(KEEP_ALIVE)
+            .initial_stream_window_size(REQUEST_WINDOW)
+            .initial_connection_window_size(CONNECTION_WINDOW)
+            .max_send_buf_size(2 * PIECE)
+            // One client may have thousands of watches. The budget limits them.
+            .max_concurrent_streams(u32::MAX);
+        let stream = TokioIo::new(OneWrite { stream });
+        let mut serving = pin!(builder.serve_connection(stream, service_fn(answer)));
+        let served = tokio::select! {
+            served = &mut serving => served,
+            () = port.server.stopping() => {
+                serving.as_mut().graceful_shutdown();
+                serving.await
+            }
+        };
+        served.map_err(io::Error::other)
     }
 }
 
-/// An answer. The connection is not idle before it was sent.
-struct Tracked {
-    body: Body,
-    _busy: Busy,
-}
-
-impl hyper::body::Body for Tracked {
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>, context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        Pin::new(&mut self.body).poll_frame(context)
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
-    }
-}
-
-/// Closes connections that are idle for too long, and checks the free space of the disk. Returns when the
-/// node has stopped.
+/// Closes connections that are idle or too slow. Returns when the node has stopped.
 async fn check_regularly(server: &Server, connections: &Connections) {
-    let database = &server.database;
-    while database.is_running() {
+    while server.database.is_running() {
         connections.close_idle();
-        if let Ok(disk) = rustix::fs::statvfs(&database.config().data_directory) {
-            let free = disk.f_bavail * disk.f_frsize;
-            let is_full = free < FREE_SPACE + database.store().map_or(0, |store| store.bytes());
-            server.is_disk_full.store(is_full, Ordering::Relaxed);
-        }
+        server.budget.evict_slow_connections();
         tokio::time::sleep(10 * TICK).await;
+    }
+}
+
+/// Checks the free space of the disk and the certificates, on another thread. Never returns.
+async fn check_files_regularly(server: &Arc<Server>) {
+    loop {
+        let server = server.clone();
+        let _ = tokio::task::spawn_blocking(move || check_files(&server)).await;
+        tokio::time::sleep(10 * TICK).await;
+    }
+}
+
+fn check_files(server: &Server) {
+    let database = &server.database;
+    database.metrics().run_upkeep();
+    if let Some(certificates) = database.certificates() {
+        certificates.refresh();
+    }
+    if let Ok(disk) = rustix::fs::statvfs(&database.config().data_directory) {
+        let free = disk.f_bavail * disk.f_frsize;
+        let needed = FREE_SPACE + database.store().map_or(0, |store| store.size_with_history());
+        server.is_disk_full.store(free < needed, Ordering::Relaxed);
     }
 }
 
 impl Connections {
     fn new() -> Connections {
         let files = getrlimit(Resource::Nofile).current.unwrap_or(MOST_CONNECTIONS);
-        let limit = files.saturating_sub(OTHER_FILES).clamp(10, MOST_CONNECTIONS);
+        let limit = files
+            .saturating_sub(OTHER_FILES + MAX_PEER_CONNECTIONS as u64)
+            .clamp(10, MOST_CONNECTIONS);
         let connections = Mutex::default();
-        Connections { started: Instant::now(), connections, limit: limit as usize }
+        Connections {
+            started: Instant::now(),
+            connections,
+            next_number: AtomicU64::new(0),
+            limit: limit as usize,
+        }
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, HashMap<u64, Connection>> {
-        self.connections.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, HashMap<u64, Connection>> {
+        crate::lock(&self.connections)
     }
 
     fn now(&self) -> u64 {
@@ -315,27 +363,6 @@ impl Activity {
     }
 }
 
-/// Accepts connections with TLS. None if the configuration has no TLS for clients.
-fn acceptor(database: &Database) -> io::Result<Option<TlsAcceptor>> {
-    let Some(tls) = &database.config().tls else { return Ok(None) };
-    if !tls.clients {
-        return Ok(None);
-    }
-    let tls = tls.for_node(&database.own().name);
-    let chain = CertificateDer::pem_slice_iter(&read_pem(&tls.certificate)?)
-        .collect::<Result<Vec<_>, _>>()
-        .map_err(io::Error::other)?;
-    let key = PrivateKeyDer::from_pem_slice(&read_pem(&tls.key)?).map_err(io::Error::other)?;
-    let mut config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
-        .with_safe_default_protocol_versions()
-        .map_err(io::Error::other)?
-        .with_no_client_auth()
-        .with_single_cert(chain, key)
-        .map_err(io::Error::other)?;
-    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    Ok(Some(TlsAcceptor::from(Arc::new(config))))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -351,7 +378,7 @@ mod tests {
                 speaks_http2: AtomicBool::new(false),
                 connections: connections.clone(),
             });
-            let client = ClientConnection(Arc::downgrade(&activity));
+            let client = ClientConnection { activity: Arc::downgrade(&activity) };
             let task = tokio::spawn(async {}).abort_handle();
             connections.lock().insert(number, Connection { activity, task });
             client

@@ -1,19 +1,19 @@
 //! The API of etcd as JSON: each request becomes a gRPC request, whatever its method is.
 
-use crate::http::{ClientConnection, Response, json_response, response};
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use crate::api::Client;
+use crate::http::{Response, json_response, response};
+use crate::proto::{GRPC_PREFIX, grpc_frame, grpc_frame_length};
+use bytes::{Bytes, BytesMut};
 use futures_util::stream::{self, StreamExt};
 use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::Frame;
-use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderValue, TE};
-use hyper::http::request::Parts;
+use hyper::header::{CONTENT_TYPE, HeaderMap, TE};
 use hyper::{Request, StatusCode};
-use prost_reflect::prost::Message;
 use prost_reflect::{DescriptorPool, DynamicMessage, Kind, MethodDescriptor, SerializeOptions};
 use serde_json::{Value, json};
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::convert::Infallible;
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::service::Routes;
@@ -23,7 +23,7 @@ use tonic::{Code, Status};
 pub(super) const MAX_JSON: usize = 4 << 20;
 
 /// The paths after `/v3/`, with their services and methods.
-const PATHS: [(&str, &str); 48] = [
+const PATHS: [(&str, &str); 49] = [
     ("kv/range", "etcdserverpb.KV/Range"),
     ("kv/put", "etcdserverpb.KV/Put"),
     ("kv/deleterange", "etcdserverpb.KV/DeleteRange"),
@@ -51,6 +51,7 @@ const PATHS: [(&str, &str); 48] = [
     ("maintenance/transfer-leadership", "etcdserverpb.Maintenance/MoveLeader"),
     ("auth/enable", "etcdserverpb.Auth/AuthEnable"),
     ("auth/disable", "etcdserverpb.Auth/AuthDisable"),
+    ("auth/status", "etcdserverpb.Auth/AuthStatus"),
     ("auth/authenticate", "etcdserverpb.Auth/Authenticate"),
     ("auth/user/add", "etcdserverpb.Auth/UserAdd"),
     ("auth/user/get", "etcdserverpb.Auth/UserGet"),
@@ -79,18 +80,13 @@ static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
     DescriptorPool::decode(protocols.as_slice()).unwrap_or_default()
 });
 
-/// The paths of all methods.
-static GRPC_ROUTES: LazyLock<HashSet<&'static str>> = LazyLock::new(|| {
-    let methods = POOL.services().flat_map(|service| service.methods().collect::<Vec<_>>());
-    let path = |method: MethodDescriptor| {
-        format!("/{}/{}", method.parent_service().full_name(), method.name())
-    };
-    methods.map(|method| &*path(method).leak()).collect()
-});
-
-/// The path of a gRPC request, if there is such a method.
-pub(super) fn grpc_route(path: &str) -> Option<&'static str> {
-    GRPC_ROUTES.get(path).copied()
+/// The methods that clients can call.
+pub(super) fn grpc_methods() -> Vec<MethodDescriptor> {
+    let mut methods = Vec::new();
+    for service in POOL.services().filter(|service| service.package_name() != "kv") {
+        methods.extend(service.methods());
+    }
+    methods
 }
 
 pub(super) struct Gateway {
@@ -111,14 +107,14 @@ impl Gateway {
     }
 
     pub(super) async fn answer(
-        &self, path: &str, parts: &Parts, body: &[u8],
+        &self, path: &str, client: &Arc<Client>, body: &[u8],
     ) -> Result<Response, Status> {
         let Some(method) = self.methods.get(path) else {
             return Err(Status::not_found(format!("there is no method at {path:?}")));
         };
         let frames = read_messages(method, body);
         let frames = frames.map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let request = grpc_request(method, parts, frames)?;
+        let request = grpc_request(method, client, frames)?;
         let Ok(answer) = self.grpc.clone().call(request).await;
         if let Some(status) = failed(answer.headers()) {
             return Err(status);
@@ -154,10 +150,7 @@ fn read_messages(method: &MethodDescriptor, json: &[u8]) -> serde_json::Result<B
     for value in serde_json::Deserializer::from_slice(json).into_iter().take(most) {
         let mut value: Value = value?;
         remove_ignored(&mut value, &Kind::Message(method.input()));
-        let message = DynamicMessage::deserialize(method.input(), value)?.encode_to_vec();
-        frames.put_u8(0);
-        frames.put_u32(message.len() as u32);
-        frames.put_slice(&message);
+        frames.extend_from_slice(&grpc_frame(&DynamicMessage::deserialize(method.input(), value)?));
     }
     Ok(frames.freeze())
 }
@@ -177,7 +170,7 @@ fn remove_ignored(value: &mut Value, kind: &Kind) {
 }
 
 fn grpc_request(
-    method: &MethodDescriptor, parts: &Parts, frames: Bytes,
+    method: &MethodDescriptor, client: &Arc<Client>, frames: Bytes,
 ) -> Result<Request<Body>, Status> {
     let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
     let mut request = Request::post(path)
@@ -185,12 +178,7 @@ fn grpc_request(
         .header(TE, "trailers")
         .body(Body::new(Full::new(frames)))
         .map_err(|error| Status::internal(error.to_string()))?;
-    if let Some(token) = parts.headers.get(AUTHORIZATION) {
-        request.headers_mut().insert(AUTHORIZATION, token.clone());
-    }
-    if let Some(connection) = parts.extensions.get::<ClientConnection>() {
-        request.extensions_mut().insert(connection.clone());
-    }
+    request.extensions_mut().insert(client.clone());
     Ok(request)
 }
 
@@ -220,16 +208,18 @@ impl Messages {
         }
     }
 
-    /// A message that has arrived as a whole. Before it are a byte for the compression, and its length.
+    /// A message that has arrived as a whole.
     fn take_message(&mut self) -> Option<Bytes> {
-        let mut start = self.rest.get(..5)?;
-        start.advance(1);
-        let length = start.get_u32() as usize;
-        if self.rest.len() < 5 + length {
+        let length = grpc_frame_length(&self.rest)?;
+        if self.rest.len() < length {
             return None;
         }
-        self.rest.advance(5);
-        Some(self.rest.split_to(length).freeze())
+        let frame = self.rest.split_to(length).freeze();
+        if self.rest.is_empty() {
+            // A quiet stream must not keep the buffer of its largest message.
+            self.rest = BytesMut::new();
+        }
+        Some(frame.slice(GRPC_PREFIX..))
     }
 
     fn to_json(&self, message: &Bytes) -> Result<Value, Status> {
@@ -250,25 +240,6 @@ impl Messages {
 /// The error in the headers or trailers of a gRPC answer.
 fn failed(headers: &HeaderMap) -> Option<Status> {
     Status::from_header_map(headers).filter(|status| status.code() != Code::Ok)
-}
-
-/// gRPC has no rule for messages that are too large. etcd's clients expect its code.
-pub(super) fn correct_code(headers: &mut HeaderMap) {
-    let is_too_large = |status: &Status| {
-        status.code() == Code::OutOfRange && status.message().contains("message length too large")
-    };
-    if headers.contains_key("grpc-status") && failed(headers).as_ref().is_some_and(is_too_large) {
-        let code = Code::ResourceExhausted as i32;
-        headers.insert("grpc-status", HeaderValue::from(code));
-    }
-}
-
-/// The status of an answer in the terms of HTTP, also if it is gRPC.
-pub(super) fn http_status(response: &Response) -> StatusCode {
-    match response.headers().contains_key("grpc-status") {
-        true => failed(response.headers()).map_or(StatusCode::OK, |status| status_code(&status)),
-        false => response.status(),
-    }
 }
 
 fn status_code(status: &Status) -> StatusCode {

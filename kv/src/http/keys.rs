@@ -1,7 +1,9 @@
 //! `GET`, `PUT` and `DELETE /kv/{key}`, and `POST /command`, for `curl`.
 
-use crate::api::{MAX_MESSAGE, Server};
-use crate::http::{Response, json_response, parse_json, read_body, response, wrong_method};
+use crate::api::{Client, Server};
+use crate::config::MAX_TRANSACTION;
+use crate::http::body::{Framing, receive};
+use crate::http::{Response, json_response, parse_json, response, wrong_method};
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::proto::etcdserverpb::request_op::Request as Op;
 use crate::proto::etcdserverpb::response_op::Response as OpResponse;
@@ -27,33 +29,34 @@ struct CommandBody {
 
 /// `POST /command`
 pub(super) async fn command(
-    server: &Arc<Server>, parts: &Parts, body: Incoming,
+    server: &Arc<Server>, client: &Client, body: Incoming,
 ) -> Result<Response, Status> {
-    let caller = server.caller(&parts.headers).await?;
-    let CommandBody { key, value } = parse_json(&read_body(body, MAX_MESSAGE).await?)?;
+    let received = receive(body, Framing::Http, MAX_TRANSACTION, &client.memory).await?;
+    let CommandBody { key, value } = parse_json(&received.bytes)?;
     let put = PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() };
-    let answer = server.put_key(caller, put).await?;
+    let answer = server.put_key(client, put).await?;
     let revision = answer.header.map_or(0, |header| header.revision);
     Ok(json_response(&json!({ "revision": revision })))
 }
 
 pub(super) async fn answer(
-    server: &Arc<Server>, method: &Method, key: &str, parts: &Parts, body: Incoming,
+    server: &Arc<Server>, client: &Client, method: &Method, key: &str, parts: &Parts,
+    body: Incoming,
 ) -> Result<Response, Status> {
-    let caller = server.caller(&parts.headers).await?;
     let key = Bytes::from_iter(percent_decode_str(key));
     if *method == Method::GET {
         let serializable = parts.uri.query() == Some("consistency=stale");
         let range = RangeRequest { key, serializable, ..RangeRequest::default() };
-        let found = server.read_range(caller, &range).await?;
+        let found = server.read_range(client, &range).await?;
         let Some(kv) = found.kvs.into_iter().next() else { return Err(missing()) };
         let mut answer = response("application/octet-stream", kv.value);
         answer.headers_mut().insert(ETAG, etag(kv.mod_revision));
         return Ok(answer);
     }
+    let received = receive(body, Framing::Http, MAX_TRANSACTION, &client.memory).await?;
     let change = match method.as_str() {
         "PUT" => {
-            let value = read_body(body, MAX_MESSAGE).await?;
+            let value = received.bytes.clone();
             let put = PutRequest { key: key.clone(), value, ..PutRequest::default() };
             Op::RequestPut(put)
         }
@@ -65,7 +68,7 @@ pub(super) async fn answer(
     let compare = condition(&parts.headers, &key)?.into_iter().collect();
     let success = vec![RequestOp { request: Some(change) }];
     let txn = TxnRequest { compare, success, failure: Vec::new() };
-    let TxnResponse { header, succeeded, responses } = server.transact(caller, txn).await?;
+    let TxnResponse { header, succeeded, responses } = server.transact(client, txn).await?;
     if !succeeded {
         let message = "the condition is not true, so nothing was done; read the key again before you decide \
                        what to write";

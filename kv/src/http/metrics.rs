@@ -1,104 +1,180 @@
-//! `GET /metrics`: numbers for Prometheus, in its text format.
+//! `GET /metrics`, and the metrics of requests. The README lists them.
 
+use crate::api::Server;
+use crate::http::gateway::grpc_methods;
 use crate::http::{Response, response};
-use crate::status::NodeReport;
-use hyper::{Method, StatusCode};
-use std::collections::BTreeMap;
-use std::fmt::Write;
-use std::sync::{Mutex, PoisonError};
-use std::time::Duration;
+use crate::metrics::Metrics;
+use bytes::Bytes;
+use hyper::body::Frame;
+use hyper::{HeaderMap, StatusCode};
+use metrics::{Counter, Histogram, Label, counter, gauge, histogram};
+use prost_reflect::MethodDescriptor;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tonic::Code;
 
-/// The upper bounds of the histogram, in seconds.
-const BOUNDS: [f64; 12] =
-    [0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0];
-
-/// How long requests took, by their route, method and status.
-#[derive(Default)]
-pub(crate) struct Metrics(Mutex<BTreeMap<(&'static str, &'static str, u16), Histogram>>);
-
-#[derive(Clone, Default)]
-struct Histogram {
-    /// For each bound, the requests that were faster.
-    faster: [u64; BOUNDS.len()],
-    count: u64,
-    time: Duration,
+/// A method of gRPC, with its metrics.
+pub(super) struct GrpcMethod {
+    pub(super) has_request_stream: bool,
+    pub(super) received_bytes: Counter,
+    sent_bytes: Counter,
+    started: Counter,
+    succeeded: Counter,
+    seconds: Histogram,
+    labels: Vec<Label>,
+    metrics: Metrics,
 }
 
-impl Metrics {
-    pub(crate) fn add(
-        &self, route: &'static str, method: &Method, status: StatusCode, time: Duration,
-    ) {
-        // A client can send any method, and each name would be kept for ever.
-        let known = ["GET", "HEAD", "PUT", "POST", "DELETE"];
-        let method = known.into_iter().find(|known| method.as_str() == *known).unwrap_or("other");
-        let mut histograms = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let histogram = histograms.entry((route, method, status.as_u16())).or_default();
-        histogram.count += 1;
-        histogram.time += time;
-        let seconds = time.as_secs_f64();
-        for (faster, bound) in histogram.faster.iter_mut().zip(BOUNDS) {
-            *faster += u64::from(seconds <= bound);
+/// A call of such a method. It counts as handled when this is dropped.
+pub(super) struct GrpcCall {
+    method: Arc<GrpcMethod>,
+    started: Instant,
+    code: Code,
+}
+
+impl GrpcMethod {
+    /// All methods, by their paths.
+    pub(super) fn all(metrics: &Metrics) -> HashMap<String, Arc<GrpcMethod>> {
+        let mut methods = HashMap::new();
+        for method in grpc_methods() {
+            let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
+            methods.insert(path, Arc::new(GrpcMethod::new(&method, metrics)));
         }
+        methods
     }
 
-    /// `GET /metrics`
-    pub(crate) fn response(&self, report: &NodeReport) -> Response {
-        let mut text = String::new();
-        for (name, help, value) in gauges(report) {
-            let name = format!("kv_{name}");
-            describe(&mut text, &name, "gauge", help);
-            let _ = writeln!(text, "{name} {value}");
-        }
-        if report.role == "leader" {
-            let help = "Entries of the log that a member has not saved, as the leader knows.";
-            describe(&mut text, "kv_member_behind", "gauge", help);
-            let end = report.members.iter().filter_map(|member| member.saved).max().unwrap_or(0);
-            for member in &report.members {
-                let behind = end - member.saved.unwrap_or(0);
-                let _ = writeln!(text, "kv_member_behind{{name=\"{}\"}} {behind}", member.name);
-            }
-        }
-        self.write(&mut text);
-        response("text/plain; version=0.0.4; charset=utf-8", text)
+    fn new(method: &MethodDescriptor, metrics: &Metrics) -> GrpcMethod {
+        let kind = match (method.is_client_streaming(), method.is_server_streaming()) {
+            (true, _) => "bidi_stream",
+            (false, true) => "server_stream",
+            (false, false) => "unary",
+        };
+        let labels = vec![
+            Label::new("grpc_method", method.name().to_string()),
+            Label::new("grpc_service", method.parent_service().full_name().to_string()),
+            Label::new("grpc_type", kind),
+        ];
+        metrics.scope(|| GrpcMethod {
+            has_request_stream: method.is_client_streaming(),
+            received_bytes: counter!("etcd_network_client_grpc_received_bytes_total"),
+            sent_bytes: counter!("etcd_network_client_grpc_sent_bytes_total"),
+            started: counter!("grpc_server_started_total", labels.clone()),
+            succeeded: handled(&labels, Code::Ok),
+            seconds: histogram!("grpc_server_handling_seconds", labels.clone()),
+            labels,
+            metrics: metrics.clone(),
+        })
     }
 
-    fn write(&self, text: &mut String) {
-        const NAME: &str = "kv_request_seconds";
-        describe(text, NAME, "histogram", "Time until the answer to a request began.");
-        for ((route, method, status), histogram) in
-            &*self.0.lock().unwrap_or_else(PoisonError::into_inner)
-        {
-            let labels = format!("route=\"{route}\",method=\"{method}\",status=\"{status}\"");
-            for (bound, count) in BOUNDS.iter().zip(histogram.faster) {
-                let _ = writeln!(text, "{NAME}_bucket{{{labels},le=\"{bound}\"}} {count}");
-            }
-            let Histogram { count, time, .. } = histogram;
-            let _ = writeln!(text, "{NAME}_bucket{{{labels},le=\"+Inf\"}} {count}");
-            let _ = writeln!(text, "{NAME}_sum{{{labels}}} {}", time.as_secs_f64());
-            let _ = writeln!(text, "{NAME}_count{{{labels}}} {count}");
-        }
+    pub(super) fn begin_call(self: &Arc<Self>) -> GrpcCall {
+        self.started.increment(1);
+        GrpcCall { method: self.clone(), started: Instant::now(), code: Code::Cancelled }
     }
 }
 
-fn describe(text: &mut String, name: &str, kind: &str, help: &str) {
-    let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} {kind}");
+fn handled(labels: &[Label], code: Code) -> Counter {
+    // The names are those of gRPC for Go.
+    let name = match code {
+        Code::Ok => "OK".to_string(),
+        Code::Cancelled => "Canceled".to_string(),
+        code => format!("{code:?}"),
+    };
+    counter!("grpc_server_handled_total", [&[Label::new("grpc_code", name)], labels].concat())
 }
 
-fn gauges(report: &NodeReport) -> [(&'static str, &'static str, u64); 13] {
-    let voters = report.members.iter().filter(|member| member.is_voter).count();
-    [
-        ("up", "Whether the node runs.", u64::from(report.role != "stopped")),
-        ("is_leader", "Whether the node leads.", u64::from(report.role == "leader")),
-        ("has_leader", "Whether the node knows a leader.", u64::from(report.leader.is_some())),
-        ("term", "The term.", report.term as u64),
-        ("voters", "Nodes that vote.", voters as u64),
-        ("log_committed", "The last index of the log that is committed.", report.committed as u64),
-        ("log_applied", "The last index of the log that is applied here.", report.applied as u64),
-        ("revision", "The latest write that is applied here.", report.revision as u64),
-        ("keys", "Keys.", report.keys as u64),
-        ("data_bytes", "Bytes of all keys and values.", report.bytes),
-        ("leases", "Leases.", report.leases as u64),
-        ("memory_bytes", "Memory of the process; 0 if unknown.", report.memory_bytes.unwrap_or(0)),
-        ("uptime_seconds", "Time since the node was started.", report.uptime_seconds),
-    ]
+impl GrpcCall {
+    /// Notes the status, if these headers or trailers have it.
+    pub(super) fn observe_status(&mut self, headers: &HeaderMap) {
+        if let Some(code) = headers.get("grpc-status") {
+            self.code = Code::from_bytes(code.as_bytes());
+        }
+    }
+
+    /// Notes a frame of the answer.
+    pub(super) fn observe(&mut self, frame: &Frame<Bytes>) {
+        if let Some(data) = frame.data_ref() {
+            self.method.sent_bytes.increment(data.len() as u64);
+        }
+        if let Some(trailers) = frame.trailers_ref() {
+            self.observe_status(trailers);
+        }
+    }
+}
+
+impl Drop for GrpcCall {
+    fn drop(&mut self) {
+        let method = &self.method;
+        method.seconds.record(self.started.elapsed());
+        match self.code {
+            Code::Ok => method.succeeded.increment(1),
+            code => method.metrics.scope(|| handled(&method.labels, code)).increment(1),
+        }
+    }
+}
+
+/// Records the time until the answer to a request began that is not gRPC.
+pub(super) fn record_http(
+    metrics: &Metrics, route: &'static str, status: StatusCode, time: Duration,
+) {
+    let labels =
+        vec![Label::new("route", route), Label::new("status", status.as_str().to_string())];
+    metrics.scope(|| histogram!("kv_http_request_duration_seconds", labels)).record(time);
+}
+
+/// `GET /metrics`
+pub(super) fn answer(server: &Server) -> Response {
+    let metrics = server.database.metrics();
+    metrics.scope(|| {
+        set_node_gauges(server);
+        set_process_gauges();
+    });
+    response("text/plain; version=0.0.4; charset=utf-8", metrics.render())
+}
+
+fn set_node_gauges(server: &Server) {
+    let config = server.database.config();
+    let report = server.status.report(None);
+    let gauges = [
+        ("etcd_server_has_leader", u64::from(report.leader.is_some())),
+        ("etcd_server_is_leader", u64::from(report.role == "leader")),
+        ("etcd_server_is_learner", u64::from(report.role == "learner")),
+        ("etcd_server_proposals_committed_total", report.committed as u64),
+        ("etcd_server_proposals_applied_total", report.applied as u64),
+        ("etcd_server_quota_backend_bytes", config.limits.quota_bytes),
+        ("etcd_mvcc_db_total_size_in_bytes", report.size_bytes),
+        ("etcd_mvcc_db_total_size_in_use_in_bytes", report.size_bytes),
+        ("etcd_debugging_mvcc_current_revision", report.revision as u64),
+        ("etcd_debugging_mvcc_keys_total", report.keys as u64),
+        ("kv_leases", report.leases as u64),
+    ];
+    for (name, value) in gauges {
+        gauge!(name).set(value as f64);
+    }
+    gauge!("etcd_server_version", "server_version" => config.etcd_version.clone()).set(1);
+    if let Some(certificates) = server.database.certificates() {
+        let left = certificates.time_left().as_secs() as f64;
+        gauge!("little_raft_certificate_seconds_left", "node" => report.id.to_string()).set(left);
+    }
+}
+
+fn set_process_gauges() {
+    let process = metrics_process::collector::collect();
+    // A counter of this registry holds no fractions.
+    if let Some(seconds) = process.cpu_seconds_total {
+        gauge!("process_cpu_seconds_total").set(seconds);
+    }
+    let gauges = [
+        ("process_open_fds", process.open_fds),
+        ("process_max_fds", process.max_fds),
+        ("process_resident_memory_bytes", process.resident_memory_bytes),
+        ("process_virtual_memory_bytes", process.virtual_memory_bytes),
+        ("process_start_time_seconds", process.start_time_seconds),
+        ("process_threads", process.threads),
+    ];
+    for (name, value) in gauges {
+        if let Some(value) = value {
+            gauge!(name).set(value as f64);
+        }
+    }
 }

@@ -1,7 +1,9 @@
 //! The port for clients: gRPC, the same as JSON, keys for `curl`, metrics and the page.
 
+mod body;
 mod connections;
 mod gateway;
+mod health;
 mod keys;
 mod metrics;
 mod one_write;
@@ -10,25 +12,28 @@ mod origin;
 pub(crate) use connections::ClientConnection;
 pub use connections::serve;
 
-use crate::api::{Server, VERSION};
+use crate::api::{Client, Server};
+use crate::config::MAX_TRANSACTION;
+use crate::proto::GRPC_PREFIX;
 use crate::proto::etcdserverpb::kv_server::KvServer;
+use body::{Framing, receive};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use gateway::Gateway;
-use http_body_util::{BodyExt, Full, Limited};
-use hyper::body::Incoming;
+use http_body_util::{BodyExt, Full};
+use hyper::body::{Frame, Incoming};
 use hyper::header::{
     CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue, X_CONTENT_TYPE_OPTIONS,
 };
 use hyper::http::request::Parts;
 use hyper::{Method, StatusCode, Version};
-use metrics::Metrics;
+use metrics::{GrpcCall, GrpcMethod};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
+use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
-use tokio::time::timeout;
+use std::time::Instant;
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::service::Routes;
@@ -36,106 +41,155 @@ use tonic::{Code, Status};
 
 pub(crate) type Response = hyper::Response<Body>;
 
-/// How long a body may take to arrive.
-const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 /// In the metrics, the route of all paths that do not exist.
 const UNKNOWN: &str = "unknown";
 /// The gRPC methods for keys begin with this.
 const KEYS_ROUTES: &str = "/etcdserverpb.KV/";
 /// The versions of the JSON API. Both are the same.
 const JSON_PATHS: [&str; 2] = ["/v3/", "/v3beta/"];
+/// The paths that need no user, and that the port for monitoring serves too.
+const MONITORING_PATHS: [&str; 6] =
+    ["/metrics", "/livez", "/healthz", "/health", "/readyz", "/version"];
+
+/// What a port serves.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Audience {
+    Clients,
+    /// Only health and metrics, without TLS.
+    Monitoring,
+}
 
 /// Answers all requests of a node.
 pub(crate) struct Port {
     server: Arc<Server>,
     grpc: Routes,
     keys: KvServer<Arc<Server>>,
+    methods: HashMap<String, Arc<GrpcMethod>>,
     gateway: Gateway,
-    metrics: Metrics,
 }
 
 impl Port {
     fn new(server: Arc<Server>) -> Port {
         let grpc = server.routes();
-        let keys = server.keys_service();
+        let keys = KvServer::new(server.clone());
+        let methods = GrpcMethod::all(server.database.metrics());
         let gateway = Gateway::new(grpc.clone());
-        Port { server, grpc, keys, gateway, metrics: Metrics::default() }
+        Port { server, grpc, keys, methods, gateway }
     }
 
-    async fn answer(&self, request: hyper::Request<Incoming>, from: ClientConnection) -> Response {
-        let started = Instant::now();
-        let method = request.method().clone();
+    /// Returns the answer, and for gRPC the call that ends with it.
+    async fn answer(
+        &self, request: hyper::Request<Incoming>, client: &Arc<Client>, audience: Audience,
+    ) -> (Response, Option<GrpcCall>) {
         let kind = request.headers().get(CONTENT_TYPE);
         // Without TLS, no browser speaks HTTP/2. So a page cannot get around the checks of its origin.
         let is_grpc = request.version() == Version::HTTP_2
             && kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
-        let (route, response) = if is_grpc {
-            let route = gateway::grpc_route(request.uri().path()).unwrap_or(UNKNOWN);
-            (route, self.answer_grpc(route, request, from).await)
-        } else {
-            // This future is large. Without the box, each gRPC request would copy its space several times.
-            Box::pin(self.answer_http(request, from)).await
+        if !is_grpc || audience == Audience::Monitoring {
+            // This future is large. Without the box, each gRPC request would copy its space.
+            return (Box::pin(self.answer_http(request, client, audience)).await, None);
+        }
+        let path = request.uri().path();
+        let Some(method) = self.methods.get(path) else {
+            let message = format!("there is no method at {path}; kv has the API of etcd 3.5");
+            return (Status::unimplemented(message).into_http(), None);
         };
-        self.metrics.add(route, &method, gateway::http_status(&response), started.elapsed());
-        response
+        let mut call = method.begin_call();
+        let response = self.answer_grpc(method, request, client).await;
+        let response = response.unwrap_or_else(Status::into_http);
+        call.observe_status(response.headers());
+        (response, Some(call))
     }
 
     async fn answer_grpc(
-        &self, route: &str, mut request: hyper::Request<Incoming>, from: ClientConnection,
-    ) -> Response {
-        if route == UNKNOWN {
-            let path = request.uri().path();
-            let message =
-                format!("there is no method at {path}; this is the API of etcd {VERSION}");
-            return Status::unimplemented(message).into_http();
+        &self, method: &GrpcMethod, request: hyper::Request<Incoming>, client: &Arc<Client>,
+    ) -> Result<Response, Status> {
+        let (mut parts, body) = request.into_parts();
+        parts.extensions.insert(client.clone());
+        if method.has_request_stream {
+            let received_bytes = method.received_bytes.clone();
+            let counted = body.map_frame(move |frame: Frame<Bytes>| {
+                received_bytes.increment(frame.data_ref().map_or(0, Bytes::len) as u64);
+                frame
+            });
+            let request = hyper::Request::from_parts(parts, Body::new(counted));
+            let Ok(response) = self.grpc.clone().call(request).await;
+            return Ok(response);
         }
-        let Ok(mut response) = if route.starts_with(KEYS_ROUTES) {
-            // Most requests are these. They need neither the router nor their connection.
-            self.keys.clone().call(request).await
-        } else {
-            request.extensions_mut().insert(from);
-            self.grpc.clone().call(request).await
+        let limit = GRPC_PREFIX + MAX_TRANSACTION;
+        let received = receive(body, Framing::Grpc, limit, &client.memory).await?;
+        method.received_bytes.increment(received.bytes.len() as u64);
+        let request = hyper::Request::from_parts(parts, Full::new(received.bytes.clone()));
+        let Ok(response) = match request.uri().path().starts_with(KEYS_ROUTES) {
+            // Most requests are these. They do not need the router.
+            true => self.keys.clone().call(request).await,
+            false => self.grpc.clone().call(request).await,
         };
-        gateway::correct_code(response.headers_mut());
-        response
+        Ok(response)
     }
 
-    /// Answers a request that is not gRPC. Returns the name of its route, too.
+    /// Answers a request that is not gRPC.
     async fn answer_http(
-        &self, request: hyper::Request<Incoming>, from: ClientConnection,
-    ) -> (&'static str, Response) {
-        let (mut parts, body) = request.into_parts();
-        parts.extensions.insert(from);
-        let (route, answer) = self.answer_path(&parts, body).await;
+        &self, request: hyper::Request<Incoming>, client: &Arc<Client>, audience: Audience,
+    ) -> Response {
+        let started = Instant::now();
+        let (parts, body) = request.into_parts();
+        let path = parts.uri.path();
+        let (route, answer) = match MONITORING_PATHS.into_iter().find(|known| *known == path) {
+            Some(route) => (route, self.answer_monitoring(route, &parts).await),
+            None if audience == Audience::Monitoring => {
+                let paths = MONITORING_PATHS.join(", ");
+                (UNKNOWN, Err(Status::not_found(format!("this port serves only {paths}"))))
+            }
+            None => self.answer_path(&parts, body, client).await,
+        };
         let mut response = answer.unwrap_or_else(|status| gateway::failure(&status));
         // A value may contain HTML from a client. Browsers must not show it as a page.
         response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-        (route, response)
+        let registry = self.server.database.metrics();
+        metrics::record_http(registry, route, response.status(), started.elapsed());
+        response
     }
 
+    async fn answer_monitoring(&self, route: &str, parts: &Parts) -> Result<Response, Status> {
+        if parts.method != Method::GET && parts.method != Method::HEAD {
+            return Ok(wrong_method("GET"));
+        }
+        let server = &self.server;
+        let config = server.database.config();
+        match route {
+            "/metrics" => Ok(metrics::answer(server)),
+            "/version" => {
+                let cluster = config.etcd_cluster_version();
+                let versions = json!({ "etcdserver": config.etcd_version, "etcdcluster": cluster });
+                Ok(json_response(&versions))
+            }
+            "/health" => health::health(server, parts.uri.query().unwrap_or_default()).await,
+            "/readyz" => health::readiness(server),
+            _ => health::liveness(server),
+        }
+    }
+
+    /// Returns the name of the route, and the answer.
     async fn answer_path(
-        &self, parts: &Parts, body: Incoming,
+        &self, parts: &Parts, body: Incoming, client: &Arc<Client>,
     ) -> (&'static str, Result<Response, Status>) {
         let path = parts.uri.path();
         let method = if parts.method == Method::HEAD { &Method::GET } else { &parts.method };
         if let Some(call) = JSON_PATHS.iter().find_map(|start| path.strip_prefix(start)) {
-            return ("/v3", self.answer_json(call, parts, body).await);
+            return ("/v3", self.answer_json(call, parts, body, client).await);
         }
         if let Err(status) = origin::check(parts, self.server.database.config()) {
             return (UNKNOWN, Err(status));
         }
         if let Some(key) = path.strip_prefix("/kv/") {
-            return ("/kv/{key}", keys::answer(&self.server, method, key, parts, body).await);
+            let answer = keys::answer(&self.server, client, method, key, parts, body).await;
+            return ("/kv/{key}", answer);
         }
         let (route, needed) = match path {
             "/" => ("/", "GET"),
             "/command" => ("/command", "POST"),
             "/cluster/status" => ("/cluster/status", "GET"),
-            "/metrics" => ("/metrics", "GET"),
-            "/healthz" => ("/healthz", "GET"),
-            "/health" => ("/health", "GET"),
-            "/readyz" => ("/readyz", "GET"),
-            "/version" => ("/version", "GET"),
             _ => {
                 let message = format!("there is nothing at {path}; the README of kv has a list");
                 return (UNKNOWN, Err(Status::not_found(message)));
@@ -146,32 +200,28 @@ impl Port {
         }
         let answer = match route {
             "/" => Ok(page()),
-            "/command" => keys::command(&self.server, parts, body).await,
-            "/cluster/status" => self.cluster_status(parts).await,
-            "/metrics" => Ok(self.metrics.response(&self.server.status.report(None))),
-            "/version" => {
-                Ok(json_response(&json!({ "etcdserver": VERSION, "etcdcluster": "3.4.0" })))
-            }
-            "/readyz" => self.readiness(),
-            _ => self.health(),
+            "/command" => keys::command(&self.server, client, body).await,
+            _ => self.cluster_status(parts, client).await,
         };
         (route, answer)
     }
 
     async fn answer_json(
-        &self, call: &str, parts: &Parts, body: Incoming,
+        &self, call: &str, parts: &Parts, body: Incoming, client: &Arc<Client>,
     ) -> Result<Response, Status> {
         origin::check_page(parts, self.server.database.config())?;
         if parts.method != Method::POST {
             return Ok(wrong_method("POST"));
         }
-        let body = read_body(body, gateway::MAX_JSON).await?;
-        self.gateway.answer(call, parts, &body).await
+        let received = receive(body, Framing::Http, gateway::MAX_JSON, &client.memory).await?;
+        self.gateway.answer(call, client, &received.bytes).await
     }
 
     /// `GET /cluster/status`: the status of each member, as it reports it.
-    async fn cluster_status(&self, parts: &Parts) -> Result<Response, Status> {
-        self.server.caller(&parts.headers).await?;
+    async fn cluster_status(&self, parts: &Parts, client: &Client) -> Result<Response, Status> {
+        // The page must be able to say why a node serves nothing, so this waits for no store.
+        let access = self.server.database.store().map(|store| store.access().clone());
+        access.unwrap_or_default().check_user(&client.caller)?;
         let query = parts.uri.query().unwrap_or_default();
         let since = query.strip_prefix("since=").and_then(|since| since.parse().ok());
         let own = self.server.status.report(since);
@@ -191,49 +241,6 @@ impl Port {
         });
         let nodes = join_all(ask).await;
         Ok(json_response(&json!({ "asked": own.name, "nodes": nodes })))
-    }
-
-    /// Whether the process works. If not, restart it.
-    fn health(&self) -> Result<Response, Status> {
-        match self.server.database.is_running() {
-            // etcd answers with text, too.
-            true => Ok(json_response(&json!({ "health": "true" }))),
-            false => Err(Status::unavailable("the node has failed; its log says why; restart it")),
-        }
-    }
-
-    /// Whether clients should be sent here.
-    fn readiness(&self) -> Result<Response, Status> {
-        let report = self.server.status.report(None);
-        if *self.server.is_stopping.borrow() || report.role == "stopped" {
-            return Err(Status::unavailable("this node is being stopped, or has failed"));
-        }
-        if let Some(notice) = report.notice {
-            return Err(Status::unavailable(notice));
-        }
-        if report.role == "not a member" {
-            let message = "this node is not a member; add it with `kv members add`";
-            return Err(Status::unavailable(message));
-        }
-        let Some(leader) = self.server.database.leader() else {
-            let message =
-                "there is no leader; if the other nodes run, the log of this node says more";
-            return Err(Status::unavailable(message));
-        };
-        let (leader, _) = self.server.status.name_and_http(leader);
-        Ok(json_response(&json!({ "ready": true, "leader": leader })))
-    }
-}
-
-/// Receives a body.
-async fn read_body(body: Incoming, limit: usize) -> Result<Bytes, Status> {
-    match timeout(BODY_TIMEOUT, Limited::new(body, limit).collect()).await {
-        Ok(Ok(body)) => Ok(body.to_bytes()),
-        Ok(Err(error)) if error.is::<http_body_util::LengthLimitError>() => {
-            Err(Status::resource_exhausted(format!("the body has more than {limit} bytes")))
-        }
-        Ok(Err(_)) => Err(Status::invalid_argument("the body ended early")),
-        Err(_) => Err(Status::deadline_exceeded("the body took too long to arrive")),
     }
 }
 

@@ -2,24 +2,28 @@
 
 use crate::proto::etcdserverpb::permission::Type;
 use crate::proto::etcdserverpb::request_op::Request as Op;
-use crate::proto::etcdserverpb::{Permission, RequestOp, TxnRequest, User, UserRole};
-use crate::proto::kv::command::{Action, Caller};
-use crate::proto::kv::{Refusal, UserRecord};
+use crate::proto::etcdserverpb::{Permission, RequestOp, TxnRequest, UserRole};
+use crate::proto::kv::caller::Credential;
+use crate::proto::kv::command::Action;
+use crate::proto::kv::{Caller, Refusal, UserRecord};
 use crate::store::keys::Span;
 use crate::store::refuse;
 use bytes::Bytes;
 use imbl::OrdMap;
-use little_raft_node::version;
 use tonic::Code;
 
 /// The user, and the role, that may do everything. The role can be granted without having been added.
 pub(crate) const ROOT: &str = "root";
+pub(crate) const WRONG_PASSWORD: &str =
+    "etcdserver: authentication failed, invalid user ID or password";
 
 /// All users and roles.
 #[derive(Clone, Debug, Default)]
 pub struct Access {
     /// Whether requests without a user are refused.
     pub(crate) is_enabled: bool,
+    /// The number of changes of users, roles and `is_enabled`.
+    pub(crate) revision: u64,
     /// The users, by their names.
     pub(crate) users: OrdMap<String, UserRecord>,
     /// The roles: what they permit, by key and end.
@@ -53,33 +57,59 @@ fn missing_role<T>() -> Result<T, Refusal> {
     refuse(Code::FailedPrecondition, "etcdserver: role name not found")
 }
 
-fn denied() -> Result<(), Refusal> {
+fn denied<T>() -> Result<T, Refusal> {
     refuse(Code::PermissionDenied, "etcdserver: permission denied")
 }
 
+impl UserRecord {
+    pub(crate) fn has_role(&self, role: &str) -> bool {
+        self.roles.iter().any(|own| own == role)
+    }
+}
+
 impl Access {
-    pub(crate) fn has_role(&self, user: &str, role: &str) -> bool {
-        self.users.get(user).is_some_and(|user| user.roles.iter().any(|own| own == role))
+    /// The user whose permissions limit the caller. None if the caller may do everything.
+    pub(crate) fn restricted_user(&self, caller: &Caller) -> Result<Option<&UserRecord>, Refusal> {
+        if !self.is_enabled && !caller.requires_user {
+            return Ok(None);
+        }
+        let user = match &caller.credential {
+            None => return refuse(Code::InvalidArgument, "etcdserver: user name is empty"),
+            Some(Credential::Root(_)) => return Ok(None),
+            Some(Credential::Token(token)) => match self.users.get(&token.user) {
+                Some(user) if user.token_sha256 == token.sha256 => user,
+                _ => return refuse(Code::Unauthenticated, "etcdserver: invalid auth token"),
+            },
+            Some(Credential::CommonName(name)) => match self.users.get(name) {
+                Some(user) => user,
+                None => return denied(),
+            },
+        };
+        Ok(if user.has_role(ROOT) { None } else { Some(user) })
+    }
+
+    /// Checks that the caller is a user, if one is needed.
+    pub(crate) fn check_user(&self, caller: &Caller) -> Result<(), Refusal> {
+        self.restricted_user(caller).map(drop)
     }
 
     /// Checks that the caller may do everything.
-    pub(crate) fn check_root(&self, caller: Option<&Caller>) -> Result<(), Refusal> {
-        match caller {
-            Some(Caller::Root(_)) => Ok(()),
-            Some(Caller::User(name)) if self.has_role(name, ROOT) => Ok(()),
-            Some(Caller::User(_)) => denied(),
-            None if !self.is_enabled => Ok(()),
-            None => refuse(Code::InvalidArgument, "etcdserver: user name is empty"),
-        }
+    pub(crate) fn check_root(&self, caller: &Caller) -> Result<(), Refusal> {
+        self.check_root_or(caller, |_| false)
+    }
+
+    /// Checks that the caller may do everything, or is a user who fulfils a condition.
+    pub(crate) fn check_root_or(
+        &self, caller: &Caller, is_permitted: impl FnOnce(&UserRecord) -> bool,
+    ) -> Result<(), Refusal> {
+        if self.restricted_user(caller)?.is_none_or(is_permitted) { Ok(()) } else { denied() }
     }
 
     /// Checks that the caller may read, or write, all keys of a range.
     pub(crate) fn check_keys(
-        &self, caller: Option<&Caller>, span: Span, needed: Type,
+        &self, caller: &Caller, span: Span, needed: Type,
     ) -> Result<(), Refusal> {
-        let Err(refusal) = self.check_root(caller) else { return Ok(()) };
-        let Some(Caller::User(name)) = caller else { return Err(refusal) };
-        let Some(user) = self.users.get(name) else { return Err(refusal) };
+        let Some(user) = self.restricted_user(caller)? else { return Ok(()) };
         let roles = user.roles.iter().filter_map(|role| self.roles.get(role));
         let mut permitted = Vec::new();
         for ((key, end), kind) in roles.flatten() {
@@ -93,7 +123,7 @@ impl Access {
         loop {
             let fitting = permitted.iter().filter(|span| span.contains(&next));
             match fitting.map(|span| End::of(*span)).max() {
-                None => return Err(refusal),
+                None => return denied(),
                 Some(end) if end >= wanted => return Ok(()),
                 Some(End::Before(end)) => next = end,
                 Some(End::None) => return Ok(()),
@@ -103,8 +133,9 @@ impl Access {
 
     /// Checks that the caller may do all that a transaction contains.
     pub(crate) fn check_transaction(
-        &self, caller: Option<&Caller>, txn: &TxnRequest,
+        &self, caller: &Caller, txn: &TxnRequest,
     ) -> Result<(), Refusal> {
+        self.check_user(caller)?;
         for compare in &txn.compare {
             self.check_keys(caller, Span::new(&compare.key, &compare.range_end), Type::Read)?;
         }
@@ -140,9 +171,13 @@ impl Access {
             Action::EnableAccess(false) => self.is_enabled = false,
             Action::AddUser(user) => self.add_user(user)?,
             Action::ChangePassword(user) => match self.users.get_mut(&user.name) {
-                Some(known) => known.password = user.password,
+                Some(known) => {
+                    known.password_hash = user.password_hash;
+                    known.token_sha256.clear();
+                }
                 None => return missing_user(),
             },
+            Action::LogIn(user) => return self.log_in(user),
             Action::DeleteUser(name) => {
                 if self.is_enabled && name == ROOT {
                     return refuse(Code::InvalidArgument, "etcdserver: invalid auth management");
@@ -165,7 +200,7 @@ impl Access {
                 }
             }
             Action::AddRole(name) => {
-                if (name == ROOT && version() < 2) || self.roles.contains_key(&name) {
+                if self.roles.contains_key(&name) {
                     return refuse(
                         Code::FailedPrecondition,
                         "etcdserver: role name already exists",
@@ -177,7 +212,7 @@ impl Access {
                 self.roles.insert(name, Permissions::default());
             }
             Action::DeleteRole(name) => {
-                if self.is_enabled && name == ROOT && version() >= 2 {
+                if self.is_enabled && name == ROOT {
                     return refuse(Code::InvalidArgument, "etcdserver: invalid auth management");
                 }
                 if self.roles.remove(&name).is_none() {
@@ -195,6 +230,10 @@ impl Access {
                 let Some(permission) = grant.perm else {
                     return refuse(Code::InvalidArgument, "etcdserver: permission not given");
                 };
+                let Permission { key, range_end, .. } = &permission;
+                if key.is_empty() || !Span::new(key, range_end).contains(key) {
+                    return refuse(Code::InvalidArgument, "etcdserver: invalid auth management");
+                }
                 let kind = permission.perm_type();
                 role.insert((permission.key, permission.range_end), kind);
             }
@@ -207,14 +246,25 @@ impl Access {
             }
             _ => {}
         }
+        self.revision += 1;
         Ok(())
+    }
+
+    fn log_in(&mut self, user: UserRecord) -> Result<(), Refusal> {
+        match self.users.get_mut(&user.name) {
+            Some(known) if known.password_hash == user.password_hash => {
+                known.token_sha256 = user.token_sha256;
+                Ok(())
+            }
+            _ => refuse(Code::InvalidArgument, WRONG_PASSWORD),
+        }
     }
 
     fn enable(&mut self) -> Result<(), Refusal> {
         let Some(root) = self.users.get(ROOT) else {
             return refuse(Code::FailedPrecondition, "etcdserver: root user does not exist");
         };
-        if !root.roles.iter().any(|role| role == ROOT) {
+        if !root.has_role(ROOT) {
             let message = "etcdserver: root user does not have root role";
             return refuse(Code::FailedPrecondition, message);
         }
@@ -222,16 +272,14 @@ impl Access {
         Ok(())
     }
 
-    fn add_user(&mut self, user: User) -> Result<(), Refusal> {
+    fn add_user(&mut self, user: UserRecord) -> Result<(), Refusal> {
         if user.name.is_empty() {
             return refuse(Code::InvalidArgument, "etcdserver: user name is empty");
         }
         if self.users.contains_key(&user.name) {
             return refuse(Code::FailedPrecondition, "etcdserver: user name already exists");
         }
-        let record =
-            UserRecord { name: user.name.clone(), password: user.password, roles: Vec::new() };
-        self.users.insert(user.name, record);
+        self.users.insert(user.name.clone(), user);
         Ok(())
     }
 

@@ -1,14 +1,13 @@
-//! Leases: a lease that is not renewed in time ends, and its keys are deleted.
+//! Leases: a lease that is not renewed in time expires, and its keys are deleted.
 
 use crate::store::keys::Key;
 use imbl::{OrdMap, OrdSet};
 
-/// All leases.
+/// All leases. Invariant: `deadlines` has one element for each of them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Leases {
     leases: OrdMap<i64, Lease>,
-    /// No lease ends before this time.
-    next_end: u64,
+    deadlines: OrdSet<Deadline>,
 }
 
 /// A lease.
@@ -16,27 +15,51 @@ pub(crate) struct Leases {
 pub struct Lease {
     /// How long it lasts without being renewed, in seconds.
     pub ttl: i64,
-    /// When it ends, in milliseconds by the clock of the store.
-    pub ends_at: u64,
+    /// When it expires: the cluster time, in milliseconds since 1970.
+    pub expires_at: u64,
     /// The keys that are deleted when it ends.
     pub keys: OrdSet<Key>,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Deadline {
+    time: u64,
+    lease: i64,
+}
+
+impl Lease {
+    /// A lease of so many seconds that begins at this time.
+    pub(crate) fn new(ttl: i64, now: u64) -> Lease {
+        let milliseconds = u64::try_from(ttl).unwrap_or_default().saturating_mul(1000);
+        Lease { ttl, expires_at: now.saturating_add(milliseconds), keys: OrdSet::new() }
+    }
+}
+
 impl Leases {
+    /// Adds a lease whose id is not in use.
     pub(crate) fn insert(&mut self, id: i64, lease: Lease) {
-        self.next_end = self.next_end.min(lease.ends_at);
+        self.deadlines.insert(Deadline { time: lease.expires_at, lease: id });
         self.leases.insert(id, lease);
     }
 
-    /// Renews a lease, and returns its time in seconds.
-    pub(crate) fn keep_alive(&mut self, id: i64, clock: u64) -> Option<i64> {
-        let lease = self.leases.get_mut(&id)?;
-        lease.ends_at = end(clock, lease.ttl);
-        Some(lease.ttl)
+    pub(crate) fn remove(&mut self, id: i64) -> Option<Lease> {
+        let lease = self.leases.remove(&id)?;
+        self.deadlines.remove(&Deadline { time: lease.expires_at, lease: id });
+        Some(lease)
     }
 
-    pub(crate) fn remove(&mut self, id: i64) -> Option<Lease> {
-        self.leases.remove(&id)
+    /// Renews a lease, and returns its time in seconds.
+    pub(crate) fn renew(&mut self, id: i64, now: u64) -> Option<i64> {
+        let Lease { ttl, keys, .. } = self.remove(id)?;
+        self.insert(id, Lease { keys, ..Lease::new(ttl, now) });
+        Some(ttl)
+    }
+
+    pub(crate) fn renew_all(&mut self, now: u64) {
+        let ids: Vec<i64> = self.leases.keys().copied().collect();
+        for id in ids {
+            self.renew(id, now);
+        }
     }
 
     pub(crate) fn get(&self, id: i64) -> Option<&Lease> {
@@ -59,21 +82,18 @@ impl Leases {
         }
     }
 
-    /// Removes the leases that have ended.
-    pub(crate) fn take_ended(&mut self, clock: u64) -> Vec<Lease> {
-        if clock < self.next_end {
-            return Vec::new();
+    /// When the next lease expires.
+    pub(crate) fn next_expiry(&self) -> Option<u64> {
+        self.deadlines.get_min().map(|deadline| deadline.time)
+    }
+
+    /// Removes one lease that has expired.
+    pub(crate) fn take_expired(&mut self, now: u64) -> Option<Lease> {
+        let next = *self.deadlines.get_min()?;
+        if next.time > now {
+            return None;
         }
-        let mut ended = Vec::new();
-        self.next_end = u64::MAX;
-        for (id, lease) in &self.leases {
-            if lease.ends_at <= clock {
-                ended.push(*id);
-            } else {
-                self.next_end = self.next_end.min(lease.ends_at);
-            }
-        }
-        ended.into_iter().filter_map(|id| self.leases.remove(&id)).collect()
+        self.remove(next.lease)
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&i64, &Lease)> {
@@ -83,9 +103,4 @@ impl Leases {
     pub(crate) fn len(&self) -> usize {
         self.leases.len()
     }
-}
-
-/// When a lease ends that begins now.
-pub(crate) fn end(clock: u64, ttl: i64) -> u64 {
-    clock.saturating_add(u64::try_from(ttl).unwrap_or_default().saturating_mul(1000))
 }

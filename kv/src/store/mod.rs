@@ -1,8 +1,8 @@
 //! The replicated state: keys, leases, users and the addresses of the nodes.
 //!
-//! Each node applies the same commands in the same order, and must get the same result. So nothing in here
-//! may depend on the configuration, on random numbers, or on the clock of the machine. Clones share their
-//! contents, so cloning takes no time.
+//! Each node applies the same commands in the same order, and must get the same result. So nothing
+//! in here may depend on the configuration, on random numbers, or on the clock of the machine.
+//! Clones share their contents, so cloning takes no time.
 
 mod access;
 mod history;
@@ -12,12 +12,14 @@ mod snapshot;
 mod transaction;
 
 pub use access::Access;
-pub(crate) use access::ROOT;
+pub(crate) use access::{ROOT, WRONG_PASSWORD};
 pub use history::Change;
+pub(crate) use history::{History, Sequence};
 pub use keys::{Entry, Key};
 pub(crate) use keys::{Span, key_value};
 pub use leases::Lease;
 pub use transaction::check_transaction;
+pub(crate) use transaction::{only_reads, puts};
 
 use crate::proto::etcdserverpb::permission::Type;
 use crate::proto::etcdserverpb::request_op::Request as Op;
@@ -25,26 +27,27 @@ use crate::proto::etcdserverpb::{
     Done, LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveResponse, RangeRequest,
     RangeResponse, ResponseHeader, TxnRequest,
 };
-use crate::proto::kv::command::{Action, Caller};
+use crate::proto::kv::command::Action;
 use crate::proto::kv::outcome::Result as Answer;
-use crate::proto::kv::{Command, NodeRecord, Outcome, Refusal};
+use crate::proto::kv::{Caller, Command, Import, NodeRecord, Outcome, Refusal};
 use bytes::Bytes;
-use history::History;
-use imbl::OrdMap;
+use imbl::{OrdMap, OrdSet};
 use keys::{Keys, read_range};
 use leases::Leases;
-use little_raft_node::{replicated, version};
+use little_raft_node::{now, replicated, term};
 use prost::Message;
+use serde::{Deserialize, Serialize};
 use std::mem::take;
 use std::sync::Arc;
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tonic::Code;
-use transaction::MAX_ANSWER;
 
-/// The clock for leases goes on by this much between two calls at most, in milliseconds. While leases exist, the
-/// leader calls more often. So a time without a leader, in which no client can renew its lease, counts as this
-/// much at most.
-const LONGEST_STEP: u64 = 1000;
+/// About how many bytes of memory a key needs beside its own and those of its value.
+const KEY_OVERHEAD: u64 = 200;
+/// About how many bytes of memory a lease needs.
+const LEASE_OVERHEAD: u64 = 200;
+/// History is compacted this many milliseconds late, so that an idle cluster rarely writes for it.
+const COMPACTION_DELAY: u64 = 1000;
 /// The shortest time of a lease, in seconds.
 const SHORTEST_LEASE: i64 = 2;
 /// The longest one.
@@ -53,6 +56,17 @@ const LONGEST_LEASE: i64 = 9_000_000_000;
 pub(crate) const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
 const FUTURE: &str = "etcdserver: mvcc: required revision is a future revision";
 pub(crate) const NO_LEASE: &str = "etcdserver: requested lease not found";
+pub(crate) const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
+
+/// How much history is kept if no client compacts it. It is an argument of each call, so that all
+/// nodes compact alike even while their configurations differ.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Retention {
+    /// How long a revision stays readable after the next one was written, in milliseconds.
+    pub milliseconds: u64,
+    /// History takes at most half of the bytes that keys and leases leave free of these.
+    pub quota_bytes: u64,
+}
 
 /// The replicated state.
 #[derive(Clone, Debug)]
@@ -65,15 +79,19 @@ pub struct Store {
     history: History,
     /// Grows with each call.
     calls: u64,
-    /// The time of the latest call, in milliseconds since 1970.
+    /// The cluster time of the latest call, in milliseconds since 1970.
     time: u64,
-    /// The clock for leases, in milliseconds.
-    clock: u64,
+    /// The term of the latest call.
+    term: u64,
+    /// [`Retention::milliseconds`] of the latest call.
+    history_milliseconds: u64,
     /// The store comes from a backup, and there was no call since.
     is_restored: bool,
     leases: Leases,
     access: Access,
     nodes: OrdMap<u64, NodeRecord>,
+    /// The members for which an operator has raised the alarm NOSPACE.
+    alarms: OrdSet<u64>,
 }
 
 /// A refusal with a code of gRPC.
@@ -81,42 +99,62 @@ pub(crate) fn refuse<T>(code: Code, message: impl Into<String>) -> Result<T, Ref
     Err(Refusal { code: code as i32, message: message.into() })
 }
 
-#[replicated(version = 3)]
+/// The cluster time, in milliseconds since 1970.
+fn cluster_time() -> u64 {
+    now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
+}
+
+#[replicated]
 impl Store {
-    /// Carries out commands, one after the other. Each is a `Command`, and each result an `Outcome`. Before that, it
-    /// ends the leases whose time is over.
-    pub fn apply(&mut self, commands: Vec<Bytes>) -> Vec<Bytes> {
-        let since = little_raft_node::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let now = since.as_millis() as u64;
-        if take(&mut self.is_restored) {
-            // Clients of the old cluster may know later revisions than the backup has. No cluster writes a thousand
-            // times in each millisecond since 1970.
-            self.revision = self.revision.max(now as i64 * 1000);
-            self.history = History::new(self.revision);
-        }
-        self.calls += 1;
-        self.clock += now.saturating_sub(self.time).min(LONGEST_STEP);
-        self.time = self.time.max(now);
-        for lease in self.leases.take_ended(self.clock) {
-            self.delete_all(&lease);
-        }
+    /// Carries out commands in order. Each is a `Command`, and each result an `Outcome`.
+    pub fn apply(&mut self, commands: Vec<Bytes>, retention: Retention) -> Vec<Bytes> {
+        self.begin_call();
+        self.history_milliseconds = retention.milliseconds;
         let mut outcomes = Vec::with_capacity(commands.len());
         for command in commands {
             let result = match Command::decode(command) {
                 Ok(command) => self.carry_out(command),
                 Err(error) => refuse(Code::Internal, format!("the log has no command: {error}")),
             };
-            self.history.shrink();
             let result = Some(result.unwrap_or_else(Answer::Refusal));
             outcomes.push(Outcome { result }.encode_to_vec().into());
         }
+        let free = retention.quota_bytes.saturating_sub(self.size());
+        self.history.compact_to_size(free / 2);
+        self.history.release(self.time);
         outcomes
     }
 
-    /// Grows with each change. A store with this position or a higher one contains everything that this one
-    /// contains.
+    /// Grows with each change. A store with this position or a higher one contains everything that
+    /// this one contains.
     pub fn position(&self) -> u64 {
         self.calls
+    }
+
+    /// The cluster time, in milliseconds since 1970.
+    pub fn time(&self) -> u64 {
+        cluster_time()
+    }
+
+    fn next_expiry(&self) -> Option<SystemTime> {
+        if self.is_restored {
+            return Some(UNIX_EPOCH);
+        }
+        let keep = self.history_milliseconds.saturating_add(COMPACTION_DELAY);
+        let compaction = self.history.superseded_at().map(|time| time.saturating_add(keep));
+        let next = compaction.into_iter().chain(self.leases.next_expiry()).min()?;
+        UNIX_EPOCH.checked_add(Duration::from_millis(next))
+    }
+
+    /// Ends the leases, and the history, whose time is over.
+    #[call_at(next_expiry)]
+    fn expire(&mut self) {
+        self.begin_call();
+        while let Some(lease) = self.leases.take_expired(self.time) {
+            self.delete_all(&lease);
+        }
+        self.history.compact_until(self.time.saturating_sub(self.history_milliseconds));
+        self.history.release(self.time);
     }
 }
 
@@ -129,45 +167,104 @@ impl Store {
             history: History::default(),
             calls: 0,
             time: 0,
-            clock: 0,
+            term: 0,
+            history_milliseconds: 0,
             is_restored: false,
             leases: Leases::default(),
             access: Access::default(),
             nodes: OrdMap::new(),
+            alarms: OrdSet::new(),
+        }
+    }
+
+    fn begin_call(&mut self) {
+        self.calls += 1;
+        self.time = cluster_time();
+        let term = term() as u64;
+        let is_restored = take(&mut self.is_restored);
+        // No client can renew its lease while there is no leader.
+        if term != self.term || is_restored {
+            self.term = term;
+            self.leases.renew_all(self.time);
+        }
+        if is_restored {
+            // Clients of the old cluster may know later revisions than the backup has. No cluster
+            // writes a thousand times in each millisecond since 1970.
+            self.revision = self.revision.max(self.time as i64 * 1000);
+            // The gap in the sequence numbers cancels the watches that have begun already.
+            self.history = History::new(self.revision, self.history.end() + 1);
+            self.nodes.clear();
+            self.alarms.clear();
         }
     }
 
     fn carry_out(&mut self, command: Command) -> Result<Answer, Refusal> {
-        let caller = command.caller.as_ref();
+        let caller = &command.caller.unwrap_or_default();
         let Some(action) = command.action else { return Ok(self.done()) };
         match action {
             Action::Txn(txn) => {
                 self.access.check_transaction(caller, &txn)?;
-                if version() >= 2 && self.access.check_root(caller).is_err() {
+                if self.access.check_root(caller).is_err() {
                     self.check_leases(caller, &txn)?;
                 }
-                let room = if version() >= 3 { MAX_ANSWER } else { usize::MAX };
-                return Ok(Answer::Txn(self.transact(txn, room)?));
+                if puts(&txn) {
+                    self.check_alarms()?;
+                }
+                self.write(txn, command.answer_limit)
             }
-            Action::Compact(request) => {
-                self.access.check_root(caller)?;
-                self.compact(request.revision)?;
+            Action::Grant(request) => {
+                self.access.check_user(caller)?;
+                self.check_alarms()?;
+                self.grant(request).map(Answer::Grant)
             }
-            Action::Grant(request) => return Ok(Answer::Grant(self.grant(request)?)),
-            Action::Revoke(lease) => self.revoke(caller, lease.id)?,
+            Action::Revoke(lease) => {
+                self.revoke(caller, lease.id)?;
+                Ok(self.done())
+            }
             Action::KeepAlive(lease) => {
-                let ttl = self.leases.keep_alive(lease.id, self.clock).unwrap_or(0);
+                self.check_lease(caller, lease.id, Type::Write)?;
+                let ttl = self.leases.renew(lease.id, self.time).unwrap_or(0);
                 let header = self.header();
-                return Ok(Answer::KeepAlive(LeaseKeepAliveResponse { header, id: lease.id, ttl }));
+                Ok(Answer::KeepAlive(LeaseKeepAliveResponse { header, id: lease.id, ttl }))
             }
-            Action::Announce(node) => drop(self.nodes.insert(node.id, node)),
-            Action::Forget(id) => drop(self.nodes.remove(&id)),
             other => {
                 self.access.check_root(caller)?;
-                self.access.change(other)?;
+                self.administer(other)?;
+                Ok(self.done())
             }
         }
-        Ok(self.done())
+    }
+
+    /// Carries out what only root may do.
+    fn administer(&mut self, action: Action) -> Result<(), Refusal> {
+        match action {
+            Action::Compact(request) => self.compact(request.revision)?,
+            Action::Announce(node) => drop(self.nodes.insert(node.id, node)),
+            Action::Forget(id) => drop(self.nodes.remove(&id)),
+            Action::ActivateAlarm(member) => drop(self.alarms.insert(member)),
+            Action::DeactivateAlarm(member) => drop(self.alarms.remove(&member)),
+            Action::Import(import) => self.import(import),
+            other => self.access.change(other)?,
+        }
+        Ok(())
+    }
+
+    /// Takes over keys with their revisions, and leases, that this store does not have yet.
+    fn import(&mut self, import: Import) {
+        self.revision = import.revision;
+        self.history.compact(import.revision);
+        for lease in import.leases {
+            // Its time begins when the backup is restored.
+            let waiting = Lease { ttl: lease.ttl, expires_at: u64::MAX, ..Lease::default() };
+            self.leases.insert(lease.id, waiting);
+        }
+        for kv in import.keys {
+            self.load_key(kv);
+        }
+    }
+
+    fn check_alarms(&self) -> Result<(), Refusal> {
+        if self.alarms.is_empty() { Ok(()) } else { refuse(Code::ResourceExhausted, NO_SPACE) }
     }
 
     fn done(&self) -> Answer {
@@ -198,39 +295,42 @@ impl Store {
             return refuse(Code::FailedPrecondition, "etcdserver: lease already exists");
         }
         let ttl = request.ttl.max(SHORTEST_LEASE);
-        let ends_at = leases::end(self.clock, ttl);
-        self.leases.insert(request.id, Lease { ttl, ends_at, ..Lease::default() });
+        self.leases.insert(request.id, Lease::new(ttl, self.time));
         Ok(LeaseGrantResponse { header: self.header(), id: request.id, ttl, error: String::new() })
     }
 
-    fn revoke(&mut self, caller: Option<&Caller>, id: i64) -> Result<(), Refusal> {
-        self.check_lease(caller, id)?;
+    fn revoke(&mut self, caller: &Caller, id: i64) -> Result<(), Refusal> {
+        self.check_lease(caller, id, Type::Write)?;
         let Some(lease) = self.leases.remove(id) else { return refuse(Code::NotFound, NO_LEASE) };
         self.delete_all(&lease);
         Ok(())
     }
 
-    /// Checks that the caller may write all keys that a lease has.
-    fn check_lease(&self, caller: Option<&Caller>, id: i64) -> Result<(), Refusal> {
+    /// Checks that the caller is a user who may read, or write, all keys that a lease has.
+    pub(crate) fn check_lease(
+        &self, caller: &Caller, id: i64, needed: Type,
+    ) -> Result<(), Refusal> {
+        self.access.check_user(caller)?;
         let Some(Lease { keys, .. }) = self.leases.get(id) else { return Ok(()) };
         // Usually one permission covers all of them.
         if let Some((first, last)) = keys.get_min().zip(keys.get_max()) {
             let end = [&last[..], &[0]].concat();
-            if self.access.check_keys(caller, Span::new(first, &end), Type::Write).is_ok() {
+            if self.access.check_keys(caller, Span::new(first, &end), needed).is_ok() {
                 return Ok(());
             }
         }
         for key in keys {
-            self.access.check_keys(caller, Span::new(key, &[]), Type::Write)?;
+            self.access.check_keys(caller, Span::new(key, &[]), needed)?;
         }
         Ok(())
     }
 
-    /// The same for each lease to which a transaction adds a key. Its owner might not be able to revoke it afterwards.
-    fn check_leases(&self, caller: Option<&Caller>, txn: &TxnRequest) -> Result<(), Refusal> {
+    /// The same for each lease to which a transaction adds a key. Its owner might not be able to
+    /// revoke it afterwards.
+    fn check_leases(&self, caller: &Caller, txn: &TxnRequest) -> Result<(), Refusal> {
         for operation in txn.success.iter().chain(&txn.failure) {
             match &operation.request {
-                Some(Op::RequestPut(put)) => self.check_lease(caller, put.lease)?,
+                Some(Op::RequestPut(put)) => self.check_lease(caller, put.lease, Type::Write)?,
                 Some(Op::RequestTxn(inner)) => self.check_leases(caller, inner)?,
                 _ => {}
             }
@@ -257,14 +357,26 @@ impl Store {
         }
         self.leases.attach(entry.lease, key.clone());
         let revision = entry.modified;
-        self.history.add(Change { revision, key, new: Some(entry), old: old.clone() });
+        self.history.add(Change {
+            revision,
+            time: self.time,
+            key,
+            new: Some(entry),
+            old: old.clone(),
+        });
         old
     }
 
     fn delete_key(&mut self, key: &[u8], revision: i64) -> Option<Arc<Entry>> {
         let (key, old) = self.keys.remove_with_key(key)?;
         self.remove_traces(&key, &old);
-        self.history.add(Change { revision, key, new: None, old: Some(old.clone()) });
+        self.history.add(Change {
+            revision,
+            time: self.time,
+            key,
+            new: None,
+            old: Some(old.clone()),
+        });
         Some(old)
     }
 
@@ -316,9 +428,14 @@ impl Store {
         span.of(&self.keys)
     }
 
-    /// The changes from a revision on, if they are all known.
+    /// The known changes from a revision on. Shortly after a compaction, older ones are known too.
     pub fn changes(&self, from: i64) -> impl Iterator<Item = &Change> {
-        self.history.since(from)
+        let history = &self.history;
+        history.slice(history.sequence_of(from)..history.end()).into_iter().flatten()
+    }
+
+    pub(crate) fn history(&self) -> &History {
+        &self.history
     }
 
     /// The oldest revision that can be read and watched.
@@ -346,21 +463,41 @@ impl Store {
         self.bytes
     }
 
-    /// The leases, by their ids.
-    pub fn leases(&self) -> impl Iterator<Item = (&i64, &Lease)> {
-        self.leases.iter()
+    /// About how many bytes of memory the keys and leases need. The quota limits this.
+    pub fn size(&self) -> u64 {
+        let keys = self.keys.len() as u64;
+        let leases = self.leases.len() as u64;
+        self.bytes + keys * KEY_OVERHEAD + leases * LEASE_OVERHEAD
     }
 
-    /// A lease, and how much of its time is left, in seconds.
-    pub fn lease(&self, id: i64) -> Option<(&Lease, i64)> {
-        let lease = self.leases.get(id)?;
-        Some((lease, (lease.ends_at.saturating_sub(self.clock) / 1000) as i64))
+    /// The same with the history.
+    pub fn size_with_history(&self) -> u64 {
+        self.size() + self.history.bytes()
     }
 
-    /// Whether the leader must call now and then, although no client does: so that leases end, and a restored store
-    /// gets its new revision.
-    pub fn needs_calls(&self) -> bool {
-        self.leases.len() > 0 || self.is_restored
+    /// The ids of the leases.
+    pub fn leases(&self) -> impl Iterator<Item = i64> {
+        self.leases.iter().map(|(id, _)| *id)
+    }
+
+    /// The number of leases.
+    pub fn lease_count(&self) -> usize {
+        self.leases.len()
+    }
+
+    /// A lease.
+    pub fn lease(&self, id: i64) -> Option<&Lease> {
+        self.leases.get(id)
+    }
+
+    /// The term of the latest call. The first call of a later term renews all leases.
+    pub fn term(&self) -> u64 {
+        self.term
+    }
+
+    /// The members for which an operator has raised the alarm NOSPACE.
+    pub fn alarms(&self) -> &OrdSet<u64> {
+        &self.alarms
     }
 
     /// The users and their rights.

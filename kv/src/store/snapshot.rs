@@ -11,13 +11,17 @@ use crate::store::{Lease, Store};
 use bytes::Bytes;
 use little_raft_node::{Capture, State};
 use prost::Message;
+use std::collections::HashMap;
 use std::io::{self, BufReader, Read, Write};
 use std::sync::Arc;
 
 /// A snapshot begins with this.
-const MAGIC: &[u8; 16] = b"\xff\xff\xff\xff\xff\xff\xff\xff\xff\xffkv 2\n\0";
-/// No record is longer: a change has two entries, each from a request of some megabytes.
+const MAGIC: &[u8; 16] = b"\xff\xff\xff\xff\xff\xff\xff\xff\xff\xffkv 3\n\0";
+/// No record is longer: it has one entry, which came in a request of some megabytes.
 const MAX_RECORD: usize = 64 << 20;
+
+/// What keys had before the changes that were loaded so far. None if they did not exist.
+type EarlierEntries = HashMap<Key, Option<Arc<Entry>>>;
 
 impl State for Store {
     fn create() -> Store {
@@ -40,8 +44,9 @@ impl State for Store {
         let mut from = BufReader::new(from);
         read_magic(&mut from)?;
         let mut store = Store::new();
+        let mut earlier = EarlierEntries::new();
         while let Some(content) = read_record(&mut from)? {
-            store.add_record(content);
+            store.add_record(content, &mut earlier);
         }
         Ok(store)
     }
@@ -108,13 +113,17 @@ impl Store {
             compacted: self.history.compacted(),
             calls: self.calls,
             time: self.time,
-            clock: self.clock,
+            term: self.term,
+            access_revision: self.access.revision,
+            changes: self.history.end(),
+            history_milliseconds: self.history_milliseconds,
+            alarms: self.alarms.iter().copied().collect(),
             is_restored: self.is_restored,
             has_access_control: self.access.is_enabled,
         };
         write_record(to, Content::Summary(summary))?;
         for (id, lease) in self.leases.iter() {
-            let lease = kv::Lease { id: *id, ttl: lease.ttl, ends_at: lease.ends_at };
+            let lease = kv::Lease { id: *id, ttl: lease.ttl, expires_at: lease.expires_at };
             write_record(to, Content::Lease(lease))?;
         }
         for node in self.nodes.values() {
@@ -134,32 +143,44 @@ impl Store {
         for (key, entry) in &self.keys {
             write_record(to, Content::Key(key_value(key, entry)))?;
         }
-        for change in self.history.iter() {
+        for change in self.history.newest_first() {
             let record = kv::Change {
                 revision: change.revision,
                 key: Bytes::copy_from_slice(&change.key),
-                new: change.new.as_ref().map(|entry| key_value(&change.key, entry)),
-                old: change.old.as_ref().map(|entry| key_value(&change.key, entry)),
+                time: change.time,
+                old: change.old.as_ref().map(|entry| key_value(&[], entry)),
             };
             write_record(to, Content::Change(record))?;
         }
         write_record(to, Content::End(true))
     }
 
-    fn add_record(&mut self, content: Content) {
+    /// Adds a key that the store does not have, without a change in the history.
+    pub(super) fn load_key(&mut self, kv: KeyValue) {
+        let key = Key::from(kv.key.as_ref());
+        let entry = read_entry(kv);
+        self.bytes += (key.len() + entry.value.len()) as u64;
+        self.leases.attach(entry.lease, key.clone());
+        self.keys.insert(key, Arc::new(entry));
+    }
+
+    fn add_record(&mut self, content: Content, earlier: &mut EarlierEntries) {
         match content {
             Content::End(_) => {}
             Content::Summary(summary) => {
                 self.revision = summary.revision;
-                self.history = History::new(summary.compacted);
+                self.history = History::new(summary.compacted, summary.changes);
                 self.calls = summary.calls;
                 self.time = summary.time;
-                self.clock = summary.clock;
+                self.term = summary.term;
+                self.access.revision = summary.access_revision;
+                self.history_milliseconds = summary.history_milliseconds;
+                self.alarms = summary.alarms.into_iter().collect();
                 self.is_restored = summary.is_restored;
                 self.access.is_enabled = summary.has_access_control;
             }
-            Content::Lease(kv::Lease { id, ttl, ends_at }) => {
-                self.leases.insert(id, Lease { ttl, ends_at, ..Lease::default() });
+            Content::Lease(kv::Lease { id, ttl, expires_at }) => {
+                self.leases.insert(id, Lease { ttl, expires_at, ..Lease::default() });
             }
             Content::Node(node) => drop(self.nodes.insert(node.id, node)),
             Content::User(user) => drop(self.access.users.insert(user.name.clone(), user)),
@@ -171,21 +192,13 @@ impl Store {
                 }
                 self.access.roles.insert(name, role);
             }
-            Content::Key(kv) => {
-                let key = Key::from(kv.key.as_ref());
-                let entry = read_entry(kv);
-                self.bytes += (key.len() + entry.value.len()) as u64;
-                self.leases.attach(entry.lease, key.clone());
-                self.keys.insert(key, Arc::new(entry));
-            }
-            Content::Change(change) => {
-                let entry = |kv: Option<KeyValue>| kv.map(read_entry).map(Arc::new);
-                self.history.add(Change {
-                    revision: change.revision,
-                    key: Key::from(change.key.as_ref()),
-                    new: entry(change.new),
-                    old: entry(change.old),
-                });
+            Content::Key(kv) => self.load_key(kv),
+            Content::Change(kv::Change { revision, key, time, old }) => {
+                let key = Key::from(key.as_ref());
+                let old = old.map(read_entry).map(Arc::new);
+                let after = earlier.insert(key.clone(), old.clone());
+                let new = after.unwrap_or_else(|| self.keys.get(&key).cloned());
+                self.history.add_oldest(Change { revision, time, key, new, old });
             }
         }
     }

@@ -8,17 +8,17 @@ use crate::proto::etcdserverpb::{
     RequestOp, ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
 };
 use crate::proto::kv::Refusal;
+use crate::proto::kv::outcome::Result as Answer;
 use crate::store::keys::{Entry, Key, Span, key_value};
 use crate::store::{NO_LEASE, Store, refuse};
 use bytes::{Bytes, BytesMut};
-use little_raft_node::version;
 use prost::Message;
 use std::collections::BTreeSet;
 use std::ops::Bound;
 use tonic::Code;
 
 /// The answer to a write has at most so many bytes, because it travels between the nodes.
-pub(super) const MAX_ANSWER: usize = 4 << 20;
+const MAX_ANSWER: usize = 4 << 20;
 /// The answer to a transaction that only reads may have so many bytes more than all keys and values.
 const MORE_THAN_ALL: usize = 64 << 20;
 /// With its inner transactions, a transaction may have this many times as many steps as one of its lists.
@@ -44,42 +44,32 @@ enum Step {
 impl Store {
     /// Answers a transaction that only reads.
     pub(crate) fn look(&self, txn: TxnRequest) -> Result<TxnResponse, Refusal> {
-        self.clone().transact(txn, self.bytes as usize + MORE_THAN_ALL)
+        let mut room = self.size_with_history() as usize + MORE_THAN_ALL;
+        self.clone().carry_out_plan(self.plan(txn), self.revision + 1, &mut room)
     }
 
-    /// Carries out a transaction, or nothing of it. Its answers may have this many bytes together.
-    pub(super) fn transact(
-        &mut self, txn: TxnRequest, mut room: usize,
-    ) -> Result<TxnResponse, Refusal> {
+    /// Carries out a transaction, or nothing of it. If its answer has more than `answer_limit`
+    /// bytes, nothing is done either, and the node may ask again when it has memory for them.
+    pub(super) fn write(&mut self, txn: TxnRequest, answer_limit: u64) -> Result<Answer, Refusal> {
         let plan = self.plan(txn);
-        // A single put is refused before it changes anything.
+        // A single put has a short answer, and is refused before it changes anything.
         let is_single_put =
             matches!(plan.steps[..], [Step::Put(PutRequest { prev_kv: false, .. })]);
         let before = if is_single_put { None } else { Some(self.clone()) };
-        let next = self.revision + 1;
-        let mut result = self.carry_out_plan(plan, next, &mut room);
-        // Before version 3, only the whole answer was looked at, and only if something was changed.
-        if version() < 3
-            && before.is_some()
-            && let Ok(answer) = &result
-            && answer.encoded_len() > MAX_ANSWER
-            && self.history.latest() == Some(next)
-        {
-            // Nodes compare their results with those in the log, so this text must not change.
-            let message = format!(
-                "the answer to a transaction that writes can have {MAX_ANSWER} bytes; read with a request of its own"
-            );
-            result = refuse(Code::ResourceExhausted, message);
-        }
-        match (&mut result, before) {
-            (Ok(answer), _) => {
+        let mut room = MAX_ANSWER;
+        let failure = match self.carry_out_plan(plan, self.revision + 1, &mut room) {
+            Ok(mut answer) if is_single_put || answer.encoded_len() as u64 <= answer_limit => {
                 self.finish_write();
                 answer.header = self.header();
+                return Ok(Answer::Txn(answer));
             }
-            (Err(_), Some(before)) => *self = before,
-            (Err(_), None) => {}
+            Ok(answer) => Ok(Answer::AnswerBytes(answer.encoded_len() as u64)),
+            Err(refusal) => Err(refusal),
+        };
+        if let Some(before) = before {
+            *self = before;
         }
-        result
+        failure
     }
 
     /// Decides all compares, also those of inner transactions, before anything is written.
@@ -216,6 +206,29 @@ fn fulfils(entry: &Entry, compare: &Compare) -> bool {
         CompareResult::Less => order.is_lt(),
         CompareResult::NotEqual => order.is_ne(),
     }
+}
+
+/// The operations of a transaction, without those of inner ones.
+fn operations(txn: &TxnRequest) -> impl Iterator<Item = &Op> {
+    txn.success.iter().chain(&txn.failure).filter_map(|operation| operation.request.as_ref())
+}
+
+/// Whether no branch of a transaction writes.
+pub(crate) fn only_reads(txn: &TxnRequest) -> bool {
+    operations(txn).all(|operation| match operation {
+        Op::RequestRange(_) => true,
+        Op::RequestTxn(txn) => only_reads(txn),
+        _ => false,
+    })
+}
+
+/// Whether any branch of a transaction puts a key.
+pub(crate) fn puts(txn: &TxnRequest) -> bool {
+    operations(txn).any(|operation| match operation {
+        Op::RequestPut(_) => true,
+        Op::RequestTxn(txn) => puts(txn),
+        _ => false,
+    })
 }
 
 /// The keys that a list of operations writes.

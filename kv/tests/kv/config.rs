@@ -112,6 +112,13 @@ fn invalid_values_name_the_line() {
     refused(&SHORT.replace(":8002", ":80020"), 4, "write host:port");
     refused(&SHORT.replace(":8002", ":0"), 4, "write host:port");
     refused("cluster: shop\nnodes: []\n", 2, "at least one node");
+    let replicas = "replicas: { founders: 3, raft: 'kv-{}:1', http: 'kv-{}:2' }\n";
+    refused(&format!("{SHORT}{replicas}"), 5, "either `nodes` or `replicas`");
+    refused(
+        &format!("cluster: shop\n{}", replicas.replace("-{}", "")),
+        2,
+        "need {} for the number",
+    );
     refused(&SHORT.replace(" }", ", joining: true }"), 3, "at least one node");
     let more = |line: &str| format!("{SHORT}{line}\n");
     refused(&more("heartbeat_milliseconds: 0"), 5, "greater than 0");
@@ -119,7 +126,11 @@ fn invalid_values_name_the_line() {
     refused(&more("election_timeout_milliseconds: [500, 300]"), 5, "[500, 1000]");
     refused(&more("request_timeout_milliseconds: 1000"), 5, "more than 1000");
     refused(&more("limits: { transaction_steps: 0 }"), 5, "a limit of 0");
-    refused(&more("limits: { bytes_in_flight: 1000000 }"), 5, "bytes_in_flight must be at least");
+    refused(&more("limits: { memory_bytes: 1000000 }"), 5, "memory_bytes must be at least");
+    refused(&more("etcd_version: '3.6'"), 5, "such as 3.5.30");
+    refused(&more("watch_progress_milliseconds: 0"), 5, "for example 5000");
+    let tls = "tls: { authority: a, certificate: b, key: c, require_client_certificates: true }";
+    refused(&more(tls), 5, "needs `clients: true`");
     refused(&more("limits: { transaction_bytes: 40000000 }"), 5, "at most");
     refused(&more("root_token_sha256: secret"), 5, "64 hexadecimal digits");
 }

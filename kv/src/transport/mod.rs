@@ -1,40 +1,61 @@
 //! Carries each connection between two nodes as one bidirectional gRPC stream, with TLS if the
 //! configuration has certificates.
+//!
+//! Nothing here times out because a link is slow. The node sees its bytes arrive, and closes a
+//! connection that is silent.
 
-use crate::cause;
-use crate::config::{Config, NodeConfig, Tls};
-use crate::proto::etcdserverpb::{MemberChange, MembersResponse};
+mod listener;
+
+pub(crate) use listener::MAX_PEER_CONNECTIONS;
+
+use crate::config::{Config, NodeConfig};
+use crate::metrics::Metrics;
+use crate::proto::etcdserverpb::{Empty, MemberChange, MembersResponse};
 use crate::proto::kv::node_client::NodeClient;
-use crate::proto::kv::node_server::{Node, NodeServer};
+use crate::proto::kv::node_server::Node;
 use crate::proto::kv::{Envelope, StatusRequest, StatusResponse};
+use crate::tls::Certificates;
+use crate::{cause, lock};
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use futures_util::stream::{BoxStream, StreamExt};
+use futures_util::stream::{BoxStream, Stream, StreamExt};
+use listener::Streams;
 use little_raft_node::{Arrivals, ConnectionID, NodeID, Transport};
+use metrics::{Counter, Histogram, counter, histogram};
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::io;
+use std::mem::take;
 use std::os::fd::{BorrowedFd, OwnedFd};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
-use std::time::Duration;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::task::{Context, Poll, ready};
+use std::time::{Duration, Instant};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::net::TcpListener;
 use tokio::runtime::{self, Runtime};
 use tokio::sync::mpsc::{self, error::TrySendError};
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::ServerTlsConfig;
-use tonic::transport::server::TcpIncoming;
-use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity, Server};
+use tokio::sync::oneshot;
+use tokio::time::sleep;
+use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status, Streaming};
 
+/// Bytes in one message of a stream. gRPC hands over only whole messages, and the node must see
+/// that a large entry is arriving.
+const MAX_ENVELOPE: usize = 16 << 10;
+/// The node is told of a backlog in steps of so many bytes, because each report wakes it.
+const BACKLOG_STEP: usize = 512 << 10;
 /// How many messages can wait in one connection. With more, it ends, and the node dials again.
 const QUEUE: usize = 4096;
 /// The metadata with the id of the node that opens a stream.
 const FROM: &str = "kv-from";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often a silent connection is checked.
-const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
-const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long a connection that the node has closed may take to send what is queued.
+const LINGER: Duration = Duration::from_secs(5);
+/// How often the round-trip time is measured.
+const PING_INTERVAL: Duration = Duration::from_secs(5);
 /// Bytes that may be underway in a connection.
 const WINDOW: u32 = 8 << 20;
 /// How long another node may take to report its status.
@@ -51,7 +72,8 @@ pub(crate) type RemoveMember =
 /// wait for clients, and no message waits for another thread.
 pub(crate) struct GrpcTransport {
     own_id: NodeID,
-    tls: Option<ClientTlsConfig>,
+    certificates: Option<Arc<Certificates>>,
+    metrics: Metrics,
     grpc: Grpc,
     /// Becomes readable when the node has something to do.
     node: Option<AsyncFd<OwnedFd>>,
@@ -65,6 +87,8 @@ pub(crate) struct GrpcTransport {
 #[derive(Clone, Default)]
 pub(crate) struct Grpc {
     connections: Arc<Mutex<BTreeMap<ConnectionID, Connection>>>,
+    /// The nodes that this one has dialed. What others claim to be does not become a label.
+    peers: Arc<Mutex<BTreeMap<NodeID, PeerMetrics>>>,
     arrivals: Arc<OnceLock<Arrivals>>,
     status: Arc<OnceLock<ReportStatus>>,
     remove: Arc<OnceLock<RemoveMember>>,
@@ -72,9 +96,94 @@ pub(crate) struct Grpc {
 
 /// When this is dropped, its stream ends after what is queued.
 struct Connection {
-    queue: mpsc::Sender<Envelope>,
+    queue: mpsc::Sender<Bytes>,
+    backlog: Arc<Backlog>,
+    metrics: Option<PeerMetrics>,
+    _closed: oneshot::Sender<()>,
     /// None if the other node has opened the connection.
     dialed: Option<Dialed>,
+}
+
+/// The other ends of a [`Connection`].
+struct Opened {
+    outgoing: Envelopes,
+    closed: oneshot::Receiver<()>,
+}
+
+/// What the node sends through a connection.
+struct Envelopes {
+    queue: mpsc::Receiver<Bytes>,
+    /// What is left of the latest element of the queue.
+    rest: Bytes,
+    backlog: Arc<Backlog>,
+}
+
+/// The bytes that wait in a connection. The node sends no entries while they are many.
+struct Backlog {
+    bytes: AtomicUsize,
+    connection: ConnectionID,
+    arrivals: Option<Arrivals>,
+}
+
+impl Backlog {
+    fn add(&self, bytes: usize) {
+        let before = self.bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.report(before, before + bytes);
+    }
+
+    fn remove(&self, bytes: usize) {
+        let before = self.bytes.fetch_sub(bytes, Ordering::Relaxed);
+        self.report(before, before - bytes);
+    }
+
+    fn report(&self, before: usize, after: usize) {
+        if before / BACKLOG_STEP != after / BACKLOG_STEP
+            && let Some(arrivals) = &self.arrivals
+        {
+            arrivals.unsent(self.connection, after - after % BACKLOG_STEP);
+        }
+    }
+}
+
+impl Stream for Envelopes {
+    type Item = Envelope;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Envelope>> {
+        if self.rest.is_empty() {
+            let Some(bytes) = ready!(self.queue.poll_recv(context)) else {
+                return Poll::Ready(None);
+            };
+            self.rest = bytes;
+        }
+        let messages = match self.rest.len() > MAX_ENVELOPE {
+            true => self.rest.split_to(MAX_ENVELOPE),
+            false => take(&mut self.rest),
+        };
+        self.backlog.remove(messages.len());
+        Poll::Ready(Some(Envelope { messages }))
+    }
+}
+
+/// The metrics of the connections with one other node.
+#[derive(Clone)]
+struct PeerMetrics {
+    sent_bytes: Counter,
+    received_bytes: Counter,
+    failures: Counter,
+    round_trip: Histogram,
+}
+
+impl PeerMetrics {
+    fn register(node: NodeID) -> PeerMetrics {
+        // etcd writes the ids of members in hexadecimal.
+        let id = || format!("{node:x}");
+        PeerMetrics {
+            sent_bytes: counter!("etcd_network_peer_sent_bytes_total", "To" => id()),
+            received_bytes: counter!("etcd_network_peer_received_bytes_total", "From" => id()),
+            failures: counter!("etcd_network_peer_sent_failures_total", "To" => id()),
+            round_trip: histogram!("etcd_network_peer_round_trip_time_seconds", "To" => id()),
+        }
+    }
 }
 
 /// The channel of a connection that this node has opened. It also carries the other calls.
@@ -84,8 +193,11 @@ struct Dialed {
 }
 
 impl GrpcTransport {
-    /// Reads the certificates, and listens for the other nodes.
-    pub(crate) fn listen(config: &Config, own: &NodeConfig) -> io::Result<GrpcTransport> {
+    /// Listens for the other nodes.
+    pub(crate) fn listen(
+        config: &Config, own: &NodeConfig, certificates: Option<Arc<Certificates>>,
+        metrics: Metrics,
+    ) -> io::Result<GrpcTransport> {
         let address = config.listen_address(&own.raft);
         let listener = std::net::TcpListener::bind(&address).map_err(|error| {
             let problem = format!(
@@ -95,34 +207,15 @@ impl GrpcTransport {
             io::Error::new(error.kind(), problem)
         })?;
         listener.set_nonblocking(true)?;
-        let mut server = Server::builder()
-            .http2_keepalive_interval(Some(KEEP_ALIVE_INTERVAL))
-            .http2_keepalive_timeout(Some(KEEP_ALIVE_TIMEOUT))
-            .initial_stream_window_size(WINDOW)
-            .initial_connection_window_size(WINDOW);
-        let mut client_tls = None;
-        if let Some(tls) = &config.tls {
-            let (client, server_tls) = certificates(&tls.for_node(&own.name))?;
-            client_tls = Some(client);
-            server = server.tls_config(server_tls).map_err(io::Error::other)?;
-        }
         let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
-        let grpc = Grpc::default();
-        let service = NodeServer::new(grpc.clone()).max_decoding_message_size(usize::MAX);
-        let serve = async move {
-            let incoming = TcpIncoming::from(TcpListener::from_std(listener)?);
-            let incoming = incoming.with_nodelay(Some(true));
-            let served = server.add_service(service).serve_with_incoming(incoming).await;
-            served.map_err(io::Error::other)
+        let listener = {
+            let _entered = runtime.enter();
+            TcpListener::from_std(listener)?
         };
-        runtime.spawn(async {
-            if let Err(error) = serve.await {
-                let cause = cause(&error);
-                log::error!("stopped serving the other nodes: {cause}; restart this node");
-            }
-        });
+        let grpc = Grpc::default();
+        runtime.spawn(listener::accept(listener, certificates.clone(), grpc.clone()));
         let runtime = Some(runtime);
-        Ok(GrpcTransport { own_id: own.id, tls: client_tls, grpc, node: None, runtime })
+        Ok(GrpcTransport { own_id: own.id, certificates, metrics, grpc, node: None, runtime })
     }
 
     pub(crate) fn grpc(&self) -> Grpc {
@@ -131,18 +224,17 @@ impl GrpcTransport {
 
     /// A channel that connects with its first call.
     fn channel(&self, address: &str) -> io::Result<Channel> {
-        let scheme = if self.tls.is_some() { "https" } else { "http" };
+        let scheme = if self.certificates.is_some() { "https" } else { "http" };
         let mut endpoint = Endpoint::from_shared(format!("{scheme}://{address}"))
             .map_err(|error| io::Error::other(format!("{address:?} is not an address: {error}")))?
             .connect_timeout(CONNECT_TIMEOUT)
-            .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
-            .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
-            .keep_alive_while_idle(true)
             .initial_stream_window_size(WINDOW)
             .initial_connection_window_size(WINDOW)
             .tcp_nodelay(true);
-        if let Some(tls) = &self.tls {
-            endpoint = endpoint.tls_config(tls.clone()).map_err(|error| io_error(&error))?;
+        if let Some(certificates) = &self.certificates {
+            endpoint = endpoint
+                .tls_config(certificates.for_dialing())
+                .map_err(|error| io_error(&error))?;
         }
         Ok(endpoint.connect_lazy())
     }
@@ -185,49 +277,96 @@ impl Grpc {
         dialed.find(|dialed| dialed.node == node).map(|dialed| dialed.channel.clone())
     }
 
-    /// Registers a connection. Returns what the node sends through it.
-    fn open(&self, connection: ConnectionID, dialed: Option<Dialed>) -> ReceiverStream<Envelope> {
+    /// Registers a connection with a node.
+    fn open(
+        &self, connection: ConnectionID, node: Option<NodeID>, dialed: Option<Dialed>,
+    ) -> Opened {
         let (queue, outgoing) = mpsc::channel(QUEUE);
-        lock(&self.connections).insert(connection, Connection { queue, dialed });
-        ReceiverStream::new(outgoing)
+        let (close, closed) = oneshot::channel();
+        let metrics = node.and_then(|node| lock(&self.peers).get(&node).cloned());
+        let arrivals = self.arrivals.get().cloned();
+        let backlog = Arc::new(Backlog { bytes: AtomicUsize::new(0), connection, arrivals });
+        let open = Connection { queue, backlog: backlog.clone(), metrics, _closed: close, dialed };
+        lock(&self.connections).insert(connection, open);
+        Opened { outgoing: Envelopes { queue: outgoing, rest: Bytes::new(), backlog }, closed }
     }
 
     /// Ends a connection, and tells the node.
     fn end(&self, connection: ConnectionID, reason: io::Error) {
-        let was_open = lock(&self.connections).remove(&connection).is_some();
-        if was_open && let Some(arrivals) = self.arrivals.get() {
+        let Some(ended) = lock(&self.connections).remove(&connection) else { return };
+        if let Some(metrics) = ended.metrics
+            && ended.dialed.is_some()
+        {
+            metrics.failures.increment(1);
+        }
+        if let Some(arrivals) = self.arrivals.get() {
             arrivals.closed(connection, reason);
         }
     }
 
     /// Opens the stream of a connection, and receives from it until it ends.
     async fn dial(
-        self, connection: ConnectionID, channel: Channel,
-        request: Request<ReceiverStream<Envelope>>,
+        self, connection: ConnectionID, channel: Channel, request: Request<Envelopes>,
+        round_trip: Histogram,
     ) {
-        let mut client = NodeClient::new(channel).max_decoding_message_size(usize::MAX);
-        let error = match client.exchange(request).await {
-            Ok(response) => return self.receive(connection, response.into_inner()).await,
-            Err(status) => io_error(&status),
-        };
-        let reason = format!(
-            "{error}; check that it runs, and that either both nodes have `tls` in their \
-             configuration or neither"
-        );
-        self.end(connection, io::Error::new(error.kind(), reason));
+        let mut client = NodeClient::new(channel);
+        match client.exchange(request).await {
+            Ok(response) => tokio::select! {
+                () = self.receive(connection, response.into_inner()) => {}
+                () = measure_round_trips(client, round_trip) => {}
+            },
+            Err(status) => {
+                let error = io_error(&status);
+                let reason = format!(
+                    "{error}; check that it runs, and that either both nodes have `tls` in their \
+                     configuration or neither"
+                );
+                self.end(connection, io::Error::new(error.kind(), reason));
+            }
+        }
     }
 
     /// Gives the node what arrives, until the stream ends.
     async fn receive(self, connection: ConnectionID, mut incoming: Streaming<Envelope>) {
         let Some(arrivals) = self.arrivals.get() else { return };
+        let metrics =
+            lock(&self.connections).get(&connection).and_then(|open| open.metrics.clone());
+        let received_bytes = metrics.map_or(Counter::noop(), |metrics| metrics.received_bytes);
         let reason = loop {
             match incoming.message().await {
-                Ok(Some(envelope)) => arrivals.receive(connection, envelope.messages.into()),
+                Ok(Some(envelope)) => {
+                    received_bytes.increment(envelope.messages.len() as u64);
+                    arrivals.receive(connection, envelope.messages.into());
+                }
                 Ok(None) => break io::Error::other("it has closed the connection"),
                 Err(status) => break io_error(&status),
             }
         };
         self.end(connection, reason);
+    }
+}
+
+/// Runs the task of a connection, but not for long after the node has closed it: the other side may
+/// never answer again.
+async fn until_closed(closed: oneshot::Receiver<()>, task: impl Future<Output = ()>) {
+    let lingered = async {
+        let _ = closed.await;
+        sleep(LINGER).await;
+    };
+    tokio::select! {
+        () = task => {}
+        () = lingered => {}
+    }
+}
+
+/// Never returns.
+async fn measure_round_trips(mut client: NodeClient<Channel>, round_trip: Histogram) {
+    loop {
+        let began = Instant::now();
+        if client.ping(Empty {}).await.is_ok() {
+            round_trip.record(began.elapsed());
+        }
+        sleep(PING_INTERVAL).await;
     }
 }
 
@@ -244,16 +383,25 @@ impl Transport for GrpcTransport {
             Ok(channel) => channel,
             Err(error) => return arrivals.closed(connection, error),
         };
-        let outgoing = self.grpc.open(connection, Some(Dialed { node, channel: channel.clone() }));
+        let metrics = self.metrics.scope(|| PeerMetrics::register(node));
+        lock(&self.grpc.peers).insert(node, metrics.clone());
+        let dialed = Dialed { node, channel: channel.clone() };
+        let Opened { outgoing, closed } = self.grpc.open(connection, Some(node), Some(dialed));
         let mut request = Request::new(outgoing);
         request.metadata_mut().insert(FROM, self.own_id.into());
-        runtime.spawn(self.grpc.clone().dial(connection, channel, request));
+        let dialing = self.grpc.clone().dial(connection, channel, request, metrics.round_trip);
+        runtime.spawn(until_closed(closed, dialing));
     }
 
     fn send(&mut self, connection: ConnectionID, bytes: Vec<u8>) {
-        let sent = match lock(&self.grpc.connections).get(&connection) {
-            Some(open) => open.queue.try_send(Envelope { messages: bytes.into() }),
-            None => return,
+        let sent = {
+            let connections = lock(&self.grpc.connections);
+            let Some(open) = connections.get(&connection) else { return };
+            if let Some(metrics) = &open.metrics {
+                metrics.sent_bytes.increment(bytes.len() as u64);
+            }
+            open.backlog.add(bytes.len());
+            open.queue.try_send(bytes.into())
         };
         // If the queue is closed, the stream has ended, and the task that receives knows why.
         if let Err(TrySendError::Full(_)) = sent {
@@ -323,11 +471,22 @@ impl Node for Grpc {
     ) -> Result<Response<Self::ExchangeStream>, Status> {
         let arrivals = self.arrivals.get().ok_or(Status::unavailable("the node is starting"))?;
         let from = request.metadata().get(FROM).and_then(|from| from.to_str().ok());
+        let from: Option<NodeID> = from.and_then(|from| from.parse().ok());
+        let remote = from.map_or("an unknown node".to_string(), |id| format!("node {id}"));
         // This runs on the thread of the node, which cannot send before the connection is open.
-        let connection = arrivals.accept(format!("node {}", from.unwrap_or("?")));
-        let outgoing = self.open(connection, None);
-        tokio::spawn(self.clone().receive(connection, request.into_inner()));
+        let connection = arrivals.accept(remote);
+        let Opened { outgoing, closed } = self.open(connection, from, None);
+        let stream = request.extensions().get::<Streams>().map(Streams::open);
+        let receiving = self.clone().receive(connection, request.into_inner());
+        tokio::spawn(async move {
+            until_closed(closed, receiving).await;
+            drop(stream);
+        });
         Ok(Response::new(outgoing.map(Ok).boxed()))
+    }
+
+    async fn ping(&self, _: Request<Empty>) -> Result<Response<Empty>, Status> {
+        Ok(Response::new(Empty {}))
     }
 
     async fn leave(
@@ -349,43 +508,36 @@ impl Node for Grpc {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// The certificates for the connections to other nodes, and for those from them.
-fn certificates(tls: &Tls) -> io::Result<(ClientTlsConfig, ServerTlsConfig)> {
-    let authority = Certificate::from_pem(read_pem(&tls.authority)?);
-    let identity = Identity::from_pem(read_pem(&tls.certificate)?, read_pem(&tls.key)?);
-    let client = ClientTlsConfig::new()
-        .ca_certificate(authority.clone())
-        .identity(identity.clone())
-        .assume_http2(true);
-    let server = ServerTlsConfig::new().identity(identity).client_ca_root(authority);
-    Ok((client, server))
-}
-
-/// Reads a file that the configuration names under `tls`.
-pub(crate) fn read_pem(path: &std::path::Path) -> io::Result<Vec<u8>> {
-    std::fs::read(path).map_err(|error| {
-        let path = path.display();
-        io::Error::other(format!("{path}: {error}; check the paths under `tls`, or run `kv init`"))
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use std::io::Write;
     use std::os::fd::AsFd;
     use std::os::unix::net::UnixStream;
-    use std::time::Instant;
+
+    fn transport(grpc: Grpc, runtime: Option<Runtime>) -> GrpcTransport {
+        let metrics = Metrics::new().unwrap();
+        GrpcTransport { own_id: 1, certificates: None, metrics, grpc, node: None, runtime }
+    }
+
+    #[tokio::test]
+    async fn a_large_message_arrives_piece_by_piece() {
+        let bytes: Vec<u8> = (0..2 * MAX_ENVELOPE + 1).map(|index| (index % 251) as u8).collect();
+        let grpc = Grpc::default();
+        let stream = grpc.open(1, None, None).outgoing;
+        let mut transport = transport(grpc, None);
+        transport.send(1, bytes.clone());
+        transport.close(1);
+        let pieces: Vec<Bytes> = stream.map(|envelope| envelope.messages).collect().await;
+        assert_eq!(pieces.len(), 3);
+        assert_eq!(pieces.concat(), bytes);
+    }
 
     #[tokio::test]
     async fn a_stream_whose_queue_is_full_ends_instead_of_skipping_a_message() {
         let grpc = Grpc::default();
-        let mut stream = grpc.open(1, None);
-        let mut transport = GrpcTransport { own_id: 1, tls: None, grpc, node: None, runtime: None };
+        let mut stream = grpc.open(1, None, None).outgoing;
+        let mut transport = transport(grpc, None);
         for _ in 0..QUEUE {
             transport.send(1, b"fits".into());
         }
@@ -398,15 +550,10 @@ mod tests {
     #[tokio::test]
     async fn a_refused_connection_is_reported_as_such() -> io::Result<()> {
         let unused = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?;
-        let transport = GrpcTransport {
-            own_id: 1,
-            tls: None,
-            grpc: Grpc::default(),
-            node: None,
-            runtime: None,
-        };
+        let transport = transport(Grpc::default(), None);
         let mut client = NodeClient::new(transport.channel(&unused.to_string())?);
-        let status = client.exchange(transport.grpc.open(1, None)).await.unwrap_err();
+        let status =
+            client.exchange(transport.grpc.open(1, None, None).outgoing).await.unwrap_err();
         assert_eq!(io_error(&status).kind(), io::ErrorKind::ConnectionRefused);
         Ok(())
     }
@@ -415,9 +562,7 @@ mod tests {
     fn waiting_runs_the_tasks_and_ends_when_the_node_has_work() -> io::Result<()> {
         let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
         let tasks = runtime.handle().clone();
-        let grpc = Grpc::default();
-        let runtime = Some(runtime);
-        let mut transport = GrpcTransport { own_id: 1, tls: None, grpc, node: None, runtime };
+        let mut transport = transport(Grpc::default(), Some(runtime));
         let (node, arrivals) = UnixStream::pair()?;
 
         let task = tasks.spawn(async {});

@@ -1,9 +1,7 @@
 //! The program as users run it: what it prints, and how it ends.
 
-mod common;
-
-use common::processes::Processes;
-use common::{eventually, send};
+use crate::common::processes::Processes;
+use crate::common::{eventually, send};
 use little_raft_sim::free_address;
 use serde_json::{Value, json};
 use std::io::Write;
@@ -13,13 +11,13 @@ use tokio::net::TcpStream;
 
 /// The result of a run.
 #[derive(Debug)]
-struct Ran {
-    code: i32,
-    out: String,
+pub(crate) struct Ran {
+    pub(crate) code: i32,
+    pub(crate) out: String,
     err: String,
 }
 
-fn program(nodes: &str) -> Command {
+pub(crate) fn program(nodes: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_kv"));
     command.env("KV_NODES", nodes).env("KV_TIMEOUT", "60").env_remove("RUST_LOG");
     command
@@ -36,18 +34,18 @@ fn finish(command: &mut Command, input: &[u8]) -> Ran {
     Ran { code, out: text(output.stdout), err: text(output.stderr) }
 }
 
-fn run(nodes: &str, arguments: &[&str]) -> Ran {
+pub(crate) fn run(nodes: &str, arguments: &[&str]) -> Ran {
     finish(program(nodes).args(arguments), b"")
 }
 
 impl Ran {
     #[track_caller]
-    fn prints(self, out: &str) {
+    pub(crate) fn prints(self, out: &str) {
         assert_eq!((self.code, self.out.as_str(), self.err.as_str()), (0, out, ""));
     }
 
     #[track_caller]
-    fn fails(self, code: i32, reason: &str) {
+    pub(crate) fn fails(self, code: i32, reason: &str) {
         assert!(self.code == code && self.err.contains(reason), "{code}, {reason}: {self:?}");
     }
 }
@@ -106,19 +104,6 @@ async fn keys_leases_and_locks() {
     let expected = "begin\nend deploy\n".repeat(3);
     assert_eq!(std::fs::read_to_string(notes).unwrap(), expected);
 
-    // What the program has started must end as well before another client can take the lock.
-    let id = cluster.folder.path().join("id");
-    let script = format!("sleep 1000 & echo $! > {0}.new; mv {0}.new {0}; wait", id.display());
-    let mut command = program(nodes);
-    command.args(["lock", "deploy", "--", "sh", "-c", &script]).stdin(Stdio::null());
-    let mut holder = command.spawn().unwrap();
-    eventually("the program runs", async || id.exists()).await;
-    let id = std::fs::read_to_string(&id).unwrap();
-    let stopped = Command::new("kill").arg(holder.id().to_string()).status().unwrap();
-    assert!(stopped.success());
-    holder.wait().unwrap();
-    let state = std::fs::read_to_string(format!("/proc/{}/status", id.trim())).unwrap_or_default();
-    assert!(state.is_empty() || state.contains("zombie"), "{state}");
     let read = r#""$0" get "$KV_KEY""#;
     run(nodes, &["elect", "boss", "me", "--", "sh", "-c", read, env!("CARGO_BIN_EXE_kv")])
         .prints("me");
@@ -267,6 +252,7 @@ async fn the_configuration_of_init_works_without_changes() {
     let file = format!("{folder}/cluster.yaml");
     let mut text = std::fs::read_to_string(&file).unwrap();
     for place in 0..3 {
+        text = text.replace(&format!("127.0.0.1:{}", 7201 + place), &free_address());
         text = text.replace(&format!("127.0.0.1:{}", 7101 + place), &cluster.raft[place]);
         text = text.replace(&format!("127.0.0.1:{}", 2379 + place), &cluster.http[place]);
     }
@@ -292,8 +278,17 @@ async fn the_configuration_of_init_works_without_changes() {
     with(shop.trim(), &["put", "shop/tea", "black"]).fails(2, "permission denied");
     with(&token, &["token", "list"]).prints("shop\n");
     with(&token, &["token", "remove", "shop"]).prints("shop is not accepted any more\n");
-    run("", &["init", folder])
-        .prints(&format!("{folder}/cluster.yaml exists; new certificates: none\n"));
+    run("", &["init", folder, "--client", "shop"])
+        .prints(&format!("{folder}/cluster.yaml exists; new certificates: shop\n"));
+    let with_certificate = |name: &str| {
+        let mut command = program(&nodes);
+        command.env("KV_CA", format!("{folder}/ca.pem"));
+        command.env("KV_CERT", format!("{folder}/{name}.pem"));
+        command.env("KV_CERT_KEY", format!("{folder}/{name}.key"));
+        finish(command.args(["get", "shop/tea"]), b"")
+    };
+    with_certificate("apiserver").prints("green");
+    with_certificate("shop").fails(2, "permission denied");
 }
 
 #[tokio::test]

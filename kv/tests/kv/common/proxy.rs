@@ -1,7 +1,7 @@
 //! Streams between nodes that can be interrupted.
 
 use futures_util::stream::{BoxStream, StreamExt};
-use kv::proto::etcdserverpb::{MemberChange, MembersResponse};
+use kv::proto::etcdserverpb::{Empty, MemberChange, MembersResponse};
 use kv::proto::kv::node_client::NodeClient;
 use kv::proto::kv::node_server::{Node, NodeServer};
 use kv::proto::kv::{Envelope, StatusRequest, StatusResponse};
@@ -90,6 +90,10 @@ impl Node for Proxy {
         let request = Request::from_parts(metadata, extensions, through(messages, inbound));
         let replies = node.exchange(request).await?.into_inner();
         Ok(Response::new(through(replies, outbound).map(Ok).boxed()))
+    }
+
+    async fn ping(&self, _: Request<Empty>) -> Result<Response<Empty>, Status> {
+        Err(Status::unimplemented("only messages pass this proxy"))
     }
 
     async fn leave(&self, _: Request<MemberChange>) -> Result<Response<MembersResponse>, Status> {

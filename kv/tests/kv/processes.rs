@@ -4,11 +4,9 @@
 //! `KV_PROOF_SECONDS` (10) and `KV_PROOF_NODES` (3) make it longer and larger. `KV_PROOF_SEED` repeats the
 //! decisions of a run.
 
-mod common;
-
-use common::processes::Processes;
-use common::proxy::Line;
-use common::{Answer, PATIENCE, eventually, send, try_send};
+use crate::common::processes::Processes;
+use crate::common::proxy::Line;
+use crate::common::{Answer, PATIENCE, eventually, send, try_send};
 use little_raft_sim::free_address;
 use little_raft_sim::linearizability::{Call, Model, Verdict, check};
 use rand::rngs::StdRng;
@@ -415,7 +413,7 @@ async fn a_full_disk_ends_one_process_and_loses_nothing() {
     processes.spawn(0);
     processes.wait_until_writable(0).await;
     for path in written {
-        let read = common::send(&processes.http[0], "GET", &path, &[], "").await.ok();
+        let read = crate::common::send(&processes.http[0], "GET", &path, &[], "").await.ok();
         assert_eq!(read.body.len(), value.len());
     }
 }
@@ -466,11 +464,11 @@ async fn a_cloned_machine_does_not_take_the_place_of_the_original() {
     // Only the first node and the original have this write. Then only the original and the second one run.
     processes.kill(1);
     processes.wait_until_writable(0).await;
-    common::send(&processes.http[0], "PUT", "/kv/fruit", &[], "apple").await.ok();
+    crate::common::send(&processes.http[0], "PUT", "/kv/fruit", &[], "apple").await.ok();
     processes.kill(0);
     processes.spawn(1);
     processes.wait_until_writable(1).await;
-    let read = common::send(&processes.http[1], "GET", "/kv/fruit", &[], "").await.ok();
+    let read = crate::common::send(&processes.http[1], "GET", "/kv/fruit", &[], "").await.ok();
     assert_eq!(read.text(), "apple");
 }
 

@@ -1,9 +1,7 @@
 //! The answers of a cluster are those of etcd, as the scenarios in `conformance` have recorded them. Without Python, or
 //! its packages for gRPC, this test is skipped.
 
-mod common;
-
-use common::processes::Processes;
+use crate::common::processes::Processes;
 use std::process::Output;
 use tokio::process::Command;
 
@@ -31,12 +29,14 @@ async fn the_answers_are_those_of_etcd() {
     // The same at a follower, whose leader is killed meanwhile.
     let follower = cluster.http[1].clone();
     let revision = async || {
-        let status = common::send(&follower, "POST", "/v3/maintenance/status", &[], "{}").await;
+        let status =
+            crate::common::send(&follower, "POST", "/v3/maintenance/status", &[], "{}").await;
         status.json()["header"]["revision"].as_str().unwrap().parse::<u64>().unwrap()
     };
     let before = revision().await;
     let kill = async {
-        common::eventually("the scenarios run", async || revision().await > before + 20).await;
+        crate::common::eventually("the scenarios run", async || revision().await > before + 20)
+            .await;
         cluster.kill(0);
     };
     tokio::join!(play(&follower), kill);

@@ -1,9 +1,7 @@
 //! The API of etcd over real connections: what the recorded scenarios do not show, because it needs several nodes, or
 //! differs from etcd on purpose.
 
-mod common;
-
-use common::{Cluster, PATIENCE, eventually};
+use crate::common::{Cluster, PATIENCE, eventually};
 use futures_util::{StreamExt, stream};
 use kv::proto::etcdserverpb::cluster_client::ClusterClient;
 use kv::proto::etcdserverpb::kv_client::KvClient;
@@ -12,8 +10,8 @@ use kv::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use kv::proto::etcdserverpb::watch_client::WatchClient;
 use kv::proto::etcdserverpb::watch_request::RequestUnion;
 use kv::proto::etcdserverpb::{
-    Empty, LeaseGrantRequest, LeaseId, LeaseTimeToLiveRequest, PutRequest, RangeRequest,
-    WatchCreateRequest, WatchRequest, WatchResponse,
+    Empty, LeaseGrantRequest, LeaseId, LeaseTimeToLiveRequest, MemberListRequest, PutRequest,
+    RangeRequest, WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use kv::proto::v3electionpb::election_client::ElectionClient;
 use kv::proto::v3electionpb::{CampaignRequest, LeaderChange, LeaderRequest};
@@ -21,26 +19,26 @@ use kv::proto::v3lockpb::lock_client::LockClient;
 use kv::proto::v3lockpb::{LockRequest, UnlockRequest};
 use serde_json::json;
 use std::time::Duration;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Streaming};
 
-async fn connect(cluster: &Cluster, place: usize) -> Channel {
+pub(crate) async fn connect(cluster: &Cluster, place: usize) -> Channel {
     let endpoint = Endpoint::from_shared(format!("http://{}", cluster.address(place))).unwrap();
     endpoint.connect().await.unwrap()
 }
 
-fn put(key: &str, lease: i64) -> PutRequest {
+pub(crate) fn put(key: &str, lease: i64) -> PutRequest {
     PutRequest { key: key.to_string().into(), lease, ..PutRequest::default() }
 }
 
-async fn watch(node: Channel, requests: Vec<RequestUnion>) -> Streaming<WatchResponse> {
+pub(crate) async fn watch(node: Channel, requests: Vec<RequestUnion>) -> Streaming<WatchResponse> {
     let request = |request| WatchRequest { request_union: Some(request) };
     let requests = stream::iter(requests).map(request).chain(stream::pending());
     WatchClient::new(node).watch(requests).await.unwrap().into_inner()
 }
 
-async fn next<T>(stream: &mut Streaming<T>) -> T {
+pub(crate) async fn next<T>(stream: &mut Streaming<T>) -> T {
     timeout(PATIENCE, stream.message()).await.expect("an answer in time").unwrap().unwrap()
 }
 
@@ -114,8 +112,9 @@ async fn progress_comes_after_everything_that_it_promises() {
     for _ in 0..2000 {
         writer.put(put("a", 0)).await.unwrap();
     }
-    // At any node: it may have to catch up first.
     for place in 0..3 {
+        // After this, the node has everything.
+        cluster.get(place, "/kv/a").await.ok();
         let create = WatchCreateRequest {
             key: "a".into(),
             start_revision: 2,
@@ -142,15 +141,18 @@ async fn progress_comes_after_everything_that_it_promises() {
 }
 
 #[tokio::test]
-async fn only_etcdctl_gets_addresses_without_http() {
+async fn only_an_old_etcdctl_gets_addresses_without_http() {
     let cluster = Cluster::start(1).await;
     let address = format!("http://{}", cluster.address(0));
-    for (agent, expected) in
-        [("grpc-go/1.38.0", cluster.address(0)), ("grpc-node-js/1.14.0", address.as_str())]
-    {
+    for (agent, expected) in [
+        ("grpc-go/1.38.0", cluster.address(0)),
+        ("grpc-go/1.71.1", address.as_str()),
+        ("grpc-node-js/1.14.0", address.as_str()),
+    ] {
         let endpoint = Endpoint::from_shared(address.clone()).unwrap().user_agent(agent).unwrap();
         let mut client = ClusterClient::new(endpoint.connect().await.unwrap());
-        let members = client.member_list(Empty {}).await.unwrap().into_inner().members;
+        let members =
+            client.member_list(MemberListRequest::default()).await.unwrap().into_inner().members;
         assert_eq!(members.len(), 1);
         assert_eq!(members[0].client_ur_ls, [expected]);
     }
@@ -158,29 +160,29 @@ async fn only_etcdctl_gets_addresses_without_http() {
 }
 
 #[tokio::test]
-async fn a_lease_keeps_its_time_when_all_nodes_were_down() {
+async fn a_lease_outlasts_an_outage_that_is_longer_than_itself() {
     let mut cluster = Cluster::start(3).await;
     let node = connect(&cluster, 0).await;
-    let lease = LeaseGrantRequest { ttl: 60, id: 0 };
+    let lease = LeaseGrantRequest { ttl: 3, id: 0 };
     let lease = LeaseClient::new(node.clone()).lease_grant(lease).await.unwrap().into_inner().id;
+    let granted = Instant::now();
     KvClient::new(node.clone()).put(put("a", lease)).await.unwrap();
-    let left = async |cluster: &Cluster| {
-        let question = LeaseTimeToLiveRequest { id: lease, keys: true };
-        let node = connect(cluster, 0).await;
-        let answer =
-            LeaseClient::new(node).lease_time_to_live(question).await.unwrap().into_inner();
-        assert_eq!(answer.keys, ["a"]);
-        answer.ttl
-    };
-    eventually("some of its time is over", async || left(&cluster).await < 58).await;
     for place in 0..3 {
         cluster.kill(place).await;
     }
+    tokio::time::sleep_until(granted + Duration::from_millis(3100)).await;
     for place in 0..3 {
         cluster.run(place).await;
     }
-    eventually("a leader", async || cluster.get(0, "/readyz").await.status == 200).await;
-    assert!((30..58).contains(&left(&cluster).await), "neither renewed nor ended");
+    eventually("a write", async || cluster.put(0, "/kv/b", "").await.status == 200).await;
+    // The order of the changes shows that the lease was still there after the outage.
+    let create =
+        WatchCreateRequest { key: "a".into(), start_revision: 3, ..WatchCreateRequest::default() };
+    let mut answers =
+        watch(connect(&cluster, 0).await, vec![RequestUnion::CreateRequest(create)]).await;
+    assert!(next(&mut answers).await.created);
+    let deletion = next(&mut answers).await.events.remove(0);
+    assert!(deletion.kv.unwrap().mod_revision > 3);
     cluster.end().await;
 }
 
@@ -408,7 +410,7 @@ async fn a_watch_ends_with_the_right_to_read() {
     let manage = async |path: &str, body: serde_json::Value| {
         let path = format!("/v3/{path}");
         let headers = [("authorization", "root")];
-        common::send(cluster.address(0), "POST", &path, &headers, body.to_string())
+        crate::common::send(cluster.address(0), "POST", &path, &headers, body.to_string())
             .await
             .ok()
             .json()

@@ -1,8 +1,6 @@
 //! The page in a browser. Without chromium, this test is skipped.
 
-mod common;
-
-use common::{Cluster, eventually};
+use crate::common::{Cluster, eventually};
 use std::process::Stdio;
 use tokio::process::Command;
 
@@ -19,8 +17,10 @@ async fn show(address: &str) -> Option<String> {
     command.arg(format!("--user-data-dir={}", profile.path().display()));
     command.args(["--dump-dom", &format!("http://{address}/")]);
     let output = command.stderr(Stdio::null()).kill_on_drop(true).output();
-    let output =
-        tokio::time::timeout(common::PATIENCE, output).await.expect("it ends in time").ok()?;
+    let output = tokio::time::timeout(crate::common::PATIENCE, output)
+        .await
+        .expect("it ends in time")
+        .ok()?;
     Some(String::from_utf8(output.stdout).unwrap())
 }
 

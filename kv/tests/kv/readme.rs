@@ -8,7 +8,7 @@ use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-const README: &str = include_str!("../README.md");
+const README: &str = include_str!("../../README.md");
 const PROGRAM: &str = env!("CARGO_BIN_EXE_kv");
 
 /// The commands of the README, each with the output that it shows.
@@ -119,7 +119,8 @@ fn the_commands_print_what_it_shows() {
 
 #[test]
 fn the_configuration_has_the_defaults() {
-    let (_, block) = README.split_once("```yaml\n").unwrap();
+    let (_, block) = README.split_once("## Configuration").unwrap();
+    let (_, block) = block.split_once("```yaml\n").unwrap();
     let config = Config::parse(block.split_once("```").unwrap().0).unwrap();
     assert_eq!(config.limits, Limits::default());
     assert_eq!(config, Config::new("shop", config.nodes.clone(), Path::new("data")));

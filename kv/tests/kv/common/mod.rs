@@ -1,5 +1,4 @@
 //! Clusters in the process of a test, and a client that checks every answer.
-#![allow(dead_code)] // Not every test uses everything.
 
 pub(crate) mod processes;
 pub(crate) mod proxy;
@@ -29,7 +28,7 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 pub(crate) fn node_config(id: usize) -> NodeConfig {
     let raft = free_address();
     let http = free_address();
-    NodeConfig { name: format!("node{id}"), id, raft, http, joining: false }
+    NodeConfig { name: format!("node{id}"), id, raft, http, metrics: None, joining: false }
 }
 
 /// A cluster whose nodes serve clients.
@@ -65,7 +64,11 @@ impl Cluster {
                 cluster.run(place).await;
             }
         }
-        eventually("a leader", async || cluster.get(0, "/readyz").await.status == 200).await;
+        eventually("a leader", async || {
+            let answer = try_send(cluster.monitoring(0), "GET", "/readyz", &[], "", PATIENCE).await;
+            answer.is_ok_and(|answer| answer.status == 200)
+        })
+        .await;
         cluster
     }
 
@@ -108,9 +111,13 @@ impl Cluster {
         &self.config.nodes[place].http
     }
 
-    pub(crate) fn addresses(&self) -> String {
-        let all: Vec<_> = self.config.nodes.iter().map(|node| node.http.as_str()).collect();
-        all.join(",")
+    /// Where a node answers health checks without TLS.
+    pub(crate) fn monitoring(&self, place: usize) -> &str {
+        self.config.nodes[place].metrics.as_deref().unwrap_or(self.address(place))
+    }
+
+    pub(crate) fn database(&self, place: usize) -> &Database {
+        &self.nodes[place].as_ref().expect("the node runs").database
     }
 
     /// The place of the leader.

@@ -1,9 +1,7 @@
 //! What is served beside gRPC, over real connections: keys for `curl`, and JSON.
 
-mod common;
-
+use crate::common::{Answer, Cluster, eventually, send};
 use bytes::Bytes;
-use common::{Answer, Cluster, eventually, send};
 use serde_json::json;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -5,21 +5,31 @@ use kv::proto::etcdserverpb::request_op::Request as Op;
 use kv::proto::etcdserverpb::response_op::Response;
 use kv::proto::etcdserverpb::{
     CompactRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseId, PutRequest, RangeRequest,
-    RangeResponse, RequestOp, TxnRequest, TxnResponse, User,
+    RangeResponse, RequestOp, TxnRequest, TxnResponse,
 };
+use kv::proto::kv::caller::Credential;
 use kv::proto::kv::command::Action;
 use kv::proto::kv::outcome::Result as Answer;
-use kv::proto::kv::{Command, Outcome};
-use kv::store::{Store, check_transaction};
-use little_raft_node::{State, at, at_version};
+use kv::proto::kv::{Caller, Command, Outcome, Token, UserRecord};
+use kv::store::{Retention, Store, check_transaction};
+use little_raft_node::{State, at, at_term, run_timers};
 use prost::Message;
 use std::collections::BTreeMap;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+const RETENTION: Retention = Retention { milliseconds: 600_000, quota_bytes: 100 << 20 };
+
+fn apply(store: &mut Store, command: Command) -> Answer {
+    let outcome = store.apply(vec![command.encode_to_vec().into()], RETENTION).remove(0);
+    Outcome::decode(outcome).unwrap().result.unwrap()
+}
 
 fn act(store: &mut Store, action: Action) -> Answer {
-    let command = Command { caller: None, action: Some(action) };
-    let outcome = store.apply(vec![command.encode_to_vec().into()]).remove(0);
-    Outcome::decode(outcome).unwrap().result.unwrap()
+    apply(store, Command { caller: None, answer_limit: u64::MAX, action: Some(action) })
+}
+
+fn second(second: u64) -> SystemTime {
+    UNIX_EPOCH + Duration::from_secs(1_000_000 + second)
 }
 
 fn transact(store: &mut Store, operations: Vec<Op>) -> Result<TxnResponse, String> {
@@ -150,14 +160,42 @@ fn a_transaction_ends_as_soon_as_its_answer_is_too_large() {
     assert!(store.get(b"b").is_none());
     // This one changes nothing, but its answer travels between the nodes all the same.
     let steps = vec![delete_op("missing"), reads(5)];
-    assert!(transact(&mut store, steps.clone()).unwrap_err().contains("too large"));
-    at_version(2, || {
-        assert!(transact(&mut store, steps).is_ok(), "an old log must have its old results");
-        assert_eq!(
-            transact(&mut store, vec![put_op("b", "1", 0), reads(5)]).unwrap_err(),
-            "the answer to a transaction that writes can have 4194304 bytes; read with a request of its own"
-        );
-    });
+    assert!(transact(&mut store, steps).unwrap_err().contains("too large"));
+}
+
+#[test]
+fn a_transaction_whose_answer_exceeds_its_limit_is_not_done() {
+    let mut store = Store::create();
+    put(&mut store, "large", &"x".repeat(100_000));
+    let action = Some(Action::Txn(txn_of(vec![put_op("a", "1", 0), range_op("large")])));
+    let command = Command { caller: None, answer_limit: 1000, action };
+    let Answer::AnswerBytes(answer_limit) = apply(&mut store, command.clone()) else { panic!() };
+    assert_eq!((store.get(b"a"), store.revision()), (None, 2));
+    assert!(matches!(apply(&mut store, Command { answer_limit, ..command }), Answer::Txn(_)));
+}
+
+#[test]
+fn a_token_is_checked_at_the_place_of_its_write_in_the_log() {
+    let mut store = Store::create();
+    let root = |hash: &str| UserRecord {
+        name: "root".into(),
+        password_hash: hash.into(),
+        roles: vec!["root".into()],
+        token_sha256: "digest".into(),
+    };
+    act(&mut store, Action::AddUser(root("old")));
+    let credential = Credential::Token(Token { user: "root".into(), sha256: "digest".into() });
+    let write = Command {
+        caller: Some(Caller { credential: Some(credential), requires_user: true }),
+        answer_limit: 1000,
+        action: Some(Action::Txn(txn_of(vec![put_op("a", "1", 0)]))),
+    };
+    assert!(matches!(apply(&mut store, write.clone()), Answer::Txn(_)));
+    act(&mut store, Action::ChangePassword(root("new")));
+    // A login with the old password that was on its way does not bring the token back.
+    assert!(matches!(act(&mut store, Action::LogIn(root("old"))), Answer::Refusal(_)));
+    let Answer::Refusal(refusal) = apply(&mut store, write) else { panic!() };
+    assert_eq!(refusal.message, "etcdserver: invalid auth token");
 }
 
 #[test]
@@ -176,7 +214,10 @@ fn a_snapshot_has_everything() {
     grant(&mut store, 7, 60);
     transact(&mut store, vec![put_op("b", "2", 7)]).unwrap();
     put(&mut store, "a", "3");
-    let user = User { name: "ann".into(), password: "hash".into(), options: None };
+    put(&mut store, "gone", "4");
+    transact(&mut store, vec![delete_op("gone")]).unwrap();
+    let user =
+        UserRecord { name: "ann".into(), password_hash: "hash".into(), ..Default::default() };
     act(&mut store, Action::AddUser(user));
     act(&mut store, Action::AddRole("reader".into()));
     act(&mut store, Action::Compact(CompactRequest { revision: 2, physical: false }));
@@ -188,11 +229,13 @@ fn a_snapshot_has_everything() {
     let mut again = Vec::new();
     loaded.capture()(&mut again).unwrap();
     assert_eq!(bytes, again);
-    for revision in [0, 2, 3, 4] {
+    for revision in [0, 2, 3, 4, 5, 6] {
         assert_eq!(read(&mut loaded, revision), read(&mut store, revision));
     }
     assert!(read(&mut loaded, 1).unwrap_err().contains("compacted"));
-    assert_eq!(loaded.bytes(), store.bytes());
+    assert_eq!(loaded.size_with_history(), store.size_with_history());
+    let changes = |store: &Store| format!("{:?}", store.changes(0).collect::<Vec<_>>());
+    assert_eq!(changes(&loaded), changes(&store));
     // The lease still knows its key.
     act(&mut loaded, Action::Revoke(LeaseId { id: 7 }));
     assert_eq!(read(&mut loaded, 0).unwrap().count, 1);
@@ -205,27 +248,22 @@ fn a_snapshot_has_everything() {
 #[test]
 fn a_lease_ends_in_time_but_not_while_the_cluster_is_away() {
     let mut store = Store::create();
-    let mut now = UNIX_EPOCH + Duration::from_secs(1_000_000);
-    at(now, || {
-        grant(&mut store, 1, 5);
-        grant(&mut store, 2, 60);
-        for (key, lease) in [("short", 1), ("long", 2), ("moved", 1)] {
-            transact(&mut store, vec![put_op(key, "", lease)]).unwrap();
-        }
-        // A key belongs to the lease with which it was put last.
-        put(&mut store, "moved", "");
+    at_term(1, || {
+        at(second(0), || {
+            grant(&mut store, 1, 5);
+            grant(&mut store, 2, 60);
+            for (key, lease) in [("short", 1), ("long", 2), ("moved", 1)] {
+                transact(&mut store, vec![put_op(key, "", lease)]).unwrap();
+            }
+            // A key belongs to the lease with which it was put last.
+            put(&mut store, "moved", "");
+        })
     });
-    // No call for an hour: there was no leader, so no client could renew its lease.
-    now += Duration::from_secs(3600);
-    at(now, || store.apply(Vec::new()));
-    assert_eq!(store.lease(1).unwrap().1, 4, "the rest of the time is left");
-    for _ in 0..13 {
-        now += Duration::from_millis(300);
-        at(now, || store.apply(Vec::new()));
-    }
-    assert!(store.get(b"short").is_some(), "4.9 seconds have passed");
-    now += Duration::from_millis(300);
-    at(now, || store.apply(Vec::new()));
+    // The first entry after an hour without a leader, in which no client could renew its lease.
+    at_term(2, || at(second(3600), || run_timers(&mut store)));
+    at_term(2, || at(second(3604), || run_timers(&mut store)));
+    assert!(store.get(b"short").is_some());
+    at_term(2, || at(second(3605), || run_timers(&mut store)));
     assert!(store.get(b"short").is_none());
     assert!(store.get(b"long").is_some() && store.get(b"moved").is_some());
     let latest = store.changes(store.revision()).next().unwrap();
@@ -236,20 +274,37 @@ fn a_lease_ends_in_time_but_not_while_the_cluster_is_away() {
 }
 
 #[test]
-fn old_changes_are_forgotten() {
+fn a_revision_stays_readable_for_the_set_time_after_the_next_one() {
     let mut store = Store::create();
-    let changes: Vec<Op> = (0..1000).map(|number| put_op(&number.to_string(), "", 0)).collect();
-    for _ in 0..101 {
-        transact(&mut store, changes.clone()).unwrap();
-    }
-    assert_eq!((store.compacted(), store.changes(0).count()), (3, 100_000));
-    assert!(read(&mut store, 2).is_err() && read(&mut store, 3).is_ok());
-    // Large values are forgotten earlier, so that they do not fill the memory.
+    at(second(0), || put(&mut store, "a", "2"));
+    at(second(3600), || {
+        run_timers(&mut store);
+        put(&mut store, "a", "3");
+    });
+    at(second(4199), || run_timers(&mut store));
+    assert_eq!(store.compacted(), 2);
+    at(second(4201), || run_timers(&mut store));
+    assert_eq!(store.compacted(), 3);
+    assert!(at(second(9999), || run_timers(&mut store)).is_empty(), "an idle store rests");
+}
+
+#[test]
+fn history_gives_way_before_the_quota() {
+    let mut store = Store::create();
     let large = "x".repeat(1 << 20);
-    for _ in 0..100 {
-        put(&mut store, "a", &large);
+    for time in 0..100 {
+        at(second(time), || put(&mut store, "a", &large));
+        assert!(store.size_with_history() <= (RETENTION.quota_bytes + store.size()) / 2);
     }
-    assert!((30..33).contains(&store.changes(0).count()), "each has the old value, too");
+    assert_eq!(store.revision() - store.compacted(), 48);
+    assert_eq!(store.changes(0).count(), 49 + 15, "some more stay for running watches");
+}
+
+#[test]
+fn leases_count_towards_the_quota() {
+    let mut store = Store::create();
+    grant(&mut store, 1, 60);
+    assert!(store.size() > 0);
 }
 
 #[test]
@@ -271,8 +326,8 @@ fn a_restored_store_repeats_no_revisions() {
 fn a_snapshot_of_another_format_version_is_refused() {
     let mut saved = Vec::new();
     Store::create().capture()(&mut saved).unwrap();
-    let version = saved.iter().position(|byte| *byte == b'2').unwrap();
-    saved[version] = b'3';
+    let version = saved.iter().position(|byte| *byte == b'3').unwrap();
+    saved[version] = b'4';
     let error = Store::try_load(&mut saved.as_slice()).unwrap_err();
     assert!(error.to_string().contains("another format version"), "{error}");
     assert!(Store::load(&mut saved.as_slice()).is_err());

@@ -1,0 +1,287 @@
+//! Keys: ranges, puts, deletions, transactions and compaction.
+
+use crate::api::{Answer, Answers, Client, Server, client_of, wrong_answer};
+use crate::budget::SMALL;
+use crate::proto::etcdserverpb::kv_server::Kv;
+use crate::proto::etcdserverpb::permission::Type;
+use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use crate::proto::etcdserverpb::request_op::Request as Op;
+use crate::proto::etcdserverpb::response_op::Response as OpResponse;
+use crate::proto::etcdserverpb::{
+    CompactRequest, DeleteRangeRequest, DeleteRangeResponse, Done, PutRequest, PutResponse,
+    RangeRequest, RangeResponse, RangeStreamResponse, RequestOp, ResponseHeader, TxnRequest,
+    TxnResponse,
+};
+use crate::proto::kv::command::Action;
+use crate::proto::kv::outcome::Result as Outcome;
+use crate::proto::kv::{Caller, Command, Refusal};
+use crate::store::{Span, Store, check_transaction, key_value, only_reads, puts};
+use bytes::Bytes;
+use futures_util::stream::{self, StreamExt};
+use prost::Message;
+use std::sync::Arc;
+use tonic::{Request, Response, Status};
+
+/// A message of `RangeStream` gets no further keys when it has this many bytes.
+const MAX_CHUNK: usize = 1 << 20;
+/// Bytes of the answer to one operation without its keys, and of a key without its own bytes.
+const OPERATION_BYTES: usize = 32;
+const KEY_BYTES: usize = 64;
+/// A guess for the bytes of a range that a write reads.
+const RANGE_BYTES: usize = 8 << 10;
+
+/// Where a `RangeStream` stands. It holds no keys while its client does not read.
+struct RangeCursor {
+    server: Arc<Server>,
+    client: Arc<Client>,
+    /// With the revision that the stream shows, and the first key that was not sent yet.
+    request: RangeRequest,
+    sent: i64,
+    /// The revision of the store when the stream began.
+    header_revision: i64,
+}
+
+fn check_range(store: &Store, caller: &Caller, request: &RangeRequest) -> Result<(), Refusal> {
+    store.access().check_keys(caller, Span::new(&request.key, &request.range_end), Type::Read)
+}
+
+/// About how many bytes the answer to a transaction has, as far as this node's store tells.
+fn expected_answer_bytes(txn: &TxnRequest, store: &Store) -> usize {
+    let keys = |key: &Bytes, end: &Bytes| {
+        if !end.is_empty() {
+            return RANGE_BYTES;
+        }
+        let value = store.get(key).map_or(0, |entry| entry.value.len());
+        KEY_BYTES + key.len() + value + value / 8
+    };
+    let mut bytes = 0;
+    for RequestOp { request } in txn.success.iter().chain(&txn.failure) {
+        bytes += OPERATION_BYTES;
+        bytes += match request {
+            Some(Op::RequestPut(put)) if put.prev_kv => keys(&put.key, &Bytes::new()),
+            Some(Op::RequestRange(range)) => keys(&range.key, &range.range_end),
+            Some(Op::RequestDeleteRange(delete)) if delete.prev_kv => {
+                keys(&delete.key, &delete.range_end)
+            }
+            Some(Op::RequestTxn(inner)) => expected_answer_bytes(inner, store),
+            _ => 0,
+        };
+    }
+    OPERATION_BYTES + bytes
+}
+
+impl Server {
+    /// Waits until the store of this node may answer a range.
+    async fn prepare_range(&self, caller: &Caller, request: &RangeRequest) -> Result<(), Status> {
+        self.status.count_request();
+        if request.key.is_empty() {
+            return Err(Status::invalid_argument("etcdserver: key is not provided"));
+        }
+        if request.serializable {
+            self.own_store_for(caller, |store| check_range(store, caller, request)).await?;
+        } else {
+            self.database.read().await?;
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn read_range(
+        &self, client: &Client, request: &RangeRequest,
+    ) -> Result<RangeResponse, Status> {
+        self.prepare_range(&client.caller, request).await?;
+        self.answer_from_store(client, |store| {
+            check_range(store, &client.caller, request)?;
+            Ok(RangeResponse { header: self.header(store.revision()), ..store.range(request)? })
+        })
+        .await
+    }
+
+    pub(crate) async fn transact(
+        &self, client: &Client, txn: TxnRequest,
+    ) -> Result<TxnResponse, Status> {
+        self.status.count_request();
+        let limits = &self.database.config().limits;
+        if txn.encoded_len() > limits.transaction_bytes {
+            return Err(Status::invalid_argument("etcdserver: request is too large"));
+        }
+        check_transaction(&txn, limits.transaction_steps)?;
+        if !only_reads(&txn) {
+            return self.write_transaction(client, txn).await;
+        }
+        self.database.read().await?;
+        self.answer_from_store(client, |store| {
+            store.access().check_transaction(&client.caller, &txn)?;
+            Ok(TxnResponse { header: self.header(store.revision()), ..store.look(txn.clone())? })
+        })
+        .await
+    }
+
+    /// The answer travels between the nodes, and must fit into the budget. So the command says how
+    /// large it may be. If that was too little, nothing is done, and it is proposed again.
+    async fn write_transaction(
+        &self, client: &Client, txn: TxnRequest,
+    ) -> Result<TxnResponse, Status> {
+        let store = self.store_for_user(&client.caller).await?;
+        if puts(&txn) {
+            self.check_space(&store)?;
+        }
+        let mut limit = expected_answer_bytes(&txn, &store);
+        drop(store);
+        let caller = Some(client.caller.clone());
+        let mut command = Command { caller, answer_limit: 0, action: Some(Action::Txn(txn)) };
+        loop {
+            command.answer_limit = limit as u64;
+            let charge = match limit > SMALL {
+                true => Some(client.memory.charge_answer(limit).await?),
+                false => None,
+            };
+            match self.propose(client, &command).await? {
+                Outcome::Txn(mut answer) => {
+                    if let Some(charge) = charge {
+                        client.memory.attach(charge);
+                    }
+                    self.complete(&mut answer.header);
+                    return Ok(answer);
+                }
+                Outcome::AnswerBytes(bytes) => limit = (bytes + bytes / 8) as usize,
+                _ => return Err(wrong_answer()),
+            }
+        }
+    }
+
+    /// Carries out one operation, as a transaction.
+    async fn operate(
+        &self, client: &Client, operation: Op,
+    ) -> Result<(Option<ResponseHeader>, OpResponse), Status> {
+        let success = vec![RequestOp { request: Some(operation) }];
+        let txn = TxnRequest { success, ..TxnRequest::default() };
+        let mut answer = self.transact(client, txn).await?;
+        let response = answer.responses.pop().and_then(|response| response.response);
+        Ok((answer.header, response.ok_or_else(wrong_answer)?))
+    }
+
+    pub(crate) async fn put_key(
+        &self, client: &Client, put: PutRequest,
+    ) -> Result<PutResponse, Status> {
+        match self.operate(client, Op::RequestPut(put)).await? {
+            (header, OpResponse::ResponsePut(answer)) => Ok(PutResponse { header, ..answer }),
+            _ => Err(wrong_answer()),
+        }
+    }
+
+    pub(crate) async fn delete_keys(
+        &self, client: &Client, delete: DeleteRangeRequest,
+    ) -> Result<DeleteRangeResponse, Status> {
+        match self.operate(client, Op::RequestDeleteRange(delete)).await? {
+            (header, OpResponse::ResponseDeleteRange(answer)) => {
+                Ok(DeleteRangeResponse { header, ..answer })
+            }
+            _ => Err(wrong_answer()),
+        }
+    }
+}
+
+impl RangeCursor {
+    /// The next keys. Only the last chunk has a header, `more` and `count`.
+    fn chunk(&self, store: &Store) -> Result<RangeResponse, Status> {
+        let request = &self.request;
+        check_range(store, &self.client.caller, request)?;
+        let span = Span::new(&request.key, &request.range_end);
+        let keys = store.keys_at(request.revision, span)?;
+        let mut chunk = RangeResponse::default();
+        let mut count = self.sent;
+        let mut bytes = 0;
+        for (key, entry) in span.of(&keys) {
+            count += 1;
+            if request.count_only {
+                continue;
+            }
+            if request.limit > 0 && count > request.limit {
+                chunk.more = true;
+                continue;
+            }
+            if bytes >= MAX_CHUNK {
+                return Ok(chunk);
+            }
+            let mut kv = key_value(key, entry);
+            if request.keys_only {
+                kv.value = Bytes::new();
+            }
+            bytes += kv.encoded_len();
+            chunk.kvs.push(kv);
+        }
+        Ok(RangeResponse { header: self.server.header(self.header_revision), count, ..chunk })
+    }
+
+    /// The next message, and the cursor unless that is the last one.
+    async fn next(mut self) -> Result<(RangeStreamResponse, Option<RangeCursor>), Status> {
+        let chunk = self.server.answer_from_store(&self.client, |store| self.chunk(store)).await?;
+        if let Some(last) = chunk.kvs.last() {
+            self.request.key = [&last.key[..], &[0]].concat().into();
+            self.sent += chunk.kvs.len() as i64;
+        }
+        let cursor = chunk.header.is_none().then_some(self);
+        Ok((RangeStreamResponse { range_response: Some(chunk) }, cursor))
+    }
+}
+
+#[tonic::async_trait]
+impl Kv for Arc<Server> {
+    async fn range(&self, request: Request<RangeRequest>) -> Answer<RangeResponse> {
+        self.read_range(&*client_of(&request)?, request.get_ref()).await.map(Response::new)
+    }
+
+    type RangeStreamStream = Answers<RangeStreamResponse>;
+
+    async fn range_stream(
+        &self, request: Request<RangeRequest>,
+    ) -> Answer<Self::RangeStreamStream> {
+        let client = client_of(&request)?;
+        let mut request = request.into_inner();
+        let is_sorted =
+            request.sort_target() != SortTarget::Key || request.sort_order() == SortOrder::Descend;
+        let filters = [
+            request.min_mod_revision,
+            request.max_mod_revision,
+            request.min_create_revision,
+            request.max_create_revision,
+        ];
+        if is_sorted || filters != [0; 4] {
+            let message = "RangeStream neither sorts nor filters by revision; use Range for that";
+            return Err(Status::unimplemented(message));
+        }
+        self.prepare_range(&client.caller, &request).await?;
+        let header_revision = self.database.store()?.revision();
+        if request.revision <= 0 {
+            request.revision = header_revision;
+        }
+        let cursor =
+            RangeCursor { server: self.clone(), client, request, sent: 0, header_revision };
+        let chunks = stream::try_unfold(Some(cursor), |cursor| async move {
+            let Some(cursor) = cursor else { return Ok(None) };
+            cursor.next().await.map(Some)
+        });
+        Ok(Response::new(chunks.boxed()))
+    }
+
+    async fn put(&self, request: Request<PutRequest>) -> Answer<PutResponse> {
+        let client = client_of(&request)?;
+        self.put_key(&client, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn delete_range(
+        &self, request: Request<DeleteRangeRequest>,
+    ) -> Answer<DeleteRangeResponse> {
+        let client = client_of(&request)?;
+        self.delete_keys(&client, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn txn(&self, request: Request<TxnRequest>) -> Answer<TxnResponse> {
+        let client = client_of(&request)?;
+        self.transact(&client, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn compact(&self, request: Request<CompactRequest>) -> Answer<Done> {
+        self.change_only(&*client_of(&request)?, Action::Compact(*request.get_ref())).await
+    }
+}

@@ -1,0 +1,256 @@
+//! For operators: status, alarms, checksums, snapshots, leadership and health.
+
+use crate::api::cluster::change_error;
+use crate::api::{Answer, Answers, Client, NO_LEADER, Server, client_of};
+use crate::backup::backup_trailer;
+use crate::proto::etcdserverpb::alarm_request::AlarmAction;
+use crate::proto::etcdserverpb::maintenance_server::Maintenance;
+use crate::proto::etcdserverpb::{
+    AlarmMember, AlarmRequest, AlarmResponse, AlarmType, Done, DowngradeInfo, Empty, HashKvRequest,
+    HashResponse, MoveLeaderRequest, SnapshotResponse, StatusResponse,
+};
+use crate::proto::health::check_response::Status as Health;
+use crate::proto::health::health_server::Health as HealthService;
+use crate::proto::health::{CheckRequest, CheckResponse};
+use crate::proto::kv::command::Action;
+use crate::store::{Span, Store, key_value};
+use aws_lc_rs::digest::{Context, SHA256};
+use bytes::{Bytes, BytesMut};
+use futures_util::stream::{self, StreamExt};
+use prost::Message;
+use std::collections::BTreeSet;
+use std::io;
+use std::mem::take;
+use std::sync::Arc;
+use tempfile::TempDir;
+use tokio::fs::File;
+use tokio::io::AsyncReadExt;
+use tonic::{Code, Request, Response, Status};
+
+/// Bytes of a snapshot in one message.
+const PIECE: usize = 32 << 10;
+
+/// A checksum of the keys at a revision. It is the same at all nodes.
+fn hash(store: &Store, revision: i64) -> Result<u32, Status> {
+    let mut context = Context::new(&SHA256);
+    let all = Span::new(&[], &[0]);
+    for (key, entry) in &store.keys_at(revision, all)? {
+        context.update(&key_value(key, entry).encode_length_delimited_to_vec());
+    }
+    let hash = context.finish();
+    let first = hash.as_ref().first_chunk().copied().unwrap_or_default();
+    Ok(u32::from_be_bytes(first).max(1))
+}
+
+impl Server {
+    /// The members with the alarm NOSPACE: those for which an operator has raised it, and this one
+    /// while it is full.
+    pub(crate) fn alarms(&self, store: &Store) -> BTreeSet<u64> {
+        let mut members: BTreeSet<u64> = store.alarms().iter().copied().collect();
+        if self.is_full(store) {
+            members.insert(self.database.own().id as u64);
+        }
+        members
+    }
+
+    /// Clears an alarm. Returns whether there was one.
+    async fn deactivate_alarm(&self, client: &Client, member: u64) -> Result<bool, Status> {
+        let store = self.store_for_root(&client.caller).await?;
+        if store.alarms().contains(&member) {
+            self.change_only(client, Action::DeactivateAlarm(member)).await?;
+            return Ok(true);
+        }
+        if self.alarms(&store).contains(&member) {
+            let message = "the alarm NOSPACE ends by itself when there is space: delete keys, free \
+                           the disk, or raise `quota_bytes`";
+            return Err(Status::failed_precondition(message));
+        }
+        Ok(false)
+    }
+
+    async fn hash_at(&self, store: Arc<Store>, revision: i64) -> Answer<HashResponse> {
+        let wanted = if revision == 0 { store.revision() } else { revision };
+        let header = self.header(store.revision());
+        let compact_revision = store.compacted();
+        let hashing = tokio::task::spawn_blocking(move || hash(&store, wanted));
+        let hash = hashing.await.map_err(|error| Status::internal(error.to_string()))??;
+        Ok(Response::new(HashResponse { header, hash, compact_revision }))
+    }
+}
+
+/// A backup that is being sent. Its folder is deleted with it.
+struct Backup {
+    file: File,
+    /// What follows the file, so that `etcdctl snapshot save` accepts it. See [`backup_trailer`].
+    trailer: Vec<u8>,
+    remaining: u64,
+    context: Context,
+    _folder: TempDir,
+}
+
+impl Backup {
+    async fn open(server: &Server) -> io::Result<Backup> {
+        let database = &server.database;
+        let own = database.config().data_directory.join(&database.own().name);
+        let folder = tempfile::Builder::new().prefix("backup-").tempdir_in(own)?;
+        let path = folder.path().join("backup");
+        database.backup(path.clone()).await?;
+        let file = File::open(path).await?;
+        let length = file.metadata().await?.len();
+        let trailer = backup_trailer(length);
+        let remaining = length + trailer.len() as u64;
+        Ok(Backup { file, trailer, remaining, context: Context::new(&SHA256), _folder: folder })
+    }
+
+    /// The next piece. It is empty after the last one.
+    async fn next(&mut self) -> io::Result<Bytes> {
+        let mut piece = BytesMut::with_capacity(PIECE);
+        if self.file.read_buf(&mut piece).await? == 0 {
+            piece.extend_from_slice(&take(&mut self.trailer));
+        }
+        self.remaining = self.remaining.saturating_sub(piece.len() as u64);
+        self.context.update(&piece);
+        Ok(piece.freeze())
+    }
+}
+
+#[tonic::async_trait]
+impl Maintenance for Arc<Server> {
+    async fn alarm(&self, request: Request<AlarmRequest>) -> Answer<AlarmResponse> {
+        let client = client_of(&request)?;
+        let request = request.into_inner();
+        let member = request.member_id;
+        let store = self.database.read().await?;
+        store.access().check_user(&client.caller)?;
+        let members = match (request.action(), request.alarm()) {
+            (AlarmAction::Get, AlarmType::None | AlarmType::Nospace) => self.alarms(&store),
+            (AlarmAction::Activate, AlarmType::Nospace) => {
+                self.change_only(&client, Action::ActivateAlarm(member)).await?;
+                BTreeSet::from([member])
+            }
+            (AlarmAction::Activate, AlarmType::Corrupt) => {
+                let message = "kv has no alarm CORRUPT: a node that finds corruption stops";
+                return Err(Status::unimplemented(message));
+            }
+            (AlarmAction::Deactivate, AlarmType::Nospace) => {
+                let was_active = self.deactivate_alarm(&client, member).await?;
+                was_active.then_some(member).into_iter().collect()
+            }
+            _ => BTreeSet::new(),
+        };
+        let alarm = |member_id| AlarmMember { member_id, alarm: AlarmType::Nospace as i32 };
+        let alarms = members.into_iter().map(alarm).collect();
+        Ok(Response::new(AlarmResponse { header: self.header(store.revision()), alarms }))
+    }
+
+    async fn status(&self, request: Request<Empty>) -> Answer<StatusResponse> {
+        let caller = client_of(&request)?.caller.without_root_token();
+        let mut alarms = BTreeSet::new();
+        // A node that is not current tells everybody why, and nothing about the data.
+        if self.database.store().is_ok() {
+            let may_ask = |store: &Store| store.access().check_root(&caller);
+            let store = self.own_store_for(&caller, may_ask).await?;
+            may_ask(&store)?;
+            alarms = self.alarms(&store);
+        }
+        let config = self.database.config();
+        let report = self.status.report(None);
+        // Even an empty database has a size, and tools divide by it.
+        let size = report.size_bytes.max(1);
+        let mut errors = Vec::new();
+        if report.leader.is_none() {
+            errors.push(NO_LEADER.to_string());
+        }
+        errors.extend(report.notice);
+        errors.extend(alarms.iter().map(|member| format!("memberID:{member} alarm:NOSPACE ")));
+        Ok(Response::new(StatusResponse {
+            header: self.header(report.revision),
+            version: config.etcd_version.clone(),
+            db_size: size as i64,
+            leader: report.leader.unwrap_or_default() as u64,
+            raft_index: report.committed as u64,
+            raft_term: report.term as u64,
+            raft_applied_index: report.applied as u64,
+            errors,
+            db_size_in_use: size as i64,
+            is_learner: report.role == "learner",
+            storage_version: config.etcd_cluster_version(),
+            db_size_quota: i64::try_from(config.limits.quota_bytes).unwrap_or(i64::MAX),
+            downgrade_info: Some(DowngradeInfo::default()),
+        }))
+    }
+
+    async fn defragment(&self, request: Request<Empty>) -> Answer<Done> {
+        match self.store_for_root(&client_of(&request)?.caller).await {
+            // etcd has another error for this request than for others.
+            Err(status) if status.code() == Code::PermissionDenied => {
+                return Err(Status::unknown("auth: permission denied"));
+            }
+            checked => drop(checked?),
+        }
+        // There is nothing to do: snapshots contain no gaps.
+        Ok(Response::new(Done::default()))
+    }
+
+    async fn hash(&self, request: Request<Empty>) -> Answer<HashResponse> {
+        let store = self.store_for_root(&client_of(&request)?.caller).await?;
+        let mut answer = self.hash_at(store, 0).await?;
+        answer.get_mut().compact_revision = 0;
+        Ok(answer)
+    }
+
+    async fn hash_kv(&self, request: Request<HashKvRequest>) -> Answer<HashResponse> {
+        let store = self.store_for_root(&client_of(&request)?.caller).await?;
+        self.hash_at(store, request.into_inner().revision).await
+    }
+
+    type SnapshotStream = Answers<SnapshotResponse>;
+
+    /// Sends a backup for `kv restore`, and its SHA-256 in the last message.
+    async fn snapshot(&self, request: Request<Empty>) -> Answer<Self::SnapshotStream> {
+        let client = client_of(&request)?;
+        // After this, the node has everything that was acknowledged before.
+        self.store_for_root(&client.caller).await?;
+        let failed =
+            |error: io::Error| Status::internal(format!("the backup was not written: {error}"));
+        let backup = Backup::open(self).await.map_err(failed)?;
+        let database = self.database.clone();
+        let pieces = stream::try_unfold(Some(backup), move |backup| {
+            let database = database.clone();
+            let client = client.clone();
+            async move {
+                let Some(mut backup) = backup else { return Ok(None) };
+                database.store()?.access().check_root(&client.caller)?;
+                let blob = backup.next().await.map_err(failed)?;
+                if blob.is_empty() {
+                    let blob = Bytes::copy_from_slice(backup.context.finish().as_ref());
+                    return Ok(Some((SnapshotResponse { blob, ..Default::default() }, None)));
+                }
+                let remaining_bytes = backup.remaining;
+                Ok(Some((SnapshotResponse { header: None, remaining_bytes, blob }, Some(backup))))
+            }
+        });
+        Ok(Response::new(pieces.boxed()))
+    }
+
+    async fn move_leader(&self, request: Request<MoveLeaderRequest>) -> Answer<Done> {
+        self.store_for_root(&client_of(&request)?.caller).await?;
+        let member = self.member(request.into_inner().target_id)?;
+        let client = self.database.cluster().with_timeout(self.database.config().request_timeout);
+        client.make_leader(member.id as usize).await.map_err(change_error)?;
+        Ok(Response::new(Done { header: self.header(self.database.store()?.revision()) }))
+    }
+}
+
+#[tonic::async_trait]
+impl HealthService for Arc<Server> {
+    async fn check(&self, request: Request<CheckRequest>) -> Answer<CheckResponse> {
+        if !request.get_ref().service.is_empty() {
+            return Err(Status::not_found("unknown service"));
+        }
+        let is_alive = self.database.node_status().is_some_and(|status| status.stuck_in.is_none());
+        let is_serving = is_alive && !*self.is_stopping.borrow();
+        let status = if is_serving { Health::Serving } else { Health::NotServing };
+        Ok(Response::new(CheckResponse { status: status as i32 }))
+    }
+}

@@ -1,0 +1,173 @@
+//! Backups as files: how they are sent, made from other data, and restored.
+
+use crate::config::Config;
+use crate::database::{open, own_command};
+use crate::proto::etcdserverpb::{KeyValue, LeaseGrantRequest};
+use crate::proto::kv::Import;
+use crate::proto::kv::command::Action;
+use crate::store::{Retention, Store, StoreClient};
+use aws_lc_rs::digest;
+use little_raft_node::{Connect, Inspection, MemoryNetwork, Node};
+use prost::Message;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tempfile::{NamedTempFile, TempDir};
+
+/// A call of [`BackupBuilder`] gets no further keys when it has this many bytes.
+const IMPORT_BYTES: usize = 1 << 20;
+/// The leases in one such call.
+const IMPORT_LEASES: usize = 10_000;
+/// How long such a call may take.
+const IMPORT_TIMEOUT: Duration = Duration::from_secs(120);
+/// A database of etcd has this number after the header of its first page.
+const BBOLT_MAGIC: u32 = 0xED0C_DAED;
+const BBOLT_PAGE_HEADER: usize = 16;
+
+/// `etcdctl snapshot save` accepts only backups whose length is a multiple of this, before the checksum.
+const BACKUP_BLOCK: u64 = 512;
+const CHECKSUM: usize = 32;
+
+/// What follows a backup when it is sent: zeros, and its length. A checksum of everything comes last.
+pub(crate) fn backup_trailer(length: u64) -> Vec<u8> {
+    let zeros = BACKUP_BLOCK - (length + 8) % BACKUP_BLOCK;
+    let mut trailer = vec![0; zeros as usize];
+    trailer.extend_from_slice(&length.to_le_bytes());
+    trailer
+}
+
+/// The backup in a file that was sent. Files that a node has written itself have no trailer.
+fn without_trailer(content: &[u8]) -> &[u8] {
+    let Some((all, checksum)) = content.split_last_chunk::<CHECKSUM>() else { return content };
+    let Some((_, length)) = all.split_last_chunk::<8>() else { return content };
+    if digest::digest(&digest::SHA256, all).as_ref() != checksum {
+        return content;
+    }
+    all.get(..u64::from_le_bytes(*length) as usize).unwrap_or(content)
+}
+
+/// Copies a backup without its trailer into a temporary file in a directory.
+fn unpack(backup: &Path, dir: &Path) -> io::Result<NamedTempFile> {
+    let name = backup.display();
+    let unreadable = |error: io::Error| io::Error::new(error.kind(), format!("{name}: {error}"));
+    let content = std::fs::read(backup).map_err(unreadable)?;
+    let magic = content.get(BBOLT_PAGE_HEADER..).and_then(<[u8]>::first_chunk);
+    if magic == Some(&BBOLT_MAGIC.to_le_bytes()) {
+        return Err(io::Error::other(format!(
+            "{name} is a database of etcd; run etcd with it, and make a backup for kv with \
+             `kv import FILE --from HOST:PORT`"
+        )));
+    }
+    std::fs::create_dir_all(dir)?;
+    let plain = NamedTempFile::new_in(dir)?;
+    std::fs::write(plain.path(), without_trailer(&content))?;
+    Ok(plain)
+}
+
+/// Verifies a backup, or the data directory of a node that does not run, without changing it.
+///
+/// # Errors
+/// If it is damaged, is something else, or cannot be read.
+pub fn inspect(path: &Path) -> io::Result<Inspection> {
+    if path.is_dir() {
+        return Ok(little_raft_node::inspect::<Store>(path)?);
+    }
+    let plain = unpack(path, &std::env::temp_dir())?;
+    Ok(little_raft_node::inspect::<Store>(plain.path())?)
+}
+
+/// Begins a new node with a backup, so that it can be started later.
+///
+/// # Errors
+/// If the backup is damaged, or the node is not new.
+pub fn restore_backup(config: &Config, name: &str, backup: &Path) -> io::Result<()> {
+    let own = config.node(name).map_err(io::Error::other)?;
+    if own.joining {
+        let problem = "it has `joining: true` in the configuration, so it gets its data from the cluster; \
+                       restore the other nodes";
+        return Err(io::Error::other(problem));
+    }
+    let folder = config.data_directory.join(name);
+    if folder.exists() {
+        let problem = format!("it is not new; move {} away first", folder.display());
+        return Err(io::Error::other(problem));
+    }
+    let plain = unpack(backup, &config.data_directory)?;
+    Ok(open(config, own).restore(plain.path()).init()?)
+}
+
+/// Makes a backup of keys and leases that come from elsewhere. It runs a node of its own for that,
+/// whose log lies beside the backup meanwhile, and which needs the memory for all keys.
+pub struct BackupBuilder {
+    node: Node<Store>,
+    client: StoreClient,
+    file: PathBuf,
+    revision: i64,
+    _dir: TempDir,
+}
+
+impl BackupBuilder {
+    /// Begins a backup of this revision. The file appears in [`finish`](Self::finish).
+    ///
+    /// # Errors
+    /// If the directory of the file cannot be written.
+    pub fn new(file: &Path, revision: i64) -> io::Result<BackupBuilder> {
+        let parent = file.parent().filter(|parent| !parent.as_os_str().is_empty());
+        let dir = TempDir::with_prefix_in("kv-import-", parent.unwrap_or(Path::new(".")))?;
+        let node = Node::<Store>::open(dir.path())
+            .member(1, [(1, "import:1")])
+            .transport(MemoryNetwork::default().transport(1))
+            .listen("127.0.0.1:0")
+            .only_own_clients()
+            .start()?;
+        let client = node.client().with_timeout(IMPORT_TIMEOUT);
+        Ok(BackupBuilder { node, client, file: file.to_path_buf(), revision, _dir: dir })
+    }
+
+    /// Adds leases with new ids, and their times in seconds.
+    ///
+    /// # Errors
+    /// If the log cannot be written.
+    pub async fn add_leases(&self, leases: Vec<LeaseGrantRequest>) -> io::Result<()> {
+        for leases in leases.chunks(IMPORT_LEASES) {
+            self.add(Import { leases: leases.to_vec(), ..Import::default() }).await?;
+        }
+        Ok(())
+    }
+
+    /// Adds new keys, with their revisions. Their leases must have been added.
+    ///
+    /// # Errors
+    /// If the log cannot be written, or a key and its value have more than 3 MB.
+    pub async fn add_keys(&self, keys: Vec<KeyValue>) -> io::Result<()> {
+        let mut part = Import::default();
+        let mut bytes = 0;
+        for key in keys {
+            bytes += key.encoded_len();
+            part.keys.push(key);
+            if bytes >= IMPORT_BYTES {
+                self.add(std::mem::take(&mut part)).await?;
+                bytes = 0;
+            }
+        }
+        self.add(part).await
+    }
+
+    async fn add(&self, part: Import) -> io::Result<()> {
+        let command = own_command(Action::Import(Import { revision: self.revision, ..part }));
+        let no_history = Retention { milliseconds: 0, quota_bytes: 0 };
+        let call = self.client.apply(vec![command.encode_to_vec().into()], no_history);
+        call.await.map(drop).map_err(io::Error::other)
+    }
+
+    /// Writes the file. This blocks.
+    ///
+    /// # Errors
+    /// If it cannot be written.
+    pub async fn finish(self) -> io::Result<()> {
+        // Even a backup without keys has the revision.
+        self.add(Import::default()).await?;
+        self.node.backup(&self.file)?;
+        Ok(self.node.shutdown().await?)
+    }
+}

@@ -1,0 +1,423 @@
+//! The memory budget: what requests and answers may occupy, whatever clients do.
+//!
+//! | share | for | when it is full |
+//! | --- | --- | --- |
+//! | 1/8 | large requests, from their first bytes until they are answered | they wait |
+//! | 1/8 | writes, until they are applied or fail, even if the client has gone | they wait |
+//! | 1/4 | large answers, until they have left | they wait |
+//! | 1/4 | open requests, watches, small messages | the connection with the most is closed |
+//! | 1/4 | replication, in the node | writes wait |
+//!
+//! A request takes from these shares in the order requests, answers, writes, so waiting cannot
+//! deadlock. While others wait for a share, connections that move their large messages too slowly
+//! are closed. Small messages never wait: health checks, most reads, and renewals of leases go on.
+
+use crate::lock;
+use bytes::Bytes;
+use std::mem::take;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::time::{Instant, timeout};
+use tonic::Status;
+
+/// A message with more bytes than this is large.
+pub(crate) const SMALL: usize = 16 << 10;
+/// Bytes of a request that a client may send before they are read.
+pub(crate) const REQUEST_WINDOW: u32 = 256 << 10;
+/// The same for a whole connection.
+pub(crate) const CONNECTION_WINDOW: u32 = 4 << 20;
+/// So many requests of a connection may wait unread. They must leave a part of its window free,
+/// or the requests that they wait for could not arrive.
+const MAX_UNREAD_REQUESTS: usize = (CONNECTION_WINDOW / REQUEST_WINDOW) as usize - 2;
+/// About how many bytes an open request needs beside its messages.
+pub(crate) const REQUEST_OVERHEAD: usize = 2 << 10;
+/// While others wait, a large message may take this long, and the time of its bytes at `MIN_RATE`.
+const TRANSFER_GRACE: Duration = Duration::from_secs(2);
+/// In bytes a second.
+const MIN_RATE: f64 = 1_000_000.0;
+
+/// The memory of a node for its clients.
+pub(crate) struct Budget {
+    requests: Share,
+    writes: Share,
+    answers: Share,
+    small_bytes: AtomicUsize,
+    small_limit: usize,
+    accounts: Mutex<Vec<Weak<Account>>>,
+    /// How long a request waits for memory before it is refused.
+    patience: Duration,
+}
+
+/// A part of the budget for which requests wait in order.
+struct Share {
+    free: Arc<Semaphore>,
+    /// No charge takes more than this. So one huge answer is possible, and leaves room for others.
+    max_charge: u32,
+    transfers: Mutex<Vec<Weak<Transfer>>>,
+}
+
+/// A large message that a connection must send or receive.
+struct Transfer {
+    account: Arc<Account>,
+    deadline: Instant,
+}
+
+/// Bytes of a [`Share`], until this is dropped.
+pub(crate) struct Charge {
+    _permit: OwnedSemaphorePermit,
+    bytes: usize,
+    transfer: Option<Arc<Transfer>>,
+}
+
+/// What one connection has of the budget.
+pub(crate) struct Account {
+    budget: Arc<Budget>,
+    small_bytes: AtomicUsize,
+    unread_requests: Semaphore,
+    is_evicted: watch::Sender<bool>,
+}
+
+/// Bytes of the share for small things, until this is dropped.
+pub(crate) struct SmallCharge {
+    account: Arc<Account>,
+    bytes: usize,
+}
+
+/// What one request has of the budget.
+pub(crate) struct RequestMemory {
+    overhead: SmallCharge,
+    /// For the next frame of the answer.
+    answer: Mutex<Vec<Charge>>,
+}
+
+/// A part of an answer. It stays charged until the connection has written it.
+struct ChargedFrame {
+    data: Bytes,
+    _large: Vec<Charge>,
+    _small: Option<SmallCharge>,
+}
+
+fn too_many_requests() -> Status {
+    Status::resource_exhausted("etcdserver: too many requests")
+}
+
+/// Adds to a list, and now and then removes what is gone.
+fn register<T>(list: &Mutex<Vec<Weak<T>>>, element: &Arc<T>) {
+    let mut list = lock(list);
+    if list.len() == list.capacity() {
+        list.retain(|element| element.strong_count() > 0);
+        let length = list.len();
+        list.reserve(length);
+    }
+    list.push(Arc::downgrade(element));
+}
+
+impl Budget {
+    /// A budget of so many bytes, with the share of the node.
+    pub(crate) fn new(bytes: usize, patience: Duration) -> Arc<Budget> {
+        Arc::new(Budget {
+            requests: Share::new(bytes / 8),
+            writes: Share::new(bytes / 8),
+            answers: Share::new(bytes / 4),
+            small_bytes: AtomicUsize::new(0),
+            small_limit: bytes / 4,
+            accounts: Mutex::default(),
+            patience,
+        })
+    }
+
+    /// The bytes that the node gets of a budget.
+    pub(crate) fn replication_share(bytes: usize) -> usize {
+        bytes / 4
+    }
+
+    pub(crate) fn open_account(self: &Arc<Self>) -> Arc<Account> {
+        let account = Arc::new(Account {
+            budget: self.clone(),
+            small_bytes: AtomicUsize::new(0),
+            unread_requests: Semaphore::new(MAX_UNREAD_REQUESTS),
+            is_evicted: watch::Sender::new(false),
+        });
+        register(&self.accounts, &account);
+        account
+    }
+
+    /// Evicts the connections that keep others waiting. Call this several times a second.
+    pub(crate) fn evict_slow_connections(&self) {
+        self.requests.evict_overdue("it sends a large request too slowly");
+        self.answers.evict_overdue("it reads a large answer too slowly");
+    }
+
+    /// An evicted connection stays the largest until it has ended, so no other one follows in vain.
+    fn evict_largest(&self) {
+        let accounts = lock(&self.accounts);
+        let open = accounts.iter().filter_map(Weak::upgrade);
+        let largest = open.max_by_key(|account| account.small_bytes.load(Ordering::Relaxed));
+        if let Some(account) = largest {
+            account.evict("it has the most open requests, watches and unread answers");
+        }
+    }
+}
+
+impl Share {
+    fn new(bytes: usize) -> Share {
+        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
+        let free = Arc::new(Semaphore::new(bytes as usize));
+        Share { free, max_charge: bytes / 2, transfers: Mutex::default() }
+    }
+
+    fn permits(&self, bytes: usize) -> u32 {
+        bytes.min(self.max_charge as usize) as u32
+    }
+
+    fn try_charge(&self, bytes: usize) -> Option<Charge> {
+        let permit = self.free.clone().try_acquire_many_owned(self.permits(bytes)).ok()?;
+        Some(Charge { _permit: permit, bytes, transfer: None })
+    }
+
+    async fn charge(&self, bytes: usize) -> Result<Charge, Status> {
+        let permit = self.free.clone().acquire_many_owned(self.permits(bytes)).await;
+        Ok(Charge { _permit: permit.map_err(|_| too_many_requests())?, bytes, transfer: None })
+    }
+
+    async fn charge_within(&self, bytes: usize, patience: Duration) -> Result<Charge, Status> {
+        timeout(patience, self.charge(bytes)).await.map_err(|_| too_many_requests())?
+    }
+
+    /// From now on, a connection has limited time to give the charge back: `extra`, and the time
+    /// to move its bytes.
+    fn begin_transfer(&self, charge: &mut Charge, account: &Arc<Account>, extra: Duration) {
+        let moving = Duration::from_secs_f64(charge.bytes as f64 / MIN_RATE);
+        let deadline = Instant::now() + TRANSFER_GRACE + moving + extra;
+        let transfer = Arc::new(Transfer { account: account.clone(), deadline });
+        register(&self.transfers, &transfer);
+        charge.transfer = Some(transfer);
+    }
+
+    fn evict_overdue(&self, reason: &str) {
+        // The first that waits takes whatever is free.
+        if self.free.available_permits() > 0 {
+            return;
+        }
+        let now = Instant::now();
+        for transfer in lock(&self.transfers).iter().filter_map(Weak::upgrade) {
+            if transfer.deadline <= now {
+                transfer.account.evict(reason);
+            }
+        }
+    }
+}
+
+impl Account {
+    /// Returns when the connection must be closed.
+    pub(crate) async fn evicted(&self) {
+        let _ = self.is_evicted.subscribe().wait_for(|is_evicted| *is_evicted).await;
+    }
+
+    fn evict(&self, reason: &str) {
+        if !self.is_evicted.send_replace(true) {
+            log::warn!(
+                "closed the connection of a client, because the memory budget is full and \
+                 {reason}; if the client works as intended, raise `memory_bytes`"
+            );
+        }
+    }
+
+    fn charge_small(self: &Arc<Self>, bytes: usize) -> SmallCharge {
+        self.small_bytes.fetch_add(bytes, Ordering::Relaxed);
+        let before = self.budget.small_bytes.fetch_add(bytes, Ordering::Relaxed);
+        if before + bytes > self.budget.small_limit {
+            self.budget.evict_largest();
+        }
+        SmallCharge { account: self.clone(), bytes }
+    }
+
+    pub(crate) fn begin_request(self: &Arc<Self>) -> RequestMemory {
+        RequestMemory { overhead: self.charge_small(REQUEST_OVERHEAD), answer: Mutex::default() }
+    }
+}
+
+impl Drop for SmallCharge {
+    fn drop(&mut self) {
+        self.account.small_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.account.budget.small_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
+
+impl RequestMemory {
+    fn account(&self) -> &Arc<Account> {
+        &self.overhead.account
+    }
+
+    fn budget(&self) -> &Budget {
+        &self.account().budget
+    }
+
+    pub(crate) fn charge_small(&self, bytes: usize) -> SmallCharge {
+        self.account().charge_small(bytes)
+    }
+
+    /// Waits until a large request may be read.
+    pub(crate) async fn charge_request(&self, bytes: usize) -> Result<Charge, Status> {
+        let budget = self.budget();
+        let mut charge = match budget.requests.try_charge(bytes) {
+            Some(charge) => charge,
+            None => {
+                // What the client sends meanwhile lies in the buffers of its connection.
+                let unread = bytes.min(REQUEST_WINDOW as usize);
+                let small_bytes = budget.small_bytes.load(Ordering::Relaxed);
+                if small_bytes + unread > budget.small_limit / 8 * 7 {
+                    return Err(too_many_requests());
+                }
+                let place = self.account().unread_requests.try_acquire();
+                let _place = place.map_err(|_| too_many_requests())?;
+                let _unread = self.charge_small(unread);
+                budget.requests.charge_within(bytes, budget.patience).await?
+            }
+        };
+        budget.requests.begin_transfer(&mut charge, self.account(), Duration::ZERO);
+        Ok(charge)
+    }
+
+    /// A large request has arrived. It now has time to wait for memory, and to be carried out.
+    pub(crate) fn request_has_arrived(&self, charge: &mut Charge) {
+        let budget = self.budget();
+        budget.requests.begin_transfer(charge, self.account(), 4 * budget.patience);
+    }
+
+    /// Waits until a write may be proposed.
+    pub(crate) async fn charge_write(&self, bytes: usize) -> Result<Charge, Status> {
+        let budget = self.budget();
+        budget.writes.charge_within(bytes + REQUEST_OVERHEAD, budget.patience).await
+    }
+
+    /// Waits until a write may have a large answer. Give the charge to [`Self::attach`] when the
+    /// answer is there.
+    pub(crate) async fn charge_answer(&self, bytes: usize) -> Result<Charge, Status> {
+        self.budget().answers.charge_within(bytes, self.budget().patience).await
+    }
+
+    /// Lets the next frame of the answer carry a charge.
+    pub(crate) fn attach(&self, mut charge: Charge) {
+        self.budget().answers.begin_transfer(&mut charge, self.account(), Duration::ZERO);
+        lock(&self.answer).push(charge);
+    }
+
+    /// Whether an answer of this size would not have to wait now.
+    pub(crate) fn has_room_for_answer(&self, bytes: usize) -> bool {
+        self.budget().answers.free.available_permits() >= bytes
+    }
+
+    /// Builds the next message of the answer. If the budget has no room for its `size`, the message
+    /// is dropped, and built again when there is.
+    pub(crate) async fn build_answer<T>(
+        &self, size: impl Fn(&T) -> usize, mut build: impl FnMut() -> Result<T, Status>,
+    ) -> Result<T, Status> {
+        let answers = &self.budget().answers;
+        let mut reserved: Option<Charge> = None;
+        loop {
+            let message = build()?;
+            let bytes = size(&message);
+            if bytes <= SMALL {
+                return Ok(message);
+            }
+            let charge = match reserved.take() {
+                Some(charge) if charge.bytes >= bytes => Some(charge),
+                _ => answers.try_charge(bytes),
+            };
+            if let Some(charge) = charge {
+                self.attach(charge);
+                return Ok(message);
+            }
+            drop(message);
+            // It may grow a little meanwhile.
+            reserved = Some(answers.charge(bytes + bytes / 8).await?);
+        }
+    }
+
+    /// The same bytes, which stay charged as long as any part of them exists.
+    pub(crate) fn charge_frame(&self, data: Bytes) -> Bytes {
+        let large = take(&mut *lock(&self.answer));
+        let small = large.is_empty().then(|| self.charge_small(data.len()));
+        Bytes::from_owner(ChargedFrame { data, _large: large, _small: small })
+    }
+}
+
+impl AsRef<[u8]> for ChargedFrame {
+    fn as_ref(&self) -> &[u8] {
+        &self.data
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures_util::FutureExt;
+    use std::pin::pin;
+    use tokio::time::advance;
+
+    const BYTES: usize = 8 << 20;
+    const PATIENCE: Duration = Duration::from_secs(5);
+
+    fn is_evicted(account: &Account) -> bool {
+        account.evicted().now_or_never().is_some()
+    }
+
+    async fn answer(memory: &RequestMemory, bytes: usize) -> Bytes {
+        let build = || Ok(Bytes::from(vec![0; bytes]));
+        memory.charge_frame(memory.build_answer(Bytes::len, build).await.unwrap())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn unread_answers_delay_only_large_ones_and_cost_their_connection() {
+        let budget = Budget::new(BYTES, PATIENCE);
+        let stalled = budget.open_account();
+        let first = answer(&stalled.begin_request(), BYTES / 10).await;
+        let second = answer(&stalled.begin_request(), BYTES / 10).await;
+        advance(Duration::from_secs(60)).await;
+        budget.evict_slow_connections();
+        assert!(!is_evicted(&stalled), "nobody waits");
+
+        let healthy = budget.open_account();
+        let request = healthy.begin_request();
+        let mut large = pin!(answer(&request, BYTES / 10));
+        assert!(large.as_mut().now_or_never().is_none());
+        assert!(answer(&request, SMALL).now_or_never().is_some());
+        budget.evict_slow_connections();
+        assert!(is_evicted(&stalled) && !is_evicted(&healthy));
+        let unwritten_part = first.slice(..1);
+        drop(first);
+        assert!(large.as_mut().now_or_never().is_none());
+        drop([unwritten_part, second]);
+        assert!(large.now_or_never().is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_that_has_arrived_is_not_slow() {
+        let budget = Budget::new(BYTES, PATIENCE);
+        let unfinished = budget.open_account();
+        let finished = budget.open_account();
+        let _unfinished = unfinished.begin_request().charge_request(BYTES / 16).await.unwrap();
+        let request = finished.begin_request();
+        let mut charge = request.charge_request(BYTES / 16).await.unwrap();
+        request.request_has_arrived(&mut charge);
+        let refusal = request.charge_request(2 * SMALL).await.err().unwrap();
+        assert_eq!(refusal.code(), tonic::Code::ResourceExhausted);
+        budget.evict_slow_connections();
+        assert!(is_evicted(&unfinished) && !is_evicted(&finished));
+    }
+
+    #[test]
+    fn too_many_open_requests_cost_the_connection_that_has_the_most() {
+        let budget = Budget::new(BYTES, PATIENCE);
+        let greedy = budget.open_account();
+        let modest = budget.open_account();
+        let fitting = BYTES / 4 / REQUEST_OVERHEAD;
+        let _open: Vec<_> = (0..fitting).map(|_| greedy.begin_request()).collect();
+        assert!(!is_evicted(&greedy));
+        let _more = [modest.begin_request(), modest.begin_request()];
+        assert!(is_evicted(&greedy) && !is_evicted(&modest));
+    }
+}

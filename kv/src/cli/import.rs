@@ -1,0 +1,119 @@
+//! `kv import`: copies a running etcd into a backup for `kv restore`.
+
+use crate::cli::client::{Client, Repeat};
+use crate::cli::failure::{Failure, Kind};
+use crate::cli::output::{Output, spinner};
+use bytes::Bytes;
+use clap::Args;
+use futures_util::stream::{self, StreamExt, TryStreamExt};
+use kv::backup::BackupBuilder;
+use kv::proto::etcdserverpb::auth_client::AuthClient;
+use kv::proto::etcdserverpb::kv_client::KvClient;
+use kv::proto::etcdserverpb::lease_client::LeaseClient;
+use kv::proto::etcdserverpb::{
+    Empty, LeaseGrantRequest, LeaseTimeToLiveRequest, RangeRequest, RangeResponse, User,
+};
+use prost::Message;
+use serde_json::json;
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use tonic::transport::Channel;
+
+/// The number of keys in a page is chosen so that it has about so many bytes.
+const PAGE_BYTES: usize = 4 << 20;
+const FIRST_PAGE: usize = 16;
+const MAX_PAGE: usize = 2000;
+/// So many leases are asked for at the same time.
+const LEASES_AT_ONCE: usize = 64;
+
+#[derive(Args)]
+pub(crate) struct Import {
+    /// The backup to write
+    file: PathBuf,
+    /// The members of etcd, as host:port; --ca, --cert and --cert-key apply to them
+    #[arg(long, required = true, value_delimiter = ',', value_name = "MEMBER,MEMBER")]
+    from: Vec<String>,
+    /// Log in to etcd as this user
+    #[arg(long, env = "KV_IMPORT_USER", value_name = "NAME:PASSWORD", hide_env_values = true)]
+    user: Option<String>,
+}
+
+async fn range(etcd: &Client, request: RangeRequest) -> Result<RangeResponse, Failure> {
+    let service = |node: Channel| KvClient::new(node).max_decoding_message_size(usize::MAX);
+    etcd.call(Repeat::Yes, request, service, KvClient::range).await
+}
+
+async fn log_in(etcd: &Client, user: &str) -> Result<Client, Failure> {
+    let (name, password) =
+        user.split_once(':').ok_or_else(|| Failure::usage("write --user as NAME:PASSWORD"))?;
+    let user = User { name: name.into(), password: password.into(), ..User::default() };
+    let answer = etcd.call(Repeat::Yes, user, AuthClient::new, AuthClient::authenticate).await?;
+    etcd.clone().with_token(&answer.token)
+}
+
+/// The lease with its full time. One that has ended meanwhile gets none, so its keys go at once.
+async fn read_lease(etcd: &Client, id: i64) -> Result<LeaseGrantRequest, Failure> {
+    let request = LeaseTimeToLiveRequest { id, keys: false };
+    let asking = etcd.call(Repeat::Yes, request, LeaseClient::new, LeaseClient::lease_time_to_live);
+    Ok(LeaseGrantRequest { id, ttl: asking.await?.granted_ttl })
+}
+
+/// Copies the leases that have not been copied yet.
+async fn copy_leases(
+    etcd: &Client, backup: &BackupBuilder, copied: &mut BTreeSet<i64>, ids: BTreeSet<i64>,
+) -> Result<(), Failure> {
+    let new = ids.difference(copied).filter(|id| **id != 0).map(|id| read_lease(etcd, *id));
+    let leases: Vec<_> = stream::iter(new).buffered(LEASES_AT_ONCE).try_collect().await?;
+    copied.extend(leases.iter().map(|lease| lease.id));
+    Ok(backup.add_leases(leases).await?)
+}
+
+pub(crate) async fn import(client: &Client, output: Output, import: Import) -> Result<(), Failure> {
+    let mut etcd = client.only(&import.from)?;
+    if let Some(user) = &import.user {
+        etcd = log_in(&etcd, user).await?;
+    }
+    let everything = Bytes::from_static(&[0]);
+    let mut request =
+        RangeRequest { key: everything.clone(), range_end: everything, ..RangeRequest::default() };
+    let counted = range(&etcd, RangeRequest { count_only: true, ..request.clone() }).await?;
+    let revision = counted.header.unwrap_or_default().revision;
+    let progress = spinner("{wide_bar} {pos} of {len} keys, {eta} left");
+    progress.set_length(counted.count as u64);
+    let backup = BackupBuilder::new(&import.file, revision)?;
+
+    let listing = etcd.call(Repeat::Yes, Empty {}, LeaseClient::new, LeaseClient::lease_leases);
+    let listed = listing.await?.leases.iter().map(|lease| lease.id).collect();
+    let mut leases = BTreeSet::new();
+    copy_leases(&etcd, &backup, &mut leases, listed).await?;
+
+    request.revision = revision;
+    request.limit = FIRST_PAGE as i64;
+    loop {
+        let page = range(&etcd, request.clone()).await.map_err(|failure| {
+            let message = format!("revision {revision} cannot be read: {failure}; begin again");
+            Failure::new(Kind::Unavailable, "import_cut", message)
+        })?;
+        let Some(last) = page.kvs.last() else { break };
+        request.key = [&last.key[..], &[0]].concat().into();
+        let fitting = PAGE_BYTES * page.kvs.len() / page.encoded_len();
+        request.limit = fitting.clamp(1, MAX_PAGE) as i64;
+        // A lease may have ended after the revision, and before the leases were listed.
+        let attached = page.kvs.iter().map(|kv| kv.lease).collect();
+        copy_leases(&etcd, &backup, &mut leases, attached).await?;
+        progress.inc(page.kvs.len() as u64);
+        backup.add_keys(page.kvs).await?;
+        if !page.more {
+            break;
+        }
+    }
+    backup.finish().await?;
+    progress.finish_and_clear();
+    let keys = progress.position();
+    let leases = leases.len();
+    let file = import.file.display();
+    let report =
+        json!({ "file": import.file, "keys": keys, "leases": leases, "revision": revision });
+    let text = || format!("{file} has {keys} keys and {leases} leases, as of revision {revision}");
+    Ok(output.print(&report, text)?)
+}

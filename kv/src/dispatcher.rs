@@ -1,0 +1,311 @@
+//! Finds the watches that a change concerns, so that a write costs nothing for the others.
+//!
+//! The changes stay in the history of the store. A subscriber is only told their sequence numbers,
+//! so one that stalls holds two numbers for each of its watches, and no data.
+
+use crate::database::{Database, Failure};
+use crate::lock;
+use crate::store::{Sequence, Span, Store};
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::mem::take;
+use std::ops::Range;
+use std::sync::{Arc, Mutex};
+use tokio::sync::Notify;
+
+/// By watch: a part of the history with all changes that concern it, and maybe others between them.
+pub(crate) type Pending = BTreeMap<i64, Range<Sequence>>;
+
+/// Follows the store of a node, and wakes those who wait for its changes.
+pub(crate) struct Dispatcher {
+    database: Arc<Database>,
+    state: Mutex<State>,
+}
+
+/// Invariant: each change before `position` is in the inbox of the watches that it concerns, or was
+/// taken from there.
+#[derive(Default)]
+struct State {
+    position: Sequence,
+    access_revision: u64,
+    has_stopped: bool,
+    index: Index,
+    inboxes: HashMap<u64, Inbox>,
+    next_inbox: u64,
+}
+
+struct Inbox {
+    pending: Pending,
+    wake: Arc<Notify>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct WatchID {
+    inbox: u64,
+    watch: i64,
+}
+
+/// A [`Span`] that owns its keys.
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct KeyRange {
+    start: Vec<u8>,
+    end: Vec<u8>,
+}
+
+/// The watched ranges, by the prefix that all their keys share. To find the ranges of a key takes
+/// one lookup for each length of a prefix.
+#[derive(Default)]
+struct Index {
+    by_prefix: BTreeMap<usize, HashMap<Vec<u8>, HashSet<Arc<KeyRange>>>>,
+    watches: HashMap<Arc<KeyRange>, HashSet<WatchID>>,
+}
+
+/// The watches of one stream. They end when this is dropped.
+pub(crate) struct Subscription {
+    dispatcher: Arc<Dispatcher>,
+    inbox: u64,
+    wake: Arc<Notify>,
+    ranges: HashMap<i64, Arc<KeyRange>>,
+}
+
+impl Dispatcher {
+    /// Follows the store until the node stops.
+    pub(crate) fn start(database: Arc<Database>) -> Arc<Dispatcher> {
+        let mut changes = database.follow();
+        let dispatcher = Arc::new(Dispatcher { database, state: Mutex::default() });
+        let follower = dispatcher.clone();
+        tokio::spawn(async move {
+            while changes.changed().await.is_ok() {
+                let mut state = lock(&follower.state);
+                if state.catch_up(&follower.database).is_err() {
+                    state.wake_all();
+                }
+            }
+            let mut state = lock(&follower.state);
+            state.has_stopped = true;
+            state.wake_all();
+        });
+        dispatcher
+    }
+
+    pub(crate) fn subscribe(self: &Arc<Self>) -> Subscription {
+        let wake = Arc::new(Notify::new());
+        let mut state = lock(&self.state);
+        let inbox = state.next_inbox;
+        state.next_inbox += 1;
+        state.inboxes.insert(inbox, Inbox { pending: Pending::new(), wake: wake.clone() });
+        Subscription { dispatcher: self.clone(), inbox, wake, ranges: HashMap::new() }
+    }
+
+    /// A subscription with one watch, which begins after this store.
+    pub(crate) fn follow(self: &Arc<Self>, span: Span, store: &Store) -> Subscription {
+        let mut subscription = self.subscribe();
+        subscription.add(0, span, store.history().end());
+        subscription
+    }
+}
+
+impl State {
+    /// Dispatches the changes up to the latest store, and returns that.
+    fn catch_up(&mut self, database: &Database) -> Result<Arc<Store>, Failure> {
+        if self.has_stopped {
+            return Err(Failure::Stopped);
+        }
+        let store = database.store()?;
+        if store.access().revision != self.access_revision {
+            self.access_revision = store.access().revision;
+            self.wake_all();
+        }
+        let new = self.position..store.history().end();
+        self.position = new.end;
+        if new.is_empty() || self.index.watches.is_empty() {
+            return Ok(store);
+        }
+        let mut concerned: HashMap<&KeyRange, Range<Sequence>> = HashMap::new();
+        match store.history().slice(new.clone()) {
+            Some(changes) => {
+                for (sequence, change) in new.zip(changes) {
+                    for range in self.index.ranges_of(&change.key) {
+                        concerned.entry(range).or_insert(sequence..sequence).end = sequence + 1;
+                    }
+                }
+            }
+            // The node has loaded a snapshot, and any watch may have missed something.
+            None => {
+                concerned.extend(self.index.watches.keys().map(|range| (&**range, new.clone())))
+            }
+        }
+        for (range, changes) in concerned {
+            for id in self.index.watches.get(range).into_iter().flatten() {
+                if let Some(inbox) = self.inboxes.get_mut(&id.inbox) {
+                    inbox.add(id.watch, changes.clone());
+                }
+            }
+        }
+        Ok(store)
+    }
+
+    fn wake_all(&self) {
+        for inbox in self.inboxes.values() {
+            inbox.wake.notify_one();
+        }
+    }
+}
+
+impl Inbox {
+    fn add(&mut self, watch: i64, changes: Range<Sequence>) {
+        let end = changes.end;
+        self.pending.entry(watch).or_insert(changes).end = end;
+        self.wake.notify_one();
+    }
+}
+
+impl KeyRange {
+    fn span(&self) -> Span<'_> {
+        Span::new(&self.start, &self.end)
+    }
+
+    /// A beginning that all keys in the range have.
+    fn prefix(&self) -> &[u8] {
+        let length = match &self.end[..] {
+            [] => self.start.len(),
+            [0] => 0,
+            end => self.start.iter().zip(end).take_while(|(one, other)| one == other).count(),
+        };
+        &self.start[..length]
+    }
+}
+
+impl Index {
+    fn insert(&mut self, range: &Arc<KeyRange>, id: WatchID) {
+        let prefix = range.prefix();
+        let prefixes = self.by_prefix.entry(prefix.len()).or_default();
+        prefixes.entry(prefix.to_vec()).or_default().insert(range.clone());
+        self.watches.entry(range.clone()).or_default().insert(id);
+    }
+
+    fn remove(&mut self, range: &KeyRange, id: WatchID) {
+        let Some(watches) = self.watches.get_mut(range) else { return };
+        watches.remove(&id);
+        if !watches.is_empty() {
+            return;
+        }
+        self.watches.remove(range);
+        let prefix = range.prefix();
+        let Some(prefixes) = self.by_prefix.get_mut(&prefix.len()) else { return };
+        let Some(ranges) = prefixes.get_mut(prefix) else { return };
+        ranges.remove(range);
+        if ranges.is_empty() {
+            prefixes.remove(prefix);
+        }
+        if prefixes.is_empty() {
+            self.by_prefix.remove(&prefix.len());
+        }
+    }
+
+    /// The watched ranges whose prefix the key has.
+    fn candidates<'a>(&'a self, key: &[u8]) -> impl Iterator<Item = &'a KeyRange> {
+        let lengths = self.by_prefix.range(..=key.len());
+        let sets = lengths.filter_map(|(length, prefixes)| prefixes.get(&key[..*length]));
+        sets.flatten().map(Arc::as_ref)
+    }
+
+    /// The watched ranges that contain the key.
+    fn ranges_of<'a>(&'a self, key: &[u8]) -> impl Iterator<Item = &'a KeyRange> {
+        self.candidates(key).filter(|range| range.span().contains(key))
+    }
+}
+
+impl Subscription {
+    /// Adds a watch with a new id. It is told of the changes from this sequence number on.
+    pub(crate) fn add(&mut self, watch: i64, span: Span, from: Sequence) {
+        let range = Arc::new(KeyRange { start: span.start.to_vec(), end: span.end.to_vec() });
+        let mut state = lock(&self.dispatcher.state);
+        // After this, `from` is not ahead. If it fails, so does the next `take`.
+        let _ = state.catch_up(&self.dispatcher.database);
+        state.index.insert(&range, WatchID { inbox: self.inbox, watch });
+        self.ranges.insert(watch, range);
+        let missed = from..state.position;
+        if !missed.is_empty()
+            && let Some(inbox) = state.inboxes.get_mut(&self.inbox)
+        {
+            inbox.add(watch, missed);
+        }
+    }
+
+    pub(crate) fn remove(&mut self, watch: i64) {
+        let Some(range) = self.ranges.remove(&watch) else { return };
+        let mut state = lock(&self.dispatcher.state);
+        state.index.remove(&range, WatchID { inbox: self.inbox, watch });
+        if let Some(inbox) = state.inboxes.get_mut(&self.inbox) {
+            inbox.pending.remove(&watch);
+        }
+    }
+
+    /// Waits until a change may concern a watch, permissions have changed, or the node has failed.
+    pub(crate) async fn changed(&self) {
+        self.wake.notified().await;
+    }
+
+    /// The latest store, and the changes up to it that have not been taken yet.
+    pub(crate) fn take(&self) -> Result<(Arc<Store>, Pending), Failure> {
+        let mut state = lock(&self.dispatcher.state);
+        let store = state.catch_up(&self.dispatcher.database)?;
+        let inbox = state.inboxes.get_mut(&self.inbox);
+        Ok((store, inbox.map(|inbox| take(&mut inbox.pending)).unwrap_or_default()))
+    }
+}
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        let mut state = lock(&self.dispatcher.state);
+        for (&watch, range) in &self.ranges {
+            state.index.remove(range, WatchID { inbox: self.inbox, watch });
+        }
+        state.inboxes.remove(&self.inbox);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn range(start: &[u8], end: &[u8]) -> Arc<KeyRange> {
+        Arc::new(KeyRange { start: start.to_vec(), end: end.to_vec() })
+    }
+
+    #[test]
+    fn the_index_finds_exactly_the_ranges_that_contain_a_key() {
+        let keys: [&[u8]; 9] = [b"", b"\0", b"a", b"a\0", b"a/", b"a/b", b"a0", b"ab", b"b"];
+        let mut ranges = Vec::new();
+        for start in keys {
+            ranges.extend(keys.map(|end| range(start, end)));
+        }
+        let id = WatchID { inbox: 0, watch: 0 };
+        let mut index = Index::default();
+        for range in &ranges {
+            index.insert(range, id);
+        }
+        while let Some(removed) = ranges.pop() {
+            index.remove(&removed, id);
+            for key in keys {
+                let found: HashSet<_> = index.ranges_of(key).collect();
+                let expected = ranges.iter().filter(|range| range.span().contains(key));
+                assert_eq!(found, expected.map(Arc::as_ref).collect());
+            }
+        }
+        assert!(index.by_prefix.is_empty() && index.watches.is_empty());
+    }
+
+    #[test]
+    fn watches_of_other_keys_are_not_even_looked_at() {
+        let mut index = Index::default();
+        for watch in 0..1000 {
+            let id = WatchID { inbox: 0, watch };
+            let name = format!("/pods/{watch:03}");
+            index.insert(&range(name.as_bytes(), b""), id);
+            index.insert(&range(format!("{name}/").as_bytes(), format!("{name}0").as_bytes()), id);
+        }
+        assert_eq!(index.candidates(b"/pods/other").count(), 0);
+        assert_eq!(index.candidates(b"/pods/007/web").count(), 2);
+    }
+}

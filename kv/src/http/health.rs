@@ -1,0 +1,55 @@
+//! Health checks, at the paths that etcd has for them.
+
+use crate::api::Server;
+use crate::http::{Response, json_response};
+use serde_json::json;
+use tonic::Status;
+
+/// `/livez` and `/healthz`: whether the process works. If not, restart it.
+pub(super) fn liveness(server: &Server) -> Result<Response, Status> {
+    let Some(status) = server.database.node_status() else {
+        return Err(Status::unavailable("the node has failed; its log says why; restart it"));
+    };
+    if let Some(call) = status.stuck_in {
+        return Err(Status::unavailable(format!("the node is stuck in {call}; restart it")));
+    }
+    // etcd answers with text, too.
+    Ok(json_response(&json!({ "health": "true", "reason": "" })))
+}
+
+/// `/health`: whether the node has no alarm and can read. As in etcd, `exclude=NOSPACE` ignores
+/// the alarm, and `serializable=true` needs no leader.
+pub(super) async fn health(server: &Server, query: &str) -> Result<Response, Status> {
+    let has_option = |wanted: &str| query.split('&').any(|option| option == wanted);
+    let alive = liveness(server)?;
+    let store = match has_option("serializable=true") {
+        true => server.database.store()?,
+        false => server.database.read().await?,
+    };
+    if !has_option("exclude=NOSPACE") && !server.alarms(&store).is_empty() {
+        return Err(Status::unavailable("ALARM NOSPACE: puts and new leases are refused"));
+    }
+    Ok(alive)
+}
+
+/// `/readyz`: whether clients should be sent here.
+pub(super) fn readiness(server: &Server) -> Result<Response, Status> {
+    liveness(server)?;
+    if *server.is_stopping.borrow() {
+        return Err(Status::unavailable("this node is being stopped"));
+    }
+    let report = server.status.report(None);
+    if let Some(notice) = report.notice {
+        return Err(Status::unavailable(notice));
+    }
+    if report.role == "not a member" {
+        let message = "this node is not a member; add it with `kv members add`";
+        return Err(Status::unavailable(message));
+    }
+    let Some(leader) = server.database.leader() else {
+        let message = "there is no leader; if the other nodes run, the log of this node says more";
+        return Err(Status::unavailable(message));
+    };
+    let (leader, _) = server.status.name_and_http(leader);
+    Ok(json_response(&json!({ "ready": true, "leader": leader })))
+}

@@ -1,0 +1,90 @@
+//! The metrics of a node: those of the library, and kv's own under the names that etcd has for them.
+
+use metrics::{
+    Counter, Gauge, Histogram, HistogramFn, Key, KeyName, Metadata, Recorder, SharedString, Unit,
+};
+use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusRecorder};
+use std::io;
+use std::sync::Arc;
+
+/// The upper bounds of all histograms, in seconds. They include the thresholds of etcd's alerts.
+const BUCKETS: [f64; 15] =
+    [0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.15, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
+
+/// The registry of one node. Several nodes in a process each have their own.
+#[derive(Clone)]
+pub(crate) struct Metrics {
+    registry: Arc<PrometheusRecorder>,
+}
+
+/// A histogram of the library that is also reported under etcd's name.
+struct Aliased {
+    original: Histogram,
+    alias: Histogram,
+}
+
+impl Metrics {
+    pub(crate) fn new() -> io::Result<Metrics> {
+        let builder = PrometheusBuilder::new().set_buckets(&BUCKETS).map_err(io::Error::other)?;
+        let metrics = Metrics { registry: Arc::new(builder.build_recorder()) };
+        // The threads of the node register a few metrics late. Those go to the first registry of
+        // the process.
+        let _ = metrics::set_global_recorder(metrics.clone());
+        Ok(metrics)
+    }
+
+    /// Runs a function whose metrics are registered here.
+    pub(crate) fn scope<T>(&self, register: impl FnOnce() -> T) -> T {
+        metrics::with_local_recorder(self, register)
+    }
+
+    /// All metrics, in the text format of Prometheus.
+    pub(crate) fn render(&self) -> String {
+        self.registry.handle().render()
+    }
+
+    /// Sorts the samples into their buckets. Without this, they pile up until the next scrape.
+    pub(crate) fn run_upkeep(&self) {
+        self.registry.handle().run_upkeep();
+    }
+}
+
+impl Recorder for Metrics {
+    fn describe_counter(&self, key: KeyName, unit: Option<Unit>, description: SharedString) {
+        self.registry.describe_counter(key, unit, description);
+    }
+
+    fn describe_gauge(&self, key: KeyName, unit: Option<Unit>, description: SharedString) {
+        self.registry.describe_gauge(key, unit, description);
+    }
+
+    fn describe_histogram(&self, key: KeyName, unit: Option<Unit>, description: SharedString) {
+        self.registry.describe_histogram(key, unit, description);
+    }
+
+    fn register_counter(&self, key: &Key, metadata: &Metadata<'_>) -> Counter {
+        self.registry.register_counter(key, metadata)
+    }
+
+    fn register_gauge(&self, key: &Key, metadata: &Metadata<'_>) -> Gauge {
+        self.registry.register_gauge(key, metadata)
+    }
+
+    fn register_histogram(&self, key: &Key, metadata: &Metadata<'_>) -> Histogram {
+        let original = self.registry.register_histogram(key, metadata);
+        let alias = match key.name() {
+            "little_raft_wal_fsync_duration_seconds" => "etcd_disk_wal_fsync_duration_seconds",
+            "little_raft_commit_duration_seconds" => "etcd_disk_backend_commit_duration_seconds",
+            _ => return original,
+        };
+        let alias = self.registry.register_histogram(&Key::from_static_name(alias), metadata);
+        Histogram::from_arc(Arc::new(Aliased { original, alias }))
+    }
+}
+
+impl HistogramFn for Aliased {
+    fn record(&self, value: f64) {
+        self.original.record(value);
+        self.alias.record(value);
+    }
+}

@@ -1,0 +1,89 @@
+//! A program that `kv lock` has started never outlives the lock.
+
+use crate::cli::{program, run};
+use crate::common::eventually;
+use crate::common::processes::Processes;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+
+/// `kv lock` with a program that ignores SIGTERM, and whose child has left its session.
+struct Holder {
+    lock: Child,
+    guard: String,
+    program: String,
+    grandchild: String,
+    key: String,
+}
+
+impl Holder {
+    async fn start(cluster: &Processes, name: &str, ttl: &str) -> Holder {
+        let file = cluster.folder.path().join(name);
+        let script = r#"trap "" TERM; setsid sleep 1000 & echo $PPID $$ $! "$KV_KEY" > "$0.new"
+                        mv "$0.new" "$0"; wait"#;
+        let mut command = program(&cluster.addresses());
+        command.args(["lock", name, "--ttl", ttl, "--", "sh", "-c", script]).arg(&file);
+        let lock = command.stdin(Stdio::null()).spawn().unwrap();
+        eventually("the program runs", async || file.exists()).await;
+        let text = std::fs::read_to_string(file).unwrap();
+        let mut words = text.split_whitespace().map(str::to_string);
+        let mut word = || words.next().unwrap();
+        Holder { lock, guard: word(), program: word(), grandchild: word(), key: word() }
+    }
+
+    fn has_ended(&self) -> bool {
+        [&self.program, &self.grandchild].iter().all(|id| !Path::new("/proc").join(id).exists())
+    }
+}
+
+impl Drop for Holder {
+    fn drop(&mut self) {
+        let _ = self.lock.kill();
+        let _ = self.lock.wait();
+    }
+}
+
+fn signal(signal: &str, id: &str) {
+    assert!(Command::new("kill").args([signal, id]).status().unwrap().success());
+}
+
+#[tokio::test]
+async fn the_program_has_ended_when_the_next_one_begins() {
+    let cluster = Processes::start(1, "").await;
+    let try_with = async |name: &str, is_for_guard: bool| {
+        let holder = Holder::start(&cluster, &format!("{name}{is_for_guard}"), "3").await;
+        let victim = if is_for_guard { holder.guard.clone() } else { holder.lock.id().to_string() };
+        signal(&format!("-{name}"), &victim);
+        let (lock, _) = holder.key.split_once('/').unwrap();
+        let test =
+            format!("[ ! -e /proc/{} ] && [ ! -e /proc/{} ]", holder.program, holder.grandchild);
+        let mut next = tokio::process::Command::from(program(&cluster.addresses()));
+        let status = next.args(["lock", lock, "--", "sh", "-c", &test]).status().await.unwrap();
+        assert!(status.success(), "after {name} for the guard: {is_for_guard}");
+    };
+    tokio::join!(
+        try_with("KILL", false),
+        try_with("STOP", false),
+        try_with("TERM", false),
+        try_with("KILL", true)
+    );
+}
+
+#[tokio::test]
+async fn the_program_ends_when_somebody_deletes_the_key() {
+    let cluster = Processes::start(1, "").await;
+    // No renewal comes in time to notice it.
+    let mut holder = Holder::start(&cluster, "deploy", "86400").await;
+    assert!(!holder.has_ended());
+    assert_eq!(run(&cluster.addresses(), &["del", &holder.key]).code, 0);
+    eventually("it ends", async || holder.has_ended()).await;
+    assert_eq!(holder.lock.wait().unwrap().code(), Some(3));
+}
+
+#[tokio::test]
+async fn what_the_program_leaves_behind_ends_with_it() {
+    let cluster = Processes::start(1, "").await;
+    let nodes = &cluster.addresses();
+    let ran = run(nodes, &["lock", "deploy", "--", "sh", "-c", "sleep 1000 & echo $!"]);
+    assert!(ran.code == 0 && !Path::new("/proc").join(ran.out.trim()).exists(), "{ran:?}");
+    run(nodes, &["lock", "deploy", "--", "/no/such/program"]).fails(2, "cannot be started");
+}

@@ -1,0 +1,196 @@
+//! What operators and Kubernetes need beside keys: health, metrics, alarms, members and limits.
+
+use crate::api::{connect, next, put};
+use crate::common::{Cluster, PATIENCE, eventually, node_config, send};
+use kv::proto::etcdserverpb::kv_client::KvClient;
+use kv::proto::etcdserverpb::request_op::Request as Op;
+use kv::proto::etcdserverpb::{PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest};
+use little_raft_sim::free_address;
+use prost::Message;
+use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+#[tokio::test]
+async fn the_port_for_monitoring_has_the_metrics_of_etcd_and_no_keys() {
+    let address = free_address();
+    let cluster = Cluster::start_with(2, |config| {
+        config.nodes[0].metrics = Some(address.clone());
+        config.etcd_version = "3.6.5".into();
+    });
+    let cluster = cluster.await;
+    let get = async |path: &str| send(&address, "GET", path, &[], "").await;
+    for path in ["/livez", "/readyz", "/health", "/health?serializable=true"] {
+        get(path).await.ok();
+    }
+    let versions = get("/version").await.json();
+    assert_eq!(versions, json!({ "etcdserver": "3.6.5", "etcdcluster": "3.6.0" }));
+    get("/kv/a").await.is(404, "this port serves only");
+
+    let mut keys = KvClient::new(connect(&cluster, 0).await);
+    keys.put(put("a", 0)).await.unwrap();
+    keys.put(put("", 0)).await.unwrap_err();
+    let labels = r#"grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary"}"#;
+    let lines = [
+        format!("grpc_server_started_total{{{labels} 2"),
+        format!("grpc_server_handled_total{{grpc_code=\"OK\",{labels} 1"),
+        format!("grpc_server_handled_total{{grpc_code=\"InvalidArgument\",{labels} 1"),
+        "etcd_server_has_leader 1".to_string(),
+    ];
+    let growing = [
+        "etcd_disk_wal_fsync_duration_seconds_count",
+        "etcd_mvcc_db_total_size_in_bytes",
+        "etcd_network_client_grpc_received_bytes_total",
+        "etcd_network_client_grpc_sent_bytes_total",
+        "etcd_network_peer_received_bytes_total",
+        "etcd_network_peer_round_trip_time_seconds_count",
+        "etcd_network_peer_sent_bytes_total",
+        "etcd_server_leader_changes_seen_total",
+        "little_raft_applied_index",
+        "process_resident_memory_bytes",
+    ];
+    eventually("the metrics", async || {
+        let text = get("/metrics").await.text();
+        let has_grown = |name| text.lines().any(|it| it.starts_with(name) && !it.ends_with(" 0"));
+        lines.iter().all(|line| text.contains(line)) && growing.into_iter().all(has_grown)
+    })
+    .await;
+    cluster.end().await;
+}
+
+#[tokio::test]
+async fn a_full_node_has_an_alarm_until_there_is_space() {
+    let cluster = Cluster::start_with(1, |config| config.limits.quota_bytes = 1000).await;
+    let alarm =
+        async |body: Value| cluster.post(0, "/v3/maintenance/alarm", &body.to_string()).await;
+    cluster.put(0, "/kv/a", &"x".repeat(1000)).await.ok();
+    cluster.get(0, "/health").await.is(503, "NOSPACE");
+    cluster.get(0, "/health?exclude=NOSPACE").await.ok();
+    cluster.post(0, "/v3/lease/grant", r#"{"TTL": 60}"#).await.is(429, "space exceeded");
+    assert_eq!(alarm(json!({})).await.json()["alarms"][0]["alarm"], "NOSPACE");
+    let disarm = json!({ "action": "DEACTIVATE", "alarm": "NOSPACE", "memberID": 1 });
+    alarm(disarm).await.is(412, "ends by itself");
+    alarm(json!({ "action": "ACTIVATE", "alarm": "CORRUPT" })).await.is(501, "no alarm CORRUPT");
+    cluster.delete(0, "/kv/a").await.ok();
+    cluster.get(0, "/health").await.ok();
+    cluster.end().await;
+}
+
+#[tokio::test]
+async fn a_learner_is_added_before_it_runs() {
+    let learner = kv::config::NodeConfig { joining: true, ..node_config(2) };
+    let url = format!("http://{}", learner.raft);
+    let mut cluster = Cluster::start_with(1, |config| config.nodes.push(learner)).await;
+    let change = async |cluster: &Cluster, path: &str, body: Value| {
+        cluster.post(0, &format!("/v3/cluster/member/{path}"), &body.to_string()).await
+    };
+    let add = json!({ "peerURLs": [url], "isLearner": true });
+    let added = change(&cluster, "add", add.clone()).await.ok().json();
+    assert_eq!(added["member"], json!({ "ID": "2", "peerURLs": [url], "isLearner": true }));
+    change(&cluster, "add", add).await.is(412, "Peer URLs already exists");
+    change(&cluster, "promote", json!({ "ID": 2 })).await.is(412, "in sync with leader");
+    // One that never runs can be removed again.
+    change(&cluster, "add", json!({ "peerURLs": ["http://127.0.0.1:9"] })).await.ok();
+    change(&cluster, "remove", json!({ "ID": 3 })).await.ok();
+
+    cluster.run(1).await;
+    let promote = async || change(&cluster, "promote", json!({ "ID": 2 })).await.status == 200;
+    eventually("it can be promoted", promote).await;
+    let list = change(&cluster, "list", json!({ "linearizable": true })).await.ok().json();
+    assert_eq!(list["members"].as_array().unwrap().len(), 2);
+    assert_eq!(list["members"][1]["isLearner"], Value::Null);
+    cluster.end().await;
+}
+
+#[tokio::test]
+async fn a_removal_that_would_cost_the_quorum_is_refused_with_its_reason() {
+    let mut cluster = Cluster::start(3).await;
+    let leader = cluster.leader().await;
+    cluster.kill((leader + 1) % 3).await;
+    eventually("the leader misses it", async || {
+        let text = cluster.get(leader, "/metrics").await.text();
+        text.lines()
+            .any(|it| it.starts_with("little_raft_unreachable_members") && it.ends_with(" 1"))
+    })
+    .await;
+    let healthy = json!({ "ID": (leader + 2) % 3 + 1 }).to_string();
+    cluster.post(leader, "/v3/cluster/member/remove", &healthy).await.is(412, "would vote then");
+    cluster.end().await;
+}
+
+#[tokio::test]
+async fn the_chunks_of_a_range_stream_are_the_range_of_one_revision() {
+    let cluster = Cluster::start(1).await;
+    let mut keys = KvClient::new(connect(&cluster, 0).await);
+    for key in ["a", "b", "c", "d", "e"] {
+        keys.put(PutRequest { value: vec![1; 600_000].into(), ..put(key, 0) }).await.unwrap();
+    }
+    let all = RangeRequest { key: "a".into(), range_end: "z".into(), ..RangeRequest::default() };
+    for (limit, expected_chunks) in [(3, 2), (4, 2), (0, 3)] {
+        let range = RangeRequest { limit, ..all.clone() };
+        let expected = keys.range(range.clone()).await.unwrap().into_inner();
+        let mut chunks = keys.range_stream(range).await.unwrap().into_inner();
+        keys.put(put("e", 0)).await.unwrap();
+        let mut merged = RangeResponse::default();
+        for _ in 0..expected_chunks {
+            assert_eq!(merged.header, None);
+            let chunk = next(&mut chunks).await.range_response.unwrap();
+            merged.merge(chunk.encode_to_vec().as_slice()).unwrap();
+        }
+        assert!(merged == expected && chunks.message().await.unwrap().is_none());
+    }
+    cluster.end().await;
+}
+
+#[tokio::test]
+async fn a_write_gets_an_answer_that_is_larger_than_expected() {
+    let cluster = Cluster::start(1).await;
+    let mut keys = KvClient::new(connect(&cluster, 0).await);
+    keys.put(PutRequest { value: vec![1; 600_000].into(), ..put("a", 0) }).await.unwrap();
+    let range = RangeRequest { key: "a".into(), range_end: "b".into(), ..RangeRequest::default() };
+    let steps = [Op::RequestPut(put("c", 0)), Op::RequestRange(range)];
+    let success = steps.map(|step| RequestOp { request: Some(step) }).into();
+    let answer = keys.txn(TxnRequest { success, ..TxnRequest::default() }).await.unwrap();
+    assert!(answer.get_ref().encoded_len() > 600_000);
+    assert_eq!(answer.get_ref().header.unwrap().revision, 3, "it is done once");
+    cluster.end().await;
+}
+
+#[tokio::test]
+async fn requests_that_never_end_cost_their_connections_and_nothing_else() {
+    // The share for requests has room for two of them.
+    let cluster = Cluster::start_with(1, |config| config.limits.memory_bytes = 32 << 20).await;
+    let start = "PUT /kv/a HTTP/1.1\r\nhost: localhost\r\ncontent-length: 2000000\r\n\r\n";
+    let mut unfinished = Vec::new();
+    for _ in 0..3 {
+        let mut stream = TcpStream::connect(cluster.address(0)).await.unwrap();
+        stream.write_all(&[start.as_bytes(), &[0; 20_000]].concat()).await.unwrap();
+        unfinished.push(stream);
+    }
+    cluster.get(0, "/readyz").await.ok();
+    cluster.put(0, "/kv/small", "").await.ok();
+    cluster.put(0, "/kv/large", &"x".repeat(1 << 20)).await.ok();
+    let read = unfinished.iter_mut().map(|stream| Box::pin(stream.read_u8()));
+    let (first_end, _, _) =
+        timeout(PATIENCE, futures_util::future::select_all(read)).await.unwrap();
+    assert!(first_end.is_err(), "it is closed, and not answered after a timeout");
+    cluster.end().await;
+}
+
+#[tokio::test]
+async fn silent_connections_to_the_port_for_nodes_are_limited() {
+    let mut cluster = Cluster::start(2).await;
+    let mut silent = Vec::new();
+    for _ in 0..100 {
+        silent.push(TcpStream::connect(&cluster.config.nodes[0].raft).await.unwrap());
+    }
+    // The other node gets in all the same.
+    cluster.kill(1).await;
+    cluster.run(1).await;
+    eventually("a write", async || cluster.put(0, "/kv/a", "").await.status == 200).await;
+    for mut stream in silent {
+        let _ = timeout(PATIENCE, stream.read_to_end(&mut Vec::new())).await.expect("it is closed");
+    }
+    cluster.end().await;
+}

@@ -1,0 +1,114 @@
+//! Ways into a new cluster, and replicas that all have one command line.
+
+use crate::cli::{program, run};
+use crate::common::processes::Processes;
+use crate::common::{PATIENCE, eventually, send, try_send};
+use little_raft_sim::free_address;
+use serde_json::{Value, json};
+use std::process::Stdio;
+
+/// A cluster of one node that begins with a backup.
+async fn restored(backup: &str) -> Processes {
+    let mut cluster = Processes::prepare(1, "");
+    cluster.write_config(0, 1);
+    let config = cluster.config(0);
+    let ran =
+        run("", &["restore", backup, "--config", config.to_str().unwrap(), "--name", "node1"]);
+    assert_eq!(ran.code, 0, "{ran:?}");
+    cluster.run().await;
+    cluster
+}
+
+async fn post(cluster: &Processes, path: &str, body: Value) -> Value {
+    send(&cluster.http[0], "POST", &format!("/v3/{path}"), &[], body.to_string()).await.ok().json()
+}
+
+#[tokio::test]
+async fn an_import_keeps_leases_and_the_revisions_of_keys() {
+    // It speaks the API of etcd.
+    let source = Processes::start(1, "").await;
+    post(&source, "lease/grant", json!({ "ID": 7, "TTL": 600 })).await;
+    post(&source, "lease/grant", json!({ "ID": 8, "TTL": 700 })).await;
+    post(&source, "kv/put", json!({ "key": "YQ==", "lease": 7 })).await;
+    for number in 0..50 {
+        send(&source.http[0], "PUT", &format!("/kv/b{}", number % 40), &[], "x").await.ok();
+    }
+    let backup = source.folder.path().join("backup");
+    let backup = backup.to_str().unwrap();
+    run("", &["import", backup, "--from", &source.http[0]])
+        .prints(&format!("{backup} has 42 keys and 2 leases, as of revision 53\n"));
+
+    let copy = restored(backup).await;
+    let keys = json!({ "key": "YQ==", "range_end": "Yw==" });
+    let copied = post(&copy, "kv/range", keys.clone()).await;
+    assert_eq!(copied["kvs"], post(&source, "kv/range", keys).await["kvs"]);
+    let lease = post(&copy, "lease/timetolive", json!({ "ID": 7, "keys": true })).await;
+    assert_eq!((&lease["grantedTTL"], &lease["keys"]), (&json!("600"), &json!(["YQ=="])));
+}
+
+#[test]
+fn a_file_of_etcd_is_refused_with_the_command_that_helps() {
+    let cluster = Processes::prepare(1, "");
+    cluster.write_config(0, 1);
+    let file = cluster.folder.path().join("snapshot.db");
+    std::fs::write(&file, [&[0; 16][..], &[0xed, 0xda, 0x0c, 0xed], &[0; 4076]].concat()).unwrap();
+    let config = cluster.config(0);
+    let config = config.to_str().unwrap();
+    run("", &["restore", file.to_str().unwrap(), "--config", config, "--name", "node1"])
+        .fails(5, "kv import");
+    assert!(!cluster.folder.path().join("data").exists());
+}
+
+#[tokio::test]
+async fn one_data_directory_is_enough_for_a_new_cluster() {
+    let mut old = Processes::start(2, "").await;
+    send(&old.http[0], "PUT", "/kv/fruit", &[], "apple").await.ok();
+    old.kill(0);
+    old.kill(1);
+    let dir = old.folder.path().join("data/node2");
+    let dir = dir.to_str().unwrap();
+    assert!(run("", &["inspect", dir]).out.contains("node 2 of the cluster \"test\""));
+    let backup = old.folder.path().join("backup");
+    let backup = backup.to_str().unwrap();
+    assert_eq!(run("", &["recover", dir, backup]).code, 0);
+    assert!(run("", &["inspect", backup]).out.contains("a sound backup"));
+    run(&restored(backup).await.addresses(), &["get", "fruit"]).prints("apple");
+}
+
+#[tokio::test]
+async fn replicas_with_one_command_line_found_grow_and_heal() {
+    let mut cluster = Processes::prepare(4, "");
+    let pattern = || free_address().replace("127.0.0.1", "127.0.0.1{}");
+    let raft = pattern();
+    let http = pattern();
+    let config = cluster.folder.path().join("cluster.yaml");
+    let text =
+        format!("cluster: kv\nreplicas: {{ founders: 3, raft: '{raft}', http: '{http}' }}\n");
+    std::fs::write(&config, text).unwrap();
+    cluster.http = (0..4).map(|ordinal| http.replace("{}", &ordinal.to_string())).collect();
+    let start = |cluster: &mut Processes, ordinal: usize| {
+        let mut command = program("");
+        command.arg("serve").env("KV_CONFIG", &config).env("HOSTNAME", format!("kv-{ordinal}"));
+        cluster.children[ordinal] = Some(command.stdout(Stdio::null()).spawn().unwrap());
+    };
+    let votes = async |cluster: &Processes, ordinal: usize| {
+        let answer = try_send(&cluster.http[ordinal], "GET", "/cluster/status", &[], "", PATIENCE);
+        answer.await.is_ok_and(|answer| {
+            let own = &answer.json()["nodes"][ordinal]["status"];
+            own["members"][ordinal]["is_voter"] == true && own["notice"].is_null()
+        })
+    };
+    for ordinal in 0..4 {
+        start(&mut cluster, ordinal);
+    }
+    eventually("the fourth votes", async || votes(&cluster, 3).await).await;
+    run(&cluster.addresses(), &["put", "fruit", "apple"]);
+
+    cluster.kill(0);
+    std::fs::remove_dir_all(cluster.folder.path().join("data/kv-0")).unwrap();
+    start(&mut cluster, 0);
+    eventually("the first votes again", async || votes(&cluster, 0).await).await;
+    // The quorum needs it now.
+    cluster.kill(1);
+    run(&cluster.http[0], &["get", "fruit"]).prints("apple");
+}

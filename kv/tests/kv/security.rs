@@ -1,0 +1,184 @@
+//! Certificates, and permissions over time.
+
+use crate::api::{connect, next, put};
+use crate::common::{Cluster, PATIENCE, eventually, send};
+use kv::config::Tls;
+use kv::proto::etcdserverpb::auth_client::AuthClient;
+use kv::proto::etcdserverpb::kv_client::KvClient;
+use kv::proto::etcdserverpb::{Empty, User, UserRole};
+use kv::proto::kv::node_client::NodeClient;
+use kv::proto::v3electionpb::LeaderRequest;
+use kv::proto::v3electionpb::election_client::ElectionClient;
+use little_raft_sim::free_address;
+use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
+use rcgen::{
+    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, date_time_ymd,
+};
+use serde_json::{Value, json};
+use std::path::Path;
+use tempfile::TempDir;
+use tokio::time::timeout;
+use tonic::Code;
+use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
+
+struct Authority {
+    issuer: CertifiedIssuer<'static, KeyPair>,
+}
+
+impl Authority {
+    fn new() -> Authority {
+        let mut params = CertificateParams::default();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
+        Authority { issuer }
+    }
+
+    /// Writes the files of a node, whose certificate expires when this year begins.
+    fn write_node(&self, dir: &Path, year: i32) {
+        let mut params = CertificateParams::new(["127.0.0.1".to_string()]).unwrap();
+        params.distinguished_name.push(DnType::CommonName, "node");
+        params.extended_key_usages = vec![ClientAuth, ServerAuth];
+        params.not_after = date_time_ymd(year, 1, 1);
+        let key = KeyPair::generate().unwrap();
+        let certificate = params.signed_by(&key, &self.issuer).unwrap();
+        std::fs::write(dir.join("ca.pem"), self.issuer.pem()).unwrap();
+        std::fs::write(dir.join("node.pem"), certificate.pem()).unwrap();
+        std::fs::write(dir.join("node.key"), key.serialize_pem()).unwrap();
+    }
+
+    /// A connection with the certificate of a user, or without one.
+    fn connect(&self, address: &str, user: Option<&str>) -> Channel {
+        let mut tls =
+            ClientTlsConfig::new().ca_certificate(Certificate::from_pem(self.issuer.pem()));
+        if let Some(user) = user {
+            let mut params = CertificateParams::default();
+            params.distinguished_name.push(DnType::CommonName, user);
+            params.extended_key_usages = vec![ClientAuth];
+            let key = KeyPair::generate().unwrap();
+            let certificate = params.signed_by(&key, &self.issuer).unwrap();
+            tls = tls.identity(Identity::from_pem(certificate.pem(), key.serialize_pem()));
+        }
+        let endpoint = Endpoint::from_shared(format!("https://{address}")).unwrap();
+        endpoint.tls_config(tls).unwrap().connect_lazy()
+    }
+}
+
+async fn try_put(channel: Channel) -> Result<(), Code> {
+    KvClient::new(channel).put(put("a", 0)).await.map(drop).map_err(|status| status.code())
+}
+
+/// One node that requires certificates. Its files are in `dir`.
+async fn start_with_tls(dir: &Path) -> Cluster {
+    Cluster::start_with(1, |config| {
+        config.nodes[0].metrics = Some(free_address());
+        config.tls = Some(Tls {
+            authority: dir.join("ca.pem"),
+            certificate: dir.join("node.pem"),
+            key: dir.join("node.key"),
+            clients: true,
+            require_client_certificates: true,
+        });
+    })
+    .await
+}
+
+#[tokio::test]
+async fn a_certificate_is_required_and_names_the_user() {
+    let dir = TempDir::new().unwrap();
+    let authority = Authority::new();
+    authority.write_node(dir.path(), 2200);
+    let cluster = start_with_tls(dir.path()).await;
+    let user = |name| authority.connect(cluster.address(0), name);
+    assert!(try_put(user(None)).await.is_err());
+    assert_eq!(try_put(user(Some("ann"))).await, Ok(()));
+
+    let mut auth = AuthClient::new(user(Some("root")));
+    auth.user_add(User { name: "root".into(), ..User::default() }).await.unwrap();
+    auth.user_grant_role(UserRole { user: "root".into(), role: "root".into() }).await.unwrap();
+    auth.auth_enable(Empty {}).await.unwrap();
+    assert_eq!(try_put(user(Some("ann"))).await, Err(Code::PermissionDenied));
+    assert_eq!(try_put(user(Some("root"))).await, Ok(()));
+
+    let as_node = authority.connect(&cluster.config.nodes[0].raft, Some("root"));
+    assert!(NodeClient::new(as_node).ping(Empty {}).await.is_err(), "a client is no node");
+    cluster.end().await;
+}
+
+#[tokio::test]
+async fn renewed_certificates_are_used_without_a_restart() {
+    let dir = TempDir::new().unwrap();
+    let old = Authority::new();
+    old.write_node(dir.path(), 2200);
+    let cluster = start_with_tls(dir.path()).await;
+    let years_left = async || {
+        let text = send(cluster.monitoring(0), "GET", "/metrics", &[], "").await.text();
+        let line = text.lines().find(|it| it.starts_with("little_raft_certificate_seconds_left"));
+        let (_, seconds) = line.unwrap().rsplit_once(' ').unwrap();
+        seconds.parse::<f64>().unwrap() / 86_400.0 / 365.0
+    };
+    let before = years_left().await;
+    let open = old.connect(cluster.address(0), Some("ann"));
+    try_put(open.clone()).await.unwrap();
+
+    let new = Authority::new();
+    new.write_node(dir.path(), 2300);
+    eventually("the metric follows", async || years_left().await > before + 99.0).await;
+    try_put(new.connect(cluster.address(0), Some("ann"))).await.unwrap();
+    assert!(try_put(old.connect(cluster.address(0), Some("ann"))).await.is_err());
+    try_put(open).await.unwrap();
+    cluster.end().await;
+}
+
+/// A node with a root token, and the token of a user who has the role root.
+async fn start_with_user() -> (Cluster, String) {
+    let root = Some(kv::api::sha256("root"));
+    let cluster = Cluster::start_with(1, |config| config.root_token_sha256 = root).await;
+    let user = json!({ "name": "ann", "password": "pear" });
+    as_root(&cluster, "auth/user/add", &user).await;
+    as_root(&cluster, "auth/user/grant", &json!({ "user": "ann", "role": "root" })).await;
+    let login = as_root(&cluster, "auth/authenticate", &user).await;
+    (cluster, login["token"].as_str().unwrap().to_string())
+}
+
+async fn as_root(cluster: &Cluster, path: &str, body: &Value) -> Value {
+    let headers = [("authorization", "root")];
+    let path = format!("/v3/{path}");
+    send(cluster.address(0), "POST", &path, &headers, body.to_string()).await.ok().json()
+}
+
+#[tokio::test]
+async fn a_stream_ends_with_the_token_that_has_opened_it() {
+    let (cluster, token) = start_with_user().await;
+    as_root(&cluster, "election/campaign", &json!({ "name": "ZQ==" })).await;
+    let mut request = tonic::Request::new(LeaderRequest { name: "e".into() });
+    request.metadata_mut().insert("token", token.parse().unwrap());
+    let mut client = ElectionClient::new(connect(&cluster, 0).await);
+    let mut leaders = client.observe(request).await.unwrap().into_inner();
+    next(&mut leaders).await;
+    as_root(&cluster, "auth/user/changepw", &json!({ "name": "ann", "password": "plum" })).await;
+    let end = timeout(PATIENCE, leaders.message()).await.unwrap().unwrap_err();
+    assert_eq!(end.code(), Code::Unauthenticated);
+    cluster.end().await;
+}
+
+#[tokio::test]
+async fn what_a_backup_knows_of_a_user_is_no_token_and_no_password() {
+    let (cluster, token) = start_with_user().await;
+    let file = cluster.folder.path().join("backup");
+    cluster.database(0).backup(file.clone()).await.unwrap();
+    let backup = String::from_utf8_lossy(&std::fs::read(file).unwrap()).into_owned();
+    let (_, secret) = token.rsplit_once('.').unwrap();
+    assert!(!backup.contains(secret) && !backup.contains("pear"));
+
+    let digest = kv::api::sha256(&token);
+    let hash = regex::Regex::new(r"\$2b\$10\$.{53}").unwrap().find(&backup).unwrap().as_str();
+    assert!(backup.contains(&digest));
+    for known in [&digest, hash] {
+        let forged = format!("ann.{known}");
+        let headers = [("authorization", forged.as_str())];
+        send(cluster.address(0), "GET", "/kv/a", &headers, "").await.is(401, "invalid auth token");
+        let login = json!({ "name": "ann", "password": known }).to_string();
+        cluster.post(0, "/v3/auth/authenticate", &login).await.is(400, "authentication failed");
+    }
+    cluster.end().await;
+}
