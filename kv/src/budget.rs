@@ -296,7 +296,7 @@ impl RequestMemory {
     /// Waits until a write may have a large answer. Give the charge to [`Self::attach`] when the
     /// answer is there.
     pub(crate) async fn charge_answer(&self, bytes: usize) -> Result<Charge, Status> {
-        self.budget().answers.charge_within(bytes, self.budget().patience).await
+        self.budget().answers.charge(bytes).await
     }
 
     /// Lets the next frame of the answer carry a charge.

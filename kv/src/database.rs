@@ -20,7 +20,7 @@ use little_raft_node::{Call, CallError, Client, Connect, Node, NodeBuilder, Node
 use metrics::{Counter, counter};
 use prost::Message;
 use std::io;
-use std::mem::take;
+use std::mem::{replace, take};
 use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -33,6 +33,8 @@ use tokio::time::{Instant, timeout};
 const MAX_BATCH: usize = 1 << 20;
 /// How often this node looks whether it must make a call of its own.
 const TICK: Duration = Duration::from_millis(100);
+/// The leader looks at the leases at least this often. No new one expires sooner.
+const LEASE_CHECK: Duration = Duration::from_secs(1);
 /// How long the leader waits for a member that has not started, before it tries the next one.
 const ADD_ATTEMPT: Duration = Duration::from_secs(2);
 
@@ -212,7 +214,8 @@ impl Database {
             renewals,
             reads,
         });
-        tokio::spawn(make_own_calls(database.clone()));
+        tokio::spawn(announce(database.clone()));
+        tokio::spawn(expire_leases(database.clone()));
         tokio::spawn(add_unstarted_members(database.clone()));
         Ok(database)
     }
@@ -333,6 +336,12 @@ impl Database {
         let outcome = outcome.await.unwrap_or(Err(Failure::Stopped))?;
         let outcome = Outcome::decode(outcome).ok().and_then(|outcome| outcome.result);
         outcome.ok_or(Failure::OutcomeUnknown)
+    }
+
+    /// Carries out a command of the node itself, past all queues. The store shows whether it was done.
+    async fn make_own_call(&self, action: Action) {
+        let command = own_command(action).encode_to_vec().into();
+        let _ = self.client.apply(vec![command], retention(&self.config)).await;
     }
 
     /// Waits while an election may be underway. If there has been no leader for longer than that, clients learn
@@ -533,32 +542,48 @@ async fn latest_store(client: &StoreClient, store: &mut Stores) -> Result<Arc<St
     latest.clone().ok_or(Failure::NotCurrent)
 }
 
-/// Makes the calls that do not come from clients, while the node runs: it announces this node, and
-/// makes the first call of a term, with which the time of the leases begins anew.
-async fn make_own_calls(database: Arc<Database>) {
+/// While the node runs, keeps its name and its address for clients in the store.
+async fn announce(database: Arc<Database>) {
     let own = &database.own;
     let id = own.id as u64;
     let record = NodeRecord { id, name: own.name.clone(), http: own.http.clone(), unstarted: None };
     loop {
         tokio::time::sleep(TICK).await;
         let Some(status) = database.node_status() else { return };
-        let Some(leader) = status.leader else { continue };
-        let Ok(store) = database.store() else { continue };
-        let mut commands = Vec::new();
-        if let Some(member) = status.members.get(&own.id) {
-            let known = store.nodes().get(&id);
-            // A voter stays unstarted until it votes, or the leader would not finish adding it.
-            let unstarted = known.and_then(|known| known.unstarted.as_ref());
-            let is_added = unstarted.is_none_or(|planned| planned.is_learner || member.is_voter);
-            if is_added && known != Some(&record) {
-                commands.push(own_command(Action::Announce(record.clone())).encode_to_vec().into());
-            }
+        let Some(member) = status.members.get(&own.id) else { continue };
+        let Ok(known) = database.store().map(|store| store.nodes().get(&id).cloned()) else {
+            continue;
+        };
+        // A voter stays unstarted until it votes, or the leader would not finish adding it.
+        let unstarted = known.as_ref().and_then(|known| known.unstarted.as_ref());
+        let is_added = unstarted.is_none_or(|planned| planned.is_learner || member.is_voter);
+        if status.leader.is_some() && is_added && known.as_ref() != Some(&record) {
+            database.make_own_call(Action::Announce(record.clone())).await;
         }
-        let is_new_term = store.term() < status.term as u64;
-        let must_renew = leader == own.id && is_new_term && store.lease_count() > 0;
-        drop(store);
-        if must_renew || !commands.is_empty() {
-            let _ = database.client.apply(commands, retention(&database.config)).await;
+    }
+}
+
+/// While this node leads, ends the leases whose time is over.
+///
+/// The time of a log entry will not do for that: a leader that has lost its quorum goes on writing
+/// entries for a while, in which no renewal succeeds, and they may be committed later. The time of a
+/// linearizable read is one at which there was a quorum.
+async fn expire_leases(database: Arc<Database>) {
+    let mut pause = TICK;
+    while database.is_running() {
+        tokio::time::sleep(replace(&mut pause, TICK)).await;
+        let next_expiry = || database.store().ok()?.next_expiry();
+        if database.leader() != Some(database.own.id) || next_expiry().is_none() {
+            continue;
+        }
+        let Ok(now) = database.cluster_time().await else { continue };
+        let Some(next) = next_expiry() else { continue };
+        // The first call of a term renews all leases, so it should come early.
+        let is_new_term = database.store().is_ok_and(|store| store.term() < database.term());
+        if next <= now || is_new_term {
+            database.make_own_call(Action::ExpireLeases(now)).await;
+        } else {
+            pause = Duration::from_millis(next - now).clamp(TICK, LEASE_CHECK);
         }
     }
 }

@@ -136,23 +136,19 @@ impl Store {
         cluster_time()
     }
 
-    fn next_expiry(&self) -> Option<SystemTime> {
+    fn next_compaction(&self) -> Option<SystemTime> {
         if self.is_restored {
             return Some(UNIX_EPOCH);
         }
         let keep = self.history_milliseconds.saturating_add(COMPACTION_DELAY);
-        let compaction = self.history.superseded_at().map(|time| time.saturating_add(keep));
-        let next = compaction.into_iter().chain(self.leases.next_expiry()).min()?;
+        let next = self.history.superseded_at()?.saturating_add(keep);
         UNIX_EPOCH.checked_add(Duration::from_millis(next))
     }
 
-    /// Ends the leases, and the history, whose time is over.
-    #[call_at(next_expiry)]
-    fn expire(&mut self) {
+    /// Ends the history whose time is over, and that of a backup.
+    #[call_at(next_compaction)]
+    fn compact_by_age(&mut self) {
         self.begin_call();
-        while let Some(lease) = self.leases.take_expired(self.time) {
-            self.delete_all(&lease);
-        }
         self.history.compact_until(self.time.saturating_sub(self.history_milliseconds));
         self.history.release(self.time);
     }
@@ -243,6 +239,11 @@ impl Store {
             Action::Forget(id) => drop(self.nodes.remove(&id)),
             Action::ActivateAlarm(member) => drop(self.alarms.insert(member)),
             Action::DeactivateAlarm(member) => drop(self.alarms.remove(&member)),
+            Action::ExpireLeases(time) => {
+                while let Some(lease) = self.leases.take_expired(time) {
+                    self.delete_all(&lease);
+                }
+            }
             Action::Import(import) => self.import(import),
             other => self.access.change(other)?,
         }
@@ -483,6 +484,11 @@ impl Store {
     /// The number of leases.
     pub fn lease_count(&self) -> usize {
         self.leases.len()
+    }
+
+    /// When the next lease expires: the cluster time, in milliseconds since 1970.
+    pub fn next_expiry(&self) -> Option<u64> {
+        self.leases.next_expiry()
     }
 
     /// A lease.

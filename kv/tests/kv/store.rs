@@ -259,11 +259,17 @@ fn a_lease_ends_in_time_but_not_while_the_cluster_is_away() {
             put(&mut store, "moved", "");
         })
     });
-    // The first entry after an hour without a leader, in which no client could renew its lease.
-    at_term(2, || at(second(3600), || run_timers(&mut store)));
-    at_term(2, || at(second(3604), || run_timers(&mut store)));
+    let expire = |store: &mut Store, term: usize, now: u64| {
+        let action = Action::ExpireLeases((1_000_000 + now) * 1000);
+        at_term(term, || at(second(now), || act(store, action)));
+    };
+    // The leader has lost its quorum, and still writes entries that are committed later.
+    at_term(1, || at(second(6), || put(&mut store, "other", "")));
+    // After an hour without a leader, in which no client could renew its lease.
+    expire(&mut store, 2, 3600);
+    expire(&mut store, 2, 3604);
     assert!(store.get(b"short").is_some());
-    at_term(2, || at(second(3605), || run_timers(&mut store)));
+    expire(&mut store, 2, 3605);
     assert!(store.get(b"short").is_none());
     assert!(store.get(b"long").is_some() && store.get(b"moved").is_some());
     let latest = store.changes(store.revision()).next().unwrap();

@@ -1,0 +1,78 @@
+# Three replicas with TLS, in the namespace `default`. Before this, make their Secret:
+#
+#   kv init config --replicas 'kv-{}.kv.default.svc'
+#   cd config && kubectl create secret generic kv \
+#     --from-file=cluster.yaml --from-file=ca.pem --from-file=replica.pem --from-file=replica.key
+#
+# Clients connect to https://kv.default.svc:2379. To grow, raise `replicas` here. To shrink, run
+# `kv members remove kv-4` first.
+apiVersion: v1
+kind: Service
+metadata: { name: kv }
+spec:
+  clusterIP: None
+  # No node is ready before the nodes have found each other.
+  publishNotReadyAddresses: true
+  selector: { app: kv }
+  ports:
+    - { name: raft, port: 7101 }
+    - { name: clients, port: 2379 }
+    - { name: metrics, port: 7201 }
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: { name: kv }
+spec:
+  serviceName: kv
+  replicas: 3
+  # For the same reason.
+  podManagementPolicy: Parallel
+  # A replica that was removed does not join again. An empty one does.
+  persistentVolumeClaimRetentionPolicy: { whenScaled: Delete }
+  selector: { matchLabels: { app: kv } }
+  template:
+    metadata: { labels: { app: kv } }
+    spec:
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector: { matchLabels: { app: kv } }
+      containers:
+        - name: kv
+          image: kv
+          command: [kv, serve]
+          env: [{ name: KV_CONFIG, value: /etc/kv/cluster.yaml }]
+          ports:
+            - { name: raft, containerPort: 7101 }
+            - { name: clients, containerPort: 2379 }
+            - { name: metrics, containerPort: 7201 }
+          volumeMounts:
+            - { name: data, mountPath: /var/lib/kv }
+            - { name: config, mountPath: /etc/kv, readOnly: true }
+          # The port opens when the snapshot is loaded.
+          startupProbe:
+            httpGet: { path: /livez, port: 7201 }
+            periodSeconds: 2
+            failureThreshold: 300
+          readinessProbe:
+            httpGet: { path: /readyz, port: 7201 }
+            periodSeconds: 2
+            timeoutSeconds: 5
+          livenessProbe:
+            httpGet: { path: /livez, port: 7201 }
+            timeoutSeconds: 5
+            failureThreshold: 6
+      volumes: [{ name: config, secret: { secretName: kv } }]
+  volumeClaimTemplates:
+    - metadata: { name: data }
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources: { requests: { storage: 10Gi } }
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata: { name: kv }
+spec:
+  maxUnavailable: 1
+  selector: { matchLabels: { app: kv } }
