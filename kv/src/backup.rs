@@ -24,11 +24,13 @@ const IMPORT_TIMEOUT: Duration = Duration::from_secs(120);
 const BBOLT_MAGIC: u32 = 0xED0C_DAED;
 const BBOLT_PAGE_HEADER: usize = 16;
 
-/// `etcdctl snapshot save` accepts only backups whose length is a multiple of this, before the checksum.
+/// `etcdctl snapshot save` accepts only backups whose length is a multiple of this, before the
+/// checksum.
 const BACKUP_BLOCK: u64 = 512;
 const CHECKSUM: usize = 32;
 
-/// What follows a backup when it is sent: zeros, and its length. A checksum of everything comes last.
+/// What follows a backup when it is sent: zeros, and its length. A checksum of everything comes
+/// last.
 pub(crate) fn backup_trailer(length: u64) -> Vec<u8> {
     let zeros = BACKUP_BLOCK - (length + 8) % BACKUP_BLOCK;
     let mut trailer = vec![0; zeros as usize];

@@ -1,7 +1,8 @@
 //! Requests that travel together. A call is work for all nodes, however few requests it has.
 //!
-//! A client that has got its answer often sends the next request at once. So after a call with many requests, the next
-//! one waits a little for as many. With few clients, or after a pause, nothing waits.
+//! A client that has got its answer often sends the next request at once. So after a call with many
+//! requests, the next one waits a little for as many. With few clients, or after a pause, nothing
+//! waits.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -62,8 +63,9 @@ mod tests {
     use tokio::sync::mpsc::unbounded_channel;
     use tokio::time::sleep;
 
-    /// After a call with so many requests that took so long, others arrive after these pauses. Returns how many the next
-    /// call gets, and when. All times are milliseconds on a simulated clock.
+    /// After a call with so many requests that took so long, others arrive after these pauses.
+    /// Returns how many the next call gets, and when. All times are milliseconds on a simulated
+    /// clock.
     async fn next_call(requests: usize, took: u64, pauses: &'static [u64]) -> (usize, u128) {
         let (sender, new) = unbounded_channel();
         let mut batches = Batches::new(new);

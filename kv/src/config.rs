@@ -28,7 +28,8 @@ pub struct Config {
     pub cluster: String,
     /// The nodes.
     pub nodes: Vec<NodeConfig>,
-    /// If the nodes are numbered replicas: what their addresses look like. `nodes` has the founders.
+    /// If the nodes are numbered replicas: what their addresses look like. `nodes` has the
+    /// founders.
     pub replicas: Option<Replicas>,
     /// Each node has a folder of its name in here.
     pub data_directory: PathBuf,
@@ -45,7 +46,8 @@ pub struct Config {
     pub history: Duration,
     /// How often a watch that asks for it is told the current revision.
     pub watch_progress: Duration,
-    /// The version of etcd that nodes report, as `major.minor.patch`. Clients choose features by it.
+    /// The version of etcd that nodes report, as `major.minor.patch`. Clients choose features by
+    /// it.
     pub etcd_version: String,
     /// Larger requests are refused.
     pub limits: Limits,
@@ -365,7 +367,8 @@ impl Config {
     }
 }
 
-/// Removes the line number from the message of the parser, because [`ConfigError`] shows it in front.
+/// Removes the line number from the message of the parser, because [`ConfigError`] shows it in
+/// front.
 fn without_location(text: String) -> String {
     let text = text.strip_prefix("error: ").map(str::to_string).unwrap_or(text);
     let location = text.find("line ").filter(|at| text[*at..].contains("column"));

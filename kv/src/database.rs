@@ -1,7 +1,8 @@
 //! A running node with its store.
 //!
-//! Writes that arrive together are sent as one call. Reads that arrive together share one question to the
-//! leader, and are then answered from the store of this node. `batches` decides what "together" means.
+//! Writes that arrive together are sent as one call. Reads that arrive together share one question
+//! to the leader, and are then answered from the store of this node. `batches` decides what
+//! "together" means.
 
 use crate::batches::{Batches, ENOUGH, LONGEST_WAIT, MANY};
 use crate::budget::{Budget, Charge};
@@ -28,8 +29,8 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout};
 
-/// A call gets no further writes when it has this many bytes. With the last one, it must have less than the 4 MB that a
-/// node takes in.
+/// A call gets no further writes when it has this many bytes. With the last one, it must have less
+/// than the 4 MB that a node takes in.
 const MAX_BATCH: usize = 1 << 20;
 /// How often this node looks whether it must make a call of its own.
 const TICK: Duration = Duration::from_millis(100);
@@ -338,14 +339,15 @@ impl Database {
         outcome.ok_or(Failure::OutcomeUnknown)
     }
 
-    /// Carries out a command of the node itself, past all queues. The store shows whether it was done.
+    /// Carries out a command of the node itself, past all queues. The store shows whether it was
+    /// done.
     async fn make_own_call(&self, action: Action) {
         let command = own_command(action).encode_to_vec().into();
         let _ = self.client.apply(vec![command], retention(&self.config)).await;
     }
 
-    /// Waits while an election may be underway. If there has been no leader for longer than that, clients learn
-    /// at once that nothing was done, and can ask another node.
+    /// Waits while an election may be underway. If there has been no leader for longer than that,
+    /// clients learn at once that nothing was done, and can ask another node.
     async fn wait_for_leader(&self) -> Result<(), Failure> {
         let Role { leader, since, .. } = *self.role.borrow();
         if leader.is_some() {
@@ -482,8 +484,8 @@ async fn carry_out_writes(
         let began = Instant::now();
         let call = client.apply(commands, retention);
         let answering = tokio::spawn(answer_writes(call, waiting, room));
-        // With many clients, what arrives meanwhile goes into the next call. Few clients are faster if their calls
-        // overlap, and so are full calls.
+        // With many clients, what arrives meanwhile goes into the next call. Few clients are faster
+        // if their calls overlap, and so are full calls.
         if (MANY..ENOUGH).contains(&requests) && size < MAX_BATCH {
             let _ = timeout(LONGEST_WAIT, answering).await;
         }
@@ -511,8 +513,8 @@ async fn answer_writes(call: Call<Vec<Bytes>>, waiting: Vec<Write>, _room: Owned
     }
 }
 
-/// Asks the leader how far it is, waits until this node is there, and gives its store to all reads that had
-/// arrived before the question.
+/// Asks the leader how far it is, waits until this node is there, and gives its store to all reads
+/// that had arrived before the question.
 async fn answer_reads(
     mut reads: Batches<Reply<Arc<Store>>>, client: StoreClient, mut store: Stores,
     patience: Duration,
@@ -566,8 +568,8 @@ async fn announce(database: Arc<Database>) {
 /// While this node leads, ends the leases whose time is over.
 ///
 /// The time of a log entry will not do for that: a leader that has lost its quorum goes on writing
-/// entries for a while, in which no renewal succeeds, and they may be committed later. The time of a
-/// linearizable read is one at which there was a quorum.
+/// entries for a while, in which no renewal succeeds, and they may be committed later. The time of
+/// a linearizable read is one at which there was a quorum.
 async fn expire_leases(database: Arc<Database>) {
     let mut pause = TICK;
     while database.is_running() {

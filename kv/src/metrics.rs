@@ -1,4 +1,5 @@
-//! The metrics of a node: those of the library, and kv's own under the names that etcd has for them.
+//! The metrics of a node: those of the library, and kv's own under the names that etcd has for
+//! them.
 
 use metrics::{
     Counter, Gauge, Histogram, HistogramFn, Key, KeyName, Metadata, Recorder, SharedString, Unit,

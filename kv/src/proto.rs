@@ -51,8 +51,8 @@ pub(crate) fn grpc_frame_length(start: &[u8]) -> Option<usize> {
     Some(GRPC_PREFIX.saturating_add(u32::from_be_bytes(length) as usize))
 }
 
-/// Reads and writes the messages of a call. By default, each call begins with two buffers of 8 KB. Most need far less,
-/// and small ones are faster to allocate.
+/// Reads and writes the messages of a call. By default, each call begins with two buffers of 8 KB.
+/// Most need far less, and small ones are faster to allocate.
 pub struct SmallBuffers<T, U>(PhantomData<(T, U)>);
 
 /// The size of a buffer at first. It grows if a message needs more.

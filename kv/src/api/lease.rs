@@ -15,7 +15,8 @@ use futures_util::stream::{self, StreamExt, TryStreamExt};
 use std::sync::Arc;
 use tonic::{Request, Response, Status, Streaming};
 
-/// So many renewals of one stream are carried out at the same time. A client sends those of all its leases through one.
+/// So many renewals of one stream are carried out at the same time. A client sends those of all its
+/// leases through one.
 const RENEWALS_AT_ONCE: usize = 1000;
 
 impl Server {

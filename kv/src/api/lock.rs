@@ -1,4 +1,5 @@
-//! Locks and elections. They are keys with leases: who has created the oldest one with a prefix holds the lock, or leads.
+//! Locks and elections. They are keys with leases: who has created the oldest one with a prefix
+//! holds the lock, or leads.
 
 use crate::api::{Answer, Answers, Client, Server, client_of, wrong_answer};
 use crate::database::Failure;
@@ -41,7 +42,8 @@ struct Place {
     name: Bytes,
     key: Bytes,
     created: i64,
-    /// The revision of the store when the caller asked for it. That is later than `created` if it had the place already.
+    /// The revision of the store when the caller asked for it. That is later than `created` if it
+    /// had the place already.
     asked: i64,
     is_kept: bool,
 }
@@ -51,8 +53,8 @@ impl Drop for Place {
         if self.is_kept {
             return;
         }
-        // The key that holds the lock stays. The client may have asked again with the same lease, here or at another
-        // node, and been told that it has the lock.
+        // The key that holds the lock stays. The client may have asked again with the same lease,
+        // here or at another node, and been told that it has the lock.
         let deletion = delete_if_created(self.key.clone(), self.created);
         let txn = TxnRequest {
             compare: none_is_older(&self.name, self.created),
@@ -115,9 +117,10 @@ fn as_unknown(status: Status) -> Status {
 }
 
 impl Server {
-    /// Waits until the caller has the oldest key with a name. If it has brought no lease, it gets one that it is not told
-    /// of. So this node renews that lease, and revokes it if this call is given up. A lock has no value.
-    /// Returns the key, and the revision of the store when the caller asked for it.
+    /// Waits until the caller has the oldest key with a name. If it has brought no lease, it gets
+    /// one that it is not told of. So this node renews that lease, and revokes it if this call is
+    /// given up. A lock has no value. Returns the key, and the revision of the store when the
+    /// caller asked for it.
     async fn obtain(
         self: &Arc<Self>, request: Request<LockRequest>, value: Option<Bytes>,
     ) -> Result<(LeaderKey, i64), Status> {
@@ -129,7 +132,8 @@ impl Server {
             lease = self.grant(&client, grant).await?.id;
             tokio::spawn(self.clone().maintain_lease(client.clone(), lease, obtained));
         }
-        // This goes on even if the caller does not wait for it. Then the place is dropped, and so given up.
+        // This goes on even if the caller does not wait for it. Then the place is dropped, and so
+        // given up.
         let entering = tokio::spawn(self.clone().enter_queue(client, name.clone(), lease, value));
         let mut place = entering.await.map_err(|_| Failure::Stopped)??;
         self.wait_for_turn(&place).await?;

@@ -134,8 +134,8 @@ impl Server {
         async move { drop(is_stopping.wait_for(|is_stopping| *is_stopping).await) }
     }
 
-    /// Returns the error with which a stream ends when the node is being stopped. After this error, clients go on at
-    /// another node. After a plain end, they give up.
+    /// Returns the error with which a stream ends when the node is being stopped. After this error,
+    /// clients go on at another node. After a plain end, they give up.
     fn stopped(&self) -> impl Future<Output = Status> + Send + use<> {
         self.stopping().map(|()| Failure::Stopped.into())
     }
@@ -178,8 +178,9 @@ impl Server {
         *header = self.header(revision);
     }
 
-    /// The store of this node, which needs no leader. A follower answers a write before its own store has it. So it
-    /// catches up first, if it can do that soon: a client that stays at one node expects to see its own writes.
+    /// The store of this node, which needs no leader. A follower answers a write before its own
+    /// store has it. So it catches up first, if it can do that soon: a client that stays at one
+    /// node expects to see its own writes.
     async fn own_store(&self) -> Result<Arc<Store>, Failure> {
         if self.database.store()?.revision() < self.answered.load(Ordering::Relaxed) {
             let (shortest_timeout, _) = self.database.config().election_timeout;

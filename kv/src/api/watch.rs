@@ -236,7 +236,8 @@ impl WatchStream {
     }
 
     /// At the end of a round: tells that everything up to its revision was sent. A watch that began
-    /// at a node which is further ahead is told nothing, or it would go on from too early a revision.
+    /// at a node which is further ahead is told nothing, or it would go on from too early a
+    /// revision.
     fn report_progress(&mut self) {
         let revision = self.revision;
         let has_begun = |watch: &Watch| watch.start <= revision + 1;
@@ -342,7 +343,8 @@ impl WatchStream {
         let WatchStream { server, client, revision, .. } = &*self;
         let Some(watch) = self.watches.get(&id) else { return Ok(None) };
         let build = || {
-            // While the budget is full, one write at a time is most likely small enough not to wait.
+            // While the budget is full, one write at a time is most likely small enough not to
+            // wait.
             let has_room = client.memory.has_room_for_answer(2 * MAX_EVENTS);
             let max_bytes = if has_room { MAX_EVENTS } else { 0 };
             let store = server.database.store()?;

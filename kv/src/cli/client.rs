@@ -113,7 +113,8 @@ impl Client {
         Ok(client)
     }
 
-    /// Calls a method of a service at one node after the other until one has answered, or time is up.
+    /// Calls a method of a service at one node after the other until one has answered, or time is
+    /// up.
     pub(crate) async fn call<Q: Clone, A, S>(
         &self, repeat: Repeat, question: Q, service: fn(Channel) -> S,
         method: impl AsyncFn(&mut S, Request<Q>) -> Result<Response<A>, Status>,

@@ -1,4 +1,5 @@
-//! `kv init`: writes a configuration that works without changes, with certificates and a root token.
+//! `kv init`: writes a configuration that works without changes, with certificates and a root
+//! token.
 
 use crate::cli::failure::Failure;
 use clap::Args;

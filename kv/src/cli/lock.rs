@@ -54,7 +54,8 @@ struct Held {
     ttl: Duration,
     /// The machine time at which the program must begin to end, unless the lease is renewed.
     deadline: Receiver<Duration>,
-    /// The revision at which it was created. It is greater each time, so that others can recognize an old holder.
+    /// The revision at which it was created. It is greater each time, so that others can recognize
+    /// an old holder.
     revision: i64,
 }
 
@@ -136,7 +137,8 @@ async fn take(
 ) -> Result<(String, i64), Failure> {
     let campaign = CampaignRequest { name: name.into(), lease, value: value.into() };
     loop {
-        // The key belongs to the lease, so a second attempt continues the first one. It may take any time.
+        // The key belongs to the lease, so a second attempt continues the first one. It may take
+        // any time.
         let mut client = client.clone();
         client.timeout = LONGEST_WAIT;
         let campaign = campaign.clone();
@@ -243,6 +245,9 @@ async fn renew_until_lost(
         tokio::time::sleep(pause).await;
         let started = machine_time();
         let left = deadline.borrow().saturating_sub(started);
+        if left.is_zero() {
+            return Loss::Expiring("its lease was not renewed in time".into());
+        }
         client.timeout = left;
         match tokio::time::timeout(left, renew(&client, lease)).await {
             Err(_) => return Loss::Expiring("no node could be reached in time".into()),

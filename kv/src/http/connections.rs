@@ -69,7 +69,8 @@ pub(crate) struct ClientConnection {
 }
 
 impl ClientConnection {
-    /// Counts this moment as a request, so that this node does not close the connection. Returns false if it is closed.
+    /// Counts this moment as a request, so that this node does not close the connection. Returns
+    /// false if it is closed.
     pub(crate) fn keep_open(&self) -> bool {
         self.activity.upgrade().map(Busy::new).is_some()
     }
@@ -94,8 +95,8 @@ impl Drop for Busy {
     }
 }
 
-/// Serves clients until `stop`, or until the node fails. Then it answers what is underway, and stops the node,
-/// which hands its leadership over first.
+/// Serves clients until `stop`, or until the node fails. Then it answers what is underway, and
+/// stops the node, which hands its leadership over first.
 ///
 /// # Errors
 /// What has stopped the node, or that the address for metrics is in use.

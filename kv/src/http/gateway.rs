@@ -155,8 +155,8 @@ fn read_messages(method: &MethodDescriptor, json: &[u8]) -> serde_json::Result<B
     Ok(frames.freeze())
 }
 
-/// Removes what etcd ignores: unknown fields, and line breaks in base 64. The option of `prost_reflect` for unknown
-/// fields would also read a misspelled `NOT_EQUAL` as `EQUAL`.
+/// Removes what etcd ignores: unknown fields, and line breaks in base 64. The option of
+/// `prost_reflect` for unknown fields would also read a misspelled `NOT_EQUAL` as `EQUAL`.
 fn remove_ignored(value: &mut Value, kind: &Kind) {
     match (value, kind) {
         (Value::Array(list), _) => list.iter_mut().for_each(|entry| remove_ignored(entry, kind)),

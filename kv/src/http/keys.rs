@@ -93,8 +93,8 @@ fn etag(revision: i64) -> HeaderValue {
     HeaderValue::try_from(format!("\"{revision}\"")).unwrap_or(HeaderValue::from_static("\"0\""))
 }
 
-/// The condition of a write: `If-Match` with the revision that `ETag` has shown, `If-Match: *` if the key must exist,
-/// or `If-None-Match: *` if it must not.
+/// The condition of a write: `If-Match` with the revision that `ETag` has shown, `If-Match: *` if
+/// the key must exist, or `If-None-Match: *` if it must not.
 fn condition(headers: &HeaderMap, key: &Bytes) -> Result<Option<Compare>, Status> {
     let text = |name: HeaderName| headers.get(name).map(|value| value.to_str().unwrap_or("?"));
     let (result, revision) = match (text(IF_MATCH), text(IF_NONE_MATCH)) {

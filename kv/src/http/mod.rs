@@ -82,7 +82,8 @@ impl Port {
         &self, request: hyper::Request<Incoming>, client: &Arc<Client>, audience: Audience,
     ) -> (Response, Option<GrpcCall>) {
         let kind = request.headers().get(CONTENT_TYPE);
-        // Without TLS, no browser speaks HTTP/2. So a page cannot get around the checks of its origin.
+        // Without TLS, no browser speaks HTTP/2. So a page cannot get around the checks of its
+        // origin.
         let is_grpc = request.version() == Version::HTTP_2
             && kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
         if !is_grpc || audience == Audience::Monitoring {

@@ -16,7 +16,8 @@ pub(super) fn check(parts: &Parts, config: &Config) -> Result<(), Status> {
     // In HTTP/2, the name of the host is a part of the address.
     let authority = parts.uri.authority().map(|authority| authority.as_str());
     let host = authority.or(text(parts, HOST)).unwrap_or_default();
-    // With DNS rebinding, a page of another site can reach this node under its own name. But it has no token.
+    // With DNS rebinding, a page of another site can reach this node under its own name. But it has
+    // no token.
     if config.root_token_sha256.is_none() && !is_known_host(host, config) {
         let message = format!(
             "this node is not known as {host:?}; use its address in the configuration or its IP address, or \
@@ -34,13 +35,14 @@ pub(super) fn check(parts: &Parts, config: &Config) -> Result<(), Status> {
     Ok(())
 }
 
-/// Checks a request with the method POST. Only browsers send an origin with it, and they always do. So other clients can
-/// use any name for the node.
+/// Checks a request with the method POST. Only browsers send an origin with it, and they always do.
+/// So other clients can use any name for the node.
 pub(super) fn check_page(parts: &Parts, config: &Config) -> Result<(), Status> {
     if parts.headers.contains_key(ORIGIN) { check(parts, config) } else { Ok(()) }
 }
 
-/// Whether another site cannot have this name: it is an IP address, a name without a domain, or that of a node.
+/// Whether another site cannot have this name: it is an IP address, a name without a domain, or
+/// that of a node.
 fn is_known_host(host: &str, config: &Config) -> bool {
     let name = without_port(host);
     let is_ip = name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();

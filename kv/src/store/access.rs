@@ -12,7 +12,8 @@ use bytes::Bytes;
 use imbl::OrdMap;
 use tonic::Code;
 
-/// The user, and the role, that may do everything. The role can be granted without having been added.
+/// The user, and the role, that may do everything. The role can be granted without having been
+/// added.
 pub(crate) const ROOT: &str = "root";
 pub(crate) const WRONG_PASSWORD: &str =
     "etcdserver: authentication failed, invalid user ID or password";

@@ -1,4 +1,5 @@
-//! The store in a snapshot: records in the format of protocol buffers, which may get further fields.
+//! The store in a snapshot: records in the format of protocol buffers, which may get further
+//! fields.
 
 use crate::proto::etcdserverpb::permission::Type;
 use crate::proto::etcdserverpb::{GrantPermissionRequest, KeyValue, Permission};
@@ -51,7 +52,8 @@ impl State for Store {
         Ok(store)
     }
 
-    /// Keeps none of the records. A second store beside the one in use could need more memory than there is.
+    /// Keeps none of the records. A second store beside the one in use could need more memory than
+    /// there is.
     fn try_load(from: &mut dyn Read) -> io::Result<()> {
         let mut from = BufReader::new(from);
         read_magic(&mut from)?;

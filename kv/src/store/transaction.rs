@@ -19,9 +19,11 @@ use tonic::Code;
 
 /// The answer to a write has at most so many bytes, because it travels between the nodes.
 const MAX_ANSWER: usize = 4 << 20;
-/// The answer to a transaction that only reads may have so many bytes more than all keys and values.
+/// The answer to a transaction that only reads may have so many bytes more than all keys and
+/// values.
 const MORE_THAN_ALL: usize = 64 << 20;
-/// With its inner transactions, a transaction may have this many times as many steps as one of its lists.
+/// With its inner transactions, a transaction may have this many times as many steps as one of its
+/// lists.
 const LONGEST_LISTS: usize = 10;
 
 const TOO_LARGE: &str = "the answer to this transaction is too large, so nothing was done: one that may write can have \
@@ -88,7 +90,8 @@ impl Store {
         Plan { succeeded, steps }
     }
 
-    /// Whether all keys of the range fulfil a compare. No key at all counts as one without value and with zeros.
+    /// Whether all keys of the range fulfil a compare. No key at all counts as one without value
+    /// and with zeros.
     fn holds(&self, compare: &Compare) -> bool {
         let target = compare.target();
         let mut is_empty = true;
@@ -141,7 +144,8 @@ impl Store {
         if put.lease != 0 && self.leases.get(put.lease).is_none() {
             return refuse(Code::NotFound, NO_LEASE);
         }
-        // What has arrived is a part of the whole request, which must not be kept for the sake of one value.
+        // What has arrived is a part of the whole request, which must not be kept for the sake of
+        // one value.
         let mut entry = Entry {
             value: BytesMut::from(put.value.as_ref()).freeze(),
             created: revision,
@@ -260,7 +264,8 @@ impl<'a> Written<'a> {
     }
 }
 
-/// Refuses a transaction that can never be carried out. This happens before it is written to the log.
+/// Refuses a transaction that can never be carried out. This happens before it is written to the
+/// log.
 ///
 /// # Errors
 /// What is wrong with it.

@@ -68,8 +68,8 @@ pub(crate) type ReportStatus = Arc<dyn Fn(Option<u64>) -> String + Send + Sync>;
 pub(crate) type RemoveMember =
     Box<dyn Fn(u64) -> BoxFuture<'static, Result<MembersResponse, Status>> + Send + Sync>;
 
-/// The connections to the other nodes. The thread of the node serves them between its turns, so that heartbeats do not
-/// wait for clients, and no message waits for another thread.
+/// The connections to the other nodes. The thread of the node serves them between its turns, so
+/// that heartbeats do not wait for clients, and no message waits for another thread.
 pub(crate) struct GrpcTransport {
     own_id: NodeID,
     certificates: Option<Arc<Certificates>>,
@@ -417,7 +417,8 @@ impl Transport for GrpcTransport {
         let Some(runtime) = &self.runtime else { return false };
         runtime.block_on(async {
             if self.node.is_none() {
-                // If too many files are open, the node waits by itself, and the next turn tries again.
+                // If too many files are open, the node waits by itself, and the next turn tries
+                // again.
                 self.node = register(node).ok();
             }
             match &self.node {

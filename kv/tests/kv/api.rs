@@ -1,5 +1,5 @@
-//! The API of etcd over real connections: what the recorded scenarios do not show, because it needs several nodes, or
-//! differs from etcd on purpose.
+//! The API of etcd over real connections: what the recorded scenarios do not show, because it needs
+//! several nodes, or differs from etcd on purpose.
 
 use crate::common::{Cluster, PATIENCE, eventually};
 use futures_util::{StreamExt, stream};
@@ -234,7 +234,8 @@ async fn grant(node: &Channel) -> i64 {
     LeaseClient::new(node.clone()).lease_grant(lease).await.unwrap().into_inner().id
 }
 
-/// Asks for the lock `door`, and gives up after so many milliseconds. Returns its key, if there was an answer.
+/// Asks for the lock `door`, and gives up after so many milliseconds. Returns its key, if there was
+/// an answer.
 async fn try_lock(node: &Channel, lease: i64, milliseconds: u64) -> Option<bytes::Bytes> {
     let mut client = LockClient::new(node.clone());
     let asking = client.lock(LockRequest { name: "door".into(), lease });

@@ -135,7 +135,8 @@ async fn without_a_majority_commands_say_that_nothing_was_done() {
 
 #[tokio::test]
 async fn writes_survive_a_leader_that_is_paused() {
-    // A request could wait for a minute. It must not, because another node leads after a second or two.
+    // A request could wait for a minute. It must not, because another node leads after a second or
+    // two.
     let settings = "request_timeout_milliseconds: 60000\n";
     let cluster = Processes::start(3, settings).await;
     let ready = send(&cluster.http[0], "GET", "/readyz", &[], "").await.json();

@@ -1,5 +1,5 @@
-//! The answers of a cluster are those of etcd, as the scenarios in `conformance` have recorded them. Without Python, or
-//! its packages for gRPC, this test is skipped.
+//! The answers of a cluster are those of etcd, as the scenarios in `conformance` have recorded
+//! them. Without Python, or its packages for gRPC, this test is skipped.
 
 use crate::common::processes::Processes;
 use std::process::Output;

@@ -1,8 +1,9 @@
-//! Clusters of processes under load, while nodes are killed, paused, cut off, replaced, and run out of disk.
-//! What the clients saw must be linearizable, and nothing that was acknowledged may be lost.
+//! Clusters of processes under load, while nodes are killed, paused, cut off, replaced, and run out
+//! of disk. What the clients saw must be linearizable, and nothing that was acknowledged may be
+//! lost.
 //!
-//! `KV_PROOF_SECONDS` (10) and `KV_PROOF_NODES` (3) make it longer and larger. `KV_PROOF_SEED` repeats the
-//! decisions of a run.
+//! `KV_PROOF_SECONDS` (10) and `KV_PROOF_NODES` (3) make it longer and larger. `KV_PROOF_SEED`
+//! repeats the decisions of a run.
 
 use crate::common::processes::Processes;
 use crate::common::proxy::Line;
@@ -461,7 +462,8 @@ async fn a_cloned_machine_does_not_take_the_place_of_the_original() {
     assert_eq!(clone.wait(2), Some(5), "{}", clone.logs());
     assert!(clone.logs().contains("node 3 runs twice"), "{}", clone.logs());
 
-    // Only the first node and the original have this write. Then only the original and the second one run.
+    // Only the first node and the original have this write. Then only the original and the second
+    // one run.
     processes.kill(1);
     processes.wait_until_writable(0).await;
     crate::common::send(&processes.http[0], "PUT", "/kv/fruit", &[], "apple").await.ok();

@@ -1,6 +1,7 @@
 //! The commands in README.md print what it shows, and its configuration has the defaults.
 //!
-//! In the output that it shows, `…` stands for any text in a line, and for any lines if it is alone.
+//! In the output that it shows, `…` stands for any text in a line, and for any lines if it is
+//! alone.
 
 use kv::config::{Config, Limits};
 use regex::{Captures, Regex};

@@ -38,7 +38,8 @@ pub(crate) struct Lines {
 }
 
 impl Proxy {
-    /// The address of the proxy of a node. In a configuration, the two can differ only in their hosts.
+    /// The address of the proxy of a node. In a configuration, the two can differ only in their
+    /// hosts.
     pub(crate) fn address(node: &str) -> String {
         node.replace("127.0.0.1", "127.0.0.2")
     }
