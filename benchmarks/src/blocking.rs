@@ -1,6 +1,6 @@
-//! Runs libraries that have the traits of Little Raft. Their `start` blocks a thread for each replica.
-//! When a channel notifies it, it asks a state machine for transitions, or a cluster for messages.
-//! Both are behind mutexes. The adapter of a library implements its traits for [`Machine`] and
+//! Runs Little Raft through its traits. `Replica::start` blocks a thread for each replica. When a
+//! channel notifies it, it asks a state machine for transitions, or a cluster for messages. Both
+//! are behind mutexes. `systems/little_raft.rs` implements the traits for [`Machine`] and
 //! [`Network`], and starts a replica.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -14,14 +14,14 @@ use crate::client::{Client, Measurement};
 use crate::command::{Command, State};
 use crate::node::REPLICAS;
 use crate::scenario::{Place, Setup};
-use crate::threads::settle;
+use crate::threads::wait_until_applied;
 
 /// The number of the no-op with which a leader begins its term. The state machine ignores it.
 const NOOP: u64 = u64::MAX;
 /// The time between the start of a replica and of the next one.
 const HEAD_START: Duration = Duration::from_millis(30);
 
-/// A command or the no-op. Each has a number, because the libraries need an id.
+/// A command or the no-op. Each has a number, because the library needs an ID.
 #[derive(Clone, Copy, Debug)]
 pub struct Transition<C>(pub C);
 
@@ -77,8 +77,8 @@ enum CommandSource<C> {
     OtherThread {
         link: Arc<ClientLink<C>>,
         client: Notifier,
-        /// How many commands were applied when the client was notified. 0 if it has not been notified
-        /// since the replica last took commands.
+        /// How many commands were applied when the client was notified. 0 if it has not been
+        /// notified since the replica last took commands.
         notified_at: u64,
     },
 }
@@ -196,8 +196,8 @@ pub struct Parts<C, M> {
     pub transitions: Receiver<()>,
 }
 
-/// Runs `start` for three replicas, each in its own thread, until the client has finished. Replica 0
-/// starts first, so that it is the first to stand for election.
+/// Runs `start` for three replicas, each in its own thread, until the client has finished. Replica
+/// 0 starts first, so that it is the first to stand for election.
 pub fn measure<C, M>(
     setup: &Setup,
     client: Client,
@@ -221,11 +221,8 @@ where
     };
     let client = client.expect("one of the two threads has the client");
     let read = || machines.iter().map(|machine| lock(machine).state).collect();
-    let states = settle(client.proposed(), read);
+    let states = wait_until_applied(client.proposed(), read);
     halt.store(true, Ordering::Relaxed);
-    // Keeps the channels open until the process ends: the published Little Raft panics when they are
-    // closed.
-    std::mem::forget(replicas);
     client.measurement(states)
 }
 
@@ -324,8 +321,8 @@ fn wait_for_leader(leads: &AtomicBool) -> Result<(), String> {
     Ok(())
 }
 
-/// Waits until the client in the leader's thread has finished. Looks seldom, because the leader needs the
-/// same lock.
+/// Waits until the client in the leader's thread has finished. Looks seldom, because the leader
+/// needs the same lock.
 fn wait_for_client<C>(leader: &Mutex<Machine<C>>) -> Option<Client> {
     loop {
         thread::sleep(Duration::from_millis(10));

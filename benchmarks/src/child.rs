@@ -12,12 +12,12 @@ use crate::options::MEASURE;
 use crate::scenario::{Length, Scenario, Setup};
 use crate::systems::{self, System};
 
-/// The time that a child may take beside the measurement: for the election and the last commands, also
-/// on a busy machine.
+/// The time that a child may take beside the measurement: for the election and the last commands,
+/// also on a busy machine.
 const GRACE: Duration = Duration::from_secs(25);
-/// Makes the allocator of glibc keep its memory. Otherwise it returns large blocks to the system as soon
-/// as they are free. With large batches, the page faults of getting them again would make all systems up
-/// to six times as expensive. The first value is the greatest that glibc accepts.
+/// Makes the allocator of glibc keep its memory. Otherwise it returns large blocks to the system as
+/// soon as they are free. With large batches, the page faults of getting them again would make all
+/// systems up to six times as expensive. The first value is the greatest that glibc accepts.
 const ALLOCATOR: [(&str, &str); 2] =
     [("MALLOC_MMAP_THRESHOLD_", "33554432"), ("MALLOC_TRIM_THRESHOLD_", "1073741824")];
 /// How many lines of the errors of a failed child are shown.
@@ -100,10 +100,10 @@ fn last_lines(text: &str) -> String {
 pub fn brief(outcome: &Result<Measurement, String>) -> String {
     match outcome {
         Ok(figures) => format!(
-            "{:.0}/s, p50 {:.1} us, {:.4} CPU-s per million{}",
-            figures.rate(),
-            figures.latency_median,
-            figures.processor_seconds_per_million(),
+            "{:.0}/s, p50 {:.1} us, {:.4} us of CPU time per command{}",
+            figures.throughput(),
+            figures.latency_p50,
+            figures.cpu_micros_per_command(),
             if figures.states_equal() { "" } else { ", STATE MACHINES DIFFER" }
         ),
         Err(message) => message.clone(),

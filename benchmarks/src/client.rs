@@ -15,25 +15,25 @@ pub struct Measurement {
     /// How many commands the leader applied in the measured time.
     pub applied: u64,
     pub seconds: f64,
-    /// Processor time of the whole process in the measured time.
-    pub processor_seconds: f64,
+    /// CPU time of the whole process in the measured time.
+    pub cpu_seconds: f64,
     /// From proposal to applied, in microseconds, of the commands that were sampled.
-    pub latency_median: f64,
-    pub latency_99th: f64,
+    pub latency_p50: f64,
+    pub latency_p99: f64,
     pub samples: usize,
-    /// The most memory the process ever held.
+    /// The peak RSS of the process.
     pub peak_mebibytes: f64,
-    /// The state machines of all replicas after the last command. Empty if the system has none.
+    /// The state machines of all replicas after the last command.
     pub states: Vec<State>,
 }
 
 impl Measurement {
-    pub fn rate(&self) -> f64 {
+    pub fn throughput(&self) -> f64 {
         self.applied as f64 / self.seconds
     }
 
-    pub fn processor_seconds_per_million(&self) -> f64 {
-        self.processor_seconds / self.applied as f64 * 1e6
+    pub fn cpu_micros_per_command(&self) -> f64 {
+        self.cpu_seconds / self.applied as f64 * 1e6
     }
 
     pub fn states_equal(&self) -> bool {
@@ -41,10 +41,10 @@ impl Measurement {
     }
 }
 
-/// Keeps a number of commands outstanding. After each step of a system, [`next`](Client::next) says which
-/// commands to propose. The client first warms up, then measures, and then stops.
+/// Keeps a number of commands in flight. After each step of a system, [`next`](Client::next) says
+/// which commands to propose. The client first warms up, then measures, and then stops.
 pub struct Client {
-    outstanding: u64,
+    in_flight: u64,
     is_timed: bool,
     limit: u64,
     warm_up: Duration,
@@ -66,7 +66,7 @@ enum Phase {
 #[derive(Clone, Copy)]
 struct Reading {
     at: Instant,
-    processor: Duration,
+    cpu: Duration,
     applied: u64,
 }
 
@@ -83,7 +83,7 @@ impl Client {
             Length::Commands(limit) => (limit, Duration::ZERO),
         };
         Self {
-            outstanding: setup.scenario.outstanding,
+            in_flight: setup.scenario.in_flight,
             is_timed: matches!(setup.length, Length::Time(_)),
             limit,
             warm_up: measured.mul_f64(0.3),
@@ -96,12 +96,6 @@ impl Client {
         }
     }
 
-    /// Ends the run after this many commands. This is for systems whose memory grows with each command.
-    pub fn with_limit(mut self, limit: u64) -> Self {
-        self.limit = limit;
-        self
-    }
-
     /// The numbers of the commands to propose next. `applied` is how many the leader has applied.
     pub fn next(&mut self, applied: u64) -> Range<u64> {
         self.observe(applied);
@@ -112,15 +106,15 @@ impl Client {
             self.advance(Instant::now(), applied);
         }
         let from = self.proposed;
-        self.proposed = applied.saturating_add(self.outstanding).min(self.limit).max(from);
+        self.proposed = applied.saturating_add(self.in_flight).min(self.limit).max(from);
         if self.proposed > from {
             self.begin_sample();
         }
         from..self.proposed
     }
 
-    /// Ends the timing of a command, if the leader has applied it. Call this as early as possible: it only
-    /// costs a comparison.
+    /// Ends the timing of a command, if the leader has applied it. Call this as early as possible:
+    /// it only costs a comparison.
     #[inline]
     pub fn observe(&mut self, applied: u64) {
         if self.sampled.as_ref().is_some_and(|sampled| applied >= sampled.count) {
@@ -137,8 +131,9 @@ impl Client {
         self.proposed
     }
 
-    /// Begins to time a command, if it is time for that. The clock is read only for these commands, and the
-    /// phases change only then. Reading it each time would cost as much as some systems with small batches.
+    /// Begins to time a command, if it is time for that. The clock is read only for these commands,
+    /// and the phases change only then. Reading it each time would cost as much as some systems
+    /// with small batches.
     fn begin_sample(&mut self) {
         if self.sampled.is_some() || !self.is_timed {
             return;
@@ -147,7 +142,7 @@ impl Client {
             self.proposals_until_sample -= 1;
             return;
         }
-        self.proposals_until_sample = if self.outstanding >= 1024 { 0 } else { 7 };
+        self.proposals_until_sample = if self.in_flight >= 1024 { 0 } else { 7 };
         let now = Instant::now();
         if let Phase::Idle = self.phase {
             self.phase = Phase::WarmingUp { since: now };
@@ -194,9 +189,9 @@ impl Client {
         Ok(Measurement {
             applied: to.applied - from.applied,
             seconds: (to.at - from.at).as_secs_f64(),
-            processor_seconds: (to.processor - from.processor).as_secs_f64(),
-            latency_median: microseconds_at(&self.latencies, 0.50),
-            latency_99th: microseconds_at(&self.latencies, 0.99),
+            cpu_seconds: (to.cpu - from.cpu).as_secs_f64(),
+            latency_p50: microseconds_at(&self.latencies, 0.50),
+            latency_p99: microseconds_at(&self.latencies, 0.99),
             samples: self.latencies.len(),
             peak_mebibytes: peak_mebibytes(),
             states,
@@ -206,7 +201,7 @@ impl Client {
 
 impl Reading {
     fn take(at: Instant, applied: u64) -> Self {
-        Self { at, processor: processor_time(), applied }
+        Self { at, cpu: cpu_time(), applied }
     }
 }
 
@@ -215,8 +210,8 @@ fn microseconds_at(sorted: &[Duration], quantile: f64) -> f64 {
     sorted.get(position).map_or(f64::NAN, |latency| latency.as_secs_f64() * 1e6)
 }
 
-/// The processor time of this process until now.
-pub fn processor_time() -> Duration {
+/// The CPU time of this process until now.
+pub fn cpu_time() -> Duration {
     let usage = getrusage(UsageWho::RUSAGE_SELF).expect("the usage of the own process is known");
     let mut total = Duration::ZERO;
     for time in [usage.user_time(), usage.system_time()] {

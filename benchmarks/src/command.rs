@@ -29,7 +29,7 @@ impl<const SIZE: usize> Command for Fixed<SIZE> {
     }
 }
 
-/// A command in a shared, counted buffer.
+/// A command in a shared, reference-counted buffer.
 #[derive(Clone, Debug)]
 pub struct Counted<const SIZE: usize>(Bytes);
 
@@ -63,7 +63,7 @@ impl State {
     #[inline]
     pub fn apply(&mut self, command: &[u8]) {
         let word = word_at(command, 0) ^ word_at(command, command.len() - 8).rotate_left(32);
-        // The product does not depend on the command before, so processors can compute it in advance.
+        // The product does not depend on the command before, so the CPU can compute it in advance.
         self.digest =
             self.digest.rotate_left(5).wrapping_add(word.wrapping_mul(0x9E37_79B9_7F4A_7C15));
         self.count += 1;

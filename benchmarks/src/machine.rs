@@ -5,7 +5,7 @@ use std::fs;
 use crate::systems;
 
 pub struct Machine {
-    pub processor: String,
+    pub cpu: String,
     pub cores: usize,
     pub kernel: String,
     pub compiler: &'static str,
@@ -17,7 +17,7 @@ pub struct Machine {
 impl Machine {
     pub fn examine() -> Self {
         Self {
-            processor: processor(),
+            cpu: cpu_model(),
             cores: std::thread::available_parallelism().map_or(0, usize::from),
             kernel: first_line("/proc/sys/kernel/osrelease"),
             compiler: env!("COMPILER_VERSION"),
@@ -31,7 +31,7 @@ impl Machine {
             self.versions.iter().map(|(name, version)| format!("{name} {version}")).collect();
         format!(
             "{}, {} cores, Linux {}, {}, load {} at the start. {}.",
-            self.processor,
+            self.cpu,
             self.cores,
             self.kernel,
             self.compiler,
@@ -41,11 +41,11 @@ impl Machine {
     }
 }
 
-fn processor() -> String {
+fn cpu_model() -> String {
     let text = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let line = text.lines().find(|line| line.starts_with("model name"));
     let name = line.and_then(|line| line.split(':').nth(1));
-    name.map_or("unknown processor".into(), |name| name.trim().to_string())
+    name.map_or("unknown CPU".into(), |name| name.trim().to_string())
 }
 
 fn first_line(path: &str) -> String {
@@ -55,8 +55,7 @@ fn first_line(path: &str) -> String {
 
 /// The versions of the systems' packages, from the lock file that the program was built with.
 fn versions() -> Vec<(String, String)> {
-    let mut packages: Vec<&str> =
-        systems::all().iter().filter_map(|system| system.package).collect();
+    let mut packages: Vec<&str> = systems::all().iter().map(|system| system.package).collect();
     packages.dedup();
     let locked = include_str!("../Cargo.lock");
     let mut versions = Vec::new();

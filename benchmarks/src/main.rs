@@ -8,7 +8,6 @@ mod machine;
 mod node;
 mod one_thread;
 mod options;
-mod picture;
 mod report;
 mod scenario;
 mod studies;
@@ -34,7 +33,7 @@ fn main() -> ExitCode {
         Ok(Action::Run(run)) => measure_all(&run),
         Ok(Action::Instructions { is_update }) => instructions::report(is_update),
         Ok(Action::Memory { commands }) => memory::report(commands),
-        Ok(Action::Saturate { outstanding, commands }) => memory::run_here(outstanding, commands),
+        Ok(Action::Saturate { in_flight, commands }) => memory::run_here(in_flight, commands),
         Ok(Action::Count { system, batch, commands }) => {
             instructions::run_here(&system, batch, commands)
         }
@@ -82,8 +81,8 @@ fn list(run: &Run) -> Result<(), String> {
     Ok(())
 }
 
-/// Repeats the whole plan, instead of each measurement several times in a row. So a disturbance of the
-/// machine affects all systems alike.
+/// Repeats the whole plan, instead of each measurement several times in a row. So a disturbance of
+/// the machine affects all systems alike.
 fn measure_all(run: &Run) -> Result<(), String> {
     let plan = plan(run)?;
     let mut report = Report::new(run);

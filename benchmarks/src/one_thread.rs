@@ -1,5 +1,5 @@
-//! Runs all replicas and the client in one thread, with messages in plain vectors. So the figures show
-//! what the protocol costs, without channels that spin, park or wake threads.
+//! Runs all replicas and the client in one thread, with messages in plain vectors. So the figures
+//! show what the protocol costs, without channels that spin, park or wake threads.
 
 use std::time::{Duration, Instant};
 
@@ -29,7 +29,7 @@ pub fn measure<N: Node>(setup: &Setup, nodes: [N; REPLICAS]) -> Result<Measureme
         }
         world.round();
     }
-    world.settle(client.proposed());
+    world.catch_up(client.proposed());
     client.measurement(world.states)
 }
 
@@ -56,13 +56,13 @@ impl<N: Node> World<N> {
         Ok(())
     }
 
-    /// Each replica takes all its messages, and then a turn.
+    /// Each replica receives all its messages, and is then polled.
     fn round(&mut self) {
         for id in 0..self.nodes.len() {
             for message in self.inboxes[id].drain(..) {
                 self.nodes[id].receive(message);
             }
-            self.nodes[id].turn(&mut self.states[id], &mut self.outgoing);
+            self.nodes[id].poll(&mut self.states[id], &mut self.outgoing);
             for (to, message) in self.outgoing.drain(..) {
                 self.inboxes[to].push(message);
             }
@@ -70,8 +70,8 @@ impl<N: Node> World<N> {
     }
 
     /// Lets the followers apply the last commands. The leader ticks, because some systems tell the
-    /// followers only with a heartbeat what is decided.
-    fn settle(&mut self, target: u64) {
+    /// followers only with a heartbeat what is committed.
+    fn catch_up(&mut self, target: u64) {
         for _ in 0..LAST_ROUNDS {
             if self.states.iter().all(|state| state.count == target) {
                 return;

@@ -7,12 +7,12 @@ pub const USAGE: &str = "\
 Usage: cargo run --release -- [FILTER...] [--runs N] [--seconds S] [--quick] [--list]
        cargo run --release -- instructions [--update] | memory
 
-Measures Little Raft, its peers and the limits beside each other, prints tables, and writes
-latest.md and pictures into the folder `results`.
+Measures Little Raft and its peers side by side, prints tables, and writes them to
+results/latest.md.
 
 FILTER       A part of a measurement's name (leader-thread, own-thread, one-thread, fixed-16,
-             fixed-256, bytes-16, bytes-256, w1, w64, w1024, w16384) or some letters of a system's
-             name. A measurement must match all filters. A comma separates alternatives: w1,w64 raw,tikv
+             fixed-256, bytes-16, bytes-256, w1, w64, w1024, w16384) or of a system's name. A
+             measurement must match all filters. A comma separates alternatives: w1,w64 omni,tikv
 --runs N     How often everything is measured; the tables show medians. Default: 3
 --seconds S  How long each measurement lasts, after warming up. Default: 1
 --quick      The same as --runs 1 --seconds 0.2
@@ -36,7 +36,7 @@ pub enum Action {
     },
     /// Not in the help: the process that `memory` watches.
     Saturate {
-        outstanding: u64,
+        in_flight: u64,
         commands: u64,
     },
     /// Not in the help: the process whose instructions valgrind counts.
@@ -75,9 +75,9 @@ pub fn parse(arguments: &[String]) -> Result<Action, String> {
             Ok(Action::Memory { commands: number("the number of commands", arguments.last())? })
         }
         [SATURATE, _, _] => {
-            let outstanding = number("the number outstanding", arguments.get(1))?;
+            let in_flight = number("the number in flight", arguments.get(1))?;
             let commands = number("the number of commands", arguments.get(2))?;
-            Ok(Action::Saturate { outstanding, commands })
+            Ok(Action::Saturate { in_flight, commands })
         }
         [MEASURE, system, scenario, _] => {
             let seconds = number("the number of seconds", arguments.last())?;

@@ -1,15 +1,13 @@
-//! Writes the tables and the pictures.
+//! Writes the tables.
 
 use std::fmt::Write;
-use std::fs;
-use std::path::Path;
 
 use crate::client::Measurement;
 use crate::machine::Machine;
 use crate::options::Run;
-use crate::picture;
-use crate::scenario::{OUTSTANDING, PAYLOADS, PLACES, Payload, Place, Scenario};
-use crate::systems::{self, Kind, REFERENCE, System};
+use crate::scenario::{IN_FLIGHT, PAYLOADS, PLACES, Payload, Place, Scenario};
+use crate::studies::write_result;
+use crate::systems::{self, System};
 
 pub struct Report {
     machine: Machine,
@@ -19,62 +17,46 @@ pub struct Report {
 }
 
 /// All runs of one system in one scenario.
-pub struct Outcome {
+struct Outcome {
     scenario: Scenario,
     system: &'static str,
-    median: Option<Figures>,
     states_equal: bool,
     runs: Vec<Measurement>,
     failures: Vec<String>,
 }
 
-/// The median of each figure. They may come from different runs.
-pub struct Figures {
-    pub per_second: f64,
-    pub processor_seconds_per_million: f64,
-    pub latency_median: f64,
-    pub latency_99th: f64,
-    pub peak_mebibytes: f64,
-}
-
-/// A figure that a table or a picture shows.
+/// A figure that a table shows.
 #[derive(Clone, Copy)]
-pub struct Column {
-    pub title: &'static str,
-    pub value: fn(&Figures) -> f64,
-    pub text: fn(f64) -> String,
-    pub more_is_better: bool,
+struct Column {
+    title: &'static str,
+    value: fn(&Measurement) -> f64,
+    text: fn(f64) -> String,
 }
 
-pub const RATE: Column = Column {
-    title: "applied at the leader per second",
-    value: |figures| figures.per_second,
+const THROUGHPUT: Column = Column {
+    title: "throughput, commands/s",
+    value: Measurement::throughput,
     text: |value| with_unit(value, &[(1e6, "M"), (1e3, "k")]),
-    more_is_better: true,
 };
-pub const COST: Column = Column {
-    title: "CPU-seconds per million commands",
-    value: |figures| figures.processor_seconds_per_million,
-    text: |value| format!("{value:.4}"),
-    more_is_better: false,
+const CPU_TIME: Column = Column {
+    title: "CPU time per command, µs",
+    value: Measurement::cpu_micros_per_command,
+    text: |value| format!("{value:.3}"),
 };
-pub const LATENCY: Column = Column {
-    title: "microseconds from proposal to applied, median",
-    value: |figures| figures.latency_median,
+const P50: Column = Column {
+    title: "p50 latency, µs",
+    value: |run| run.latency_p50,
     text: |value| format!("{value:.1}"),
-    more_is_better: false,
 };
-const LATENCY_99TH: Column = Column {
-    title: "microseconds from proposal to applied, 99th percentile",
-    value: |figures| figures.latency_99th,
+const P99: Column = Column {
+    title: "p99 latency, µs",
+    value: |run| run.latency_p99,
     text: |value| format!("{value:.1}"),
-    more_is_better: false,
 };
 const MEMORY: Column = Column {
-    title: "most memory held, MiB",
-    value: |figures| figures.peak_mebibytes,
+    title: "peak RSS, MiB",
+    value: |run| run.peak_mebibytes,
     text: |value| format!("{value:.0}"),
-    more_is_better: false,
 };
 
 impl Report {
@@ -102,28 +84,14 @@ impl Report {
         self.results.iter().all(|outcome| outcome.states_equal)
     }
 
-    /// The median of a figure, if this system was measured in this scenario.
-    pub fn median(&self, scenario: Scenario, system: &str, column: Column) -> Option<f64> {
-        let is_wanted = |result: &&Outcome| result.scenario == scenario && result.system == system;
-        let figures = self.results.iter().find(is_wanted)?.median.as_ref()?;
-        Some((column.value)(figures))
-    }
-
-    /// The best figure of a library. Limits do not count.
-    fn best(&self, scenario: Scenario, column: Column) -> Option<f64> {
-        let libraries = systems::all().into_iter().filter(|system| system.kind == Kind::Library);
-        let values = libraries.filter_map(|system| self.median(scenario, system.name, column));
-        if column.more_is_better { values.reduce(f64::max) } else { values.reduce(f64::min) }
-    }
-
     /// The systems with a figure for this place and payload, in the order they are listed.
-    pub fn systems(&self, place: Place, payload: Payload) -> Vec<System> {
+    fn systems(&self, place: Place, payload: Payload) -> Vec<System> {
         let measured = |system: &System| {
             self.results.iter().any(|result| {
                 result.system == system.name
                     && result.scenario.place == place
                     && result.scenario.payload == payload
-                    && result.median.is_some()
+                    && !result.runs.is_empty()
             })
         };
         systems::all().into_iter().filter(measured).collect()
@@ -133,8 +101,8 @@ impl Report {
         let mut text = format!("# Measured\n\n{}\n\n", self.machine.describe());
         let _ = writeln!(
             text,
-            "Each figure is the median of {} runs of {} s. In parentheses: the figure divided by that \
-             of the best library, and by that of `{REFERENCE}`. `w` is the number of commands underway.",
+            "Each figure is the median of {} runs of {} s, with the minimum and maximum in \
+             parentheses. `w` is the number of commands in flight.",
             self.runs, self.seconds
         );
         for place in PLACES {
@@ -152,9 +120,9 @@ impl Report {
         }
         let _ = write!(text, "\n## {}: {}\n", payload.describe(), place.describe());
         let columns: &[Column] = match place {
-            // With one thread, the rate and the latency only repeat the cost.
-            Place::AllInOne => &[COST, MEMORY],
-            _ => &[RATE, LATENCY, LATENCY_99TH, COST, MEMORY],
+            // With one thread, throughput and latency only repeat the CPU time.
+            Place::AllInOne => &[CPU_TIME, MEMORY],
+            _ => &[THROUGHPUT, P50, P99, CPU_TIME, MEMORY],
         };
         for column in columns {
             self.write_table(text, place, payload, *column);
@@ -163,14 +131,14 @@ impl Report {
 
     fn write_table(&self, text: &mut String, place: Place, payload: Payload, column: Column) {
         let _ = write!(text, "\n| {} |", column.title);
-        for outstanding in OUTSTANDING {
-            let _ = write!(text, " w{outstanding} |");
+        for in_flight in IN_FLIGHT {
+            let _ = write!(text, " w{in_flight} |");
         }
-        let _ = writeln!(text, "\n|---|{}", "---:|".repeat(OUTSTANDING.len()));
+        let _ = writeln!(text, "\n|---|{}", "---:|".repeat(IN_FLIGHT.len()));
         for system in self.systems(place, payload) {
             let _ = write!(text, "| {} |", system.name);
-            for outstanding in OUTSTANDING {
-                let scenario = Scenario { place, payload, outstanding };
+            for in_flight in IN_FLIGHT {
+                let scenario = Scenario { place, payload, in_flight };
                 let _ = write!(text, " {} |", self.cell(scenario, system.name, column));
             }
             text.push('\n');
@@ -178,10 +146,14 @@ impl Report {
     }
 
     fn cell(&self, scenario: Scenario, system: &str, column: Column) -> String {
-        let Some(value) = self.median(scenario, system, column) else { return String::new() };
-        let compared = [self.best(scenario, column), self.median(scenario, REFERENCE, column)]
-            .map(|other| other.map_or("-".into(), |other| ratio(value / other)));
-        format!("{} ({})", (column.text)(value), compared.join(", "))
+        let is_wanted = |result: &&Outcome| result.scenario == scenario && result.system == system;
+        let Some(outcome) = self.results.iter().find(is_wanted) else { return String::new() };
+        let mut values: Vec<f64> = outcome.runs.iter().map(column.value).collect();
+        values.sort_by(f64::total_cmp);
+        let (Some(min), Some(max)) = (values.first(), values.last()) else { return String::new() };
+        let median = values[(values.len() - 1) / 2];
+        let text = column.text;
+        format!("{} ({} to {})", text(median), text(*min), text(*max))
     }
 
     fn write_checks(&self, text: &mut String) {
@@ -202,19 +174,8 @@ impl Report {
         }
     }
 
-    /// Writes the files into `benchmarks/results`, wherever the command was started.
     pub fn write(&self) -> Result<(), String> {
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("results");
-        let mut files = vec![("latest.md".to_string(), self.text())];
-        files.extend(picture::all(self));
-        fs::create_dir_all(&folder)
-            .map_err(|error| format!("cannot create the folder {}: {error}", folder.display()))?;
-        for (name, content) in files {
-            let path = folder.join(name);
-            fs::write(&path, content)
-                .map_err(|error| format!("cannot write {}: {error}", path.display()))?;
-        }
-        Ok(())
+        write_result("latest.md", &self.text())
     }
 }
 
@@ -223,7 +184,6 @@ impl Outcome {
         Self {
             scenario,
             system: system.name,
-            median: None,
             states_equal: true,
             runs: Vec::new(),
             failures: Vec::new(),
@@ -235,26 +195,8 @@ impl Outcome {
             Ok(measurement) => {
                 self.states_equal &= measurement.states_equal();
                 self.runs.push(measurement);
-                self.median = Some(Figures::medians(&self.runs));
             }
             Err(message) => self.failures.push(message),
-        }
-    }
-}
-
-impl Figures {
-    fn medians(runs: &[Measurement]) -> Self {
-        let median = |value: fn(&Measurement) -> f64| {
-            let mut values: Vec<f64> = runs.iter().map(value).collect();
-            values.sort_by(f64::total_cmp);
-            values[(values.len() - 1) / 2]
-        };
-        Self {
-            per_second: median(Measurement::rate),
-            processor_seconds_per_million: median(Measurement::processor_seconds_per_million),
-            latency_median: median(|run| run.latency_median),
-            latency_99th: median(|run| run.latency_99th),
-            peak_mebibytes: median(|run| run.peak_mebibytes),
         }
     }
 }
@@ -265,8 +207,4 @@ fn with_unit(value: f64, units: &[(f64, &str)]) -> String {
     let value = value / size;
     let digits = if value >= 100.0 { 0 } else { 1 };
     format!("{value:.digits$} {name}").trim_end().to_string()
-}
-
-fn ratio(value: f64) -> String {
-    if value >= 10.0 { format!("{value:.0}") } else { format!("{value:.2}") }
 }

@@ -1,5 +1,5 @@
 //! A scenario says where the client runs, what a command contains, and how many commands are
-//! outstanding. Its name, such as `own-thread/fixed-16/w1024`, is passed to the child process that
+//! in flight. Its name, such as `own-thread/fixed-16/w1024`, is passed to the child process that
 //! measures it.
 
 use std::fmt;
@@ -29,7 +29,7 @@ pub enum Payload {
 pub struct Scenario {
     pub place: Place,
     pub payload: Payload,
-    pub outstanding: u64,
+    pub in_flight: u64,
 }
 
 /// A scenario and how long to measure it.
@@ -50,10 +50,10 @@ pub enum Length {
 pub const PLACES: [Place; 3] = [Place::WithLeader, Place::OnItsOwn, Place::AllInOne];
 pub const PAYLOADS: [Payload; 4] =
     [Payload::Fixed16, Payload::Fixed256, Payload::Bytes16, Payload::Bytes256];
-pub const OUTSTANDING: [u64; 4] = [1, 64, 1024, 16384];
+pub const IN_FLIGHT: [u64; 4] = [1, 64, 1024, 16384];
 
-/// All scenarios. Small counted buffers are measured in one thread only. They show what the counting
-/// costs, and channels between threads would hide that.
+/// All scenarios. Small reference-counted buffers are measured in one thread only. They show what
+/// the counting costs, and channels between threads would hide that.
 pub fn all() -> Vec<Scenario> {
     let mut scenarios = Vec::new();
     for place in PLACES {
@@ -61,8 +61,8 @@ pub fn all() -> Vec<Scenario> {
             if payload == Payload::Bytes16 && place != Place::AllInOne {
                 continue;
             }
-            for outstanding in OUTSTANDING {
-                scenarios.push(Scenario { place, payload, outstanding });
+            for in_flight in IN_FLIGHT {
+                scenarios.push(Scenario { place, payload, in_flight });
             }
         }
     }
@@ -76,17 +76,6 @@ impl Scenario {
 }
 
 impl Payload {
-    pub fn size(self) -> u64 {
-        match self {
-            Payload::Fixed16 | Payload::Bytes16 => 16,
-            Payload::Fixed256 | Payload::Bytes256 => 256,
-        }
-    }
-
-    pub fn is_counted(self) -> bool {
-        matches!(self, Payload::Bytes16 | Payload::Bytes256)
-    }
-
     pub fn describe(self) -> &'static str {
         match self {
             Payload::Fixed16 => "16 bytes by value",
@@ -130,6 +119,6 @@ impl fmt::Display for Payload {
 
 impl fmt::Display for Scenario {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{}/{}/w{}", self.place, self.payload, self.outstanding)
+        write!(formatter, "{}/{}/w{}", self.place, self.payload, self.in_flight)
     }
 }

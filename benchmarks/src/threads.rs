@@ -1,5 +1,5 @@
-//! Runs each replica in a thread, with channels for the messages. The client is in the leader's thread,
-//! or in a thread of its own.
+//! Runs each replica in a thread, with channels for the messages. The client is in the leader's
+//! thread, or in a thread of its own.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -14,10 +14,10 @@ use crate::node::{Node, REPLICAS};
 use crate::scenario::{Place, Setup};
 
 const TICK: Duration = Duration::from_millis(10);
-/// A busy replica reads the clock only once in this number of turns.
-const TURNS_PER_CLOCK_READING: u32 = 64;
+/// A busy replica reads the clock only once in this number of loop iterations.
+const ITERATIONS_PER_CLOCK_READING: u32 = 64;
 /// How long followers may take, after the last command, to apply what the leader applied.
-const SETTLE: Duration = Duration::from_secs(5);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
 enum Input<N: Node> {
     Message(N::Message),
@@ -28,16 +28,17 @@ enum Input<N: Node> {
 enum CommandSource {
     None,
     SameThread(Box<Client>),
-    /// The client gets the number of applied commands through `progress`. `reported` is the latest one.
+    /// The client gets the number of applied commands through `progress`. `reported` is the latest
+    /// one.
     OtherThread {
         progress: Sender<u64>,
         reported: Option<u64>,
     },
 }
 
-/// Stops all replicas together when each of them has applied all commands, so that no follower misses the
-/// last messages.
-struct Ending {
+/// Stops all replicas together when each of them has applied all commands, so that no follower
+/// misses the last messages.
+struct Shutdown {
     /// The number of all commands, as soon as the client knows it.
     target: AtomicU64,
     /// How many replicas have applied them.
@@ -53,22 +54,22 @@ struct Worker<N: Node> {
     peers: Vec<Sender<Input<N>>>,
     outgoing: Vec<(usize, N::Message)>,
     next_tick: Instant,
-    turns: u32,
+    iterations: u32,
     source: CommandSource,
-    ending: Arc<Ending>,
+    shutdown: Arc<Shutdown>,
     has_finished: bool,
 }
 
 pub fn measure<N: Node>(setup: &Setup, nodes: [N; REPLICAS]) -> Result<Measurement, String> {
-    let ending = Arc::new(Ending::new());
+    let shutdown = Arc::new(Shutdown::new());
     let (peers, inboxes): (Vec<_>, Vec<_>) = (0..REPLICAS).map(|_| unbounded()).unzip();
     let (progress, applied) = unbounded();
     let client = Client::new(setup);
     let (mut source, client_thread) = match setup.scenario.place {
         Place::OnItsOwn => {
             let leader = peers[0].clone();
-            let ending = ending.clone();
-            let run = move || run_client::<N>(client, applied, leader, ending);
+            let shutdown = shutdown.clone();
+            let run = move || run_client::<N>(client, applied, leader, shutdown);
             let source = CommandSource::OtherThread { progress, reported: None };
             (source, Some(thread::spawn(run)))
         }
@@ -78,10 +79,10 @@ pub fn measure<N: Node>(setup: &Setup, nodes: [N; REPLICAS]) -> Result<Measureme
     for (id, (node, inbox)) in nodes.into_iter().zip(inboxes).enumerate() {
         // Only the first replica, which leads, gets the commands.
         let source = std::mem::replace(&mut source, CommandSource::None);
-        let worker = Worker::new(id, node, inbox, peers.clone(), source, ending.clone());
+        let worker = Worker::new(id, node, inbox, peers.clone(), source, shutdown.clone());
         workers.push(thread::spawn(move || worker.run()));
     }
-    ending.wait();
+    shutdown.wait();
     let mut states = Vec::new();
     let mut client = client_thread.map(|thread| thread.join().expect("the client panicked"));
     for worker in workers {
@@ -94,19 +95,20 @@ pub fn measure<N: Node>(setup: &Setup, nodes: [N; REPLICAS]) -> Result<Measureme
     client.expect("some thread has the client").measurement(states)
 }
 
-/// Runs the client in a thread of its own: receives how many commands are applied, and sends the next ones.
+/// Runs the client in a thread of its own: receives how many commands are applied, and sends the
+/// next ones.
 fn run_client<N: Node>(
     mut client: Client,
     applied: Receiver<u64>,
     leader: Sender<Input<N>>,
-    ending: Arc<Ending>,
+    shutdown: Arc<Shutdown>,
 ) -> Client {
     // The first message only means that there is a leader.
     while let Ok(first) = applied.recv() {
         let count = applied.try_iter().last().unwrap_or(first);
         let numbers = client.next(count);
         if client.is_finished() {
-            ending.announce(client.proposed());
+            shutdown.announce(client.proposed());
             break;
         }
         if numbers.is_empty() {
@@ -120,10 +122,10 @@ fn run_client<N: Node>(
     client
 }
 
-/// For systems with threads of their own. Waits until each state machine has applied `target` commands,
-/// but not longer than [`SETTLE`]. `read` returns the present state machines.
-pub fn settle(target: u64, read: impl Fn() -> Vec<State>) -> Vec<State> {
-    let deadline = Instant::now() + SETTLE;
+/// For systems with threads of their own. Waits until each state machine has applied `target`
+/// commands, but not longer than [`CATCH_UP_TIMEOUT`]. `read` returns the present state machines.
+pub fn wait_until_applied(target: u64, read: impl Fn() -> Vec<State>) -> Vec<State> {
+    let deadline = Instant::now() + CATCH_UP_TIMEOUT;
     loop {
         let states = read();
         if states.iter().all(|state| state.count >= target) || Instant::now() > deadline {
@@ -133,7 +135,7 @@ pub fn settle(target: u64, read: impl Fn() -> Vec<State>) -> Vec<State> {
     }
 }
 
-impl Ending {
+impl Shutdown {
     fn new() -> Self {
         Self {
             target: AtomicU64::new(u64::MAX),
@@ -146,13 +148,14 @@ impl Ending {
         self.target.store(target, Ordering::Release);
     }
 
-    /// Waits until all replicas have applied all commands, but not longer than [`SETTLE`] after the last one.
+    /// Waits until all replicas have applied all commands, but not longer than [`CATCH_UP_TIMEOUT`]
+    /// after the last one.
     fn wait(&self) {
         let mut announced_at = None;
         while self.finished.load(Ordering::Acquire) < REPLICAS {
             if self.target.load(Ordering::Acquire) != u64::MAX {
                 let since = *announced_at.get_or_insert_with(Instant::now);
-                if since.elapsed() > SETTLE {
+                if since.elapsed() > CATCH_UP_TIMEOUT {
                     break;
                 }
             }
@@ -169,7 +172,7 @@ impl<N: Node> Worker<N> {
         inbox: Receiver<Input<N>>,
         peers: Vec<Sender<Input<N>>>,
         source: CommandSource,
-        ending: Arc<Ending>,
+        shutdown: Arc<Shutdown>,
     ) -> Self {
         Self {
             id,
@@ -179,43 +182,45 @@ impl<N: Node> Worker<N> {
             peers,
             outgoing: Vec::new(),
             next_tick: Instant::now() + TICK,
-            turns: 0,
+            iterations: 0,
             source,
-            ending,
+            shutdown,
             has_finished: false,
         }
     }
 
     fn run(mut self) -> (State, CommandSource) {
-        while !self.ending.stop.load(Ordering::Relaxed) {
-            self.take_input();
-            self.turn();
+        while !self.shutdown.stop.load(Ordering::Relaxed) {
+            self.handle_inputs();
+            self.poll();
             self.serve_client();
             self.check_end();
         }
         (self.state, self.source)
     }
 
-    /// Waits for an input or the next tick. Then takes all inputs that have arrived, so that they share a
-    /// turn.
-    fn take_input(&mut self) {
+    /// Waits for an input or the next tick. Then takes all inputs that have arrived, so that they
+    /// share a poll.
+    fn handle_inputs(&mut self) {
         match self.inbox.recv_deadline(self.next_tick) {
-            Ok(input) => self.take(input),
+            Ok(input) => self.handle(input),
             Err(RecvTimeoutError::Timeout) => self.tick(),
             Err(RecvTimeoutError::Disconnected) => {
                 unreachable!("replica {} has a sender to itself", self.id)
             }
         }
         while let Ok(input) = self.inbox.try_recv() {
-            self.take(input);
+            self.handle(input);
         }
-        self.turns += 1;
-        if self.turns.is_multiple_of(TURNS_PER_CLOCK_READING) && Instant::now() >= self.next_tick {
+        self.iterations += 1;
+        if self.iterations.is_multiple_of(ITERATIONS_PER_CLOCK_READING)
+            && Instant::now() >= self.next_tick
+        {
             self.tick();
         }
     }
 
-    fn take(&mut self, input: Input<N>) {
+    fn handle(&mut self, input: Input<N>) {
         match input {
             Input::Message(message) => self.node.receive(message),
             Input::Commands(commands) => self.node.propose(commands),
@@ -227,8 +232,8 @@ impl<N: Node> Worker<N> {
         self.next_tick = Instant::now() + TICK;
     }
 
-    fn turn(&mut self) {
-        self.node.turn(&mut self.state, &mut self.outgoing);
+    fn poll(&mut self) {
+        self.node.poll(&mut self.state, &mut self.outgoing);
         for (to, message) in self.outgoing.drain(..) {
             // This fails only at the end, when all replicas stop.
             let _ = self.peers[to].send(Input::Message(message));
@@ -245,10 +250,10 @@ impl<N: Node> Worker<N> {
             CommandSource::SameThread(client) => {
                 let numbers = client.next(count);
                 if client.is_finished() {
-                    self.ending.announce(client.proposed());
+                    self.shutdown.announce(client.proposed());
                 } else if !numbers.is_empty() {
                     self.node.propose(numbers.map(N::Command::numbered).collect());
-                    self.turn();
+                    self.poll();
                 }
             }
             CommandSource::OtherThread { progress, reported } => {
@@ -262,9 +267,9 @@ impl<N: Node> Worker<N> {
 
     /// Reports once that this replica has applied all commands.
     fn check_end(&mut self) {
-        if !self.has_finished && self.state.count >= self.ending.target.load(Ordering::Relaxed) {
+        if !self.has_finished && self.state.count >= self.shutdown.target.load(Ordering::Relaxed) {
             self.has_finished = true;
-            self.ending.finished.fetch_add(1, Ordering::AcqRel);
+            self.shutdown.finished.fetch_add(1, Ordering::AcqRel);
         }
     }
 }

@@ -1,22 +1,25 @@
 //! The database in `kv`, and etcd. Both speak the API of etcd, so the same client measures them.
 
-use crate::Process;
-use crate::load::{Load, Result, Run, VALUE, retry};
+use crate::load::{Load, Result, Run, TIMEOUT, VALUE, retry};
+use crate::process::{Process, build};
+use crate::{Fault, System};
 use etcdserverpb::kv_client::KvClient;
+use etcdserverpb::maintenance_client::MaintenanceClient;
 use etcdserverpb::request_op::Request;
 use etcdserverpb::watch_client::WatchClient;
 use etcdserverpb::watch_request::RequestUnion;
 use etcdserverpb::{
-    PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest,
+    Empty, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest,
 };
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinSet;
+use tokio::time::{sleep_until, timeout_at};
 use tokio_stream::StreamExt;
 use tonic::transport::{Channel, Endpoint};
 
@@ -25,45 +28,52 @@ mod etcdserverpb {
     tonic::include_proto!("etcdserverpb");
 }
 
+pub const KV: System = System {
+    name: "kv",
+    start: start_kv,
+    write,
+    read: Some(read),
+    failover: Some(failover),
+    has_etcd_api: true,
+};
+pub const ETCD: System = System { name: "etcd", start: start_etcd, ..KV };
+
 /// Where clients reach the three servers.
 const CLIENT_ADDRESSES: [&str; 3] = ["127.0.0.1:7321", "127.0.0.1:7322", "127.0.0.1:7323"];
 /// Where the servers reach each other.
 const PEER_ADDRESSES: [&str; 3] = ["127.0.0.1:7331", "127.0.0.1:7332", "127.0.0.1:7333"];
 const KEY: &str = "key";
+const PROBE_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How many clients watch the key when events are counted. Each has a connection.
 const WATCHERS: usize = 1000;
 /// The keys and their values when memory is measured.
 const MANY_KEYS: usize = 1_000_000;
-const KEYS_AT_ONCE: usize = 100;
+const KEYS_PER_TXN: usize = 100;
 const SMALL_VALUE: [u8; 100] = [b'7'; 100];
 
-pub fn start_kv(folder: &Path) -> Result<Vec<Process>> {
+fn start_kv(dir: &Path) -> Result<Vec<Process>> {
     let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    let mut build = Command::new("cargo");
-    build.args(["build", "--profile", "production", "--package", "kv"]).current_dir(&repository);
-    if !build.status()?.success() {
-        return Err("kv could not be built".into());
-    }
-    let mut config = format!("cluster: benchmark\ndata_directory: {}\nnodes:\n", folder.display());
+    build(&repository, "kv")?;
+    let mut config = format!("cluster: benchmark\ndata_directory: {}\nnodes:\n", dir.display());
     for id in 1..=3 {
         let raft = PEER_ADDRESSES[id - 1];
         let http = CLIENT_ADDRESSES[id - 1];
         config +=
             &format!("  - {{ name: node{id}, id: {id}, raft: \"{raft}\", http: \"{http}\" }}\n");
     }
-    let path = folder.join("kv.yaml");
+    let path = dir.join("kv.yaml");
     fs::write(&path, config)?;
     let mut commands = Vec::new();
     for id in 1..=3 {
-        let mut command = Command::new(repository.join("target/production/kv"));
+        let mut command = Command::new(repository.join("target/release/kv"));
         command.args(["serve", "--name", &format!("node{id}"), "--config"]).arg(&path);
         commands.push(command);
     }
     start(commands)
 }
 
-pub fn start_etcd(folder: &Path) -> Result<Vec<Process>> {
+fn start_etcd(dir: &Path) -> Result<Vec<Process>> {
     let peer = |number: usize| format!("http://{}", PEER_ADDRESSES[number]);
     let cluster = format!("0={},1={},2={}", peer(0), peer(1), peer(2));
     let mut commands = Vec::new();
@@ -74,7 +84,7 @@ pub fn start_etcd(folder: &Path) -> Result<Vec<Process>> {
         command.args(["--listen-peer-urls", &peer(number)]);
         command.args(["--initial-advertise-peer-urls", &peer(number)]);
         command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
-        command.arg("--data-dir").arg(folder.join(number.to_string()));
+        command.arg("--data-dir").arg(dir.join(number.to_string()));
         commands.push(command);
     }
     start(commands)
@@ -85,14 +95,9 @@ fn start(commands: Vec<Command>) -> Result<Vec<Process>> {
     let mut processes = Vec::new();
     for mut command in commands {
         command.stdout(Stdio::null()).stderr(Stdio::null());
-        let program = PathBuf::from(command.get_program());
-        let child = command.spawn().map_err(|error| {
-            let program = program.display();
-            format!("cannot start {program}: {error}. Debian's package etcd-server has etcd")
-        })?;
-        processes.push(Process(child));
+        processes.push(Process::spawn(&mut command)?);
     }
-    let load = Load { clients: 3, underway: 1, time: Duration::from_millis(100) };
+    let load = Load { clients: 3, in_flight: 1, duration: Duration::from_millis(100) };
     retry(|| write(&load))?;
     Ok(processes)
 }
@@ -119,45 +124,45 @@ enum Call {
     Range,
 }
 
-pub fn write(load: &Load) -> Result<Run> {
+fn write(load: &Load) -> Result<Run> {
     run(load, Call::Put)
 }
 
-pub fn read(load: &Load) -> Result<Run> {
+fn read(load: &Load) -> Result<Run> {
     run(load, Call::Range)
 }
 
 fn run(load: &Load, call: Call) -> Result<Run> {
-    let times = runtime()?.block_on(async {
-        if load.clients == 1 && load.underway == 1 {
-            return visit_each_server(call, load.time).await;
+    runtime()?.block_on(async {
+        if load.clients == 1 && load.in_flight == 1 {
+            return Run::new(load.duration, visit_each_server(call, load.duration).await?);
         }
         let channels = connect(load.clients).await?;
-        let end = Instant::now() + load.time;
+        let started = Instant::now();
+        let end = started + load.duration;
         let mut tasks = JoinSet::new();
         for channel in channels {
-            for _ in 0..load.underway {
+            for _ in 0..load.in_flight {
                 tasks.spawn(keep_busy(KvClient::new(channel.clone()), call, end));
             }
         }
-        let mut times = Vec::new();
+        let mut latencies = Vec::new();
         while let Some(result) = tasks.join_next().await {
-            times.extend(result??);
+            latencies.extend(result??);
         }
-        Result::Ok(times)
-    })?;
-    Run::new(load, times)
+        Run::new(started.elapsed(), latencies)
+    })
 }
 
-/// The leader answers much sooner than the others, and any server may lead. So a single client spends the same time
-/// at each.
-async fn visit_each_server(call: Call, time: Duration) -> Result<Vec<Duration>> {
-    let mut times = Vec::new();
+/// The leader responds much sooner than the others, and any server may lead. So a single client
+/// spends the same time at each.
+async fn visit_each_server(call: Call, duration: Duration) -> Result<Vec<Duration>> {
+    let mut latencies = Vec::new();
     for channel in connect(CLIENT_ADDRESSES.len()).await? {
-        let end = Instant::now() + time / CLIENT_ADDRESSES.len() as u32;
-        times.extend(keep_busy(KvClient::new(channel), call, end).await?);
+        let end = Instant::now() + duration / CLIENT_ADDRESSES.len() as u32;
+        latencies.extend(keep_busy(KvClient::new(channel), call, end).await?);
     }
-    Ok(times)
+    Ok(latencies)
 }
 
 async fn keep_busy(
@@ -165,9 +170,9 @@ async fn keep_busy(
     call: Call,
     end: Instant,
 ) -> Result<Vec<Duration>> {
-    let mut times = Vec::new();
+    let mut latencies = Vec::new();
     while Instant::now() < end {
-        let called_at = Instant::now();
+        let started = Instant::now();
         match call {
             Call::Put => drop(client.put(put(KEY.into(), &VALUE)).await?),
             Call::Range => {
@@ -175,17 +180,62 @@ async fn keep_busy(
                 client.range(range).await?;
             }
         }
-        times.push(called_at.elapsed());
+        latencies.push(started.elapsed());
     }
-    Ok(times)
+    Ok(latencies)
+}
+
+fn failover(fault: Fault) -> Result<Duration> {
+    let leader = retry(|| runtime()?.block_on(leader()))?;
+    runtime()?.block_on(async {
+        let channels = connect(CLIENT_ADDRESSES.len()).await?;
+        let follower = KvClient::new(channels[(leader + 1) % channels.len()].clone());
+        probe(&follower).await?;
+        fault(leader)?;
+        probe(&follower).await
+    })
+}
+
+/// The index of the leader, if exactly one server claims to be it.
+async fn leader() -> Result<usize> {
+    let mut leaders = Vec::new();
+    for (index, channel) in connect(CLIENT_ADDRESSES.len()).await?.into_iter().enumerate() {
+        let status = MaintenanceClient::new(channel).status(Empty {}).await?.into_inner();
+        if status.header.is_some_and(|header| header.member_id == status.leader) {
+            leaders.push(index);
+        }
+    }
+    match leaders[..] {
+        [leader] => Ok(leader),
+        _ => Err("no leader".into()),
+    }
+}
+
+/// Starts a write at every interval, because earlier ones may wait for the old leader. Returns the
+/// time until one succeeds.
+async fn probe(client: &KvClient<Channel>) -> Result<Duration> {
+    let started = Instant::now();
+    let mut attempts = JoinSet::new();
+    while started.elapsed() < TIMEOUT {
+        let mut client = client.clone();
+        attempts.spawn(async move { client.put(put(KEY.into(), &VALUE)).await });
+        let deadline = tokio::time::Instant::now() + PROBE_INTERVAL;
+        while let Ok(Some(result)) = timeout_at(deadline, attempts.join_next()).await {
+            if result?.is_ok() {
+                return Ok(started.elapsed());
+            }
+        }
+        sleep_until(deadline).await;
+    }
+    Err(format!("no write has succeeded within {TIMEOUT:?}").into())
 }
 
 fn put(key: String, value: &'static [u8]) -> PutRequest {
     PutRequest { key: key.into(), value: value.into(), ..Default::default() }
 }
 
-/// How many events a second all watchers of a key get together, while one client writes it.
-pub fn events(time: Duration) -> Result<usize> {
+/// How many events per second all watchers of a key get together, while one client writes it.
+pub fn events(duration: Duration) -> Result<f64> {
     let events = Arc::new(AtomicUsize::new(0));
     runtime()?.block_on(async {
         let mut watchers = JoinSet::new();
@@ -194,22 +244,22 @@ pub fn events(time: Duration) -> Result<usize> {
             let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
             // The watch ends when there can be no further requests.
             let requests = tokio_stream::once(create).chain(tokio_stream::pending());
-            let answer = WatchClient::new(channel).watch(requests).await?;
-            let mut answers = answer.into_inner();
-            answers.message().await?;
+            let response = WatchClient::new(channel).watch(requests).await?;
+            let mut responses = response.into_inner();
+            responses.message().await?;
             let events = events.clone();
             watchers.spawn(async move {
-                while let Ok(Some(answer)) = answers.message().await {
-                    events.fetch_add(answer.events.len(), Ordering::Relaxed);
+                while let Ok(Some(response)) = responses.message().await {
+                    events.fetch_add(response.events.len(), Ordering::Relaxed);
                 }
             });
         }
         for channel in connect(1).await? {
-            keep_busy(KvClient::new(channel), Call::Put, Instant::now() + time).await?;
+            keep_busy(KvClient::new(channel), Call::Put, Instant::now() + duration).await?;
         }
         Result::Ok(())
     })?;
-    Ok((events.load(Ordering::Relaxed) as f64 / time.as_secs_f64()) as usize)
+    Ok(events.load(Ordering::Relaxed) as f64 / duration.as_secs_f64())
 }
 
 /// Writes a million keys.
@@ -217,9 +267,9 @@ pub fn fill() -> Result<()> {
     runtime()?.block_on(async {
         for channel in connect(1).await? {
             let mut client = KvClient::new(channel);
-            for first in (0..MANY_KEYS).step_by(KEYS_AT_ONCE) {
+            for first in (0..MANY_KEYS).step_by(KEYS_PER_TXN) {
                 let mut success = Vec::new();
-                for number in first..first + KEYS_AT_ONCE {
+                for number in first..first + KEYS_PER_TXN {
                     let put = put(format!("key/{number:012}"), &SMALL_VALUE);
                     success.push(RequestOp { request: Some(Request::RequestPut(put)) });
                 }

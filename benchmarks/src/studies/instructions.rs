@@ -11,7 +11,7 @@ use std::process::Command;
 
 use serde::{Deserialize, Serialize};
 
-use super::{in_this_folder, publish};
+use super::{in_package_dir, publish};
 use crate::child::own_program;
 use crate::options::COUNT;
 use crate::scenario::{Length, Payload, Place, Scenario, Setup};
@@ -19,12 +19,11 @@ use crate::systems;
 
 const BUDGET: &str = "instructions-budget.json";
 const OURS: &str = "little-raft";
-/// The systems that execute the same instructions in each run. The runtime of openraft does not.
-const SYSTEMS: [&str; 6] =
-    ["raw-fan-out", "raw-fan-out-shared", "omnipaxos-batch", "omnipaxos-append", "tikv-raft", OURS];
+/// The systems whose instruction count is deterministic. That of openraft's runtime is not.
+const SYSTEMS: [&str; 4] = ["omnipaxos-batch", "omnipaxos-append", "tikv-raft", OURS];
 const BATCHES: [u64; 3] = [1, 64, 1024];
-/// How far a figure may be above the budget, in thousandths, because allocators and system libraries
-/// differ between machines.
+/// How far a figure may be above the budget, in thousandths, because allocators and system
+/// libraries differ between machines.
 const TOLERANCE: u64 = 30;
 
 /// Instructions per command, of all three replicas together, in thousandths, for each batch.
@@ -37,8 +36,7 @@ struct Budget {
 /// In the process that valgrind watches: applies this many commands, in batches of this size.
 pub fn run_here(system: &str, batch: u64, commands: u64) -> Result<(), String> {
     let system = systems::named(system).ok_or(format!("there is no system {system}"))?;
-    let scenario =
-        Scenario { place: Place::AllInOne, payload: Payload::Fixed16, outstanding: batch };
+    let scenario = Scenario { place: Place::AllInOne, payload: Payload::Fixed16, in_flight: batch };
     let setup = Setup { scenario, length: Length::Commands(commands) };
     let measurement = (system.measure)(&setup)?;
     let complete = measurement.states.iter().all(|state| state.count == commands);
@@ -50,13 +48,12 @@ pub fn run_here(system: &str, batch: u64, commands: u64) -> Result<(), String> {
     }
 }
 
-/// Counts the instructions of all systems. Compares those of Little Raft with the budget, or makes them the
-/// new budget.
+/// Counts the instructions of all systems. Compares those of Little Raft with the budget, or makes
+/// them the new budget.
 pub fn report(is_update: bool) -> Result<(), String> {
     let mut text = String::from(
         "Instructions per command, of three replicas and the client together, 16 bytes by value, \
-         everything in one thread. `raw-fan-out` is the cost of the client, the state machines and \
-         the vectors between the replicas.\n\n| system | w1 | w64 | w1024 |\n",
+         everything in one thread.\n\n| system | w1 | w64 | w1024 |\n",
     );
     text.push_str("|---|---:|---:|---:|\n");
     let mut ours = BTreeMap::new();
@@ -79,8 +76,8 @@ pub fn report(is_update: bool) -> Result<(), String> {
 
 /// The instructions per command, in thousandths.
 fn per_command(system: &str, batch: u64) -> Result<u64, String> {
-    // The long run has at least 512 batches and 128 × 1024 commands more, so that several snapshots are
-    // taken.
+    // The long run has at least 512 batches and 128 × 1024 commands more, so that several snapshots
+    // are taken.
     let short = batch * 256;
     let long = short + (batch * 512).max(128 * 1024);
     let [short_total, long_total] = [short, long].map(|commands| count(system, batch, commands));
@@ -105,7 +102,7 @@ fn count(system: &str, batch: u64, commands: u64) -> Result<u64, String> {
 }
 
 fn compare(ours: &BTreeMap<u64, u64>, text: &mut String) -> Result<(), String> {
-    let path = in_this_folder(BUDGET);
+    let path = in_package_dir(BUDGET);
     let unreadable = |error: String| {
         format!("cannot read {}: {error}; make it with `instructions --update`", path.display())
     };
@@ -135,18 +132,18 @@ fn compare(ours: &BTreeMap<u64, u64>, text: &mut String) -> Result<(), String> {
     }
     let exceeded = exceeded.join(", ");
     Err(format!(
-        "the budget for instructions is exceeded: {exceeded}; find out why or, if it is worth it, raise it \
-         with `instructions --update`"
+        "the budget for instructions is exceeded: {exceeded}; find out why or, if it is worth it, \
+         raise it with `instructions --update`"
     ))
 }
 
 fn write_budget(costs: BTreeMap<u64, u64>) -> Result<(), String> {
     let what = "Instructions of three replicas and the client per command of 16 bytes, everything \
-                in one thread, in thousandths, by the number of commands outstanding"
+                in one thread, in thousandths, by the number of commands in flight"
         .to_string();
     let budget = Budget { what, thousandths_of_instructions_per_command: costs };
     let text = serde_json::to_string_pretty(&budget).map_err(|error| error.to_string())? + "\n";
-    let path = in_this_folder(BUDGET);
+    let path = in_package_dir(BUDGET);
     fs::write(&path, text).map_err(|error| format!("cannot write {}: {error}", path.display()))
 }
 

@@ -1,5 +1,5 @@
-//! Shows whether memory stays bounded under load. A child process runs replicas in threads, with snapshots,
-//! and the client in the leader's thread. This process reads the memory of the child again and again,
+//! Shows whether memory stays bounded under load. A child process runs replicas in threads, with
+//! snapshots, and the client in the leader's thread. This process samples the RSS of the child,
 //! until all replicas have applied all commands.
 
 use std::fmt::Write;
@@ -8,23 +8,24 @@ use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::{publish, quantile, write_result};
+use super::{publish, quantile};
 use crate::child::own_program;
 use crate::options::SATURATE;
 use crate::scenario::{Length, Payload, Place, Scenario, Setup};
 use crate::systems;
 
 const SYSTEM: &str = "little-raft";
-const OUTSTANDING: [u64; 2] = [1024, 16384];
-const PAUSE: Duration = Duration::from_millis(20);
-/// The time for the election and the last commands. There is also a second for each 100,000 commands.
+const IN_FLIGHT: [u64; 2] = [1024, 16384];
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(20);
+/// The time for the election and the last commands. There is also a second for each 100,000
+/// commands.
 const GRACE: Duration = Duration::from_secs(60);
 const PARTS: usize = 5;
 
 /// In the child: applies this many commands at all replicas.
-pub fn run_here(outstanding: u64, commands: u64) -> Result<(), String> {
+pub fn run_here(in_flight: u64, commands: u64) -> Result<(), String> {
     let system = systems::named(SYSTEM).ok_or(format!("there is no system {SYSTEM}"))?;
-    let scenario = Scenario { place: Place::WithLeader, payload: Payload::Fixed16, outstanding };
+    let scenario = Scenario { place: Place::WithLeader, payload: Payload::Fixed16, in_flight };
     let measurement = (system.measure)(&Setup { scenario, length: Length::Commands(commands) })?;
     if !measurement.states_equal() {
         return Err("the state machines are not equal".into());
@@ -32,39 +33,34 @@ pub fn run_here(outstanding: u64, commands: u64) -> Result<(), String> {
     std::process::exit(0);
 }
 
-/// Watches a child for each number of commands outstanding.
+/// Watches a child for each number of commands in flight.
 pub fn report(commands: u64) -> Result<(), String> {
     let mut text = format!(
         "Resident memory of a process in which {SYSTEM}'s three replicas apply {commands} commands \
          of 16 bytes each, in MiB: the median of each fifth of the time, and the maximum.\n\n\
-         | underway | 1st | 2nd | 3rd | 4th | 5th | maximum | seconds |\n\
+         | in flight | 1st | 2nd | 3rd | 4th | 5th | maximum | seconds |\n\
          |---:|---:|---:|---:|---:|---:|---:|---:|\n"
     );
-    let mut curves = Vec::new();
-    for outstanding in OUTSTANDING {
-        let curve = watch(outstanding, commands)?;
-        let _ = write!(text, "| {outstanding} |");
+    for in_flight in IN_FLIGHT {
+        let curve = watch(in_flight, commands)?;
+        let _ = write!(text, "| {in_flight} |");
         for part in 0..PARTS {
             let range = curve.len() * part / PARTS..curve.len() * (part + 1) / PARTS;
-            let mut values: Vec<f64> = curve[range].iter().map(|(_, held)| *held).collect();
+            let mut values: Vec<f64> = curve[range].iter().map(|(_, rss)| *rss).collect();
             values.sort_by(f64::total_cmp);
             let _ = write!(text, " {:.0} |", quantile(&values, 0.5));
         }
-        let most = curve.iter().map(|(_, held)| *held).fold(0.0, f64::max);
+        let peak = curve.iter().map(|(_, rss)| *rss).fold(0.0, f64::max);
         let seconds = curve.last().map_or(0.0, |(at, _)| *at);
-        let _ = writeln!(text, " {most:.0} | {seconds:.1} |");
-        curves.push((format!("{outstanding} underway"), curve));
+        let _ = writeln!(text, " {peak:.0} | {seconds:.1} |");
     }
-    text.push_str("\n![memory over time](memory.svg)\n");
-    let picture = crate::picture::curves("resident memory, MiB, over seconds", &curves);
-    write_result("memory.svg", &picture)?;
     publish("memory.md", "Memory under load", &text)
 }
 
 /// Returns the memory of a child over time, as pairs of seconds and MiB.
-fn watch(outstanding: u64, commands: u64) -> Result<Vec<(f64, f64)>, String> {
+fn watch(in_flight: u64, commands: u64) -> Result<Vec<(f64, f64)>, String> {
     let mut child = Command::new(own_program()?)
-        .args([SATURATE, &outstanding.to_string(), &commands.to_string()])
+        .args([SATURATE, &in_flight.to_string(), &commands.to_string()])
         .stdin(Stdio::null())
         .spawn()
         .map_err(|error| format!("cannot start a child process: {error}"))?;
@@ -76,8 +72,8 @@ fn watch(outstanding: u64, commands: u64) -> Result<Vec<(f64, f64)>, String> {
             Ok(Some(status)) if status.success() => return Ok(curve),
             Ok(Some(status)) => return Err(format!("the child failed: {status}")),
             Ok(None) if began.elapsed() < time_limit => {
-                curve.extend(held(&child).map(|mib| (began.elapsed().as_secs_f64(), mib)));
-                thread::sleep(PAUSE);
+                curve.extend(rss(&child).map(|mib| (began.elapsed().as_secs_f64(), mib)));
+                thread::sleep(SAMPLE_INTERVAL);
             }
             Ok(None) | Err(_) => {
                 let _ = child.kill();
@@ -87,8 +83,8 @@ fn watch(outstanding: u64, commands: u64) -> Result<Vec<(f64, f64)>, String> {
     }
 }
 
-/// The memory of a process in MiB. Nothing if it has just ended.
-fn held(child: &Child) -> Option<f64> {
+/// The resident memory of a process in MiB. Nothing if it has just ended.
+fn rss(child: &Child) -> Option<f64> {
     let status = fs::read_to_string(format!("/proc/{}/status", child.id())).ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
     line.split_whitespace().next()?.parse::<f64>().ok().map(|kib| kib / 1024.0)

@@ -1,8 +1,9 @@
 //! Little Raft from this repository.
 //!
-//! With several threads, this uses `Replica::start`. With one thread, it uses the pure protocol, `Raft`,
-//! in a loop like that in its documentation. Both take snapshots, so that memory stays bounded. Replica 0
-//! is the first to stand for election. The others wait for two seconds without a leader.
+//! With several threads, this uses `Replica::start`. With one thread, it uses the sans-I/O
+//! protocol, `Raft`, in a loop like that in its documentation. Both take snapshots, so that memory
+//! stays bounded. Replica 0 is the first to stand for election. The others wait for two seconds
+//! without a leader.
 
 use std::mem::take;
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use little_raft::{
     TransitionState,
 };
 
-use super::{Kind, System, with_command};
+use super::{System, with_command};
 use crate::blocking::{self, Machine, Network, Parts, Transition};
 use crate::client::{Client, Measurement};
 use crate::command::{Command, State};
@@ -23,8 +24,8 @@ use crate::scenario::{Place, Setup};
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(50);
 /// How many commands are applied between two snapshots, with threads.
 const SNAPSHOT_DELTA: usize = 100_000;
-/// The same in one thread, where all replicas share the caches of one processor. The log stays in them, and
-/// snapshots still cost nearly nothing. The other pure protocols compact as often.
+/// The same in one thread, where all replicas share the caches of one core. The log stays in them,
+/// and snapshots still cost nearly nothing. The other sans-I/O protocols compact as often.
 const SNAPSHOT_DELTA_IN_CACHE: usize = 16 * 1024;
 /// The time between two ticks.
 const TICK: Duration = Duration::from_millis(10);
@@ -32,9 +33,8 @@ const TICK: Duration = Duration::from_millis(10);
 pub fn system() -> System {
     System {
         name: "little-raft",
-        kind: Kind::Library,
         about: "this repository's library: `Replica` in threads, `Raft` in one thread",
-        package: Some("little_raft"),
+        package: "little_raft",
         supports: |_| true,
         measure: |setup| with_command!(setup.scenario.payload, measure(setup)),
     }
@@ -44,9 +44,8 @@ pub fn system() -> System {
 pub fn pure_in_threads() -> System {
     System {
         name: "little-raft-pure",
-        kind: Kind::Library,
-        about: "the same protocol, `Raft`, in threads with the loop of the other pure protocols",
-        package: Some("little_raft"),
+        about: "the same protocol, `Raft`, in threads with the loop of the other sans-I/O protocols",
+        package: "little_raft",
         supports: |scenario| scenario.place != Place::AllInOne,
         measure: |setup| with_command!(setup.scenario.payload, measure_pure(setup)),
     }
@@ -135,7 +134,7 @@ impl<C: Command> Cluster<Transition<C>, State> for Network<Message<Transition<C>
     }
 }
 
-/// The pure protocol of one replica. A snapshot is a copy of the state machine, which is small.
+/// The sans-I/O protocol of one replica. A snapshot is a copy of the state machine, which is small.
 struct Pure<C> {
     raft: Raft<Transition<C>, State>,
     now: Duration,
@@ -206,8 +205,8 @@ impl<C: Command> Node for Pure<C> {
         self.has_input = true;
     }
 
-    fn turn(&mut self, state: &mut State, outgoing: &mut Vec<(usize, Self::Message)>) {
-        // A real loop takes a turn only if there is an input.
+    fn poll(&mut self, state: &mut State, outgoing: &mut Vec<(usize, Self::Message)>) {
+        // A real loop polls only if there is an input.
         if !take(&mut self.has_input) {
             return;
         }

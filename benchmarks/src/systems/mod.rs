@@ -1,53 +1,33 @@
-//! The systems that are measured, each in its own file. To add one, write a file, and name it in [`all`].
+//! The systems that are measured, each in its own file. To add one, write a file, and name it in
+//! [`all`].
 
 mod little_raft;
-mod little_raft_published;
-mod message_chain;
 mod omnipaxos;
 mod openraft;
-mod raft_lite;
-mod raw_fan_out;
 mod tikv_raft;
 
 use crate::client::Measurement;
 use crate::scenario::{Scenario, Setup};
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
-    /// Replicates without consensus. No library can be faster.
-    Limit,
-    /// Replicates by consensus.
-    Library,
-}
-
 pub struct System {
     pub name: &'static str,
-    pub kind: Kind,
     /// One line for `--list`: what it is, and how it is used.
     pub about: &'static str,
     /// The name of its package in `Cargo.lock`, for its version in the report.
-    pub package: Option<&'static str>,
+    pub package: &'static str,
     pub supports: fn(&Scenario) -> bool,
     /// Runs in a process of its own, so it does not have to clean up threads or memory.
     pub measure: fn(&Setup) -> Result<Measurement, String>,
 }
 
-/// The limit with which the tables compare the other systems.
-pub const REFERENCE: &str = "raw-fan-out";
-
 pub fn all() -> Vec<System> {
     vec![
-        raw_fan_out::copied(),
-        raw_fan_out::shared(),
-        message_chain::system(),
         omnipaxos::batched(),
         omnipaxos::one_by_one(),
         tikv_raft::system(),
         openraft::system(),
         little_raft::system(),
         little_raft::pure_in_threads(),
-        little_raft_published::system(),
-        raft_lite::system(),
     ]
 }
 

@@ -2,8 +2,8 @@
 //!
 //! Tuning:
 //!
-//! * The storage is our own. It applies decided entries in place, because `read_decided_suffix` would
-//!   clone them.
+//! * The storage is our own. It applies decided entries in place, because `read_decided_suffix`
+//!   would clone them.
 //! * The log is trimmed regularly, so that memory stays bounded.
 //! * The other replicas stand for election only when replica 0 has been gone for a second.
 
@@ -15,22 +15,21 @@ use omnipaxos::messages::sequence_paxos::{PaxosMessage, PaxosMsg};
 use omnipaxos::storage::{Entry, NoSnapshot, StopSign, Storage, StorageOp, StorageResult};
 use omnipaxos::{ClusterConfig, OmniPaxos, OmniPaxosConfig, ServerConfig};
 
-use super::{Kind, System, with_command};
+use super::{System, with_command};
 use crate::client::Measurement;
 use crate::command::{Command, State};
 use crate::node::{Node, measure};
 use crate::scenario::Setup;
 
-/// How many entries are decided between two trims of the log. The log stays in the caches of the processor,
-/// and trimming still costs nearly nothing.
+/// How many entries are decided between two trims of the log. The log stays in the caches of the
+/// CPU, and trimming still costs nearly nothing.
 const TRIM_EVERY: usize = 16 * 1024;
 
 pub fn batched() -> System {
     System {
         name: "omnipaxos-batch",
-        kind: Kind::Library,
         about: "a batch is one forwarded proposal, the only way to propose many commands at once",
-        package: Some("omnipaxos"),
+        package: "omnipaxos",
         supports: |_| true,
         measure: |setup| with_command!(setup.scenario.payload, measure_batched(setup)),
     }
@@ -39,9 +38,8 @@ pub fn batched() -> System {
 pub fn one_by_one() -> System {
     System {
         name: "omnipaxos-append",
-        kind: Kind::Library,
         about: "`append()` for each command",
-        package: Some("omnipaxos"),
+        package: "omnipaxos",
         supports: |_| true,
         measure: |setup| with_command!(setup.scenario.payload, measure_one_by_one(setup)),
     }
@@ -92,8 +90,8 @@ impl<C: Command> Replica<C> {
         Self { pid, paxos, state, in_batches, trimmed: 0, messages: Vec::new() }
     }
 
-    /// Trims the log at the leader, which tells the others to do the same. While a follower is behind, this
-    /// fails, and is tried again later.
+    /// Trims the log at the leader, which tells the others to do the same. While a follower is
+    /// behind, this fails, and is tried again later.
     fn trim(&mut self) {
         let decided = self.paxos.get_decided_idx();
         if self.leads() && decided >= self.trimmed + TRIM_EVERY && self.paxos.trim(None).is_ok() {
@@ -132,7 +130,7 @@ impl<C: Command> Node for Replica<C> {
         self.paxos.handle_incoming(message);
     }
 
-    fn turn(&mut self, state: &mut State, outgoing: &mut Vec<(usize, Self::Message)>) {
+    fn poll(&mut self, state: &mut State, outgoing: &mut Vec<(usize, Self::Message)>) {
         self.trim();
         self.paxos.take_outgoing_messages(&mut self.messages);
         for message in self.messages.drain(..) {

@@ -3,12 +3,12 @@
 //! Tuning:
 //!
 //! * A batch is one call of `client_write_many`.
-//! * The network calls the other replica directly, and keeps the stream of appends open, so that they are
-//!   pipelined.
-//! * The limits for batches are not below the number of commands outstanding.
+//! * The network calls the other replica directly, and keeps the stream of appends open, so that
+//!   they are pipelined.
+//! * The limits for batches are not below the number of commands in flight.
 //! * Snapshots keep memory bounded. They are a copy of a small state.
-//! * The client does not ask for a response to each command, which would cost more than everything else.
-//!   The leader's state machine tells it how many commands are applied.
+//! * The client does not ask for a response to each command, which would cost more than everything
+//!   else. The leader's state machine tells it how many commands are applied.
 
 use std::cmp::Ordering;
 use std::collections::VecDeque;
@@ -40,19 +40,18 @@ use openraft::{
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::watch;
 
-use super::{Kind, System, with_command};
+use super::{System, with_command};
 use crate::client::{Client, Measurement};
 use crate::command::{Command, State};
 use crate::node::REPLICAS;
 use crate::scenario::{Place, Setup};
-use crate::threads::settle;
+use crate::threads::wait_until_applied;
 
 pub fn system() -> System {
     System {
         name: "openraft",
-        kind: Kind::Library,
         about: "`client_write_many` without responses, a tokio runtime for each replica",
-        package: Some("openraft"),
+        package: "openraft",
         supports: |_| true,
         measure: |setup| with_command!(setup.scenario.payload, measure(setup)),
     }
@@ -86,7 +85,7 @@ fn measure<C: Command>(setup: &Setup) -> Result<Measurement, String> {
         Place::WithLeader | Place::AllInOne => run_on(&runtimes[0], client)?,
     }?;
     let read = || states.iter().map(|state| *state.borrow()).collect();
-    let states = settle(client.proposed(), read);
+    let states = wait_until_applied(client.proposed(), read);
     client.measurement(states)
 }
 
@@ -141,8 +140,8 @@ async fn elect<C: Command>(leader: Node<C>) -> Result<(), String> {
         .initialize(members.collect::<std::collections::BTreeMap<_, _>>())
         .await
         .map_err(to_text)?;
-    // The leader takes commands only when the blank entry of its term is applied. This comes after the entry
-    // with the membership.
+    // The leader takes commands only when the blank entry of its term is applied. This comes after
+    // the entry with the membership.
     let time_limit = Some(Duration::from_secs(5));
     let leads = |metrics: &RaftMetrics<Types<C>>| {
         metrics.state == ServerState::Leader && metrics.last_applied.is_some_and(|id| id.index > 0)
@@ -266,7 +265,7 @@ impl<C: Command> Default for Log<C> {
 }
 
 impl<C: Command> Entries<C> {
-    /// The place in `entries` of the entry with this index, which may not exist yet.
+    /// The position in `entries` of the entry with this index, which may not exist yet.
     fn position(&self, index: u64) -> usize {
         let first = self.purged.map_or(0, |purged| purged.index + 1);
         index.saturating_sub(first) as usize

@@ -4,11 +4,11 @@
 //!
 //! * One proposal message contains many entries, instead of a call of `propose` for each.
 //! * The storage is our own. It takes the entries of a `Ready`, and `MemStorage` would clone them.
-//! * Messages have any size, appends are batched, and many can be underway.
+//! * Messages have any size, appends are batched, and many can be in flight.
 //! * The log is compacted up to the entries that all replicas have.
 //!
-//! This library only carries `Bytes`. So commands "by value" are slices of a static table, which need no
-//! allocation and no counting.
+//! This library only carries `Bytes`. So commands "by value" are slices of a static table, which
+//! need no allocation and no counting.
 
 use std::collections::VecDeque;
 use std::sync::LazyLock;
@@ -19,7 +19,7 @@ use raft::{
     Config, Error, GetEntriesContext, RaftState, RawNode, StateRole, Storage, StorageError, util,
 };
 
-use super::{Kind, System};
+use super::System;
 use crate::client::Measurement;
 use crate::command::{Command, Counted, Fixed, State};
 use crate::node::{Node, REPLICAS, measure};
@@ -32,9 +32,8 @@ const LARGEST_STATIC: usize = 256;
 pub fn system() -> System {
     System {
         name: "tikv-raft",
-        kind: Kind::Library,
         about: "`RawNode`, many entries in one proposal; \"by value\" means static `Bytes`",
-        package: Some("raft"),
+        package: "raft",
         supports: |_| true,
         measure: |setup| match setup.scenario.payload {
             Payload::Fixed16 => measure_with::<Static<16>>(setup),
@@ -133,8 +132,8 @@ impl<C: Command + Into<Bytes>> Replica<C> {
         }
     }
 
-    /// Compacts the log. The leader keeps the entries that a follower still lacks, because the follower would
-    /// otherwise need a snapshot.
+    /// Compacts the log. The leader keeps the entries that a follower still lacks, because the
+    /// follower would otherwise need a snapshot.
     fn compact(&mut self) {
         if self.applied < self.raw.store().compacted + COMPACT_EVERY {
             return;
@@ -180,7 +179,7 @@ impl<C: Command + Into<Bytes>> Node for Replica<C> {
         self.raw.step(message).expect("the message comes from a member");
     }
 
-    fn turn(&mut self, state: &mut State, outgoing: &mut Vec<(usize, Message)>) {
+    fn poll(&mut self, state: &mut State, outgoing: &mut Vec<(usize, Message)>) {
         while self.raw.has_ready() {
             self.process_ready(state, outgoing);
         }

@@ -1,34 +1,38 @@
-//! The limit: three processes that store data without consensus.
+//! The baseline: three processes that store data without consensus.
 //!
-//! One of them receives the requests of the clients. All that have arrived are a batch. Each process writes
-//! the batch to its disk, and syncs it once. The clients get their answers when the first process and one of
-//! the others have it. There is no log, no term and no election, and nothing is checked.
+//! One of them receives the clients' requests. All that have arrived are a batch. Each process
+//! writes the batch to its disk with one fsync. The clients get their responses when the first
+//! process and one other have it. There is no log, no term and no election, and nothing is checked.
 
 use crate::load::{Load, Result, Run, VALUE, retry};
-use crate::{Process, raw, start_self};
+use crate::process::Process;
+use crate::{System, baseline_client};
 use mio::{Events, Interest, Poll, Token, net::TcpListener, net::TcpStream};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{ErrorKind, Read, Seek, Write};
 use std::path::Path;
 
+pub const SYSTEM: System =
+    System { name: "baseline", start, write, read: None, failover: None, has_etcd_api: false };
+
 const LEADER: &str = "127.0.0.1:7301";
 const FOLLOWERS: [&str; 2] = ["127.0.0.1:7302", "127.0.0.1:7303"];
 /// The file is written again from its beginning when it is full, so that it never grows.
 const FILE_SIZE: usize = 64 << 20;
 
-pub fn start(folder: &Path) -> Result<Vec<Process>> {
+fn start(dir: &Path) -> Result<Vec<Process>> {
     let mut processes = Vec::new();
     for address in [FOLLOWERS[0], FOLLOWERS[1], LEADER] {
-        let path = folder.join(address.replace(':', "-"));
-        processes.push(start_self(&["serve-limit", address, &path.to_string_lossy()])?);
+        let path = dir.join(address.replace(':', "-"));
+        processes.push(Process::spawn_self(&["serve-baseline", address, &path.to_string_lossy()])?);
     }
     Ok(processes)
 }
 
-pub fn write(load: &Load) -> Result<Run> {
+fn write(load: &Load) -> Result<Run> {
     retry(|| Ok(std::net::TcpStream::connect(LEADER)?))?;
-    raw::run(load, LEADER)
+    baseline_client::run(load, LEADER)
 }
 
 pub fn serve(arguments: &[String]) -> Result<()> {
@@ -61,7 +65,7 @@ impl Disk {
     }
 }
 
-/// Receives and saves one batch after the other. Each begins with its length.
+/// Receives and persists one batch after the other. Each begins with its length.
 fn follow(address: &str, mut disk: Disk) -> Result<()> {
     let (mut leader, _) = std::net::TcpListener::bind(address)?.accept()?;
     leader.set_nodelay(true)?;
@@ -94,7 +98,7 @@ fn lead(mut disk: Disk) -> Result<()> {
     loop {
         poll.poll(&mut events, None)?;
         let mut batch = Vec::new();
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         for event in &events {
             let token = event.token().0;
             if token == 0 {
@@ -111,7 +115,7 @@ fn lead(mut disk: Disk) -> Result<()> {
             let is_open = read_all(&mut client.stream, &mut buffer, &mut batch);
             let arrived = client.rest + batch.len() - before;
             client.rest = arrived % VALUE.len();
-            answers.push((token, arrived / VALUE.len()));
+            responses.push((token, arrived / VALUE.len()));
             if !is_open {
                 clients.remove(&token);
             }
@@ -122,7 +126,7 @@ fn lead(mut disk: Disk) -> Result<()> {
         followers.send(&batch)?;
         disk.append(&batch)?;
         followers.wait_for_one()?;
-        for (token, count) in answers {
+        for (token, count) in responses {
             if let Some(client) = clients.get_mut(&token) {
                 let _ = client.stream.write(&vec![1; count]);
             }
@@ -144,8 +148,8 @@ fn read_all(stream: &mut TcpStream, buffer: &mut [u8], batch: &mut Vec<u8>) -> b
 struct Followers {
     poll: Poll,
     streams: Vec<TcpStream>,
-    /// How many batches each follower has saved.
-    saved: [usize; 2],
+    /// How many batches each follower has persisted.
+    persisted: [usize; 2],
     /// How many batches were sent.
     sent: usize,
 }
@@ -162,7 +166,7 @@ impl Followers {
             poll.registry().register(&mut stream, Token(number), Interest::READABLE)?;
             streams.push(stream);
         }
-        Ok(Followers { poll, streams, saved: [0; 2], sent: 0 })
+        Ok(Followers { poll, streams, persisted: [0; 2], sent: 0 })
     }
 
     fn send(&mut self, batch: &[u8]) -> Result<()> {
@@ -186,15 +190,15 @@ impl Followers {
     fn wait_for_one(&mut self) -> Result<()> {
         let mut events = Events::with_capacity(2);
         loop {
-            for (stream, saved) in self.streams.iter_mut().zip(&mut self.saved) {
-                let mut answers = [0; 64];
-                while let Ok(count) = stream.read(&mut answers)
+            for (stream, persisted) in self.streams.iter_mut().zip(&mut self.persisted) {
+                let mut responses = [0; 64];
+                while let Ok(count) = stream.read(&mut responses)
                     && count > 0
                 {
-                    *saved += count;
+                    *persisted += count;
                 }
             }
-            if self.saved.contains(&self.sent) {
+            if self.persisted.contains(&self.sent) {
                 return Ok(());
             }
             self.poll.poll(&mut events, None)?;

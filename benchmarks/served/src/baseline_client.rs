@@ -1,5 +1,5 @@
-//! Clients of the limit: they send [`VALUE`], and get a byte for each. All clients share one thread, so that they take
-//! little time from the servers.
+//! Clients of the baseline: they send [`VALUE`], and get a byte for each. All clients share one
+//! thread, so that they take little time from the servers.
 
 use crate::load::{Load, Result, Run, VALUE};
 use mio::{Events, Interest, Poll, Token, net::TcpStream};
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 struct Client {
     stream: TcpStream,
     output: Vec<u8>,
-    /// When each of the calls underway began.
+    /// When each of the calls in flight started.
     calls: VecDeque<Instant>,
 }
 
@@ -27,35 +27,35 @@ pub fn run(load: &Load, address: &str) -> Result<Run> {
         poll.registry().register(&mut stream, Token(number), interest)?;
         clients.push(Client { stream, output: Vec::new(), calls: VecDeque::new() });
     }
-    let mut times = Vec::new();
+    let mut latencies = Vec::new();
     let mut events = Events::with_capacity(1024);
-    let end = Instant::now() + load.time;
+    let end = Instant::now() + load.duration;
     while Instant::now() < end {
         poll.poll(&mut events, Some(Duration::from_millis(100)))?;
         for event in &events {
             let client = &mut clients[event.token().0];
-            client.receive(&mut times)?;
-            while client.calls.len() < load.underway {
+            client.receive(&mut latencies)?;
+            while client.calls.len() < load.in_flight {
                 client.output.extend(VALUE);
                 client.calls.push_back(Instant::now());
             }
             client.send()?;
         }
     }
-    Run::new(load, times)
+    Run::new(load.duration, latencies)
 }
 
 impl Client {
-    fn receive(&mut self, times: &mut Vec<Duration>) -> Result<()> {
+    fn receive(&mut self, latencies: &mut Vec<Duration>) -> Result<()> {
         let mut buffer = [0; 4096];
         loop {
-            let answers = match self.stream.read(&mut buffer) {
+            let responses = match self.stream.read(&mut buffer) {
                 Ok(0) => return Err("the server has closed the connection".into()),
-                Ok(answers) => answers,
+                Ok(responses) => responses,
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(()),
                 Err(error) => return Err(error.into()),
             };
-            times.extend(self.calls.drain(..answers).map(|called_at| called_at.elapsed()));
+            latencies.extend(self.calls.drain(..responses).map(|started| started.elapsed()));
         }
     }
 

@@ -1,0 +1,77 @@
+//! The processes of the servers.
+
+use crate::load::Result;
+use std::fs;
+use std::path::Path;
+use std::process::{Child, Command};
+use std::time::Duration;
+
+/// A process that is killed when it is dropped.
+pub struct Process {
+    child: Child,
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+impl Process {
+    pub fn spawn(command: &mut Command) -> Result<Process> {
+        match command.spawn() {
+            Ok(child) => Ok(Process { child }),
+            Err(error) => {
+                Err(format!("cannot start {}: {error}", command.get_program().display()).into())
+            }
+        }
+    }
+
+    /// Starts this program again, as a server.
+    pub fn spawn_self(arguments: &[&str]) -> Result<Process> {
+        Process::spawn(Command::new(std::env::current_exe()?).args(arguments))
+    }
+
+    /// Sends SIGKILL, and does not wait for the process to end.
+    pub fn kill(&mut self) -> Result<()> {
+        Ok(self.child.kill()?)
+    }
+
+    pub fn signal(&self, name: &str) -> Result<()> {
+        let script = format!("kill -s {name} {}", self.child.id());
+        if !Command::new("sh").args(["-c", &script]).status()?.success() {
+            return Err(format!("`{script}` has failed").into());
+        }
+        Ok(())
+    }
+
+    /// User and system time of all threads.
+    pub fn cpu_time(&self) -> Result<Duration> {
+        let stat = fs::read_to_string(format!("/proc/{}/stat", self.child.id()))?;
+        let (_, fields) = stat.rsplit_once(')').ok_or("/proc has no name for a process")?;
+        let mut ticks = 0;
+        // `utime` and `stime`, in ticks of 10 ms.
+        for field in fields.split_whitespace().skip(11).take(2) {
+            ticks += field.parse::<u64>()?;
+        }
+        Ok(Duration::from_millis(10 * ticks))
+    }
+
+    pub fn rss_megabytes(&self) -> Result<f64> {
+        let status = fs::read_to_string(format!("/proc/{}/status", self.child.id()))?;
+        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
+        let kibibytes = line.ok_or("/proc has no RSS for a process")?.trim_end_matches("kB");
+        Ok(kibibytes.trim().parse::<f64>()? * 1024.0 / 1e6)
+    }
+}
+
+/// Builds a package of a workspace with the profile `release`.
+pub fn build(workspace: &Path, package: &str) -> Result<()> {
+    let mut cargo = Command::new("cargo");
+    cargo.args(["build", "--release", "--package", package]).current_dir(workspace);
+    if !cargo.status()?.success() {
+        return Err(format!("cannot build {package}").into());
+    }
+    Ok(())
+}

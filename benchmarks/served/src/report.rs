@@ -1,0 +1,80 @@
+//! Collects the figures of all runs, and formats them as Markdown tables.
+
+use std::fmt;
+
+/// Tables, rows and columns appear in the order in which they were first measured.
+#[derive(Default)]
+pub struct Report {
+    samples: Vec<Sample>,
+}
+
+struct Sample {
+    table: String,
+    system: String,
+    column: String,
+    value: f64,
+}
+
+impl Report {
+    pub fn add(&mut self, table: &str, system: &str, column: &str, value: f64) {
+        eprintln!("  {table}, {column}: {}", number(value));
+        let sample =
+            Sample { table: table.into(), system: system.into(), column: column.into(), value };
+        self.samples.push(sample);
+    }
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, output: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(output, "Medians, with the minimum and maximum in parentheses.")?;
+        let samples: Vec<&Sample> = self.samples.iter().collect();
+        for table in distinct(&samples, |sample| &sample.table) {
+            let mut samples = samples.clone();
+            samples.retain(|sample| sample.table == table);
+            let columns = distinct(&samples, |sample| &sample.column);
+            writeln!(output, "\n| {table} | {} |", columns.join(" | "))?;
+            writeln!(output, "| --- |{}", " ---: |".repeat(columns.len()))?;
+            for system in distinct(&samples, |sample| &sample.system) {
+                let cells: Vec<_> =
+                    columns.iter().map(|column| cell(&samples, system, column)).collect();
+                writeln!(output, "| {system} | {} |", cells.join(" | "))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn distinct<'a>(samples: &[&'a Sample], key: fn(&Sample) -> &str) -> Vec<&'a str> {
+    let mut keys = Vec::new();
+    for sample in samples {
+        if !keys.contains(&key(sample)) {
+            keys.push(key(sample));
+        }
+    }
+    keys
+}
+
+fn cell(samples: &[&Sample], system: &str, column: &str) -> String {
+    let matching =
+        samples.iter().filter(|sample| sample.system == system && sample.column == column);
+    let mut values: Vec<f64> = matching.map(|sample| sample.value).collect();
+    values.sort_by(f64::total_cmp);
+    let (Some(&min), Some(&max)) = (values.first(), values.last()) else { return String::new() };
+    format!("{} ({} to {})", number(values[values.len() / 2]), number(min), number(max))
+}
+
+/// One decimal below 10, and thousands separators above.
+fn number(value: f64) -> String {
+    if value < 10.0 {
+        return format!("{value:.1}");
+    }
+    let digits = format!("{value:.0}");
+    let mut text = String::new();
+    for (position, digit) in digits.chars().enumerate() {
+        if position > 0 && (digits.len() - position).is_multiple_of(3) {
+            text.push(',');
+        }
+        text.push(digit);
+    }
+    text
+}
