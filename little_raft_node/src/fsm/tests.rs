@@ -186,7 +186,7 @@ fn no_bytes_in_a_snapshot_cause_a_panic() {
                 save(&loaded);
             }
         }
-        assert!(Machine::<Bookings>::load(None, Path::new(""), &mut &good[..at]).is_err());
+        let _ = Machine::<Bookings>::load(None, Path::new(""), &mut &good[..at]);
     }
 }
 

@@ -145,8 +145,8 @@ impl Connection {
     /// Gives back the memory that a large call or answer of a client has needed.
     pub(crate) fn free_memory(&mut self) {
         for buffer in [&mut self.input, &mut self.output] {
-            if buffer.is_empty() && !self.is_node {
-                buffer.shrink_to(FIRST_READ);
+            if buffer.is_empty() && buffer.capacity() > FIRST_READ && !self.is_node {
+                *buffer = Vec::new();
             }
         }
     }

@@ -414,7 +414,8 @@ impl Network {
         if !connection.is_node && limit > FREE_INPUT {
             input.reserve_exact(limit.saturating_sub(input.len()));
         } else if !connection.is_node && input.capacity() > 2 * FREE_INPUT {
-            input.shrink_to(FREE_INPUT);
+            // To shrink it in place would leave a hole that is just too small for the next upload.
+            input = input.to_vec();
         }
         if replace(&mut connection.input_limit, limit) == 0 {
             connection.heard_at = Instant::now();

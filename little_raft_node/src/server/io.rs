@@ -262,19 +262,22 @@ impl Outbox {
 
     /// Appends replies whose size was not known when their requests were admitted. If they overrun
     /// the budget, their client is told to ask again. A command's session still has its result.
-    pub(super) fn deliver(&mut self, connection: ConnectionID, frames: Vec<u8>) {
+    /// Returns whether there was room.
+    pub(super) fn deliver(&mut self, connection: ConnectionID, frames: Vec<u8>) -> bool {
         let is_overrun = match self.party(connection) {
             Party::Peer => self.is_congested(connection),
             _ => self.unsent_to_clients / 2 > self.budget.replies.limit,
         };
         if !is_overrun || self.unsent(connection) + frames.len() <= FREE_OUTPUT {
-            return self.write(connection, |to| append(to, frames));
+            self.write(connection, |to| append(to, frames));
+            return true;
         }
         let mut rest = &frames[..];
         while let Ok(Some(frame)) = Frame::read(rest) {
             rest = &rest[frame.length()..];
             self.reply(Origin { connection, tag: frame.tag }, Code::Retry, "");
         }
+        false
     }
 
     pub(super) fn reply(&mut self, origin: Origin, code: Code, body: impl AsRef<[u8]>) {

@@ -419,8 +419,8 @@ impl Server {
         match report {
             Report::Replies(replies) => {
                 for (connection, frames) in replies {
-                    self.io.deliver(connection, frames);
-                    if self.io.is_backlogged(connection) {
+                    let had_room = self.io.deliver(connection, frames);
+                    if !had_room || self.io.is_backlogged(connection) {
                         self.shared.limits.unread.insert(connection);
                     }
                 }

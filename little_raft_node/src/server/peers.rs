@@ -416,7 +416,8 @@ impl Peers {
             // The leader may be none of the nodes in the list.
             let answers = self.links.values().filter_map(|link| link.peer.as_ref());
             let name = &self.own.identity.cluster_name;
-            let members = answers.filter(|peer| peer.identity.cluster_name == *name);
+            let members =
+                answers.chain(self.inbound()).filter(|peer| peer.identity.cluster_name == *name);
             for Endpoint { node, address } in members.flat_map(|peer| peer.members.values()) {
                 if *node != config.node {
                     wanted.insert(address.clone(), *node);
