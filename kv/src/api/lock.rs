@@ -332,6 +332,13 @@ impl Election for Arc<Server> {
     async fn observe(&self, request: Request<LeaderRequest>) -> Answer<Self::ObserveStream> {
         let client = client_of(&request)?;
         let name = request.into_inner().name;
+        if name.len() > MAX_OBSERVED_NAME {
+            let text =
+                format!("an election to observe has a name of {MAX_OBSERVED_NAME} bytes at most");
+            return Err(Status::invalid_argument(text));
+        }
+        // Otherwise the stream would keep the whole request.
+        let name = Bytes::copy_from_slice(&name);
         let store = self.database.read().await?;
         check_election(&store, &client.caller, &name)?;
         let (start, end) = range(&name);
@@ -343,6 +350,9 @@ impl Election for Arc<Server> {
         Ok(Response::new(leaders.boxed()))
     }
 }
+
+/// A stream keeps several copies of the name, outside of the budget.
+const MAX_OBSERVED_NAME: usize = 1024;
 
 /// A client that observes an election.
 struct Observer {

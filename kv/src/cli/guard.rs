@@ -9,11 +9,13 @@ use crate::cli::failure::Failure;
 use clap::Args;
 use rustix::process::{Pid, Signal, WaitOptions, getpgrp, getpid, getppid, kill_process, wait};
 use rustix::time::{ClockId, clock_gettime};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use std::io::{self, Read};
 use std::os::unix::net::UnixStream as StdStream;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Command as StdCommand, ExitCode};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::net::{UnixListener, UnixStream};
@@ -47,6 +49,8 @@ pub(super) struct Guarded {
     guard: Child,
     socket: UnixStream,
     grace: Duration,
+    /// What the guard was last told.
+    kill_time: Duration,
 }
 
 /// The time on a clock that all processes of the machine share. On Linux, it goes on while the
@@ -68,7 +72,7 @@ impl Guarded {
         let dir = tempfile::tempdir()?;
         let path = dir.path().join("guard");
         let listener = UnixListener::bind(&path)?;
-        let mut guard = Command::new(std::env::current_exe()?)
+        let mut guard = Command::new(own_program()?)
             .arg("guard")
             .arg(&path)
             .arg(grace.as_millis().to_string())
@@ -83,7 +87,7 @@ impl Guarded {
             accepted = listener.accept() => accepted?,
             status = guard.wait() => return Err(io::Error::other(format!("its guard ended: {}", status?))),
         };
-        Ok(Guarded { guard, socket, grace })
+        Ok(Guarded { guard, socket, grace, kill_time: Duration::ZERO })
     }
 
     /// The program gets SIGTERM at this [`machine_time`], and SIGKILL when the grace is over too.
@@ -97,15 +101,21 @@ impl Guarded {
     }
 
     async fn send_kill_time(&mut self, time: Duration) {
+        self.kill_time = time;
         // If this fails, the guard has ended, which `wait` reports.
         let _ = self.socket.write_u64_le(time.as_millis() as u64).await;
     }
 
     /// Waits until the program has ended with all that it has started. Returns its exit code.
     pub(super) async fn wait(&mut self) -> io::Result<ExitCode> {
+        // The guard may be frozen.
+        let left = self.kill_time.saturating_sub(machine_time()) + 10 * POLL;
+        if tokio::time::timeout(left, self.guard.wait()).await.is_err() {
+            self.guard.start_kill()?;
+        }
         let status = self.guard.wait().await?;
-        // Something is left only if the guard was killed.
-        while signal_descendants(None, Signal::KILL) {
+        // Something is left only if the guard was killed. Other children are not the program's.
+        while status.code().is_none() && signal_descendants(None, Signal::KILL) {
             reap(None);
             std::thread::sleep(POLL);
         }
@@ -117,6 +127,10 @@ impl Guarded {
 /// The hidden command `kv guard`.
 pub(crate) fn guard(guard: Guard) -> Result<ExitCode, Failure> {
     adopt_orphans()?;
+    // If all processes of a service get a signal, the program must still have its grace time.
+    for signal in [SIGTERM, SIGINT, SIGHUP] {
+        signal_hook::flag::register(signal, Arc::default())?;
+    }
     let grace = Duration::from_millis(guard.grace);
     let mut socket = StdStream::connect(&guard.socket)?;
     let mut kill_time = read_time(&mut socket)?;
@@ -124,7 +138,7 @@ pub(crate) fn guard(guard: Guard) -> Result<ExitCode, Failure> {
         return Err(Failure::other("the lock was lost before the program could be started"));
     }
     socket.set_read_timeout(Some(POLL))?;
-    let mut command = StdCommand::new(std::env::current_exe()?);
+    let mut command = StdCommand::new(own_program()?);
     command.args(["exec", &std::process::id().to_string(), "--"]).args(&guard.command);
     // `reap` waits for it.
     let mut program = Some(Pid::from_child(&command.process_group(guard.group).spawn()?));
@@ -172,6 +186,12 @@ pub(crate) fn exec(exec: Exec) -> Failure {
     };
     let error = StdCommand::new(program).args(arguments).exec();
     Failure::usage(format!("{program} cannot be started: {error}"))
+}
+
+/// On Linux, this works even if the file was replaced by an upgrade.
+fn own_program() -> io::Result<PathBuf> {
+    let link = PathBuf::from("/proc/self/exe");
+    if link.is_symlink() { Ok(link) } else { std::env::current_exe() }
 }
 
 fn read_time(socket: &mut StdStream) -> io::Result<Duration> {

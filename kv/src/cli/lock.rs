@@ -152,6 +152,10 @@ async fn take(
             Err(failure) if matches!(failure.kind, Kind::Unavailable | Kind::OutcomeUnknown) => {
                 log::debug!("{failure}");
             }
+            // A node that stops gives up the key. If the lease has really ended, its renewal says so.
+            Err(failure) if failure.to_string().contains(NO_LEASE) => {
+                tokio::time::sleep(RETRY).await
+            }
             Err(failure) => return Err(failure),
         }
     }
@@ -216,7 +220,15 @@ impl Held {
                     }
                     Loss::Expiring(_) => loss.into(),
                 },
-                () = &mut stop => Failure::new(Kind::Other, "stopped", format!("{program} was stopped")),
+                () = &mut stop => {
+                    guarded.set_deadline(deadline.min(machine_time())).await;
+                    // The grace time ends with the lock.
+                    tokio::select! {
+                        _ = &mut lost => guarded.kill().await,
+                        _ = guarded.wait() => {}
+                    }
+                    break Failure::new(Kind::Other, "stopped", format!("{program} was stopped"));
+                }
                 code = guarded.wait() => return Ok(code?),
                 Ok(()) = self.deadline.changed() => continue,
             };
@@ -228,6 +240,8 @@ impl Held {
     }
 }
 
+/// etcd has no code for this error, only the text.
+const NO_LEASE: &str = "requested lease not found";
 /// The most time between SIGTERM and SIGKILL.
 const MAX_GRACE: Duration = Duration::from_secs(30);
 /// How long to wait before something is tried or looked at again.

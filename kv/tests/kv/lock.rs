@@ -87,3 +87,14 @@ async fn what_the_program_leaves_behind_ends_with_it() {
     assert!(ran.code == 0 && !Path::new("/proc").join(ran.out.trim()).exists(), "{ran:?}");
     run(nodes, &["lock", "deploy", "--", "/no/such/program"]).fails(2, "cannot be started");
 }
+
+#[tokio::test]
+async fn a_lost_lock_ends_the_grace_time_even_if_the_guard_is_frozen() {
+    let cluster = Processes::start(1, "").await;
+    let mut holder = Holder::start(&cluster, "deploy", "86400").await;
+    signal("-TERM", &holder.lock.id().to_string());
+    signal("-STOP", &holder.guard);
+    assert_eq!(run(&cluster.addresses(), &["del", &holder.key]).code, 0);
+    eventually("it ends", async || holder.has_ended()).await;
+    holder.lock.wait().unwrap();
+}
