@@ -7,7 +7,7 @@
 
 use crate::cli::failure::Failure;
 use clap::Args;
-use rustix::process::{Pid, Signal, WaitOptions, getpgrp, getpid, getppid, kill_process, wait};
+use rustix::process::{Pid, Signal, WaitOptions, getpid, getppid, kill_process, setpgid, wait};
 use rustix::time::{ClockId, clock_gettime};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use std::io::{self, Read};
@@ -31,8 +31,6 @@ pub(crate) struct Guard {
     socket: PathBuf,
     /// Milliseconds between SIGTERM and SIGKILL
     grace: u64,
-    /// The process group for the program, which may be that of the terminal
-    group: i32,
     #[arg(last = true, required = true)]
     command: Vec<String>,
 }
@@ -76,12 +74,9 @@ impl Guarded {
             .arg("guard")
             .arg(&path)
             .arg(grace.as_millis().to_string())
-            .arg(getpgrp().as_raw_nonzero().to_string())
             .arg("--")
             .args(command)
             .envs(environment)
-            // A signal for the whole job must not end the guard.
-            .process_group(0)
             .spawn()?;
         let (socket, _) = tokio::select! {
             accepted = listener.accept() => accepted?,
@@ -141,7 +136,9 @@ pub(crate) fn guard(guard: Guard) -> Result<ExitCode, Failure> {
     let mut command = StdCommand::new(own_program()?);
     command.args(["exec", &std::process::id().to_string(), "--"]).args(&guard.command);
     // `reap` waits for it.
-    let mut program = Some(Pid::from_child(&command.process_group(guard.group).spawn()?));
+    let mut program = Some(Pid::from_child(&command.spawn()?));
+    // The program stays in the job of the terminal. A signal for that job must not end the guard.
+    setpgid(None, None).map_err(io::Error::from)?;
     let mut exit_code = KILLED;
     let mut is_ending = false;
     loop {
