@@ -23,7 +23,7 @@ impl Cluster {
         let mut shell = Shell::new();
         shell.set("nodes", nodes.join(","));
         shell.set("address3", &addresses[2]);
-        // The second copy of a debug build would repeat the mistakes of the program.
+        // The shadow state of a debug build would repeat the mistakes of the program.
         shell.set("RAFT_NO_CHECK", true);
         shell.set("RAFT_STUCK_AFTER", 2);
         let cluster = Cluster { shell, queue: client(addresses.clone()), addresses };
@@ -173,14 +173,17 @@ fn a_call_that_kills_every_node_is_named_and_left_out() {
     let report = cluster.shell.run("./queue inspect data/1");
     let (_, index) = report.split_once("has ended in `deadly` at log index ").unwrap();
     cluster.shell.set("index", index.lines().next().unwrap());
-    cluster.start(&[1, 2, 3]);
-    cluster.shell.wait_for_end(1, "the previous process has ended in `deadly` at log index");
-    cluster.shell.kill(2);
-    cluster.shell.kill(3);
     let error = cluster.shell.try_run("./queue recover data/1 less.backup --before 2").unwrap_err();
     assert!(error.contains("would lose acknowledged writes"), "{error}");
     cluster.follow("A call that kills every node");
     cluster.assert_has_jobs(JOBS);
+
+    for id in 1..=3 {
+        cluster.shell.kill(id);
+    }
+    cluster.shell.run("./queue --id 1 --data data.old/1 --nodes $nodes &");
+    let warning = "the previous process has ended in `deadly` at log index";
+    wait_for("the next start names it", || cluster.shell.log(1).contains(warning));
 }
 
 #[test]
