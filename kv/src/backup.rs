@@ -5,11 +5,13 @@ use crate::database::{open, own_command};
 use crate::proto::etcdserverpb::{KeyValue, LeaseGrantRequest};
 use crate::proto::kv::Import;
 use crate::proto::kv::command::Action;
-use crate::store::{Retention, Store, StoreClient};
+use crate::store::{DurableStore, DurableStoreClient, Retention};
 use aws_lc_rs::digest;
 use little_raft_node::{Connect, Inspection, MemoryNetwork, Node};
 use prost::Message;
-use std::io;
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tempfile::{NamedTempFile, TempDir};
@@ -22,7 +24,7 @@ const IMPORT_LEASES: usize = 10_000;
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(120);
 /// A database of etcd has this number after the header of its first page.
 const BBOLT_MAGIC: u32 = 0xED0C_DAED;
-const BBOLT_PAGE_HEADER: usize = 16;
+const BBOLT_PAGE_HEADER: u64 = 16;
 
 /// `etcdctl snapshot save` accepts only backups whose length is a multiple of this, before the
 /// checksum.
@@ -38,23 +40,35 @@ pub(crate) fn backup_trailer(length: u64) -> Vec<u8> {
     trailer
 }
 
-/// The backup in a file that was sent. Files that a node has written itself have no trailer.
-fn without_trailer(content: &[u8]) -> &[u8] {
-    let Some((all, checksum)) = content.split_last_chunk::<CHECKSUM>() else { return content };
-    let Some((_, length)) = all.split_last_chunk::<8>() else { return content };
-    if digest::digest(&digest::SHA256, all).as_ref() != checksum {
-        return content;
+/// Copies a backup, without the trailer of one that was sent. Files that a node has written itself
+/// have none.
+fn copy_without_trailer(mut from: &File, mut to: &File) -> io::Result<()> {
+    let checked = from.metadata()?.len().saturating_sub(CHECKSUM as u64);
+    let mut context = digest::Context::new(&digest::SHA256);
+    let mut buffer = vec![0; 1 << 16];
+    let mut before_checksum = from.take(checked);
+    while let length @ 1.. = before_checksum.read(&mut buffer)? {
+        context.update(&buffer[..length]);
+        to.write_all(&buffer[..length])?;
     }
-    all.get(..u64::from_le_bytes(*length) as usize).unwrap_or(content)
+    let mut checksum = Vec::new();
+    from.read_to_end(&mut checksum)?;
+    if context.finish().as_ref() != checksum || checked < 8 {
+        return to.write_all(&checksum);
+    }
+    let mut length = [0; 8];
+    from.read_exact_at(&mut length, checked - 8)?;
+    to.set_len(u64::from_le_bytes(length).min(checked))
 }
 
 /// Copies a backup without its trailer into a temporary file in a directory.
 fn unpack(backup: &Path, dir: &Path) -> io::Result<NamedTempFile> {
     let name = backup.display();
-    let unreadable = |error: io::Error| io::Error::new(error.kind(), format!("{name}: {error}"));
-    let content = std::fs::read(backup).map_err(unreadable)?;
-    let magic = content.get(BBOLT_PAGE_HEADER..).and_then(<[u8]>::first_chunk);
-    if magic == Some(&BBOLT_MAGIC.to_le_bytes()) {
+    let explain = |error: io::Error| io::Error::new(error.kind(), format!("{name}: {error}"));
+    let file = File::open(backup).map_err(explain)?;
+    let mut magic = [0; 4];
+    let has_magic = file.read_exact_at(&mut magic, BBOLT_PAGE_HEADER).is_ok();
+    if has_magic && magic == BBOLT_MAGIC.to_le_bytes() {
         return Err(io::Error::other(format!(
             "{name} is a database of etcd; run etcd with it, and make a backup for kv with \
              `kv import FILE --from HOST:PORT`"
@@ -62,7 +76,7 @@ fn unpack(backup: &Path, dir: &Path) -> io::Result<NamedTempFile> {
     }
     std::fs::create_dir_all(dir)?;
     let plain = NamedTempFile::new_in(dir)?;
-    std::fs::write(plain.path(), without_trailer(&content))?;
+    copy_without_trailer(&file, plain.as_file()).map_err(explain)?;
     Ok(plain)
 }
 
@@ -72,10 +86,10 @@ fn unpack(backup: &Path, dir: &Path) -> io::Result<NamedTempFile> {
 /// If it is damaged, is something else, or cannot be read.
 pub fn inspect(path: &Path) -> io::Result<Inspection> {
     if path.is_dir() {
-        return Ok(little_raft_node::inspect::<Store>(path)?);
+        return Ok(little_raft_node::inspect::<DurableStore>(path)?);
     }
     let plain = unpack(path, &std::env::temp_dir())?;
-    Ok(little_raft_node::inspect::<Store>(plain.path())?)
+    Ok(little_raft_node::inspect::<DurableStore>(plain.path())?)
 }
 
 /// Begins a new node with a backup, so that it can be started later.
@@ -99,10 +113,10 @@ pub fn restore_backup(config: &Config, name: &str, backup: &Path) -> io::Result<
 }
 
 /// Makes a backup of keys and leases that come from elsewhere. It runs a node of its own for that,
-/// whose log lies beside the backup meanwhile, and which needs the memory for all keys.
+/// whose data lies beside the backup meanwhile.
 pub struct BackupBuilder {
-    node: Node<Store>,
-    client: StoreClient,
+    node: Node<DurableStore>,
+    client: DurableStoreClient,
     file: PathBuf,
     revision: i64,
     _dir: TempDir,
@@ -116,7 +130,7 @@ impl BackupBuilder {
     pub fn new(file: &Path, revision: i64) -> io::Result<BackupBuilder> {
         let parent = file.parent().filter(|parent| !parent.as_os_str().is_empty());
         let dir = TempDir::with_prefix_in("kv-import-", parent.unwrap_or(Path::new(".")))?;
-        let node = Node::<Store>::open(dir.path())
+        let node = Node::<DurableStore>::open(dir.path())
             .member(1, [(1, "import:1")])
             .transport(MemoryNetwork::default().transport(1))
             .listen("127.0.0.1:0")

@@ -14,7 +14,7 @@ pub(crate) const MANY: usize = 8;
 /// So many requests leave at once, even if more keep arriving.
 pub(crate) const ENOUGH: usize = 200;
 /// Requests wait for others twice as long as the latest call took, but no longer than this.
-pub(crate) const LONGEST_WAIT: Duration = Duration::from_millis(10);
+pub(crate) const MAX_WAIT: Duration = Duration::from_millis(10);
 
 /// Gathers requests for one call after the other.
 pub(crate) struct Batches<R> {
@@ -53,7 +53,7 @@ impl<R> Batches<R> {
     /// Takes note of a call that began at this time, and had so many requests.
     pub(crate) fn count_call(&mut self, began: Instant, requests: usize) {
         self.expected = requests + self.new.len();
-        self.deadline = Instant::now() + LONGEST_WAIT.min(2 * began.elapsed());
+        self.deadline = Instant::now() + MAX_WAIT.min(2 * began.elapsed());
     }
 }
 
@@ -97,7 +97,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn clients_that_do_not_come_back_cost_little_time() {
         assert_eq!(next_call(100, 2, &[1, 1]).await, (2, 4));
-        assert_eq!(next_call(100, 1000, &[1, 1]).await, (2, LONGEST_WAIT.as_millis()));
+        assert_eq!(next_call(100, 1000, &[1, 1]).await, (2, MAX_WAIT.as_millis()));
     }
 
     #[tokio::test(start_paused = true)]

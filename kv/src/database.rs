@@ -4,7 +4,7 @@
 //! to the leader, and are then answered from the store of this node. `batches` decides what
 //! "together" means.
 
-use crate::batches::{Batches, ENOUGH, LONGEST_WAIT, MANY};
+use crate::batches::{Batches, ENOUGH, MANY, MAX_WAIT};
 use crate::budget::{Budget, Charge};
 use crate::config::{Config, NodeConfig};
 use crate::metrics::Metrics;
@@ -12,7 +12,7 @@ use crate::proto::kv::caller::Credential;
 use crate::proto::kv::command::Action;
 use crate::proto::kv::outcome::Result as Answer;
 use crate::proto::kv::{Caller, Command, NodeRecord, Outcome, UnstartedMember};
-use crate::store::{Retention, Store, StoreClient};
+use crate::store::{DurableStore, DurableStoreClient, Retention, Store};
 use crate::tls::Certificates;
 use crate::transport::{Grpc, GrpcTransport, ReportStatus};
 use bytes::Bytes;
@@ -25,6 +25,7 @@ use std::mem::{replace, take};
 use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout};
@@ -43,9 +44,9 @@ const ADD_ATTEMPT: Duration = Duration::from_secs(2);
 pub struct Database {
     config: Config,
     own: NodeConfig,
-    node: Node<Store>,
+    node: Node<DurableStore>,
     /// For reads and the node's own calls. When writes wait for memory, it goes on.
-    client: StoreClient,
+    client: DurableStoreClient,
     /// For changes of the cluster, which may take long.
     cluster: Client,
     grpc: Grpc,
@@ -53,6 +54,8 @@ pub struct Database {
     failed_proposals: Counter,
     certificates: Option<Arc<Certificates>>,
     store: Stores,
+    /// The position of the latest write that this node has answered.
+    answered: AtomicU64,
     role: watch::Receiver<Role>,
     writes: mpsc::UnboundedSender<Write>,
     /// Renewals of leases have a client of their own, so that they do not queue behind writes.
@@ -182,8 +185,10 @@ impl Database {
         let starting = tokio::task::spawn_blocking(move || registry.scope(|| builder.start()));
         let node = starting.await.map_err(io::Error::other)??;
 
-        node.watch(move |state: &Store| {
-            publish.send_replace(Some(Arc::new(state.clone())));
+        node.watch(move |state: &DurableStore| {
+            if !state.store().is_restored() {
+                publish.send_replace(Some(Arc::new(state.store().clone())));
+            }
             ControlFlow::Continue(())
         });
         let new_client = || node.client().with_timeout(config.request_timeout);
@@ -210,6 +215,7 @@ impl Database {
             metrics,
             certificates,
             store,
+            answered: AtomicU64::new(0),
             role,
             writes,
             renewals,
@@ -286,6 +292,18 @@ impl Database {
         }
     }
 
+    /// The store of this node, which needs no leader. A follower answers a write before its own
+    /// store has it. So it catches up first, if it can do that soon: a client that stays at one
+    /// node expects to see its own writes.
+    pub(crate) async fn own_store(&self) -> Result<Arc<Store>, Failure> {
+        let answered = self.answered.load(Ordering::Relaxed);
+        if self.store()?.position() < answered {
+            let (shortest_timeout, _) = self.config.election_timeout;
+            let _ = timeout(shortest_timeout, reach(&mut self.store.clone(), answered)).await;
+        }
+        self.store()
+    }
+
     /// Follows the changes of the store from now on.
     pub fn follow(&self) -> Changes {
         let mut store = self.store.clone();
@@ -335,8 +353,9 @@ impl Database {
         let command = command.encode_to_vec().into();
         let _ = queue.send(Write { command, answer_limit, outcome: reply, _charge: charge });
         let outcome = outcome.await.unwrap_or(Err(Failure::Stopped))?;
-        let outcome = Outcome::decode(outcome).ok().and_then(|outcome| outcome.result);
-        outcome.ok_or(Failure::OutcomeUnknown)
+        let outcome = Outcome::decode(outcome).map_err(|_| Failure::OutcomeUnknown)?;
+        self.answered.fetch_max(outcome.position, Ordering::Relaxed);
+        outcome.result.ok_or(Failure::OutcomeUnknown)
     }
 
     /// Carries out a command of the node itself, past all queues. The store shows whether it was
@@ -424,7 +443,7 @@ impl Database {
 }
 
 /// Prepares the node whose data is in the folder of its name.
-pub(crate) fn open(config: &Config, own: &NodeConfig) -> NodeBuilder<Store> {
+pub(crate) fn open(config: &Config, own: &NodeConfig) -> NodeBuilder<DurableStore> {
     let nodes = config.nodes.iter().filter(|node| node.id == own.id || !node.joining);
     let nodes: Vec<_> = nodes.map(|node| (node.id, node.raft.clone())).collect();
     let builder = Node::open(config.data_directory.join(&own.name))
@@ -450,7 +469,7 @@ fn retention(config: &Config) -> Retention {
 }
 
 /// Starts a task that carries out the writes of a queue.
-fn start_writer(client: StoreClient, config: &Config) -> mpsc::UnboundedSender<Write> {
+fn start_writer(client: DurableStoreClient, config: &Config) -> mpsc::UnboundedSender<Write> {
     let (queue, new) = mpsc::unbounded_channel();
     // The node keeps results of so many bytes for a client, in case that their replies get lost.
     let max_results = Budget::replication_share(config.limits.memory_bytes) / 8;
@@ -462,7 +481,7 @@ fn start_writer(client: StoreClient, config: &Config) -> mpsc::UnboundedSender<W
 /// Sends the writes that have arrived together as one call. The calls in flight have results of at
 /// most `max_results` bytes together, or are a single one.
 async fn carry_out_writes(
-    mut writes: Batches<Write>, client: StoreClient, retention: Retention, max_results: u32,
+    mut writes: Batches<Write>, client: DurableStoreClient, retention: Retention, max_results: u32,
 ) {
     let results = Arc::new(Semaphore::new(max_results as usize));
     while writes.gather().await {
@@ -487,7 +506,7 @@ async fn carry_out_writes(
         // With many clients, what arrives meanwhile goes into the next call. Few clients are faster
         // if their calls overlap, and so are full calls.
         if (MANY..ENOUGH).contains(&requests) && size < MAX_BATCH {
-            let _ = timeout(LONGEST_WAIT, answering).await;
+            let _ = timeout(MAX_WAIT, answering).await;
         }
         writes.count_call(began, requests);
     }
@@ -516,7 +535,7 @@ async fn answer_writes(call: Call<Vec<Bytes>>, waiting: Vec<Write>, _room: Owned
 /// Asks the leader how far it is, waits until this node is there, and gives its store to all reads
 /// that had arrived before the question.
 async fn answer_reads(
-    mut reads: Batches<Reply<Arc<Store>>>, client: StoreClient, mut store: Stores,
+    mut reads: Batches<Reply<Arc<Store>>>, client: DurableStoreClient, mut store: Stores,
     patience: Duration,
 ) {
     while reads.gather().await {
@@ -536,8 +555,15 @@ async fn answer_reads(
 }
 
 /// Waits until the store of this node has the position that the leader tells.
-async fn latest_store(client: &StoreClient, store: &mut Stores) -> Result<Arc<Store>, Failure> {
+async fn latest_store(
+    client: &DurableStoreClient, store: &mut Stores,
+) -> Result<Arc<Store>, Failure> {
     let position = client.position().await.map_err(|_| Failure::NoLeader)?;
+    reach(store, position).await
+}
+
+/// Waits until the store of this node has a position.
+async fn reach(store: &mut Stores, position: u64) -> Result<Arc<Store>, Failure> {
     let has_position =
         |store: &Option<Arc<Store>>| store.as_ref().is_some_and(|it| it.position() >= position);
     let latest = store.wait_for(has_position).await.map_err(|_| Failure::Stopped)?;

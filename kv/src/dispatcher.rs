@@ -121,17 +121,18 @@ impl State {
             return Ok(store);
         }
         let mut concerned: HashMap<&KeyRange, Range<Sequence>> = HashMap::new();
-        match store.history().slice(new.clone()) {
-            Some(changes) => {
-                for (sequence, change) in new.zip(changes) {
-                    for range in self.index.ranges_of(&change.key) {
-                        concerned.entry(range).or_insert(sequence..sequence).end = sequence + 1;
-                    }
-                }
+        let mut unread = new.clone();
+        let changes = store.history().slice(new.clone()).into_iter().flatten();
+        for (sequence, change) in new.zip(changes.map_while(Result::ok)) {
+            for range in self.index.ranges_of(&change.key) {
+                concerned.entry(range).or_insert(sequence..sequence).end = sequence + 1;
             }
-            // The node has loaded a snapshot, and any watch may have missed something.
-            None => {
-                concerned.extend(self.index.watches.keys().map(|range| (&**range, new.clone())))
+            unread.start = sequence + 1;
+        }
+        // The node has loaded a snapshot, or its disk has failed. The watches will find out.
+        if !unread.is_empty() {
+            for range in self.index.watches.keys() {
+                concerned.entry(range).or_insert(unread.clone()).end = unread.end;
             }
         }
         for (range, changes) in concerned {

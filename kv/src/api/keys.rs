@@ -15,7 +15,7 @@ use crate::proto::etcdserverpb::{
 use crate::proto::kv::command::Action;
 use crate::proto::kv::outcome::Result as Outcome;
 use crate::proto::kv::{Caller, Command, Refusal};
-use crate::store::{Span, Store, check_transaction, key_value, only_reads, puts};
+use crate::store::{self, Room, Span, Store, check_transaction, only_reads, puts, reads_history};
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
 use prost::Message;
@@ -31,6 +31,7 @@ const KEY_BYTES: usize = 64;
 const RANGE_BYTES: usize = 8 << 10;
 
 /// Where a `RangeStream` stands. It holds no keys while its client does not read.
+#[derive(Clone)]
 struct RangeCursor {
     server: Arc<Server>,
     client: Arc<Client>,
@@ -51,7 +52,7 @@ fn expected_answer_bytes(txn: &TxnRequest, store: &Store) -> usize {
         if !end.is_empty() {
             return RANGE_BYTES;
         }
-        let value = store.get(key).map_or(0, |entry| entry.value.len());
+        let value = store.get(key).map_or(0, |entry| entry.value_bytes);
         KEY_BYTES + key.len() + value + value / 8
     };
     let mut bytes = 0;
@@ -89,11 +90,15 @@ impl Server {
         &self, client: &Client, request: &RangeRequest,
     ) -> Result<RangeResponse, Status> {
         self.prepare_range(&client.caller, request).await?;
-        self.answer_from_store(client, |store| {
-            check_range(store, &client.caller, request)?;
-            Ok(RangeResponse { header: self.header(store.revision()), ..store.range(request)? })
-        })
-        .await
+        let (caller, request) = (client.caller.clone(), request.clone());
+        let reads_history = request.revision > 0;
+        let build = move |store: &Store, room: &mut Room| {
+            check_range(store, &caller, &request)?;
+            Ok(RangeResponse { header: store.header(), ..store.range(&request, room)? })
+        };
+        let mut answer = self.answer_from_disk(client, reads_history, build).await?;
+        self.complete(&mut answer.header);
+        Ok(answer)
     }
 
     pub(crate) async fn transact(
@@ -109,11 +114,15 @@ impl Server {
             return self.write_transaction(client, txn).await;
         }
         self.database.read().await?;
-        self.answer_from_store(client, |store| {
-            store.access().check_transaction(&client.caller, &txn)?;
-            Ok(TxnResponse { header: self.header(store.revision()), ..store.look(txn.clone())? })
-        })
-        .await
+        let caller = client.caller.clone();
+        let reads_history = reads_history(&txn);
+        let build = move |store: &Store, room: &mut Room| {
+            store.access().check_transaction(&caller, &txn)?;
+            Ok(TxnResponse { header: store.header(), ..store.look(txn.clone(), room)? })
+        };
+        let mut answer = self.answer_from_disk(client, reads_history, build).await?;
+        self.complete(&mut answer.header);
+        Ok(answer)
     }
 
     /// The answer travels between the nodes, and must fit into the budget. So the command says how
@@ -183,39 +192,43 @@ impl Server {
 
 impl RangeCursor {
     /// The next keys. Only the last chunk has a header, `more` and `count`.
-    fn chunk(&self, store: &Store) -> Result<RangeResponse, Status> {
+    fn chunk(&self, store: &Store, room: &mut Room) -> Result<RangeResponse, store::Error> {
         let request = &self.request;
         check_range(store, &self.client.caller, request)?;
         let span = Span::new(&request.key, &request.range_end);
         let keys = store.keys_at(request.revision, span)?;
-        let mut chunk = RangeResponse::default();
-        let mut count = self.sent;
+        let left = span.ranks(&keys).len();
+        let wanted = match request.limit {
+            _ if request.count_only => 0,
+            ..=0 => left,
+            limit => left.min((limit - self.sent) as usize),
+        };
+        let mut found = Vec::new();
         let mut bytes = 0;
-        for (key, entry) in span.of(&keys) {
-            count += 1;
-            if request.count_only {
-                continue;
-            }
-            if request.limit > 0 && count > request.limit {
-                chunk.more = true;
-                continue;
-            }
+        for (key, entry) in span.of(&keys).take(wanted) {
             if bytes >= MAX_CHUNK {
-                return Ok(chunk);
+                break;
             }
-            let mut kv = key_value(key, entry);
-            if request.keys_only {
-                kv.value = Bytes::new();
-            }
-            bytes += kv.encoded_len();
-            chunk.kvs.push(kv);
+            bytes += KEY_BYTES + key.len() + if request.keys_only { 0 } else { entry.value_bytes };
+            found.push((key, entry));
         }
-        Ok(RangeResponse { header: self.server.header(self.header_revision), count, ..chunk })
+        let kvs = store.key_values(&found, !request.keys_only, room)?;
+        if kvs.len() < wanted {
+            return Ok(RangeResponse { kvs, ..RangeResponse::default() });
+        }
+        Ok(RangeResponse {
+            header: self.server.header(self.header_revision),
+            kvs,
+            more: wanted < left && !request.count_only,
+            count: self.sent + left as i64,
+        })
     }
 
     /// The next message, and the cursor unless that is the last one.
     async fn next(mut self) -> Result<(RangeStreamResponse, Option<RangeCursor>), Status> {
-        let chunk = self.server.answer_from_store(&self.client, |store| self.chunk(store)).await?;
+        let cursor = self.clone();
+        let build = move |store: &Store, room: &mut Room| cursor.chunk(store, room);
+        let chunk = self.server.answer_from_disk(&self.client, true, build).await?;
         if let Some(last) = chunk.kvs.last() {
             self.request.key = [&last.key[..], &[0]].concat().into();
             self.sent += chunk.kvs.len() as i64;

@@ -20,7 +20,7 @@ use crate::proto::v3electionpb::{
 };
 use crate::proto::v3lockpb::lock_server::Lock;
 use crate::proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest};
-use crate::store::{Entry, Key, NO_LEASE, Span, Store, key_value};
+use crate::store::{Change, DiskError, Entry, Key, NO_LEASE, Span, Store};
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
 use prost::Message;
@@ -101,11 +101,11 @@ fn range(name: &[u8]) -> (Vec<u8>, Vec<u8>) {
 }
 
 /// The oldest key of an election.
-fn leader(store: &Store, name: &[u8]) -> Option<KeyValue> {
+fn leader(store: &Store, name: &[u8]) -> Result<Option<KeyValue>, DiskError> {
     let (start, end) = range(name);
     let keys = store.span(Span::new(&start, &end));
-    let (key, entry) = keys.min_by_key(|(_, entry)| entry.created)?;
-    Some(key_value(key, entry))
+    let oldest = keys.min_by_key(|(_, entry)| entry.created);
+    oldest.map(|(key, entry)| store.key_value(key, entry)).transpose()
 }
 
 /// These services report all errors of the store with the code UNKNOWN.
@@ -321,7 +321,7 @@ impl Election for Arc<Server> {
         self.database.read().await?;
         let answer = self.answer_from_store(&client, |store| {
             check_election(store, &client.caller, &name)?;
-            let kv = leader(store, &name).ok_or_else(|| Status::unknown("election: no leader"))?;
+            let kv = leader(store, &name)?.ok_or_else(|| Status::unknown("election: no leader"))?;
             Ok(LeaderResponse { header: self.header(store.revision()), kv: Some(kv) })
         });
         answer.await.map(Response::new)
@@ -343,7 +343,8 @@ impl Election for Arc<Server> {
         check_election(&store, &client.caller, &name)?;
         let (start, end) = range(&name);
         let changes = self.dispatcher.follow(Span::new(&start, &end), &store);
-        let observer = Observer { server: self.clone(), client, changes, name, latest: None };
+        let observer =
+            Observer { server: self.clone(), client, changes, name, latest: None, seen: 0 };
         let leaders = stream::try_unfold(observer, |mut observer| async {
             Ok(Some((observer.next().await?, observer)))
         });
@@ -362,6 +363,8 @@ struct Observer {
     name: Bytes,
     /// The key that it was last told.
     latest: Option<KeyValue>,
+    /// Up to this revision, that key has not changed again.
+    seen: i64,
 }
 
 impl Observer {
@@ -369,11 +372,12 @@ impl Observer {
         loop {
             let (store, _) = self.changes.take()?;
             check_election(&store, &self.client.caller, &self.name)?;
-            let present = leader(&store, &self.name);
+            let present = leader(&store, &self.name)?;
             if present != self.latest {
-                let proclaimed = self.next_value(&store);
+                let proclaimed = self.next_value(&store)?;
                 let revision = proclaimed.as_ref().map_or(store.revision(), |kv| kv.mod_revision);
                 self.latest = proclaimed.or(present);
+                self.seen = revision;
                 if self.latest.is_some() {
                     let header = self.server.header(revision);
                     drop(store);
@@ -394,11 +398,16 @@ impl Observer {
     }
 
     /// What the same leader has proclaimed next, even if it has been replaced since.
-    fn next_value(&self, store: &Store) -> Option<KeyValue> {
-        let latest = self.latest.as_ref()?;
-        let mut changes = store.changes(latest.mod_revision + 1);
-        let entry = changes.find(|change| *change.key == *latest.key)?.new.as_ref()?;
-        (entry.created == latest.create_revision).then(|| key_value(&latest.key, entry))
+    fn next_value(&self, store: &Store) -> Result<Option<KeyValue>, DiskError> {
+        let Some(latest) = &self.latest else { return Ok(None) };
+        for change in store.changes(self.seen + 1)? {
+            let Change { key, new, .. } = change?;
+            if *key == *latest.key {
+                let own = new.filter(|entry| entry.created == latest.create_revision);
+                return own.map(|entry| store.key_value(&key, &entry)).transpose();
+            }
+        }
+        Ok(None)
     }
 }
 

@@ -13,7 +13,7 @@ use crate::proto::health::check_response::Status as Health;
 use crate::proto::health::health_server::Health as HealthService;
 use crate::proto::health::{CheckRequest, CheckResponse};
 use crate::proto::kv::command::Action;
-use crate::store::{Span, Store, key_value};
+use crate::store::{Span, Store};
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::{Bytes, BytesMut};
 use futures_util::stream::{self, StreamExt};
@@ -33,9 +33,8 @@ const PIECE: usize = 32 << 10;
 /// A checksum of the keys at a revision. It is the same at all nodes.
 fn hash(store: &Store, revision: i64) -> Result<u32, Status> {
     let mut context = Context::new(&SHA256);
-    let all = Span::new(&[], &[0]);
-    for (key, entry) in &store.keys_at(revision, all)? {
-        context.update(&key_value(key, entry).encode_length_delimited_to_vec());
+    for (key, entry) in Span::ALL.of(&store.keys_at(revision, Span::ALL)?) {
+        context.update(&store.key_value(key, entry)?.encode_length_delimited_to_vec());
     }
     let hash = context.finish();
     let first = hash.as_ref().first_chunk().copied().unwrap_or_default();
@@ -72,8 +71,7 @@ impl Server {
         let wanted = if revision == 0 { store.revision() } else { revision };
         let header = self.header(store.revision());
         let compact_revision = store.compacted();
-        let hashing = tokio::task::spawn_blocking(move || hash(&store, wanted));
-        let hash = hashing.await.map_err(|error| Status::internal(error.to_string()))??;
+        let hash = self.read_in_thread(move || hash(&store, wanted)).await??;
         Ok(Response::new(HashResponse { header, hash, compact_revision }))
     }
 }
@@ -188,7 +186,7 @@ impl Maintenance for Arc<Server> {
             }
             checked => drop(checked?),
         }
-        // There is nothing to do: snapshots contain no gaps.
+        // There is nothing to do: free space in the file is used again.
         Ok(Response::new(Done::default()))
     }
 

@@ -27,14 +27,13 @@ use crate::proto::kv::{Caller, Command, Refusal};
 use crate::proto::v3electionpb::election_server::ElectionServer;
 use crate::proto::v3lockpb::lock_server::LockServer;
 use crate::status::Status as NodeStatus;
-use crate::store::{NO_SPACE, Store};
+use crate::store::{self, DiskError, NO_SPACE, Room, Store};
 use futures_util::FutureExt;
 use futures_util::stream::BoxStream;
 use prost::Message;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::{Semaphore, watch as channel};
-use tokio::time::timeout;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 use watch::WatchService;
@@ -44,6 +43,8 @@ type Answers<T> = BoxStream<'static, Result<T, Status>>;
 
 /// So many passwords are hashed at the same time.
 const HASHING_THREADS: usize = 2;
+/// So many threads read large answers and old revisions at a time.
+const READING_THREADS: usize = 4;
 
 /// The texts of etcd, by which its clients know these errors.
 pub const NO_LEADER: &str = "etcdserver: no leader";
@@ -60,8 +61,8 @@ pub(crate) struct Server {
     pub(crate) budget: Arc<Budget>,
     dispatcher: Arc<Dispatcher>,
     hashing: Arc<Semaphore>,
-    /// The latest revision of a write that this node has answered.
-    answered: AtomicI64,
+    /// For the threads that read much from the disk.
+    reading: Arc<Semaphore>,
     /// The disk has hardly any space left.
     pub(crate) is_disk_full: AtomicBool,
     pub(crate) is_stopping: channel::Sender<bool>,
@@ -82,6 +83,18 @@ fn client_of<T>(request: &Request<T>) -> Result<Arc<Client>, Status> {
 impl From<Refusal> for Status {
     fn from(refusal: Refusal) -> Status {
         Status::new(refusal.code.into(), refusal.message)
+    }
+}
+
+impl From<DiskError> for Status {
+    fn from(error: DiskError) -> Status {
+        Status::unavailable(format!("{error}; ask another node"))
+    }
+}
+
+impl From<store::Error> for Status {
+    fn from(error: store::Error) -> Status {
+        error.into_refusal().map_or_else(Status::from, Status::from)
     }
 }
 
@@ -116,7 +129,7 @@ impl Server {
             hashing: Arc::new(Semaphore::new(HASHING_THREADS)),
             database,
             status,
-            answered: AtomicI64::new(0),
+            reading: Arc::new(Semaphore::new(READING_THREADS)),
             is_disk_full: AtomicBool::new(false),
             is_stopping,
         });
@@ -171,22 +184,11 @@ impl Server {
         })
     }
 
-    /// Adds what this node knows to the header of a write.
+    /// Adds what this node knows to a header of the store.
     fn complete(&self, header: &mut Option<ResponseHeader>) {
         let revision = header.as_ref().map_or(0, |header| header.revision);
-        self.answered.fetch_max(revision, Ordering::Relaxed);
-        *header = self.header(revision);
-    }
 
-    /// The store of this node, which needs no leader. A follower answers a write before its own
-    /// store has it. So it catches up first, if it can do that soon: a client that stays at one
-    /// node expects to see its own writes.
-    async fn own_store(&self) -> Result<Arc<Store>, Failure> {
-        if self.database.store()?.revision() < self.answered.load(Ordering::Relaxed) {
-            let (shortest_timeout, _) = self.database.config().election_timeout;
-            let _ = timeout(shortest_timeout, self.database.read()).await;
-        }
-        self.database.store()
+        *header = self.header(revision);
     }
 
     /// The store of this node, or the latest one if `check` refuses the caller there: its token or
@@ -195,7 +197,7 @@ impl Server {
         &self, caller: &Caller, check: impl Fn(&Store) -> Result<(), Refusal>,
     ) -> Result<Arc<Store>, Failure> {
         self.database.wait_for_store().await?;
-        let store = self.own_store().await?;
+        let store = self.database.own_store().await?;
         if check(&store).is_ok() {
             return Ok(store);
         }
@@ -225,11 +227,55 @@ impl Server {
         Ok(store)
     }
 
-    /// Builds an answer of any size from the store of this node, as soon as the budget has room.
+    /// Builds an answer from what the store has in memory, as soon as the budget has room.
     async fn answer_from_store<T: Message>(
         &self, client: &Client, build: impl Fn(&Store) -> Result<T, Status>,
     ) -> Result<T, Status> {
         client.memory.build_answer(T::encoded_len, || build(&*self.database.store()?)).await
+    }
+
+    /// Builds an answer with values, which are read only when the budget has room for them. A large
+    /// one is built in another thread, and so is one that `reads_history`.
+    async fn answer_from_disk<T: Send + 'static>(
+        &self, client: &Client, reads_history: bool,
+        mut build: impl FnMut(&Store, &mut Room) -> Result<T, store::Error> + Send + 'static,
+    ) -> Result<T, Status> {
+        let mut bytes = SMALL;
+        loop {
+            let is_large = bytes > SMALL;
+            let charge =
+                if is_large { Some(client.memory.charge_answer(bytes).await?) } else { None };
+            let store = self.database.store()?;
+            let mut room = Room::new(bytes);
+            let result;
+            (result, build) = if is_large || reads_history {
+                self.read_in_thread(move || (build(&store, &mut room), build)).await?
+            } else {
+                (build(&store, &mut room), build)
+            };
+            match result {
+                // It may grow meanwhile, and a transaction has counted only its first steps.
+                Err(store::Error::TooLarge(needed)) => bytes = (needed + needed / 8).max(2 * bytes),
+                result => {
+                    let answer = result?;
+                    if let Some(charge) = charge {
+                        client.memory.attach(charge);
+                    }
+                    return Ok(answer);
+                }
+            }
+        }
+    }
+
+    async fn read_in_thread<T: Send + 'static>(
+        &self, read: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Status> {
+        let permit = self.reading.clone().acquire_owned().await;
+        let reading = tokio::task::spawn_blocking(move || {
+            let _permit = permit;
+            read()
+        });
+        reading.await.map_err(|error| Status::internal(error.to_string()))
     }
 
     /// Proposes a command as soon as the budget has room, and returns its outcome.

@@ -16,7 +16,7 @@ use crate::proto::etcdserverpb::{
 };
 use crate::proto::kv::{Caller, Refusal};
 use crate::proto::{SmallBuffers, grpc_frame};
-use crate::store::{COMPACTED, Change, Sequence, Span, Store, key_value};
+use crate::store::{COMPACTED, Change, DiskError, Sequence, Span, Store};
 use bytes::Bytes;
 use futures_util::{FutureExt, stream};
 use http_body_util::StreamBody;
@@ -40,6 +40,8 @@ use tonic::{Status, Streaming};
 
 /// A message gets no further events when it has this many bytes. Most clients take in 4 MB.
 const MAX_EVENTS: usize = 1 << 20;
+/// After so many changes from the history, other requests have their turn.
+const MAX_CHANGES: u64 = 10_000;
 /// About how many bytes a watch needs beside the copies of its keys.
 const WATCH_OVERHEAD: usize = 512;
 /// The id in answers that belong to no watch.
@@ -265,12 +267,13 @@ impl WatchStream {
                 let id = cancel.watch_id;
                 self.subscription.remove(id);
                 if self.watches.remove(&id).is_some() || self.cancelled.remove(&id).is_some() {
-                    let notice = self.notice(id, self.server.own_store().await?.revision());
+                    let notice =
+                        self.notice(id, self.server.database.own_store().await?.revision());
                     self.notices.push_back(WatchResponse { canceled: true, ..notice });
                 }
             }
             Some(RequestUnion::ProgressRequest(_)) => {
-                self.server.own_store().await?;
+                self.server.database.own_store().await?;
                 self.is_progress_requested = true;
             }
             None => {}
@@ -323,7 +326,7 @@ impl WatchStream {
             self.next_progress =
                 Some(Instant::now() + self.server.database.config().watch_progress);
         }
-        self.subscription.add(watch_id, span, store.history().sequence_of(start));
+        self.subscription.add(watch_id, span, store.history().sequence_of(start)?);
         self.watches.insert(watch_id, Watch { request, start, compacted, is_quiet: true, charge });
         Ok(())
     }
@@ -348,7 +351,7 @@ impl WatchStream {
             let has_room = client.memory.has_room_for_answer(2 * MAX_EVENTS);
             let max_bytes = if has_room { MAX_EVENTS } else { 0 };
             let store = server.database.store()?;
-            let mut part = watch.next_part(&store, &client.caller, changes.clone(), max_bytes);
+            let mut part = watch.next_part(&store, &client.caller, changes.clone(), max_bytes)?;
             part.response.watch_id = id;
             part.response.header = server.header(part.complete_until().unwrap_or(*revision));
             Ok(part)
@@ -360,11 +363,12 @@ impl WatchStream {
             self.cancelled.extend(self.watches.remove(&id).map(|watch| (id, watch.charge)));
             return Ok(Some(response));
         }
-        if response.events.is_empty() {
-            return Ok(None);
-        }
         if !rest.is_empty() {
             self.pending.insert(id, rest);
+            tokio::task::yield_now().await;
+        }
+        if response.events.is_empty() {
+            return Ok(None);
         }
         self.watches.entry(id).and_modify(|watch| watch.is_quiet = false);
         Ok(Some(response))
@@ -403,52 +407,58 @@ impl Watch {
             && !self.request.filters.contains(&(filtered as i32))
     }
 
-    fn event(&self, change: &Change) -> Event {
+    fn event(&self, store: &Store, change: &Change) -> Result<Event, DiskError> {
         let wants_previous = self.request.prev_kv && change.revision > self.compacted;
-        let prev_kv = if wants_previous { change.previous() } else { None };
+        let prev_kv = match &change.old {
+            Some(old) if wants_previous => Some(store.key_value(&change.key, old)?),
+            _ => None,
+        };
         let Some(entry) = &change.new else {
             let key = Bytes::copy_from_slice(&change.key);
             let kv = KeyValue { key, mod_revision: change.revision, ..KeyValue::default() };
-            return Event { r#type: EventType::Delete as i32, kv: Some(kv), prev_kv };
+            return Ok(Event { r#type: EventType::Delete as i32, kv: Some(kv), prev_kv });
         };
-        Event { r#type: EventType::Put as i32, kv: Some(key_value(&change.key, entry)), prev_kv }
+        let kv = store.key_value(&change.key, entry)?;
+        Ok(Event { r#type: EventType::Put as i32, kv: Some(kv), prev_kv })
     }
 
     /// The first events among these changes: a message gets no more once it has `max_bytes`.
     fn next_part(
         &self, store: &Store, caller: &Caller, pending: Range<Sequence>, max_bytes: usize,
-    ) -> Part {
+    ) -> Result<Part, DiskError> {
         let mut response = WatchResponse::default();
         if let Err(refusal) = check_permission(store, caller, &self.request) {
-            return Part::cancellation(WatchResponse {
-                cancel_reason: refusal.message,
-                ..response
-            });
+            response.cancel_reason = refusal.message;
+            return Ok(Part::cancellation(response));
         }
-        let end = pending.end;
-        let Some(changes) = store.history().slice(pending.clone()) else {
+        let Range { start, end } = pending;
+        let Some(changes) = store.history().slice(start..end) else {
             // The client has to begin again, with this revision at the earliest.
-            let compact_revision = store.compacted();
-            return Part::cancellation(WatchResponse { compact_revision, ..response });
+            response.compact_revision = store.compacted();
+            return Ok(Part::cancellation(response));
         };
         let mut bytes = 0;
         let mut latest_revision = 0;
         for (sequence, change) in pending.zip(changes) {
-            if !self.wants(change) {
+            let change = change?;
+            let is_same_write = change.revision == latest_revision;
+            if sequence - start >= MAX_CHANGES && !is_same_write {
+                return Ok(Part { response, rest: sequence..end });
+            }
+            if !self.wants(&change) {
                 continue;
             }
-            let is_same_write = change.revision == latest_revision;
             // Only clients that have asked for it can put the parts of one write together.
             let may_split = !is_same_write || (self.request.fragment && bytes > SMALL / 2);
             if bytes > max_bytes && may_split {
                 response.fragment = is_same_write;
-                return Part { response, rest: sequence..end };
+                return Ok(Part { response, rest: sequence..end });
             }
-            let event = self.event(change);
+            let event = self.event(store, &change)?;
             bytes += event.encoded_len();
             latest_revision = change.revision;
             response.events.push(event);
         }
-        Part { response, rest: end..end }
+        Ok(Part { response, rest: end..end })
     }
 }

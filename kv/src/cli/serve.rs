@@ -7,7 +7,7 @@ use kv::backup::restore_backup;
 use kv::config::Config;
 use kv::database::Database;
 use kv::http;
-use kv::store::Store;
+use kv::store::DurableStore;
 use little_raft_node::{DataDirSummary, Inspection};
 use serde_json::{Value, json};
 use std::net::SocketAddr;
@@ -192,8 +192,9 @@ pub(crate) struct Recover {
 
 pub(crate) fn recover(output: Output, recover: &Recover) -> Result<(), Failure> {
     let file = recover.file.display();
-    let summary = little_raft_node::recover::<Store>(&recover.dir, &recover.file, recover.before)
-        .map_err(|error| Failure::other(format!("{file} was not written: {error}")))?;
+    let summary =
+        little_raft_node::recover::<DurableStore>(&recover.dir, &recover.file, recover.before)
+            .map_err(|error| Failure::other(format!("{file} was not written: {error}")))?;
     Ok(output.print(&summary_json(&summary), || format!("{file} has the data of {summary}"))?)
 }
 

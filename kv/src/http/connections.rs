@@ -35,8 +35,7 @@ const KEEP_ALIVE: Duration = Duration::from_secs(20);
 /// When the server stops, it waits for the last answers this much longer than a request may take.
 const LAST_REQUESTS: Duration = Duration::from_secs(2);
 const TICK: Duration = Duration::from_millis(50);
-/// A node needs the size of its store and this much more free space: for its next snapshot, and
-/// for the log meanwhile.
+/// With less free space than this, puts are refused: the log and the store need some to go on.
 const FREE_SPACE: u64 = 192 << 20;
 
 /// All connections of clients.
@@ -295,8 +294,8 @@ fn check_files(server: &Server) {
     }
     if let Ok(disk) = rustix::fs::statvfs(&database.config().data_directory) {
         let free = disk.f_bavail * disk.f_frsize;
-        let needed = FREE_SPACE + database.store().map_or(0, |store| store.size_with_history());
-        server.is_disk_full.store(free < needed, Ordering::Relaxed);
+
+        server.is_disk_full.store(free < FREE_SPACE, Ordering::Relaxed);
     }
 }
 

@@ -1,191 +1,370 @@
-//! The changes of keys: for watches, and for reads of old revisions.
+//! The changes of keys, with their values: for reads, also of old revisions, and for watches.
+//!
+//! The latest changes are in memory, and the others on the [disk](super::disk). Where they are
+//! differs between the nodes, so no result may depend on it.
 
-use crate::proto::etcdserverpb::KeyValue;
-use crate::store::keys::{Entry, Key, Keys, Span, key_value};
+use crate::store::Key;
+use crate::store::disk::{Chunk, Disk, DiskError, Reader, Writer, corrupt};
+use crate::store::keys::{Entry, Keys, Span};
+use bytes::Bytes;
 use imbl::Vector;
-use std::cmp::Ordering;
+use serde::{Deserialize, Serialize};
+use std::collections::HashSet;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// About how many bytes of memory a change needs beside its key and the old value.
+/// What a change counts towards the quota, beside its key and the old value.
 const CHANGE_OVERHEAD: u64 = 200;
 /// A compacted change stays for running watches until it is this old, in milliseconds…
 const GRACE_MILLISECONDS: u64 = 5000;
 /// …and until later compacted changes have this many bytes.
 const GRACE_BYTES: u64 = 16 << 20;
+/// To write or to collect a change takes about as long as so many bytes of its value.
+const CHANGE_WORK: u64 = 1000;
+/// The changes in memory are flushed when they are so much work, in bytes.
+const FLUSH_WORK: u64 = 1 << 20;
+/// A flush collects garbage for this many times the work of its puts. A put causes at most twice
+/// its own, so the collector catches up, in slices, and the file stops growing.
+const COLLECTION_RATE: u64 = 3;
 
 /// The number of changes before a change. It is the same at all nodes.
 pub(crate) type Sequence = u64;
 
 /// A change of one key.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Change {
-    /// The revision of the write that it is part of.
+    /// The revision of the write that it is part of. 0 if the key was imported.
     pub revision: i64,
     /// The cluster time of that write, in milliseconds since 1970.
     pub time: u64,
     /// The key.
     pub key: Key,
     /// What the key has now. None if it was deleted.
-    pub new: Option<Arc<Entry>>,
+    pub new: Option<Entry>,
     /// What it had before. None if it was created.
-    pub old: Option<Arc<Entry>>,
+    pub old: Option<Entry>,
+    /// The sizes of all changes before it. Only differences of these are the same at all nodes.
+    pub(super) offset: u64,
+}
+
+/// A change that is not on the disk yet.
+struct Unflushed {
+    change: Change,
+    /// The new value, if there is one.
+    value: Option<Bytes>,
 }
 
 /// The changes, in order.
 ///
-/// Invariant: the first `retired` changes are those before the revision `compacted`. They only
-/// serve watches that ran before the compaction: no result of a command depends on them, and
-/// snapshots leave them out.
-#[derive(Clone, Debug, Default)]
+/// Invariant: `start <= first <= end()`. Those before `first` are compacted. They only serve
+/// watches that ran before the compaction: no result of a command depends on them, and exports
+/// leave them out.
+#[derive(Clone)]
 pub(crate) struct History {
-    changes: Vector<Change>,
-    /// The sequence number of the first of `changes`.
+    disk: Arc<Reader>,
+    /// The sequence number of the first of `unflushed`.
+    flushed: Sequence,
+    unflushed: Vector<Arc<Unflushed>>,
+    /// The work to flush the puts among them, and the deletions.
+    put_work: u64,
+    deletion_work: u64,
+    /// The oldest change that can be read.
     start: Sequence,
-    retired: usize,
-    retired_bytes: u64,
-    /// The memory of the changes that are not retired.
-    bytes: u64,
+    first: Sequence,
+    /// What `first` was at the latest checkpoint, or less. Only earlier changes may be collected.
+    collectable: Sequence,
+    /// The offsets of the changes `first` and `end()`.
+    first_offset: u64,
+    end_offset: u64,
     /// The oldest revision that can be read. The changes that led to it are known, too.
     compacted: i64,
+    /// The time of the first change after that revision.
+    superseded_at: Option<u64>,
+    /// The revision of the latest change.
+    latest: i64,
+}
+
+/// Changes in order, from the disk or from memory.
+pub(crate) struct Changes<'a> {
+    history: &'a History,
+    remaining: Range<Sequence>,
+    chunk: Option<Chunk>,
 }
 
 impl Change {
     /// The new value does not count: it is a current one, or the old one of a later change.
     fn size(&self) -> u64 {
-        let old_value = self.old.as_ref().map_or(0, |entry| entry.value.len());
+        let old_value = self.old.map_or(0, |entry| entry.value_bytes);
         CHANGE_OVERHEAD + (self.key.len() + old_value) as u64
     }
 
-    /// The key as it was before the change.
-    pub fn previous(&self) -> Option<KeyValue> {
-        self.old.as_ref().map(|entry| key_value(&self.key, entry))
+    /// Does to the keys what it has done.
+    pub(super) fn redo(self, keys: &mut Keys) {
+        match self.new {
+            Some(entry) => _ = keys.insert(self.key, entry),
+            None => keys.remove(&self.key),
+        }
     }
 }
 
 impl History {
-    /// An empty history, whose next change gets the sequence number `end`.
-    pub(crate) fn new(compacted: i64, end: Sequence) -> History {
-        History { compacted, start: end, ..History::default() }
+    /// The history on a disk, with these sequence numbers. Shows all its changes to `redo`, also
+    /// earlier ones. It must be compacted next.
+    pub(super) fn open(
+        disk: Reader, known: Range<Sequence>, mut redo: impl FnMut(Change),
+    ) -> Result<History, DiskError> {
+        let Range { start, end } = known;
+        let oldest = disk.oldest()?.unwrap_or(end);
+        let mut history = History {
+            disk: Arc::new(disk),
+            flushed: end,
+            unflushed: Vector::new(),
+            put_work: 0,
+            deletion_work: 0,
+            start: start.max(oldest),
+            first: start.max(oldest),
+            collectable: 0,
+            first_offset: 0,
+            end_offset: 0,
+            compacted: 0,
+            superseded_at: None,
+            latest: 0,
+        };
+        let mut end_offset = 0;
+        for change in history.changes(oldest..end) {
+            let change = change?;
+            end_offset = change.offset + change.size();
+            redo(change);
+        }
+        history.end_offset = end_offset;
+        Ok(history)
+    }
+
+    /// Lets a history without changes begin with the sequence number `start`. Before that change
+    /// come so many imported keys.
+    pub(super) fn begin_at(&mut self, start: Sequence, keys: u64) -> Result<(), DiskError> {
+        self.flushed = start.checked_sub(keys).ok_or_else(|| corrupt("more keys than changes"))?;
+        self.start = start;
+        self.first = start;
+        Ok(())
     }
 
     pub(crate) fn compacted(&self) -> i64 {
         self.compacted
     }
 
-    pub(crate) fn bytes(&self) -> u64 {
-        self.bytes
+    /// The sizes of the changes that are not compacted.
+    pub(super) fn bytes(&self) -> u64 {
+        self.end_offset - self.first_offset
+    }
+
+    pub(super) fn start(&self) -> Sequence {
+        self.start
+    }
+
+    /// The sequence number of the first change that is not compacted.
+    pub(super) fn first(&self) -> Sequence {
+        self.first
     }
 
     /// The sequence number of the next change.
     pub(crate) fn end(&self) -> Sequence {
-        self.start + self.changes.len() as Sequence
+        self.flushed + self.unflushed.len() as Sequence
     }
 
-    pub(crate) fn add(&mut self, change: Change) {
-        self.bytes += change.size();
-        self.changes.push_back(change);
+    /// The revision of the latest change since the start of the node, or 0.
+    pub(super) fn latest(&self) -> i64 {
+        self.latest
     }
 
-    /// Adds a change before all others, while a snapshot is loaded.
-    pub(crate) fn add_oldest(&mut self, change: Change) {
-        self.bytes += change.size();
-        self.start = self.start.saturating_sub(1);
-        self.changes.push_front(change);
+    /// When the oldest readable revision was superseded, in milliseconds since 1970.
+    pub(super) fn superseded_at(&self) -> Option<u64> {
+        self.superseded_at
+    }
+
+    /// Adds a change. A new value must have the `value_id` [`end`](Self::end).
+    pub(super) fn add(&mut self, change: Change, value: Option<Bytes>) {
+        let change = Change { offset: self.end_offset, ..change };
+        self.end_offset += change.size();
+        self.latest = change.revision;
+        if change.revision > self.compacted {
+            self.superseded_at.get_or_insert(change.time);
+        }
+        let work = CHANGE_WORK + (change.key.len() + value.as_ref().map_or(0, Bytes::len)) as u64;
+        match change.new {
+            Some(_) => self.put_work += work,
+            None => self.deletion_work += work,
+        }
+        self.unflushed.push_back(Arc::new(Unflushed { change, value }));
+    }
+
+    /// The value of a current entry, or of one in a change that can be read.
+    pub(super) fn value(&self, entry: &Entry) -> Result<Bytes, DiskError> {
+        let Some(position) = entry.value_id.checked_sub(self.flushed) else {
+            return self.disk.value(entry);
+        };
+        let unflushed = self.unflushed.get(position as usize);
+        unflushed.and_then(|it| it.value.clone()).ok_or_else(|| corrupt("a value is missing"))
+    }
+
+    /// The changes with these sequence numbers. None if some of them are not known.
+    pub(crate) fn slice(&self, range: Range<Sequence>) -> Option<Changes<'_>> {
+        let is_known = self.start <= range.start && range.end <= self.end();
+        is_known.then(|| self.changes(range))
+    }
+
+    pub(super) fn changes(&self, range: Range<Sequence>) -> Changes<'_> {
+        Changes { history: self, remaining: range, chunk: None }
+    }
+
+    fn get(&self, sequence: Sequence) -> Result<Option<Change>, DiskError> {
+        self.changes(sequence..self.end()).next().transpose()
+    }
+
+    /// The first change from `low` on that does not fulfil a condition which only earlier ones do.
+    fn partition_point(
+        &self, mut low: Sequence, is_before: impl Fn(&Change) -> bool,
+    ) -> Result<Sequence, DiskError> {
+        let mut high = self.end();
+        // Most searches end there.
+        let mut probe = high.saturating_sub(1);
+        while low < high {
+            if self.get(probe)?.is_some_and(|change| is_before(&change)) {
+                low = probe + 1;
+            } else {
+                high = probe;
+            }
+            probe = low.midpoint(high);
+        }
+        Ok(low)
+    }
+
+    /// The last change that is not compacted, and fulfils a condition which only earlier ones do.
+    fn last_with(&self, is_before: impl Fn(&Change) -> bool) -> Result<Option<Change>, DiskError> {
+        let after = self.partition_point(self.first, is_before)?;
+        if after == self.first { Ok(None) } else { self.get(after - 1) }
+    }
+
+    /// The sequence number of the first known change of this revision or a later one.
+    pub(crate) fn sequence_of(&self, revision: i64) -> Result<Sequence, DiskError> {
+        self.partition_point(self.start, |change| change.revision < revision)
     }
 
     /// Makes the revisions before this one unreadable.
-    pub(crate) fn compact(&mut self, revision: i64) {
-        self.compacted = self.compacted.max(revision);
-        while let Some(change) = self.changes.get(self.retired)
-            && change.revision < revision
-        {
-            self.bytes -= change.size();
-            self.retired_bytes += change.size();
-            self.retired += 1;
-        }
+    pub(super) fn compact(&mut self, revision: i64) -> Result<(), DiskError> {
+        let compacted = self.compacted.max(revision);
+        self.compacted = compacted;
+        self.first = self.partition_point(self.first, |change| change.revision < compacted)?;
+        self.first_offset = self.get(self.first)?.map_or(self.end_offset, |first| first.offset);
+        let next = self.partition_point(self.first, |change| change.revision <= compacted)?;
+        self.superseded_at = self.get(next)?.map(|change| change.time);
+        Ok(())
     }
 
-    /// Compacts until the changes have at most so many bytes. Those of the latest revision stay.
-    pub(crate) fn compact_to_size(&mut self, bytes: u64) {
-        while self.bytes > bytes
-            && let Some(oldest) = self.changes.get(self.retired)
-            && Some(oldest.revision) != self.latest()
-        {
-            self.compact(oldest.revision + 1);
+    /// Compacts until the changes have at most so many bytes, but not beyond the `current` revision.
+    pub(super) fn compact_to_size(&mut self, bytes: u64, current: i64) -> Result<(), DiskError> {
+        if self.bytes() <= bytes {
+            return Ok(());
+        }
+        // A little more, so that this is not needed at each call.
+        let keep_from = self.end_offset - (bytes - bytes / 16);
+        match self.last_with(|change| change.offset < keep_from)? {
+            Some(change) => self.compact(current.min(change.revision + 1)),
+            None => Ok(()),
         }
     }
 
     /// Compacts the revisions that were superseded at this time or before it.
-    pub(crate) fn compact_until(&mut self, time: u64) {
-        let old_changes = self.partition_point(|change| change.time <= time);
-        let latest_old = old_changes.checked_sub(1).and_then(|index| self.changes.get(index));
-        if let Some(change) = latest_old {
-            self.compact(change.revision);
+    pub(super) fn compact_until(&mut self, time: u64) -> Result<(), DiskError> {
+        match self.last_with(|change| change.time <= time)? {
+            Some(change) => self.compact(change.revision),
+            None => Ok(()),
         }
     }
 
-    /// When the oldest readable revision was superseded, in milliseconds since 1970.
-    pub(crate) fn superseded_at(&self) -> Option<u64> {
-        let next = self.partition_point(|change| change.revision <= self.compacted);
-        self.changes.get(next).map(|change| change.time)
-    }
-
-    /// Frees the retired changes that a watch which has kept up cannot need any more.
-    pub(crate) fn release(&mut self, now: u64) {
-        while self.retired_bytes > GRACE_BYTES
-            && let Some(oldest) = self.changes.front()
-            && oldest.time + GRACE_MILLISECONDS <= now
-        {
-            self.retired_bytes -= oldest.size();
-            self.retired -= 1;
-            self.start += 1;
-            self.changes.pop_front();
-        }
-    }
-
-    /// The revision of the latest change.
-    pub(crate) fn latest(&self) -> Option<i64> {
-        self.changes.back().map(|change| change.revision)
-    }
-
-    /// The sequence number of the first known change of this revision or a later one.
-    pub(crate) fn sequence_of(&self, revision: i64) -> Sequence {
-        self.start + self.partition_point(|change| change.revision < revision) as Sequence
-    }
-
-    /// The changes with these sequence numbers. None if some of them are not known.
-    pub(crate) fn slice(&self, range: Range<Sequence>) -> Option<impl Iterator<Item = &Change>> {
-        let from = range.start.checked_sub(self.start)? as usize;
-        let to = range.end.checked_sub(self.start)? as usize;
-        let is_known = from <= to && to <= self.changes.len();
-        is_known.then(|| self.changes.focus().narrow(from..to).into_iter())
-    }
-
-    /// Takes back the changes of these keys after a revision.
-    pub(crate) fn undo(&self, keys: &mut Keys, span: Span, revision: i64) {
-        for change in self.newest_first().take_while(|change| change.revision > revision) {
-            if !span.contains(&change.key) {
-                continue;
+    /// Takes back the changes of these keys from a revision on. Returns how many it has read.
+    pub(super) fn undo(&self, keys: &mut Keys, span: Span, from: i64) -> Result<u64, DiskError> {
+        let range = self.partition_point(self.first, |change| change.revision < from)?..self.end();
+        let mut undone = HashSet::new();
+        for change in self.changes(range.clone()) {
+            let change = change?;
+            // Only the first change of a key tells what it had.
+            if span.contains(&change.key) && undone.insert(change.key.clone()) {
+                Change { new: change.old, ..change }.redo(keys);
             }
-            match &change.old {
-                Some(entry) => keys.insert(change.key.clone(), entry.clone()),
-                None => keys.remove(&change.key),
+        }
+        Ok(range.end - range.start)
+    }
+
+    /// Flushes if enough changes are in memory. `now` is the cluster time.
+    pub(super) fn flush_if_due(&mut self, disk: &Disk, now: u64) -> Result<(), DiskError> {
+        if self.put_work + self.deletion_work >= FLUSH_WORK {
+            let writer = disk.begin()?;
+            self.flush(&writer, now)?;
+            self.disk = Arc::new(disk.commit(writer)?);
+        }
+        Ok(())
+    }
+
+    /// Flushes, and makes that durable with a summary and with all that the writer has.
+    pub(super) fn checkpoint(
+        &mut self, disk: &Disk, writer: Writer, summary: Vec<u8>, now: u64,
+    ) -> Result<(), DiskError> {
+        self.flush(&writer, now)?;
+        self.disk = Arc::new(disk.checkpoint(writer, summary)?);
+        self.collectable = self.first;
+        Ok(())
+    }
+
+    /// Writes the changes that are in memory, and collects a slice of the garbage. The caller
+    /// commits that, and replaces the reader.
+    fn flush(&mut self, writer: &Writer, now: u64) -> Result<(), DiskError> {
+        let mut work_left = COLLECTION_RATE * self.put_work;
+        let collected = writer.collect(|changes, end| {
+            let is_past_grace = |last: &Change| {
+                last.time + GRACE_MILLISECONDS <= now
+                    && last.offset + GRACE_BYTES <= self.first_offset
             };
+            let is_garbage = end <= self.collectable && changes.last().is_some_and(is_past_grace);
+            let has_time = work_left > 0;
+            let work = changes.iter().map(|change| CHANGE_WORK + change.size()).sum();
+            work_left = work_left.saturating_sub(work);
+            is_garbage && has_time
+        })?;
+        writer.append(
+            self.flushed,
+            self.unflushed.iter().map(|it| (&it.change, it.value.as_ref())),
+        )?;
+
+        self.start = self.start.max(collected);
+        self.flushed = self.end();
+        self.unflushed.clear();
+        self.put_work = 0;
+        self.deletion_work = 0;
+        Ok(())
+    }
+}
+
+impl Changes<'_> {
+    fn read(&mut self, sequence: Sequence) -> Result<Change, DiskError> {
+        let History { disk, flushed, unflushed, .. } = self.history;
+        if let Some(position) = sequence.checked_sub(*flushed) {
+            return Ok(unflushed[position as usize].change.clone());
+        }
+        loop {
+            if let Some(change) = self.chunk.as_mut().and_then(Chunk::next) {
+                return change;
+            }
+            self.chunk = Some(disk.chunk(sequence)?);
         }
     }
+}
 
-    /// The changes that are not retired.
-    pub(crate) fn newest_first(&self) -> impl Iterator<Item = &Change> {
-        self.changes.iter().rev().take(self.changes.len() - self.retired)
-    }
+impl Iterator for Changes<'_> {
+    type Item = Result<Change, DiskError>;
 
-    /// How many changes at the beginning fulfil a condition that the later ones do not.
-    fn partition_point(&self, is_before: impl Fn(&Change) -> bool) -> usize {
-        let order = |change: &Change| match is_before(change) {
-            true => Ordering::Less,
-            false => Ordering::Greater,
-        };
-        self.changes.binary_search_by(order).unwrap_or_else(|index| index)
+    fn next(&mut self) -> Option<Self::Item> {
+        let sequence = self.remaining.next()?;
+        Some(self.read(sequence))
     }
 }

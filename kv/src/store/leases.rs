@@ -1,6 +1,7 @@
 //! Leases: a lease that is not renewed in time expires, and its keys are deleted.
 
-use crate::store::keys::Key;
+use crate::proto::kv;
+use crate::store::Key;
 use imbl::{OrdMap, OrdSet};
 
 /// All leases. Invariant: `deadlines` has one element for each of them.
@@ -8,6 +9,8 @@ use imbl::{OrdMap, OrdSet};
 pub(crate) struct Leases {
     leases: OrdMap<i64, Lease>,
     deadlines: OrdSet<Deadline>,
+    /// Those that were added, renewed or removed since the latest checkpoint.
+    changed: OrdSet<i64>,
 }
 
 /// A lease.
@@ -40,11 +43,27 @@ impl Leases {
     pub(crate) fn insert(&mut self, id: i64, lease: Lease) {
         self.deadlines.insert(Deadline { time: lease.expires_at, lease: id });
         self.leases.insert(id, lease);
+        self.changed.insert(id);
+    }
+
+    /// Adds a lease that was saved.
+    pub(crate) fn load(&mut self, kv::Lease { id, ttl, expires_at }: kv::Lease) {
+        self.insert(id, Lease { ttl, expires_at, keys: OrdSet::new() });
+    }
+
+    /// A lease as it is saved.
+    pub(crate) fn record(&self, id: i64) -> Option<kv::Lease> {
+        self.get(id).map(|lease| kv::Lease { id, ttl: lease.ttl, expires_at: lease.expires_at })
+    }
+
+    pub(crate) fn take_changed(&mut self) -> OrdSet<i64> {
+        std::mem::take(&mut self.changed)
     }
 
     pub(crate) fn remove(&mut self, id: i64) -> Option<Lease> {
         let lease = self.leases.remove(&id)?;
         self.deadlines.remove(&Deadline { time: lease.expires_at, lease: id });
+        self.changed.insert(id);
         Some(lease)
     }
 
@@ -66,11 +85,11 @@ impl Leases {
         self.leases.get(&id)
     }
 
-    pub(crate) fn attach(&mut self, id: i64, key: Key) {
+    pub(crate) fn attach(&mut self, id: i64, key: &Key) {
         if id != 0
             && let Some(lease) = self.leases.get_mut(&id)
         {
-            lease.keys.insert(key);
+            lease.keys.insert(key.clone());
         }
     }
 

@@ -2,61 +2,68 @@
 //!
 //! Each node applies the same commands in the same order, and must get the same result. So nothing
 //! in here may depend on the configuration, on random numbers, or on the clock of the machine.
-//! Clones share their contents, so cloning takes no time.
+//!
+//! Values and history are on the disk (`disk`), and the index of the keys is in memory (`index`).
+//! The apply thread has the [`DurableStore`], and requests read from clones of its [`Store`].
 
 mod access;
+mod disk;
+mod durable;
+mod export;
 mod history;
+mod index;
 mod keys;
 mod leases;
-mod snapshot;
+mod old_keys;
 mod transaction;
 
 pub use access::Access;
 pub(crate) use access::{ROOT, WRONG_PASSWORD};
+pub use disk::DiskError;
+pub use durable::{DurableStore, DurableStoreClient};
 pub use history::Change;
 pub(crate) use history::{History, Sequence};
-pub use keys::{Entry, Key};
-pub(crate) use keys::{Span, key_value};
+pub use index::Key;
+pub use keys::Entry;
+pub(crate) use keys::{Room, Span};
 pub use leases::Lease;
 pub use transaction::check_transaction;
-pub(crate) use transaction::{only_reads, puts};
+pub(crate) use transaction::{only_reads, puts, reads_history};
 
 use crate::proto::etcdserverpb::permission::Type;
 use crate::proto::etcdserverpb::request_op::Request as Op;
 use crate::proto::etcdserverpb::{
-    Done, LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveResponse, RangeRequest,
-    RangeResponse, ResponseHeader, TxnRequest,
+    Done, KeyValue, LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveResponse, ResponseHeader,
+    TxnRequest,
 };
 use crate::proto::kv::command::Action;
 use crate::proto::kv::outcome::Result as Answer;
-use crate::proto::kv::{Caller, Command, Import, NodeRecord, Outcome, Refusal};
+use crate::proto::kv::{Caller, Command, Import, NodeRecord, Refusal};
 use bytes::Bytes;
 use imbl::{OrdMap, OrdSet};
-use keys::{Keys, read_range};
+use keys::Keys;
 use leases::Leases;
-use little_raft_node::{now, replicated, term};
-use prost::Message;
+use old_keys::OldKeys;
 use serde::{Deserialize, Serialize};
 use std::mem::take;
-use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tonic::Code;
 
-/// About how many bytes of memory a key needs beside its own and those of its value.
+/// What a key counts towards the quota beside its own bytes and those of its value: about the
+/// memory that it takes in the index.
 const KEY_OVERHEAD: u64 = 200;
-/// About how many bytes of memory a lease needs.
+/// The same for a lease.
 const LEASE_OVERHEAD: u64 = 200;
-/// History is compacted this many milliseconds late, so that an idle cluster rarely writes for it.
-const COMPACTION_DELAY: u64 = 1000;
 /// The shortest time of a lease, in seconds.
-const SHORTEST_LEASE: i64 = 2;
+const MIN_TTL: i64 = 2;
 /// The longest one.
-const LONGEST_LEASE: i64 = 9_000_000_000;
+const MAX_TTL: i64 = 9_000_000_000;
 
 pub(crate) const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
 const FUTURE: &str = "etcdserver: mvcc: required revision is a future revision";
 pub(crate) const NO_LEASE: &str = "etcdserver: requested lease not found";
 pub(crate) const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
+const TOO_LARGE: &str = "the answer to this transaction is too large, so nothing was done: one that may write can have \
+                         4 MB. Read large ranges with requests of their own";
 
 /// How much history is kept if no client compacts it. It is an argument of each call, so that all
 /// nodes compact alike even while their configurations differ.
@@ -68,8 +75,8 @@ pub struct Retention {
     pub quota_bytes: u64,
 }
 
-/// The replicated state.
-#[derive(Clone, Debug)]
+/// The replicated state. Clones share their contents, so cloning takes no time.
+#[derive(Clone)]
 pub struct Store {
     keys: Keys,
     /// The bytes of all keys and values.
@@ -77,6 +84,7 @@ pub struct Store {
     /// The number of the latest write that changed keys. The first one has the number 2.
     revision: i64,
     history: History,
+    old_keys: OldKeys,
     /// Grows with each call.
     calls: u64,
     /// The cluster time of the latest call, in milliseconds since 1970.
@@ -94,73 +102,53 @@ pub struct Store {
     alarms: OrdSet<u64>,
 }
 
+/// Why the store has no answer.
+#[derive(Debug)]
+pub(crate) enum Error {
+    Refused(Refusal),
+    /// The answer needs at least so many bytes, which is more than its [`Room`].
+    TooLarge(usize),
+    Disk(DiskError),
+}
+
+impl From<Refusal> for Error {
+    fn from(refusal: Refusal) -> Error {
+        Error::Refused(refusal)
+    }
+}
+
+impl From<DiskError> for Error {
+    fn from(error: DiskError) -> Error {
+        Error::Disk(error)
+    }
+}
+
+impl Error {
+    /// What the client is told, unless it is this node that has failed.
+    pub(crate) fn into_refusal(self) -> Result<Refusal, DiskError> {
+        match self {
+            Error::Refused(refusal) => Ok(refusal),
+            Error::TooLarge(_) => {
+                Ok(Refusal { code: Code::ResourceExhausted as i32, message: TOO_LARGE.into() })
+            }
+            Error::Disk(error) => Err(error),
+        }
+    }
+}
+
 /// A refusal with a code of gRPC.
 pub(crate) fn refuse<T>(code: Code, message: impl Into<String>) -> Result<T, Refusal> {
     Err(Refusal { code: code as i32, message: message.into() })
 }
 
-/// The cluster time, in milliseconds since 1970.
-fn cluster_time() -> u64 {
-    now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
-}
-
-#[replicated]
 impl Store {
-    /// Carries out commands in order. Each is a `Command`, and each result an `Outcome`.
-    pub fn apply(&mut self, commands: Vec<Bytes>, retention: Retention) -> Vec<Bytes> {
-        self.begin_call();
-        self.history_milliseconds = retention.milliseconds;
-        let mut outcomes = Vec::with_capacity(commands.len());
-        for command in commands {
-            let result = match Command::decode(command) {
-                Ok(command) => self.carry_out(command),
-                Err(error) => refuse(Code::Internal, format!("the log has no command: {error}")),
-            };
-            let result = Some(result.unwrap_or_else(Answer::Refusal));
-            outcomes.push(Outcome { result }.encode_to_vec().into());
-        }
-        let free = retention.quota_bytes.saturating_sub(self.size());
-        self.history.compact_to_size(free / 2);
-        self.history.release(self.time);
-        outcomes
-    }
-
-    /// Grows with each change. A store with this position or a higher one contains everything that
-    /// this one contains.
-    pub fn position(&self) -> u64 {
-        self.calls
-    }
-
-    /// The cluster time, in milliseconds since 1970.
-    pub fn time(&self) -> u64 {
-        cluster_time()
-    }
-
-    fn next_compaction(&self) -> Option<SystemTime> {
-        if self.is_restored {
-            return Some(UNIX_EPOCH);
-        }
-        let keep = self.history_milliseconds.saturating_add(COMPACTION_DELAY);
-        let next = self.history.superseded_at()?.saturating_add(keep);
-        UNIX_EPOCH.checked_add(Duration::from_millis(next))
-    }
-
-    /// Ends the history whose time is over, and that of a backup.
-    #[call_at(next_compaction)]
-    fn compact_by_age(&mut self) {
-        self.begin_call();
-        self.history.compact_until(self.time.saturating_sub(self.history_milliseconds));
-        self.history.release(self.time);
-    }
-}
-
-impl Store {
-    pub(crate) fn new() -> Store {
+    fn new(history: History) -> Store {
         Store {
             keys: Keys::new(),
             bytes: 0,
             revision: 1,
-            history: History::default(),
+            history,
+            old_keys: OldKeys::default(),
             calls: 0,
             time: 0,
             term: 0,
@@ -173,10 +161,11 @@ impl Store {
         }
     }
 
-    fn begin_call(&mut self) {
+    /// A call begins, at this cluster time and in this term.
+    fn begin_call(&mut self, time: u64, term: u64) -> Result<(), DiskError> {
         self.calls += 1;
-        self.time = cluster_time();
-        let term = term() as u64;
+        self.time = time;
+        self.old_keys.expire(time);
         let is_restored = take(&mut self.is_restored);
         // No client can renew its lease while there is no leader.
         if term != self.term || is_restored {
@@ -187,14 +176,21 @@ impl Store {
             // Clients of the old cluster may know later revisions than the backup has. No cluster
             // writes a thousand times in each millisecond since 1970.
             self.revision = self.revision.max(self.time as i64 * 1000);
-            // The gap in the sequence numbers cancels the watches that have begun already.
-            self.history = History::new(self.revision, self.history.end() + 1);
+            self.history.compact(self.revision)?;
             self.nodes.clear();
             self.alarms.clear();
         }
+        Ok(())
     }
 
-    fn carry_out(&mut self, command: Command) -> Result<Answer, Refusal> {
+    /// Compacts the history for which there is no space.
+    fn retain(&mut self, retention: Retention) -> Result<(), DiskError> {
+        self.history_milliseconds = retention.milliseconds;
+        let free = retention.quota_bytes.saturating_sub(self.size());
+        self.history.compact_to_size(free / 2, self.revision)
+    }
+
+    fn carry_out(&mut self, command: Command) -> Result<Answer, Error> {
         let caller = &command.caller.unwrap_or_default();
         let Some(action) = command.action else { return Ok(self.done()) };
         match action {
@@ -211,7 +207,7 @@ impl Store {
             Action::Grant(request) => {
                 self.access.check_user(caller)?;
                 self.check_alarms()?;
-                self.grant(request).map(Answer::Grant)
+                Ok(Answer::Grant(self.grant(request)?))
             }
             Action::Revoke(lease) => {
                 self.revoke(caller, lease.id)?;
@@ -232,7 +228,7 @@ impl Store {
     }
 
     /// Carries out what only root may do.
-    fn administer(&mut self, action: Action) -> Result<(), Refusal> {
+    fn administer(&mut self, action: Action) -> Result<(), Error> {
         match action {
             Action::Compact(request) => self.compact(request.revision)?,
             Action::Announce(node) => drop(self.nodes.insert(node.id, node)),
@@ -244,24 +240,24 @@ impl Store {
                     self.delete_all(&lease);
                 }
             }
-            Action::Import(import) => self.import(import),
+            Action::Import(import) => self.import(import)?,
             other => self.access.change(other)?,
         }
         Ok(())
     }
 
     /// Takes over keys with their revisions, and leases, that this store does not have yet.
-    fn import(&mut self, import: Import) {
+    fn import(&mut self, import: Import) -> Result<(), DiskError> {
         self.revision = import.revision;
-        self.history.compact(import.revision);
         for lease in import.leases {
             // Its time begins when the backup is restored.
             let waiting = Lease { ttl: lease.ttl, expires_at: u64::MAX, ..Lease::default() };
             self.leases.insert(lease.id, waiting);
         }
         for kv in import.keys {
-            self.load_key(kv);
+            self.load_key(&kv.key.clone(), kv, 0);
         }
+        self.history.compact(import.revision)
     }
 
     fn check_alarms(&self) -> Result<(), Refusal> {
@@ -277,25 +273,24 @@ impl Store {
         Some(ResponseHeader { revision: self.revision, ..ResponseHeader::default() })
     }
 
-    fn compact(&mut self, revision: i64) -> Result<(), Refusal> {
+    fn compact(&mut self, revision: i64) -> Result<(), Error> {
         if revision <= self.history.compacted() {
-            return refuse(Code::OutOfRange, COMPACTED);
+            return refuse(Code::OutOfRange, COMPACTED)?;
         }
         if revision > self.revision {
-            return refuse(Code::OutOfRange, FUTURE);
+            return refuse(Code::OutOfRange, FUTURE)?;
         }
-        self.history.compact(revision);
-        Ok(())
+        Ok(self.history.compact(revision)?)
     }
 
     fn grant(&mut self, request: LeaseGrantRequest) -> Result<LeaseGrantResponse, Refusal> {
-        if request.ttl > LONGEST_LEASE {
+        if request.ttl > MAX_TTL {
             return refuse(Code::OutOfRange, "etcdserver: too large lease TTL");
         }
         if self.leases.get(request.id).is_some() {
             return refuse(Code::FailedPrecondition, "etcdserver: lease already exists");
         }
-        let ttl = request.ttl.max(SHORTEST_LEASE);
+        let ttl = request.ttl.max(MIN_TTL);
         self.leases.insert(request.id, Lease::new(ttl, self.time));
         Ok(LeaseGrantResponse { header: self.header(), id: request.id, ttl, error: String::new() })
     }
@@ -343,96 +338,85 @@ impl Store {
     fn delete_all(&mut self, lease: &Lease) {
         let next = self.revision + 1;
         for key in &lease.keys {
-            self.delete_key(key, next);
+            self.delete_keys(Span::new(key, &[]), next);
         }
         self.finish_write();
     }
 
-    /// Gives a key an entry, and returns the old one.
-    fn put_key(&mut self, key: Key, entry: Entry) -> Option<Arc<Entry>> {
-        self.bytes += (key.len() + entry.value.len()) as u64;
-        let entry = Arc::new(entry);
-        let old = self.keys.insert(key.clone(), entry.clone());
+    /// Gives a key an entry in a change of this revision. Without a value, the entry keeps its own.
+    fn put_key(&mut self, key: Key, mut entry: Entry, value: Option<Bytes>, revision: i64) {
+        if let Some(value) = &value {
+            entry.value_id = self.history.end();
+            entry.value_bytes = value.len();
+        }
+        let old = self.keys.insert(key.clone(), entry);
         if let Some(old) = &old {
             self.remove_traces(&key, old);
         }
-        self.leases.attach(entry.lease, key.clone());
-        let revision = entry.modified;
-        self.history.add(Change {
-            revision,
-            time: self.time,
-            key,
-            new: Some(entry),
-            old: old.clone(),
-        });
-        old
+        self.add_traces(&key, &entry);
+        let change = Change { revision, time: self.time, key, new: Some(entry), old, offset: 0 };
+        self.history.add(change, value);
     }
 
-    fn delete_key(&mut self, key: &[u8], revision: i64) -> Option<Arc<Entry>> {
-        let (key, old) = self.keys.remove_with_key(key)?;
-        self.remove_traces(&key, &old);
-        self.history.add(Change {
-            revision,
-            time: self.time,
-            key,
-            new: None,
-            old: Some(old.clone()),
-        });
-        Some(old)
+    /// Puts a key whose revisions come from elsewhere.
+    fn load_key(&mut self, key: &[u8], kv: KeyValue, revision: i64) {
+        let KeyValue { create_revision: created, mod_revision: modified, version, lease, .. } = kv;
+        let entry = Entry { created, modified, version, lease, ..Entry::default() };
+        self.put_key(Key::from(key), entry, Some(kv.value), revision);
     }
 
-    /// Subtracts the bytes of an old entry, and detaches its key from its lease.
+    fn delete_keys(&mut self, span: Span, revision: i64) {
+        let before = self.keys.clone();
+        let ranks = span.ranks(&before);
+        for (key, entry) in before.iter(ranks.clone()) {
+            self.remove_traces(key, entry);
+            let (key, old) = (key.clone(), Some(*entry));
+            let change = Change { revision, time: self.time, key, new: None, old, offset: 0 };
+            self.history.add(change, None);
+        }
+        // Otherwise the removal would copy nodes of the index.
+        drop(before);
+        self.keys.remove_ranks(ranks);
+    }
+
+    /// Counts an entry, and attaches its key to its lease.
+    fn add_traces(&mut self, key: &Key, entry: &Entry) {
+        self.bytes += (key.len() + entry.value_bytes) as u64;
+        self.leases.attach(entry.lease, key);
+    }
+
     fn remove_traces(&mut self, key: &[u8], old: &Entry) {
-        self.bytes -= (key.len() + old.value.len()) as u64;
+        self.bytes -= (key.len() + old.value_bytes) as u64;
         self.leases.detach(old.lease, key);
     }
 
     /// The revision moves if a key was changed.
     fn finish_write(&mut self) {
-        self.revision = self.revision.max(self.history.latest().unwrap_or_default());
+        self.revision = self.revision.max(self.history.latest());
     }
 }
 
 /// Methods that only read.
 impl Store {
-    /// Reads keys, also of an old revision.
-    pub(crate) fn range(&self, request: &RangeRequest) -> Result<RangeResponse, Refusal> {
-        if request.revision <= 0 {
-            return Ok(read_range(&self.keys, request));
-        }
-        let keys = self.keys_at(request.revision, Span::new(&request.key, &request.range_end))?;
-        Ok(read_range(&keys, request))
+    /// Grows with each call. A store with this position or a higher one contains everything that
+    /// this one contains.
+    pub fn position(&self) -> u64 {
+        self.calls
     }
 
-    /// The keys as they were at a revision, if they are in this range.
-    pub(crate) fn keys_at(&self, revision: i64, span: Span) -> Result<Keys, Refusal> {
-        if revision > self.revision {
-            return refuse(Code::OutOfRange, FUTURE);
-        }
-        if revision < self.history.compacted() {
-            return refuse(Code::OutOfRange, COMPACTED);
-        }
-        let mut keys = self.keys.clone();
-        self.history.undo(&mut keys, span, revision);
-        Ok(keys)
-    }
-
-    /// The entry of a key.
-    pub fn get(&self, key: &[u8]) -> Option<&Entry> {
-        self.keys.get(key).map(Arc::as_ref)
-    }
-
-    /// The keys in a range, in order.
-    pub(crate) fn span<'k>(
-        &'k self, span: Span<'k>,
-    ) -> impl Iterator<Item = (&'k Key, &'k Arc<Entry>)> {
-        span.of(&self.keys)
+    /// It comes from a backup, and still has the revision of the old cluster. It must not be shown.
+    pub fn is_restored(&self) -> bool {
+        self.is_restored
     }
 
     /// The known changes from a revision on. Shortly after a compaction, older ones are known too.
-    pub fn changes(&self, from: i64) -> impl Iterator<Item = &Change> {
-        let history = &self.history;
-        history.slice(history.sequence_of(from)..history.end()).into_iter().flatten()
+    ///
+    /// # Errors
+    /// If the disk fails.
+    pub fn changes(
+        &self, from: i64,
+    ) -> Result<impl Iterator<Item = Result<Change, DiskError>>, DiskError> {
+        Ok(self.history.changes(self.history.sequence_of(from)?..self.history.end()))
     }
 
     pub(crate) fn history(&self) -> &History {
@@ -456,7 +440,7 @@ impl Store {
 
     /// Whether there are no keys.
     pub fn is_empty(&self) -> bool {
-        self.keys.is_empty()
+        self.len() == 0
     }
 
     /// The bytes of all keys and values.
@@ -464,7 +448,7 @@ impl Store {
         self.bytes
     }
 
-    /// About how many bytes of memory the keys and leases need. The quota limits this.
+    /// The bytes that keys, values and leases count towards the quota.
     pub fn size(&self) -> u64 {
         let keys = self.keys.len() as u64;
         let leases = self.leases.len() as u64;

@@ -9,9 +9,7 @@ use crate::proto::etcdserverpb::{
 };
 use crate::proto::kv::Refusal;
 use crate::proto::kv::outcome::Result as Answer;
-use crate::store::keys::{Entry, Key, Span, key_value};
-use crate::store::{NO_LEASE, Store, refuse};
-use bytes::{Bytes, BytesMut};
+use crate::store::{DiskError, Entry, Error, Key, NO_LEASE, Room, Span, Store, refuse};
 use prost::Message;
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -24,10 +22,8 @@ const MAX_ANSWER: usize = 4 << 20;
 const MORE_THAN_ALL: usize = 64 << 20;
 /// With its inner transactions, a transaction may have this many times as many steps as one of its
 /// lists.
-const LONGEST_LISTS: usize = 10;
+const MAX_LISTS: usize = 10;
 
-const TOO_LARGE: &str = "the answer to this transaction is too large, so nothing was done: one that may write can have \
-                         4 MB. Read large ranges with requests of their own";
 const TOO_MANY: &str = "etcdserver: too many operations in txn request";
 
 /// A transaction after its compares were decided.
@@ -45,20 +41,26 @@ enum Step {
 
 impl Store {
     /// Answers a transaction that only reads.
-    pub(crate) fn look(&self, txn: TxnRequest) -> Result<TxnResponse, Refusal> {
-        let mut room = self.size_with_history() as usize + MORE_THAN_ALL;
-        self.clone().carry_out_plan(self.plan(txn), self.revision + 1, &mut room)
+    pub(crate) fn look(&self, txn: TxnRequest, room: &mut Room) -> Result<TxnResponse, Error> {
+        match self.clone().carry_out_plan(self.plan(txn)?, self.revision + 1, room) {
+            Err(error @ Error::TooLarge(bytes))
+                if bytes > self.size_with_history() as usize + MORE_THAN_ALL =>
+            {
+                Err(error.into_refusal()?.into())
+            }
+            result => result,
+        }
     }
 
     /// Carries out a transaction, or nothing of it. If its answer has more than `answer_limit`
     /// bytes, nothing is done either, and the node may ask again when it has memory for them.
-    pub(super) fn write(&mut self, txn: TxnRequest, answer_limit: u64) -> Result<Answer, Refusal> {
-        let plan = self.plan(txn);
+    pub(super) fn write(&mut self, txn: TxnRequest, answer_limit: u64) -> Result<Answer, Error> {
+        let plan = self.plan(txn)?;
         // A single put has a short answer, and is refused before it changes anything.
         let is_single_put =
             matches!(plan.steps[..], [Step::Put(PutRequest { prev_kv: false, .. })]);
         let before = if is_single_put { None } else { Some(self.clone()) };
-        let mut room = MAX_ANSWER;
+        let mut room = Room::new(MAX_ANSWER);
         let failure = match self.carry_out_plan(plan, self.revision + 1, &mut room) {
             Ok(mut answer) if is_single_put || answer.encoded_len() as u64 <= answer_limit => {
                 self.finish_write();
@@ -66,7 +68,7 @@ impl Store {
                 return Ok(Answer::Txn(answer));
             }
             Ok(answer) => Ok(Answer::AnswerBytes(answer.encoded_len() as u64)),
-            Err(refusal) => Err(refusal),
+            Err(error) => Err(error),
         };
         if let Some(before) = before {
             *self = before;
@@ -75,54 +77,56 @@ impl Store {
     }
 
     /// Decides all compares, also those of inner transactions, before anything is written.
-    fn plan(&self, txn: TxnRequest) -> Plan {
-        let succeeded = txn.compare.iter().all(|compare| self.holds(compare));
+    fn plan(&self, txn: TxnRequest) -> Result<Plan, DiskError> {
+        let mut succeeded = true;
+        for compare in &txn.compare {
+            succeeded = succeeded && self.holds(compare)?;
+        }
         let mut steps = Vec::new();
         for RequestOp { request } in if succeeded { txn.success } else { txn.failure } {
             steps.push(match request {
                 Some(Op::RequestRange(range)) => Step::Range(range),
                 Some(Op::RequestPut(put)) => Step::Put(put),
                 Some(Op::RequestDeleteRange(delete)) => Step::Delete(delete),
-                Some(Op::RequestTxn(txn)) => Step::Nested(self.plan(txn)),
+                Some(Op::RequestTxn(txn)) => Step::Nested(self.plan(txn)?),
                 None => continue,
             });
         }
-        Plan { succeeded, steps }
+        Ok(Plan { succeeded, steps })
     }
 
     /// Whether all keys of the range fulfil a compare. No key at all counts as one without value
     /// and with zeros.
-    fn holds(&self, compare: &Compare) -> bool {
-        let target = compare.target();
+    fn holds(&self, compare: &Compare) -> Result<bool, DiskError> {
+        let needs_value = compare.target() == CompareTarget::Value;
+        let fulfils = |entry: &Entry| match needs_value {
+            true => self.value(entry).map(|value| fulfils(entry, &value, compare)),
+            false => Ok(fulfils(entry, &[], compare)),
+        };
         let mut is_empty = true;
         for (_, entry) in self.span(Span::new(&compare.key, &compare.range_end)) {
             is_empty = false;
-            if !fulfils(entry, compare) {
-                return false;
+            if !fulfils(entry)? {
+                return Ok(false);
             }
         }
-        !is_empty || (target != CompareTarget::Value && fulfils(&Entry::default(), compare))
+        Ok(!is_empty || (!needs_value && fulfils(&Entry::default())?))
     }
 
     fn carry_out_plan(
-        &mut self, plan: Plan, next: i64, room: &mut usize,
-    ) -> Result<TxnResponse, Refusal> {
+        &mut self, plan: Plan, next: i64, room: &mut Room,
+    ) -> Result<TxnResponse, Error> {
         let mut responses = Vec::new();
         for step in plan.steps {
             let mut done = match step {
-                Step::Range(range) => Done::ResponseRange(self.range(&range)?),
-                Step::Put(put) => Done::ResponsePut(self.put(put, next)?),
-                Step::Delete(delete) => Done::ResponseDeleteRange(self.delete_range(&delete, next)),
+                Step::Range(range) => Done::ResponseRange(self.range(&range, room)?),
+                Step::Put(put) => Done::ResponsePut(self.put(put, next, room)?),
+                Step::Delete(delete) => {
+                    Done::ResponseDeleteRange(self.delete_range(&delete, next, room)?)
+                }
                 Step::Nested(plan) => Done::ResponseTxn(self.carry_out_plan(plan, next, room)?),
             };
-            // An inner transaction has counted its answers itself.
-            if !matches!(done, Done::ResponseTxn(_)) {
-                let Some(rest) = room.checked_sub(done.encoded_len()) else {
-                    return refuse(Code::ResourceExhausted, TOO_LARGE);
-                };
-                *room = rest;
-            }
-            let has_written = self.history.latest() == Some(next);
+            let has_written = self.history.latest() == next;
             let revision = if has_written { next } else { self.revision };
             let header = Some(ResponseHeader { revision, ..ResponseHeader::default() });
             match &mut done {
@@ -136,54 +140,44 @@ impl Store {
         Ok(TxnResponse { header: None, succeeded: plan.succeeded, responses })
     }
 
-    fn put(&mut self, put: PutRequest, revision: i64) -> Result<PutResponse, Refusal> {
-        let old = self.keys.get(put.key.as_ref()).cloned();
+    fn put(
+        &mut self, put: PutRequest, revision: i64, room: &mut Room,
+    ) -> Result<PutResponse, Error> {
+        let key = Key::from(put.key.as_ref());
+        let old = self.keys.get(&key).copied();
         if (put.ignore_value || put.ignore_lease) && old.is_none() {
-            return refuse(Code::InvalidArgument, "etcdserver: key not found");
+            return refuse(Code::InvalidArgument, "etcdserver: key not found")?;
         }
         if put.lease != 0 && self.leases.get(put.lease).is_none() {
-            return refuse(Code::NotFound, NO_LEASE);
+            return refuse(Code::NotFound, NO_LEASE)?;
         }
-        // What has arrived is a part of the whole request, which must not be kept for the sake of
-        // one value.
-        let mut entry = Entry {
-            value: BytesMut::from(put.value.as_ref()).freeze(),
-            created: revision,
-            modified: revision,
-            version: 1,
-            lease: put.lease,
+        let prev_kv = match &old {
+            Some(old) if put.prev_kv => self.key_values(&[(&key, old)], true, room)?.pop(),
+            _ => None,
         };
-        if let Some(old) = &old {
-            entry.created = old.created;
-            entry.version = old.version + 1;
-            if put.ignore_value {
-                entry.value = old.value.clone();
-            }
-            if put.ignore_lease {
-                entry.lease = old.lease;
-            }
+        let mut entry = old.unwrap_or(Entry { created: revision, ..Entry::default() });
+        entry.modified = revision;
+        entry.version += 1;
+        if !put.ignore_lease {
+            entry.lease = put.lease;
         }
-        self.put_key(Key::from(put.key.as_ref()), entry);
-        let previous = if put.prev_kv { old } else { None };
-        let prev_kv = previous.map(|entry| key_value(&put.key, &entry));
+        self.put_key(key, entry, (!put.ignore_value).then_some(put.value), revision);
         Ok(PutResponse { header: None, prev_kv })
     }
 
-    fn delete_range(&mut self, delete: &DeleteRangeRequest, revision: i64) -> DeleteRangeResponse {
+    fn delete_range(
+        &mut self, delete: &DeleteRangeRequest, revision: i64, room: &mut Room,
+    ) -> Result<DeleteRangeResponse, Error> {
         let span = Span::new(&delete.key, &delete.range_end);
-        let keys: Vec<Key> = self.span(span).map(|(key, _)| key.clone()).collect();
-        let mut prev_kvs = Vec::new();
-        for key in &keys {
-            let old = self.delete_key(key, revision);
-            if delete.prev_kv {
-                prev_kvs.extend(old.map(|old| key_value(key, &old)));
-            }
-        }
-        DeleteRangeResponse { header: None, deleted: keys.len() as i64, prev_kvs }
+        let deleted = span.ranks(&self.keys).len() as i64;
+        let previous = if delete.prev_kv { self.span(span).collect() } else { Vec::new() };
+        let prev_kvs = self.key_values(&previous, true, room)?;
+        self.delete_keys(span, revision);
+        Ok(DeleteRangeResponse { header: None, deleted, prev_kvs })
     }
 }
 
-fn fulfils(entry: &Entry, compare: &Compare) -> bool {
+fn fulfils(entry: &Entry, value: &[u8], compare: &Compare) -> bool {
     let number = match &compare.target_union {
         Some(
             TargetUnion::Version(number)
@@ -193,16 +187,16 @@ fn fulfils(entry: &Entry, compare: &Compare) -> bool {
         ) => *number,
         _ => 0,
     };
-    let value = match &compare.target_union {
-        Some(TargetUnion::Value(value)) => value.clone(),
-        _ => Bytes::new(),
+    let other_value: &[u8] = match &compare.target_union {
+        Some(TargetUnion::Value(value)) => value,
+        _ => &[],
     };
     let order = match compare.target() {
         CompareTarget::Version => entry.version.cmp(&number),
         CompareTarget::Create => entry.created.cmp(&number),
         CompareTarget::Mod => entry.modified.cmp(&number),
         CompareTarget::Lease => entry.lease.cmp(&number),
-        CompareTarget::Value => entry.value.cmp(&value),
+        CompareTarget::Value => value.cmp(other_value),
     };
     match compare.result() {
         CompareResult::Equal => order.is_eq(),
@@ -222,6 +216,15 @@ pub(crate) fn only_reads(txn: &TxnRequest) -> bool {
     operations(txn).all(|operation| match operation {
         Op::RequestRange(_) => true,
         Op::RequestTxn(txn) => only_reads(txn),
+        _ => false,
+    })
+}
+
+/// Whether any branch of a transaction reads an old revision.
+pub(crate) fn reads_history(txn: &TxnRequest) -> bool {
+    operations(txn).any(|operation| match operation {
+        Op::RequestRange(range) => range.revision > 0,
+        Op::RequestTxn(txn) => reads_history(txn),
         _ => false,
     })
 }
@@ -270,7 +273,7 @@ impl<'a> Written<'a> {
 /// # Errors
 /// What is wrong with it.
 pub fn check_transaction(txn: &TxnRequest, max_steps: usize) -> Result<(), Refusal> {
-    if count_steps(txn) > max_steps.saturating_mul(LONGEST_LISTS) {
+    if count_steps(txn) > max_steps.saturating_mul(MAX_LISTS) {
         return refuse(Code::InvalidArgument, TOO_MANY);
     }
     written_by(txn, max_steps).map(drop)

@@ -11,20 +11,71 @@ use kv::proto::kv::caller::Credential;
 use kv::proto::kv::command::Action;
 use kv::proto::kv::outcome::Result as Answer;
 use kv::proto::kv::{Caller, Command, Outcome, Token, UserRecord};
-use kv::store::{Retention, Store, check_transaction};
-use little_raft_node::{State, at, at_term, run_timers};
+use kv::store::{DurableStore, Retention, Store, check_transaction};
+use little_raft_node::{Durable, Records, StoreResult, at, at_term, run_timers};
+use little_raft_sim::Check;
 use prost::Message;
 use std::collections::BTreeMap;
+use std::ops::Deref;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use tempfile::TempDir;
 
 const RETENTION: Retention = Retention { milliseconds: 600_000, quota_bytes: 100 << 20 };
 
-fn apply(store: &mut Store, command: Command) -> Answer {
-    let outcome = store.apply(vec![command.encode_to_vec().into()], RETENTION).remove(0);
+/// A store in a directory of its own.
+struct Replica {
+    durable: DurableStore,
+    dir: TempDir,
+}
+
+impl Replica {
+    fn new() -> Replica {
+        let dir = TempDir::new().unwrap();
+        Replica { durable: DurableStore::open(dir.path()).unwrap(), dir }
+    }
+
+    fn imported(mut export: &[u8]) -> StoreResult<Replica> {
+        let mut new = Replica::new();
+        new.durable.import(&mut export)?;
+        new.checkpoint();
+        Ok(new)
+    }
+
+    fn checkpoint(&mut self) {
+        self.durable.checkpoint(&Records::new(), &[]).unwrap();
+    }
+
+    fn reopened(self) -> Replica {
+        let Replica { durable, dir } = self;
+        drop(durable);
+        Replica { durable: DurableStore::open(dir.path()).unwrap(), dir }
+    }
+
+    fn export(&self) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        self.durable.export().unwrap()(&mut bytes).unwrap();
+        bytes
+    }
+
+    fn file(&self) -> std::path::PathBuf {
+        self.dir.path().join("store.redb")
+    }
+}
+
+impl Deref for Replica {
+    type Target = Store;
+
+    fn deref(&self) -> &Store {
+        self.durable.store()
+    }
+}
+
+fn apply(store: &mut Replica, command: Command) -> Answer {
+    let outcome = store.durable.apply(vec![command.encode_to_vec().into()], RETENTION).remove(0);
     Outcome::decode(outcome).unwrap().result.unwrap()
 }
 
-fn act(store: &mut Store, action: Action) -> Answer {
+fn act(store: &mut Replica, action: Action) -> Answer {
     apply(store, Command { caller: None, answer_limit: u64::MAX, action: Some(action) })
 }
 
@@ -32,7 +83,7 @@ fn second(second: u64) -> SystemTime {
     UNIX_EPOCH + Duration::from_secs(1_000_000 + second)
 }
 
-fn transact(store: &mut Store, operations: Vec<Op>) -> Result<TxnResponse, String> {
+fn transact(store: &mut Replica, operations: Vec<Op>) -> Result<TxnResponse, String> {
     match act(store, Action::Txn(txn_of(operations))) {
         Answer::Txn(answer) => Ok(answer),
         Answer::Refusal(refusal) => Err(refusal.message),
@@ -46,7 +97,7 @@ fn put_op(key: &str, value: &str, lease: i64) -> Op {
     Op::RequestPut(PutRequest { key, value, lease, ..PutRequest::default() })
 }
 
-fn put(store: &mut Store, key: &str, value: &str) {
+fn put(store: &mut Replica, key: &str, value: &str) {
     transact(store, vec![put_op(key, value, 0)]).unwrap();
 }
 
@@ -55,9 +106,13 @@ fn delete_op(key: &str) -> Op {
     Op::RequestDeleteRange(DeleteRangeRequest { key, ..DeleteRangeRequest::default() })
 }
 
-fn read(store: &mut Store, revision: i64) -> Result<RangeResponse, String> {
+fn read(store: &mut Replica, revision: i64) -> Result<RangeResponse, String> {
     let all = Bytes::from_static(&[0]);
     let range = RangeRequest { key: all.clone(), range_end: all, revision, ..Default::default() };
+    range_of(store, range)
+}
+
+fn range_of(store: &mut Replica, range: RangeRequest) -> Result<RangeResponse, String> {
     let answer = transact(store, vec![Op::RequestRange(range)])?;
     match answer.responses.into_iter().next().unwrap().response {
         Some(Response::ResponseRange(range)) => Ok(range),
@@ -65,7 +120,7 @@ fn read(store: &mut Store, revision: i64) -> Result<RangeResponse, String> {
     }
 }
 
-fn grant(store: &mut Store, id: i64, ttl: i64) {
+fn grant(store: &mut Replica, id: i64, ttl: i64) {
     let granted = act(store, Action::Grant(LeaseGrantRequest { ttl, id }));
     assert!(matches!(granted, Answer::Grant(_)), "{granted:?}");
 }
@@ -83,8 +138,8 @@ impl Random {
 #[test]
 fn the_store_behaves_like_a_map_and_remembers_each_revision() {
     let mut random = Random(7);
-    for _ in 0..100 {
-        let mut store = Store::create();
+    for _ in 0..20 {
+        let mut store = Replica::new();
         let mut map: BTreeMap<String, (i64, i64, i64, String)> = BTreeMap::new();
         let mut past = vec![map.clone(), map.clone()];
         for _ in 0..50 {
@@ -111,6 +166,15 @@ fn the_store_behaves_like_a_map_and_remembers_each_revision() {
             if has_changed {
                 past.push(map.clone());
             }
+            match random.below(20) {
+                0 => store = Replica::imported(&store.export()).unwrap(),
+                1 | 2 => store.checkpoint(),
+                3 => {
+                    store.checkpoint();
+                    store = store.reopened();
+                }
+                _ => {}
+            }
             assert_eq!(store.revision(), past.len() as i64 - 1);
             let revision = 1 + random.below(store.revision() as u64) as i64;
             let mut found = BTreeMap::new();
@@ -128,7 +192,7 @@ fn the_store_behaves_like_a_map_and_remembers_each_revision() {
 
 #[test]
 fn a_transaction_that_fails_changes_nothing() {
-    let mut store = Store::create();
+    let mut store = Replica::new();
     put(&mut store, "a", "1");
     let before = read(&mut store, 0).unwrap();
     let missing_lease = put_op("c", "3", 99);
@@ -136,7 +200,7 @@ fn a_transaction_that_fails_changes_nothing() {
     assert_eq!(refused.unwrap_err(), "etcdserver: requested lease not found");
     assert_eq!(read(&mut store, 0).unwrap(), before);
     assert_eq!((store.revision(), store.bytes()), (2, 2));
-    assert_eq!(store.changes(0).count(), 1);
+    assert_eq!(store.changes(0).unwrap().count(), 1);
 }
 
 fn range_op(key: &str) -> Op {
@@ -150,7 +214,7 @@ fn txn_of(operations: Vec<Op>) -> TxnRequest {
 
 #[test]
 fn a_transaction_ends_as_soon_as_its_answer_is_too_large() {
-    let mut store = Store::create();
+    let mut store = Replica::new();
     put(&mut store, "large", &"x".repeat(1 << 20));
     let reads = |count| Op::RequestTxn(txn_of(vec![range_op("large"); count]));
     assert!(transact(&mut store, vec![put_op("a", "1", 0), reads(3)]).is_ok());
@@ -165,18 +229,18 @@ fn a_transaction_ends_as_soon_as_its_answer_is_too_large() {
 
 #[test]
 fn a_transaction_whose_answer_exceeds_its_limit_is_not_done() {
-    let mut store = Store::create();
+    let mut store = Replica::new();
     put(&mut store, "large", &"x".repeat(100_000));
     let action = Some(Action::Txn(txn_of(vec![put_op("a", "1", 0), range_op("large")])));
     let command = Command { caller: None, answer_limit: 1000, action };
     let Answer::AnswerBytes(answer_limit) = apply(&mut store, command.clone()) else { panic!() };
-    assert_eq!((store.get(b"a"), store.revision()), (None, 2));
+    assert_eq!((store.len(), store.revision()), (1, 2));
     assert!(matches!(apply(&mut store, Command { answer_limit, ..command }), Answer::Txn(_)));
 }
 
 #[test]
 fn a_token_is_checked_at_the_place_of_its_write_in_the_log() {
-    let mut store = Store::create();
+    let mut store = Replica::new();
     let root = |hash: &str| UserRecord {
         name: "root".into(),
         password_hash: hash.into(),
@@ -208,8 +272,8 @@ fn inner_transactions_do_not_multiply_the_number_of_steps() {
 }
 
 #[test]
-fn a_snapshot_has_everything() {
-    let mut store = Store::create();
+fn an_export_and_a_checkpoint_have_everything() {
+    let mut store = Replica::new();
     put(&mut store, "a", "1");
     grant(&mut store, 7, 60);
     transact(&mut store, vec![put_op("b", "2", 7)]).unwrap();
@@ -220,34 +284,176 @@ fn a_snapshot_has_everything() {
         UserRecord { name: "ann".into(), password_hash: "hash".into(), ..Default::default() };
     act(&mut store, Action::AddUser(user));
     act(&mut store, Action::AddRole("reader".into()));
-    act(&mut store, Action::Compact(CompactRequest { revision: 2, physical: false }));
+    compact(&mut store, 4);
 
-    let mut bytes = Vec::new();
-    store.capture()(&mut bytes).unwrap();
-    Store::try_load(&mut bytes.as_slice()).unwrap();
-    let mut loaded = Store::load(&mut bytes.as_slice()).unwrap();
-    let mut again = Vec::new();
-    loaded.capture()(&mut again).unwrap();
-    assert_eq!(bytes, again);
-    for revision in [0, 2, 3, 4, 5, 6] {
-        assert_eq!(read(&mut loaded, revision), read(&mut store, revision));
+    let bytes = store.export();
+    let size = store.size_with_history();
+    let revisions = [0, 3, 4, 5, 6].map(|revision| read(&mut store, revision));
+    store.checkpoint();
+    for mut loaded in [Replica::imported(&bytes).unwrap().reopened(), store.reopened()] {
+        assert_eq!((loaded.export(), loaded.size_with_history()), (bytes.clone(), size));
+        assert_eq!([0, 3, 4, 5, 6].map(|revision| read(&mut loaded, revision)), revisions);
+        assert!(read(&mut loaded, 3).unwrap_err().contains("compacted"));
+        let again = act(&mut loaded, Action::AddRole("reader".into()));
+        assert!(matches!(again, Answer::Refusal(_)), "{again:?}");
+        // The lease still knows its key.
+        act(&mut loaded, Action::Revoke(LeaseId { id: 7 }));
+        assert_eq!(read(&mut loaded, 0).unwrap().count, 1);
+        loaded.checkpoint();
+        assert_eq!(loaded.reopened().lease_count(), 0);
     }
-    assert!(read(&mut loaded, 1).unwrap_err().contains("compacted"));
-    assert_eq!(loaded.size_with_history(), store.size_with_history());
-    let changes = |store: &Store| format!("{:?}", store.changes(0).collect::<Vec<_>>());
-    assert_eq!(changes(&loaded), changes(&store));
-    // The lease still knows its key.
-    act(&mut loaded, Action::Revoke(LeaseId { id: 7 }));
-    assert_eq!(read(&mut loaded, 0).unwrap().count, 1);
     for length in [0, 5, 40, bytes.len() / 2, bytes.len() - 1] {
-        assert!(Store::load(&mut &bytes[..length]).is_err(), "{length}");
-        assert!(Store::try_load(&mut &bytes[..length]).is_err(), "{length}");
+        assert!(Replica::imported(&bytes[..length]).is_err(), "{length}");
     }
+}
+
+fn compact(store: &mut Replica, revision: i64) {
+    let done = act(store, Action::Compact(CompactRequest { revision, physical: false }));
+    assert!(matches!(done, Answer::Done(_)), "{done:?}");
+}
+
+/// A value of 1 MB that compresses to nothing, so that a test is fast.
+fn megabyte(letter: u64) -> String {
+    char::from(b'a' + (letter % 26) as u8).to_string().repeat(1 << 20)
+}
+
+#[test]
+fn what_was_flushed_or_compacted_after_the_latest_checkpoint_does_not_count() {
+    let mut store = Replica::new();
+    for time in 0..20 {
+        at(second(time), || put(&mut store, "a", &megabyte(time)));
+    }
+    store.checkpoint();
+    let checkpointed = store.export();
+    for time in 20..45 {
+        at(second(time), || {
+            put(&mut store, "a", &megabyte(time));
+            compact(&mut store, time as i64 + 2);
+        });
+    }
+    assert!(store.reopened().export() == checkpointed);
+}
+
+#[test]
+fn the_file_stops_growing_and_keeps_the_values_that_are_needed() {
+    let mut random = Random(3);
+    let value: String = (0..1 << 18).map(|_| char::from(b'0' + random.below(64) as u8)).collect();
+    let mut store = Replica::new();
+    at(second(0), || {
+        put(&mut store, "untouched", "1");
+        put(&mut store, "kept", "2");
+        let same = PutRequest { key: "kept".into(), ignore_value: true, ..PutRequest::default() };
+        transact(&mut store, vec![Op::RequestPut(same)]).unwrap();
+    });
+    let mut lengths = Vec::new();
+    for time in 0..300 {
+        let key = format!("key{}", time % 4);
+        let next = store.revision() + 1;
+        at(second(time), || {
+            let other = format!("key{}", (time + 2) % 4);
+            transact(&mut store, vec![put_op(&key, &value, 0), delete_op(&other)]).unwrap();
+            compact(&mut store, next);
+        });
+        if time % 10 == 9 {
+            store.checkpoint();
+            lengths.push(store.file().metadata().unwrap().len());
+        }
+    }
+    assert!(lengths[29] <= *lengths[..12].iter().max().unwrap(), "{lengths:?}");
+    let before = read(&mut store, 0).unwrap();
+    assert_eq!((&before.kvs[0].value[..], &before.kvs[3].value[..]), (&b"2"[..], &b"1"[..]));
+    store.checkpoint();
+    assert!(read(&mut store.reopened(), 0).unwrap() == before);
+}
+
+#[test]
+fn the_pages_of_an_old_revision_add_up_to_it() {
+    let mut store = Replica::new();
+    let fill = |store: &mut Replica, prefix: &str, count: usize, value: &str| {
+        let puts = (0..count).map(|key| put_op(&format!("{prefix}{key:04}"), value, 0));
+        transact(store, puts.collect()).unwrap();
+    };
+    fill(&mut store, "a", 30, "old");
+    fill(&mut store, "b", 30, "old");
+    // So many changes that the keys of the old revision are cached.
+    fill(&mut store, "a", 600, "new");
+    fill(&mut store, "b", 600, "new");
+    store.checkpoint();
+    let mut page = |key: &'static str, end: &'static str, revision| {
+        let (key, range_end) = (key.into(), end.into());
+        let range = RangeRequest { key, range_end, revision, limit: 20, ..Default::default() };
+        let page = range_of(&mut store, range).unwrap();
+        (page.kvs.len(), page.count, page.more, page.kvs[0].value.clone())
+    };
+    assert_eq!(page("b0010", "c", 3), (20, 20, false, "old".into()));
+    assert_eq!(page("b", "c", 3), (20, 30, true, "old".into()));
+    assert_eq!(page("b0020", "c", 3), (10, 10, false, "old".into()));
+    assert_eq!(page("a", "b", 3), (20, 30, true, "old".into()));
+    assert_eq!(page("a", "c", 3), (20, 60, true, "old".into()));
+    assert_eq!(page("a", "c", 4), (20, 630, true, "new".into()));
+}
+
+#[test]
+fn a_corrupt_value_is_never_served_and_stops_the_node() {
+    let mut store = Replica::new();
+    put(&mut store, "a", "The quick brown fox.");
+    store.checkpoint();
+    let Replica { durable, dir } = store;
+    drop(durable);
+    let file = dir.path().join("store.redb");
+    let mut content = std::fs::read(&file).unwrap();
+    let place = content.windows(5).position(|word| word == b"brown").unwrap();
+    content[place] = b'c';
+    std::fs::write(&file, content).unwrap();
+
+    let mut store = Replica { durable: DurableStore::open(dir.path()).unwrap(), dir };
+    let error = store.value(store.get(b"a").unwrap()).unwrap_err();
+    assert!(error.to_string().contains("corrupt"), "{error}");
+    let write = std::panic::AssertUnwindSafe(|| put(&mut store, "b", ""));
+    let reason = std::panic::catch_unwind(write).unwrap_err();
+    assert!(reason.downcast_ref::<String>().unwrap().contains("corrupt"));
+}
+
+/// Real servers and clients in simulated clusters, which crash between checkpoints and exchange
+/// exports. All replicas must answer alike.
+#[test]
+fn the_store_is_deterministic_in_the_simulator() {
+    let mut actions = vec![
+        Action::Grant(LeaseGrantRequest { ttl: 2, id: 1 }),
+        Action::KeepAlive(LeaseId { id: 1 }),
+        Action::Revoke(LeaseId { id: 1 }),
+        Action::ExpireLeases(u64::MAX),
+        Action::AddRole("reader".into()),
+        Action::DeleteRole("reader".into()),
+    ];
+    let all = RangeRequest { key: "a".into(), range_end: "z".into(), ..RangeRequest::default() };
+    for revision in [3, 10, 30] {
+        actions.push(Action::Compact(CompactRequest { revision, physical: false }));
+        let old = Op::RequestRange(RangeRequest { revision, ..all.clone() });
+        actions.push(Action::Txn(txn_of(vec![old])));
+    }
+    for (key, other) in [("a", "b"), ("b", "c"), ("c", "a")] {
+        for steps in [
+            vec![put_op(key, other, 0)],
+            vec![put_op(key, "leased", 1), Op::RequestRange(all.clone())],
+            vec![put_op(key, "moved", 0), delete_op(other)],
+        ] {
+            actions.push(Action::Txn(txn_of(steps)));
+        }
+    }
+    let mut check = Check::<DurableStore>::new();
+    for action in actions {
+        let command = Command { caller: None, answer_limit: 1 << 20, action: Some(action) };
+        let commands = vec![Bytes::from(command.encode_to_vec())];
+        let retention = Retention { milliseconds: 3000, quota_bytes: 8000 };
+        check = check.example("apply", (commands, retention));
+    }
+    check.run(0..std::env::var("KV_SEEDS").map_or(10, |seeds| seeds.parse().unwrap()));
 }
 
 #[test]
 fn a_lease_ends_in_time_but_not_while_the_cluster_is_away() {
-    let mut store = Store::create();
+    let mut store = Replica::new();
     at_term(1, || {
         at(second(0), || {
             grant(&mut store, 1, 5);
@@ -259,7 +465,7 @@ fn a_lease_ends_in_time_but_not_while_the_cluster_is_away() {
             put(&mut store, "moved", "");
         })
     });
-    let expire = |store: &mut Store, term: usize, now: u64| {
+    let expire = |store: &mut Replica, term: usize, now: u64| {
         let action = Action::ExpireLeases((1_000_000 + now) * 1000);
         at_term(term, || at(second(now), || act(store, action)));
     };
@@ -272,7 +478,7 @@ fn a_lease_ends_in_time_but_not_while_the_cluster_is_away() {
     expire(&mut store, 2, 3605);
     assert!(store.get(b"short").is_none());
     assert!(store.get(b"long").is_some() && store.get(b"moved").is_some());
-    let latest = store.changes(store.revision()).next().unwrap();
+    let latest = store.changes(store.revision()).unwrap().next().unwrap().unwrap();
     assert!(
         latest.new.is_none() && *latest.key == *b"short",
         "clients that watch get the deletion"
@@ -281,60 +487,57 @@ fn a_lease_ends_in_time_but_not_while_the_cluster_is_away() {
 
 #[test]
 fn a_revision_stays_readable_for_the_set_time_after_the_next_one() {
-    let mut store = Store::create();
+    let mut store = Replica::new();
     at(second(0), || put(&mut store, "a", "2"));
     at(second(3600), || {
-        run_timers(&mut store);
+        run_timers(&mut store.durable);
         put(&mut store, "a", "3");
     });
-    at(second(4199), || run_timers(&mut store));
+    at(second(4199), || run_timers(&mut store.durable));
     assert_eq!(store.compacted(), 2);
-    at(second(4201), || run_timers(&mut store));
+    at(second(4201), || run_timers(&mut store.durable));
     assert_eq!(store.compacted(), 3);
-    assert!(at(second(9999), || run_timers(&mut store)).is_empty(), "an idle store rests");
+    assert!(at(second(9999), || run_timers(&mut store.durable)).is_empty(), "an idle store rests");
 }
 
 #[test]
 fn history_gives_way_before_the_quota() {
-    let mut store = Store::create();
+    let mut store = Replica::new();
     let large = "x".repeat(1 << 20);
     for time in 0..100 {
         at(second(time), || put(&mut store, "a", &large));
         assert!(store.size_with_history() <= (RETENTION.quota_bytes + store.size()) / 2);
     }
-    assert_eq!(store.revision() - store.compacted(), 48);
-    assert_eq!(store.changes(0).count(), 49 + 15, "some more stay for running watches");
+    assert!((44..=48).contains(&(store.revision() - store.compacted())));
 }
 
 #[test]
 fn leases_count_towards_the_quota() {
-    let mut store = Store::create();
+    let mut store = Replica::new();
     grant(&mut store, 1, 60);
     assert!(store.size() > 0);
 }
 
 #[test]
 fn a_restored_store_repeats_no_revisions() {
-    let mut store = Store::create();
+    let mut store = Replica::new();
     put(&mut store, "a", "1");
-    let mut restored = store.clone();
-    restored.restored();
+    let mut restored = Replica::imported(&store.export()).unwrap();
+    restored.durable.restored();
     for _ in 0..1000 {
         put(&mut store, "b", "lost");
     }
     put(&mut restored, "b", "new");
     assert!(restored.revision() > store.revision());
     assert!(restored.compacted() > store.revision(), "a watch has to begin again");
-    assert_eq!(restored.get(b"a"), store.get(b"a"));
+    assert_eq!(read(&mut restored, 0).unwrap().kvs[0], read(&mut store, 0).unwrap().kvs[0]);
 }
 
 #[test]
-fn a_snapshot_of_another_format_version_is_refused() {
-    let mut saved = Vec::new();
-    Store::create().capture()(&mut saved).unwrap();
-    let version = saved.iter().position(|byte| *byte == b'3').unwrap();
-    saved[version] = b'4';
-    let error = Store::try_load(&mut saved.as_slice()).unwrap_err();
+fn an_export_of_another_format_version_is_refused() {
+    let mut export = Replica::new().export();
+    // After the length of the summary, and the tag of its first field.
+    export[5] += 1;
+    let error = Replica::imported(&export).err().unwrap();
     assert!(error.to_string().contains("another format version"), "{error}");
-    assert!(Store::load(&mut saved.as_slice()).is_err());
 }

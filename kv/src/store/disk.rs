@@ -1,0 +1,378 @@
+//! The file of the store, a database of [`redb`].
+//!
+//! | table | holds |
+//! | --- | --- |
+//! | `values` | each value, compressed, by the sequence number of the change that has put it |
+//! | `changes` | the history without values, in chunks, by the sequence number of their first change |
+//! | `base` | the keys as they were before the first chunk, without values |
+//! | `leases`, `summary`, `records` | the rest of the state, and the records of the node |
+//!
+//! A write only appends to the first two. The index in memory is `base` with all `changes` replayed.
+//! Garbage collection moves compacted changes into `base`, and removes the values they replaced.
+//!
+//! Invariant: a commit between two checkpoints adds only changes after the latest checkpoint, and
+//! collects only changes that were compacted before it. So it does no harm if it becomes durable,
+//! which redb makes it when the file is closed: [`Disk::roll_back`] returns to the checkpoint.
+
+use crate::store::history::{Change, Sequence};
+use crate::store::{Entry, Key};
+use bytes::Bytes;
+use little_raft_node::Records;
+use redb::{
+    Database, Durability, ReadOnlyTable, ReadableDatabase, ReadableTable, TableDefinition,
+    WriteTransaction,
+};
+use std::fs::File;
+use std::path::Path;
+use std::sync::mpsc::{SyncSender, sync_channel};
+use std::sync::{Arc, OnceLock};
+use std::{error, fmt, thread};
+
+const VALUES: TableDefinition<Sequence, &[u8]> = TableDefinition::new("values");
+const CHANGES: TableDefinition<Sequence, &[u8]> = TableDefinition::new("changes");
+const BASE: TableDefinition<&[u8], &[u8]> = TableDefinition::new("base");
+const LEASES: TableDefinition<i64, &[u8]> = TableDefinition::new("leases");
+const SUMMARY: TableDefinition<(), &[u8]> = TableDefinition::new("summary");
+const RECORDS: TableDefinition<&[u8], &[u8]> = TableDefinition::new("records");
+
+/// redb's own cache. The page cache of the operating system holds the rest.
+const CACHE_BYTES: usize = 8 << 20;
+/// A chunk of changes with at most so many bytes fits into one page.
+const CHUNK_BYTES: usize = 4000;
+
+/// The file of the store cannot be read or written, or is corrupt.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DiskError(String);
+
+/// The open file. Only the apply thread has it.
+pub(super) struct Disk {
+    database: Database,
+    /// The first error of a reader.
+    failure: Arc<OnceLock<DiskError>>,
+    write_back: SyncSender<()>,
+}
+
+/// Values and changes as of one commit. It can be read from any thread until the file is closed.
+pub(super) struct Reader {
+    values: ReadOnlyTable<Sequence, &'static [u8]>,
+    changes: ReadOnlyTable<Sequence, &'static [u8]>,
+    failure: Arc<OnceLock<DiskError>>,
+}
+
+/// One commit.
+pub(super) struct Writer {
+    transaction: WriteTransaction,
+}
+
+/// Consecutive changes.
+pub(super) struct Chunk {
+    /// The sequence number of the next one.
+    pub(super) sequence: Sequence,
+    rest: Bytes,
+}
+
+impl fmt::Display for DiskError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the store on the disk has failed: {}", self.0)
+    }
+}
+
+impl error::Error for DiskError {}
+
+impl<E: Into<redb::Error>> From<E> for DiskError {
+    fn from(error: E) -> DiskError {
+        DiskError(error.into().to_string())
+    }
+}
+
+pub(super) fn corrupt(what: impl fmt::Display) -> DiskError {
+    DiskError(format!("it is corrupt ({what}); replace this replica"))
+}
+
+fn checksum(key: &[u8], row: &[u8]) -> [u8; 4] {
+    let mut hasher = crc32fast::Hasher::new();
+    hasher.update(key);
+    hasher.update(row);
+    hasher.finalize().to_le_bytes()
+}
+
+/// Appends a checksum. redb verifies its own ones only when it repairs a file.
+fn seal(key: &[u8], mut row: Vec<u8>) -> Vec<u8> {
+    let checksum = checksum(key, &row);
+    row.extend(checksum);
+    row
+}
+
+fn unseal<'a>(key: &[u8], sealed: &'a [u8]) -> Result<&'a [u8], DiskError> {
+    match sealed.split_last_chunk() {
+        Some((row, expected)) if checksum(key, row) == *expected => Ok(row),
+        _ => Err(corrupt("a row has a wrong checksum")),
+    }
+}
+
+/// Starts a thread that syncs the file when asked to, so that little is left for a checkpoint,
+/// during which calls wait. It has its own file description: the checkpoint sees any error too.
+fn start_write_back(path: &Path) -> Result<SyncSender<()>, DiskError> {
+    let file = File::options().write(true).open(path)?;
+    let (sender, requests) = sync_channel(1);
+    thread::Builder::new().name("write-back".into()).spawn(move || {
+        for () in requests {
+            let _ = file.sync_data();
+        }
+    })?;
+    Ok(sender)
+}
+
+impl Disk {
+    /// Opens the file in a directory, or creates it.
+    pub(super) fn open(dir: &Path) -> Result<Disk, DiskError> {
+        let path = dir.join("store.redb");
+        let database = Database::builder().set_cache_size(CACHE_BYTES).create(&path)?;
+        Ok(Disk { database, failure: Arc::default(), write_back: start_write_back(&path)? })
+    }
+
+    /// Fails if a reader has failed.
+    pub(super) fn check(&self) -> Result<(), DiskError> {
+        self.failure.get().cloned().map_or(Ok(()), Err)
+    }
+
+    /// The summary of the latest checkpoint. None if the file is new.
+    pub(super) fn summary(&self) -> Result<Option<Vec<u8>>, DiskError> {
+        let table = match self.database.begin_read()?.open_table(SUMMARY) {
+            Err(redb::TableError::TableDoesNotExist(_)) => return Ok(None),
+            table => table?,
+        };
+        let Some(row) = table.get(())? else { return Ok(None) };
+        Ok(Some(unseal(&[], row.value())?.to_vec()))
+    }
+
+    /// Removes the changes from this one on, with their values. Creates all tables.
+    pub(super) fn roll_back(&self, end: Sequence) -> Result<Reader, DiskError> {
+        let writer = self.begin()?;
+        let transaction = &writer.transaction;
+        transaction.open_table(VALUES)?.retain_in(end.., |_, _| false)?;
+        transaction.open_table(CHANGES)?.retain_in(end.., |_, _| false)?;
+        transaction.open_table(BASE)?;
+        transaction.open_table(LEASES)?;
+        transaction.open_table(RECORDS)?;
+        self.commit(writer)
+    }
+
+    pub(super) fn read_base(&self, mut add: impl FnMut(Key, Entry)) -> Result<(), DiskError> {
+        for row in self.database.begin_read()?.open_table(BASE)?.iter()? {
+            let (key, entry) = row?;
+            let entry = postcard::from_bytes(unseal(key.value(), entry.value())?);
+            add(Key::from(key.value()), entry.map_err(corrupt)?);
+        }
+        Ok(())
+    }
+
+    pub(super) fn leases(&self) -> Result<Vec<Vec<u8>>, DiskError> {
+        let mut leases = Vec::new();
+        for row in self.database.begin_read()?.open_table(LEASES)?.iter()? {
+            let (id, lease) = row?;
+            leases.push(unseal(&id.value().to_le_bytes(), lease.value())?.to_vec());
+        }
+        Ok(leases)
+    }
+
+    pub(super) fn records(&self) -> Result<Records, DiskError> {
+        let mut records = Records::new();
+        for row in self.database.begin_read()?.open_table(RECORDS)?.iter()? {
+            let (key, record) = row?;
+            records.insert(key.value().to_vec(), unseal(key.value(), record.value())?.to_vec());
+        }
+        Ok(records)
+    }
+
+    pub(super) fn begin(&self) -> Result<Writer, DiskError> {
+        Ok(Writer { transaction: self.database.begin_write()? })
+    }
+
+    /// Commits without waiting for the disk.
+    pub(super) fn commit(&self, mut writer: Writer) -> Result<Reader, DiskError> {
+        writer.transaction.set_durability(Durability::None)?;
+        writer.transaction.commit()?;
+        let _ = self.write_back.try_send(());
+        self.reader()
+    }
+
+    /// Commits durably, with a new summary.
+    pub(super) fn checkpoint(
+        &self, mut writer: Writer, summary: Vec<u8>,
+    ) -> Result<Reader, DiskError> {
+        writer.transaction.open_table(SUMMARY)?.insert((), &seal(&[], summary)[..])?;
+        // Otherwise the whole file is read after a crash.
+        writer.transaction.set_quick_repair(true);
+        writer.transaction.commit()?;
+        self.reader()
+    }
+
+    fn reader(&self) -> Result<Reader, DiskError> {
+        let transaction = self.database.begin_read()?;
+        Ok(Reader {
+            values: transaction.open_table(VALUES)?,
+            changes: transaction.open_table(CHANGES)?,
+            failure: self.failure.clone(),
+        })
+    }
+}
+
+impl Writer {
+    /// Appends changes with their values. The first one has this sequence number.
+    pub(super) fn append<'a>(
+        &self, first: Sequence, changes: impl Iterator<Item = (&'a Change, Option<&'a Bytes>)>,
+    ) -> Result<(), DiskError> {
+        let mut values = self.transaction.open_table(VALUES)?;
+        let mut chunks = self.transaction.open_table(CHANGES)?;
+        let mut insert_chunk = |start: Sequence, chunk| {
+            chunks.insert(start, &seal(&start.to_le_bytes(), chunk)[..]).map(drop)
+        };
+        let mut chunk = Vec::new();
+        let mut chunk_start = first;
+        for (sequence, (change, value)) in (first..).zip(changes) {
+            if let Some(value) = value {
+                let row = seal(&sequence.to_le_bytes(), lz4_flex::compress(value));
+                values.insert(sequence, &row[..])?;
+            }
+            let length = chunk.len();
+            chunk = postcard::to_extend(change, chunk).map_err(corrupt)?;
+            if chunk.len() > CHUNK_BYTES && length > 0 {
+                let next = chunk.split_off(length);
+                insert_chunk(chunk_start, chunk)?;
+                chunk = next;
+                chunk_start = sequence;
+            }
+        }
+        if !chunk.is_empty() {
+            insert_chunk(chunk_start, chunk)?;
+        }
+        Ok(())
+    }
+
+    /// Collects the oldest chunks, as long as `is_garbage` holds. It gets the changes of a chunk, and
+    /// the sequence number after them. Returns that of the last chunk that was collected, or 0.
+    pub(super) fn collect(
+        &self, mut is_garbage: impl FnMut(&[Change], Sequence) -> bool,
+    ) -> Result<Sequence, DiskError> {
+        let mut values = self.transaction.open_table(VALUES)?;
+        let mut chunks = self.transaction.open_table(CHANGES)?;
+        let mut base = self.transaction.open_table(BASE)?;
+        let mut end = 0;
+        loop {
+            let oldest = chunks.first()?.map(|(start, row)| Chunk::new(start.value(), row.value()));
+            let Some(oldest) = oldest.transpose()? else { return Ok(end) };
+            let start = oldest.sequence;
+            let changes: Vec<Change> = oldest.collect::<Result<_, _>>()?;
+            let next = start + changes.len() as Sequence;
+            if !is_garbage(&changes, next) {
+                return Ok(end);
+            }
+            chunks.remove(start)?;
+            end = next;
+            for Change { key, new, old, .. } in changes {
+                if let Some(entry) = &new {
+                    let row = postcard::to_stdvec(entry).map_err(corrupt)?;
+                    base.insert(&key[..], &seal(&key, row)[..])?;
+                } else {
+                    base.remove(&key[..])?;
+                }
+                // A put with `ignore_value` keeps the value.
+                if let Some(old) = old
+                    && new.is_none_or(|new| new.value_id != old.value_id)
+                {
+                    values.remove(old.value_id)?;
+                }
+            }
+        }
+    }
+
+    /// Inserts or replaces a lease, or removes it.
+    pub(super) fn set_leases(
+        &self, leases: impl Iterator<Item = (i64, Option<Vec<u8>>)>,
+    ) -> Result<(), DiskError> {
+        let mut table = self.transaction.open_table(LEASES)?;
+        for (id, lease) in leases {
+            match lease {
+                Some(lease) => table.insert(id, &seal(&id.to_le_bytes(), lease)[..])?,
+                None => table.remove(id)?,
+            };
+        }
+        Ok(())
+    }
+
+    pub(super) fn set_records(
+        &self, changed: &Records, removed: &[Vec<u8>],
+    ) -> Result<(), DiskError> {
+        let mut table = self.transaction.open_table(RECORDS)?;
+        for (key, record) in changed {
+            table.insert(&key[..], &seal(key, record.clone())[..])?;
+        }
+        for key in removed {
+            table.remove(&key[..])?;
+        }
+        Ok(())
+    }
+}
+
+impl Reader {
+    pub(super) fn value(&self, entry: &Entry) -> Result<Bytes, DiskError> {
+        self.noting_failure(|| {
+            let row = self.values.get(entry.value_id)?;
+            let row = row.ok_or_else(|| corrupt("a value is missing"))?;
+            let compressed = unseal(&entry.value_id.to_le_bytes(), row.value())?;
+            Ok(lz4_flex::decompress(compressed, entry.value_bytes).map_err(corrupt)?.into())
+        })
+    }
+
+    /// The sequence number of the oldest change that was not collected, if there is one.
+    pub(super) fn oldest(&self) -> Result<Option<Sequence>, DiskError> {
+        Ok(self.changes.first()?.map(|(start, _)| start.value()))
+    }
+
+    /// This change, and those after it in its chunk.
+    pub(super) fn chunk(&self, sequence: Sequence) -> Result<Chunk, DiskError> {
+        self.noting_failure(|| {
+            let missing = || corrupt("a change is missing");
+            let (start, row) =
+                self.changes.range(..=sequence)?.next_back().ok_or_else(missing)??;
+            let mut chunk = Chunk::new(start.value(), row.value())?;
+            while chunk.sequence < sequence {
+                chunk.next().ok_or_else(missing)??;
+            }
+            if chunk.rest.is_empty() { Err(missing()) } else { Ok(chunk) }
+        })
+    }
+
+    /// A failure on any thread stops the node at its next call.
+    fn noting_failure<T>(
+        &self, read: impl FnOnce() -> Result<T, DiskError>,
+    ) -> Result<T, DiskError> {
+        read().inspect_err(|error| drop(self.failure.set(error.clone())))
+    }
+}
+
+impl Chunk {
+    fn new(sequence: Sequence, row: &[u8]) -> Result<Chunk, DiskError> {
+        let rest = Bytes::copy_from_slice(unseal(&sequence.to_le_bytes(), row)?);
+        Ok(Chunk { sequence, rest })
+    }
+}
+
+impl Iterator for Chunk {
+    type Item = Result<Change, DiskError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        if self.rest.is_empty() {
+            return None;
+        }
+        let bytes = std::mem::take(&mut self.rest);
+        let (change, rest) = match postcard::take_from_bytes(&bytes) {
+            Ok(decoded) => decoded,
+            Err(error) => return Some(Err(corrupt(error))),
+        };
+        self.rest = bytes.slice(bytes.len() - rest.len()..);
+        self.sequence += 1;
+        Some(Ok(change))
+    }
+}

@@ -1,0 +1,156 @@
+//! The store as a stream, for a peer or a backup: records in the format of protocol buffers.
+//!
+//! It has the summary, the leases, the keys as they were before the history, and then the history.
+//! What was compacted is left out.
+
+use crate::proto::etcdserverpb::permission::Type;
+use crate::proto::etcdserverpb::{GrantPermissionRequest, Permission};
+use crate::proto::kv::record::Content;
+use crate::proto::kv::{self, Record, Summary};
+use crate::store::disk::Disk;
+use crate::store::{Span, Store};
+use bytes::Bytes;
+use little_raft_node::StoreResult;
+use prost::Message;
+use std::io::{self, Read, Write};
+
+/// Of the stream and of the file.
+const FORMAT_VERSION: u32 = 4;
+/// No record is longer. Most have one key, which came in a request of some megabytes.
+const MAX_RECORD: usize = 64 << 20;
+
+/// The summary of a new store.
+pub(super) fn first_summary() -> Summary {
+    Summary { revision: 1, ..Summary::default() }
+}
+
+pub(super) fn decode_summary(bytes: &[u8]) -> StoreResult<Summary> {
+    match Summary::decode(bytes) {
+        Ok(summary) if summary.format_version == FORMAT_VERSION => Ok(summary),
+        _ => Err("the data has another format version; run the version of kv that wrote it".into()),
+    }
+}
+
+fn write_message(to: &mut dyn Write, message: &impl Message) -> io::Result<()> {
+    let bytes = message.encode_to_vec();
+    to.write_all(&(bytes.len() as u32).to_le_bytes())?;
+    to.write_all(&bytes)
+}
+
+fn read_message(from: &mut dyn Read) -> StoreResult<Bytes> {
+    let mut length = [0; 4];
+    from.read_exact(&mut length)?;
+    let length = u32::from_le_bytes(length) as usize;
+    if length > MAX_RECORD {
+        return Err("a record is too long; this is no data of this version of kv".into());
+    }
+    let mut bytes = vec![0; length];
+    from.read_exact(&mut bytes)?;
+    Ok(bytes.into())
+}
+
+pub(super) fn write(store: &Store, to: &mut dyn Write) -> StoreResult<()> {
+    let history = &store.history;
+    let mut keys = store.keys.clone();
+    history.undo(&mut keys, Span::ALL, history.compacted())?;
+    let summary = Summary {
+        history_start: history.first(),
+        earlier_keys: keys.len() as u64,
+        ..store.summary()
+    };
+    write_message(to, &summary)?;
+    let mut write = |content| write_message(to, &Record { content: Some(content) });
+    for lease in store.leases().filter_map(|id| store.leases.record(id)) {
+        write(Content::Lease(lease))?;
+    }
+    for (key, entry) in Span::ALL.of(&keys) {
+        let new = Some(store.key_value(&[], entry)?);
+        write(Content::Change(kv::Change { revision: 0, time: 0, key: key.to_vec().into(), new }))?;
+    }
+    for change in history.changes(history.first()..history.end()) {
+        let change = change?;
+        write(Content::Change(kv::Change {
+            revision: change.revision,
+            time: change.time,
+            key: change.key.to_vec().into(),
+            new: change.new.map(|entry| store.key_value(&[], &entry)).transpose()?,
+        }))?;
+    }
+    Ok(write(Content::End(true))?)
+}
+
+/// Reads what [`write`] has written into a new store.
+pub(super) fn read(store: &mut Store, disk: &Disk, from: &mut dyn Read) -> StoreResult<()> {
+    let summary = decode_summary(&read_message(from)?)?;
+    store.history.begin_at(summary.history_start, summary.earlier_keys)?;
+    loop {
+        match Record::decode(read_message(from)?)?.content {
+            Some(Content::Lease(lease)) => store.leases.load(lease),
+            Some(Content::Change(kv::Change { revision, time, key, new })) => {
+                store.time = time;
+                match new {
+                    Some(kv) => store.load_key(&key, kv, revision),
+                    None => store.delete_keys(Span::new(&key, &[]), revision),
+                }
+                store.history.flush_if_due(disk, time)?;
+            }
+            Some(Content::End(_)) if store.history.end() == summary.history_end => break,
+            _ => return Err("the records do not fit their summary".into()),
+        }
+    }
+    store.history.compact(summary.compacted)?;
+    store.adopt_summary(summary);
+    Ok(())
+}
+
+impl Store {
+    /// All of the state but keys, history and leases.
+    pub(super) fn summary(&self) -> Summary {
+        let mut roles = Vec::new();
+        for name in self.access.roles.keys() {
+            let role = |perm| GrantPermissionRequest { name: name.clone(), perm };
+            roles.push(role(None));
+            roles.extend(self.access.permissions(name).into_iter().flatten().map(Some).map(role));
+        }
+        Summary {
+            format_version: FORMAT_VERSION,
+            revision: self.revision,
+            compacted: self.history.compacted(),
+            history_start: self.history.start(),
+            history_end: self.history.end(),
+            earlier_keys: 0,
+            calls: self.calls,
+            time: self.time,
+            term: self.term,
+            history_milliseconds: self.history_milliseconds,
+            is_restored: self.is_restored,
+            alarms: self.alarms.iter().copied().collect(),
+            nodes: self.nodes.values().cloned().collect(),
+            has_access_control: self.access.is_enabled,
+            access_revision: self.access.revision,
+            users: self.access.users.values().cloned().collect(),
+            roles,
+        }
+    }
+
+    /// Takes over a summary, but for what it says of the history.
+    pub(super) fn adopt_summary(&mut self, summary: Summary) {
+        self.revision = summary.revision;
+        self.calls = summary.calls;
+        self.time = summary.time;
+        self.term = summary.term;
+        self.history_milliseconds = summary.history_milliseconds;
+        self.is_restored = summary.is_restored;
+        self.alarms = summary.alarms.into_iter().collect();
+        self.nodes = summary.nodes.into_iter().map(|node| (node.id, node)).collect();
+        self.access.is_enabled = summary.has_access_control;
+        self.access.revision = summary.access_revision;
+        self.access.users = summary.users.into_iter().map(|it| (it.name.clone(), it)).collect();
+        for GrantPermissionRequest { name, perm } in summary.roles {
+            let role = self.access.roles.entry(name).or_default();
+            if let Some(Permission { perm_type, key, range_end }) = perm {
+                role.insert((key, range_end), Type::try_from(perm_type).unwrap_or(Type::Read));
+            }
+        }
+    }
+}
