@@ -221,6 +221,7 @@ impl Database {
             renewals,
             reads,
         });
+        let _ = std::fs::remove_dir_all(database.scratch_dir());
         tokio::spawn(announce(database.clone()));
         tokio::spawn(expire_leases(database.clone()));
         tokio::spawn(add_unstarted_members(database.clone()));
@@ -235,6 +236,11 @@ impl Database {
     /// This node in the configuration.
     pub fn own(&self) -> &NodeConfig {
         &self.own
+    }
+
+    /// A directory for backups that are being sent. It is deleted at each start.
+    pub(crate) fn scratch_dir(&self) -> PathBuf {
+        self.config.data_directory.join(&self.own.name).join("scratch")
     }
 
     /// The client for changes of the cluster.
@@ -442,7 +448,7 @@ impl Database {
     }
 }
 
-/// Prepares the node whose data is in the folder of its name.
+/// Prepares the node whose data is in the directory of its name.
 pub(crate) fn open(config: &Config, own: &NodeConfig) -> NodeBuilder<DurableStore> {
     let nodes = config.nodes.iter().filter(|node| node.id == own.id || !node.joining);
     let nodes: Vec<_> = nodes.map(|node| (node.id, node.raft.clone())).collect();

@@ -68,7 +68,8 @@ impl Nodes {
     }
 
     fn spawn(&self, id: usize, founders: usize) -> Result<Child> {
-        let nodes: Vec<_> = (1..=founders.max(id)).map(|id| format!("{id}={}", address(id))).collect();
+        let nodes: Vec<_> =
+            (1..=founders.max(id)).map(|id| format!("{id}={}", address(id))).collect();
         let mut command = process::Command::new(env::current_exe()?);
         command.args([self.program, "--id", &id.to_string(), "--nodes", &nodes.join(",")]);
         command.arg("--data").arg(self.dir.path().join(id.to_string()));
@@ -170,7 +171,10 @@ fn upload(timeout: Duration) -> Result<()> {
 }
 
 /// Runs a function while one client makes small writes. Returns the longest of those.
-fn longest_call(call: impl Fn() + Sync, meanwhile: impl FnOnce() -> Result<()>) -> Result<Duration> {
+fn longest_call(
+    call: impl Fn() + Sync,
+    meanwhile: impl FnOnce() -> Result<()>,
+) -> Result<Duration> {
     let is_over = AtomicBool::new(false);
     thread::scope(|scope| {
         let calls = scope.spawn(|| {
@@ -201,7 +205,9 @@ fn budget() -> Result<()> {
         ("200 connections read no results of commands", &|| misbehave(1, 200, takes)),
         ("the same at a follower", &|| misbehave(2, 200, takes)),
     ];
-    println!("| load | peak MB of the leader and the followers | longest small write |\n| --- | --- | --- |");
+    println!(
+        "| load | peak MB of the leader and the followers | longest small write |\n| --- | --- | --- |"
+    );
     for (name, load) in loads {
         let nodes = Nodes::start("sink", 3)?;
         let sink = SinkClient::with(client());

@@ -5,12 +5,10 @@ use crate::process::{Process, build};
 use crate::{Fault, System};
 use etcdserverpb::kv_client::KvClient;
 use etcdserverpb::maintenance_client::MaintenanceClient;
-use etcdserverpb::request_op::Request;
+
 use etcdserverpb::watch_client::WatchClient;
 use etcdserverpb::watch_request::RequestUnion;
-use etcdserverpb::{
-    Empty, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest,
-};
+use etcdserverpb::{Empty, PutRequest, RangeRequest, WatchCreateRequest, WatchRequest};
 use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -24,7 +22,7 @@ use tokio_stream::StreamExt;
 use tonic::transport::{Channel, Endpoint};
 
 #[allow(clippy::all)]
-mod etcdserverpb {
+pub mod etcdserverpb {
     tonic::include_proto!("etcdserverpb");
 }
 
@@ -47,10 +45,10 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How many clients watch the key when events are counted. Each has a connection.
 const WATCHERS: usize = 1000;
-/// The keys and their values when memory is measured.
-const MANY_KEYS: usize = 1_000_000;
-const KEYS_PER_TXN: usize = 100;
-const SMALL_VALUE: [u8; 100] = [b'7'; 100];
+/// Writes go to so many keys in turn.
+const KEYS: usize = 100_000;
+/// The quota of both systems, in bytes: enough for a million objects of a control plane.
+const QUOTA: u64 = 8 << 30;
 
 fn start_kv(dir: &Path) -> Result<Vec<Process>> {
     let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
@@ -62,6 +60,7 @@ fn start_kv(dir: &Path) -> Result<Vec<Process>> {
         config +=
             &format!("  - {{ name: node{id}, id: {id}, raft: \"{raft}\", http: \"{http}\" }}\n");
     }
+    config += &format!("limits: {{ quota_bytes: {QUOTA} }}\n");
     let path = dir.join("kv.yaml");
     fs::write(&path, config)?;
     let mut commands = Vec::new();
@@ -84,6 +83,8 @@ fn start_etcd(dir: &Path) -> Result<Vec<Process>> {
         command.args(["--listen-peer-urls", &peer(number)]);
         command.args(["--initial-advertise-peer-urls", &peer(number)]);
         command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
+        // The snapshot count is what kubeadm sets.
+        command.args(["--snapshot-count", "10000", "--quota-backend-bytes", &QUOTA.to_string()]);
         command.arg("--data-dir").arg(dir.join(number.to_string()));
         commands.push(command);
     }
@@ -95,33 +96,44 @@ fn start(commands: Vec<Command>) -> Result<Vec<Process>> {
     let mut processes = Vec::new();
     for mut command in commands {
         command.stdout(Stdio::null()).stderr(Stdio::null());
-        processes.push(Process::spawn(&mut command)?);
+        processes.push(Process::spawn(command)?);
     }
     let load = Load { clients: 3, in_flight: 1, duration: Duration::from_millis(100) };
     retry(|| write(&load))?;
     Ok(processes)
 }
 
-fn runtime() -> Result<Runtime> {
+pub fn runtime() -> Result<Runtime> {
     // One thread takes little time from the servers.
     Ok(Builder::new_current_thread().enable_all().build()?)
 }
 
+pub async fn connect_to(server: usize) -> Result<Channel> {
+    let endpoint = Endpoint::from_shared(format!("http://{}", CLIENT_ADDRESSES[server]))?;
+    Ok(endpoint.tcp_nodelay(true).connect().await?)
+}
+
 /// Opens connections to the servers in turn.
-async fn connect(count: usize) -> Result<Vec<Channel>> {
+pub async fn connect(count: usize) -> Result<Vec<Channel>> {
     let mut channels = Vec::new();
     for number in 0..count {
-        let address = CLIENT_ADDRESSES[number % CLIENT_ADDRESSES.len()];
-        let endpoint = Endpoint::from_shared(format!("http://{address}"))?;
-        channels.push(endpoint.tcp_nodelay(true).connect().await?);
+        channels.push(connect_to(number % CLIENT_ADDRESSES.len()).await?);
     }
     Ok(channels)
+}
+
+/// The keys follow each other in an order that looks random.
+fn next_key() -> String {
+    static CALLS: AtomicUsize = AtomicUsize::new(0);
+    format!("key/{:06}", CALLS.fetch_add(1, Ordering::Relaxed) * 7919 % KEYS)
 }
 
 #[derive(Clone, Copy)]
 enum Call {
     Put,
     Range,
+    /// A put of the key that the watchers watch.
+    PutWatched,
 }
 
 fn write(load: &Load) -> Result<Run> {
@@ -134,6 +146,7 @@ fn read(load: &Load) -> Result<Run> {
 
 fn run(load: &Load, call: Call) -> Result<Run> {
     runtime()?.block_on(async {
+        KvClient::new(connect_to(0).await?).put(put(KEY.into())).await?;
         if load.clients == 1 && load.in_flight == 1 {
             return Run::new(load.duration, visit_each_server(call, load.duration).await?);
         }
@@ -174,7 +187,8 @@ async fn keep_busy(
     while Instant::now() < end {
         let started = Instant::now();
         match call {
-            Call::Put => drop(client.put(put(KEY.into(), &VALUE)).await?),
+            Call::Put => drop(client.put(put(next_key())).await?),
+            Call::PutWatched => drop(client.put(put(KEY.into())).await?),
             Call::Range => {
                 let range = RangeRequest { key: KEY.into(), ..Default::default() };
                 client.range(range).await?;
@@ -197,7 +211,7 @@ fn failover(fault: Fault) -> Result<Duration> {
 }
 
 /// The index of the leader, if exactly one server claims to be it.
-async fn leader() -> Result<usize> {
+pub async fn leader() -> Result<usize> {
     let mut leaders = Vec::new();
     for (index, channel) in connect(CLIENT_ADDRESSES.len()).await?.into_iter().enumerate() {
         let status = MaintenanceClient::new(channel).status(Empty {}).await?.into_inner();
@@ -218,7 +232,7 @@ async fn probe(client: &KvClient<Channel>) -> Result<Duration> {
     let mut attempts = JoinSet::new();
     while started.elapsed() < TIMEOUT {
         let mut client = client.clone();
-        attempts.spawn(async move { client.put(put(KEY.into(), &VALUE)).await });
+        attempts.spawn(async move { client.put(put(KEY.into())).await });
         let deadline = tokio::time::Instant::now() + PROBE_INTERVAL;
         while let Ok(Some(result)) = timeout_at(deadline, attempts.join_next()).await {
             if result?.is_ok() {
@@ -230,52 +244,42 @@ async fn probe(client: &KvClient<Channel>) -> Result<Duration> {
     Err(format!("no write has succeeded within {TIMEOUT:?}").into())
 }
 
-fn put(key: String, value: &'static [u8]) -> PutRequest {
-    PutRequest { key: key.into(), value: value.into(), ..Default::default() }
+fn put(key: String) -> PutRequest {
+    PutRequest { key: key.into(), value: VALUE.as_slice().into(), ..Default::default() }
+}
+
+/// Starts watchers, each with a connection. They count their events until the result is dropped.
+pub async fn count_events(
+    watchers: usize,
+    watch: WatchCreateRequest,
+    events: &Arc<AtomicUsize>,
+) -> Result<JoinSet<()>> {
+    let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(watch)) };
+    let mut tasks = JoinSet::new();
+    for channel in connect(watchers).await? {
+        // The watch ends when there can be no further requests.
+        let requests = tokio_stream::once(create.clone()).chain(tokio_stream::pending());
+        let mut client = WatchClient::new(channel).max_decoding_message_size(usize::MAX);
+        let mut responses = client.watch(requests).await?.into_inner();
+        responses.message().await?;
+        let events = events.clone();
+        tasks.spawn(async move {
+            while let Ok(Some(response)) = responses.message().await {
+                events.fetch_add(response.events.len(), Ordering::Relaxed);
+            }
+        });
+    }
+    Ok(tasks)
 }
 
 /// How many events per second all watchers of a key get together, while one client writes it.
 pub fn events(duration: Duration) -> Result<f64> {
     let events = Arc::new(AtomicUsize::new(0));
     runtime()?.block_on(async {
-        let mut watchers = JoinSet::new();
-        for channel in connect(WATCHERS).await? {
-            let create = WatchCreateRequest { key: KEY.into(), ..Default::default() };
-            let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-            // The watch ends when there can be no further requests.
-            let requests = tokio_stream::once(create).chain(tokio_stream::pending());
-            let response = WatchClient::new(channel).watch(requests).await?;
-            let mut responses = response.into_inner();
-            responses.message().await?;
-            let events = events.clone();
-            watchers.spawn(async move {
-                while let Ok(Some(response)) = responses.message().await {
-                    events.fetch_add(response.events.len(), Ordering::Relaxed);
-                }
-            });
-        }
-        for channel in connect(1).await? {
-            keep_busy(KvClient::new(channel), Call::Put, Instant::now() + duration).await?;
-        }
-        Result::Ok(())
+        let watch = WatchCreateRequest { key: KEY.into(), ..Default::default() };
+        let _watchers = count_events(WATCHERS, watch, &events).await?;
+        let writer = KvClient::new(connect_to(0).await?);
+        keep_busy(writer, Call::PutWatched, Instant::now() + duration).await
     })?;
     Ok(events.load(Ordering::Relaxed) as f64 / duration.as_secs_f64())
-}
-
-/// Writes a million keys.
-pub fn fill() -> Result<()> {
-    runtime()?.block_on(async {
-        for channel in connect(1).await? {
-            let mut client = KvClient::new(channel);
-            for first in (0..MANY_KEYS).step_by(KEYS_PER_TXN) {
-                let mut success = Vec::new();
-                for number in first..first + KEYS_PER_TXN {
-                    let put = put(format!("key/{number:012}"), &SMALL_VALUE);
-                    success.push(RequestOp { request: Some(Request::RequestPut(put)) });
-                }
-                client.txn(TxnRequest { success, ..Default::default() }).await?;
-            }
-        }
-        Ok(())
-    })
 }

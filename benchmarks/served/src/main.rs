@@ -1,9 +1,11 @@
 //! Measures clusters of three processes on this machine, with their data on disk: the node, kv,
-//! etcd, and a baseline without consensus.
+//! their peers, and a baseline without consensus.
 
 mod baseline;
 mod baseline_client;
+mod control_plane;
 mod etcd;
+mod hiqlite;
 mod load;
 mod node;
 mod process;
@@ -25,11 +27,13 @@ Each run measures every system once, in a new cluster. The tables show the media
 --runs N       Default: 3
 --seconds N    The duration of each load. Default: 3
 --load LIST    Clients x calls in flight per client. Default: 1x1,16x16,16x64,256x1
---only LIST    Some of write,read,watch,failover,memory. Default: all
-SYSTEM         baseline, node, node-tls, kv or etcd. Default: all. etcd must be on the PATH
+--objects LIST The sizes of the control plane. Default: 10000,100000,1000000
+--only LIST    Some of write,read,watch,failover,control-plane. Default: all
+SYSTEM         baseline, node, node-tls, hiqlite, hiqlite-embedded, hiqlite-async, kv or etcd.
+               Default: all. etcd must be on the PATH
 ";
 
-const MEASUREMENTS: [&str; 5] = ["write", "read", "watch", "failover", "memory"];
+const MEASUREMENTS: [&str; 5] = ["write", "read", "watch", "failover", "control-plane"];
 /// How long a cluster is idle before a fault, so that all followers have caught up.
 const QUIET_PERIOD: Duration = Duration::from_millis(500);
 
@@ -48,17 +52,27 @@ struct System {
     /// Linearizable reads of that value.
     read: Option<Workload>,
     failover: Option<Failover>,
-    /// Whether watches and memory can be measured.
+    /// Whether watches and a control plane can be measured.
     has_etcd_api: bool,
 }
 
-const SYSTEMS: [System; 5] = [baseline::SYSTEM, node::PLAIN, node::TLS, etcd::KV, etcd::ETCD];
+const SYSTEMS: [System; 8] = [
+    baseline::SYSTEM,
+    node::PLAIN,
+    node::TLS,
+    hiqlite::REMOTE,
+    hiqlite::EMBEDDED,
+    hiqlite::ASYNC,
+    etcd::KV,
+    etcd::ETCD,
+];
 
 struct Options {
     runs: usize,
     duration: Duration,
     /// The number of clients, and of calls in flight per client.
     loads: Vec<(usize, usize)>,
+    objects: Vec<usize>,
     measurements: Vec<&'static str>,
     systems: Vec<&'static System>,
 }
@@ -90,6 +104,7 @@ fn parse(arguments: &[String]) -> Option<Options> {
         runs: 3,
         duration: Duration::from_secs(3),
         loads: vec![(1, 1), (16, 16), (16, 64), (256, 1)],
+        objects: vec![10_000, 100_000, 1_000_000],
         measurements: MEASUREMENTS.to_vec(),
         systems: Vec::new(),
     };
@@ -99,6 +114,7 @@ fn parse(arguments: &[String]) -> Option<Options> {
             "--runs" => options.runs = arguments.next()?.parse().ok()?,
             "--seconds" => options.duration = Duration::from_secs(arguments.next()?.parse().ok()?),
             "--load" => options.loads = parse_list(arguments.next()?, parse_load)?,
+            "--objects" => options.objects = parse_list(arguments.next()?, |it| it.parse().ok())?,
             "--only" => options.measurements = parse_list(arguments.next()?, parse_measurement)?,
             name => options.systems.push(SYSTEMS.iter().find(|system| system.name == name)?),
         }
@@ -129,12 +145,9 @@ fn measure_all(options: &Options) -> Result<()> {
         for system in &options.systems {
             eprintln!("run {run}: {}", system.name);
             measure(system, options, &mut report)?;
-        }
-    }
-    for system in &options.systems {
-        if system.has_etcd_api && options.measurements.contains(&"memory") {
-            let megabytes = measure_memory(system)?;
-            report.add("largest RSS of a server, MB", system.name, "a million keys", megabytes);
+            if system.has_etcd_api && options.measurements.contains(&"control-plane") {
+                measure_control_plane(system, options, &mut report)?;
+            }
         }
     }
     print!("{report}");
@@ -181,13 +194,15 @@ fn measure(system: &System, options: &Options, report: &mut Report) -> Result<()
     Ok(())
 }
 
-fn measure_memory(system: &System) -> Result<f64> {
-    eprintln!("a million keys: {}", system.name);
-    let dir = tempfile::tempdir_in(".")?;
-    let servers = (system.start)(dir.path())?;
-    etcd::fill()?;
-    let sizes = servers.iter().map(Process::rss_megabytes).collect::<Result<Vec<_>>>()?;
-    Ok(sizes.into_iter().fold(0.0, f64::max))
+fn measure_control_plane(system: &System, options: &Options, report: &mut Report) -> Result<()> {
+    for &objects in &options.objects {
+        let dir = tempfile::tempdir_in(".")?;
+        let mut servers = (system.start)(dir.path())?;
+        let table = format!("{objects} objects");
+        let mut add = |figure: &str, value| report.add(&table, figure, system.name, value);
+        control_plane::measure(&mut servers, objects, &mut add)?;
+    }
+    Ok(())
 }
 
 fn cpu_time(servers: &[Process]) -> Result<Duration> {

@@ -9,6 +9,7 @@ use std::time::Duration;
 /// A process that is killed when it is dropped.
 pub struct Process {
     child: Child,
+    command: Command,
 }
 
 impl Drop for Process {
@@ -19,9 +20,9 @@ impl Drop for Process {
 }
 
 impl Process {
-    pub fn spawn(command: &mut Command) -> Result<Process> {
+    pub fn spawn(mut command: Command) -> Result<Process> {
         match command.spawn() {
-            Ok(child) => Ok(Process { child }),
+            Ok(child) => Ok(Process { child, command }),
             Err(error) => {
                 Err(format!("cannot start {}: {error}", command.get_program().display()).into())
             }
@@ -30,7 +31,17 @@ impl Process {
 
     /// Starts this program again, as a server.
     pub fn spawn_self(arguments: &[&str]) -> Result<Process> {
-        Process::spawn(Command::new(std::env::current_exe()?).args(arguments))
+        let mut command = Command::new(std::env::current_exe()?);
+        command.args(arguments);
+        Process::spawn(command)
+    }
+
+    /// Kills the process, and starts it again with the same arguments.
+    pub fn restart(&mut self) -> Result<()> {
+        self.child.kill()?;
+        self.child.wait()?;
+        self.child = self.command.spawn()?;
+        Ok(())
     }
 
     /// Sends SIGKILL, and does not wait for the process to end.
@@ -58,10 +69,12 @@ impl Process {
         Ok(Duration::from_millis(10 * ticks))
     }
 
-    pub fn rss_megabytes(&self) -> Result<f64> {
+    /// A field of `/proc/PID/status` that is in kB.
+    pub fn megabytes(&self, field: &str) -> Result<f64> {
         let status = fs::read_to_string(format!("/proc/{}/status", self.child.id()))?;
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-        let kibibytes = line.ok_or("/proc has no RSS for a process")?.trim_end_matches("kB");
+        let line = status.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
+        let kibibytes =
+            line.ok_or(format!("/proc has no {field} for a process"))?.trim_end_matches("kB");
         Ok(kibibytes.trim().parse::<f64>()? * 1024.0 / 1e6)
     }
 }

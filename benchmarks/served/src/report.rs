@@ -10,16 +10,15 @@ pub struct Report {
 
 struct Sample {
     table: String,
-    system: String,
+    row: String,
     column: String,
     value: f64,
 }
 
 impl Report {
-    pub fn add(&mut self, table: &str, system: &str, column: &str, value: f64) {
-        eprintln!("  {table}, {column}: {}", number(value));
-        let sample =
-            Sample { table: table.into(), system: system.into(), column: column.into(), value };
+    pub fn add(&mut self, table: &str, row: &str, column: &str, value: f64) {
+        eprintln!("  {table}, {row}, {column}: {}", number(value));
+        let sample = Sample { table: table.into(), row: row.into(), column: column.into(), value };
         self.samples.push(sample);
     }
 }
@@ -34,10 +33,10 @@ impl fmt::Display for Report {
             let columns = distinct(&samples, |sample| &sample.column);
             writeln!(output, "\n| {table} | {} |", columns.join(" | "))?;
             writeln!(output, "| --- |{}", " ---: |".repeat(columns.len()))?;
-            for system in distinct(&samples, |sample| &sample.system) {
+            for row in distinct(&samples, |sample| &sample.row) {
                 let cells: Vec<_> =
-                    columns.iter().map(|column| cell(&samples, system, column)).collect();
-                writeln!(output, "| {system} | {} |", cells.join(" | "))?;
+                    columns.iter().map(|column| cell(&samples, row, column)).collect();
+                writeln!(output, "| {row} | {} |", cells.join(" | "))?;
             }
         }
         Ok(())
@@ -54,9 +53,8 @@ fn distinct<'a>(samples: &[&'a Sample], key: fn(&Sample) -> &str) -> Vec<&'a str
     keys
 }
 
-fn cell(samples: &[&Sample], system: &str, column: &str) -> String {
-    let matching =
-        samples.iter().filter(|sample| sample.system == system && sample.column == column);
+fn cell(samples: &[&Sample], row: &str, column: &str) -> String {
+    let matching = samples.iter().filter(|sample| sample.row == row && sample.column == column);
     let mut values: Vec<f64> = matching.map(|sample| sample.value).collect();
     values.sort_by(f64::total_cmp);
     let (Some(&min), Some(&max)) = (values.first(), values.last()) else { return String::new() };

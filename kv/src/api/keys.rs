@@ -15,7 +15,7 @@ use crate::proto::etcdserverpb::{
 use crate::proto::kv::command::Action;
 use crate::proto::kv::outcome::Result as Outcome;
 use crate::proto::kv::{Caller, Command, Refusal};
-use crate::store::{self, Room, Span, Store, check_transaction, only_reads, puts, reads_history};
+use crate::store::{self, Room, Span, Store, check_transaction, only_reads, puts};
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
 use prost::Message;
@@ -91,12 +91,12 @@ impl Server {
     ) -> Result<RangeResponse, Status> {
         self.prepare_range(&client.caller, request).await?;
         let (caller, request) = (client.caller.clone(), request.clone());
-        let reads_history = request.revision > 0;
+
         let build = move |store: &Store, room: &mut Room| {
             check_range(store, &caller, &request)?;
             Ok(RangeResponse { header: store.header(), ..store.range(&request, room)? })
         };
-        let mut answer = self.answer_from_disk(client, reads_history, build).await?;
+        let mut answer = self.answer_from_disk(client, build).await?;
         self.complete(&mut answer.header);
         Ok(answer)
     }
@@ -115,12 +115,12 @@ impl Server {
         }
         self.database.read().await?;
         let caller = client.caller.clone();
-        let reads_history = reads_history(&txn);
+
         let build = move |store: &Store, room: &mut Room| {
             store.access().check_transaction(&caller, &txn)?;
             Ok(TxnResponse { header: store.header(), ..store.look(txn.clone(), room)? })
         };
-        let mut answer = self.answer_from_disk(client, reads_history, build).await?;
+        let mut answer = self.answer_from_disk(client, build).await?;
         self.complete(&mut answer.header);
         Ok(answer)
     }
@@ -196,7 +196,7 @@ impl RangeCursor {
         let request = &self.request;
         check_range(store, &self.client.caller, request)?;
         let span = Span::new(&request.key, &request.range_end);
-        let keys = store.keys_at(request.revision, span)?;
+        let keys = store.keys_at(request.revision, span, room)?;
         let left = span.ranks(&keys).len();
         let wanted = match request.limit {
             _ if request.count_only => 0,
@@ -209,7 +209,7 @@ impl RangeCursor {
             if bytes >= MAX_CHUNK {
                 break;
             }
-            bytes += KEY_BYTES + key.len() + if request.keys_only { 0 } else { entry.value_bytes };
+            bytes += entry.answer_bytes(key, !request.keys_only);
             found.push((key, entry));
         }
         let kvs = store.key_values(&found, !request.keys_only, room)?;
@@ -228,7 +228,7 @@ impl RangeCursor {
     async fn next(mut self) -> Result<(RangeStreamResponse, Option<RangeCursor>), Status> {
         let cursor = self.clone();
         let build = move |store: &Store, room: &mut Room| cursor.chunk(store, room);
-        let chunk = self.server.answer_from_disk(&self.client, true, build).await?;
+        let chunk = self.server.answer_from_disk(&self.client, build).await?;
         if let Some(last) = chunk.kvs.last() {
             self.request.key = [&last.key[..], &[0]].concat().into();
             self.sent += chunk.kvs.len() as i64;

@@ -20,7 +20,7 @@ use crate::proto::v3electionpb::{
 };
 use crate::proto::v3lockpb::lock_server::Lock;
 use crate::proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest};
-use crate::store::{Change, DiskError, Entry, Key, NO_LEASE, Span, Store};
+use crate::store::{Change, DiskError, Entry, Key, NO_LEASE, Sequence, Span, Store};
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
 use prost::Message;
@@ -344,7 +344,7 @@ impl Election for Arc<Server> {
         let (start, end) = range(&name);
         let changes = self.dispatcher.follow(Span::new(&start, &end), &store);
         let observer =
-            Observer { server: self.clone(), client, changes, name, latest: None, seen: 0 };
+            Observer { server: self.clone(), client, changes, name, latest: None, unread: None };
         let leaders = stream::try_unfold(observer, |mut observer| async {
             Ok(Some((observer.next().await?, observer)))
         });
@@ -363,21 +363,22 @@ struct Observer {
     name: Bytes,
     /// The key that it was last told.
     latest: Option<KeyValue>,
-    /// Up to this revision, that key has not changed again.
-    seen: i64,
+    /// The first change of the election that it may have to be told.
+    unread: Option<Sequence>,
 }
 
 impl Observer {
     async fn next(&mut self) -> Result<LeaderResponse, Status> {
         loop {
-            let (store, _) = self.changes.take()?;
+            let (store, pending) = self.changes.take()?;
+            self.unread = self.unread.or(pending.values().map(|changes| changes.start).min());
             check_election(&store, &self.client.caller, &self.name)?;
             let present = leader(&store, &self.name)?;
             if present != self.latest {
                 let proclaimed = self.next_value(&store)?;
                 let revision = proclaimed.as_ref().map_or(store.revision(), |kv| kv.mod_revision);
                 self.latest = proclaimed.or(present);
-                self.seen = revision;
+
                 if self.latest.is_some() {
                     let header = self.server.header(revision);
                     drop(store);
@@ -389,23 +390,28 @@ impl Observer {
                         .await;
                 }
             }
+            self.unread = None;
             drop(store);
-            tokio::select! {
-                () = self.changes.changed() => {}
+            tokio::select! { () = self.changes.changed() => {}
                 status = self.server.stopped() => return Err(status),
             }
         }
     }
 
     /// What the same leader has proclaimed next, even if it has been replaced since.
-    fn next_value(&self, store: &Store) -> Result<Option<KeyValue>, DiskError> {
-        let Some(latest) = &self.latest else { return Ok(None) };
-        for change in store.changes(self.seen + 1)? {
+    fn next_value(&mut self, store: &Store) -> Result<Option<KeyValue>, DiskError> {
+        let (Some(latest), Some(unread)) = (&self.latest, self.unread.take()) else {
+            return Ok(None);
+        };
+        let changes = store.history().slice(unread..store.history().end()).into_iter().flatten();
+        for (sequence, change) in (unread..).zip(changes) {
             let Change { key, new, .. } = change?;
-            if *key == *latest.key {
-                let own = new.filter(|entry| entry.created == latest.create_revision);
-                return own.map(|entry| store.key_value(&key, &entry)).transpose();
+            if *key != *latest.key {
+                continue;
             }
+            let Some(entry) = new.filter(|it| it.created == latest.create_revision) else { break };
+            self.unread = Some(sequence + 1);
+            return store.key_value(&key, &entry).map(Some);
         }
         Ok(None)
     }

@@ -13,7 +13,7 @@ use crate::proto::health::check_response::Status as Health;
 use crate::proto::health::health_server::Health as HealthService;
 use crate::proto::health::{CheckRequest, CheckResponse};
 use crate::proto::kv::command::Action;
-use crate::store::{Span, Store};
+use crate::store::{Room, Span, Store};
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::{Bytes, BytesMut};
 use futures_util::stream::{self, StreamExt};
@@ -33,7 +33,8 @@ const PIECE: usize = 32 << 10;
 /// A checksum of the keys at a revision. It is the same at all nodes.
 fn hash(store: &Store, revision: i64) -> Result<u32, Status> {
     let mut context = Context::new(&SHA256);
-    for (key, entry) in Span::ALL.of(&store.keys_at(revision, Span::ALL)?) {
+    let keys = store.keys_at(revision, Span::ALL, &mut Room::new(0, usize::MAX))?;
+    for (key, entry) in Span::ALL.of(&keys) {
         context.update(&store.key_value(key, entry)?.encode_length_delimited_to_vec());
     }
     let hash = context.finish();
@@ -60,8 +61,8 @@ impl Server {
             return Ok(true);
         }
         if self.alarms(&store).contains(&member) {
-            let message = "the alarm NOSPACE ends by itself when there is space: delete keys, free \
-                           the disk, or raise `quota_bytes`";
+            let message = "the alarm NOSPACE ends by itself when there is space: free the disk if it \
+                           is full, and otherwise delete keys or raise `quota_bytes`";
             return Err(Status::failed_precondition(message));
         }
         Ok(false)
@@ -76,28 +77,29 @@ impl Server {
     }
 }
 
-/// A backup that is being sent. Its folder is deleted with it.
+/// A backup that is being sent. Its directory is deleted with it.
 struct Backup {
     file: File,
     /// What follows the file, so that `etcdctl snapshot save` accepts it. See [`backup_trailer`].
     trailer: Vec<u8>,
     remaining: u64,
     context: Context,
-    _folder: TempDir,
+    _dir: TempDir,
 }
 
 impl Backup {
     async fn open(server: &Server) -> io::Result<Backup> {
         let database = &server.database;
-        let own = database.config().data_directory.join(&database.own().name);
-        let folder = tempfile::Builder::new().prefix("backup-").tempdir_in(own)?;
-        let path = folder.path().join("backup");
+        let parent = database.scratch_dir();
+        std::fs::create_dir_all(&parent)?;
+        let dir = TempDir::new_in(parent)?;
+        let path = dir.path().join("backup");
         database.backup(path.clone()).await?;
         let file = File::open(path).await?;
         let length = file.metadata().await?.len();
         let trailer = backup_trailer(length);
         let remaining = length + trailer.len() as u64;
-        Ok(Backup { file, trailer, remaining, context: Context::new(&SHA256), _folder: folder })
+        Ok(Backup { file, trailer, remaining, context: Context::new(&SHA256), _dir: dir })
     }
 
     /// The next piece. It is empty after the last one.

@@ -45,6 +45,8 @@ type Answers<T> = BoxStream<'static, Result<T, Status>>;
 const HASHING_THREADS: usize = 2;
 /// So many threads read large answers and old revisions at a time.
 const READING_THREADS: usize = 4;
+/// The thread that serves all clients reads at most so many bytes beside a small answer.
+const MAX_QUICK_READS: usize = 100_000;
 
 /// The texts of etcd, by which its clients know these errors.
 pub const NO_LEADER: &str = "etcdserver: no leader";
@@ -234,28 +236,31 @@ impl Server {
         client.memory.build_answer(T::encoded_len, || build(&*self.database.store()?)).await
     }
 
-    /// Builds an answer with values, which are read only when the budget has room for them. A large
-    /// one is built in another thread, and so is one that `reads_history`.
+    /// Builds an answer with values, which are read only when the budget has room for them. One that is
+    /// large, or reads much, is built in another thread.
     async fn answer_from_disk<T: Send + 'static>(
-        &self, client: &Client, reads_history: bool,
+        &self, client: &Client,
         mut build: impl FnMut(&Store, &mut Room) -> Result<T, store::Error> + Send + 'static,
     ) -> Result<T, Status> {
         let mut bytes = SMALL;
+        let mut is_quick = true;
         loop {
             let is_large = bytes > SMALL;
             let charge =
                 if is_large { Some(client.memory.charge_answer(bytes).await?) } else { None };
             let store = self.database.store()?;
-            let mut room = Room::new(bytes);
             let result;
-            (result, build) = if is_large || reads_history {
-                self.read_in_thread(move || (build(&store, &mut room), build)).await?
+            (result, build) = if is_quick {
+                (build(&store, &mut Room::new(bytes, MAX_QUICK_READS)), build)
             } else {
-                (build(&store, &mut room), build)
+                let mut room = Room::new(bytes, usize::MAX);
+                self.read_in_thread(move || (build(&store, &mut room), build)).await?
             };
+            is_quick = false;
             match result {
                 // It may grow meanwhile, and a transaction has counted only its first steps.
                 Err(store::Error::TooLarge(needed)) => bytes = (needed + needed / 8).max(2 * bytes),
+                Err(store::Error::TooSlow) => {}
                 result => {
                     let answer = result?;
                     if let Some(charge) = charge {

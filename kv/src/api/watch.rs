@@ -16,7 +16,7 @@ use crate::proto::etcdserverpb::{
 };
 use crate::proto::kv::{Caller, Refusal};
 use crate::proto::{SmallBuffers, grpc_frame};
-use crate::store::{COMPACTED, Change, DiskError, Sequence, Span, Store};
+use crate::store::{self, COMPACTED, Change, DiskError, Entry, Room, Sequence, Span, Store};
 use bytes::Bytes;
 use futures_util::{FutureExt, stream};
 use http_body_util::StreamBody;
@@ -40,8 +40,6 @@ use tonic::{Status, Streaming};
 
 /// A message gets no further events when it has this many bytes. Most clients take in 4 MB.
 const MAX_EVENTS: usize = 1 << 20;
-/// After so many changes from the history, other requests have their turn.
-const MAX_CHANGES: u64 = 10_000;
 /// About how many bytes a watch needs beside the copies of its keys.
 const WATCH_OVERHEAD: usize = 512;
 /// The id in answers that belong to no watch.
@@ -80,14 +78,19 @@ struct WatchStream {
 
 /// One watch.
 struct Watch {
+    filter: Arc<Filter>,
+    /// It was sent no event since the last progress notification.
+    is_quiet: bool,
+    charge: SmallCharge,
+}
+
+/// Which events a watch gets.
+struct Filter {
     request: WatchCreateRequest,
     /// The first revision that it wants.
     start: i64,
     /// The oldest readable revision when it began. What came before that is not shown as `prev_kv`.
     compacted: i64,
-    /// It was sent no event since the last progress notification.
-    is_quiet: bool,
-    charge: SmallCharge,
 }
 
 /// The next message for a watch.
@@ -242,7 +245,7 @@ impl WatchStream {
     /// revision.
     fn report_progress(&mut self) {
         let revision = self.revision;
-        let has_begun = |watch: &Watch| watch.start <= revision + 1;
+        let has_begun = |watch: &Watch| watch.filter.start <= revision + 1;
         if take(&mut self.is_progress_requested) && self.watches.values().all(has_begun) {
             self.notices.push_back(self.notice(NO_WATCH, revision));
         }
@@ -252,7 +255,7 @@ impl WatchStream {
         self.next_progress = Some(Instant::now() + self.server.database.config().watch_progress);
         let header = self.server.header(revision);
         for (&watch_id, watch) in &mut self.watches {
-            if watch.request.progress_notify && watch.is_quiet && has_begun(watch) {
+            if watch.filter.request.progress_notify && watch.is_quiet && has_begun(watch) {
                 self.notices.push_back(WatchResponse { header, watch_id, ..Default::default() });
             }
             watch.is_quiet = true;
@@ -327,7 +330,8 @@ impl WatchStream {
                 Some(Instant::now() + self.server.database.config().watch_progress);
         }
         self.subscription.add(watch_id, span, store.history().sequence_of(start)?);
-        self.watches.insert(watch_id, Watch { request, start, compacted, is_quiet: true, charge });
+        let filter = Arc::new(Filter { request, start, compacted });
+        self.watches.insert(watch_id, Watch { filter, is_quiet: true, charge });
         Ok(())
     }
 
@@ -345,30 +349,27 @@ impl WatchStream {
     ) -> Result<Option<WatchResponse>, Status> {
         let WatchStream { server, client, revision, .. } = &*self;
         let Some(watch) = self.watches.get(&id) else { return Ok(None) };
-        let build = || {
-            // While the budget is full, one write at a time is most likely small enough not to
-            // wait.
-            let has_room = client.memory.has_room_for_answer(2 * MAX_EVENTS);
-            let max_bytes = if has_room { MAX_EVENTS } else { 0 };
-            let store = server.database.store()?;
-            let mut part = watch.next_part(&store, &client.caller, changes.clone(), max_bytes)?;
-            part.response.watch_id = id;
-            part.response.header = server.header(part.complete_until().unwrap_or(*revision));
-            Ok(part)
+        // While the budget is full, one write at a time is most likely small enough not to wait.
+        let max_bytes =
+            if client.memory.has_room_for_answer(2 * MAX_EVENTS) { MAX_EVENTS } else { 0 };
+        let (filter, reader) = (watch.filter.clone(), client.clone());
+        let build = move |store: &Store, room: &mut Room| {
+            filter.next_part(store, &reader.caller, changes.clone(), max_bytes, room)
         };
-        let size = |part: &Part| part.response.encoded_len();
-        let Part { response, rest } = client.memory.build_answer(size, build).await?;
+        let part = server.answer_from_disk(client, build).await?;
+        let header = server.header(part.complete_until().unwrap_or(*revision));
+        let Part { response, rest } = part;
+        let response = WatchResponse { header, watch_id: id, ..response };
         if response.canceled {
             self.subscription.remove(id);
             self.cancelled.extend(self.watches.remove(&id).map(|watch| (id, watch.charge)));
             return Ok(Some(response));
         }
-        if !rest.is_empty() {
-            self.pending.insert(id, rest);
-            tokio::task::yield_now().await;
-        }
         if response.events.is_empty() {
             return Ok(None);
+        }
+        if !rest.is_empty() {
+            self.pending.insert(id, rest);
         }
         self.watches.entry(id).and_modify(|watch| watch.is_quiet = false);
         Ok(Some(response))
@@ -399,7 +400,7 @@ impl Part {
     }
 }
 
-impl Watch {
+impl Filter {
     fn wants(&self, change: &Change) -> bool {
         let filtered = if change.new.is_some() { FilterType::Noput } else { FilterType::Nodelete };
         change.revision >= self.start
@@ -407,12 +408,20 @@ impl Watch {
             && !self.request.filters.contains(&(filtered as i32))
     }
 
+    /// The old entry, if the event shows it.
+    fn previous(&self, change: &Change) -> Option<Entry> {
+        if self.request.prev_kv && change.revision > self.compacted { change.old } else { None }
+    }
+
+    /// About how many bytes an event has.
+    fn event_bytes(&self, change: &Change) -> usize {
+        let bytes = |entry: Entry| entry.answer_bytes(&change.key, true);
+        bytes(change.new.unwrap_or_default()) + self.previous(change).map_or(0, bytes)
+    }
+
     fn event(&self, store: &Store, change: &Change) -> Result<Event, DiskError> {
-        let wants_previous = self.request.prev_kv && change.revision > self.compacted;
-        let prev_kv = match &change.old {
-            Some(old) if wants_previous => Some(store.key_value(&change.key, old)?),
-            _ => None,
-        };
+        let previous = self.previous(change);
+        let prev_kv = previous.map(|old| store.key_value(&change.key, &old)).transpose()?;
         let Some(entry) = &change.new else {
             let key = Bytes::copy_from_slice(&change.key);
             let kv = KeyValue { key, mod_revision: change.revision, ..KeyValue::default() };
@@ -425,40 +434,43 @@ impl Watch {
     /// The first events among these changes: a message gets no more once it has `max_bytes`.
     fn next_part(
         &self, store: &Store, caller: &Caller, pending: Range<Sequence>, max_bytes: usize,
-    ) -> Result<Part, DiskError> {
+        room: &mut Room,
+    ) -> Result<Part, store::Error> {
         let mut response = WatchResponse::default();
         if let Err(refusal) = check_permission(store, caller, &self.request) {
             response.cancel_reason = refusal.message;
             return Ok(Part::cancellation(response));
         }
-        let Range { start, end } = pending;
-        let Some(changes) = store.history().slice(start..end) else {
+        let end = pending.end;
+        let Some(changes) = store.history().slice(pending.clone()) else {
             // The client has to begin again, with this revision at the earliest.
             response.compact_revision = store.compacted();
             return Ok(Part::cancellation(response));
         };
+        let mut wanted: Vec<Change> = Vec::new();
         let mut bytes = 0;
-        let mut latest_revision = 0;
+        let mut rest = end..end;
         for (sequence, change) in pending.zip(changes) {
+            room.read_changes(1)?;
             let change = change?;
-            let is_same_write = change.revision == latest_revision;
-            if sequence - start >= MAX_CHANGES && !is_same_write {
-                return Ok(Part { response, rest: sequence..end });
-            }
             if !self.wants(&change) {
                 continue;
             }
+            let is_same_write = wanted.last().is_some_and(|last| last.revision == change.revision);
             // Only clients that have asked for it can put the parts of one write together.
             let may_split = !is_same_write || (self.request.fragment && bytes > SMALL / 2);
             if bytes > max_bytes && may_split {
                 response.fragment = is_same_write;
-                return Ok(Part { response, rest: sequence..end });
+                rest = sequence..end;
+                break;
             }
-            let event = self.event(store, &change)?;
-            bytes += event.encoded_len();
-            latest_revision = change.revision;
-            response.events.push(event);
+            bytes += self.event_bytes(&change);
+            wanted.push(change);
         }
-        Ok(Part { response, rest: end..end })
+        room.answer(bytes)?;
+        for change in &wanted {
+            response.events.push(self.event(store, change)?);
+        }
+        Ok(Part { response, rest })
     }
 }

@@ -127,7 +127,15 @@ impl Disk {
     /// Opens the file in a directory, or creates it.
     pub(super) fn open(dir: &Path) -> Result<Disk, DiskError> {
         let path = dir.join("store.redb");
-        let database = Database::builder().set_cache_size(CACHE_BYTES).create(&path)?;
+        if !path.exists() {
+            // redb never opens a file whose creation was interrupted.
+            let new = dir.join("store.new");
+            File::create(&new)?;
+            Database::create(&new)?.close()?;
+            std::fs::rename(new, &path)?;
+            File::open(dir)?.sync_all()?;
+        }
+        let database = Database::builder().set_cache_size(CACHE_BYTES).open(&path)?;
         Ok(Disk { database, failure: Arc::default(), write_back: start_write_back(&path)? })
     }
 
@@ -270,17 +278,15 @@ impl Writer {
             }
             chunks.remove(start)?;
             end = next;
-            for Change { key, new, old, .. } in changes {
-                if let Some(entry) = &new {
+            for change in changes {
+                let Change { key, new, .. } = &change;
+                if let Some(entry) = new {
                     let row = postcard::to_stdvec(entry).map_err(corrupt)?;
-                    base.insert(&key[..], &seal(&key, row)[..])?;
+                    base.insert(&key[..], &seal(key, row)[..])?;
                 } else {
                     base.remove(&key[..])?;
                 }
-                // A put with `ignore_value` keeps the value.
-                if let Some(old) = old
-                    && new.is_none_or(|new| new.value_id != old.value_id)
-                {
+                if let Some(old) = change.freed() {
                     values.remove(old.value_id)?;
                 }
             }

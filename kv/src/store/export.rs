@@ -52,7 +52,7 @@ fn read_message(from: &mut dyn Read) -> StoreResult<Bytes> {
 pub(super) fn write(store: &Store, to: &mut dyn Write) -> StoreResult<()> {
     let history = &store.history;
     let mut keys = store.keys.clone();
-    history.undo(&mut keys, Span::ALL, history.compacted())?;
+    history.undo(&mut keys, Span::ALL, history.first())?;
     let summary = Summary {
         history_start: history.first(),
         earlier_keys: keys.len() as u64,

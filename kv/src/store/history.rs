@@ -26,6 +26,8 @@ const FLUSH_WORK: u64 = 1 << 20;
 /// A flush collects garbage for this many times the work of its puts. A put causes at most twice
 /// its own, so the collector catches up, in slices, and the file stops growing.
 const COLLECTION_RATE: u64 = 3;
+/// A flush with fewer puts counts as one with so much work.
+const MIN_COLLECTION: u64 = 100 << 10;
 
 /// The number of changes before a change. It is the same at all nodes.
 pub(crate) type Sequence = u64;
@@ -91,7 +93,17 @@ pub(crate) struct Changes<'a> {
     chunk: Option<Chunk>,
 }
 
+/// The work to write or to collect a change, in bytes.
+fn work(key: &[u8], value_bytes: usize) -> u64 {
+    CHANGE_WORK + (key.len() + value_bytes) as u64
+}
+
 impl Change {
+    /// The old entry, if nothing later has its value. A put with `ignore_value` keeps it.
+    pub(super) fn freed(&self) -> Option<Entry> {
+        self.old.filter(|old| self.new.is_none_or(|new| new.value_id != old.value_id))
+    }
+
     /// The new value does not count: it is a current one, or the old one of a later change.
     fn size(&self) -> u64 {
         let old_value = self.old.map_or(0, |entry| entry.value_bytes);
@@ -190,7 +202,7 @@ impl History {
         if change.revision > self.compacted {
             self.superseded_at.get_or_insert(change.time);
         }
-        let work = CHANGE_WORK + (change.key.len() + value.as_ref().map_or(0, Bytes::len)) as u64;
+        let work = work(&change.key, value.as_ref().map_or(0, Bytes::len));
         match change.new {
             Some(_) => self.put_work += work,
             None => self.deletion_work += work,
@@ -282,18 +294,22 @@ impl History {
         }
     }
 
-    /// Takes back the changes of these keys from a revision on. Returns how many it has read.
-    pub(super) fn undo(&self, keys: &mut Keys, span: Span, from: i64) -> Result<u64, DiskError> {
-        let range = self.partition_point(self.first, |change| change.revision < from)?..self.end();
+    /// Takes back the changes of these keys, from this one on. Returns the number of their keys.
+    pub(super) fn undo(
+        &self, keys: &mut Keys, span: Span, from: Sequence,
+    ) -> Result<usize, DiskError> {
         let mut undone = HashSet::new();
-        for change in self.changes(range.clone()) {
+        for change in self.changes(from..self.end()) {
             let change = change?;
             // Only the first change of a key tells what it had.
             if span.contains(&change.key) && undone.insert(change.key.clone()) {
                 Change { new: change.old, ..change }.redo(keys);
+                if span.end.is_empty() {
+                    break;
+                }
             }
         }
-        Ok(range.end - range.start)
+        Ok(undone.len())
     }
 
     /// Flushes if enough changes are in memory. `now` is the cluster time.
@@ -319,7 +335,7 @@ impl History {
     /// Writes the changes that are in memory, and collects a slice of the garbage. The caller
     /// commits that, and replaces the reader.
     fn flush(&mut self, writer: &Writer, now: u64) -> Result<(), DiskError> {
-        let mut work_left = COLLECTION_RATE * self.put_work;
+        let mut work_left = COLLECTION_RATE * self.put_work.max(MIN_COLLECTION);
         let collected = writer.collect(|changes, end| {
             let is_past_grace = |last: &Change| {
                 last.time + GRACE_MILLISECONDS <= now
@@ -327,8 +343,11 @@ impl History {
             };
             let is_garbage = end <= self.collectable && changes.last().is_some_and(is_past_grace);
             let has_time = work_left > 0;
-            let work = changes.iter().map(|change| CHANGE_WORK + change.size()).sum();
-            work_left = work_left.saturating_sub(work);
+            let cost = changes
+                .iter()
+                .map(|it| work(&it.key, it.freed().map_or(0, |old| old.value_bytes)))
+                .sum();
+            work_left = work_left.saturating_sub(cost);
             is_garbage && has_time
         })?;
         writer.append(

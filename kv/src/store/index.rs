@@ -56,14 +56,19 @@ impl<V: Clone> Index<V> {
     }
 
     pub(crate) fn get(&self, key: &[u8]) -> Option<&V> {
+        self.find(key).next().map(|(_, value)| value)
+    }
+
+    /// This one key, if it exists.
+    pub(crate) fn find(&self, key: &[u8]) -> Iter<'_, V> {
         let mut node = &*self.root;
         loop {
             match node {
                 Node::Branch(children) => node = &children[position(children, key)].node,
                 Node::Leaf(entries) => {
-                    let found = entries.binary_search_by(|(own, _)| own[..].cmp(key)).ok()?;
-                    let (_, value) = &entries[found];
-                    return Some(value);
+                    let found = entries.binary_search_by(|(own, _)| own[..].cmp(key));
+                    let leaf = found.map_or(&[][..], |found| &entries[found..=found]).iter();
+                    return Iter { branches: Vec::new(), remaining: leaf.len(), leaf };
                 }
             }
         }

@@ -6,12 +6,15 @@ use crate::store::history::Sequence;
 use crate::store::index::{Index, Iter};
 use crate::store::{COMPACTED, DiskError, Error, FUTURE, Key, Store, refuse};
 use bytes::Bytes;
+use prost::encoding::encoded_len_varint;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 use tonic::Code;
 
-/// What a key takes in an answer beside its own bytes and those of its value, at most.
-const KEY_VALUE_OVERHEAD: usize = 64;
+/// To read a change from the history takes about as long as so many bytes of a value.
+const CHANGE_BYTES: usize = 100;
+/// A range of an old revision is worth caching if so many changes had to be read for it.
+const MIN_CACHED_CHANGES: u64 = 1000;
 
 /// All keys. Clones share their contents.
 pub(crate) type Keys = Index<Entry>;
@@ -41,14 +44,25 @@ pub(crate) struct Span<'a> {
     pub(crate) end: &'a [u8],
 }
 
-/// Counts the bytes of an answer before its values are read.
+/// What a request may take. It is counted before anything is read from the disk.
 #[derive(Debug)]
 pub(crate) struct Room {
-    used: usize,
-    limit: usize,
+    answer_bytes: usize,
+    max_answer: usize,
+    /// So many more bytes may be read that are not in the answer.
+    reads_left: usize,
 }
 
 impl Entry {
+    /// The bytes of this entry with its key in an answer, or a few more.
+    pub(crate) fn answer_bytes(&self, key: &[u8], with_value: bool) -> usize {
+        let value_bytes = if with_value { self.value_bytes } else { 0 };
+        let numbers = [self.created, self.modified, self.version, self.lease].map(|it| it as u64);
+        let lengths = [key.len(), value_bytes, key.len() + value_bytes].map(|it| it as u64);
+        let fields = numbers.into_iter().chain(lengths).map(|it| 1 + encoded_len_varint(it));
+        fields.sum::<usize>() + key.len() + value_bytes
+    }
+
     /// The key and this entry as clients see them, with this value.
     pub(crate) fn with_value(&self, key: &[u8], value: Bytes) -> KeyValue {
         KeyValue {
@@ -89,25 +103,31 @@ impl<'a> Span<'a> {
 
     /// The keys in this range, in order.
     pub(crate) fn of(self, keys: &Keys) -> Iter<'_, Entry> {
-        keys.iter(self.ranks(keys))
+        if self.end.is_empty() { keys.find(self.start) } else { keys.iter(self.ranks(keys)) }
     }
 }
 
 impl Room {
-    /// Room for so many bytes.
-    pub(crate) fn new(limit: usize) -> Room {
-        Room { used: 0, limit }
+    /// Room for an answer of so many bytes, and for reading so many others.
+    pub(crate) fn new(max_answer: usize, max_reads: usize) -> Room {
+        Room { answer_bytes: 0, max_answer, reads_left: max_reads }
     }
 
-    /// Takes the room for these keys, with their values or without.
-    pub(crate) fn take<'a>(
-        &mut self, keys: impl IntoIterator<Item = (&'a Key, &'a Entry)>, with_values: bool,
-    ) -> Result<(), Error> {
-        for (key, entry) in keys {
-            let value_bytes = if with_values { entry.value_bytes } else { 0 };
-            self.used += KEY_VALUE_OVERHEAD + key.len() + value_bytes;
+    pub(crate) fn answer(&mut self, bytes: usize) -> Result<(), Error> {
+        self.answer_bytes += bytes;
+        match self.answer_bytes > self.max_answer {
+            true => Err(Error::TooLarge(self.answer_bytes)),
+            false => Ok(()),
         }
-        if self.used > self.limit { Err(Error::TooLarge(self.used)) } else { Ok(()) }
+    }
+
+    pub(crate) fn read(&mut self, bytes: usize) -> Result<(), Error> {
+        self.reads_left = self.reads_left.checked_sub(bytes).ok_or(Error::TooSlow)?;
+        Ok(())
+    }
+
+    pub(crate) fn read_changes(&mut self, changes: u64) -> Result<(), Error> {
+        self.read(changes as usize * CHANGE_BYTES)
     }
 }
 
@@ -181,7 +201,7 @@ impl Store {
     pub(crate) fn key_values(
         &self, keys: &[(&Key, &Entry)], with_values: bool, room: &mut Room,
     ) -> Result<Vec<KeyValue>, Error> {
-        room.take(keys.iter().copied(), with_values)?;
+        room.answer(keys.iter().map(|(key, entry)| entry.answer_bytes(key, with_values)).sum())?;
         let mut kvs = Vec::with_capacity(keys.len());
         for (key, entry) in keys {
             let value = if with_values { self.value(entry)? } else { Bytes::new() };
@@ -195,7 +215,7 @@ impl Store {
         &self, request: &RangeRequest, room: &mut Room,
     ) -> Result<RangeResponse, Error> {
         let span = Span::new(&request.key, &request.range_end);
-        let keys = self.keys_at(request.revision, span)?;
+        let keys = self.keys_at(request.revision, span, room)?;
         let ranks = span.ranks(&keys);
         let count = ranks.len() as i64;
         if request.count_only {
@@ -209,19 +229,38 @@ impl Store {
             let kvs = self.key_values(&found, !request.keys_only, room)?;
             return Ok(RangeResponse { header: None, kvs, more, count });
         }
-        let mut kvs = self.key_values(&found, true, room)?;
-        sort(&mut kvs, request, |kv| kv.value.clone());
-        kvs.truncate(limit);
+        let kvs = self.first_by_value(&found, request, limit, room)?;
+        Ok(RangeResponse { header: None, kvs, more, count })
+    }
+
+    /// The first `limit` of these keys, in the order of their values. It holds few others meanwhile.
+    fn first_by_value(
+        &self, keys: &[(&Key, &Entry)], request: &RangeRequest, limit: usize, room: &mut Room,
+    ) -> Result<Vec<KeyValue>, Error> {
+        let mut sizes: Vec<_> = keys.iter().map(|(key, it)| it.answer_bytes(key, true)).collect();
+        sizes.sort_unstable();
+        room.answer(sizes.iter().rev().take(limit).sum())?;
+        room.read(sizes.iter().sum())?;
+        let mut kvs = Vec::new();
+        for part in keys.chunks(limit) {
+            for (key, entry) in part {
+                kvs.push(self.key_value(key, entry)?);
+            }
+            sort(&mut kvs, request, |kv| kv.value.clone());
+            kvs.truncate(limit);
+        }
         if request.keys_only {
             kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
         }
-        Ok(RangeResponse { header: None, kvs, more, count })
+        Ok(kvs)
     }
 
     /// The keys as they were at a revision, if they are in this range. 0 is the present.
     ///
     /// This reads all changes since that revision, unless it was asked for a moment ago.
-    pub(crate) fn keys_at(&self, revision: i64, span: Span) -> Result<Keys, Error> {
+    pub(crate) fn keys_at(
+        &self, revision: i64, span: Span, room: &mut Room,
+    ) -> Result<Keys, Error> {
         if revision <= 0 {
             return Ok(self.keys.clone());
         }
@@ -231,12 +270,21 @@ impl Store {
         if revision < self.history.compacted() {
             return refuse(Code::OutOfRange, COMPACTED)?;
         }
+        if span.end.is_empty() && self.get(span.start).is_some_and(|it| it.modified <= revision) {
+            return Ok(self.keys.clone());
+        }
+        let first = self.history.sequence_of(revision + 1)?;
+        let changes = self.history.end() - first;
+        // Also if it is cached: in a write, all nodes must count alike.
+        room.read_changes(changes)?;
         if let Some(keys) = self.old_keys.get(revision, span, self.time) {
             return Ok(keys);
         }
         let mut keys = self.keys.clone();
-        let changes = self.history.undo(&mut keys, span, revision + 1)?;
-        self.old_keys.offer(revision, span, self.time, &keys, changes);
+        let undone = self.history.undo(&mut keys, span, first)?;
+        if changes >= MIN_CACHED_CHANGES && !span.end.is_empty() {
+            self.old_keys.insert(revision, span, self.time, keys.clone(), undone);
+        }
         Ok(keys)
     }
 }

@@ -28,7 +28,7 @@ pub use keys::Entry;
 pub(crate) use keys::{Room, Span};
 pub use leases::Lease;
 pub use transaction::check_transaction;
-pub(crate) use transaction::{only_reads, puts, reads_history};
+pub(crate) use transaction::{only_reads, puts};
 
 use crate::proto::etcdserverpb::permission::Type;
 use crate::proto::etcdserverpb::request_op::Request as Op;
@@ -64,6 +64,8 @@ pub(crate) const NO_LEASE: &str = "etcdserver: requested lease not found";
 pub(crate) const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 const TOO_LARGE: &str = "the answer to this transaction is too large, so nothing was done: one that may write can have \
                          4 MB. Read large ranges with requests of their own";
+const TOO_SLOW: &str = "this transaction would read too many values or too much history, so nothing was done: one that \
+                        may write can read 64 MB. Do that with requests that only read";
 
 /// How much history is kept if no client compacts it. It is an argument of each call, so that all
 /// nodes compact alike even while their configurations differ.
@@ -108,6 +110,8 @@ pub(crate) enum Error {
     Refused(Refusal),
     /// The answer needs at least so many bytes, which is more than its [`Room`].
     TooLarge(usize),
+    /// It would read more from the disk than its [`Room`] allows.
+    TooSlow,
     Disk(DiskError),
 }
 
@@ -126,13 +130,13 @@ impl From<DiskError> for Error {
 impl Error {
     /// What the client is told, unless it is this node that has failed.
     pub(crate) fn into_refusal(self) -> Result<Refusal, DiskError> {
-        match self {
-            Error::Refused(refusal) => Ok(refusal),
-            Error::TooLarge(_) => {
-                Ok(Refusal { code: Code::ResourceExhausted as i32, message: TOO_LARGE.into() })
-            }
-            Error::Disk(error) => Err(error),
-        }
+        let message = match self {
+            Error::Refused(refusal) => return Ok(refusal),
+            Error::Disk(error) => return Err(error),
+            Error::TooLarge(_) => TOO_LARGE,
+            Error::TooSlow => TOO_SLOW,
+        };
+        Ok(Refusal { code: Code::ResourceExhausted as i32, message: message.into() })
     }
 }
 
@@ -413,10 +417,8 @@ impl Store {
     ///
     /// # Errors
     /// If the disk fails.
-    pub fn changes(
-        &self, from: i64,
-    ) -> Result<impl Iterator<Item = Result<Change, DiskError>>, DiskError> {
-        Ok(self.history.changes(self.history.sequence_of(from)?..self.history.end()))
+    pub fn changes(&self, from: i64) -> Result<Vec<Change>, DiskError> {
+        self.history.changes(self.history.sequence_of(from)?..self.history.end()).collect()
     }
 
     pub(crate) fn history(&self) -> &History {

@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex};
 
 /// The cache has at most so many ranges.
 const MAX_RANGES: usize = 8;
-/// A range is worth caching if so many changes had to be read for it.
-const MIN_CHANGES: u64 = 1000;
+/// The ranges beside the newest one differ from the index in at most so many keys together.
+const MAX_UNDONE: usize = 200_000;
 /// A range is dropped when it was not used for so many milliseconds. With each write, it shares
 /// less of its memory with the index.
 const MAX_IDLE: u64 = 10_000;
@@ -22,6 +22,7 @@ struct OldRange {
     start: Vec<u8>,
     end: Vec<u8>,
     keys: Keys,
+    undone: usize,
     /// In cluster time.
     used_at: u64,
 }
@@ -38,15 +39,16 @@ impl OldKeys {
         Some(range.keys.clone())
     }
 
-    /// Caches a range for which so many changes were read, if that is worth it.
-    pub(super) fn offer(&self, revision: i64, span: Span, now: u64, keys: &Keys, changes: u64) {
-        if changes < MIN_CHANGES || span.end.is_empty() {
-            return;
-        }
+    /// Caches a range in which so many keys were undone.
+    pub(super) fn insert(&self, revision: i64, span: Span, now: u64, keys: Keys, undone: usize) {
         let (start, end) = (span.start.to_vec(), span.end.to_vec());
         let mut ranges = lock(&self.0);
-        ranges.push_front(OldRange { revision, start, end, keys: keys.clone(), used_at: now });
-        ranges.truncate(MAX_RANGES);
+        while ranges.len() >= MAX_RANGES
+            || ranges.iter().map(|range| range.undone).sum::<usize>() > MAX_UNDONE
+        {
+            ranges.pop_front();
+        }
+        ranges.push_back(OldRange { revision, start, end, keys, undone, used_at: now });
     }
 
     pub(super) fn expire(&self, now: u64) {

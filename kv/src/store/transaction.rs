@@ -9,7 +9,7 @@ use crate::proto::etcdserverpb::{
 };
 use crate::proto::kv::Refusal;
 use crate::proto::kv::outcome::Result as Answer;
-use crate::store::{DiskError, Entry, Error, Key, NO_LEASE, Room, Span, Store, refuse};
+use crate::store::{Entry, Error, Key, NO_LEASE, Room, Span, Store, refuse};
 use prost::Message;
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -17,6 +17,10 @@ use tonic::Code;
 
 /// The answer to a write has at most so many bytes, because it travels between the nodes.
 const MAX_ANSWER: usize = 4 << 20;
+/// A write reads at most so many bytes beside its answer, because all other writes wait meanwhile.
+const MAX_READS: usize = 64 << 20;
+/// To find a value on the disk takes about as long as to read so many bytes.
+const ROW_BYTES: usize = 1000;
 /// The answer to a transaction that only reads may have so many bytes more than all keys and
 /// values.
 const MORE_THAN_ALL: usize = 64 << 20;
@@ -42,7 +46,8 @@ enum Step {
 impl Store {
     /// Answers a transaction that only reads.
     pub(crate) fn look(&self, txn: TxnRequest, room: &mut Room) -> Result<TxnResponse, Error> {
-        match self.clone().carry_out_plan(self.plan(txn)?, self.revision + 1, room) {
+        let plan = self.plan(txn, room)?;
+        match self.clone().carry_out_plan(plan, self.revision + 1, room) {
             Err(error @ Error::TooLarge(bytes))
                 if bytes > self.size_with_history() as usize + MORE_THAN_ALL =>
             {
@@ -55,12 +60,13 @@ impl Store {
     /// Carries out a transaction, or nothing of it. If its answer has more than `answer_limit`
     /// bytes, nothing is done either, and the node may ask again when it has memory for them.
     pub(super) fn write(&mut self, txn: TxnRequest, answer_limit: u64) -> Result<Answer, Error> {
-        let plan = self.plan(txn)?;
+        let mut room = Room::new(MAX_ANSWER, MAX_READS);
+        let plan = self.plan(txn, &mut room)?;
         // A single put has a short answer, and is refused before it changes anything.
         let is_single_put =
             matches!(plan.steps[..], [Step::Put(PutRequest { prev_kv: false, .. })]);
         let before = if is_single_put { None } else { Some(self.clone()) };
-        let mut room = Room::new(MAX_ANSWER);
+
         let failure = match self.carry_out_plan(plan, self.revision + 1, &mut room) {
             Ok(mut answer) if is_single_put || answer.encoded_len() as u64 <= answer_limit => {
                 self.finish_write();
@@ -77,10 +83,10 @@ impl Store {
     }
 
     /// Decides all compares, also those of inner transactions, before anything is written.
-    fn plan(&self, txn: TxnRequest) -> Result<Plan, DiskError> {
+    fn plan(&self, txn: TxnRequest, room: &mut Room) -> Result<Plan, Error> {
         let mut succeeded = true;
         for compare in &txn.compare {
-            succeeded = succeeded && self.holds(compare)?;
+            succeeded = succeeded && self.holds(compare, room)?;
         }
         let mut steps = Vec::new();
         for RequestOp { request } in if succeeded { txn.success } else { txn.failure } {
@@ -88,7 +94,7 @@ impl Store {
                 Some(Op::RequestRange(range)) => Step::Range(range),
                 Some(Op::RequestPut(put)) => Step::Put(put),
                 Some(Op::RequestDeleteRange(delete)) => Step::Delete(delete),
-                Some(Op::RequestTxn(txn)) => Step::Nested(self.plan(txn)?),
+                Some(Op::RequestTxn(txn)) => Step::Nested(self.plan(txn, room)?),
                 None => continue,
             });
         }
@@ -97,20 +103,50 @@ impl Store {
 
     /// Whether all keys of the range fulfil a compare. No key at all counts as one without value
     /// and with zeros.
-    fn holds(&self, compare: &Compare) -> Result<bool, DiskError> {
-        let needs_value = compare.target() == CompareTarget::Value;
-        let fulfils = |entry: &Entry| match needs_value {
-            true => self.value(entry).map(|value| fulfils(entry, &value, compare)),
-            false => Ok(fulfils(entry, &[], compare)),
-        };
+    fn holds(&self, compare: &Compare, room: &mut Room) -> Result<bool, Error> {
         let mut is_empty = true;
         for (_, entry) in self.span(Span::new(&compare.key, &compare.range_end)) {
             is_empty = false;
-            if !fulfils(entry)? {
+            if !self.fulfils(entry, compare, room)? {
                 return Ok(false);
             }
         }
-        Ok(!is_empty || (!needs_value && fulfils(&Entry::default())?))
+        let has_value = compare.target() == CompareTarget::Value;
+        Ok(!is_empty || (!has_value && self.fulfils(&Entry::default(), compare, room)?))
+    }
+
+    fn fulfils(&self, entry: &Entry, compare: &Compare, room: &mut Room) -> Result<bool, Error> {
+        let (number, value): (i64, &[u8]) = match &compare.target_union {
+            Some(
+                TargetUnion::Version(number)
+                | TargetUnion::CreateRevision(number)
+                | TargetUnion::ModRevision(number)
+                | TargetUnion::Lease(number),
+            ) => (*number, &[]),
+            Some(TargetUnion::Value(value)) => (0, value),
+            None => (0, &[]),
+        };
+        let is_equality =
+            matches!(compare.result(), CompareResult::Equal | CompareResult::NotEqual);
+        let order = match compare.target() {
+            CompareTarget::Version => entry.version.cmp(&number),
+            CompareTarget::Create => entry.created.cmp(&number),
+            CompareTarget::Mod => entry.modified.cmp(&number),
+            CompareTarget::Lease => entry.lease.cmp(&number),
+            CompareTarget::Value if is_equality && entry.value_bytes != value.len() => {
+                entry.value_bytes.cmp(&value.len())
+            }
+            CompareTarget::Value => {
+                room.read(ROW_BYTES + entry.value_bytes)?;
+                self.value(entry)?[..].cmp(value)
+            }
+        };
+        Ok(match compare.result() {
+            CompareResult::Equal => order.is_eq(),
+            CompareResult::Greater => order.is_gt(),
+            CompareResult::Less => order.is_lt(),
+            CompareResult::NotEqual => order.is_ne(),
+        })
     }
 
     fn carry_out_plan(
@@ -177,35 +213,6 @@ impl Store {
     }
 }
 
-fn fulfils(entry: &Entry, value: &[u8], compare: &Compare) -> bool {
-    let number = match &compare.target_union {
-        Some(
-            TargetUnion::Version(number)
-            | TargetUnion::CreateRevision(number)
-            | TargetUnion::ModRevision(number)
-            | TargetUnion::Lease(number),
-        ) => *number,
-        _ => 0,
-    };
-    let other_value: &[u8] = match &compare.target_union {
-        Some(TargetUnion::Value(value)) => value,
-        _ => &[],
-    };
-    let order = match compare.target() {
-        CompareTarget::Version => entry.version.cmp(&number),
-        CompareTarget::Create => entry.created.cmp(&number),
-        CompareTarget::Mod => entry.modified.cmp(&number),
-        CompareTarget::Lease => entry.lease.cmp(&number),
-        CompareTarget::Value => value.cmp(other_value),
-    };
-    match compare.result() {
-        CompareResult::Equal => order.is_eq(),
-        CompareResult::Greater => order.is_gt(),
-        CompareResult::Less => order.is_lt(),
-        CompareResult::NotEqual => order.is_ne(),
-    }
-}
-
 /// The operations of a transaction, without those of inner ones.
 fn operations(txn: &TxnRequest) -> impl Iterator<Item = &Op> {
     txn.success.iter().chain(&txn.failure).filter_map(|operation| operation.request.as_ref())
@@ -216,15 +223,6 @@ pub(crate) fn only_reads(txn: &TxnRequest) -> bool {
     operations(txn).all(|operation| match operation {
         Op::RequestRange(_) => true,
         Op::RequestTxn(txn) => only_reads(txn),
-        _ => false,
-    })
-}
-
-/// Whether any branch of a transaction reads an old revision.
-pub(crate) fn reads_history(txn: &TxnRequest) -> bool {
-    operations(txn).any(|operation| match operation {
-        Op::RequestRange(range) => range.revision > 0,
-        Op::RequestTxn(txn) => reads_history(txn),
         _ => false,
     })
 }

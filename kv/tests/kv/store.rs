@@ -1,11 +1,13 @@
 //! The replicated state, without a cluster.
 
 use bytes::Bytes;
+use kv::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use kv::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use kv::proto::etcdserverpb::request_op::Request as Op;
 use kv::proto::etcdserverpb::response_op::Response;
 use kv::proto::etcdserverpb::{
-    CompactRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseId, PutRequest, RangeRequest,
-    RangeResponse, RequestOp, TxnRequest, TxnResponse,
+    CompactRequest, Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseId, PutRequest,
+    RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse,
 };
 use kv::proto::kv::caller::Credential;
 use kv::proto::kv::command::Action;
@@ -200,7 +202,7 @@ fn a_transaction_that_fails_changes_nothing() {
     assert_eq!(refused.unwrap_err(), "etcdserver: requested lease not found");
     assert_eq!(read(&mut store, 0).unwrap(), before);
     assert_eq!((store.revision(), store.bytes()), (2, 2));
-    assert_eq!(store.changes(0).unwrap().count(), 1);
+    assert_eq!(store.changes(0).unwrap().len(), 1);
 }
 
 fn range_op(key: &str) -> Op {
@@ -286,9 +288,9 @@ fn an_export_and_a_checkpoint_have_everything() {
     act(&mut store, Action::AddRole("reader".into()));
     compact(&mut store, 4);
 
-    let bytes = store.export();
     let size = store.size_with_history();
     let revisions = [0, 3, 4, 5, 6].map(|revision| read(&mut store, revision));
+    let bytes = store.export();
     store.checkpoint();
     for mut loaded in [Replica::imported(&bytes).unwrap().reopened(), store.reopened()] {
         assert_eq!((loaded.export(), loaded.size_with_history()), (bytes.clone(), size));
@@ -394,6 +396,47 @@ fn the_pages_of_an_old_revision_add_up_to_it() {
 }
 
 #[test]
+fn a_write_reads_a_bounded_amount_beside_its_answer() {
+    let mut store = Replica::new();
+    for letter in 0..6 {
+        put(&mut store, &format!("key{letter}"), &megabyte(letter));
+    }
+    let greatest = RangeRequest {
+        key: "key".into(),
+        range_end: "kez".into(),
+        limit: 1,
+        sort_target: SortTarget::Value.into(),
+        sort_order: SortOrder::Descend.into(),
+        ..RangeRequest::default()
+    };
+    assert_eq!(range_of(&mut store, greatest).unwrap().kvs[0].key, "key5");
+    let mut compare = |result: CompareResult| {
+        let compare = Compare {
+            key: "key".into(),
+            range_end: "kez".into(),
+            target: CompareTarget::Value.into(),
+            result: result.into(),
+            target_union: Some(TargetUnion::Value("a".into())),
+        };
+        act(
+            &mut store,
+            Action::Txn(TxnRequest { compare: vec![compare; 11], ..Default::default() }),
+        )
+    };
+    assert!(matches!(compare(CompareResult::NotEqual), Answer::Txn(answer) if answer.succeeded));
+    let Answer::Refusal(refusal) = compare(CompareResult::Greater) else { panic!() };
+    assert!(refusal.message.contains("would read too many values"), "{refusal:?}");
+}
+
+#[test]
+fn a_file_whose_creation_was_interrupted_does_not_count() {
+    let dir = TempDir::new().unwrap();
+    std::fs::write(dir.path().join("store.new"), [0; 4096]).unwrap();
+    DurableStore::open(dir.path()).unwrap();
+    assert_eq!(std::fs::read_dir(&dir).unwrap().count(), 1);
+}
+
+#[test]
 fn a_corrupt_value_is_never_served_and_stops_the_node() {
     let mut store = Replica::new();
     put(&mut store, "a", "The quick brown fox.");
@@ -478,7 +521,7 @@ fn a_lease_ends_in_time_but_not_while_the_cluster_is_away() {
     expire(&mut store, 2, 3605);
     assert!(store.get(b"short").is_none());
     assert!(store.get(b"long").is_some() && store.get(b"moved").is_some());
-    let latest = store.changes(store.revision()).unwrap().next().unwrap().unwrap();
+    let latest = store.changes(store.revision()).unwrap().remove(0);
     assert!(
         latest.new.is_none() && *latest.key == *b"short",
         "clients that watch get the deletion"

@@ -1,0 +1,116 @@
+//! hiqlite. Its servers and clients are the program in `benchmarks/hiqlite`, which describes their
+//! configuration. Reads are not measured, because those of its cache are not linearizable.
+
+use crate::load::{Load, Result, Run, retry};
+use crate::process::{Process, build};
+use crate::{Fault, System};
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpStream;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+/// Clients in a process of their own, as with the other systems.
+pub const REMOTE: System = System {
+    name: "hiqlite",
+    start: |dir| start(dir, "immediate"),
+    write: write_remote,
+    read: None,
+    failover: None,
+    has_etcd_api: false,
+};
+
+/// Clients in the leader's process, as its documentation recommends. They need no connection, and
+/// their CPU time counts as that of the server.
+pub const EMBEDDED: System =
+    System { name: "hiqlite-embedded", write: write_embedded, failover: Some(failover), ..REMOTE };
+
+/// Embedded, with its default `log_sync`: it acknowledges writes before they are fsynced.
+pub const ASYNC: System = System {
+    name: "hiqlite-async",
+    start: |dir| start(dir, "interval_200"),
+    failover: None,
+    ..EMBEDDED
+};
+
+const CONTROL_ADDRESSES: [&str; 3] = ["127.0.0.1:7361", "127.0.0.1:7362", "127.0.0.1:7363"];
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+
+fn workspace() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../hiqlite")
+}
+
+fn program() -> PathBuf {
+    workspace().join("target/release/hiqlite-peer")
+}
+
+fn start(dir: &Path, log_sync: &str) -> Result<Vec<Process>> {
+    build(&workspace(), "hiqlite-peer")?;
+    let mut processes = Vec::new();
+    for (index, address) in CONTROL_ADDRESSES.iter().enumerate() {
+        let id = (index + 1).to_string();
+        let mut command = Command::new(program());
+        command.args(["serve", &id, log_sync]).arg(dir.join(&id)).arg(address);
+        processes.push(Process::spawn(command)?);
+    }
+    retry(leader)?;
+    Ok(processes)
+}
+
+fn request(server: usize, request: &str) -> Result<String> {
+    let mut stream = TcpStream::connect(CONTROL_ADDRESSES[server])?;
+    stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+    stream.write_all(format!("{request}\n").as_bytes())?;
+    let mut response = String::new();
+    if BufReader::new(stream).read_line(&mut response)? == 0 {
+        return Err(format!("hiqlite has not responded to `{request}`").into());
+    }
+    Ok(response)
+}
+
+/// The index of the leader, if all servers agree on it.
+fn leader() -> Result<usize> {
+    let mut ids = Vec::new();
+    for server in 0..CONTROL_ADDRESSES.len() {
+        ids.push(request(server, "leader")?.trim().parse::<usize>()?);
+    }
+    ids.dedup();
+    match ids[..] {
+        [id] if id > 0 => Ok(id - 1),
+        _ => Err("hiqlite has no leader".into()),
+    }
+}
+
+fn write_remote(load: &Load) -> Result<Run> {
+    let mut command = Command::new(program());
+    command.args(["write", &load.clients.to_string(), &load.in_flight.to_string()]);
+    command.arg(load.duration.as_millis().to_string());
+    let output = command.stderr(Stdio::inherit()).output()?;
+    parse_run(&String::from_utf8(output.stdout)?)
+}
+
+fn write_embedded(load: &Load) -> Result<Run> {
+    let tasks = load.clients * load.in_flight;
+    let milliseconds = load.duration.as_millis();
+    parse_run(&request(retry(leader)?, &format!("write {tasks} {milliseconds}"))?)
+}
+
+/// Parses the elapsed time and then the latencies, in microseconds.
+fn parse_run(line: &str) -> Result<Run> {
+    let mut durations = Vec::new();
+    for word in line.split_whitespace() {
+        durations.push(Duration::from_micros(word.parse()?));
+    }
+    let (elapsed, latencies) = durations.split_first().ok_or("hiqlite's client has failed")?;
+    Run::new(*elapsed, latencies.to_vec())
+}
+
+fn failover(fault: Fault) -> Result<Duration> {
+    let leader = retry(leader)?;
+    let follower = (leader + 1) % CONTROL_ADDRESSES.len();
+    request(follower, "probe")?;
+    fault(leader)?;
+    let started = Instant::now();
+    request(follower, "probe")?;
+    Ok(started.elapsed())
+}
