@@ -7,35 +7,35 @@
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/kv-clients
-folder=$(mktemp -d)
+dir=$(mktemp -d)
 if [ -z "${KV:-}" ]; then
     (cd "$here" && cargo build --release -p kv)
     KV=$here/../../target/release/kv
 fi
 # The clients talk to the first node. The third one leads.
-export PORT=23791 KV_NODES=127.0.0.1:23791 PATH=$folder:$PATH
-trap 'kill -9 $(cat "$folder"/*.pid) 2>/dev/null || true; rm -rf "$folder"' EXIT
+export PORT=23791 KV_NODES=127.0.0.1:23791 PATH=$dir:$PATH
+trap 'kill -9 $(cat "$dir"/*.pid) 2>/dev/null || true; rm -rf "$dir"' EXIT
 
-cat >"$folder/cluster.yaml" <<END
+cat >"$dir/cluster.yaml" <<END
 cluster: clients
-data_directory: $folder
+data_directory: $dir
 nodes:
   - { name: node1, id: 1, raft: "127.0.0.1:23801", http: "127.0.0.1:23791" }
   - { name: node2, id: 2, raft: "127.0.0.1:23802", http: "127.0.0.1:23792" }
   - { name: node3, id: 3, raft: "127.0.0.1:23803", http: "127.0.0.1:23793" }
 END
-cat >"$folder/kill-leader" <<END
+cat >"$dir/kill-leader" <<END
 #!/bin/sh
 set -e
-kill -9 \$(cat "$folder/node3.pid")
-touch "$folder/killed"
+kill -9 \$(cat "$dir/node3.pid")
+touch "$dir/killed"
 "$KV" put "has a leader" yes >/dev/null
 END
-chmod +x "$folder/kill-leader"
+chmod +x "$dir/kill-leader"
 
 start() {
-    "$KV" serve --config "$folder/cluster.yaml" --name "$1" >>"$folder/$1.log" 2>&1 &
-    echo $! >"$folder/$1.pid"
+    "$KV" serve --config "$dir/cluster.yaml" --name "$1" >>"$dir/$1.log" 2>&1 &
+    echo $! >"$dir/$1.pid"
     # Otherwise the shell reports each process that is killed.
     disown
 }
@@ -73,6 +73,6 @@ for client in ${@:-etcdctl etcd3 etcd3gw aetcd node rust}; do
     "$KV" put "has a leader" yes >/dev/null
     "$KV" transfer node3 >/dev/null
     try $client
-    rm "$folder/killed"
+    rm "$dir/killed"
     echo "$client works"
 done

@@ -27,7 +27,7 @@ HERE = pathlib.Path(__file__).parent
 PROTO = HERE.parent / "proto"
 PROTOCOLS = ["etcdserverpb.proto", "v3lockpb.proto", "v3electionpb.proto", "health.proto"]
 QUIET = 0.6        # seconds without an answer after which a recording goes on
-PATIENCE = 6       # seconds that a comparison waits for an answer
+TIMEOUT = 6       # seconds that a comparison waits for an answer
 REVISIONS = {"revision", "create_revision", "mod_revision", "compact_revision", "min_mod_revision", "max_mod_revision",
              "min_create_revision", "max_create_revision", "start_revision", "rev"}
 MEASURED = {"raft_term", "cluster_id", "member_id", "memberID", "dbSize", "dbSizeInUse", "leader", "raftIndex",
@@ -179,7 +179,7 @@ class Run:
         self.address, self.protocol = address, protocol
         self.channel = grpc.insecure_channel(address, options=[("grpc.max_receive_message_length", -1)])
         self.tokens, self.sends, self.ends = {}, {}, []
-        self.patience = PATIENCE
+        self.patience = TIMEOUT
         self.answers = queue.Queue()
         self.names = Names(self.call("Range", {"key": "x"}, names=Names(0))["header"]["revision"])
 
@@ -192,7 +192,7 @@ class Run:
         fill = lambda data: Protocol.fill(request(), data, names or self.names)
         metadata = [("token", self.tokens[user])] if user else None
         if label is None and kind == "unary_unary":
-            return Protocol.to_dict(call(fill(data), timeout=PATIENCE, metadata=metadata))
+            return Protocol.to_dict(call(fill(data), timeout=TIMEOUT, metadata=metadata))
         if method.client_streaming:
             messages = queue.Queue()
             self.sends[label] = lambda data: messages.put(fill(data))
@@ -214,7 +214,7 @@ class Run:
         threading.Thread(target=read, daemon=True).start()
 
     def post(self, method, path, data, label):
-        connection = http.client.HTTPConnection(self.address, timeout=PATIENCE if label is None else None)
+        connection = http.client.HTTPConnection(self.address, timeout=TIMEOUT if label is None else None)
         connection.request(method, path, json.dumps(self.names.to_http(data, path=path)) if method == "POST" else None)
 
         def read():
@@ -332,13 +332,13 @@ def parse(text):
 @contextlib.contextmanager
 def fresh_etcd():
     """Starts the `etcd` of the PATH with an empty store, and yields its address."""
-    with tempfile.TemporaryDirectory() as folder, socket.socket() as free:
+    with tempfile.TemporaryDirectory() as directory, socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         address = "127.0.0.1:%d" % free.getsockname()[1]
         free.close()
-        with open(folder + "/log", "w") as log:
+        with open(directory + "/log", "w") as log:
             server = subprocess.Popen(
-                ["etcd", "--data-dir", folder + "/data", "--listen-peer-urls", "http://127.0.0.1:0",
+                ["etcd", "--data-dir", directory + "/data", "--listen-peer-urls", "http://127.0.0.1:0",
                  "--listen-client-urls", "http://" + address, "--advertise-client-urls", "http://" + address],
                 stdout=log, stderr=log)
         try:

@@ -14,7 +14,7 @@ from urllib.parse import quote, urlsplit
 
 ENDPOINTS = [urlsplit(one if "://" in one else "http://" + one) for one in sys.argv[1].split(",")]
 AUTHORITY, CERTIFICATE, KEY = (os.environ.get("ETCDCTL_" + name) for name in ("CACERT", "CERT", "KEY"))
-FOLDER = tempfile.mkdtemp(prefix="kubernetes-")
+DIR = tempfile.mkdtemp(prefix="kubernetes-")
 PREFIX = "/check-" + secrets.token_hex(4)
 TOKEN = secrets.token_hex(16)
 # After this many seconds, no further check begins.
@@ -66,7 +66,7 @@ def free_port():
 
 
 def start(name, *command):
-    with open(f"{FOLDER}/{name}.log", "w") as log:
+    with open(f"{DIR}/{name}.log", "w") as log:
         processes.append(subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log))
     return processes[-1]
 
@@ -132,11 +132,11 @@ class Api:
 
     def __init__(self, name, *flags):
         self.name, self.port, self.relay, self.local = name, free_port(), Relay(), threading.local()
-        if not os.path.exists(f"{FOLDER}/accounts.key"):
-            subprocess.run(["openssl", "genrsa", "-out", f"{FOLDER}/accounts.key"], check=True, capture_output=True)
-            with open(f"{FOLDER}/tokens.csv", "w") as file:
+        if not os.path.exists(f"{DIR}/accounts.key"):
+            subprocess.run(["openssl", "genrsa", "-out", f"{DIR}/accounts.key"], check=True, capture_output=True)
+            with open(f"{DIR}/tokens.csv", "w") as file:
                 file.write(f"{TOKEN},admin,admin,system:masters\n")
-        self.config = f"{FOLDER}/{name}.config"
+        self.config = f"{DIR}/{name}.config"
         with open(self.config, "w") as file:
             cluster = {"server": f"https://127.0.0.1:{self.port}", "insecure-skip-tls-verify": True}
             json.dump({"apiVersion": "v1", "kind": "Config", "current-context": "it",
@@ -148,8 +148,8 @@ class Api:
             *(f"--etcd-{flag}={path}" for flag, path in files.items() if path),
             "--bind-address=127.0.0.1", "--advertise-address=127.0.0.1", f"--secure-port={self.port}",
             "--endpoint-reconciler-type=none", "--service-cluster-ip-range=10.96.0.0/16", "--authorization-mode=RBAC",
-            f"--cert-dir={FOLDER}/{name}", f"--token-auth-file={FOLDER}/tokens.csv", "--service-account-issuer=https://localhost",
-            f"--service-account-key-file={FOLDER}/accounts.key", f"--service-account-signing-key-file={FOLDER}/accounts.key", *flags)
+            f"--cert-dir={DIR}/{name}", f"--token-auth-file={DIR}/tokens.csv", "--service-account-issuer=https://localhost",
+            f"--service-account-key-file={DIR}/accounts.key", f"--service-account-signing-key-file={DIR}/accounts.key", *flags)
 
     def wait_until_ready(self):
         def is_ready():
@@ -162,7 +162,7 @@ class Api:
         need(self.process.poll() is None, "kube-apiserver has ended: " + self.log().strip().rsplit("\n", 1)[-1])
 
     def log(self):
-        with open(f"{FOLDER}/{self.name}.log", errors="replace") as file:
+        with open(f"{DIR}/{self.name}.log", errors="replace") as file:
             return file.read()
 
     def connect(self):
@@ -217,7 +217,7 @@ class Api:
         return sum(float(line.rsplit(" ", 1)[1]) for line in lines if all(label in line for label in labels))
 
     def kubectl(self, *words):
-        done = subprocess.run(["kubectl", "--kubeconfig", self.config, "--cache-dir", FOLDER + "/kubectl", *words],
+        done = subprocess.run(["kubectl", "--kubeconfig", self.config, "--cache-dir", DIR + "/kubectl", *words],
                               stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=40)
         need(done.returncode == 0, f"kubectl {words[0]}: {done.stderr}")
         return done.stdout
@@ -248,9 +248,9 @@ def finish():
     except (OSError, http.client.HTTPException):
         pass
     if os.environ.get("KEEP_LOGS"):
-        print("the logs are in", FOLDER, file=sys.stderr)
+        print("the logs are in", DIR, file=sys.stderr)
     else:
-        shutil.rmtree(FOLDER)
+        shutil.rmtree(DIR)
 
 
 def run(checks):

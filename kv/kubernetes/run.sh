@@ -22,9 +22,9 @@ cache=${XDG_CACHE_HOME:-$HOME/.cache}/kubernetes-1.34.3
 PATH=$PATH:$cache/bin
 command -v kube-apiserver >/dev/null || micromamba create --yes --quiet --prefix "$cache" --channel conda-forge \
     kubernetes-server=1.34.3 kubernetes-client=1.34.3
-folder=$(mktemp -d)
-trap 'kill -9 $(cat "$folder"/*.pid) 2>/dev/null || true; rm -rf "$folder"' EXIT
-cd "$folder"
+dir=$(mktemp -d)
+trap 'kill -9 $(cat "$dir"/*.pid) 2>/dev/null || true; rm -rf "$dir"' EXIT
+cd "$dir"
 
 start() {
     "$KV" serve --config cluster.yaml --name "$1" >>"$1.log" 2>&1 &
@@ -41,7 +41,7 @@ plain)
     scheme=http
     ;;
 init)
-    export ETCDCTL_CACERT=$folder/ca.pem ETCDCTL_CERT=$folder/apiserver.pem ETCDCTL_KEY=$folder/apiserver.key
+    export ETCDCTL_CACERT=$dir/ca.pem ETCDCTL_CERT=$dir/apiserver.pem ETCDCTL_KEY=$dir/apiserver.key
     ;;
 kubeadm)
     cat >kubeadm.yaml <<END
@@ -52,7 +52,7 @@ localAPIEndpoint: { advertiseAddress: 192.0.2.1 }
 apiVersion: kubeadm.k8s.io/v1beta4
 kind: ClusterConfiguration
 kubernetesVersion: v1.34.3
-certificatesDir: $folder/pki
+certificatesDir: $dir/pki
 END
     for certificate in etcd-ca etcd-server apiserver-etcd-client; do
         kubeadm init phase certs $certificate --config kubeadm.yaml >/dev/null
@@ -66,8 +66,8 @@ tls:
   clients: true
   require_client_certificates: true
 END
-    export ETCDCTL_CACERT=$folder/pki/etcd/ca.crt
-    export ETCDCTL_CERT=$folder/pki/apiserver-etcd-client.crt ETCDCTL_KEY=$folder/pki/apiserver-etcd-client.key
+    export ETCDCTL_CACERT=$dir/pki/etcd/ca.crt
+    export ETCDCTL_CERT=$dir/pki/apiserver-etcd-client.crt ETCDCTL_KEY=$dir/pki/apiserver-etcd-client.key
     ;;
 *) echo "there is no mode $mode; use plain, init or kubeadm" >&2 && exit 2 ;;
 esac

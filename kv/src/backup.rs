@@ -103,9 +103,9 @@ pub fn restore_backup(config: &Config, name: &str, backup: &Path) -> io::Result<
                        restore the other nodes";
         return Err(io::Error::other(problem));
     }
-    let folder = config.data_directory.join(name);
-    if folder.exists() {
-        let problem = format!("it is not new; move {} away first", folder.display());
+    let dir = config.data_directory.join(name);
+    if dir.exists() {
+        let problem = format!("it is not new; move {} away first", dir.display());
         return Err(io::Error::other(problem));
     }
     let plain = unpack(backup, &config.data_directory)?;

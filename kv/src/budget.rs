@@ -47,7 +47,7 @@ pub(crate) struct Budget {
     small_limit: usize,
     accounts: Mutex<Vec<Weak<Account>>>,
     /// How long a request waits for memory before it is refused.
-    patience: Duration,
+    max_wait: Duration,
 }
 
 /// A part of the budget for which requests wait in order.
@@ -116,7 +116,7 @@ fn register<T>(list: &Mutex<Vec<Weak<T>>>, element: &Arc<T>) {
 
 impl Budget {
     /// A budget of so many bytes, with the share of the node.
-    pub(crate) fn new(bytes: usize, patience: Duration) -> Arc<Budget> {
+    pub(crate) fn new(bytes: usize, max_wait: Duration) -> Arc<Budget> {
         Arc::new(Budget {
             requests: Share::new(bytes / 8),
             writes: Share::new(bytes / 8),
@@ -124,7 +124,7 @@ impl Budget {
             small_bytes: AtomicUsize::new(0),
             small_limit: bytes / 4,
             accounts: Mutex::default(),
-            patience,
+            max_wait,
         })
     }
 
@@ -182,8 +182,8 @@ impl Share {
         Ok(Charge { _permit: permit.map_err(|_| too_many_requests())?, bytes, transfer: None })
     }
 
-    async fn charge_within(&self, bytes: usize, patience: Duration) -> Result<Charge, Status> {
-        timeout(patience, self.charge(bytes)).await.map_err(|_| too_many_requests())?
+    async fn charge_within(&self, bytes: usize, max_wait: Duration) -> Result<Charge, Status> {
+        timeout(max_wait, self.charge(bytes)).await.map_err(|_| too_many_requests())?
     }
 
     /// From now on, a connection has limited time to give the charge back: `extra`, and the time
@@ -274,7 +274,7 @@ impl RequestMemory {
                 let place = self.account().unread_requests.try_acquire();
                 let _place = place.map_err(|_| too_many_requests())?;
                 let _unread = self.charge_small(unread);
-                budget.requests.charge_within(bytes, budget.patience).await?
+                budget.requests.charge_within(bytes, budget.max_wait).await?
             }
         };
         budget.requests.begin_transfer(&mut charge, self.account(), Duration::ZERO);
@@ -284,13 +284,13 @@ impl RequestMemory {
     /// A large request has arrived. It now has time to wait for memory, and to be carried out.
     pub(crate) fn request_has_arrived(&self, charge: &mut Charge) {
         let budget = self.budget();
-        budget.requests.begin_transfer(charge, self.account(), 4 * budget.patience);
+        budget.requests.begin_transfer(charge, self.account(), 4 * budget.max_wait);
     }
 
     /// Waits until a write may be proposed.
     pub(crate) async fn charge_write(&self, bytes: usize) -> Result<Charge, Status> {
         let budget = self.budget();
-        budget.writes.charge_within(bytes + REQUEST_OVERHEAD, budget.patience).await
+        budget.writes.charge_within(bytes + REQUEST_OVERHEAD, budget.max_wait).await
     }
 
     /// Waits until a write may have a large answer. Give the charge to [`Self::attach`] when the
@@ -359,7 +359,7 @@ mod tests {
     use tokio::time::advance;
 
     const BYTES: usize = 8 << 20;
-    const PATIENCE: Duration = Duration::from_secs(5);
+    const TIMEOUT: Duration = Duration::from_secs(5);
 
     fn is_evicted(account: &Account) -> bool {
         account.evicted().now_or_never().is_some()
@@ -372,7 +372,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn unread_answers_delay_only_large_ones_and_cost_their_connection() {
-        let budget = Budget::new(BYTES, PATIENCE);
+        let budget = Budget::new(BYTES, TIMEOUT);
         let stalled = budget.open_account();
         let first = answer(&stalled.begin_request(), BYTES / 10).await;
         let second = answer(&stalled.begin_request(), BYTES / 10).await;
@@ -396,7 +396,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_request_that_has_arrived_is_not_slow() {
-        let budget = Budget::new(BYTES, PATIENCE);
+        let budget = Budget::new(BYTES, TIMEOUT);
         let unfinished = budget.open_account();
         let finished = budget.open_account();
         let _unfinished = unfinished.begin_request().charge_request(BYTES / 16).await.unwrap();
@@ -411,7 +411,7 @@ mod tests {
 
     #[test]
     fn too_many_open_requests_cost_the_connection_that_has_the_most() {
-        let budget = Budget::new(BYTES, PATIENCE);
+        let budget = Budget::new(BYTES, TIMEOUT);
         let greedy = budget.open_account();
         let modest = budget.open_account();
         let fitting = BYTES / 4 / REQUEST_OVERHEAD;

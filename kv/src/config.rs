@@ -31,7 +31,7 @@ pub struct Config {
     /// If the nodes are numbered replicas: what their addresses look like. `nodes` has the
     /// founders.
     pub replicas: Option<Replicas>,
-    /// Each node has a folder of its name in here.
+    /// Each node has a directory of its name in here.
     pub data_directory: PathBuf,
     /// The host at which nodes listen, if it is not that of their addresses.
     pub listen: Option<String>,
@@ -120,7 +120,7 @@ pub struct Limits {
     pub transaction_steps: usize,
     /// The memory budget: bytes that a node spends on requests, answers and replication.
     pub memory_bytes: usize,
-    /// Bytes of memory for keys, values, leases and history. History gives way. When the others
+    /// Bytes for keys, values, leases and history. History gives way. When the others
     /// have this many, puts and new leases are refused.
     pub quota_bytes: u64,
 }
@@ -288,7 +288,7 @@ impl Config {
         }
     }
 
-    /// Reads a file. Paths in it are relative to its folder.
+    /// Reads a file. Paths in it are relative to its directory.
     ///
     /// # Errors
     /// If it cannot be read, or is not a valid configuration.
@@ -299,11 +299,11 @@ impl Config {
             with_file(ConfigError { line: None, file: None, reason })
         })?;
         let mut config = Config::parse(&text).map_err(with_file)?;
-        let folder = file.parent().unwrap_or(Path::new(""));
-        config.data_directory = folder.join(&config.data_directory);
+        let dir = file.parent().unwrap_or(Path::new(""));
+        config.data_directory = dir.join(&config.data_directory);
         if let Some(tls) = &mut config.tls {
             for path in [&mut tls.authority, &mut tls.certificate, &mut tls.key] {
-                *path = folder.join(&*path);
+                *path = dir.join(&*path);
             }
         }
         Ok(config)

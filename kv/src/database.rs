@@ -197,12 +197,12 @@ impl Database {
         let writes = start_writer(new_client(), &config);
         let renewals = start_writer(new_client(), &config);
         let (reads, new_reads) = mpsc::unbounded_channel();
-        let patience = config.request_timeout;
+        let max_wait = config.request_timeout;
         tokio::spawn(answer_reads(
             Batches::new(new_reads),
             client.clone(),
             store.clone(),
-            patience,
+            max_wait,
         ));
         let database = Arc::new(Database {
             config,
@@ -379,8 +379,8 @@ impl Database {
             return Ok(());
         }
         let mut role = self.role.clone();
-        let patience = (2 * self.config.election_timeout.1).saturating_sub(since.elapsed());
-        match timeout(patience, role.wait_for(|role| role.leader.is_some())).await {
+        let max_wait = (2 * self.config.election_timeout.1).saturating_sub(since.elapsed());
+        match timeout(max_wait, role.wait_for(|role| role.leader.is_some())).await {
             Ok(Ok(_)) => Ok(()),
             Err(_) if self.is_running() => Err(Failure::NoLeader),
             _ => Err(Failure::Stopped),
@@ -542,11 +542,11 @@ async fn answer_writes(call: Call<Vec<Bytes>>, waiting: Vec<Write>, _room: Owned
 /// that had arrived before the question.
 async fn answer_reads(
     mut reads: Batches<Reply<Arc<Store>>>, client: DurableStoreClient, mut store: Stores,
-    patience: Duration,
+    max_wait: Duration,
 ) {
     while reads.gather().await {
         let began = Instant::now();
-        let result = timeout(patience, latest_store(&client, &mut store)).await;
+        let result = timeout(max_wait, latest_store(&client, &mut store)).await;
         let is_behind = || {
             Failure::NotDone(
                 "this node is far behind the others, or does not reach the leader".into(),

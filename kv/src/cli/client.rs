@@ -6,6 +6,8 @@ use kv::api::TIMED_OUT;
 use kv::cause;
 use std::error::Error;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 use tokio::time::timeout;
 use tonic::metadata::{Ascii, MetadataValue};
@@ -18,7 +20,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a silent connection is checked.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
 /// A node gets this long for a read, even if less time is left: else it would seem not to answer.
-const SHORTEST_READ: Duration = Duration::from_millis(500);
+const MIN_READ_TIMEOUT: Duration = Duration::from_millis(500);
 /// A write may take this much longer, because an answer that nothing was done is better than none.
 const LAST_ANSWER: Duration = Duration::from_secs(3);
 
@@ -72,6 +74,8 @@ impl TlsFiles {
 #[derive(Clone)]
 pub(crate) struct Client {
     nodes: Vec<Node>,
+    /// The position of the node that has answered last. It is asked first.
+    preferred: Arc<AtomicUsize>,
     /// How long to try.
     pub(crate) timeout: Duration,
     token: Option<MetadataValue<Ascii>>,
@@ -88,7 +92,9 @@ impl Client {
     pub(crate) fn new(
         nodes: &[String], timeout: Duration, tls: &TlsFiles, token: Option<String>,
     ) -> Result<Client, Failure> {
-        let client = Client { nodes: Vec::new(), timeout, token: None, tls: tls.read()? };
+        let preferred = Arc::default();
+        let client =
+            Client { nodes: Vec::new(), preferred, timeout, token: None, tls: tls.read()? };
         match token {
             Some(token) => client.with_token(&token)?.only(nodes),
             None => client.only(nodes),
@@ -102,7 +108,7 @@ impl Client {
 
     /// The same client for other nodes.
     pub(crate) fn only(&self, nodes: &[String]) -> Result<Client, Failure> {
-        let mut client = Client { nodes: Vec::new(), ..self.clone() };
+        let mut client = Client { nodes: Vec::new(), preferred: Arc::default(), ..self.clone() };
         for node in nodes.iter().filter(|node| !node.is_empty()) {
             let address = node.split_once("://").map_or(node.as_str(), |(_, address)| address);
             let address = address.trim_end_matches('/').to_string();
@@ -124,7 +130,10 @@ impl Client {
             Failure::usage("there is no node to ask; name some with --nodes or KV_NODES");
         let mut unknown = None;
         while !self.nodes.is_empty() {
-            for (place, node) in self.nodes.iter().enumerate() {
+            let first = self.preferred.load(Ordering::Relaxed);
+            for asked in 0..self.nodes.len() {
+                let position = (first + asked) % self.nodes.len();
+                let node = &self.nodes[position];
                 let mut left = deadline.saturating_duration_since(Instant::now());
                 if left.is_zero() {
                     // An attempt that may have succeeded matters most.
@@ -132,7 +141,7 @@ impl Client {
                 }
                 left = match repeat {
                     // Time remains to ask the other nodes, if this one does not answer.
-                    Repeat::Yes => SHORTEST_READ.max(left / (self.nodes.len() - place) as u32),
+                    Repeat::Yes => MIN_READ_TIMEOUT.max(left / (self.nodes.len() - asked) as u32),
                     Repeat::No => left + LAST_ANSWER,
                 };
                 let mut request = Request::new(question.clone());
@@ -142,7 +151,10 @@ impl Client {
                 let mut service = service(node.channel.clone());
                 let answer = timeout(left, method(&mut service, request)).await;
                 let status = match answer {
-                    Ok(Ok(answer)) => return Ok(answer.into_inner()),
+                    Ok(Ok(answer)) => {
+                        self.preferred.store(position, Ordering::Relaxed);
+                        return Ok(answer.into_inner());
+                    }
                     Ok(Err(status)) => status,
                     Err(_) => Status::unavailable(TIMED_OUT),
                 };

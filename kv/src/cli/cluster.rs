@@ -21,7 +21,7 @@ use tempfile::NamedTempFile;
 /// How long a node may take to report its status.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// A new member has to get all data first.
-const LONGEST_CHANGE: Duration = Duration::from_secs(3600);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 async fn list(client: &Client) -> Result<Vec<Member>, Failure> {
     let request = MemberListRequest::default();
@@ -210,7 +210,7 @@ pub(crate) async fn members(
     client: &Client, output: Output, members: Members,
 ) -> Result<(), Failure> {
     let mut patient = client.clone();
-    patient.timeout = patient.timeout.max(LONGEST_CHANGE);
+    patient.timeout = patient.timeout.max(CHANGE_TIMEOUT);
     let members = match members.change {
         None => list(client).await?,
         Some(Change::Add { node, learner }) => {
@@ -262,8 +262,8 @@ pub(crate) async fn backup(client: &Client, output: Output, backup: Backup) -> R
         Failure::new(Kind::Unavailable, "backup_cut", message)
     };
     // The file appears when it is complete.
-    let folder = backup.file.parent().filter(|folder| !folder.as_os_str().is_empty());
-    let mut file = NamedTempFile::new_in(folder.unwrap_or(Path::new("."))).map_err(failed)?;
+    let dir = backup.file.parent().filter(|dir| !dir.as_os_str().is_empty());
+    let mut file = NamedTempFile::new_in(dir.unwrap_or(Path::new("."))).map_err(failed)?;
     let progress = spinner("{spinner} {bytes} {bytes_per_sec}");
     let mut context = Context::new(&SHA256);
     let mut is_complete = false;

@@ -15,7 +15,7 @@ use tokio::net::TcpListener;
 const PORT: u16 = 2379;
 const NODES: u16 = 3;
 /// How long the first election may take.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Args)]
 pub(crate) struct Demo {
@@ -27,7 +27,7 @@ pub(crate) struct Demo {
 pub(crate) async fn demo(demo: Demo) -> Result<(), Failure> {
     let stop = stop_signal()?;
     tokio::pin!(stop);
-    let folder = tempfile::Builder::new().prefix("kv-demo-").tempdir()?;
+    let dir = tempfile::Builder::new().prefix("kv-demo-").tempdir()?;
     let listeners = match demo.port {
         Some(port) => listeners(port).await?,
         None => match listeners(PORT).await {
@@ -35,7 +35,7 @@ pub(crate) async fn demo(demo: Demo) -> Result<(), Failure> {
             Err(_) => listeners(0).await?,
         },
     };
-    let config = config(&listeners, folder.path())?;
+    let config = config(&listeners, dir.path())?;
     let mut nodes = Vec::new();
     let mut servers = Vec::new();
     for (node, listener) in config.nodes.iter().zip(listeners) {
@@ -45,18 +45,18 @@ pub(crate) async fn demo(demo: Demo) -> Result<(), Failure> {
     }
     let started = Instant::now();
     while nodes[0].read().await.is_err() {
-        if started.elapsed() > PATIENCE {
+        if started.elapsed() > TIMEOUT {
             let message = "there is no leader after 30 s; try again, with RUST_LOG=info to see why";
             return Err(Failure::new(Kind::Unavailable, "no_leader", message));
         }
     }
-    print!("{}", greeting(&nodes[0], folder.path()));
+    print!("{}", greeting(&nodes[0], dir.path()));
     stop.await;
     for (node, server) in nodes.iter().zip(servers) {
         server.abort();
         node.halt().await?;
     }
-    Ok(folder.close()?)
+    Ok(dir.close()?)
 }
 
 /// Listens for clients at this port and the next ones. With 0, the system chooses all of them.
@@ -69,7 +69,7 @@ async fn listeners(first: u16) -> Result<Vec<TcpListener>, Failure> {
     Ok(listeners)
 }
 
-fn config(listeners: &[TcpListener], folder: &Path) -> Result<Config, Failure> {
+fn config(listeners: &[TcpListener], dir: &Path) -> Result<Config, Failure> {
     let mut nodes = Vec::new();
     // These listeners keep their ports until all are chosen, so that the ports are different.
     let mut chosen = Vec::new();
@@ -85,11 +85,11 @@ fn config(listeners: &[TcpListener], folder: &Path) -> Result<Config, Failure> {
         });
         chosen.push(raft);
     }
-    Ok(Config::new("demo", nodes, folder))
+    Ok(Config::new("demo", nodes, dir))
 }
 
 /// What to try, as lines to paste.
-fn greeting(node: &Database, folder: &Path) -> String {
+fn greeting(node: &Database, dir: &Path) -> String {
     let addresses: Vec<_> = node.config().nodes.iter().map(|node| node.http.as_str()).collect();
     let program = std::env::args().next().unwrap_or("kv".into());
     let one = addresses[0];
@@ -116,6 +116,6 @@ fn greeting(node: &Database, folder: &Path) -> String {
          \x20 {program} lock deploy -- sleep 5\n\
          \n\
          Ctrl-C ends it.\n",
-        folder.display()
+        dir.display()
     )
 }

@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 pub(crate) struct Init {
     /// Where to write the files
     #[arg(default_value = ".")]
-    folder: PathBuf,
+    dir: PathBuf,
     /// The name of the cluster
     #[arg(long, default_value = "kv")]
     cluster: String,
@@ -44,7 +44,7 @@ const API_SERVER: &str = "apiserver";
 /// The same for the certificate that all replicas share.
 const REPLICA: &str = "replica";
 
-/// A certificate that the folder must have.
+/// A certificate that the directory must have.
 struct Wanted<'a> {
     /// The name of its files, without the extension.
     file: &'a str,
@@ -91,16 +91,16 @@ pub(crate) fn init(init: Init) -> Result<(), Failure> {
             "{user:?} cannot name a file; use letters, digits, - and _"
         )));
     }
-    std::fs::create_dir_all(&init.folder)?;
-    let file = init.folder.join("cluster.yaml");
+    std::fs::create_dir_all(&init.dir)?;
+    let file = init.dir.join("cluster.yaml");
     let is_new = !file.exists();
     if is_new {
         let token = new_token();
-        write_new(&init.folder.join("root.token"), &token, true)?;
+        write_new(&init.dir.join("root.token"), &token, true)?;
         write_new(&file, &configuration(&init, &sha256(&token)), false)?;
     }
     let config = Config::load(&file).map_err(|error| Failure::usage(error.to_string()))?;
-    let authority = Authority::open(&init.folder, &config.cluster)?;
+    let authority = Authority::open(&init.dir, &config.cluster)?;
     let mut wanted = match &config.replicas {
         Some(replicas) => vec![Wanted::replicas(replicas)?],
         None => config.nodes.iter().map(Wanted::node).collect(),
@@ -109,37 +109,37 @@ pub(crate) fn init(init: Init) -> Result<(), Failure> {
     wanted.extend(init.clients.iter().map(|user| Wanted::client(user, user)));
     let mut names = Vec::new();
     for certificate in wanted {
-        if !init.folder.join(format!("{}.pem", certificate.file)).exists() {
+        if !init.dir.join(format!("{}.pem", certificate.file)).exists() {
             names.push(certificate.file);
-            authority.certify(certificate, &init.folder)?;
+            authority.certify(certificate, &init.dir)?;
         }
     }
-    let folder = init.folder.display();
+    let dir = init.dir.display();
     if !is_new {
         let names = if names.is_empty() { "none".to_string() } else { names.join(", ") };
-        println!("{folder}/cluster.yaml exists; new certificates: {names}");
+        println!("{dir}/cluster.yaml exists; new certificates: {names}");
         return Ok(());
     }
     if config.replicas.is_some() {
         println!(
-            "{folder} has a configuration, certificates and the root token; each replica needs \
+            "{dir} has a configuration, certificates and the root token; each replica needs \
                   cluster.yaml, ca.pem, {REPLICA}.pem and {REPLICA}.key"
         );
         return Ok(());
     }
     let addresses: Vec<_> = config.nodes.iter().map(|node| node.http.as_str()).collect();
     print!(
-        "{folder} has a configuration, certificates and the root token.\n\
+        "{dir} has a configuration, certificates and the root token.\n\
          Copy it to each machine without ca.key, and start the node there:\n\
          \n\
-         \x20 kv serve --config {folder}/cluster.yaml --name {}\n\
+         \x20 kv serve --config {dir}/cluster.yaml --name {}\n\
          \n\
          For the other commands:\n\
          \n\
-         \x20 export KV_NODES={} KV_CA={folder}/ca.pem KV_TOKEN=$(cat {folder}/root.token)\n\
+         \x20 export KV_NODES={} KV_CA={dir}/ca.pem KV_TOKEN=$(cat {dir}/root.token)\n\
          \n\
          {API_SERVER}.pem is a client certificate of the user root, for Kubernetes.\n\
-         To add a node later, add it to cluster.yaml, and run `kv init {folder}` again.\n",
+         To add a node later, add it to cluster.yaml, and run `kv init {dir}` again.\n",
         names.first().unwrap_or(&"node1"),
         addresses.join(",")
     );
@@ -183,33 +183,33 @@ struct Authority {
 }
 
 impl Authority {
-    /// Opens the authority in a folder, or creates it.
-    fn open(folder: &Path, cluster: &str) -> Result<Authority, Failure> {
+    /// Opens the authority in a directory, or creates it.
+    fn open(dir: &Path, cluster: &str) -> Result<Authority, Failure> {
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
         params.distinguished_name.push(DnType::CommonName, format!("authority of {cluster}"));
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        let file = folder.join("ca.key");
+        let file = dir.join("ca.key");
         if file.exists() {
             let key = KeyPair::from_pem(&std::fs::read_to_string(file)?).map_err(failed)?;
             return Ok(Authority { issuer: Issuer::new(params, key) });
         }
-        if folder.join("ca.pem").exists() {
-            let folder = folder.display();
+        if dir.join("ca.pem").exists() {
+            let dir = dir.display();
             return Err(Failure::usage(format!(
-                "{folder} has no ca.key; run this where that file is"
+                "{dir} has no ca.key; run this where that file is"
             )));
         }
         let key = KeyPair::generate().map_err(failed)?;
         write_new(&file, &key.serialize_pem(), true)?;
         let certificate = params.self_signed(&key).map_err(failed)?;
-        write_new(&folder.join("ca.pem"), &certificate.pem(), false)?;
+        write_new(&dir.join("ca.pem"), &certificate.pem(), false)?;
         Ok(Authority { issuer: Issuer::new(params, key) })
     }
 
     /// Writes a certificate and its key.
-    fn certify(&self, wanted: Wanted, folder: &Path) -> Result<(), Failure> {
+    fn certify(&self, wanted: Wanted, dir: &Path) -> Result<(), Failure> {
         let Wanted { file, common_name, hosts } = wanted;
         let mut usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         if !hosts.is_empty() {
@@ -221,8 +221,8 @@ impl Authority {
         params.extended_key_usages = usages;
         let key = KeyPair::generate().map_err(failed)?;
         let certificate = params.signed_by(&key, &self.issuer).map_err(failed)?;
-        write_new(&folder.join(format!("{file}.key")), &key.serialize_pem(), true)?;
-        write_new(&folder.join(format!("{file}.pem")), &certificate.pem(), false)
+        write_new(&dir.join(format!("{file}.key")), &key.serialize_pem(), true)?;
+        write_new(&dir.join(format!("{file}.pem")), &certificate.pem(), false)
     }
 }
 

@@ -13,6 +13,7 @@ use kv::proto::etcdserverpb::watch_create_request::FilterType;
 use kv::proto::etcdserverpb::{LeaseGrantRequest, LeaseId, RangeRequest, WatchCreateRequest};
 use kv::proto::v3electionpb::CampaignRequest;
 use kv::proto::v3electionpb::election_client::ElectionClient;
+use kv::store::NO_LEASE;
 use std::process::ExitCode;
 use std::time::Duration;
 use tokio::sync::watch::{Receiver, Sender};
@@ -102,9 +103,13 @@ async fn hold(
     tokio::pin!(stop);
     let grant = LeaseGrantRequest { ttl: options.ttl as i64, id: 0 };
     let ttl = Duration::from_secs(options.ttl);
-    let deadline = Sender::new(deadline_after(machine_time(), ttl));
-    let lease =
-        client.call(Repeat::Yes, grant, LeaseClient::new, LeaseClient::lease_grant).await?.id;
+    let deadline = Sender::new(Duration::ZERO);
+    // The lease begins with the attempt that succeeds.
+    let attempt = async |leases: &mut LeaseClient<Channel>, request: Request<LeaseGrantRequest>| {
+        deadline.send_replace(deadline_after(machine_time(), ttl));
+        leases.lease_grant(request).await
+    };
+    let lease = client.call(Repeat::Yes, grant, LeaseClient::new, attempt).await?.id;
     let lost = renew_until_lost(client, lease, ttl, &deadline);
     tokio::pin!(lost);
     let taken = tokio::select! {
@@ -140,7 +145,7 @@ async fn take(
         // The key belongs to the lease, so a second attempt continues the first one. It may take
         // any time.
         let mut client = client.clone();
-        client.timeout = LONGEST_WAIT;
+        client.timeout = MAX_WAIT;
         let campaign = campaign.clone();
         let taken =
             client.call(Repeat::Yes, campaign, ElectionClient::new, ElectionClient::campaign).await;
@@ -152,10 +157,9 @@ async fn take(
             Err(failure) if matches!(failure.kind, Kind::Unavailable | Kind::OutcomeUnknown) => {
                 log::debug!("{failure}");
             }
-            // A node that stops gives up the key. If the lease has really ended, its renewal says so.
-            Err(failure) if failure.to_string().contains(NO_LEASE) => {
-                tokio::time::sleep(RETRY).await
-            }
+            // A node that stops gives up the key. If the lease has really ended, its renewal says
+            // so. The API has no code for this error, only the text.
+            Err(failure) if failure.to_string() == NO_LEASE => tokio::time::sleep(RETRY).await,
             Err(failure) => return Err(failure),
         }
     }
@@ -240,14 +244,12 @@ impl Held {
     }
 }
 
-/// etcd has no code for this error, only the text.
-const NO_LEASE: &str = "requested lease not found";
 /// The most time between SIGTERM and SIGKILL.
 const MAX_GRACE: Duration = Duration::from_secs(30);
 /// How long to wait before something is tried or looked at again.
 const RETRY: Duration = Duration::from_millis(100);
 /// After this time, a client that waits for a lock asks again.
-const LONGEST_WAIT: Duration = Duration::from_secs(3600);
+const MAX_WAIT: Duration = Duration::from_secs(3600);
 
 /// Renews a lease again and again. Returns when it is lost.
 async fn renew_until_lost(

@@ -94,7 +94,7 @@ enum Command {
                             for --client, and for those that you have deleted to renew them."
     )]
     Init(init::Init),
-    /// Run three nodes in this process, with data in a temporary folder
+    /// Run three nodes in this process, with data in a temporary directory
     Demo(demo::Demo),
     /// Print the value of a key
     #[command(after_help = "Examples:\n  kv get fruit\n  kv get picture > picture.png")]

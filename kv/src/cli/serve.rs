@@ -17,7 +17,7 @@ use tokio::net::{TcpListener, lookup_host};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// How long a node waits for its own name, and how often it asks for it.
-const DNS_PATIENCE: Duration = Duration::from_secs(120);
+const DNS_TIMEOUT: Duration = Duration::from_secs(120);
 const DNS_RETRY: Duration = Duration::from_millis(500);
 
 #[derive(Args)]
@@ -80,7 +80,7 @@ async fn wait_for_dns(address: &str) -> Result<(), Failure> {
     let began = Instant::now();
     let mut has_warned = false;
     while !lookup_host(address).await.is_ok_and(|mut sockets| sockets.any(is_own)) {
-        if began.elapsed() > DNS_PATIENCE {
+        if began.elapsed() > DNS_TIMEOUT {
             return Err(Failure::usage(format!(
                 "the name in {address} does not lead to this machine; correct it, or set `listen`"
             )));

@@ -27,9 +27,9 @@ use tokio::time::timeout;
 
 /// Files that the node needs beside the connections that it accepts.
 const OTHER_FILES: u64 = 64;
-const MOST_CONNECTIONS: u64 = 20_000;
+const MAX_CONNECTIONS: u64 = 20_000;
 /// A connection that sends no whole request for this long is closed, unless it speaks HTTP/2.
-const LONGEST_IDLE: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often a silent connection with HTTP/2 is checked.
 const KEEP_ALIVE: Duration = Duration::from_secs(20);
 /// When the server stops, it waits for the last answers this much longer than a request may take.
@@ -119,9 +119,9 @@ pub async fn serve(
     drop(monitoring);
     // Each connection ends after its last answer, and streams end now.
     server.is_stopping.send_replace(true);
-    let patience = database.config().request_timeout + LAST_REQUESTS;
+    let max_wait = database.config().request_timeout + LAST_REQUESTS;
     let stopped = Instant::now();
-    while stopped.elapsed() < patience && !connections.lock().is_empty() {
+    while stopped.elapsed() < max_wait && !connections.lock().is_empty() {
         tokio::time::sleep(TICK).await;
     }
     recording.abort();
@@ -301,10 +301,10 @@ fn check_files(server: &Server) {
 
 impl Connections {
     fn new() -> Connections {
-        let files = getrlimit(Resource::Nofile).current.unwrap_or(MOST_CONNECTIONS);
+        let files = getrlimit(Resource::Nofile).current.unwrap_or(MAX_CONNECTIONS);
         let limit = files
             .saturating_sub(OTHER_FILES + MAX_PEER_CONNECTIONS as u64)
-            .clamp(10, MOST_CONNECTIONS);
+            .clamp(10, MAX_CONNECTIONS);
         let connections = Mutex::default();
         Connections {
             started: Instant::now(),
@@ -343,7 +343,7 @@ impl Connections {
 
     /// Closes connections that were idle for too long.
     fn close_idle(&self) {
-        let latest = self.now().checked_sub(LONGEST_IDLE.as_millis() as u64);
+        let latest = self.now().checked_sub(IDLE_TIMEOUT.as_millis() as u64);
         self.lock().retain(|_, Connection { activity, task }| {
             let idle_since = activity.idle_since.load(Ordering::Relaxed);
             let is_over = activity.is_idle()
@@ -369,7 +369,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_connection_that_holds_a_lock_is_not_idle() {
-        let started = Instant::now() - LONGEST_IDLE;
+        let started = Instant::now() - IDLE_TIMEOUT;
         let connections = Arc::new(Connections { started, ..Connections::new() });
         let [silent, holder] = [0, 1].map(|number| {
             let activity = Arc::new(Activity {

@@ -23,6 +23,7 @@ use redb::{
     WriteTransaction,
 };
 use std::fs::File;
+use std::ops::Bound;
 use std::path::Path;
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, OnceLock};
@@ -36,7 +37,7 @@ const SUMMARY: TableDefinition<(), &[u8]> = TableDefinition::new("summary");
 const RECORDS: TableDefinition<&[u8], &[u8]> = TableDefinition::new("records");
 
 /// redb's own cache. The page cache of the operating system holds the rest.
-const CACHE_BYTES: usize = 8 << 20;
+const CACHE_BYTES: usize = 16 << 20;
 /// A chunk of changes with at most so many bytes fits into one page.
 const CHUNK_BYTES: usize = 4000;
 
@@ -236,12 +237,13 @@ impl Writer {
         let mut insert_chunk = |start: Sequence, chunk| {
             chunks.insert(start, &seal(&start.to_le_bytes(), chunk)[..]).map(drop)
         };
+        let mut end_of_values = values.upper_bound_mut(Bound::<Sequence>::Unbounded)?;
         let mut chunk = Vec::new();
         let mut chunk_start = first;
         for (sequence, (change, value)) in (first..).zip(changes) {
             if let Some(value) = value {
                 let row = seal(&sequence.to_le_bytes(), lz4_flex::compress(value));
-                values.insert(sequence, &row[..])?;
+                end_of_values.insert_before(sequence, &row[..])?;
             }
             let length = chunk.len();
             chunk = postcard::to_extend(change, chunk).map_err(corrupt)?;
@@ -255,7 +257,7 @@ impl Writer {
         if !chunk.is_empty() {
             insert_chunk(chunk_start, chunk)?;
         }
-        Ok(())
+        Ok(end_of_values.close()?)
     }
 
     /// Collects the oldest chunks, as long as `is_garbage` holds. It gets the changes of a chunk, and

@@ -60,7 +60,8 @@ const MAX_TTL: i64 = 9_000_000_000;
 
 pub(crate) const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
 const FUTURE: &str = "etcdserver: mvcc: required revision is a future revision";
-pub(crate) const NO_LEASE: &str = "etcdserver: requested lease not found";
+/// The error for a lease that has ended, or never existed.
+pub const NO_LEASE: &str = "etcdserver: requested lease not found";
 pub(crate) const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 const TOO_LARGE: &str = "the answer to this transaction is too large, so nothing was done: one that may write can have \
                          4 MB. Read large ranges with requests of their own";

@@ -570,15 +570,15 @@ mod tests {
         transport.wait(node.as_fd(), Duration::ZERO);
         assert!(task.is_finished(), "a busy node must still send");
 
-        let patience = Duration::from_secs(60);
+        let max_wait = Duration::from_secs(60);
         let began = Instant::now();
         for _ in 0..3 {
             let mut arrivals = arrivals.try_clone()?;
             let task = tasks.spawn(async move { arrivals.write_all(b"news") });
-            assert!(transport.wait(node.as_fd(), patience));
+            assert!(transport.wait(node.as_fd(), max_wait));
             assert!(task.is_finished(), "earlier news must not end the wait");
         }
-        assert!(began.elapsed() < patience, "news must end the wait");
+        assert!(began.elapsed() < max_wait, "news must end the wait");
         Ok(())
     }
 }

@@ -1,7 +1,7 @@
 //! The API of etcd over real connections: what the recorded scenarios do not show, because it needs
 //! several nodes, or differs from etcd on purpose.
 
-use crate::common::{Cluster, PATIENCE, eventually};
+use crate::common::{Cluster, TIMEOUT, eventually};
 use futures_util::{StreamExt, stream};
 use kv::proto::etcdserverpb::cluster_client::ClusterClient;
 use kv::proto::etcdserverpb::kv_client::KvClient;
@@ -39,11 +39,11 @@ pub(crate) async fn watch(node: Channel, requests: Vec<RequestUnion>) -> Streami
 }
 
 pub(crate) async fn next<T>(stream: &mut Streaming<T>) -> T {
-    timeout(PATIENCE, stream.message()).await.expect("an answer in time").unwrap().unwrap()
+    timeout(TIMEOUT, stream.message()).await.expect("an answer in time").unwrap().unwrap()
 }
 
 async fn end_of<T>(mut stream: Streaming<T>) -> Code {
-    let end = timeout(PATIENCE, stream.message()).await.expect("it ends in time");
+    let end = timeout(TIMEOUT, stream.message()).await.expect("it ends in time");
     end.err().map_or(Code::Ok, |status| status.code())
 }
 
@@ -225,7 +225,7 @@ async fn a_lock_without_a_lease_is_held_while_its_client_is_connected() {
     })
     .await;
     LockClient::new(holder).unlock(UnlockRequest { key }).await.unwrap();
-    timeout(PATIENCE, lock_again()).await.expect("the lock is free").unwrap();
+    timeout(TIMEOUT, lock_again()).await.expect("the lock is free").unwrap();
     cluster.end().await;
 }
 
@@ -263,7 +263,7 @@ async fn a_candidate_whose_lease_ends_while_it_waits_does_not_win() {
         eventually("it waits", async || queue(&node).await.contains(&lease)).await;
         LeaseClient::new(node.clone()).lease_revoke(LeaseId { id: lease }).await.unwrap();
     };
-    let (answer, ()) = tokio::join!(timeout(PATIENCE, election.campaign(campaign)), revoke);
+    let (answer, ()) = tokio::join!(timeout(TIMEOUT, election.campaign(campaign)), revoke);
     let error = answer.expect("it ends at once").unwrap_err();
     assert!(error.message().contains("lease not found"), "{error}");
     cluster.end().await;
@@ -397,7 +397,7 @@ async fn streams_end_when_a_node_stops_and_when_it_has_lost_the_others() {
     let mut watching = WatchClient::new(node).watch(requests).await.unwrap().into_inner();
     assert!(next(&mut watching).await.created);
     cluster.kill((leader + 2) % 3).await;
-    let ended = timeout(PATIENCE, watching.message()).await.expect("it ends").unwrap_err();
+    let ended = timeout(TIMEOUT, watching.message()).await.expect("it ends").unwrap_err();
     assert_eq!((ended.code(), ended.message()), (Code::Unavailable, "etcdserver: no leader"));
     cluster.end().await;
 }

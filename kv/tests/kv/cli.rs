@@ -87,7 +87,7 @@ async fn keys_leases_and_locks() {
     proxied.prints("pear");
 
     // One program at a time. Each notes when it begins and ends.
-    let notes = cluster.folder.path().join("notes");
+    let notes = cluster.dir.path().join("notes");
     let script = format!(
         "echo begin >> {0}; sleep 0.2; echo end ${{KV_KEY%/*}} >> {0}; exit 7",
         notes.display()
@@ -209,7 +209,7 @@ async fn members_come_and_go_and_a_backup_begins_a_new_cluster() {
     cluster.wait_until_writable(2).await;
     eventually("all know its name", async || run(&nodes, &["members"]).out.contains("node3")).await;
     run(&nodes, &["transfer", "node3"]).prints("node3 leads\n");
-    let backup = cluster.folder.path().join("backup");
+    let backup = cluster.dir.path().join("backup");
     let backup = backup.to_str().unwrap();
     let written = run(&nodes, &["backup", backup]);
     assert!(written.code == 0 && written.out.contains(" bytes"), "{written:?}");
@@ -242,15 +242,15 @@ async fn members_come_and_go_and_a_backup_begins_a_new_cluster() {
 #[tokio::test]
 async fn the_configuration_of_init_works_without_changes() {
     let mut cluster = Processes::prepare(3, "");
-    let folder = cluster.folder.path().join("shop");
-    let folder = folder.to_str().unwrap();
-    let written = run("", &["init", folder, "--cluster", "shop"]);
+    let dir = cluster.dir.path().join("shop");
+    let dir = dir.to_str().unwrap();
+    let written = run("", &["init", dir, "--cluster", "shop"]);
     assert!(
         written.code == 0 && written.out.contains("export KV_NODES=127.0.0.1:2379"),
         "{written:?}"
     );
     // Other tests may use these ports.
-    let file = format!("{folder}/cluster.yaml");
+    let file = format!("{dir}/cluster.yaml");
     let mut text = std::fs::read_to_string(&file).unwrap();
     for place in 0..3 {
         text = text.replace(&format!("127.0.0.1:{}", 7201 + place), &free_address());
@@ -265,11 +265,11 @@ async fn the_configuration_of_init_works_without_changes() {
             Some(program("").args(serve).stdout(Stdio::null()).spawn().unwrap());
     }
 
-    let token = std::fs::read_to_string(format!("{folder}/root.token")).unwrap();
+    let token = std::fs::read_to_string(format!("{dir}/root.token")).unwrap();
     let nodes = cluster.addresses();
     let with = |token: &str, arguments: &[&str]| {
         let mut command = program(&nodes);
-        command.env("KV_CA", format!("{folder}/ca.pem")).env("KV_TOKEN", token);
+        command.env("KV_CA", format!("{dir}/ca.pem")).env("KV_TOKEN", token);
         finish(command.args(arguments), b"")
     };
     with(&token, &["put", "shop/tea", "green"]).prints("shop/tea is now at revision 2\n");
@@ -279,13 +279,13 @@ async fn the_configuration_of_init_works_without_changes() {
     with(shop.trim(), &["put", "shop/tea", "black"]).fails(2, "permission denied");
     with(&token, &["token", "list"]).prints("shop\n");
     with(&token, &["token", "remove", "shop"]).prints("shop is not accepted any more\n");
-    run("", &["init", folder, "--client", "shop"])
-        .prints(&format!("{folder}/cluster.yaml exists; new certificates: shop\n"));
+    run("", &["init", dir, "--client", "shop"])
+        .prints(&format!("{dir}/cluster.yaml exists; new certificates: shop\n"));
     let with_certificate = |name: &str| {
         let mut command = program(&nodes);
-        command.env("KV_CA", format!("{folder}/ca.pem"));
-        command.env("KV_CERT", format!("{folder}/{name}.pem"));
-        command.env("KV_CERT_KEY", format!("{folder}/{name}.key"));
+        command.env("KV_CA", format!("{dir}/ca.pem"));
+        command.env("KV_CERT", format!("{dir}/{name}.pem"));
+        command.env("KV_CERT_KEY", format!("{dir}/{name}.key"));
         finish(command.args(["get", "shop/tea"]), b"")
     };
     with_certificate("apiserver").prints("green");

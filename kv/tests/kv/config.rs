@@ -63,7 +63,7 @@ fn a_long_configuration_is_read() {
 }
 
 #[test]
-fn paths_are_relative_to_the_folder_of_the_file() {
+fn paths_are_relative_to_the_dir_of_the_file() {
     let directory = tempfile::TempDir::new().unwrap();
     let file = directory.path().join("cluster.yaml");
     std::fs::write(&file, LONG.replace("/var/lib/kv", "state")).unwrap();

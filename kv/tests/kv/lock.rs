@@ -17,7 +17,7 @@ struct Holder {
 
 impl Holder {
     async fn start(cluster: &Processes, name: &str, ttl: &str) -> Holder {
-        let file = cluster.folder.path().join(name);
+        let file = cluster.dir.path().join(name);
         let script = r#"trap "" TERM; setsid sleep 1000 & echo $PPID $$ $! "$KV_KEY" > "$0.new"
                         mv "$0.new" "$0"; wait"#;
         let mut command = program(&cluster.addresses());
@@ -97,4 +97,13 @@ async fn a_lost_lock_ends_the_grace_time_even_if_the_guard_is_frozen() {
     assert_eq!(run(&cluster.addresses(), &["del", &holder.key]).code, 0);
     eventually("it ends", async || holder.has_ended()).await;
     holder.lock.wait().unwrap();
+}
+
+#[tokio::test]
+async fn a_short_lock_is_held_although_the_first_node_hangs() {
+    let cluster = Processes::start(1, "").await;
+    let hanging = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let nodes = format!("{},{}", hanging.local_addr().unwrap(), cluster.addresses());
+    let ran = run(&nodes, &["lock", "deploy", "--ttl", "3", "--", "sleep", "3"]);
+    assert_eq!(ran.code, 0, "{ran:?}");
 }

@@ -1,7 +1,7 @@
 //! What operators and Kubernetes need beside keys: health, metrics, alarms, members and limits.
 
 use crate::api::{connect, next, put};
-use crate::common::{Cluster, PATIENCE, eventually, node_config, send};
+use crate::common::{Cluster, TIMEOUT, eventually, node_config, send};
 use kv::proto::etcdserverpb::kv_client::KvClient;
 use kv::proto::etcdserverpb::request_op::Request as Op;
 use kv::proto::etcdserverpb::{PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest};
@@ -172,8 +172,7 @@ async fn requests_that_never_end_cost_their_connections_and_nothing_else() {
     cluster.put(0, "/kv/small", "").await.ok();
     cluster.put(0, "/kv/large", &"x".repeat(1 << 20)).await.ok();
     let read = unfinished.iter_mut().map(|stream| Box::pin(stream.read_u8()));
-    let (first_end, _, _) =
-        timeout(PATIENCE, futures_util::future::select_all(read)).await.unwrap();
+    let (first_end, _, _) = timeout(TIMEOUT, futures_util::future::select_all(read)).await.unwrap();
     assert!(first_end.is_err(), "it is closed, and not answered after a timeout");
     cluster.end().await;
 }
@@ -190,7 +189,7 @@ async fn silent_connections_to_the_port_for_nodes_are_limited() {
     cluster.run(1).await;
     eventually("a write", async || cluster.put(0, "/kv/a", "").await.status == 200).await;
     for mut stream in silent {
-        let _ = timeout(PATIENCE, stream.read_to_end(&mut Vec::new())).await.expect("it is closed");
+        let _ = timeout(TIMEOUT, stream.read_to_end(&mut Vec::new())).await.expect("it is closed");
     }
     cluster.end().await;
 }

@@ -17,7 +17,7 @@ async fn show(address: &str) -> Option<String> {
     command.arg(format!("--user-data-dir={}", profile.path().display()));
     command.args(["--dump-dom", &format!("http://{address}/")]);
     let output = command.stderr(Stdio::null()).kill_on_drop(true).output();
-    let output = tokio::time::timeout(crate::common::PATIENCE, output)
+    let output = tokio::time::timeout(crate::common::TIMEOUT, output)
         .await
         .expect("it ends in time")
         .ok()?;

@@ -7,7 +7,7 @@
 
 use crate::common::processes::Processes;
 use crate::common::proxy::Line;
-use crate::common::{Answer, PATIENCE, eventually, send, try_send};
+use crate::common::{Answer, TIMEOUT, eventually, send, try_send};
 use little_raft_sim::free_address;
 use little_raft_sim::linearizability::{Call, Model, Verdict, check};
 use rand::rngs::StdRng;
@@ -25,7 +25,7 @@ use tokio::time::sleep;
 const KEYS: usize = 6;
 const CLIENTS: usize = 8;
 /// How long a client waits for an answer.
-const TIMEOUT: Duration = Duration::from_secs(3);
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 const SETTINGS: &str = "heartbeat_milliseconds: 50\nelection_timeout_milliseconds: [300, 600]\n\
                         request_timeout_milliseconds: 1500\n";
 
@@ -155,7 +155,7 @@ impl Client {
                 ("PUT", value.to_string())
             }
         };
-        match try_send(&self.node(), method, &path, &headers, value, TIMEOUT).await {
+        match try_send(&self.node(), method, &path, &headers, value, CALL_TIMEOUT).await {
             Ok(answer) => understand(wanted, &answer),
             Err(was_sent) if was_sent => Outcome::Unknown,
             Err(_) => Outcome::NotDone,
@@ -221,7 +221,7 @@ impl Load {
                 eventually("the last read", async || {
                     let invoked = self.shared.started.elapsed().as_nanos() as u64;
                     let answer =
-                        try_send(&processes.http[place], "GET", &path, &[], "", TIMEOUT).await;
+                        try_send(&processes.http[place], "GET", &path, &[], "", CALL_TIMEOUT).await;
                     let Ok(answer) = answer else { return false };
                     let Outcome::Done(operation) = understand(&get, &answer) else { return false };
                     let returned = Some(self.shared.started.elapsed().as_nanos() as u64);
@@ -280,7 +280,7 @@ async fn cause_fault(processes: &mut Processes, random: &mut StdRng) {
             let to = json!({ "targetID": random.random_range(1..=nodes) }).to_string();
             let path = "/v3/maintenance/transfer-leadership";
             // It may fail for many reasons.
-            let _ = try_send(&processes.http[first], "POST", path, &[], to, TIMEOUT).await;
+            let _ = try_send(&processes.http[first], "POST", path, &[], to, CALL_TIMEOUT).await;
         }
         9..13 => {
             processes.cut(&victims, random.random_bool(0.7));
@@ -374,7 +374,7 @@ async fn every_process_is_replaced_under_load() {
             // A change that was interrupted continues when it is asked for again.
             eventually("the change", async || {
                 let http = &processes.http[round + 1];
-                let answer = try_send(http, "POST", &path, &[], &change, PATIENCE / 6).await;
+                let answer = try_send(http, "POST", &path, &[], &change, TIMEOUT / 6).await;
                 let answer = answer.map(|answer| (answer.status.as_u16(), answer.text()));
                 eprintln!("{answer:?}");
                 // 404: an attempt without an answer has removed the node.
@@ -401,9 +401,9 @@ async fn a_full_disk_ends_one_process_and_loses_nothing() {
     let mut written = Vec::new();
     let started = Instant::now();
     while processes.children[0].as_mut().unwrap().try_wait().unwrap().is_none() {
-        assert!(started.elapsed() < PATIENCE, "{} writes\n{}", written.len(), processes.logs());
+        assert!(started.elapsed() < TIMEOUT, "{} writes\n{}", written.len(), processes.logs());
         let path = format!("/kv/large{}", written.len());
-        let answer = try_send(&processes.http[1], "PUT", &path, &[], &value, TIMEOUT).await;
+        let answer = try_send(&processes.http[1], "PUT", &path, &[], &value, CALL_TIMEOUT).await;
         if answer.is_ok_and(|answer| answer.status == 200) {
             written.push(path);
         }
@@ -422,7 +422,7 @@ async fn a_full_disk_ends_one_process_and_loses_nothing() {
 /// Copies the data of the third node while it is paused, as for the image of a machine.
 fn copy_third_node(processes: &Processes, to: &Path) {
     processes.signal(2, "-STOP");
-    let from = processes.folder.path().join("data/node3");
+    let from = processes.dir.path().join("data/node3");
     assert!(Command::new("cp").arg("-R").arg(from).arg(to).status().unwrap().success());
     processes.signal(2, "-CONT");
 }
@@ -431,16 +431,16 @@ fn copy_third_node(processes: &Processes, to: &Path) {
 async fn a_node_that_was_put_back_from_a_copy_stops() {
     let mut processes = Processes::start(3, SETTINGS).await;
     processes.wait_until_writable(2).await;
-    let image = processes.folder.path().join("image");
+    let image = processes.dir.path().join("image");
     copy_third_node(&processes, &image);
     processes.kill(2);
     processes.spawn(2);
     processes.wait_until_writable(2).await;
     processes.kill(2);
 
-    let folder = processes.folder.path().join("data/node3");
-    std::fs::remove_dir_all(&folder).unwrap();
-    std::fs::rename(image, folder).unwrap();
+    let dir = processes.dir.path().join("data/node3");
+    std::fs::remove_dir_all(&dir).unwrap();
+    std::fs::rename(image, dir).unwrap();
     processes.spawn(2);
     assert_eq!(processes.wait(2), Some(5), "{}", processes.logs());
     assert!(processes.logs().contains("with an empty data directory"), "{}", processes.logs());
@@ -455,7 +455,7 @@ async fn a_cloned_machine_does_not_take_the_place_of_the_original() {
     let mut clone = Processes::prepare(3, SETTINGS);
     clone.raft[..2].clone_from_slice(&processes.raft[..2]);
     clone.write_config(2, 3);
-    let data = clone.folder.path().join("data");
+    let data = clone.dir.path().join("data");
     std::fs::create_dir(&data).unwrap();
     copy_third_node(&processes, &data);
     clone.spawn(2);
@@ -501,11 +501,11 @@ async fn change_members(processes: &Processes, arguments: &[&str]) {
 async fn wipe(processes: &mut Processes, place: usize, notice: &str) {
     processes.kill(place);
     let name = format!("node{}", place + 1);
-    std::fs::remove_dir_all(processes.folder.path().join("data").join(name)).unwrap();
+    std::fs::remove_dir_all(processes.dir.path().join("data").join(name)).unwrap();
     processes.spawn(place);
     let http = &processes.http[place];
     eventually("the notice", async || {
-        let answer = try_send(http, "GET", "/readyz", &[], "", TIMEOUT).await;
+        let answer = try_send(http, "GET", "/readyz", &[], "", CALL_TIMEOUT).await;
         answer.is_ok_and(|answer| answer.text().contains(notice))
     })
     .await;

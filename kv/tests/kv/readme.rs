@@ -85,8 +85,8 @@ fn the_commands_print_what_it_shows() {
     assert_eq!(first, "cargo run --release -p kv -- demo");
     compare(&first, &shown, &replace(&greeting, &actual, &usual));
 
-    let folder = Path::new(PROGRAM).parent().unwrap().display();
-    let path = format!("{folder}:{}", std::env::var("PATH").unwrap());
+    let dir = Path::new(PROGRAM).parent().unwrap().display();
+    let path = format!("{dir}:{}", std::env::var("PATH").unwrap());
     let has_etcdctl = Command::new("etcdctl").arg("version").output().is_ok();
     for (command, shown) in commands {
         if command.starts_with("alias") {

@@ -2,7 +2,7 @@
 
 use crate::cli::{program, run};
 use crate::common::processes::Processes;
-use crate::common::{PATIENCE, eventually, send, try_send};
+use crate::common::{TIMEOUT, eventually, send, try_send};
 use little_raft_sim::free_address;
 use serde_json::{Value, json};
 use std::process::Stdio;
@@ -33,7 +33,7 @@ async fn an_import_keeps_leases_and_the_revisions_of_keys() {
     for number in 0..50 {
         send(&source.http[0], "PUT", &format!("/kv/b{}", number % 40), &[], "x").await.ok();
     }
-    let backup = source.folder.path().join("backup");
+    let backup = source.dir.path().join("backup");
     let backup = backup.to_str().unwrap();
     run("", &["import", backup, "--from", &source.http[0]])
         .prints(&format!("{backup} has 42 keys and 2 leases, as of revision 53\n"));
@@ -50,13 +50,13 @@ async fn an_import_keeps_leases_and_the_revisions_of_keys() {
 fn a_file_of_etcd_is_refused_with_the_command_that_helps() {
     let cluster = Processes::prepare(1, "");
     cluster.write_config(0, 1);
-    let file = cluster.folder.path().join("snapshot.db");
+    let file = cluster.dir.path().join("snapshot.db");
     std::fs::write(&file, [&[0; 16][..], &[0xed, 0xda, 0x0c, 0xed], &[0; 4076]].concat()).unwrap();
     let config = cluster.config(0);
     let config = config.to_str().unwrap();
     run("", &["restore", file.to_str().unwrap(), "--config", config, "--name", "node1"])
         .fails(5, "kv import");
-    assert!(!cluster.folder.path().join("data").exists());
+    assert!(!cluster.dir.path().join("data").exists());
 }
 
 #[tokio::test]
@@ -65,10 +65,10 @@ async fn one_data_directory_is_enough_for_a_new_cluster() {
     send(&old.http[0], "PUT", "/kv/fruit", &[], "apple").await.ok();
     old.kill(0);
     old.kill(1);
-    let dir = old.folder.path().join("data/node2");
+    let dir = old.dir.path().join("data/node2");
     let dir = dir.to_str().unwrap();
     assert!(run("", &["inspect", dir]).out.contains("node 2 of the cluster \"test\""));
-    let backup = old.folder.path().join("backup");
+    let backup = old.dir.path().join("backup");
     let backup = backup.to_str().unwrap();
     assert_eq!(run("", &["recover", dir, backup]).code, 0);
     assert!(run("", &["inspect", backup]).out.contains("a sound backup"));
@@ -81,7 +81,7 @@ async fn replicas_with_one_command_line_found_grow_and_heal() {
     let pattern = || free_address().replace("127.0.0.1", "127.0.0.1{}");
     let raft = pattern();
     let http = pattern();
-    let config = cluster.folder.path().join("cluster.yaml");
+    let config = cluster.dir.path().join("cluster.yaml");
     let text =
         format!("cluster: kv\nreplicas: {{ founders: 3, raft: '{raft}', http: '{http}' }}\n");
     std::fs::write(&config, text).unwrap();
@@ -92,7 +92,7 @@ async fn replicas_with_one_command_line_found_grow_and_heal() {
         cluster.children[ordinal] = Some(command.stdout(Stdio::null()).spawn().unwrap());
     };
     let votes = async |cluster: &Processes, ordinal: usize| {
-        let answer = try_send(&cluster.http[ordinal], "GET", "/cluster/status", &[], "", PATIENCE);
+        let answer = try_send(&cluster.http[ordinal], "GET", "/cluster/status", &[], "", TIMEOUT);
         answer.await.is_ok_and(|answer| {
             let own = &answer.json()["nodes"][ordinal]["status"];
             own["members"][ordinal]["is_voter"] == true && own["notice"].is_null()
@@ -105,7 +105,7 @@ async fn replicas_with_one_command_line_found_grow_and_heal() {
     run(&cluster.addresses(), &["put", "fruit", "apple"]);
 
     cluster.kill(0);
-    std::fs::remove_dir_all(cluster.folder.path().join("data/kv-0")).unwrap();
+    std::fs::remove_dir_all(cluster.dir.path().join("data/kv-0")).unwrap();
     start(&mut cluster, 0);
     eventually("the first votes again", async || votes(&cluster, 0).await).await;
     // The quorum needs it now.

@@ -1,7 +1,7 @@
 //! Certificates, and permissions over time.
 
 use crate::api::{connect, next, put};
-use crate::common::{Cluster, PATIENCE, eventually, send};
+use crate::common::{Cluster, TIMEOUT, eventually, send};
 use kv::config::Tls;
 use kv::proto::etcdserverpb::auth_client::AuthClient;
 use kv::proto::etcdserverpb::kv_client::KvClient;
@@ -156,7 +156,7 @@ async fn a_stream_ends_with_the_token_that_has_opened_it() {
     let mut leaders = client.observe(request).await.unwrap().into_inner();
     next(&mut leaders).await;
     as_root(&cluster, "auth/user/changepw", &json!({ "name": "ann", "password": "plum" })).await;
-    let end = timeout(PATIENCE, leaders.message()).await.unwrap().unwrap_err();
+    let end = timeout(TIMEOUT, leaders.message()).await.unwrap().unwrap_err();
     assert_eq!(end.code(), Code::Unauthenticated);
     cluster.end().await;
 }
@@ -164,7 +164,7 @@ async fn a_stream_ends_with_the_token_that_has_opened_it() {
 #[tokio::test]
 async fn what_a_backup_knows_of_a_user_is_no_token_and_no_password() {
     let (cluster, token) = start_with_user().await;
-    let file = cluster.folder.path().join("backup");
+    let file = cluster.dir.path().join("backup");
     cluster.database(0).backup(file.clone()).await.unwrap();
     let backup = String::from_utf8_lossy(&std::fs::read(file).unwrap()).into_owned();
     let (_, secret) = token.rsplit_once('.').unwrap();

@@ -23,7 +23,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 /// Every step takes less time than this, even on a busy machine.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) fn node_config(id: usize) -> NodeConfig {
     let raft = free_address();
@@ -34,7 +34,7 @@ pub(crate) fn node_config(id: usize) -> NodeConfig {
 /// A cluster whose nodes serve clients.
 pub(crate) struct Cluster {
     pub(crate) config: Config,
-    pub(crate) folder: TempDir,
+    pub(crate) dir: TempDir,
     nodes: Vec<Option<Running>>,
 }
 
@@ -51,21 +51,21 @@ impl Cluster {
     }
 
     pub(crate) async fn start_with(nodes: usize, change: impl FnOnce(&mut Config)) -> Cluster {
-        let folder = TempDir::new().unwrap();
-        let mut config = Config::new("test", (1..=nodes).map(node_config).collect(), folder.path());
+        let dir = TempDir::new().unwrap();
+        let mut config = Config::new("test", (1..=nodes).map(node_config).collect(), dir.path());
         // Long enough that a busy machine does not cause an election during a test.
         config.election_timeout = (Duration::from_millis(1000), Duration::from_millis(1500));
         config.request_timeout = Duration::from_secs(30);
         change(&mut config);
         let nodes = config.nodes.iter().map(|_| None).collect();
-        let mut cluster = Cluster { config, folder, nodes };
+        let mut cluster = Cluster { config, dir, nodes };
         for place in 0..cluster.nodes.len() {
             if !cluster.config.nodes[place].joining {
                 cluster.run(place).await;
             }
         }
         eventually("a leader", async || {
-            let answer = try_send(cluster.monitoring(0), "GET", "/readyz", &[], "", PATIENCE).await;
+            let answer = try_send(cluster.monitoring(0), "GET", "/readyz", &[], "", TIMEOUT).await;
             answer.is_ok_and(|answer| answer.status == 200)
         })
         .await;
@@ -87,7 +87,7 @@ impl Cluster {
     pub(crate) async fn stop(&mut self, place: usize) {
         let node = self.nodes[place].take().expect("the node runs");
         node.stop.send(()).unwrap();
-        timeout(PATIENCE, node.serving).await.expect("it stops in time").unwrap().unwrap();
+        timeout(TIMEOUT, node.serving).await.expect("it stops in time").unwrap().unwrap();
     }
 
     /// Stops a node like a crash.
@@ -154,7 +154,7 @@ impl Cluster {
 pub(crate) async fn eventually(what: &str, mut is_true: impl AsyncFnMut() -> bool) {
     let started = Instant::now();
     while !is_true().await {
-        assert!(started.elapsed() < PATIENCE, "timed out waiting for: {what}");
+        assert!(started.elapsed() < TIMEOUT, "timed out waiting for: {what}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -171,7 +171,7 @@ pub(crate) struct Answer {
 pub(crate) async fn send(
     address: &str, method: &str, path: &str, headers: &[(&str, &str)], body: impl AsRef<[u8]>,
 ) -> Answer {
-    let answer = try_send(address, method, path, headers, body, PATIENCE).await;
+    let answer = try_send(address, method, path, headers, body, TIMEOUT).await;
     answer
         .unwrap_or_else(|was_sent| panic!("no answer to {method} {path}; was it sent? {was_sent}"))
 }
@@ -179,14 +179,14 @@ pub(crate) async fn send(
 /// The same, for a node that may not answer. The error says whether the request was sent.
 pub(crate) async fn try_send(
     address: &str, method: &str, path: &str, headers: &[(&str, &str)], body: impl AsRef<[u8]>,
-    patience: Duration,
+    max_wait: Duration,
 ) -> Result<Answer, bool> {
     let receive = async {
         let (parts, body) = try_open(address, method, path, headers, body).await?.into_parts();
         let body = body.collect().await.map_err(|_| true)?.to_bytes();
         Ok(Answer { status: parts.status, headers: parts.headers, body })
     };
-    let answer = timeout(patience, receive).await.unwrap_or(Err(true))?;
+    let answer = timeout(max_wait, receive).await.unwrap_or(Err(true))?;
     if answer.status.as_u16() >= 400 && method != "HEAD" {
         answer.check_refusal();
     }

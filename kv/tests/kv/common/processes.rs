@@ -1,7 +1,7 @@
 //! Clusters of processes, which can be killed, paused and cut off.
 
 use super::proxy::{Line, Lines, Proxy};
-use super::{PATIENCE, eventually, send, try_send};
+use super::{TIMEOUT, eventually, send, try_send};
 use little_raft_sim::free_address;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -14,7 +14,7 @@ use tokio::sync::watch;
 
 /// The nodes of a cluster, each a process.
 pub(crate) struct Processes {
-    pub(crate) folder: TempDir,
+    pub(crate) dir: TempDir,
     pub(crate) http: Vec<String>,
     pub(crate) raft: Vec<String>,
     pub(crate) children: Vec<Option<Child>>,
@@ -55,7 +55,7 @@ impl Processes {
 
     pub(crate) fn prepare(nodes: usize, settings: &'static str) -> Processes {
         Processes {
-            folder: TempDir::new().unwrap(),
+            dir: TempDir::new().unwrap(),
             http: (0..nodes).map(|_| free_address()).collect(),
             raft: (0..nodes).map(|_| free_address()).collect(),
             children: (0..nodes).map(|_| None).collect(),
@@ -74,7 +74,7 @@ impl Processes {
     }
 
     pub(crate) fn config(&self, place: usize) -> PathBuf {
-        self.folder.path().join(format!("node{}.yaml", place + 1))
+        self.dir.path().join(format!("node{}.yaml", place + 1))
     }
 
     /// Writes the configuration of a node. The nodes from a place on join later.
@@ -118,7 +118,7 @@ impl Processes {
     }
 
     fn spawn_command(&mut self, place: usize, mut command: Command) {
-        let log = self.folder.path().join(format!("node{}.log", place + 1));
+        let log = self.dir.path().join(format!("node{}.log", place + 1));
         let log = File::options().create(true).append(true).open(log).unwrap();
         command.args(["serve", "--name", &format!("node{}", place + 1), "--config"]);
         command.arg(self.config(place)).env("RUST_LOG", "info").stdin(Stdio::null());
@@ -147,7 +147,7 @@ impl Processes {
             if let Some(status) = child.try_wait().unwrap() {
                 return status.code();
             }
-            assert!(started.elapsed() < PATIENCE, "it does not end\n{}", self.logs());
+            assert!(started.elapsed() < TIMEOUT, "it does not end\n{}", self.logs());
             std::thread::sleep(std::time::Duration::from_millis(20));
         }
     }
@@ -164,7 +164,7 @@ impl Processes {
     pub(crate) fn logs(&self) -> String {
         let mut text = String::new();
         for id in 1..=self.http.len() {
-            let log = std::fs::read_to_string(self.folder.path().join(format!("node{id}.log")));
+            let log = std::fs::read_to_string(self.dir.path().join(format!("node{id}.log")));
             let log = log.unwrap_or_default();
             let lines: Vec<_> = log.lines().collect();
             let latest = lines[lines.len().saturating_sub(20)..].join("\n");
@@ -186,7 +186,7 @@ impl Processes {
     pub(crate) async fn wait_until_writable(&self, place: usize) {
         let address = &self.http[place];
         eventually(&format!("node{} takes writes", place + 1), async || {
-            let answer = try_send(address, "PUT", "/kv/ready", &[], "yes", PATIENCE).await;
+            let answer = try_send(address, "PUT", "/kv/ready", &[], "yes", TIMEOUT).await;
             answer.is_ok_and(|answer| answer.status == 200)
         })
         .await;
