@@ -49,6 +49,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     }
 
     /// Completes a change whose joint membership is committed, even if an earlier leader began it.
+    /// A leader that was removed steps down here. This runs at each heartbeat.
     pub(crate) fn complete_membership_change(&mut self) {
         let current = self.log.membership();
         if self.membership_is_committed() && !current.outgoing.is_empty() {
@@ -77,6 +78,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         let members: BTreeSet<_> = memberships.flat_map(|one| one.members()).collect();
         let Role::Leader { peers, .. } = &mut self.role else { return };
         peers.retain(|id, _| members.contains(id));
+        // `next` is a first guess, which a rejection corrects.
         let new = Progress { next: self.term_start, active_at: self.now, ..Progress::default() };
         for id in members.into_iter().filter(|id| *id != self.id) {
             peers.entry(id).or_insert(new.clone());

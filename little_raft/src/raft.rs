@@ -143,7 +143,8 @@ pub struct Raft<T, D = Vec<u8>> {
     pub term: Term,
     /// The replica that got this replica's vote in that term.
     pub voted_for: Option<ReplicaID>,
-    /// The hard state, which is term and vote, of the previous [`Ready::update`].
+    /// The hard state, which is term and vote, of the previous [`Ready::update`]. It is durable
+    /// once [`persisted`](Self::persisted) is called.
     pub prev_hard_state: (Term, Option<ReplicaID>),
     /// The leader of the current term, if this replica hears it.
     pub leader: Option<ReplicaID>,
@@ -227,7 +228,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     /// # Errors
     /// If what was stored contradicts itself, or if the log ends before `applied`.
     pub fn load(&mut self, stored: Option<LogUpdate<T, D>>, applied: Index) -> io::Result<()> {
-        let is_whole = stored.as_ref().is_none_or(|stored| stored.first == stored.base.index + 1);
+        let has_no_gap = stored.as_ref().is_none_or(|stored| stored.first == stored.base.index + 1);
         if let Some(stored) = stored {
             // `prev_hard_state` stays, so term and vote are persisted once more. That does no harm.
             self.term = stored.term;
@@ -239,8 +240,8 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         self.commit = applied.max(self.log.snapshot_last().index);
         self.applied = applied;
         let last = self.log.last();
-        let is_sound = last.term <= self.term && self.log.contains(self.log.snapshot_last());
-        if !is_whole || !is_sound || self.commit > last.index {
+        let is_consistent = last.term <= self.term && self.log.contains(self.log.snapshot_last());
+        if !has_no_gap || !is_consistent || self.commit > last.index {
             return Err(io::Error::other("the log is inconsistent, or older than the state"));
         }
         Ok(())
@@ -257,6 +258,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
             _ if message.term < self.term => return self.send(message.from_id, Body::NewerTerm),
             // The lease, see `election`. Such a request does not even raise the term.
             Body::RequestVote { early: false, .. } if is_led => return,
+            // An early pre-vote is granted only by a replica that suspects the leader itself.
             Body::RequestVote { pre_vote: true, early: true, .. } if !self.suspects() => return,
             _ if message.term > self.term => self.enter_term(message.term),
             _ => {}

@@ -47,7 +47,7 @@ pub struct Replica<S, T: StateMachineTransition, C, D = Vec<u8>> {
     storage: Option<Box<dyn Storage<T, D>>>,
     snapshot_delta: usize,
     began: Instant,
-    /// The transitions that were proposed here and are not decided yet, by entry.
+    /// The transitions that were proposed here and are neither applied nor abandoned yet, by entry.
     proposals: BTreeMap<LogId, Arc<Vec<T>>>,
     /// The reads that were asked for here and have not ended yet.
     reads: BTreeMap<ReadIndex, Vec<T::TransitionID>>,
@@ -136,7 +136,8 @@ impl<S: StateMachine<T, D>, T: StateMachineTransition, C: Cluster<T, D>, D: Clon
         &mut self, mut recv_msg: Receiver<()>, mut recv_transition: Receiver<()>,
     ) -> io::Result<()> {
         self.load()?;
-        // Ticks wake the loop below, and tell `apply` when to pause.
+        // The timeout of the loop below serves Raft's deadlines. Ticks wake it to ask `halt`, and
+        // tell `apply` when to pause, so that it need not read the clock for each entry.
         let heartbeat = self.raft.heartbeat_timeout;
         let (send_tick, mut tick) = bounded(1);
         let timer = timer::Timer::new();

@@ -29,6 +29,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
             return None;
         }
         self.log.append(Entry { term: self.term, transitions, membership: None });
+        // This entry carries the commit index, so no early heartbeat is needed.
         self.announce_commit_at = Duration::MAX;
         Some(self.log.last())
     }
@@ -141,7 +142,9 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         // What comes after `last` may differ from the leader's log.
         self.commit = self.commit.max(commit.min(last.index));
         // The leader must hear this follower even while its disk is busy. So the response to a
-        // heartbeat does not wait, if it can name an entry of this term that is durable already.
+        // heartbeat does not wait, if it can name an entry of this term that is durable already:
+        // only this leader creates those, so the logs match up to there. A heartbeat has no
+        // entries, so its `last` is its `prev`.
         let durable = LogId { term: self.term, index: self.log.durable };
         if last == prev && self.log.contains(durable) {
             let commit = self.commit.min(durable.index);
@@ -162,8 +165,8 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         peer.active_at = self.now;
         if !success {
             // A peer rejects heartbeats until its snapshot arrives, which a copy would only delay.
-            let patience = self.heartbeat_timeout.saturating_mul(100);
-            let is_in_flight = peer.snapshot_sent_at.is_some_and(|at| self.now - at < patience);
+            let timeout = self.heartbeat_timeout.saturating_mul(100);
+            let is_in_flight = peer.snapshot_sent_at.is_some_and(|at| self.now - at < timeout);
             if is_in_flight || sent_at <= peer.updated_at {
                 return;
             }
@@ -175,6 +178,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
             peer.next = peer.matched.max(commit.min(self.log.last().index)) + 1;
         }
         peer.updated_at = self.now;
+        // Also after a rejection, which names the last entry of the peer (§5.3, Log Matching).
         if self.log.contains(last) {
             peer.snapshot_sent_at = None;
             peer.matched = peer.matched.max(last.index);

@@ -8,7 +8,7 @@ use crate::net::tls::Tls;
 use crate::runtime::builder::{NodeBuilder, ordinal};
 use crate::runtime::node::Node;
 use crate::runtime::offline::{Inspection, inspect, recover};
-use crate::runtime::signals::{tell_to_stop, told_to_stop};
+use crate::runtime::signals::{request_shutdown, shutdown_signal};
 use clap::{Args, Parser, Subcommand};
 use crossbeam_channel::{Receiver, bounded, never, select};
 use signal_hook::consts::TERM_SIGNALS;
@@ -86,8 +86,8 @@ struct NodeOptions {
     #[arg(long, env = "RAFT_STUCK_AFTER", value_name = "SECONDS")]
     stuck_after: Option<u64>,
     /// In a debug build: no shadow state repeats each call to test determinism
-    #[arg(long, env = "RAFT_NO_CHECK")]
-    no_check: bool,
+    #[arg(long, env = "RAFT_NO_DETERMINISM_CHECK")]
+    no_determinism_check: bool,
 }
 
 #[derive(Debug, Subcommand)]
@@ -165,7 +165,8 @@ pub fn serve_with<S: Service>(arguments: &[String]) -> Result<(), Box<dyn Error>
 
 /// Does what these arguments say. If they start a node, the function gets its handle, and runs
 /// beside it in a thread of its own, such as a web server. When the function returns, the node
-/// stops. When the node stops, the function has ten seconds to notice [`told_to_stop`] and return.
+/// stops. When the node stops, the function has ten seconds to notice [`shutdown_signal`] and
+/// return.
 ///
 /// # Errors
 /// Those of [`serve`], and that of the function.
@@ -266,7 +267,7 @@ fn configure<S: Service>(arguments: Arguments) -> Result<NodeBuilder<S>, AnyErro
     builder.host.tls = arguments.tls()?;
     builder.host.listen.clone_from(&options.listen);
     builder.backup.clone_from(&options.restore);
-    builder.has_shadow &= !options.no_check;
+    builder.has_shadow &= !options.no_determinism_check;
     let config = &mut builder.config;
     config.joins |= options.join;
     config.auto_joins = options.auto_join;
@@ -294,7 +295,7 @@ fn run_node<S: Service>(
     for signal in TERM_SIGNALS {
         signal_hook::flag::register_conditional_shutdown(*signal, 0, is_starting.clone())?;
     }
-    let signal = told_to_stop();
+    let signal = shutdown_signal();
     let node = builder.start()?;
     is_starting.store(false, Ordering::Relaxed);
 
@@ -310,7 +311,7 @@ fn run_node<S: Service>(
         recv(is_told) -> _ => None,
         recv(has_stopped) -> _ => None,
     };
-    tell_to_stop();
+    request_shutdown();
     if outcome.is_none() && has_beside {
         outcome = beside.recv_timeout(MAX_SHUTDOWN).ok();
     }

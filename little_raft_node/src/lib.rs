@@ -60,7 +60,7 @@ pub use runtime::builder::{NodeBuilder, ordinal};
 pub use runtime::node::{Leadership, Node};
 pub use runtime::offline::{DataDirSummary, Inspection, inspect, recover};
 pub use runtime::pending::Pending;
-pub use runtime::signals::{StopSignal, told_to_stop};
+pub use runtime::signals::{StopSignal, shutdown_signal};
 
 /// For the code that `#[replicated]` writes.
 #[doc(hidden)]

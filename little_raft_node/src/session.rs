@@ -99,7 +99,7 @@ pub struct Session<T> {
     latest_tag: u64,
     /// How many calls were sent.
     sent: u64,
-    /// When to look after the calls. Nothing if none is in flight.
+    /// When to poll the calls. Nothing if none is in flight.
     due: Option<Duration>,
     progress_logs: Interval,
     timeouts: Timeouts,
@@ -142,7 +142,7 @@ struct Pending<T> {
     /// Nothing if the time has run out. The caller may still ask again.
     deadline: Option<Duration>,
     /// How often it was sent and may have taken effect.
-    times_sent: u32,
+    possible_effects: u32,
     /// How many calls the client had sent before it last sent this one.
     sent_after: u64,
     /// The present node has not got it, or could not help with it.
@@ -280,7 +280,7 @@ impl<T: Clone> Session<T> {
             request,
             timeout,
             deadline: None,
-            times_sent: 0,
+            possible_effects: 0,
             sent_after: 0,
             must_be_sent: true,
             is_dropped: false,
@@ -429,13 +429,14 @@ impl<T: Clone> Session<T> {
         if is_admin
             && matches!(code, Code::NoLeader | Code::Blocked | Code::Unavailable | Code::Refused)
         {
-            call.times_sent = call.times_sent.saturating_sub(1);
+            // These replies prove that this attempt has done nothing.
+            call.possible_effects = call.possible_effects.saturating_sub(1);
         }
         let outcome = match code {
             Code::Done => Ok(Answer { result: body.to_vec(), index }),
-            Code::Refused if is_admin && call.times_sent > 0 => {
+            Code::Refused if is_admin && call.possible_effects > 0 => {
                 call.obstacle = Some(Obstacle { code, since: now, reason: reason() });
-                return self.expire(tag);
+                return self.time_out(tag);
             }
             Code::Refused => Err(CallError::NotDone(reason())),
             Code::Invalid => Err(CallError::Invalid(reason())),
@@ -474,7 +475,7 @@ impl<T: Clone> Session<T> {
         call.must_be_sent = true;
         let Timeouts { blocked, unavailable, .. } = self.timeouts;
         if now - since > if code == Code::Unavailable { unavailable } else { blocked } {
-            self.expire(tag);
+            self.time_out(tag);
         } else if now - since < self.timeouts.client_tick {
             self.poll_soon(now);
         }
@@ -484,17 +485,17 @@ impl<T: Clone> Session<T> {
     /// once, it was not applied, and neither were those sent after it. They go into a new session.
     fn expire_session(&mut self, now: Duration, answered: u64) {
         let is_first_try = |call: &Pending<T>| {
-            call.times_sent == 1 && !call.must_be_sent && call.deadline.is_some()
+            call.possible_effects == 1 && !call.must_be_sent && call.deadline.is_some()
         };
         let answered = self.calls.get(&answered).filter(|call| is_first_try(call));
         let first_not_done = answered.map_or(u64::MAX, |call| call.sent_after);
         for (tag, mut call) in take(&mut self.calls) {
-            if call.is_command() && call.times_sent > 0 {
+            if call.is_command() && call.possible_effects > 0 {
                 if call.sent_after < first_not_done || !is_first_try(&call) {
                     self.ended.push((call.caller, Err(CallError::Expired)));
                     continue;
                 }
-                call.times_sent = 0;
+                call.possible_effects = 0;
             }
             self.calls.insert(tag, call);
         }
@@ -508,14 +509,14 @@ impl<T: Clone> Session<T> {
         self.due.take_if(|due| *due <= now)?;
         let oldest = self.latest_tag.saturating_sub(MAX_LATER_CALLS);
         for (_, call) in self.calls.extract_if(..oldest, |_, call| call.deadline.is_none()) {
-            if call.times_sent > 0 {
+            if call.possible_effects > 0 {
                 self.ended.push((call.caller, Err(CallError::Expired)));
             }
         }
         let overdue =
             self.calls.iter().filter(|(_, call)| call.deadline.is_some_and(|at| at <= now));
         for tag in overdue.map(|(tag, _)| *tag).collect::<Vec<_>>() {
-            self.expire(tag);
+            self.time_out(tag);
         }
         if self.calls.values().all(|call| call.deadline.is_none()) {
             return None;
@@ -540,17 +541,17 @@ impl<T: Clone> Session<T> {
     }
 
     /// Ends a call for now. The caller can ask again.
-    fn expire(&mut self, tag: u64) {
+    fn time_out(&mut self, tag: u64) {
         let Some(call) = self.calls.get_mut(&tag).filter(|call| call.deadline.is_some()) else {
             return;
         };
         call.deadline = None;
         let error = match (call.obstacle.take(), &self.error) {
-            (Some(Obstacle { reason, .. }), _) if call.times_sent > 0 => {
+            (Some(Obstacle { reason, .. }), _) if call.possible_effects > 0 => {
                 warn!("the change may still complete, so look at the status: {reason}");
                 CallError::Unknown
             }
-            _ if call.times_sent > 0 => CallError::Unknown,
+            _ if call.possible_effects > 0 => CallError::Unknown,
             (Some(Obstacle { reason, .. }), _) => CallError::NotDone(reason),
             (_, Some(error)) => CallError::NotDone(format!("no leader could be reached; {error}")),
             _ => CallError::NotDone("no leader could be reached".into()),
@@ -633,7 +634,7 @@ impl<T: Clone> Session<T> {
             (Request::Admin(request), _) => write_value(output, Kind::Admin, tag, request),
         }
         let Some(call) = self.calls.get_mut(&tag) else { return };
-        call.times_sent = call.times_sent.saturating_add(1);
+        call.possible_effects = call.possible_effects.saturating_add(1);
         call.must_be_sent = false;
         call.sent_after = self.sent;
         self.sent += 1;
@@ -659,7 +660,7 @@ mod tests {
     fn a_call_whose_time_has_run_out_is_given_up_after_many_others() {
         let mut client = client();
         let tag = command(&mut client, 0);
-        client.expire(tag);
+        client.time_out(tag);
         client.latest_tag += MAX_LATER_CALLS;
         client.poll(ZERO);
         assert!(client.calls.contains_key(&tag));
@@ -702,10 +703,10 @@ mod tests {
         ] {
             let mut client = client();
             let tags = sent.map(|_| command(&mut client, 0));
-            for (call, (times_sent, sent_after)) in client.calls.values_mut().zip(sent) {
-                call.times_sent = times_sent;
+            for (call, (possible_effects, sent_after)) in client.calls.values_mut().zip(sent) {
+                call.possible_effects = possible_effects;
                 call.sent_after = sent_after;
-                call.must_be_sent = times_sent == 0;
+                call.must_be_sent = possible_effects == 0;
             }
             client.expire_session(ZERO, tags[1]);
             assert_eq!(client.calls.keys().copied().collect::<Vec<_>>(), kept, "{sent:?}");

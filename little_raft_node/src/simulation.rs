@@ -7,7 +7,7 @@ pub use crate::fsm::applier::{Applier, Fsm, Reporter, Watch};
 pub use crate::fsm::service::capabilities;
 pub use crate::fsm::shadow::Stopwatch;
 pub use crate::fsm::shared::Shared;
-pub use crate::fsm::tasks::{LocalRead, PendingQuery, Report, Task};
+pub use crate::fsm::tasks::{InProcessRead, PendingQuery, Report, Task};
 pub use crate::fsm::timers::try_timers;
 pub use crate::proto::frame::{Code, Origin};
 pub use crate::proto::handshake::{Metadata, Restored};

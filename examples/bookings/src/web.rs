@@ -7,7 +7,7 @@ use axum::response::{Html, IntoResponse, Response};
 use axum::routing::{get, post, put};
 use axum::{Json, Router};
 use chrono::{DateTime, Utc};
-use little_raft_node::{CallError, Connect, told_to_stop};
+use little_raft_node::{CallError, Connect, shutdown_signal};
 use rust_decimal::Decimal;
 use serde::Deserialize;
 use std::collections::BTreeMap;
@@ -36,7 +36,7 @@ pub async fn serve(bookings: BookingsClient, address: &str) -> io::Result<()> {
         io::Error::new(error.kind(), format!("cannot listen at {address}: {error}"))
     })?;
     // Requests that have arrived are still answered.
-    axum::serve(listener, pages).with_graceful_shutdown(told_to_stop()).await
+    axum::serve(listener, pages).with_graceful_shutdown(shutdown_signal()).await
 }
 
 type Bookings = State<BookingsClient>;

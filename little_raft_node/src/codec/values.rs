@@ -197,16 +197,16 @@ const NAMED_STATE: u8 = 0xc1;
 
 /// Follows a state, so that one can see later whether it is still the same.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
-struct Seal {
+struct Footer {
     digest: u64,
     /// The names of all structs and variants, with their fields.
     fields: Vec<(String, String)>,
 }
 
-impl Seal {
-    fn new(structure: Structure, fields: Vec<Field>) -> Seal {
+impl Footer {
+    fn new(structure: Structure, fields: Vec<Field>) -> Footer {
         let owned = |(name, field): Field| (name.to_string(), field.to_string());
-        Seal { digest: structure.digest, fields: fields.into_iter().map(owned).collect() }
+        Footer { digest: structure.digest, fields: fields.into_iter().map(owned).collect() }
     }
 }
 
@@ -216,7 +216,7 @@ pub(crate) fn write_state<S: Serialize + DeserializeOwned>(
 ) -> io::Result<()> {
     let (structure, fields) =
         structure_with_fields(state, MAX_STATE_DEPTH, usize::MAX).map_err(unserializable)?;
-    let seal = Seal::new(structure, fields);
+    let seal = Footer::new(structure, fields);
     // Most writes and reads are small.
     let mut to = BufWriter::with_capacity(1 << 16, to);
     if as_text || (structure.has_nested_none && !is_same_as_named(state, &seal)) {
@@ -235,7 +235,9 @@ pub(crate) fn unserializable(reason: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidInput, reason)
 }
 
-fn write_named_state<S: Serialize>(state: &S, seal: &Seal, to: &mut impl Write) -> io::Result<()> {
+fn write_named_state<S: Serialize>(
+    state: &S, seal: &Footer, to: &mut impl Write,
+) -> io::Result<()> {
     to.write_all(&[NAMED_STATE])?;
     write_named(state, BytesMode::Normal, to).map_err(io::Error::other)?;
     to.write_all(&postcard::to_stdvec(seal).map_err(io::Error::other)?)
@@ -243,7 +245,7 @@ fn write_named_state<S: Serialize>(state: &S, seal: &Seal, to: &mut impl Write) 
 
 /// Types that are made for JSON keep `Some(None)` and `None` apart by themselves, and cannot be
 /// read from text.
-fn is_same_as_named<S: Serialize + DeserializeOwned>(state: &S, seal: &Seal) -> bool {
+fn is_same_as_named<S: Serialize + DeserializeOwned>(state: &S, seal: &Footer) -> bool {
     let mut saved = Vec::new();
     write_named_state(state, seal, &mut saved).is_ok()
         && read_state::<S>(&mut saved.as_slice(), true).is_ok()
@@ -308,7 +310,7 @@ pub(crate) fn read_state<S: Serialize + DeserializeOwned>(
         let state = S::deserialize(&mut reader).map_err(|error| invalid(error.to_string()))?;
         let mut seal = Vec::new();
         from.read_to_end(&mut seal)?;
-        (state, postcard::from_bytes::<Seal>(&seal).ok())
+        (state, postcard::from_bytes::<Footer>(&seal).ok())
     } else {
         let mut text = String::from_utf8_lossy(&first).into_owned();
         from.read_to_string(&mut text)?;
@@ -332,7 +334,7 @@ pub(crate) fn read_state<S: Serialize + DeserializeOwned>(
 }
 
 /// The fields that another version of the program has written, and this one lacks.
-fn lost_fields<S: Serialize>(state: &S, written: &Seal) -> Result<Vec<String>, String> {
+fn lost_fields<S: Serialize>(state: &S, written: &Footer) -> Result<Vec<String>, String> {
     let mut lost: Vec<_> = written.fields.iter().collect();
     // Usually the first entries of each list show that nothing is lost.
     for entries in [100, usize::MAX] {

@@ -5,7 +5,7 @@ use crate::budget::REQUEST_OVERHEAD;
 use crate::codec::values::within_limit;
 use crate::config::Timeouts;
 use crate::error::Error;
-use crate::fsm::machine::{Machine, check_machine};
+use crate::fsm::machine::{Machine, check_host_failure};
 use crate::fsm::service::Service;
 use crate::fsm::shadow::{MAX_SHADOW_STATE, Stopwatch};
 use crate::fsm::shared::Shared;
@@ -189,7 +189,7 @@ impl<S: Service> Applier<S> {
         }
         self.shared.progress.add_bytes(batch.commands.len());
         self.publish();
-        check_machine("Node::watch", id.index)
+        check_host_failure("Node::watch", id.index)
     }
 
     /// Answers a query, or parks it.
@@ -203,7 +203,7 @@ impl<S: Service> Applier<S> {
         let time = query.time.saturating_add(now.saturating_sub(query.since).as_micros() as u64);
         self.shared.activity.begin(call.method, index, Some(query.origin));
         let reply = self.machine.query(&call, time);
-        check_machine(call.method, index)?;
+        check_host_failure(call.method, index)?;
         if reply[..] == [Code::NotYet as u8] {
             let text = "too many queries wait at the node: make fewer, or raise --memory-budget";
             self.park(query, &Code::Refused.with(text));
@@ -266,7 +266,7 @@ impl<S: Service> Fsm for Applier<S> {
             Task::Read(read) => {
                 self.shared.activity.begin("Node::read", self.machine.last().index, None);
                 (read.look)(Ok(self.machine.state()));
-                check_machine("Node::read", self.machine.last().index)?;
+                check_host_failure("Node::read", self.machine.last().index)?;
             }
             Task::Resume { connection, is_open } => {
                 self.parked.retain(|query| is_open || query.origin.connection != connection);
@@ -314,7 +314,7 @@ impl<S: Service> Fsm for Applier<S> {
         if replace(&mut self.timer, timer) != timer {
             (self.replies.report)(Report::Timer(timer));
         }
-        check_machine("Service::next_timer", self.machine.last().index)?;
+        check_host_failure("Service::next_timer", self.machine.last().index)?;
         // A restart replays only what has come since.
         if self.checkpoints.is_due(now, self.timeouts.checkpoint) {
             self.checkpoint()?;

@@ -132,7 +132,7 @@ pub(crate) fn with_digest<R>(run: impl FnOnce() -> R) -> (R, Option<u64>) {
 }
 
 /// Tells the digest of a result. Results of methods that only read are not compared.
-pub(crate) fn tell_digest(digest: impl FnOnce() -> u64) {
+pub(crate) fn record_digest(digest: impl FnOnce() -> u64) {
     if WANTS_DIGEST.get() {
         DIGEST.set(Some(digest()));
     }

@@ -44,8 +44,8 @@ pub(crate) struct Machine<S> {
     has_enabled: bool,
     /// A method was called that may have changed the state, since this was last taken.
     has_changed: bool,
-    stays_due: Warning,
-    keys_are_full: Warning,
+    stays_due_warning: Warning,
+    keys_are_full_warning: Warning,
     pub(crate) limits: Limits,
     pub(crate) activity: Activity,
     /// The operator trusts this state, whatever other nodes have returned.
@@ -77,8 +77,8 @@ impl<S: Service> Machine<S> {
             digests: None,
             has_enabled: true,
             has_changed: true,
-            stays_due: Warning::default(),
-            keys_are_full: Warning::default(),
+            stays_due_warning: Warning::default(),
+            keys_are_full_warning: Warning::default(),
             limits: Limits::default(),
             activity: Activity::default(),
             is_trusted: false,
@@ -131,7 +131,7 @@ impl<S: Service> Machine<S> {
         self.system.header.now = self.system.header.now.max(batch.time);
         self.system.keys.forget_old(self.system.header.now);
         self.call_timers(index)?;
-        check_machine("Service::next_timer", index)?;
+        check_host_failure("Service::next_timer", index)?;
         let mut comparison = None;
         for command in batch.commands() {
             let (command, previous) = Command::read(command).map_err(|error| {
@@ -206,7 +206,7 @@ impl<S: Service> Machine<S> {
         &mut self, call: &SessionCall<'_>, previous: Option<u64>,
         run: impl FnOnce(&mut Self) -> Result<Bytes, Error>,
     ) -> Result<Bytes, Error> {
-        if let Some(reply) = self.system.sessions.reply(call, self.system.header.now) {
+        if let Some(reply) = self.system.sessions.deduplicate(call, self.system.header.now) {
             return Ok(reply);
         }
         // The previous call got lost, so the client sends both again.
@@ -235,7 +235,7 @@ impl<S: Service> Machine<S> {
         let call =
             |machine: &mut Self, method| machine.call(index, method, &packed_unit()).map(drop);
         if let Some(method) = call_due(self, due, call)? {
-            self.stays_due.remind(self.clock(), &stays_due(method));
+            self.stays_due_warning.remind(self.clock(), &stays_due(method));
         }
         Ok(())
     }
@@ -256,9 +256,9 @@ impl<S: Service> Machine<S> {
     fn call_with_key(
         &mut self, index: Index, key: &IdempotencyKey<'_>, call: &SessionCall<'_>,
     ) -> Result<Bytes, Error> {
-        if let Some(reply) = self.system.keys.reply(call.method, key) {
+        if let Some(reply) = self.system.keys.deduplicate(call.method, key) {
             if key.must_be_known {
-                self.keys_are_full.warn(self.clock(),
+                self.keys_are_full_warning.warn(self.clock(),
                     "calls with new keys are refused, because the results of earlier ones take all the memory that \
                      --max-keys allows",
                 );
@@ -295,14 +295,14 @@ impl<S: Service> Machine<S> {
             }
         };
         let returned = run(&mut self.state);
-        check_machine(method, index)?;
+        check_host_failure(method, index)?;
         if returned.reply == [Code::Panicked as u8] {
             error!("`{method}` has panicked, see above; what it had changed before stays changed");
         }
-        if let Some(mut second) = self.shadow.take() {
-            let on_copy = run(&mut second.copy);
-            check_machine(method, index)?;
-            let next = second.compare(&self.state, method, arguments, &returned, &on_copy);
+        if let Some(mut shadow) = self.shadow.take() {
+            let on_copy = run(&mut shadow.copy);
+            check_host_failure(method, index)?;
+            let next = shadow.compare(&self.state, method, arguments, &returned, &on_copy);
             self.shadow = next.map_err(|text| Error::new(ErrorKind::Diverged, text))?;
         }
         let position = S::COMMANDS.iter().position(|name| *name == method).unwrap_or(usize::MAX);
@@ -452,7 +452,7 @@ impl Context {
 }
 
 /// Fails if code of the user has said that this machine has failed.
-pub(crate) fn check_machine(method: &str, index: Index) -> Result<(), Error> {
+pub(crate) fn check_host_failure(method: &str, index: Index) -> Result<(), Error> {
     let Some(error) = take_failure() else { return Ok(()) };
     let text = format!(
         "this machine has failed in `{method}` at log index {index}: {error}. No result was \

@@ -2,7 +2,7 @@
 
 use crate::client::Connect;
 use crate::codec::values::{as_bytes, or_failed, pack, read_back, unpack, value_digest};
-use crate::fsm::context::tell_digest;
+use crate::fsm::context::record_digest;
 use crate::fsm::state::Storable;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -118,13 +118,13 @@ pub fn decode<'a, A: Deserialize<'a>>(arguments: &'a [u8]) -> Result<A, NoResult
 
 /// Appends what a method returns to its reply.
 pub fn answer<R: Serialize + DeserializeOwned>(result: &R, reply: &mut Vec<u8>) {
-    tell_digest(|| value_digest(result));
+    record_digest(|| value_digest(result));
     reply.extend(or_failed(pack(result, |bytes| read_back::<R>(bytes))));
 }
 
 /// The same for a result that is a `Vec<u8>`, which is serialized in one piece.
 pub fn answer_bytes(result: &[u8], reply: &mut Vec<u8>) {
     let result = as_bytes(result);
-    tell_digest(|| value_digest(result));
+    record_digest(|| value_digest(result));
     reply.extend(or_failed(pack(result, |bytes| read_back::<&serde_bytes::Bytes>(bytes))));
 }

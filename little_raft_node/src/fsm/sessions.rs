@@ -93,8 +93,8 @@ impl Sessions {
     }
 
     /// The reply to a call that must not be done: it was done already, or nobody knows whether it
-    /// was.
-    pub(crate) fn reply(&mut self, call: &SessionCall<'_>, now: u64) -> Option<Bytes> {
+    /// was. Without a reply, the call is to be done now.
+    pub(crate) fn deduplicate(&mut self, call: &SessionCall<'_>, now: u64) -> Option<Bytes> {
         self.note_change(call.session);
         let Some(session) = self.sessions.get_mut(&call.session) else {
             return Some(Bytes::from_static(&[Code::Expired as u8]));
@@ -208,8 +208,8 @@ mod tests {
         let session = use_session(&mut sessions, 1, &vec![FORGOTTEN; MAX_RESULTS]);
         let number = MAX_RESULTS as u64 + 1;
         let call = SessionCall { session, number, answered: 0, method: "", arguments: &[] };
-        assert_eq!(sessions.reply(&call, 1).as_deref(), Some(&[Code::Retry as u8][..]));
-        assert_eq!(sessions.reply(&SessionCall { answered: 2, ..call }, 1), None);
+        assert_eq!(sessions.deduplicate(&call, 1).as_deref(), Some(&[Code::Retry as u8][..]));
+        assert_eq!(sessions.deduplicate(&SessionCall { answered: 2, ..call }, 1), None);
     }
 
     fn sizes(sessions: &Sessions, id: u64) -> Vec<usize> {
@@ -219,7 +219,7 @@ mod tests {
     /// Uses a session at this time. Returns whether the cluster still knows it.
     fn touch(sessions: &mut Sessions, session: u64, now: u64) -> bool {
         let call = SessionCall { session, number: 1, answered: 1, method: "", arguments: &[] };
-        sessions.reply(&call, now).is_none()
+        sessions.deduplicate(&call, now).is_none()
     }
 
     #[test]

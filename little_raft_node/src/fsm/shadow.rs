@@ -94,4 +94,4 @@ const ADVICE: &str = "\
 So the nodes of a cluster would differ. Look for the order of a `HashMap`, any `HashSet`, a clock other than \
 `little_raft_node::now()`, random numbers, a field with `#[serde(skip)]`, or a container that uses free places \
 again, such as `Slab`. `little_raft_sim::check` finds the fewest calls that show it. Only debug builds look for \
-this, and not with `--no-check` or `NodeBuilder::without_check`";
+this, and not with `--no-determinism-check` or `NodeBuilder::without_determinism_check`";

@@ -42,8 +42,8 @@ pub trait State: Send + 'static {
         Self: Sized;
 
     /// Looks whether a state that was written can be loaded. Only then does a node rely on it, and
-    /// cut its log. By default, this loads the state, beside the one that is in use, and drops it
-    /// again.
+    /// compact its log. By default, this loads the state, beside the one that is in use, and drops
+    /// it again.
     ///
     /// # Errors
     /// If it cannot be loaded, or comes back changed.

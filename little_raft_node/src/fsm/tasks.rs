@@ -25,7 +25,7 @@ pub enum Task {
     /// Make a durable state durable, and report that.
     Checkpoint,
     /// Show the state to a function of this process.
-    Read(LocalRead),
+    Read(InProcessRead),
     /// A client has read its earlier replies, or is gone.
     Resume { connection: ConnectionID, is_open: bool },
     /// This node does not lead any more, so blocking queries must be asked again.
@@ -51,20 +51,20 @@ pub struct PendingQuery {
 type Look = dyn FnOnce(Result<&dyn Any, Error>) + Send;
 
 /// A function of this process that gets the user's state, or the reason why not.
-pub struct LocalRead {
+pub struct InProcessRead {
     pub(crate) look: Box<Look>,
 }
 
-impl LocalRead {
+impl InProcessRead {
     /// With an error, the function runs on the event loop, so it must not block.
-    pub fn new(look: impl FnOnce(Result<&dyn Any, Error>) + Send + 'static) -> LocalRead {
-        LocalRead { look: Box::new(look) }
+    pub fn new(look: impl FnOnce(Result<&dyn Any, Error>) + Send + 'static) -> InProcessRead {
+        InProcessRead { look: Box::new(look) }
     }
 }
 
-impl fmt::Debug for LocalRead {
+impl fmt::Debug for InProcessRead {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("LocalRead")
+        f.write_str("InProcessRead")
     }
 }
 

@@ -241,7 +241,7 @@ impl Network {
         }
         let events = replace(&mut self.events, Events::with_capacity(0));
         for event in &events {
-            self.take_event(event);
+            self.handle_event(event);
         }
         self.events = events;
         if self.last_check.elapsed() > Timeouts::DEFAULT.frame / 10 {
@@ -266,7 +266,7 @@ impl Network {
         if has_waited { Duration::ZERO } else { timeout }
     }
 
-    fn take_event(&mut self, event: &Event) {
+    fn handle_event(&mut self, event: &Event) {
         match event.token() {
             LISTENER => self.accept(),
             WAKER => {}

@@ -37,7 +37,7 @@ pub(crate) struct ServerInfo {
 pub(crate) struct PeerInfo {
     pub(crate) identity: Identity,
     /// While it is empty, and may found a cluster: what that would begin with.
-    pub(crate) seed: Option<Seed>,
+    pub(crate) seed: Option<BootstrapConfig>,
     /// The members, as far as its log knows them.
     pub(crate) members: BTreeMap<ReplicaID, Endpoint>,
     /// The roster with which the cluster was founded, as long as those are the members.
@@ -52,12 +52,12 @@ pub(crate) struct PeerInfo {
     /// A call of its state does not return.
     pub(crate) is_stuck: bool,
     /// It asks to be made a voter with this address.
-    pub(crate) applies_at: Option<String>,
+    pub(crate) join_address: Option<String>,
 }
 
 /// What the nodes of a new cluster must agree on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Seed {
+pub(crate) struct BootstrapConfig {
     pub(crate) nodes: BTreeSet<NodeID>,
     /// The ID of the backup that they restore.
     pub(crate) backup: Option<u64>,

@@ -84,7 +84,7 @@ pub enum MemberState {
     /// It follows the leader. Only the leader knows how closely.
     Follower,
     /// It gets data from the leader that it does not have yet. It has this much of it.
-    GettingData {
+    CatchingUp {
         /// From 0 to 99.
         percent: u8,
     },
@@ -106,7 +106,7 @@ impl fmt::Display for MemberState {
         match self {
             MemberState::Leader => f.write_str("leader"),
             MemberState::Follower => f.write_str("follower"),
-            MemberState::GettingData { percent } => write!(f, "gets data: {percent} %"),
+            MemberState::CatchingUp { percent } => write!(f, "catches up: {percent} %"),
             MemberState::LoadingState { percent } => write!(f, "loads its state: {percent} %"),
             MemberState::Unreachable { duration } => {
                 write!(f, "not reachable for {}", in_words(*duration))

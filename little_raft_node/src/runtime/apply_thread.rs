@@ -3,7 +3,7 @@
 use crate::config::Timeouts;
 use crate::error::{Error, ErrorKind};
 use crate::fsm::applier::Fsm;
-use crate::fsm::machine::check_machine;
+use crate::fsm::machine::check_host_failure;
 use crate::fsm::state::Capture;
 use crate::fsm::tasks::Task;
 use crate::proto::log::SnapshotFile;
@@ -121,7 +121,7 @@ struct ApplyThread {
 
 fn without_panic<R>(run: impl FnOnce() -> Result<R, Error>) -> Result<R, Error> {
     catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|_| {
-        check_machine("State", 0)?;
+        check_host_failure("State", 0)?;
         let text = "a method of `State` or `Durable` has panicked";
         Err(Error::new(ErrorKind::Panicked, text))
     })

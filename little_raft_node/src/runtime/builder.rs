@@ -149,9 +149,9 @@ impl<S: Service> NodeBuilder<S> {
         self
     }
 
-    /// Accepts only the clients of [`Node::client`]. They stay connected to this node, which passes
-    /// their calls on to the leader. This is for programs with an interface of their own, and with
-    /// a [`transport`](Self::transport) whose addresses clients cannot use. Let such a node
+    /// Accepts only the clients of [`Node::client`]. They stay connected to this node, which
+    /// forwards their calls to the leader. This is for programs with an interface of their own, and
+    /// with a [`transport`](Self::transport) whose addresses clients cannot use. Let such a node
     /// [`listen`](Self::listen) at `127.0.0.1:0`.
     pub fn only_own_clients(mut self) -> Self {
         self.config.client_secret = Some(format!("{:032x}", rand::random::<u128>()));
@@ -175,7 +175,7 @@ impl<S: Service> NodeBuilder<S> {
 
     /// Calls this function before each write of the WAL, to test what happens when the disk is slow
     /// or hangs.
-    pub fn before_save(mut self, wait: fn()) -> Self {
+    pub fn before_fsync(mut self, wait: fn()) -> Self {
         self.host.before_fsync = wait;
         self
     }
@@ -216,7 +216,7 @@ impl<S: Service> NodeBuilder<S> {
     /// In debug builds, a shadow state repeats each call. If it diverges, the node stops, and names
     /// the method that is not deterministic. This switches it off, for example if a method must not
     /// run twice.
-    pub fn without_check(mut self) -> Self {
+    pub fn without_determinism_check(mut self) -> Self {
         self.has_shadow = false;
         self
     }
@@ -351,7 +351,7 @@ impl<S: Service> NodeBuilder<S> {
         if let Some(backup) = backup
             && !dir.exists()
         {
-            Backup::number(backup)?;
+            Backup::read_id(backup)?;
         }
         fs::create_dir_all(dir)
             .map_err(|error| explained(&error, format!("cannot create {}", dir.display())))?;
@@ -479,7 +479,7 @@ fn restore<S: Service>(path: &Path, dir: &Path, snapshots: &Snapshots) -> Result
 /// Checks that a data directory was restored from this backup, unless its file is gone.
 fn check_restored(stored: &Stored, backup: &Path, dir: &Path) -> Result<(), Error> {
     let restored = stored.metadata.as_ref().and_then(|metadata| metadata.restored.as_ref());
-    if Backup::number(backup).is_ok_and(|id| restored.is_none_or(|it| it.backup != id)) {
+    if Backup::read_id(backup).is_ok_and(|id| restored.is_none_or(|it| it.backup != id)) {
         let dir = dir.display();
         let backup = backup.display();
         let text = format!(

@@ -8,7 +8,7 @@ use crate::client::{Client, Connect};
 use crate::config::NodeID;
 use crate::error::{Error, ErrorKind};
 use crate::fsm::service::Service;
-use crate::fsm::tasks::LocalRead;
+use crate::fsm::tasks::InProcessRead;
 use crate::proto::message::Consistency;
 use crate::proto::status::NodeStatus;
 use crate::server::io::Event;
@@ -132,7 +132,7 @@ impl<S: Service> Node<S> {
         &self, consistency: Consistency, look: impl FnOnce(&S) -> R + Send + 'static,
     ) -> Pending<R> {
         let (promise, pending) = pending();
-        let read = LocalRead::new(move |state| {
+        let read = InProcessRead::new(move |state| {
             let _ = promise.send(state.and_then(|state| show(state, look)));
         });
         self.inner.inputs.event(Event::Read { consistency, read });

@@ -15,7 +15,7 @@ const PERIOD: Duration = Duration::from_millis(20);
 
 static IS_TOLD: LazyLock<Observed<bool>> = LazyLock::new(Observed::default);
 
-/// What [`told_to_stop`] returns. Call [`wait`](Self::wait) in a thread, or `.await` it.
+/// What [`shutdown_signal`] returns. Call [`wait`](Self::wait) in a thread, or `.await` it.
 #[derive(Debug)]
 #[must_use = "`wait` for it, or `.await` it"]
 pub struct StopSignal {
@@ -26,13 +26,13 @@ pub struct StopSignal {
 /// signals do not end the process any more.
 ///
 /// ```ignore
-/// axum::serve(listener, pages).with_graceful_shutdown(told_to_stop()).await?;
+/// axum::serve(listener, pages).with_graceful_shutdown(shutdown_signal()).await?;
 /// node.shutdown().await?;
 /// ```
 ///
 /// In [`serve_while`](crate::serve_while), it also ends when the node has failed. There, the node
 /// goes on until the function has returned, but no longer than ten seconds.
-pub fn told_to_stop() -> StopSignal {
+pub fn shutdown_signal() -> StopSignal {
     static LISTENER: Once = Once::new();
     LISTENER.call_once(|| {
         if let Err(error) = listen() {
@@ -49,7 +49,7 @@ fn listen() -> std::io::Result<()> {
         while !is_signalled.load(Ordering::Relaxed) {
             thread::sleep(PERIOD);
         }
-        tell_to_stop();
+        request_shutdown();
     })?;
     for signal in TERM_SIGNALS {
         signal_hook::flag::register(*signal, flag.clone())?;
@@ -57,7 +57,7 @@ fn listen() -> std::io::Result<()> {
     Ok(())
 }
 
-pub(crate) fn tell_to_stop() {
+pub(crate) fn request_shutdown() {
     IS_TOLD.update(|is_told| *is_told = true);
 }
 

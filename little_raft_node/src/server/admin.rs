@@ -58,13 +58,14 @@ impl Admin<'_> {
     }
 
     /// Takes the next step for each node that asks to become a voter. Returns why one cannot.
-    pub(super) fn admit_applicants(&mut self) -> Option<String> {
+    pub(super) fn admit_joiners(&mut self) -> Option<String> {
         let name = &self.peers.own().identity.cluster_name;
         let peers = self.peers.inbound().filter(|peer| peer.identity.cluster_name == *name);
-        let applicants: Vec<_> =
-            peers.filter_map(|peer| Some((peer.identity.node, peer.applies_at.clone()?))).collect();
+        let joiners: Vec<_> = peers
+            .filter_map(|peer| Some((peer.identity.node, peer.join_address.clone()?)))
+            .collect();
         let mut obstacle = None;
-        for (node, address) in applicants {
+        for (node, address) in joiners {
             let member = self.rosters.replica_of(self.raft, node);
             let member = member.and_then(|member| self.rosters.get(member));
             // A member elsewhere may only be partitioned. One whose address answers is gone.
@@ -82,6 +83,8 @@ impl Admin<'_> {
         obstacle
     }
 
+    /// Takes the next step of these: probe the address, commit it, add a learner, wait until that
+    /// has caught up, make it a voter.
     fn add(&mut self, node: NodeID, address: &str, votes: bool) -> Result<(), Incomplete> {
         let member = self.rosters.replica_of(self.raft, node);
         let endpoint = Endpoint { node, address: address.into() };

@@ -5,7 +5,7 @@
 
 use super::peers::{Peers, Probe};
 use crate::config::Config;
-use crate::proto::handshake::{Identity, PeerInfo, Seed};
+use crate::proto::handshake::{BootstrapConfig, Identity, PeerInfo};
 use crate::proto::log::{ClusterID, Endpoint, Roster};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use std::time::Duration;
 #[derive(Debug)]
 pub(super) enum Bootstrap {
     /// It is one of the first replicas of this cluster.
-    Found(Roster),
+    Create(Roster),
     /// It was added to this cluster.
     Join(ClusterID),
     /// It waits. The text completes "node 1 ...".
@@ -23,7 +23,7 @@ pub(super) enum Bootstrap {
 
 /// `new_cluster` is the ID for a cluster that this node founds.
 pub(super) fn next_step(
-    now: Duration, config: &Config, own: &Identity, seed: Option<&Seed>, peers: &Peers,
+    now: Duration, config: &Config, own: &Identity, seed: Option<&BootstrapConfig>, peers: &Peers,
     new_cluster: ClusterID,
 ) -> Bootstrap {
     for peer in peers.inbound() {
@@ -31,7 +31,7 @@ pub(super) fn next_step(
             && peer.identity.cluster_name == own.cluster_name
             && peer.members.contains_key(&own.replica)
         {
-            return peer.founders.clone().map_or(Bootstrap::Join(cluster), Bootstrap::Found);
+            return peer.founders.clone().map_or(Bootstrap::Join(cluster), Bootstrap::Create);
         }
     }
     let add = match config.auto_joins {
@@ -84,7 +84,7 @@ pub(super) fn next_step(
         Some(reason) => reason,
         None if replicas.len() < seed.nodes.len() => "two have the same replica ID".into(),
         None if seed.nodes.first() != Some(&config.node) => "the first one has not done so".into(),
-        None => return Bootstrap::Found(Roster { cluster: new_cluster, replicas, capabilities }),
+        None => return Bootstrap::Create(Roster { cluster: new_cluster, replicas, capabilities }),
     };
     Bootstrap::Wait(format!(
         "is empty. A cluster is founded when all nodes of the list answer and agree, but {reason}"

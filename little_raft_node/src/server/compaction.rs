@@ -1,7 +1,8 @@
 //! When to take a snapshot, and when to compact the log (§7).
 //!
-//! Invariant: the log is compacted only up to a snapshot that is durable, can be loaded, and holds
-//! no result that the divergence check has not confirmed.
+//! Invariant: the log is compacted only up to a snapshot that is durable, can be loaded (which is
+//! tried only for a state in memory), and holds no result that the divergence check has not
+//! confirmed.
 //!
 //! For a durable state, a checkpoint takes the place of the snapshot. Followers get an `export`.
 //!
@@ -44,7 +45,7 @@ pub(super) struct Compaction {
     deferred: Option<NodeSnapshot>,
     /// The bytes that were committed since compaction was first put off.
     deferred_growth: u64,
-    uploads: BTreeMap<ReplicaID, Upload>,
+    uploads: BTreeMap<ReplicaID, SnapshotTransfer>,
     overruns: Warning,
     /// The last index of the latest snapshot that the WAL has got since the start.
     persisted: Index,
@@ -54,7 +55,7 @@ pub(super) struct Compaction {
 
 /// The latest chunk that a peer has fetched.
 #[derive(Debug)]
-struct Upload {
+struct SnapshotTransfer {
     offset: u64,
     at: Duration,
 }
@@ -73,8 +74,8 @@ impl Compaction {
         self.error.as_ref()
     }
 
-    /// The state is loaded from a snapshot of this size.
-    pub(super) fn restored(&mut self, size: u64, config: &Config, random: &mut impl Rng) {
+    /// Counts anew, for a state that was loaded from a snapshot of this size, or 0.
+    pub(super) fn reset(&mut self, size: u64, config: &Config, random: &mut impl Rng) {
         self.growth = 0;
         self.set_threshold(size, config, random);
     }
@@ -205,7 +206,7 @@ impl Compaction {
     }
 
     pub(super) fn set_uploaded(&mut self, now: Duration, replica: ReplicaID, offset: u64) {
-        self.uploads.insert(replica, Upload { offset, at: now });
+        self.uploads.insert(replica, SnapshotTransfer { offset, at: now });
     }
 
     /// How many bytes of a snapshot a peer has fetched.

@@ -6,7 +6,7 @@
 use super::io::{Action, Outbox};
 use crate::config::Config;
 use crate::error::{Error, ErrorKind};
-use crate::proto::handshake::{Identity, Incarnation, Metadata, Restored, Seed};
+use crate::proto::handshake::{BootstrapConfig, Identity, Incarnation, Metadata, Restored};
 use crate::proto::log::{
     Batch, ClusterID, FOUNDING, NodeSnapshot, NodeUpdate, Roster, SnapshotHeader,
 };
@@ -65,8 +65,10 @@ impl Stored {
         let dir = config.data_dir.display();
         let (Some(metadata), Some(_)) = (&mut self.metadata, &self.log) else {
             let missing = if self.log.is_none() { "log" } else { "file `node`" };
-            let text =
-                format!("the {missing} is missing in {dir}: put it back. {}", replace(config));
+            let text = format!(
+                "the {missing} is missing in {dir}: put it back. {}",
+                replacement_advice(config)
+            );
             return Err(Error::new(ErrorKind::Corrupt, text));
         };
         check_usable(metadata, config)?;
@@ -97,7 +99,7 @@ pub(crate) fn check_usable(metadata: &Metadata, config: &Config) -> Result<(), E
 }
 
 /// What to do with a data directory that is lost.
-pub(super) fn replace(config: &Config) -> String {
+pub(super) fn replacement_advice(config: &Config) -> String {
     let node = config.node;
     format!("To replace it, start node {node} with an empty data directory, and `add` it again")
 }
@@ -116,16 +118,21 @@ fn empty_update() -> NodeUpdate {
 
 /// The metadata of this replica, as it is on the disk and as it will be.
 #[derive(Debug)]
-pub(super) struct Registry {
+pub(super) struct MetadataKeeper {
     durable: Metadata,
     next: Metadata,
     is_dirty: bool,
     in_flight: Option<Metadata>,
 }
 
-impl Registry {
-    pub(super) fn new(metadata: Metadata) -> Registry {
-        Registry { durable: metadata.clone(), next: metadata, is_dirty: false, in_flight: None }
+impl MetadataKeeper {
+    pub(super) fn new(metadata: Metadata) -> MetadataKeeper {
+        MetadataKeeper {
+            durable: metadata.clone(),
+            next: metadata,
+            is_dirty: false,
+            in_flight: None,
+        }
     }
 
     pub(super) fn identity(&self) -> &Identity {
@@ -138,12 +145,12 @@ impl Registry {
     }
 
     /// What this node would found a cluster with.
-    pub(super) fn seed(&self, config: &Config) -> Option<Seed> {
+    pub(super) fn seed(&self, config: &Config) -> Option<BootstrapConfig> {
         if config.joins || self.identity().cluster.is_some() {
             return None;
         }
         let backup = self.durable.restored.as_ref().map(|restored| restored.backup);
-        Some(Seed { nodes: config.seeds.keys().copied().collect(), backup })
+        Some(BootstrapConfig { nodes: config.seeds.keys().copied().collect(), backup })
     }
 
     /// The first update of each replica with which a cluster is founded.
@@ -176,7 +183,7 @@ impl Registry {
     }
 
     /// Whether this replica asks the leader to make it a voter.
-    pub(super) fn applies(&self, config: &Config) -> bool {
+    pub(super) fn asks_to_join(&self, config: &Config) -> bool {
         config.auto_joins && !self.next.has_joined
     }
 
@@ -205,7 +212,7 @@ impl Registry {
              votes and writes, so it must not be used. {}",
             config.data_dir.display(),
             config.node,
-            replace(config)
+            replacement_advice(config)
         );
         self.next.stale = Some(text.clone());
         io.push(Action::PersistMetadata(self.next.clone()));

@@ -3,7 +3,7 @@
 use crate::budget::Budget;
 use crate::config::NodeID;
 use crate::error::Error;
-use crate::fsm::tasks::{LocalRead, Report, Task};
+use crate::fsm::tasks::{InProcessRead, Report, Task};
 use crate::proto::frame::{Code, ConnectionID, Frame, Kind, Origin, append, write_frame};
 use crate::proto::handshake::Metadata;
 use crate::proto::log::{NodeUpdate, SnapshotFile};
@@ -30,7 +30,7 @@ pub enum Event {
     /// So many bytes of [`Action::Send`] have not left yet.
     Unsent { connection: ConnectionID, bytes: usize },
     /// A function of this process wants to see the state.
-    Read { consistency: Consistency, read: LocalRead },
+    Read { consistency: Consistency, read: InProcessRead },
     /// [`Action::PersistLog`] is durable.
     LogPersisted,
     /// [`Action::PersistMetadata`] is durable.

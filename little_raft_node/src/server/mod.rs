@@ -2,7 +2,7 @@
 //!
 //! Give a [`Server`] the bytes and the [`Event`]s that have arrived, then call
 //! [`poll`](Server::poll), and execute the [`Action`]s that it returns. Each component has a file,
-//! owns its fields, and states its invariant there. This file only connects them.
+//! owns its fields, and describes its rules there. This file only connects them.
 //!
 //! | Where | A command | A query |
 //! |---|---|---|
@@ -39,7 +39,7 @@ use crate::codec::values::packed_unit;
 use crate::config::Config;
 use crate::error::{Error, ErrorKind};
 use crate::fsm::shared::Shared;
-use crate::fsm::tasks::{LocalRead, PendingQuery, Report, Task};
+use crate::fsm::tasks::{InProcessRead, PendingQuery, Report, Task};
 use crate::proto::frame::{
     Code, ConnectionID, FREE_INPUT, Frame, HEADER, Header, Kind, Malformed, Origin, check_length,
     is_tls, write_frame, write_value,
@@ -63,7 +63,7 @@ use divergence::Divergence;
 use download::{Download, FETCH_TAG};
 use export::Export;
 use forwarder::Forwarder;
-use identity::{Registry, Stored};
+use identity::{MetadataKeeper, Stored};
 use io::{Action, Event, Outbox, Party};
 use little_raft::{Body, Hint, Index, LogId, Membership, ReplicaID, Term};
 use peers::Peers;
@@ -98,7 +98,7 @@ pub struct Server {
     phase: Phase,
     raft: NodeRaft,
     wal: Wal,
-    registry: Registry,
+    registry: MetadataKeeper,
     rosters: Rosters,
     peers: Peers,
     admission: Admission,
@@ -154,7 +154,7 @@ struct Schedule {
     pings: Interval,
     /// When no node that asks to join was last found to be held up.
     unobstructed_at: Duration,
-    applicants: Warning,
+    joiners: Warning,
     malformed: Warning,
     notices: Warning,
 }
@@ -211,7 +211,7 @@ fn load_raft(
             "the log in {} is inconsistent, or lacks entry {}, which this node has applied. {}",
             config.data_dir.display(),
             commit.index,
-            identity::replace(config)
+            identity::replacement_advice(config)
         );
         return Err(Error::new(ErrorKind::Corrupt, text));
     }
@@ -228,7 +228,7 @@ impl Server {
         config: Config, program: Program, stored: Stored, shared: Shared, seed: u64,
     ) -> Result<Server, Error> {
         let no_metadata = || Error::new(ErrorKind::Corrupt, "the data directory has no metadata");
-        let mut registry = Registry::new(stored.metadata.ok_or_else(no_metadata)?);
+        let mut registry = MetadataKeeper::new(stored.metadata.ok_or_else(no_metadata)?);
         let mut random = Xoshiro256PlusPlus::seed_from_u64(seed);
         let replica = registry.identity().replica;
         let commit = max_by_key(stored.commit, stored.checkpoint, |id| id.index);
@@ -238,7 +238,7 @@ impl Server {
             let text = format!(
                 "the state in {} is missing, or older than the log. {}",
                 config.data_dir.display(),
-                identity::replace(&config)
+                identity::replacement_advice(&config)
             );
             return Err(Error::new(ErrorKind::Corrupt, text));
         }
@@ -275,7 +275,7 @@ impl Server {
             shared,
             config,
         };
-        server.compaction.restored(0, &server.config, &mut server.random);
+        server.compaction.reset(0, &server.config, &mut server.random);
         server.replay(stored.checkpoint.index);
         server.publish();
         Ok(server)
@@ -343,7 +343,7 @@ impl Server {
                 if let Some(replica) = replica.filter(|_| is_refused) {
                     self.divergence.forget(replica);
                     self.raft.hint(now, Hint::Down(replica));
-                    self.follow_leadership();
+                    self.handle_leader_change();
                 }
             }
             Event::Unsent { connection, bytes } => self.io.set_unsent(connection, bytes),
@@ -381,7 +381,7 @@ impl Server {
             Event::Failed(error) => {
                 self.phase = Phase::Failed(error);
                 self.schedule.tick_at = Duration::ZERO;
-                self.follow_leadership();
+                self.handle_leader_change();
             }
             Event::Shutdown => drop(self.schedule.shutdown_at.get_or_insert(now)),
         }
@@ -408,7 +408,7 @@ impl Server {
                 self.registry.join(roster.cluster);
             }
         } else if let Some(write) = self.wal.persisted(self.now.monotonic, &mut self.raft) {
-            self.send(write.messages);
+            self.route(write.messages);
             if let Some(index) = write.snapshot {
                 self.compaction.persisted(index, self.shared.progress.applied(), &mut self.io);
             }
@@ -513,7 +513,8 @@ impl Server {
         } else if length > FREE_INPUT && !self.peers.is_route(connection) {
             return malformed(format!("a frame of {length} bytes, although it is no member"));
         }
-        // A long Append is a sign of life, in both directions.
+        // A long Append is a sign of life, in both directions. Its tag is its term, which is so
+        // known before the body has arrived.
         if kind == Some(Kind::Raft)
             && tag == self.raft.term as u64
             && let Some(leader) = self.peers.sender(connection)
@@ -612,7 +613,8 @@ impl Server {
         let other = &peer.identity;
         // Anybody may dial this node. So only those that it has dialed can prove anything.
         if is_dialed && own.is_stale_to(other) {
-            return self.stop_as_stale(&format!("node {} has met a later start of it", other.node));
+            return self
+                .stop_as_stale(&format!("node {} has met a later incarnation of it", other.node));
         }
         if is_dialed && other.replica == own.replica && other.incarnation() != own.incarnation() {
             let text = format!(
@@ -700,10 +702,10 @@ impl Server {
         self.recovery.observe(&message);
         self.raft.step(self.now.monotonic, message);
         self.rosters.scan(&self.raft);
-        self.follow_leadership();
+        self.handle_leader_change();
     }
 
-    fn send(&mut self, messages: Vec<RaftMessage>) {
+    fn route(&mut self, messages: Vec<RaftMessage>) {
         for message in messages {
             if let Body::InstallSnapshot { .. } = message.body {
                 self.compaction.begin_upload(self.now.monotonic, message.to_id);
@@ -712,11 +714,11 @@ impl Server {
                     continue;
                 }
             }
-            self.transmit(message);
+            self.send_to_peer(message);
         }
     }
 
-    fn transmit(&mut self, message: RaftMessage) {
+    fn send_to_peer(&mut self, message: RaftMessage) {
         if let Some(connection) = self.peers.connection_to(message.to_id) {
             replication::send(message, &self.clock.message(self.now), connection, &mut self.io);
         }
@@ -729,12 +731,12 @@ impl Server {
         let agreed = self.shared.progress.agreed();
         let is_disputed = self.divergence.disagreement().is_some();
         for message in export.take_messages(now, agreed, is_disputed, raft, timeouts) {
-            self.transmit(message);
+            self.send_to_peer(message);
         }
     }
 
     /// Acts on a change of the leader or the term.
-    fn follow_leadership(&mut self) {
+    fn handle_leader_change(&mut self) {
         let (previous, _) = self.schedule.leadership;
         let leadership = (self.leader(), self.raft.term);
         let through = self.leader().and_then(|leader| self.peers.connection_to(leader));
@@ -780,7 +782,7 @@ impl Server {
             let bytes = frame.body.len();
             proposals::reserve(&self.shared.budget, party, bytes, result_bytes, &mut reservations);
             self.forwarder.forward(origin, frame, reservations, &mut self.io);
-        } else if !self.upgrade.has_methods() || is_excess {
+        } else if !self.upgrade.has_enabled_capabilities() || is_excess {
             self.io.retry([origin]);
         } else if let Some(reason) = call.and_then(|call| self.upgrade.program.refusal(&call)) {
             // An earlier leader with another program may have proposed this very call.
@@ -817,12 +819,12 @@ impl Server {
         let budget = &self.shared.budget;
         let share = if waits { &budget.parked } else { &budget.queries };
         let needs_leader = matches!(consistency, Consistency::Leader | Consistency::Local);
-        let is_useless = !self.is_member()
+        let cannot_serve_reads = !self.is_member()
             || self.watchdog.stuck_in().is_some()
             || (needs_leader && self.leader().is_none());
         if let Err(error) = check_length(frame.body.len().saturating_sub(MAX_CALL_HEADER)) {
             self.io.reply(origin, Code::Invalid, error);
-        } else if !self.leads() && (consistency == Consistency::Leader || is_useless) {
+        } else if !self.leads() && (consistency == Consistency::Leader || cannot_serve_reads) {
             self.forwarder.forward(origin, frame, Vec::new(), &mut self.io);
         } else if (waits || party == Party::Peer) && !share.has_room() {
             self.io.retry([origin]);
@@ -835,13 +837,13 @@ impl Server {
         Ok(())
     }
 
-    fn handle_local_read(&mut self, consistency: Consistency, read: LocalRead) {
+    fn handle_local_read(&mut self, consistency: Consistency, read: InProcessRead) {
         let refusal = match self.watchdog.stuck_in() {
             Some(call) => format!("this node is stuck in {call}"),
             None if consistency == Consistency::Leader && !self.leads() => {
                 "this node does not lead: read with `Consistency::Local`".into()
             }
-            None => return self.add_read(consistency, Read::Local(read)),
+            None => return self.add_read(consistency, Read::InProcess(read)),
         };
         (read.look)(Err(Error::new(ErrorKind::NotCurrent, refusal)));
     }
@@ -955,10 +957,12 @@ impl Server {
             self.restore();
         }
         let messages = self.wal.poll(now, &mut self.raft, &mut self.io);
-        self.send(messages);
+        self.route(messages);
         self.rosters.scan(&self.raft);
-        self.follow_leadership();
-        let is_loading = self.recovery.percent(&self.raft).is_some();
+        self.handle_leader_change();
+        let is_loading = self.recovery.loading_percent(&self.raft).is_some();
+        // `raft.applied` is what the applier has been given, and `progress.applied()` what it has
+        // done.
         while self.raft.next_to_apply().is_some() {
             let id = self.raft.entry_applied();
             self.apply(id.index, is_loading);
@@ -980,7 +984,7 @@ impl Server {
             self.reads.poll(
                 now,
                 &self.raft,
-                self.recovery.is_marked(),
+                self.recovery.is_marked_current(),
                 &mut self.backups,
                 &mut self.io,
             );
@@ -1000,7 +1004,7 @@ impl Server {
         let size = file.size;
         self.shared.metrics.snapshot_bytes.set(size as f64);
         self.recovery.begin_loading(&self.raft);
-        self.compaction.restored(size, &self.config, &mut self.random);
+        self.compaction.reset(size, &self.config, &mut self.random);
         self.io.push(Action::Restore { last: self.raft.log.snapshot_last(), file });
     }
 
@@ -1035,7 +1039,7 @@ impl Server {
         self.bootstrap();
         self.compact();
         self.send_export();
-        if self.recovery.percent(&self.raft).is_none() {
+        if self.recovery.loading_percent(&self.raft).is_none() {
             self.schedule.loaded_at = now;
         }
         if self.leads() {
@@ -1099,12 +1103,12 @@ impl Server {
             transfer_leadership(raft, peers);
         }
         // Most obstacles end by themselves within a moment.
-        match self.admin().admit_applicants() {
+        match self.admin().admit_joiners() {
             None => self.schedule.unobstructed_at = now,
             Some(obstacle)
                 if now - self.schedule.unobstructed_at > self.config.timeouts.request =>
             {
-                self.schedule.applicants.remind(now, &obstacle);
+                self.schedule.joiners.remind(now, &obstacle);
             }
             Some(_) => {}
         }
@@ -1116,7 +1120,7 @@ impl Server {
         {
             error!("this node {conflict}");
             self.phase = Phase::Fenced(conflict);
-            self.follow_leadership();
+            self.handle_leader_change();
         }
         let Phase::Empty(_) = self.phase else { return };
         let seed = self.registry.seed(&self.config);
@@ -1129,7 +1133,7 @@ impl Server {
             &self.peers,
             self.random.random(),
         ) {
-            Bootstrap::Found(roster) => {
+            Bootstrap::Create(roster) => {
                 let update = self.registry.founding_update(self.now, roster);
                 self.io.push(Action::PersistLog(update.clone()));
                 self.phase = Phase::Founding(update);
@@ -1164,10 +1168,13 @@ impl Server {
             founders: self.rosters.founders(&self.raft).cloned(),
             is_leader: self.leads(),
             capabilities: self.upgrade.program.capabilities.clone(),
-            loading: self.recovery.percent(&self.raft),
+            loading: self.recovery.loading_percent(&self.raft),
             is_current: self.shared.is_current(),
             is_stuck: self.watchdog.stuck_in().is_some(),
-            applies_at: self.registry.applies(&self.config).then(|| self.config.address().into()),
+            join_address: self
+                .registry
+                .asks_to_join(&self.config)
+                .then(|| self.config.address().into()),
         };
         self.peers.announce(own, &mut self.io);
         let status = self.current_status();

@@ -6,7 +6,7 @@
 //! Invariant: a [`Route`] leads to one incarnation of a replica of this cluster. That incarnation
 //! follows all that this node has met before, and is durable in its metadata.
 
-use super::identity::Registry;
+use super::identity::MetadataKeeper;
 use super::io::Outbox;
 use crate::config::{Config, NodeID, Timeouts};
 use crate::proto::frame::{ConnectionID, Kind, write_value};
@@ -309,7 +309,7 @@ impl Peers {
     }
 
     /// Keeps connections alive, closes those that are silent, and warns of what lasts.
-    pub(super) fn tick(&mut self, now: Duration, registry: &Registry, io: &mut Outbox) {
+    pub(super) fn tick(&mut self, now: Duration, registry: &MetadataKeeper, io: &mut Outbox) {
         if !self.keepalives.is_due(now, self.timeouts.keepalive) {
             return;
         }
@@ -332,7 +332,7 @@ impl Peers {
         self.is_dirty = true;
     }
 
-    fn warn_of_outages(&mut self, now: Duration, registry: &Registry) {
+    fn warn_of_outages(&mut self, now: Duration, registry: &MetadataKeeper) {
         for (replica, Endpoint { node, address }) in &self.own.members {
             let Some(since) = self.down_since(*replica) else { continue };
             let text = match self.probe(*node, address) {
@@ -394,7 +394,7 @@ impl Peers {
 
     /// Chooses a route to each replica, and opens and closes connections, if anything has changed.
     pub(super) fn poll(
-        &mut self, now: Duration, config: &Config, registry: &mut Registry, io: &mut Outbox,
+        &mut self, now: Duration, config: &Config, registry: &mut MetadataKeeper, io: &mut Outbox,
     ) {
         if now < self.deadline() {
             return;
@@ -404,15 +404,15 @@ impl Peers {
         self.routes.clear();
         for (replica, endpoints) in self.candidates(config) {
             for Endpoint { node, address } in endpoints {
-                let is_last = self.try_route(replica, &address, registry, io);
+                let keeps_address = self.try_route(replica, &address, registry, io);
                 wanted.insert(address, node);
-                if is_last {
+                if keeps_address {
                     break;
                 }
             }
         }
         wanted.extend(self.probes.iter().map(|(address, (node, _))| (address.clone(), *node)));
-        if self.own.applies_at.is_some() {
+        if self.own.join_address.is_some() {
             // The leader may be none of the nodes in the list.
             let answers = self.links.values().filter_map(|link| link.peer.as_ref());
             let name = &self.own.identity.cluster_name;
@@ -424,7 +424,7 @@ impl Peers {
                 }
             }
         }
-        if self.own.seed.is_some() || self.own.applies_at.is_some() {
+        if self.own.seed.is_some() || self.own.join_address.is_some() {
             let others = config.seeds.iter().filter(|(node, _)| **node != config.node);
             wanted.extend(others.map(|(node, address)| (address.clone(), *node)));
         }
@@ -445,9 +445,10 @@ impl Peers {
     }
 
     /// Makes an address the route to a replica, if that answers there. Returns false if the address
-    /// has failed, so that the next one is tried.
+    /// has failed, so that the next one is tried. True is also for one that is still being dialed.
     fn try_route(
-        &mut self, replica: ReplicaID, address: &str, registry: &mut Registry, io: &mut Outbox,
+        &mut self, replica: ReplicaID, address: &str, registry: &mut MetadataKeeper,
+        io: &mut Outbox,
     ) -> bool {
         let Some(link) = self.links.get_mut(address) else { return true };
         let (Some(receive), Some(PeerInfo { identity, .. })) = (link.connection, &link.peer) else {

@@ -100,6 +100,7 @@ impl Proposals {
     pub(super) fn is_growing(&mut self) -> bool {
         let commands = self.next.origins.len();
         let earlier = replace(&mut self.earlier_commands, commands);
+        // One new command may be that of a lone client, which must not wait.
         commands >= earlier + 2 && commands < ENOUGH_COMMANDS
     }
 

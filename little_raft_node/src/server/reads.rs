@@ -9,7 +9,7 @@ use super::io::{Action, Outbox};
 use crate::budget::Reservation;
 use crate::codec::encoding::encoded;
 use crate::error::{Error, ErrorKind};
-use crate::fsm::tasks::{LocalRead, PendingQuery, Task};
+use crate::fsm::tasks::{InProcessRead, PendingQuery, Task};
 use crate::proto::frame::{Code, ConnectionID, Frame, Kind, Origin, write_value};
 use crate::proto::log::NodeRaft;
 use crate::proto::message::ReadPoint;
@@ -25,7 +25,7 @@ pub(super) const READ_TAG: u64 = 1 << 62;
 #[derive(Debug)]
 pub(super) enum Read {
     Query(PendingQuery, Reservation),
-    Local(LocalRead),
+    InProcess(InProcessRead),
     Backup(Origin),
     /// A follower asks for a [`ReadPoint`].
     Follower(Origin),
@@ -64,7 +64,7 @@ impl Pending {
             Read::Query(PendingQuery { origin, .. }, _)
             | Read::Backup(origin)
             | Read::Follower(origin) => io.retry([origin]),
-            Read::Local(read) => {
+            Read::InProcess(read) => {
                 let text = "the state of this node has not caught up as far as the read needs: try \
                             again when it is loaded, and a node leads";
                 (read.look)(Err(Error::new(ErrorKind::NotCurrent, text)));
@@ -158,7 +158,7 @@ impl Reads {
                     Read::Query(query, reservation) => {
                         Action::Apply(Task::Query { query, reservation })
                     }
-                    Read::Local(read) => Action::Apply(Task::Read(read)),
+                    Read::InProcess(read) => Action::Apply(Task::Read(read)),
                     Read::Backup(origin) => {
                         backups.begin(origin, io);
                         continue;
@@ -182,7 +182,7 @@ impl Reads {
     fn begin_again(&mut self, reads: Vec<Pending>, io: &mut Outbox) {
         for pending in reads {
             match pending.read {
-                Read::Local(_) => self.new.push(pending),
+                Read::InProcess(_) => self.new.push(pending),
                 _ => pending.give_up(io),
             }
         }
@@ -192,7 +192,7 @@ impl Reads {
     /// there is no leader. For the others, a slow leader is better than none.
     pub(super) fn tick(&mut self, now: Duration, timeout: Duration, io: &mut Outbox) {
         let is_late = |pending: &mut Pending| now - pending.arrived_at > timeout;
-        let is_own = |pending: &mut Pending| matches!(pending.read, Read::Local(_));
+        let is_own = |pending: &mut Pending| matches!(pending.read, Read::InProcess(_));
         let unconfirmed = self.unconfirmed.values_mut().map(|(_, reads)| reads);
         let mut late = Vec::new();
         for reads in [&mut self.new, &mut self.asked].into_iter().chain(unconfirmed) {

@@ -19,7 +19,7 @@ pub(super) struct Recovery {
     found: Option<Index>,
     /// The term and the commit index of the first Append from the latest leader.
     leader_commit: LogId,
-    is_marked: bool,
+    is_marked_current: bool,
     /// The last index of the log when the loading began.
     last: Index,
     /// The bytes of the snapshot, and of the entries after it.
@@ -36,7 +36,7 @@ impl Recovery {
             progress,
             found,
             leader_commit,
-            is_marked: false,
+            is_marked_current: false,
             last: 0,
             size: 0,
             earlier: 0,
@@ -57,7 +57,7 @@ impl Recovery {
     }
 
     /// While the state is loading: how much it has, from 0 to 99.
-    pub(super) fn percent(&self, raft: &NodeRaft) -> Option<u8> {
+    pub(super) fn loading_percent(&self, raft: &NodeRaft) -> Option<u8> {
         if self.progress.applied() >= self.last.min(raft.commit) {
             return None;
         }
@@ -66,8 +66,8 @@ impl Recovery {
     }
 
     /// Whether the state is current for all tasks that the applier gets from now on.
-    pub(super) fn is_marked(&self) -> bool {
-        self.is_marked
+    pub(super) fn is_marked_current(&self) -> bool {
+        self.is_marked_current
     }
 
     pub(super) fn observe(&mut self, message: &RaftMessage) {
@@ -80,7 +80,7 @@ impl Recovery {
 
     /// Marks the state as current, after the entries that the applier has got so far.
     pub(super) fn poll(&mut self, raft: &NodeRaft, io: &mut Outbox) {
-        if self.is_marked {
+        if self.is_marked_current {
             return;
         }
         // An entry of the present term covers what earlier leaders have committed (§5.4.2), and the
@@ -90,7 +90,7 @@ impl Recovery {
             || (self.leader_commit.term == raft.term && raft.applied >= self.leader_commit.index);
         let has_caught_up = raft.leader.is_some() && has_term && has_commit;
         if has_caught_up || self.found.is_some_and(|found| raft.applied >= found) {
-            self.is_marked = true;
+            self.is_marked_current = true;
             io.push(Action::Apply(Task::MarkCurrent));
         }
     }

@@ -145,8 +145,6 @@ impl Members<'_> {
             }
             _ => (progress.matched as u64, raft.commit as u64),
         };
-        MemberState::GettingData {
-            percent: (part.saturating_mul(100) / whole.max(1)).min(99) as u8,
-        }
+        MemberState::CatchingUp { percent: (part.saturating_mul(100) / whole.max(1)).min(99) as u8 }
     }
 }

@@ -92,7 +92,7 @@ impl Upgrade {
     }
 
     /// Whether any method can be called. The first leader of a cluster enables them.
-    pub(super) fn has_methods(&self) -> bool {
+    pub(super) fn has_enabled_capabilities(&self) -> bool {
         !self.enabled.is_empty()
     }
 

@@ -79,7 +79,8 @@ impl Wal {
         let write = self.in_flight.take()?;
         raft.persisted();
         // An election waits for two fsyncs, the candidate's and then the voters' (§5.6). So nodes
-        // with slow disks wait longer. A leader must still notice soon that it is partitioned.
+        // with slow disks wait longer, and the range widens, so that candidates stay apart. A
+        // leader must still notice soon that it is partitioned.
         let Timeouts { min_election, max_election, max_fsync, .. } = self.timeouts;
         let leads = raft.leader == Some(raft.id);
         let fsync = if leads { Duration::ZERO } else { max_fsync.min(now - write.began) };

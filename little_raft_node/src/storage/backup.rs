@@ -41,7 +41,7 @@ impl Backup {
     /// Opens a backup, and checks that all of it is there.
     pub(crate) fn open(path: &Path) -> io::Result<Backup> {
         let name = path.display();
-        let number = Backup::number(path)?;
+        let number = Backup::read_id(path)?;
         let check = || {
             let mut from = BufReader::with_capacity(1 << 20, File::open(path)?);
             let mut content = Summing::new((&mut from).take(content_size(path)?));
@@ -62,7 +62,7 @@ impl Backup {
     }
 
     /// The number of a backup.
-    pub(crate) fn number(path: &Path) -> io::Result<u64> {
+    pub(crate) fn read_id(path: &Path) -> io::Result<u64> {
         let name = path.display();
         let explain = |error: io::Error| explained(&error, format!("cannot read {name}"));
         let mut start = Vec::new();

@@ -461,7 +461,7 @@ fn hang_if_told() {
 fn a_removal_that_is_given_up_before_it_commits_is_unknown_and_then_happens() {
     let mut cluster = Cluster::prepare(4, None);
     for id in 1..=4 {
-        let node = cluster.builder(id).before_save(hang_if_told).start().unwrap();
+        let node = cluster.builder(id).before_fsync(hang_if_told).start().unwrap();
         cluster.nodes.insert(id, node);
     }
     let tickets = cluster.client();

@@ -11,7 +11,7 @@ use std::time::Duration;
 fn start(disks: [fn(); 3]) -> Cluster {
     let mut cluster = Cluster::prepare(3, None);
     for (id, disk) in (1..).zip(disks) {
-        let node = cluster.builder(id).before_save(disk).start().unwrap();
+        let node = cluster.builder(id).before_fsync(disk).start().unwrap();
         cluster.nodes.insert(id, node);
     }
     cluster.client().draw("a").wait().unwrap();

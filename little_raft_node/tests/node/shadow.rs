@@ -18,7 +18,7 @@ fn run<S: Service>(
     let directory = tempfile::tempdir().unwrap();
     let mut node = Node::<S>::open(directory.path()).member(1, [(1, free_address())]);
     if !is_checked {
-        node = node.without_check();
+        node = node.without_determinism_check();
     }
     let node = node.start().unwrap();
     let client = node.client().with_timeout(timeout);

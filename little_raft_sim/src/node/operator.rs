@@ -414,7 +414,7 @@ impl Cluster<'_> {
     fn is_disputed(&self) -> bool {
         let mut all = (0..self.hosts.len()).filter_map(|host| self.status(host));
         all.any(|status| {
-            let waits = |member: &Member| matches!(member.state, MemberState::GettingData { .. });
+            let waits = |member: &Member| matches!(member.state, MemberState::CatchingUp { .. });
             status.snapshot_error.as_ref().is_some_and(|error| error.contains("no quorum agrees"))
                 && status.members.values().any(waits)
         })
