@@ -18,7 +18,7 @@ use crate::transport::{Grpc, GrpcTransport, ReportStatus};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use little_raft_node::{Call, CallError, Client, Connect, Node, NodeBuilder, NodeID, NodeStatus};
-use metrics::{Counter, counter};
+use metrics::{Counter, Gauge, counter, gauge};
 use prost::Message;
 use std::io;
 use std::mem::{replace, take};
@@ -52,6 +52,7 @@ pub struct Database {
     grpc: Grpc,
     metrics: Metrics,
     failed_proposals: Counter,
+    pending_proposals: Gauge,
     certificates: Option<Arc<Certificates>>,
     store: Stores,
     /// The position of the latest write that this node has answered.
@@ -133,6 +134,19 @@ struct Write {
     _charge: Option<Charge>,
 }
 
+/// Counts a write in the metrics when it ends, also because its client has given up.
+struct Proposal<'a> {
+    database: &'a Database,
+    has_failed: bool,
+}
+
+impl Drop for Proposal<'_> {
+    fn drop(&mut self) {
+        self.database.pending_proposals.decrement(1);
+        self.database.failed_proposals.increment(u64::from(self.has_failed));
+    }
+}
+
 /// Why a request has no answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Failure {
@@ -212,6 +226,7 @@ impl Database {
             cluster,
             grpc,
             failed_proposals: metrics.scope(|| counter!("etcd_server_proposals_failed_total")),
+            pending_proposals: metrics.scope(|| gauge!("etcd_server_proposals_pending")),
             metrics,
             certificates,
             store,
@@ -341,10 +356,10 @@ impl Database {
     pub(crate) async fn write(
         &self, command: &Command, charge: Option<Charge>,
     ) -> Result<Answer, Failure> {
+        self.pending_proposals.increment(1);
+        let mut proposal = Proposal { database: self, has_failed: true };
         let outcome = self.propose(command, charge).await;
-        if outcome.is_err() {
-            self.failed_proposals.increment(1);
-        }
+        proposal.has_failed = outcome.is_err();
         outcome
     }
 

@@ -238,7 +238,8 @@ impl Maintenance for Arc<Server> {
         let member = self.member(request.into_inner().target_id)?;
         let client = self.database.cluster().with_timeout(self.database.config().request_timeout);
         client.make_leader(member.id as usize).await.map_err(change_error)?;
-        Ok(Response::new(Done { header: self.header(self.database.store()?.revision()) }))
+        // This answer of etcd has no header, and a client's test says so.
+        Ok(Response::new(Done::default()))
     }
 }
 

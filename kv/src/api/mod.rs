@@ -236,8 +236,8 @@ impl Server {
         client.memory.build_answer(T::encoded_len, || build(&*self.database.store()?)).await
     }
 
-    /// Builds an answer with values, which are read only when the budget has room for them. One that is
-    /// large, or reads much, is built in another thread.
+    /// Builds an answer with values, which are read only when the budget has room for them. One
+    /// that is large, or reads much, is built in another thread.
     async fn answer_from_disk<T: Send + 'static>(
         &self, client: &Client,
         mut build: impl FnMut(&Store, &mut Room) -> Result<T, store::Error> + Send + 'static,

@@ -21,6 +21,8 @@ pub(super) struct GrpcMethod {
     sent_bytes: Counter,
     started: Counter,
     succeeded: Counter,
+    /// How a call counts that its client has given up.
+    abandoned: Code,
     seconds: Histogram,
     labels: Vec<Label>,
     metrics: Metrics,
@@ -55,7 +57,15 @@ impl GrpcMethod {
             Label::new("grpc_service", method.parent_service().full_name().to_string()),
             Label::new("grpc_type", kind),
         ];
+        // A stream usually ends so, and a lock may wait as long as it likes.
+        let is_prompt = kind == "unary" && method.parent_service().package_name() == "etcdserverpb";
+        let abandoned = if is_prompt { Code::DeadlineExceeded } else { Code::Cancelled };
+        // A rate does not show the first increment of a series that begins with it.
+        for code in [Code::Unavailable, abandoned] {
+            metrics.scope(|| handled(&labels, code)).increment(0);
+        }
         metrics.scope(|| GrpcMethod {
+            abandoned,
             has_request_stream: method.is_client_streaming(),
             received_bytes: counter!("etcd_network_client_grpc_received_bytes_total"),
             sent_bytes: counter!("etcd_network_client_grpc_sent_bytes_total"),
@@ -69,7 +79,7 @@ impl GrpcMethod {
 
     pub(super) fn begin_call(self: &Arc<Self>) -> GrpcCall {
         self.started.increment(1);
-        GrpcCall { method: self.clone(), started: Instant::now(), code: Code::Cancelled }
+        GrpcCall { method: self.clone(), started: Instant::now(), code: self.abandoned }
     }
 }
 

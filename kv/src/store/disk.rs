@@ -7,8 +7,9 @@
 //! | `base` | the keys as they were before the first chunk, without values |
 //! | `leases`, `summary`, `records` | the rest of the state, and the records of the node |
 //!
-//! A write only appends to the first two. The index in memory is `base` with all `changes` replayed.
-//! Garbage collection moves compacted changes into `base`, and removes the values they replaced.
+//! A write only appends to the first two. The index in memory is `base` with all `changes`
+//! replayed. Garbage collection moves compacted changes into `base`, and removes the values they
+//! replaced.
 //!
 //! Invariant: a commit between two checkpoints adds only changes after the latest checkpoint, and
 //! collects only changes that were compacted before it. So it does no harm if it becomes durable,
@@ -260,8 +261,8 @@ impl Writer {
         Ok(end_of_values.close()?)
     }
 
-    /// Collects the oldest chunks, as long as `is_garbage` holds. It gets the changes of a chunk, and
-    /// the sequence number after them. Returns that of the last chunk that was collected, or 0.
+    /// Collects the oldest chunks, as long as `is_garbage` holds. It gets the changes of a chunk,
+    /// and the sequence number after them. Returns that of the last chunk that was collected, or 0.
     pub(super) fn collect(
         &self, mut is_garbage: impl FnMut(&[Change], Sequence) -> bool,
     ) -> Result<Sequence, DiskError> {

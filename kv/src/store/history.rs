@@ -10,6 +10,7 @@ use bytes::Bytes;
 use imbl::Vector;
 use serde::{Deserialize, Serialize};
 use std::collections::HashSet;
+use std::iter::from_fn;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -23,6 +24,9 @@ const GRACE_BYTES: u64 = 16 << 20;
 const CHANGE_WORK: u64 = 1000;
 /// The changes in memory are flushed when they are so much work, in bytes.
 const FLUSH_WORK: u64 = 1 << 20;
+/// A flush between checkpoints writes so many changes, beside as many as its puts have earned. So
+/// a large delete is written in slices.
+const FLUSH_SLICE: u64 = 2000;
 /// A flush collects garbage for this many times the work of its puts. A put causes at most twice
 /// its own, so the collector catches up, in slices, and the file stops growing.
 const COLLECTION_RATE: u64 = 3;
@@ -67,9 +71,8 @@ pub(crate) struct History {
     /// The sequence number of the first of `unflushed`.
     flushed: Sequence,
     unflushed: Vector<Arc<Unflushed>>,
-    /// The work to flush the puts among them, and the deletions.
+    /// The work of the puts since the latest flush.
     put_work: u64,
-    deletion_work: u64,
     /// The oldest change that can be read.
     start: Sequence,
     first: Sequence,
@@ -132,7 +135,7 @@ impl History {
             flushed: end,
             unflushed: Vector::new(),
             put_work: 0,
-            deletion_work: 0,
+
             start: start.max(oldest),
             first: start.max(oldest),
             collectable: 0,
@@ -202,10 +205,8 @@ impl History {
         if change.revision > self.compacted {
             self.superseded_at.get_or_insert(change.time);
         }
-        let work = work(&change.key, value.as_ref().map_or(0, Bytes::len));
-        match change.new {
-            Some(_) => self.put_work += work,
-            None => self.deletion_work += work,
+        if change.new.is_some() {
+            self.put_work += work(&change.key, value.as_ref().map_or(0, Bytes::len));
         }
         self.unflushed.push_back(Arc::new(Unflushed { change, value }));
     }
@@ -273,7 +274,8 @@ impl History {
         Ok(())
     }
 
-    /// Compacts until the changes have at most so many bytes, but not beyond the `current` revision.
+    /// Compacts until the changes have at most so many bytes, but not beyond the `current`
+    /// revision.
     pub(super) fn compact_to_size(&mut self, bytes: u64, current: i64) -> Result<(), DiskError> {
         if self.bytes() <= bytes {
             return Ok(());
@@ -314,9 +316,9 @@ impl History {
 
     /// Flushes if enough changes are in memory. `now` is the cluster time.
     pub(super) fn flush_if_due(&mut self, disk: &Disk, now: u64) -> Result<(), DiskError> {
-        if self.put_work + self.deletion_work >= FLUSH_WORK {
+        if self.put_work >= FLUSH_WORK || self.unflushed.len() as u64 >= FLUSH_SLICE {
             let writer = disk.begin()?;
-            self.flush(&writer, now)?;
+            self.flush(&writer, (FLUSH_SLICE + self.put_work / CHANGE_WORK) as usize, now)?;
             self.disk = Arc::new(disk.commit(writer)?);
         }
         Ok(())
@@ -326,15 +328,15 @@ impl History {
     pub(super) fn checkpoint(
         &mut self, disk: &Disk, writer: Writer, summary: Vec<u8>, now: u64,
     ) -> Result<(), DiskError> {
-        self.flush(&writer, now)?;
+        self.flush(&writer, usize::MAX, now)?;
         self.disk = Arc::new(disk.checkpoint(writer, summary)?);
         self.collectable = self.first;
         Ok(())
     }
 
-    /// Writes the changes that are in memory, and collects a slice of the garbage. The caller
-    /// commits that, and replaces the reader.
-    fn flush(&mut self, writer: &Writer, now: u64) -> Result<(), DiskError> {
+    /// Writes at most so many of the changes in memory, and collects a slice of the garbage. The
+    /// caller commits that, and replaces the reader.
+    fn flush(&mut self, writer: &Writer, max_changes: usize, now: u64) -> Result<(), DiskError> {
         let mut work_left = COLLECTION_RATE * self.put_work.max(MIN_COLLECTION);
         let collected = writer.collect(|changes, end| {
             let is_past_grace = |last: &Change| {
@@ -350,16 +352,11 @@ impl History {
             work_left = work_left.saturating_sub(cost);
             is_garbage && has_time
         })?;
-        writer.append(
-            self.flushed,
-            self.unflushed.iter().map(|it| (&it.change, it.value.as_ref())),
-        )?;
-
+        let slice: Vec<_> = from_fn(|| self.unflushed.pop_front()).take(max_changes).collect();
+        writer.append(self.flushed, slice.iter().map(|it| (&it.change, it.value.as_ref())))?;
         self.start = self.start.max(collected);
-        self.flushed = self.end();
-        self.unflushed.clear();
+        self.flushed += slice.len() as Sequence;
         self.put_work = 0;
-        self.deletion_work = 0;
         Ok(())
     }
 }

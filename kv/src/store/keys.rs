@@ -233,7 +233,8 @@ impl Store {
         Ok(RangeResponse { header: None, kvs, more, count })
     }
 
-    /// The first `limit` of these keys, in the order of their values. It holds few others meanwhile.
+    /// The first `limit` of these keys, in the order of their values. It holds few others
+    /// meanwhile.
     fn first_by_value(
         &self, keys: &[(&Key, &Entry)], request: &RangeRequest, limit: usize, room: &mut Room,
     ) -> Result<Vec<KeyValue>, Error> {

@@ -8,6 +8,7 @@ use kv::proto::etcdserverpb::{PutRequest, RangeRequest, RangeResponse, RequestOp
 use little_raft_sim::free_address;
 use prost::Message;
 use serde_json::{Value, json};
+use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -36,7 +37,9 @@ async fn the_port_for_monitoring_has_the_metrics_of_etcd_and_no_keys() {
         format!("grpc_server_started_total{{{labels} 2"),
         format!("grpc_server_handled_total{{grpc_code=\"OK\",{labels} 1"),
         format!("grpc_server_handled_total{{grpc_code=\"InvalidArgument\",{labels} 1"),
+        format!("grpc_server_handled_total{{grpc_code=\"Unavailable\",{labels} 0"),
         "etcd_server_has_leader 1".to_string(),
+        "etcd_server_proposals_pending 0".to_string(),
     ];
     let growing = [
         "etcd_disk_wal_fsync_duration_seconds_count",
@@ -54,6 +57,29 @@ async fn the_port_for_monitoring_has_the_metrics_of_etcd_and_no_keys() {
         let text = get("/metrics").await.text();
         let has_grown = |name| text.lines().any(|it| it.starts_with(name) && !it.ends_with(" 0"));
         lines.iter().all(|line| text.contains(line)) && growing.into_iter().all(has_grown)
+    })
+    .await;
+    cluster.end().await;
+}
+
+#[tokio::test]
+async fn a_write_that_its_client_gives_up_counts_as_failed() {
+    // No election ends the wait of the write.
+    let timeouts = (Duration::from_secs(3), Duration::from_secs(4));
+    let mut cluster = Cluster::start_with(2, |config| config.election_timeout = timeouts).await;
+    cluster.put(0, "/kv/a", "").await.ok();
+    let leader = cluster.database(0).leader().unwrap() - 1;
+    let mut keys = KvClient::new(connect(&cluster, leader).await);
+    cluster.kill(1 - leader).await;
+    let has = async |line: &str| cluster.get(leader, "/metrics").await.text().contains(line);
+    tokio::select! {
+        answer = keys.put(put("a", 0)) => panic!("{answer:?}"),
+        () = eventually("it is pending", async || has("proposals_pending 1").await) => {}
+    }
+    let labels = r#"grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary"}"#;
+    let given_up = format!("\"DeadlineExceeded\",{labels} 1");
+    eventually("it has failed", async || {
+        has(&given_up).await && has("proposals_failed_total 1").await
     })
     .await;
     cluster.end().await;

@@ -396,6 +396,23 @@ fn the_pages_of_an_old_revision_add_up_to_it() {
 }
 
 #[test]
+fn a_large_delete_is_whole_while_it_is_flushed_in_slices() {
+    let mut store = Replica::new();
+    let puts = (0..5000).map(|key| put_op(&format!("a{key}"), "1", 0));
+    transact(&mut store, puts.collect()).unwrap();
+    let all = DeleteRangeRequest { key: "a".into(), range_end: "b".into(), prev_kv: false };
+    transact(&mut store, vec![Op::RequestDeleteRange(all)]).unwrap();
+    for round in 0..2 {
+        put(&mut store, "other", &round.to_string());
+        assert_eq!(store.changes(3).unwrap().len(), 5001 + round);
+        assert_eq!(store.value(store.get(b"other").unwrap()).unwrap(), round.to_string());
+    }
+    store.checkpoint();
+    let mut store = store.reopened();
+    assert_eq!((store.len(), read(&mut store, 2).unwrap().count), (1, 5000));
+}
+
+#[test]
 fn a_write_reads_a_bounded_amount_beside_its_answer() {
     let mut store = Replica::new();
     for letter in 0..6 {
