@@ -54,6 +54,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     /// When the election timer has run out, asks whether this replica would win an election. Only
     /// then does it raise its term (thesis §9.6).
     pub(crate) fn campaign_if_due(&mut self) {
+        // The deadline is `election_at`, or never while an update is being persisted.
         if !matches!(self.role, Role::Leader { .. }) && self.now >= self.deadline() {
             self.follow(None);
             self.request_votes(true, self.suspects());

@@ -119,9 +119,9 @@ pub struct Message<T, D = Vec<u8>> {
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Body<T, D = Vec<u8>> {
     /// A candidate, whose log ends with `last`, asks for a vote (§5.2). With `pre_vote` it only
-    /// asks whether it would get the vote in the next term (thesis §9.6). An `early` election has
-    /// not waited for the election timeout: the leader has asked for it (thesis §3.10), or is
-    /// [down](crate::Hint::Down).
+    /// asks whether it would get the vote in the next term (thesis §9.6), and carries its present
+    /// one. An `early` election has not waited for the election timeout: the leader has asked for
+    /// it (thesis §3.10), or is [down](crate::Hint::Down).
     RequestVote { last: LogId, pre_vote: bool, early: bool },
     /// Grants a vote or, with `pre_vote`, a pre-vote. No response means no.
     Vote { pre_vote: bool },

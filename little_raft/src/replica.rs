@@ -153,6 +153,7 @@ impl<S: StateMachine<T, D>, T: StateMachineTransition, C: Cluster<T, D>, D: Clon
             let woken_at = Instant::now();
             let earlier_leader = self.raft.leader;
             if take_notifications(&mut recv_msg) {
+                // The `Arc` is cloned so that the guard does not borrow `self`.
                 self.receive(&mut *lock(&self.cluster.clone())?);
             }
             if take_notifications(&mut recv_transition) {

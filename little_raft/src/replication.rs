@@ -82,7 +82,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         self.complete_membership_change();
     }
 
-    /// Commits what is durable on a quorum (§5.3).
+    /// Commits what is durable on a quorum (§5.3), if this replica leads.
     pub(crate) fn advance_commit(&mut self) {
         let index = self.quorum(self.log.durable, |peer| peer.matched);
         // Entries of earlier terms are committed together with one of this term (§5.4.2).

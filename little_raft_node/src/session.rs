@@ -481,8 +481,9 @@ impl<T: Clone> Session<T> {
         }
     }
 
-    /// The cluster has forgotten the session, and says so about this call. If that was sent only
-    /// once, it was not applied, and neither were those sent after it. They go into a new session.
+    /// The cluster has forgotten the session, and says so about the call with the tag `answered`.
+    /// If that was sent only once, it was not applied, and neither were those sent after it. They
+    /// go into a new session.
     fn expire_session(&mut self, now: Duration, answered: u64) {
         let is_first_try = |call: &Pending<T>| {
             call.possible_effects == 1 && !call.must_be_sent && call.deadline.is_some()

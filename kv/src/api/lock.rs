@@ -2,6 +2,7 @@
 //! holds the lock, or leads.
 
 use crate::api::{Answer, Answers, Client, Server, client_of, wrong_answer};
+use crate::budget::SMALL;
 use crate::database::Failure;
 use crate::dispatcher::Subscription;
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -101,11 +102,10 @@ fn range(name: &[u8]) -> (Vec<u8>, Vec<u8>) {
 }
 
 /// The oldest key of an election.
-fn leader(store: &Store, name: &[u8]) -> Result<Option<KeyValue>, DiskError> {
+fn leader(store: &Store, name: &[u8]) -> Option<(Key, Entry)> {
     let (start, end) = range(name);
     let keys = store.span(Span::new(&start, &end));
-    let oldest = keys.min_by_key(|(_, entry)| entry.created);
-    oldest.map(|(key, entry)| store.key_value(key, entry)).transpose()
+    keys.min_by_key(|(_, entry)| entry.created).map(|(key, entry)| (key.clone(), *entry))
 }
 
 /// These services report all errors of the store with the code UNKNOWN.
@@ -321,7 +321,9 @@ impl Election for Arc<Server> {
         self.database.read().await?;
         let answer = self.answer_from_store(&client, |store| {
             check_election(store, &client.caller, &name)?;
-            let kv = leader(store, &name)?.ok_or_else(|| Status::unknown("election: no leader"))?;
+            let leader = leader(store, &name);
+            let (key, entry) = leader.ok_or_else(|| Status::unknown("election: no leader"))?;
+            let kv = store.key_value(&key, &entry)?;
             Ok(LeaderResponse { header: self.header(store.revision()), kv: Some(kv) })
         });
         answer.await.map(Response::new)
@@ -361,59 +363,82 @@ struct Observer {
     client: Arc<Client>,
     changes: Subscription,
     name: Bytes,
-    /// The key that it was last told.
-    latest: Option<KeyValue>,
+    /// The key that it was last told. Its value may be gone from the disk.
+    latest: Option<(Key, Entry)>,
     /// The first change of the election that it may have to be told.
+    unread: Option<Sequence>,
+}
+
+/// A value that an observer is to be told.
+struct Proclamation {
+    key: Key,
+    entry: Entry,
+    /// For the header.
+    revision: i64,
+    /// The first change that the observer has to look at afterwards.
     unread: Option<Sequence>,
 }
 
 impl Observer {
     async fn next(&mut self) -> Result<LeaderResponse, Status> {
+        // A large value is read only when the budget has room for it.
+        let mut charge = None;
+        let mut room = SMALL;
         loop {
             let (store, pending) = self.changes.take()?;
             self.unread = self.unread.or(pending.values().map(|changes| changes.start).min());
             check_election(&store, &self.client.caller, &self.name)?;
-            let present = leader(&store, &self.name)?;
-            if present != self.latest {
-                let proclaimed = self.next_value(&store)?;
-                let revision = proclaimed.as_ref().map_or(store.revision(), |kv| kv.mod_revision);
-                self.latest = proclaimed.or(present);
-
-                if self.latest.is_some() {
-                    let header = self.server.header(revision);
-                    drop(store);
-                    let build = || Ok(LeaderResponse { header, kv: self.latest.clone() });
-                    return self
-                        .client
-                        .memory
-                        .build_answer(LeaderResponse::encoded_len, build)
-                        .await;
+            let Some(news) = self.news(&store)? else {
+                self.unread = None;
+                (charge, room) = (None, SMALL);
+                drop(store);
+                tokio::select! {
+                    () = self.changes.changed() => continue,
+                    status = self.server.stopped() => return Err(status),
                 }
+            };
+            let Proclamation { key, entry, revision, unread } = news;
+            let bytes = entry.answer_bytes(&key, true);
+            if bytes > room {
+                drop((store, charge.take()));
+                (charge, room) = (Some(self.client.memory.charge_answer(bytes).await?), bytes);
+                continue;
             }
-            self.unread = None;
-            drop(store);
-            tokio::select! { () = self.changes.changed() => {}
-                status = self.server.stopped() => return Err(status),
+            let kv = Some(store.key_value(&key, &entry)?);
+            self.latest = Some((key, entry));
+            self.unread = unread;
+            if let Some(charge) = charge {
+                self.client.memory.attach(charge);
             }
+            return Ok(LeaderResponse { header: self.server.header(revision), kv });
         }
     }
 
-    /// What the same leader has proclaimed next, even if it has been replaced since.
-    fn next_value(&mut self, store: &Store) -> Result<Option<KeyValue>, DiskError> {
-        let (Some(latest), Some(unread)) = (&self.latest, self.unread.take()) else {
-            return Ok(None);
+    /// What the same leader has proclaimed next, even if it has been replaced since, or else the
+    /// value of a new leader.
+    fn news(&self, store: &Store) -> Result<Option<Proclamation>, DiskError> {
+        let is_latest = |key: &Key, entry: &Entry| {
+            self.latest
+                .as_ref()
+                .is_some_and(|(own, it)| own == key && it.modified == entry.modified)
         };
-        let changes = store.history().slice(unread..store.history().end()).into_iter().flatten();
-        for (sequence, change) in (unread..).zip(changes) {
-            let Change { key, new, .. } = change?;
-            if *key != *latest.key {
-                continue;
-            }
-            let Some(entry) = new.filter(|it| it.created == latest.create_revision) else { break };
-            self.unread = Some(sequence + 1);
-            return store.key_value(&key, &entry).map(Some);
+        let present = leader(store, &self.name);
+        if present.as_ref().is_some_and(|(key, entry)| is_latest(key, entry)) {
+            return Ok(None);
         }
-        Ok(None)
+        if let (Some((latest_key, latest)), Some(unread)) = (&self.latest, self.unread) {
+            let changes = store.history().slice(unread..store.history().end());
+            for (sequence, change) in (unread..).zip(changes.into_iter().flatten()) {
+                let Change { key, new, revision, .. } = change?;
+                if key != *latest_key {
+                    continue;
+                }
+                let Some(entry) = new.filter(|it| it.created == latest.created) else { break };
+                return Ok(Some(Proclamation { key, entry, revision, unread: Some(sequence + 1) }));
+            }
+        }
+        let revision = store.revision();
+        Ok(present.map(|(key, entry)| Proclamation { key, entry, revision, unread: None }))
     }
 }
 

@@ -40,6 +40,8 @@ use tonic::{Status, Streaming};
 
 /// A message gets no further events when it has this many bytes. Most clients take in 4 MB.
 const MAX_EVENTS: usize = 1 << 20;
+/// After so many changes from the history, other watches and requests have their turn.
+const MAX_CHANGES: usize = 10_000;
 /// About how many bytes a watch needs beside the copies of its keys.
 const WATCH_OVERHEAD: usize = 512;
 /// The id in answers that belong to no watch.
@@ -365,11 +367,11 @@ impl WatchStream {
             self.cancelled.extend(self.watches.remove(&id).map(|watch| (id, watch.charge)));
             return Ok(Some(response));
         }
-        if response.events.is_empty() {
-            return Ok(None);
-        }
         if !rest.is_empty() {
             self.pending.insert(id, rest);
+        }
+        if response.events.is_empty() {
+            return Ok(None);
         }
         self.watches.entry(id).and_modify(|watch| watch.is_quiet = false);
         Ok(Some(response))
@@ -447,16 +449,21 @@ impl Filter {
             response.compact_revision = store.compacted();
             return Ok(Part::cancellation(response));
         };
-        let mut wanted: Vec<Change> = Vec::new();
+        let mut wanted = Vec::new();
         let mut bytes = 0;
         let mut rest = end..end;
-        for (sequence, change) in pending.zip(changes) {
+        let mut latest_revision = 0;
+        for (count, (sequence, change)) in pending.zip(changes).enumerate() {
             room.read_changes(1)?;
             let change = change?;
+            let is_same_write = change.revision == latest_revision;
+            if count >= MAX_CHANGES && !is_same_write {
+                rest = sequence..end;
+                break;
+            }
             if !self.wants(&change) {
                 continue;
             }
-            let is_same_write = wanted.last().is_some_and(|last| last.revision == change.revision);
             // Only clients that have asked for it can put the parts of one write together.
             let may_split = !is_same_write || (self.request.fragment && bytes > SMALL / 2);
             if bytes > max_bytes && may_split {
@@ -465,7 +472,11 @@ impl Filter {
                 break;
             }
             bytes += self.event_bytes(&change);
-            wanted.push(change);
+            latest_revision = change.revision;
+            // Otherwise this only finds out how much room is needed.
+            if room.has(bytes) {
+                wanted.push(change);
+            }
         }
         room.answer(bytes)?;
         for change in &wanted {

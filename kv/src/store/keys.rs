@@ -13,6 +13,8 @@ use tonic::Code;
 
 /// To read a change from the history takes about as long as so many bytes of a value.
 const CHANGE_BYTES: usize = 100;
+/// The same to find a value on the disk.
+const ROW_BYTES: usize = 1000;
 /// A range of an old revision is worth caching if so many changes had to be read for it.
 const MIN_CACHED_CHANGES: u64 = 1000;
 
@@ -113,6 +115,11 @@ impl Room {
         Room { answer_bytes: 0, max_answer, reads_left: max_reads }
     }
 
+    /// Whether the answer can have so many more bytes.
+    pub(crate) fn has(&self, bytes: usize) -> bool {
+        self.answer_bytes + bytes <= self.max_answer
+    }
+
     pub(crate) fn answer(&mut self, bytes: usize) -> Result<(), Error> {
         self.answer_bytes += bytes;
         match self.answer_bytes > self.max_answer {
@@ -121,9 +128,13 @@ impl Room {
         }
     }
 
-    pub(crate) fn read(&mut self, bytes: usize) -> Result<(), Error> {
+    fn read(&mut self, bytes: usize) -> Result<(), Error> {
         self.reads_left = self.reads_left.checked_sub(bytes).ok_or(Error::TooSlow)?;
         Ok(())
+    }
+
+    pub(crate) fn read_value(&mut self, entry: &Entry) -> Result<(), Error> {
+        self.read(ROW_BYTES + entry.value_bytes)
     }
 
     pub(crate) fn read_changes(&mut self, changes: u64) -> Result<(), Error> {
@@ -241,7 +252,7 @@ impl Store {
         let mut sizes: Vec<_> = keys.iter().map(|(key, it)| it.answer_bytes(key, true)).collect();
         sizes.sort_unstable();
         room.answer(sizes.iter().rev().take(limit).sum())?;
-        room.read(sizes.iter().sum())?;
+        keys.iter().try_for_each(|(_, entry)| room.read_value(entry))?;
         let mut kvs = Vec::new();
         for part in keys.chunks(limit) {
             for (key, entry) in part {

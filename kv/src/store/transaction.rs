@@ -19,8 +19,6 @@ use tonic::Code;
 const MAX_ANSWER: usize = 4 << 20;
 /// A write reads at most so many bytes beside its answer, because all other writes wait meanwhile.
 const MAX_READS: usize = 64 << 20;
-/// To find a value on the disk takes about as long as to read so many bytes.
-const ROW_BYTES: usize = 1000;
 /// The answer to a transaction that only reads may have so many bytes more than all keys and
 /// values.
 const MORE_THAN_ALL: usize = 64 << 20;
@@ -137,7 +135,7 @@ impl Store {
                 entry.value_bytes.cmp(&value.len())
             }
             CompareTarget::Value => {
-                room.read(ROW_BYTES + entry.value_bytes)?;
+                room.read_value(entry)?;
                 self.value(entry)?[..].cmp(value)
             }
         };

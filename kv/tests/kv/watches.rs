@@ -3,9 +3,11 @@
 use crate::api::{connect, next, put, watch};
 use crate::common::{Cluster, eventually};
 use kv::proto::etcdserverpb::kv_client::KvClient;
+use kv::proto::etcdserverpb::request_op::Request as Op;
 use kv::proto::etcdserverpb::watch_request::RequestUnion;
 use kv::proto::etcdserverpb::{
-    CompactRequest, DeleteRangeRequest, Empty, PutRequest, WatchCreateRequest,
+    CompactRequest, DeleteRangeRequest, Empty, PutRequest, RequestOp, TxnRequest,
+    WatchCreateRequest,
 };
 use std::time::Duration;
 
@@ -91,5 +93,23 @@ async fn history_ends_by_age_in_an_idle_cluster() {
         cluster.post(0, "/v3/kv/range", old).await.text().contains("has been compacted")
     })
     .await;
+    cluster.end().await;
+}
+
+#[tokio::test]
+async fn a_watch_finds_its_event_behind_a_long_history_of_other_keys() {
+    let cluster = Cluster::start_with(1, |config| config.limits.transaction_steps = 500).await;
+    let node = connect(&cluster, 0).await;
+    let mut keys = KvClient::new(node.clone());
+    let step = |key| RequestOp { request: Some(Op::RequestPut(put(&format!("b{key}"), 0))) };
+    for _ in 0..22 {
+        let success = (0..500).map(step).collect();
+        keys.txn(TxnRequest { success, ..TxnRequest::default() }).await.unwrap();
+    }
+    keys.put(put("a", 0)).await.unwrap();
+    let old = WatchCreateRequest { start_revision: 1, ..create("a") };
+    let mut answers = watch(node, vec![RequestUnion::CreateRequest(old)]).await;
+    assert!(next(&mut answers).await.created);
+    assert_eq!(next(&mut answers).await.events[0].kv.as_ref().unwrap().mod_revision, 24);
     cluster.end().await;
 }

@@ -46,6 +46,7 @@ const NO_TAG: u64 = 0;
 /// waits for one before it makes the next, and if the leader changes meanwhile. Clones have this
 /// order together, two clients that were connected separately have not. A call that has ended as
 /// [`Unknown`](CallError::Unknown) has lost its place: if it is done, that may be after later ones.
+/// So has one that is waited for again after [`NotDone`](CallError::NotDone).
 #[derive(Clone, Debug)]
 pub struct Client {
     handle: Arc<Handle>,

@@ -221,7 +221,7 @@ impl<S: Service> Machine<S> {
         Ok(reply)
     }
 
-    /// Whether the previous call of a session must still be done.
+    /// Whether the previous call of a session must still be done. Call 0 is always over.
     fn must_wait(&self, session: u64, previous: Option<u64>) -> bool {
         previous.is_some_and(|previous| !self.system.sessions.is_over(session, previous))
     }

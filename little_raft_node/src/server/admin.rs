@@ -198,6 +198,7 @@ impl Admin<'_> {
             if !transfer_leadership(self.raft, self.peers) {
                 return Err(Blocked("no other node can take the leadership over".into()));
             }
+            // The membership is unchanged, so the client may still report `NotDone`.
             return Err(Blocked("the leadership is being transferred".into()));
         }
         match self.raft.request(Request::ChangeMembers { voters: voters.clone(), learners }) {

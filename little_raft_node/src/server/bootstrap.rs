@@ -31,6 +31,7 @@ pub(super) fn next_step(
             && peer.identity.cluster_name == own.cluster_name
             && peer.members.contains_key(&own.replica)
         {
+            // Each of the first replicas writes the same first entry. A later one gets the log.
             return peer.founders.clone().map_or(Bootstrap::Join(cluster), Bootstrap::Create);
         }
     }

@@ -102,7 +102,9 @@ struct Reading {
 }
 
 impl ClusterTime {
-    /// Takes in what a quorum of the clocks has reached. Returns the time of the cluster.
+    /// Takes in what a quorum of the clocks has reached. Returns the time of the cluster. It
+    /// follows them forward at once. If they jump back, it runs 1 % slower until they have caught
+    /// up.
     fn advance(&mut self, clocks: u64, now: Duration) -> u64 {
         let passed = microseconds_between(self.at, now);
         let slower = passed - passed / 100;

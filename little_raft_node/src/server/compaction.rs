@@ -2,7 +2,7 @@
 //!
 //! Invariant: the log is compacted only up to a snapshot that is durable, can be loaded (which is
 //! tried only for a state in memory), and holds no result that the divergence check has not
-//! confirmed.
+//! confirmed, unless a million later calls are unconfirmed too.
 //!
 //! For a durable state, a checkpoint takes the place of the snapshot. Followers get an `export`.
 //!
@@ -28,6 +28,7 @@ const ENTRY_OVERHEAD: u64 = 256;
 
 #[derive(Debug, Default)]
 pub(super) struct Compaction {
+    /// The state keeps its own store. This says nothing about an fsync.
     is_durable: bool,
     /// The bytes that were committed since the latest snapshot began.
     growth: u64,
@@ -45,6 +46,7 @@ pub(super) struct Compaction {
     deferred: Option<NodeSnapshot>,
     /// The bytes that were committed since compaction was first put off.
     deferred_growth: u64,
+    /// The followers that fetch a snapshot from here.
     uploads: BTreeMap<ReplicaID, SnapshotTransfer>,
     overruns: Warning,
     /// The last index of the latest snapshot that the WAL has got since the start.
@@ -94,7 +96,8 @@ impl Compaction {
     }
 
     /// Begins a snapshot if the log has grown enough, or if the latest one cannot be sent. Returns
-    /// true in that case: a snapshot counts only if there is an entry after the latest one.
+    /// true if the latest one is corrupt. The leader must then append an entry, because a snapshot
+    /// counts only if it ends after the latest one.
     pub(super) fn poll(
         &mut self, now: Duration, raft: &NodeRaft, config: &Config, io: &mut Outbox,
     ) -> bool {
@@ -162,7 +165,7 @@ impl Compaction {
         Some(snapshot)
     }
 
-    /// Compacts the log up to this snapshot, at a later tick.
+    /// Keeps this snapshot for a later tick, at which the core compacts up to the previous one.
     pub(super) fn accept(
         &mut self, snapshot: NodeSnapshot, config: &Config, random: &mut impl Rng, io: &mut Outbox,
     ) {

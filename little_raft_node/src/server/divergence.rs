@@ -93,14 +93,19 @@ impl Divergence {
         self.note(&own, verdict);
         let DigestReport { since, at, digest, .. } = own;
         match verdict {
+            // Log the agreement, and begin the next check.
             Verdict::Agreed if !self.digest_bytes.is_empty() => {
                 let digest_bytes = &take(&mut self.digest_bytes);
                 let agreed = digest.map(|digest| Agreed { since, at, digest, digest_bytes });
                 self.begin(now, raft, at, agreed, proposals);
             }
+            // There is nothing new to compare.
             Verdict::Agreed if raft.commit <= at => {}
+            // Wait for more reports.
             Verdict::Open | Verdict::NoQuorum if waited <= timeouts.digests => {}
+            // Another node must lead.
             Verdict::Diverged => self.began = (now, raft.term),
+            // Begin again, from where a quorum knows all results.
             _ => self.begin(now, raft, self.known_since(raft, &own), None, proposals),
         }
         verdict == Verdict::Diverged

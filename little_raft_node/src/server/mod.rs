@@ -98,6 +98,7 @@ pub struct Server {
     phase: Phase,
     raft: NodeRaft,
     wal: Wal,
+    /// The file `node`: this replica's identity, and the incarnations of its peers.
     registry: MetadataKeeper,
     rosters: Rosters,
     peers: Peers,
@@ -146,11 +147,14 @@ struct Schedule {
     membership: Arc<Membership>,
     /// The cluster time at which the state needs an entry.
     timer: Option<u64>,
+    /// Spaces the entries that are proposed for that.
     timer_entries: Interval,
     /// When the state was last seen not to be loading.
     loaded_at: Duration,
     shutdown_at: Option<Duration>,
+    /// Spaces the signs of life while a long Append arrives.
     receiving: Interval,
+    /// Spaces the handshakes that tell waiting clients that this node is alive.
     pings: Interval,
     /// When no node that asks to join was last found to be held up.
     unobstructed_at: Duration,
@@ -285,6 +289,7 @@ impl Server {
     /// lacks.
     fn replay(&mut self, checkpoint: Index) {
         let last = self.raft.log.snapshot_last().index;
+        // If less is known to be committed, `replicate` loads the snapshot instead.
         if checkpoint < last && self.raft.applied >= last {
             self.restore();
         }
@@ -463,6 +468,7 @@ impl Server {
             self.peers.handle_closed(now.monotonic, connection, &format!("it sent {what}"));
         }
         let is_member = party == Party::Peer && self.peers.is_route(connection);
+        // Members are always read. Of others, nothing more is after a paused or malformed frame.
         let limit = if is_member { usize::MAX } else { result.unwrap_or(0) };
         Received { used, limit, is_known: party != Party::Unknown, is_member }
     }
@@ -943,6 +949,7 @@ impl Server {
     /// One iteration of the core: proposes, sends, persists and applies.
     fn replicate(&mut self) {
         let now = self.now.monotonic;
+        // New reads wait for the WAL write in flight too, for `slow_fsync` at most.
         if self.wal.admits_entries(now) {
             self.schedule.is_busy = self.proposals.is_growing();
             if !self.schedule.is_busy {
@@ -1123,6 +1130,7 @@ impl Server {
             self.handle_leader_change();
         }
         let Phase::Empty(_) = self.phase else { return };
+        // The list of nodes, and the backup, on which all founders must agree.
         let seed = self.registry.seed(&self.config);
         let own = self.registry.identity();
         match bootstrap::next_step(

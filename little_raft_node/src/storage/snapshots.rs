@@ -132,6 +132,7 @@ impl Snapshots {
     /// field for example. That is no error.
     pub(crate) fn store_chunk(&self, file: &SnapshotFile, chunk: &[u8]) -> io::Result<u64> {
         let part = format!("{}.part", file.name);
+        // This begins a transfer. The file may be here already; a missing one counts as corrupt.
         if chunk.is_empty() {
             if !self.is_corrupt(file) {
                 return Ok(file.size);
