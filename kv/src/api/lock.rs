@@ -10,8 +10,8 @@ use crate::proto::etcdserverpb::permission::Type;
 use crate::proto::etcdserverpb::request_op::Request as Op;
 use crate::proto::etcdserverpb::response_op::Response as OpResponse;
 use crate::proto::etcdserverpb::{
-    Compare, DeleteRangeRequest, Done, KeyValue, LeaseGrantRequest, LeaseId, PutRequest,
-    RangeRequest, RequestOp, TxnRequest,
+    Compare, DeleteRangeRequest, Done, LeaseGrantRequest, LeaseId, PutRequest, RangeRequest,
+    RequestOp, TxnRequest,
 };
 use crate::proto::kv::Caller;
 use crate::proto::kv::command::Action;
@@ -24,7 +24,6 @@ use crate::proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest};
 use crate::store::{Change, DiskError, Entry, Key, NO_LEASE, Sequence, Span, Store};
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
-use prost::Message;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
