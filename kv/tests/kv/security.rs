@@ -182,3 +182,26 @@ async fn what_a_backup_knows_of_a_user_is_no_token_and_no_password() {
     }
     cluster.end().await;
 }
+
+#[tokio::test]
+async fn a_restarted_node_never_serves_with_the_rights_of_an_older_state() {
+    let mut cluster = Cluster::start(2).await;
+    cluster.put(0, "/kv/secret", "only for root").await.ok();
+    let root = json!({ "name": "root", "options": { "no_password": true } }).to_string();
+    cluster.post(0, "/v3/auth/user/add", &root).await.ok();
+    cluster.post(0, "/v3/auth/user/grant", r#"{"user": "root", "role": "root"}"#).await.ok();
+    cluster.post(0, "/v3/auth/enable", "{}").await.ok();
+    let path = "/kv/secret?consistency=stale";
+    assert!(cluster.get(0, path).await.text().contains("user name is empty"));
+    // Most likely before the next checkpoint.
+    cluster.kill(0).await;
+    cluster.kill(1).await;
+    cluster.run(0).await;
+    assert_ne!(cluster.get(0, path).await.status, 200);
+    cluster.run(1).await;
+    eventually("it asks for a user again", async || {
+        cluster.get(0, path).await.text().contains("user name is empty")
+    })
+    .await;
+    cluster.end().await;
+}
