@@ -4,7 +4,7 @@
 //! itself, and the store has only its SHA-256. So every node can check a token, it ends when the
 //! password changes, and neither the log nor a backup lets its reader log in.
 
-use crate::api::{Answer, Client, Server, client_of};
+use crate::api::{Answer, Client, Server, client_of, run_blocking};
 use crate::database::own_command;
 use crate::proto::etcdserverpb::auth_server::Auth;
 use crate::proto::etcdserverpb::{
@@ -116,12 +116,7 @@ impl Server {
     async fn run_bcrypt<T: Send + 'static>(
         &self, work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Status> {
-        let permit = self.hashing.clone().acquire_owned().await;
-        let working = tokio::task::spawn_blocking(move || {
-            let _permit = permit;
-            work()
-        });
-        working.await.map_err(|error| Status::internal(error.to_string()))
+        run_blocking(&self.hashing, work).await
     }
 
     /// The hash to store for a password that root has given in plain text, or hashed.

@@ -90,7 +90,8 @@ impl Server {
         &self, client: &Client, request: &RangeRequest,
     ) -> Result<RangeResponse, Status> {
         self.prepare_range(&client.caller, request).await?;
-        let (caller, request) = (client.caller.clone(), request.clone());
+        let caller = client.caller.clone();
+        let request = request.clone();
 
         let build = move |store: &Store, room: &mut Room| {
             check_range(store, &caller, &request)?;

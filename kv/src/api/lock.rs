@@ -389,7 +389,8 @@ impl Observer {
             check_election(&store, &self.client.caller, &self.name)?;
             let Some(news) = self.news(&store)? else {
                 self.unread = None;
-                (charge, room) = (None, SMALL);
+                charge = None;
+                room = SMALL;
                 drop(store);
                 tokio::select! {
                     () = self.changes.changed() => continue,
@@ -399,8 +400,10 @@ impl Observer {
             let Proclamation { key, entry, revision, unread } = news;
             let bytes = entry.answer_bytes(&key, true);
             if bytes > room {
-                drop((store, charge.take()));
-                (charge, room) = (Some(self.client.memory.charge_answer(bytes).await?), bytes);
+                drop(store);
+                drop(charge);
+                charge = Some(self.client.memory.charge_answer(bytes).await?);
+                room = bytes;
                 continue;
             }
             let kv = Some(store.key_value(&key, &entry)?);
@@ -425,7 +428,9 @@ impl Observer {
         if present.as_ref().is_some_and(|(key, entry)| is_latest(key, entry)) {
             return Ok(None);
         }
-        if let (Some((latest_key, latest)), Some(unread)) = (&self.latest, self.unread) {
+        if let Some((latest_key, latest)) = &self.latest
+            && let Some(unread) = self.unread
+        {
             let changes = store.history().slice(unread..store.history().end());
             for (sequence, change) in (unread..).zip(changes.into_iter().flatten()) {
                 let Change { key, new, revision, .. } = change?;

@@ -1,7 +1,7 @@
 //! For operators: status, alarms, checksums, snapshots, leadership and health.
 
 use crate::api::cluster::change_error;
-use crate::api::{Answer, Answers, Client, NO_LEADER, Server, client_of};
+use crate::api::{Answer, Answers, Client, NO_LEADER, Server, client_of, run_blocking};
 use crate::backup::backup_trailer;
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::maintenance_server::Maintenance;
@@ -72,7 +72,7 @@ impl Server {
         let wanted = if revision == 0 { store.revision() } else { revision };
         let header = self.header(store.revision());
         let compact_revision = store.compacted();
-        let hash = self.read_in_thread(move || hash(&store, wanted)).await??;
+        let hash = run_blocking(&self.reading, move || hash(&store, wanted)).await??;
         Ok(Response::new(HashResponse { header, hash, compact_revision }))
     }
 }

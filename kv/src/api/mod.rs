@@ -115,6 +115,18 @@ impl From<Failure> for Status {
     }
 }
 
+/// Does work on another thread, as soon as one of `threads` is free.
+async fn run_blocking<T: Send + 'static>(
+    threads: &Arc<Semaphore>, work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Status> {
+    let permit = threads.clone().acquire_owned().await;
+    let working = tokio::task::spawn_blocking(move || {
+        let _permit = permit;
+        work()
+    });
+    working.await.map_err(|error| Status::internal(error.to_string()))
+}
+
 /// An answer that does not fit its request.
 fn wrong_answer() -> Status {
     Status::internal("the answer does not fit the request; please report this as a bug")
@@ -229,7 +241,7 @@ impl Server {
         Ok(store)
     }
 
-    /// Builds an answer from what the store has in memory, as soon as the budget has room.
+    /// Builds an answer that is cheap to build again, as soon as the budget has room.
     async fn answer_from_store<T: Message>(
         &self, client: &Client, build: impl Fn(&Store) -> Result<T, Status>,
     ) -> Result<T, Status> {
@@ -254,7 +266,7 @@ impl Server {
                 (build(&store, &mut Room::new(bytes, MAX_QUICK_READS)), build)
             } else {
                 let mut room = Room::new(bytes, usize::MAX);
-                self.read_in_thread(move || (build(&store, &mut room), build)).await?
+                run_blocking(&self.reading, move || (build(&store, &mut room), build)).await?
             };
             is_quick = false;
             match result {
@@ -270,17 +282,6 @@ impl Server {
                 }
             }
         }
-    }
-
-    async fn read_in_thread<T: Send + 'static>(
-        &self, read: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T, Status> {
-        let permit = self.reading.clone().acquire_owned().await;
-        let reading = tokio::task::spawn_blocking(move || {
-            let _permit = permit;
-            read()
-        });
-        reading.await.map_err(|error| Status::internal(error.to_string()))
     }
 
     /// Proposes a command as soon as the budget has room, and returns its outcome.

@@ -354,7 +354,8 @@ impl WatchStream {
         // While the budget is full, one write at a time is most likely small enough not to wait.
         let max_bytes =
             if client.memory.has_room_for_answer(2 * MAX_EVENTS) { MAX_EVENTS } else { 0 };
-        let (filter, reader) = (watch.filter.clone(), client.clone());
+        let filter = watch.filter.clone();
+        let reader = client.clone();
         let build = move |store: &Store, room: &mut Room| {
             filter.next_part(store, &reader.caller, changes.clone(), max_bytes, room)
         };

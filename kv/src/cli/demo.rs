@@ -50,7 +50,7 @@ pub(crate) async fn demo(demo: Demo) -> Result<(), Failure> {
             return Err(Failure::new(Kind::Unavailable, "no_leader", message));
         }
     }
-    print!("{}", greeting(&nodes[0], dir.path()));
+    print!("{}", banner(&nodes[0], dir.path()));
     stop.await;
     for (node, server) in nodes.iter().zip(servers) {
         server.abort();
@@ -89,7 +89,7 @@ fn config(listeners: &[TcpListener], dir: &Path) -> Result<Config, Failure> {
 }
 
 /// What to try, as lines to paste.
-fn greeting(node: &Database, dir: &Path) -> String {
+fn banner(node: &Database, dir: &Path) -> String {
     let addresses: Vec<_> = node.config().nodes.iter().map(|node| node.http.as_str()).collect();
     let program = std::env::args().next().unwrap_or("kv".into());
     let one = addresses[0];
