@@ -41,6 +41,31 @@ fn all_invariants_hold_under_all_kinds_of_faults() {
 }
 
 #[test]
+fn a_follower_that_writes_outpace_catches_up_with_a_larger_log() {
+    let mut total = Coverage::default();
+    for seed in 0..3 {
+        // Idempotency keys make the state large.
+        let scenario = Scenario {
+            founders: 1,
+            clients: 3,
+            call_interval: Duration::from_millis(20),
+            duration: Duration::from_secs(20),
+            faults: vec![Fault::Add],
+            fault_interval: Duration::from_secs(5),
+            max_latency: Duration::from_millis(60),
+            snapshot_growth: 1_500,
+            is_durable: true,
+            ..Scenario::draw(seed)
+        };
+        let mut ledger = Ledger;
+        let mut cluster = Cluster::new(&mut ledger, scenario, seed);
+        cluster.run().unwrap();
+        total.add(cluster.coverage());
+    }
+    assert!(total.events.contains_key("logs enlarged"), "{total:#?}");
+}
+
+#[test]
 fn a_seed_repeats_a_run_exactly() {
     for seed in 0..10 {
         assert_eq!(run(seed), run(seed));

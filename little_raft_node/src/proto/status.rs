@@ -87,6 +87,9 @@ pub enum MemberState {
     CatchingUp {
         /// From 0 to 99.
         percent: u8,
+        /// The leader's log has reached its [bound](crate::NodeBuilder::max_log) during the
+        /// transfer of a snapshot. If that lasts, the member never catches up.
+        is_outpaced: bool,
     },
     /// It does not answer, or cannot be reached.
     Unreachable {
@@ -106,7 +109,12 @@ impl fmt::Display for MemberState {
         match self {
             MemberState::Leader => f.write_str("leader"),
             MemberState::Follower => f.write_str("follower"),
-            MemberState::CatchingUp { percent } => write!(f, "catches up: {percent} %"),
+            MemberState::CatchingUp { percent, is_outpaced: false } => {
+                write!(f, "catches up: {percent} %")
+            }
+            MemberState::CatchingUp { percent, is_outpaced: true } => {
+                write!(f, "catches up: {percent} %, but writes outpace it: raise --max-log")
+            }
             MemberState::LoadingState { percent } => write!(f, "loads its state: {percent} %"),
             MemberState::Unreachable { duration } => {
                 write!(f, "not reachable for {}", in_words(*duration))

@@ -6,6 +6,9 @@
 //!
 //! For a durable state, a checkpoint takes the place of the snapshot. Followers get an `export`.
 //!
+//! The log is in memory, so it is kept for a follower that fetches a snapshot only up to a bound.
+//! Writes that outpace the transfer are not throttled for it: the status tells the operator.
+//!
 //! The latest file is verified now and then, and when a peer begins to fetch it. If it is
 //! corrupt, a new one is written from the state.
 
@@ -47,7 +50,7 @@ pub(super) struct Compaction {
     /// The bytes that were committed since compaction was first put off.
     deferred_growth: u64,
     /// The followers that fetch a snapshot from here.
-    uploads: BTreeMap<ReplicaID, SnapshotTransfer>,
+    uploads: BTreeMap<ReplicaID, Upload>,
     overruns: Warning,
     /// The last index of the latest snapshot that the WAL has got since the start.
     persisted: Index,
@@ -56,10 +59,12 @@ pub(super) struct Compaction {
 }
 
 /// The latest chunk that a peer has fetched.
-#[derive(Debug)]
-struct SnapshotTransfer {
-    offset: u64,
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Upload {
+    pub(super) offset: u64,
     at: Duration,
+    /// The log was compacted meanwhile, so the peer may have to begin again.
+    pub(super) is_outpaced: bool,
 }
 
 /// The file of the latest snapshot.
@@ -127,7 +132,7 @@ impl Compaction {
 
     /// The core sends a peer the latest snapshot.
     pub(super) fn begin_upload(&mut self, now: Duration, to: ReplicaID) {
-        self.set_uploaded(now, to, self.uploaded(to));
+        self.uploads.entry(to).or_default().at = now;
     }
 
     pub(super) fn has_uploads(&self) -> bool {
@@ -184,12 +189,19 @@ impl Compaction {
         self.uploads.retain(|_, upload| now - upload.at < config.timeouts.chunk);
         let Some(snapshot) = &self.deferred else { return };
         let index = snapshot.last_included_index;
-        let has_room = self.deferred_growth / MORE_LOG < self.threshold;
-        let is_fetched = self.corrupt.is_none() && self.is_needed_by_upload(raft, index);
-        if raft.applied < index || (has_room && is_fetched) {
+        let is_within_bound = self.deferred_growth / MORE_LOG < self.threshold;
+        let waiting: Vec<_> = match &raft.role {
+            Role::Leader { peers, .. } if self.corrupt.is_none() => {
+                let lacks_entries = |id| peers.get(id).is_some_and(|peer| peer.matched < index);
+                self.uploads.iter_mut().filter(|(id, _)| lacks_entries(*id)).collect()
+            }
+            _ => Vec::new(),
+        };
+        if raft.applied < index || (is_within_bound && !waiting.is_empty()) {
             return;
         }
-        if is_fetched {
+        for (_, upload) in waiting {
+            upload.is_outpaced = true;
             let text = "the log is compacted while a follower fetches a snapshot, so it may have \
                         to begin again. If it never catches up, raise --max-log";
             self.overruns.warn(now, text);
@@ -202,19 +214,15 @@ impl Compaction {
         }
     }
 
-    /// Whether a follower that fetches a snapshot, or has just done so, still lacks this entry.
-    fn is_needed_by_upload(&self, raft: &NodeRaft, index: Index) -> bool {
-        let Role::Leader { peers, .. } = &raft.role else { return false };
-        self.uploads.keys().filter_map(|id| peers.get(id)).any(|peer| peer.matched < index)
-    }
-
     pub(super) fn set_uploaded(&mut self, now: Duration, replica: ReplicaID, offset: u64) {
-        self.uploads.insert(replica, SnapshotTransfer { offset, at: now });
+        let upload = self.uploads.entry(replica).or_default();
+        upload.offset = offset;
+        upload.at = now;
     }
 
-    /// How many bytes of a snapshot a peer has fetched.
-    pub(super) fn uploaded(&self, replica: ReplicaID) -> u64 {
-        self.uploads.get(&replica).map_or(0, |upload| upload.offset)
+    /// How far a peer is with a snapshot.
+    pub(super) fn upload(&self, replica: ReplicaID) -> Upload {
+        self.uploads.get(&replica).copied().unwrap_or_default()
     }
 
     /// The WAL has a new snapshot. Peers may still fetch the previous one, and the state may have

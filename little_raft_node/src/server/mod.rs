@@ -960,7 +960,7 @@ impl Server {
                 self.reads.begin(time, &mut self.raft);
             }
         }
-        if self.wal.is_idle() && self.raft.take_restore().is_some() {
+        if self.raft.take_restore().is_some() {
             self.restore();
         }
         let messages = self.wal.poll(now, &mut self.raft, &mut self.io);

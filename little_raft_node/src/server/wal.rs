@@ -37,10 +37,6 @@ impl Wal {
         Wal { in_flight: None, kept_up_at: Duration::ZERO, recorded: 0, records, timeouts }
     }
 
-    pub(super) fn is_idle(&self) -> bool {
-        self.in_flight.is_none()
-    }
-
     /// Whether new commands are proposed now, instead of waiting for the write in flight.
     pub(super) fn admits_entries(&self, now: Duration) -> bool {
         self.in_flight.as_ref().is_none_or(|write| now - write.began > self.timeouts.slow_fsync)

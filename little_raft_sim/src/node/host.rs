@@ -79,6 +79,12 @@ impl Disk {
         true
     }
 
+    /// Whether the WAL ends before the recorded commit position.
+    pub(super) fn is_truncated(&self) -> bool {
+        let last = self.stored.log.as_ref().map_or(0, |log| log.base.index + log.entries.len());
+        last < self.stored.commit.index
+    }
+
     pub(super) fn add_snapshot(
         &mut self, last: LogId, bytes: Vec<u8>, number: u32,
     ) -> SnapshotFile {

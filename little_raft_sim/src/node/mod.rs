@@ -24,6 +24,8 @@
 //! | snapshots load | a state can be written and loaded again, unless the disk is full |
 //! | local reads | a node never shows an older state than before, not after a restart either |
 //! | healthy nodes run | a node stops itself, or does not start, only if its disk or its program is at fault |
+//! | lost entries are noticed | a node does not start with a WAL that ends before its commit position |
+//! | clients keep addresses | no handshake makes a client forget all nodes |
 //! | liveness | when the faults end, the operator's change completes, calls succeed, and all members catch up |
 
 pub(crate) mod held;
@@ -224,7 +226,7 @@ impl<'w> Cluster<'w> {
                 Due::Fault => self.inject_fault()?,
                 Due::Heal => self.network.heal(at),
                 Due::Operator => {
-                    self.operate();
+                    self.operate()?;
                     match self.obstacle() {
                         None => return Ok(()),
                         Some(why) if at > self.scenario.duration + RECOVERY => {
@@ -353,6 +355,9 @@ impl<'w> Cluster<'w> {
         let node = self.hosts[host].config.node;
         self.note(format_args!("node {node} starts on host{host}"));
         match self.hosts[host].start(self.now, number, &mut self.random) {
+            Ok(()) if self.hosts[host].disk.is_truncated() => {
+                return violation("lost entries are noticed", format!("node {node} starts"));
+            }
             Ok(()) => self.wake(Place::Host(host), self.now),
             Err(error) => self.stopped(host, Err(error))?,
         }
@@ -534,7 +539,7 @@ impl<'w> Cluster<'w> {
 
     fn call(&mut self, number: usize) {
         self.schedule_within(2 * self.scenario.call_interval, Due::NextCall(number));
-        if self.clients[number].in_flight.len() >= IN_FLIGHT {
+        if self.clients[number].in_flight.len() >= IN_FLIGHT || self.operator.pauses_clients() {
             return;
         }
         // Keys would expire when the time jumps.

@@ -6,7 +6,7 @@
 use super::host::Disk;
 use super::scenario::pick;
 use super::traced::{CHECKPOINT, CURRENT, LOADED, take_executions};
-use super::{Binary, Cluster, Due, Fault, address};
+use super::{Binary, Cluster, Due, Fault, RECOVERY, address};
 use crate::invariants::{Violation, violation};
 use little_raft_node::simulation::{AdminRequest, FOUNDING, Outcome, Request, Restored};
 use little_raft_node::{Error, ErrorKind, Member, MemberState, NodeID, NodeStatus};
@@ -18,6 +18,8 @@ use std::time::Duration;
 
 /// The cluster grows no further.
 const MAX_MEMBERS: usize = 6;
+/// With this growth between snapshots, the log holds all writes during the transfer of one.
+const LARGE_LOG: u64 = 1 << 20;
 
 /// What a machine is to the operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,8 +43,9 @@ pub(super) enum Role {
 enum Change {
     /// Wait until this machine has stopped serving, then wipe it and add it again.
     Replace(usize),
-    /// Wait until the snapshot of this machine is sound again.
-    Heal(usize),
+    /// Wait until the snapshot of this machine is sound again. If the clients are idle meanwhile, no
+    /// snapshot is due anyway.
+    Heal { host: usize, is_idle: bool },
     /// Wait until this machine says that it is stuck, and another one leads. Then restart it.
     Unstick(usize),
     /// Wait until this machine has made itself a voter.
@@ -91,6 +94,11 @@ impl Operator {
 
     pub(super) fn binary(&self) -> Binary {
         self.binaries[self.version].clone()
+    }
+
+    /// Whether the clients make no calls at the moment.
+    pub(super) fn pauses_clients(&self) -> bool {
+        matches!(self.change, Some(Change::Heal { is_idle: true, .. }))
     }
 }
 
@@ -169,7 +177,7 @@ impl Cluster<'_> {
                 if !self.hosts[host].disk.rot(&mut self.random) {
                     return false;
                 }
-                Change::Heal(host)
+                Change::Heal { host, is_idle: self.random.random() }
             }
             Fault::StuckCall if may_fail => {
                 self.hosts[host].gets_stuck = true;
@@ -353,7 +361,7 @@ impl Cluster<'_> {
         self.note(format_args!("node {node} on host{host} stops: {result:?}"));
         let is_changing = self.host_being_added() == Some(host)
             || self.operator.change == Some(Change::Request(AdminRequest::Remove { node }));
-        let is_rotten = self.operator.change == Some(Change::Heal(host));
+        let is_rotten = matches!(self.operator.change, Some(Change::Heal { host: rotten, .. }) if rotten == host);
         match (result.as_ref().map_err(Error::kind), self.operator.roles[host]) {
             (Ok(()) | Err(ErrorKind::Io(io::ErrorKind::StorageFull)), _) => {
                 self.schedule_within(self.scenario.max_outage, Due::Start(host));
@@ -431,8 +439,31 @@ impl Cluster<'_> {
         }
     }
 
+    /// Restarts the members with a greater `--max-log`, if the leader still advises that long after
+    /// the faults have ended.
+    fn raise_max_log(&mut self) {
+        let Some(status) = self.leader().and_then(|leader| self.status(leader)) else { return };
+        let is_outpaced = |member: &Member| {
+            matches!(member.state, MemberState::CatchingUp { is_outpaced: true, .. })
+        };
+        if self.now < self.scenario.duration + RECOVERY / 6
+            || self.scenario.snapshot_growth >= LARGE_LOG
+            || !status.members.values().any(is_outpaced)
+        {
+            return;
+        }
+        self.note(format_args!("the operator raises --max-log"));
+        self.coverage.count("logs enlarged");
+        self.scenario.snapshot_growth = LARGE_LOG;
+        for host in self.members() {
+            self.hosts[host].config.snapshot_growth = LARGE_LOG;
+            self.crash(host, false, self.now);
+        }
+    }
+
     /// Takes the next step of the present change.
-    pub(super) fn operate(&mut self) {
+    pub(super) fn operate(&mut self) -> Result<(), Violation> {
+        self.raise_max_log();
         let status = self.leader().and_then(|leader| self.status(leader));
         let voters = status.map_or(0, |status| status.voters().len());
         let is_idle = self.operator.change.is_none();
@@ -456,7 +487,7 @@ impl Cluster<'_> {
                     self.operator.change = Some(self.wipe(host));
                 }
             }
-            Some(Change::Heal(host)) => {
+            Some(Change::Heal { host, .. }) => {
                 let disk = &self.hosts[host].disk;
                 // A node that is loading may have yet to open the corrupt one.
                 let is_current = self.status(host).is_some_and(|status| status.is_current);
@@ -490,15 +521,18 @@ impl Cluster<'_> {
         // Users learn where the cluster is, if all nodes that they know have left.
         let addresses = self.addresses();
         for client in &mut self.clients {
-            if !client
-                .session
-                .addresses()
-                .iter()
-                .any(|known| addresses.values().any(|it| it == known))
-            {
+            let known = client.session.addresses();
+            if known.is_empty() {
+                return violation(
+                    "clients keep addresses",
+                    "a client has forgotten all nodes".to_string(),
+                );
+            }
+            if !known.iter().any(|known| addresses.values().any(|member| member == known)) {
                 client.session.learn(addresses.clone(), false);
             }
         }
+        Ok(())
     }
 
     pub(super) fn change_ended(&mut self, outcome: Outcome) {

@@ -155,8 +155,6 @@ impl Scenario {
         let millis =
             |choices: &[u64], random: &mut Random| Duration::from_millis(pick(choices, random));
         let is_durable = random.random();
-        // The log of a durable state must hold the writes during the transfer of a snapshot.
-        let least_growth = if is_durable { 20_000 } else { 1_500 };
         Scenario {
             founders: pick(&[1, 2, 3, 3, 3, 3, 4, 5], random),
             clients: random.random_range(1..=3),
@@ -168,7 +166,7 @@ impl Scenario {
             max_latency: millis(&[1, 1, 5, 30], random),
             bandwidth: pick(&[None, None, None, Some(100_000)], random),
             max_fsync: millis(&[1, 1, 10, 40], random),
-            snapshot_growth: pick(&[least_growth, 20_000, 1 << 20], random),
+            snapshot_growth: pick(&[1_500, 20_000, 1 << 20], random),
             memory_budget: pick(&[8_000, 128 << 20, 128 << 20], random),
             auto_joins: random.random_ratio(1, 3),
             is_durable,
