@@ -76,7 +76,7 @@ pub struct MemberReport {
     pub http: String,
     /// Whether it votes.
     pub is_voter: bool,
-    /// The last index of the log that the node has saved. Only the leader knows it.
+    /// The durable index of its log. Only the leader knows it.
     pub saved: Option<usize>,
 }
 
@@ -157,7 +157,7 @@ impl Status {
             let (name, http) = self.name_and_http(*id);
             let raft = member.address.clone();
             let is_voter = member.is_voter;
-            let saved = member.saved;
+            let saved = member.durable_index;
             report.members.push(MemberReport { id: *id, name, raft, http, is_voter, saved });
         }
         let role = match (node.members.get(&own.id), node.leader) {

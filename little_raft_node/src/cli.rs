@@ -80,8 +80,8 @@ struct NodeOptions {
     #[arg(long, env = "RAFT_MAX_LOG", value_name = "MB", value_parser = parse_megabytes)]
     max_log: Option<usize>,
     /// Memory for the results of calls with an idempotency key [default: 64]
-    #[arg(long, env = "RAFT_MAX_KEYS", value_name = "MB", value_parser = parse_megabytes)]
-    max_keys: Option<usize>,
+    #[arg(long, env = "RAFT_IDEMPOTENCY_CACHE", value_name = "MB", value_parser = parse_megabytes)]
+    idempotency_cache: Option<usize>,
     /// A call that runs for longer counts as stuck [default: 5]
     #[arg(long, env = "RAFT_STUCK_AFTER", value_name = "SECONDS")]
     stuck_after: Option<u64>,
@@ -272,7 +272,7 @@ fn configure<S: Service>(arguments: Arguments) -> Result<NodeBuilder<S>, AnyErro
     config.joins |= options.join;
     config.auto_joins = options.auto_join;
     config.memory_budget = options.memory_budget.unwrap_or(config.memory_budget);
-    config.max_keys = options.max_keys.unwrap_or(config.max_keys);
+    config.idempotency_cache = options.idempotency_cache.unwrap_or(config.idempotency_cache);
     config.timeouts.stuck = options.stuck_after.map_or(config.timeouts.stuck, Duration::from_secs);
     if let Some(cluster) = arguments.cluster {
         config.cluster = cluster;

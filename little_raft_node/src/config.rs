@@ -35,7 +35,7 @@ pub struct Config {
     /// A request with more bytes than this needs a part of the budget before it is read.
     pub large_request: usize,
     /// While idempotency keys take more bytes than this, the leader accepts no new ones.
-    pub max_keys: usize,
+    pub idempotency_cache: usize,
     /// The log grows by this many bytes before the next snapshot, or by the size of the latest
     /// snapshot if that is more. So snapshots cost no more than the log does.
     pub snapshot_growth: u64,
@@ -179,7 +179,7 @@ impl Default for Config {
             client_secret: None,
             memory_budget: 128 << 20,
             large_request: 64 << 10,
-            max_keys: 64 << 20,
+            idempotency_cache: 64 << 20,
             snapshot_growth: 16 << 20,
             is_log_bounded: false,
             timeouts: Timeouts::DEFAULT,

@@ -63,8 +63,8 @@ impl DurableStore {
         if self.store.is_restored {
             return Some(UNIX_EPOCH);
         }
-        let keep = self.store.history_milliseconds.saturating_add(COMPACTION_DELAY);
-        let next = self.store.history.superseded_at()?.saturating_add(keep);
+        let retention = self.store.history_milliseconds.saturating_add(COMPACTION_DELAY);
+        let next = self.store.history.superseded_at()?.saturating_add(retention);
         UNIX_EPOCH.checked_add(Duration::from_millis(next))
     }
 

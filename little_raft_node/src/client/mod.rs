@@ -79,8 +79,8 @@ pub trait Connect: Sized {
 
     /// The same client, for calls that happen once even if another client makes them again. See
     /// [`Client::with_key`].
-    fn with_key(&self, key: impl Into<String>, keep: Duration) -> Self {
-        Self::with(self.client().with_key(key, keep))
+    fn with_key(&self, key: impl Into<String>, ttl: Duration) -> Self {
+        Self::with(self.client().with_key(key, ttl))
     }
 }
 
@@ -176,14 +176,14 @@ impl Client {
     /// # }
     /// ```
     ///
-    /// The cluster keeps the result in memory for the time `keep`, which may be up to 30 days, and
+    /// The cluster keeps the result in memory for the time `ttl`, which may be up to 30 days, and
     /// a key has 1 to 256 bytes. The call ends as [`Invalid`](CallError::Invalid) if that is not
     /// so, or if the first call with the key had other arguments. It ends as
     /// [`NotDone`](CallError::NotDone) if the cluster remembers too much already (see
-    /// [`max_keys`](crate::NodeBuilder::max_keys)). A call that was not done does not use up its
+    /// [`idempotency_cache`](crate::NodeBuilder::idempotency_cache)). A call that was not done does not use up its
     /// key. Calls that only read ignore it.
-    pub fn with_key(&self, key: impl Into<String>, keep: Duration) -> Client {
-        Client { key: Some(Key { text: key.into(), ttl: keep, arguments: 0 }), ..self.clone() }
+    pub fn with_key(&self, key: impl Into<String>, ttl: Duration) -> Client {
+        Client { key: Some(Key { text: key.into(), ttl, arguments: 0 }), ..self.clone() }
     }
 
     /// Calls a method that changes the state.

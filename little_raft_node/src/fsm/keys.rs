@@ -91,7 +91,7 @@ impl Keys {
         }
         Some(Code::Refused.with(&format!(
             "the results of calls with a key take {} MB of memory, and no more is allowed: start all nodes with a \
-             greater --max-keys, or have your program keep keys for a shorter time",
+             greater --idempotency-cache, or have your program keep keys for a shorter time",
             self.bytes >> 20
         )))
     }

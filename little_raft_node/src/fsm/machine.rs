@@ -260,7 +260,7 @@ impl<S: Service> Machine<S> {
             if key.must_be_known {
                 self.keys_are_full_warning.warn(self.clock(),
                     "calls with new keys are refused, because the results of earlier ones take all the memory that \
-                     --max-keys allows",
+                     --idempotency-cache allows",
                 );
             }
             return Ok(reply);

@@ -36,7 +36,7 @@ impl Shared {
             result_sizes: ResultSizes::new(commands),
             // So many may be on their way to a client when its connection breaks.
             max_results: Some(budget.replies.limit),
-            max_keys: config.max_keys as u64,
+            idempotency_cache: config.idempotency_cache as u64,
             ..Limits::default()
         };
         let metrics = Metrics::new(config, budget.clone());
@@ -122,13 +122,13 @@ pub(crate) struct Limits {
     /// The bytes of a client's latest results that its session keeps. `None` keeps all.
     pub(crate) max_results: Option<usize>,
     /// While idempotency keys take this many bytes, the leader accepts no new ones.
-    max_keys: u64,
+    idempotency_cache: u64,
     key_bytes: Arc<AtomicU64>,
 }
 
 impl Limits {
     pub(crate) fn keys_are_full(&self) -> bool {
-        self.key_bytes.load(Ordering::Relaxed) >= self.max_keys
+        self.key_bytes.load(Ordering::Relaxed) >= self.idempotency_cache
     }
 
     pub(crate) fn set_key_bytes(&self, bytes: u64) {

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use std::path::Path;
 
 /// How long results are kept.
-const KEEP: u64 = 100;
+const TTL: u64 = 100;
 const VERSION_2: &str = "cluster version 2";
 
 /// Counts what is done.
@@ -82,7 +82,7 @@ fn call_with<S: Service>(
 ) -> (Code, String) {
     let opened = apply(node, time, &Command::Open).unwrap();
     let session = postcard::from_bytes(&opened[1..]).unwrap();
-    let key = IdempotencyKey { text, ttl: KEEP, arguments: seat.into(), must_be_known };
+    let key = IdempotencyKey { text, ttl: TTL, arguments: seat.into(), must_be_known };
     let arguments = &pack_untyped(&(seat,)).unwrap();
     let call = SessionCall { session, number: 1, answered: 1, method, arguments };
     let reply = apply(node, time, &Command::KeyedCall { key, call }).unwrap();
@@ -113,11 +113,11 @@ fn done(result: u32) -> (Code, String) {
 fn a_key_brings_the_first_result_until_its_time_is_over() {
     let mut node = new_node();
     assert_eq!(call(&mut node, 1, "hold", "order 7", 5), done(1));
-    assert_eq!(call(&mut node, KEEP, "hold", "order 7", 5), done(1));
-    assert_eq!(call(&mut node, KEEP, "hold", "order 8", 5), done(2));
-    assert_eq!(call(&mut node, KEEP, "pay", "order 7", 5), done(3), "the method is another one");
-    assert_eq!(call(&mut node, KEEP + 1, "hold", "order 7", 5), done(4));
-    assert_eq!(call(&mut node, KEEP + 1, "hold", "order 8", 5), done(2));
+    assert_eq!(call(&mut node, TTL, "hold", "order 7", 5), done(1));
+    assert_eq!(call(&mut node, TTL, "hold", "order 8", 5), done(2));
+    assert_eq!(call(&mut node, TTL, "pay", "order 7", 5), done(3), "the method is another one");
+    assert_eq!(call(&mut node, TTL + 1, "hold", "order 7", 5), done(4));
+    assert_eq!(call(&mut node, TTL + 1, "hold", "order 8", 5), done(2));
 }
 
 #[test]
@@ -150,9 +150,9 @@ fn no_key_is_forgotten_early_when_there_is_no_room() {
     assert_eq!(call(&mut node, 1, "hold", "order 7", 5), done(1));
     let (code, reason) = call_when_full(&mut node, 1, "hold", "order 8", 5);
     assert_eq!(code, Code::Refused);
-    assert!(reason.contains("a greater --max-keys"), "{reason}");
+    assert!(reason.contains("a greater --idempotency-cache"), "{reason}");
     assert_eq!(call_when_full(&mut node, 1, "hold", "order 7", 5), done(1));
-    assert_eq!(call(&mut node, 1 + KEEP, "hold", "order 8", 5), done(2));
+    assert_eq!(call(&mut node, 1 + TTL, "hold", "order 8", 5), done(2));
 }
 
 fn save<S: Service>(node: &Machine<S>) -> Vec<u8> {
@@ -167,9 +167,9 @@ fn keys_are_in_snapshots() {
     assert_eq!(call(&mut node, 1, "hold", "order 7", 5), done(1));
     let mut loaded =
         Machine::<Bookings>::load(None, Path::new(""), &mut save(&node).as_slice()).unwrap();
-    assert_eq!(call(&mut loaded, KEEP, "hold", "order 7", 5), done(1));
-    assert_eq!(call_when_full(&mut loaded, KEEP, "hold", "order 8", 5).0, Code::Refused);
-    assert_eq!(call(&mut loaded, 1 + KEEP, "hold", "order 7", 5), done(2));
+    assert_eq!(call(&mut loaded, TTL, "hold", "order 7", 5), done(1));
+    assert_eq!(call_when_full(&mut loaded, TTL, "hold", "order 8", 5).0, Code::Refused);
+    assert_eq!(call(&mut loaded, 1 + TTL, "hold", "order 7", 5), done(2));
 }
 
 /// The checksum of a file would refuse these first, but a peer can send one that fits.

@@ -73,7 +73,7 @@ pub struct Member {
     /// What it does at the moment.
     pub state: MemberState,
     /// At the leader: the index up to which its log is durable.
-    pub saved: Option<usize>,
+    pub durable_index: Option<usize>,
 }
 
 /// What a member of the cluster does.

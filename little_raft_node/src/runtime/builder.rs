@@ -208,8 +208,8 @@ impl<S: Service> NodeBuilder<S> {
     /// While the results that are remembered for calls [with a key](crate::Connect::with_key) take
     /// more memory than this, in bytes, calls with new keys are refused. No key is forgotten before
     /// its time. The default is 64 MB. Give all nodes the same, because that of the leader counts.
-    pub fn max_keys(mut self, bytes: usize) -> Self {
-        self.config.max_keys = bytes;
+    pub fn idempotency_cache(mut self, bytes: usize) -> Self {
+        self.config.idempotency_cache = bytes;
         self
     }
 

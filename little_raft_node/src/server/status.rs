@@ -103,13 +103,14 @@ impl Members<'_> {
             let Some(endpoint) = self.rosters.get(replica) else { continue };
             let address = self.peers.address(replica).unwrap_or(&endpoint.address).clone();
             let is_voter = membership.voters.contains(&replica);
-            let saved = match &self.raft.role {
+            let durable_index = match &self.raft.role {
                 Role::Leader { .. } if replica == self.raft.id => Some(self.raft.log.durable),
                 Role::Leader { peers, .. } => peers.get(&replica).map(|peer| peer.matched),
                 _ => None,
             };
             let state = self.state(replica);
-            members.insert(endpoint.node, Member { replica, address, is_voter, state, saved });
+            members
+                .insert(endpoint.node, Member { replica, address, is_voter, state, durable_index });
         }
         members
     }

@@ -52,7 +52,8 @@ fn another_client_gets_the_first_result_after_a_crash() {
 fn new_keys_are_refused_while_the_known_ones_take_too_much() {
     let directory = tempfile::tempdir().unwrap();
     let address = free_address();
-    let node = Node::<Bookings>::open(directory.path()).member(1, [(1, address)]).max_keys(2_000);
+    let node =
+        Node::<Bookings>::open(directory.path()).member(1, [(1, address)]).idempotency_cache(2_000);
     let node = node.start().unwrap();
     let bookings = node.client();
     let mut results = Vec::new();
@@ -64,7 +65,7 @@ fn new_keys_are_refused_while_the_known_ones_take_too_much() {
             Err(error) => break error.to_string(),
         }
     };
-    assert!(reason.contains("a greater --max-keys"), "{reason}");
+    assert!(reason.contains("a greater --idempotency-cache"), "{reason}");
     assert!(results.len() > 1, "there is no room for two keys");
     for (number, result) in results.iter().enumerate() {
         let again = node.client().with_key(format!("order {number}"), DAY).hold(5);
@@ -109,9 +110,9 @@ fn programs_whose_results_differ_in_size_refuse_the_same_keys() {
     let cluster = Cluster::prepare(2, None);
     let addresses = || cluster.addresses.clone();
     let old = Node::<old::Shop>::open(cluster.directory(1)).member(1, addresses());
-    let old = old.max_keys(10_000).start().unwrap();
+    let old = old.idempotency_cache(10_000).start().unwrap();
     let new = Node::<new::Shop>::open(cluster.directory(2)).member(2, addresses());
-    let new = new.max_keys(10_000).start().unwrap();
+    let new = new.idempotency_cache(10_000).start().unwrap();
     let order = |number: &u32| old.client().with_key(number.to_string(), DAY).order().wait();
     let done = (0..20).take_while(|number| order(number).is_ok()).count() as u32;
     assert!((2..20).contains(&done), "{done} orders");
@@ -154,8 +155,8 @@ fn keys_that_cannot_be_used_are_not_sent() {
         (long_key.as_str(), DAY, "the key has 257 bytes, and 256 are allowed"),
         ("order 7", 31 * DAY, "30 days are allowed"),
     ];
-    for (key, keep, expected) in errors {
-        let error = bookings.with_key(key, keep).hold(5).wait().unwrap_err().to_string();
+    for (key, ttl, expected) in errors {
+        let error = bookings.with_key(key, ttl).hold(5).wait().unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");
     }
 }

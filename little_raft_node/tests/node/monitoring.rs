@@ -92,7 +92,9 @@ fn there_is_room_again_when_a_key_has_ended_although_no_call_was_made() {
     let recorder = PrometheusBuilder::new().build_recorder();
     let prometheus = recorder.handle();
     let directory = tempfile::tempdir().unwrap();
-    let node = Node::<Tickets>::open(directory.path()).member(7, [(7, free_address())]).max_keys(1);
+    let node = Node::<Tickets>::open(directory.path())
+        .member(7, [(7, free_address())])
+        .idempotency_cache(1);
     let node = metrics::with_local_recorder(&recorder, || node.start().unwrap());
     let draw = |key| node.client().with_key(key, Duration::from_secs(3)).draw("a").wait();
     assert_eq!(draw("order 1"), Ok(1));

@@ -317,7 +317,7 @@ fn a_node_that_has_lost_what_it_had_acknowledged_stops() {
     tickets.draw("b").wait().unwrap();
     let committed = tickets.client().status().wait().unwrap().nodes[&1].committed;
     wait_for("node 2 has acknowledged it", || {
-        (cluster.nodes[&1].status().members[&2].saved >= Some(committed)).then_some(())
+        (cluster.nodes[&1].status().members[&2].durable_index >= Some(committed)).then_some(())
     });
     cluster.halt(2);
     roll_back_within_incarnation(&older, &dir);
