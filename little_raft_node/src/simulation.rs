@@ -26,7 +26,7 @@ pub use crate::time::{Now, system_time};
 
 use crate::codec::structure::{Between, structure_of};
 use crate::codec::values::{
-    MAX_DEPTH, or_failed, pack, pack_untyped, read_back, unpack, without_seal,
+    MAX_DEPTH, or_failed, pack, pack_untyped, read_back, unpack, without_footer,
 };
 use crate::error::Error;
 use crate::fsm::machine::Machine;
@@ -65,11 +65,11 @@ pub fn result_digest<R: Serialize + DeserializeOwned>(result: &[u8]) -> Option<u
     Some(structure.digest)
 }
 
-/// A state that was captured as text, to show it. Empty if it cannot be serialized.
+/// A state that was captured as RON, to show it. Empty if it cannot be serialized.
 pub fn text(capture: Capture) -> Vec<u8> {
     let mut text = Vec::new();
     let _ = capture(&mut text);
-    without_seal(&mut text);
+    without_footer(&mut text);
     text
 }
 

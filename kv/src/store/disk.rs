@@ -99,14 +99,14 @@ fn checksum(key: &[u8], row: &[u8]) -> [u8; 4] {
 }
 
 /// Appends a checksum. redb verifies its own ones only when it repairs a file.
-fn seal(key: &[u8], mut row: Vec<u8>) -> Vec<u8> {
+fn append_checksum(key: &[u8], mut row: Vec<u8>) -> Vec<u8> {
     let checksum = checksum(key, &row);
     row.extend(checksum);
     row
 }
 
-fn unseal<'a>(key: &[u8], sealed: &'a [u8]) -> Result<&'a [u8], DiskError> {
-    match sealed.split_last_chunk() {
+fn verify_checksum<'a>(key: &[u8], stored: &'a [u8]) -> Result<&'a [u8], DiskError> {
+    match stored.split_last_chunk() {
         Some((row, expected)) if checksum(key, row) == *expected => Ok(row),
         _ => Err(corrupt("a row has a wrong checksum")),
     }
@@ -153,7 +153,7 @@ impl Disk {
             table => table?,
         };
         let Some(row) = table.get(())? else { return Ok(None) };
-        Ok(Some(unseal(&[], row.value())?.to_vec()))
+        Ok(Some(verify_checksum(&[], row.value())?.to_vec()))
     }
 
     /// Removes the changes from this one on, with their values. Creates all tables.
@@ -171,7 +171,7 @@ impl Disk {
     pub(super) fn read_base(&self, mut add: impl FnMut(Key, Entry)) -> Result<(), DiskError> {
         for row in self.database.begin_read()?.open_table(BASE)?.iter()? {
             let (key, entry) = row?;
-            let entry = postcard::from_bytes(unseal(key.value(), entry.value())?);
+            let entry = postcard::from_bytes(verify_checksum(key.value(), entry.value())?);
             add(Key::from(key.value()), entry.map_err(corrupt)?);
         }
         Ok(())
@@ -181,7 +181,7 @@ impl Disk {
         let mut leases = Vec::new();
         for row in self.database.begin_read()?.open_table(LEASES)?.iter()? {
             let (id, lease) = row?;
-            leases.push(unseal(&id.value().to_le_bytes(), lease.value())?.to_vec());
+            leases.push(verify_checksum(&id.value().to_le_bytes(), lease.value())?.to_vec());
         }
         Ok(leases)
     }
@@ -190,7 +190,10 @@ impl Disk {
         let mut records = Records::new();
         for row in self.database.begin_read()?.open_table(RECORDS)?.iter()? {
             let (key, record) = row?;
-            records.insert(key.value().to_vec(), unseal(key.value(), record.value())?.to_vec());
+            records.insert(
+                key.value().to_vec(),
+                verify_checksum(key.value(), record.value())?.to_vec(),
+            );
         }
         Ok(records)
     }
@@ -211,7 +214,7 @@ impl Disk {
     pub(super) fn checkpoint(
         &self, mut writer: Writer, summary: Vec<u8>,
     ) -> Result<Reader, DiskError> {
-        writer.transaction.open_table(SUMMARY)?.insert((), &seal(&[], summary)[..])?;
+        writer.transaction.open_table(SUMMARY)?.insert((), &append_checksum(&[], summary)[..])?;
         // Otherwise the whole file is read after a crash.
         writer.transaction.set_quick_repair(true);
         writer.transaction.commit()?;
@@ -236,14 +239,14 @@ impl Writer {
         let mut values = self.transaction.open_table(VALUES)?;
         let mut chunks = self.transaction.open_table(CHANGES)?;
         let mut insert_chunk = |start: Sequence, chunk| {
-            chunks.insert(start, &seal(&start.to_le_bytes(), chunk)[..]).map(drop)
+            chunks.insert(start, &append_checksum(&start.to_le_bytes(), chunk)[..]).map(drop)
         };
         let mut end_of_values = values.upper_bound_mut(Bound::<Sequence>::Unbounded)?;
         let mut chunk = Vec::new();
         let mut chunk_start = first;
         for (sequence, (change, value)) in (first..).zip(changes) {
             if let Some(value) = value {
-                let row = seal(&sequence.to_le_bytes(), lz4_flex::compress(value));
+                let row = append_checksum(&sequence.to_le_bytes(), lz4_flex::compress(value));
                 end_of_values.insert_before(sequence, &row[..])?;
             }
             let length = chunk.len();
@@ -285,7 +288,7 @@ impl Writer {
                 let Change { key, new, .. } = &change;
                 if let Some(entry) = new {
                     let row = postcard::to_stdvec(entry).map_err(corrupt)?;
-                    base.insert(&key[..], &seal(key, row)[..])?;
+                    base.insert(&key[..], &append_checksum(key, row)[..])?;
                 } else {
                     base.remove(&key[..])?;
                 }
@@ -303,7 +306,7 @@ impl Writer {
         let mut table = self.transaction.open_table(LEASES)?;
         for (id, lease) in leases {
             match lease {
-                Some(lease) => table.insert(id, &seal(&id.to_le_bytes(), lease)[..])?,
+                Some(lease) => table.insert(id, &append_checksum(&id.to_le_bytes(), lease)[..])?,
                 None => table.remove(id)?,
             };
         }
@@ -315,7 +318,7 @@ impl Writer {
     ) -> Result<(), DiskError> {
         let mut table = self.transaction.open_table(RECORDS)?;
         for (key, record) in changed {
-            table.insert(&key[..], &seal(key, record.clone())[..])?;
+            table.insert(&key[..], &append_checksum(key, record.clone())[..])?;
         }
         for key in removed {
             table.remove(&key[..])?;
@@ -329,7 +332,7 @@ impl Reader {
         self.noting_failure(|| {
             let row = self.values.get(entry.value_id)?;
             let row = row.ok_or_else(|| corrupt("a value is missing"))?;
-            let compressed = unseal(&entry.value_id.to_le_bytes(), row.value())?;
+            let compressed = verify_checksum(&entry.value_id.to_le_bytes(), row.value())?;
             Ok(lz4_flex::decompress(compressed, entry.value_bytes).map_err(corrupt)?.into())
         })
     }
@@ -363,7 +366,7 @@ impl Reader {
 
 impl Chunk {
     fn new(sequence: Sequence, row: &[u8]) -> Result<Chunk, DiskError> {
-        let rest = Bytes::copy_from_slice(unseal(&sequence.to_le_bytes(), row)?);
+        let rest = Bytes::copy_from_slice(verify_checksum(&sequence.to_le_bytes(), row)?);
         Ok(Chunk { sequence, rest })
     }
 }

@@ -46,12 +46,12 @@ impl Leases {
         self.changed.insert(id);
     }
 
-    /// Adds a lease that was saved.
+    /// Adds a lease that was persisted.
     pub(crate) fn load(&mut self, kv::Lease { id, ttl, expires_at }: kv::Lease) {
         self.insert(id, Lease { ttl, expires_at, keys: OrdSet::new() });
     }
 
-    /// A lease as it is saved.
+    /// A lease as it is persisted.
     pub(crate) fn record(&self, id: i64) -> Option<kv::Lease> {
         self.get(id).map(|lease| kv::Lease { id, ttl: lease.ttl, expires_at: lease.expires_at })
     }

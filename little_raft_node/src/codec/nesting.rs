@@ -25,7 +25,7 @@ pub(crate) fn with_new_arguments<R>(read: impl FnOnce() -> R) -> Result<R, Box<d
 
 /// Looks through MessagePack without knowing its type. Then an enum is one map or two, and maps are
 /// counted.
-pub(crate) fn check_named(bytes: &[u8], levels: usize) -> Result<(), rmp_serde::decode::Error> {
+pub(crate) fn check_depth(bytes: &[u8], levels: usize) -> Result<(), rmp_serde::decode::Error> {
     if !IS_LIMITED.get() {
         return Ok(());
     }
@@ -53,7 +53,7 @@ mod tests {
             for (levels, is_allowed) in [(100, true), (30_000, false)] {
                 let filter = (0..levels).fold(Filter::All, |inner, _| Filter::Not(Box::new(inner)));
                 let named =
-                    [vec![Format::Named as u8], rmp_serde::to_vec(&filter).unwrap()].concat();
+                    [vec![Format::MessagePack as u8], rmp_serde::to_vec(&filter).unwrap()].concat();
                 let can_read = || unpack::<Filter>(&named).is_ok();
                 assert_eq!(with_new_arguments(can_read).unwrap(), is_allowed);
                 assert!(can_read());

@@ -4,7 +4,7 @@
 //! can read what an old one has written. Each is read again on trial by the one who writes it,
 //! because serde cannot promise that a type can read what it has written.
 
-use crate::codec::nesting::check_named;
+use crate::codec::nesting::check_depth;
 use crate::codec::structure::{Between, Field, Structure, structure_of, structure_with_fields};
 use rmp_serde::config::BytesMode;
 use ron::extensions::Extensions;
@@ -30,10 +30,10 @@ const FORGOTTEN: &str = "it got lost on its way, and the nodes have forgotten it
 /// How a value is written. This is the first byte of arguments and results.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Format {
-    /// MessagePack.
-    Named = 1,
-    /// RON. It is slow, but keeps `Some(None)` and `None` apart.
-    Text = 2,
+    /// Structs are written as maps, with the names of their fields.
+    MessagePack = 1,
+    /// It is slow, but keeps `Some(None)` and `None` apart.
+    Ron = 2,
     /// None of them can hold the result of a call. The reason follows.
     Failed = 3,
 }
@@ -41,16 +41,16 @@ pub(crate) enum Format {
 /// The ways to write arguments and results, in the order in which they are tried. The first one
 /// writes bytes in one piece, which is fast. Some types cannot read that.
 const ATTEMPTS: [(Format, BytesMode); 3] = [
-    (Format::Named, BytesMode::ForceIterables),
-    (Format::Named, BytesMode::Normal),
-    (Format::Text, BytesMode::Normal),
+    (Format::MessagePack, BytesMode::ForceIterables),
+    (Format::MessagePack, BytesMode::Normal),
+    (Format::Ron, BytesMode::Normal),
 ];
 
 fn message(error: impl ToString) -> String {
     error.to_string()
 }
 
-fn write_named<V: Serialize + ?Sized>(
+fn write_message_pack<V: Serialize + ?Sized>(
     value: &V, mode: BytesMode, to: &mut impl Write,
 ) -> Result<(), String> {
     // Serde reads enums with a `tag` as human-readable, so write everything so.
@@ -66,10 +66,10 @@ fn write_named<V: Serialize + ?Sized>(
 pub(crate) fn pack<V: Serialize + ?Sized>(
     value: &V, read_back: impl Fn(&[u8]) -> Result<u64, String>,
 ) -> Result<Vec<u8>, String> {
-    pack_structureed(value, structure_of(value, Between::RoundTrip, MAX_DEPTH)?, read_back)
+    pack_with_structure(value, structure_of(value, Between::RoundTrip, MAX_DEPTH)?, read_back)
 }
 
-fn pack_structureed<V: Serialize + ?Sized>(
+fn pack_with_structure<V: Serialize + ?Sized>(
     value: &V, original: Structure, read_back: impl Fn(&[u8]) -> Result<u64, String>,
 ) -> Result<Vec<u8>, String> {
     let mut first_error = None;
@@ -88,9 +88,9 @@ fn pack_structureed<V: Serialize + ?Sized>(
 pub(crate) fn pack_untyped<V: Serialize + ?Sized>(value: &V) -> Result<Vec<u8>, String> {
     let original = structure_of(value, Between::RoundTrip, MAX_DEPTH)?;
     if original.has_nested_none {
-        return write_value(value, Format::Text, BytesMode::Normal);
+        return write_value(value, Format::Ron, BytesMode::Normal);
     }
-    pack_structureed(value, original, |_| Ok(original.digest))
+    pack_with_structure(value, original, |_| Ok(original.digest))
 }
 
 /// `()`: the arguments of a method that has none, or the result of a change of the cluster.
@@ -104,14 +104,14 @@ fn write_value<V: Serialize + ?Sized>(
     let mut bytes = Vec::with_capacity(USUAL_SIZE);
     bytes.push(format as u8);
     match format {
-        Format::Text => ron::Options::default().to_io_writer(&mut bytes, value).map_err(message)?,
-        _ => write_named(value, mode, &mut bytes)?,
+        Format::Ron => ron::Options::default().to_io_writer(&mut bytes, value).map_err(message)?,
+        _ => write_message_pack(value, mode, &mut bytes)?,
     }
     Ok(bytes)
 }
 
-/// Reads text. If that fails, a field may have become an `Option` since it was written.
-fn read_text<'a, V: Deserialize<'a>>(format: ron::Options, text: &'a [u8]) -> Result<V, String> {
+/// Reads RON. If that fails, a field may have become an `Option` since it was written.
+fn read_ron<'a, V: Deserialize<'a>>(format: ron::Options, text: &'a [u8]) -> Result<V, String> {
     let with_options = format.clone().with_default_extension(Extensions::IMPLICIT_SOME);
     format.from_bytes(text).or_else(|_| with_options.from_bytes(text)).map_err(message)
 }
@@ -136,14 +136,14 @@ pub(crate) fn within_limit(result: &[u8], limit: usize) -> Cow<'_, [u8]> {
 /// If they are not of this type. The text says why.
 pub(crate) fn unpack<'a, V: Deserialize<'a>>(bytes: &'a [u8]) -> Result<V, String> {
     match bytes.split_first() {
-        Some((&format, bytes)) if format == Format::Named as u8 => {
-            check_named(bytes, MAX_DEPTH).map_err(message)?;
+        Some((&format, bytes)) if format == Format::MessagePack as u8 => {
+            check_depth(bytes, MAX_DEPTH).map_err(message)?;
             let mut from = rmp_serde::Deserializer::from_read_ref(bytes).with_human_readable();
             from.set_max_depth(MAX_DEPTH);
             V::deserialize(&mut from).map_err(message)
         }
-        Some((&format, bytes)) if format == Format::Text as u8 => {
-            read_text(ron::Options::default(), bytes)
+        Some((&format, bytes)) if format == Format::Ron as u8 => {
+            read_ron(ron::Options::default(), bytes)
         }
         Some((&format, error)) if format == Format::Failed as u8 => {
             Err(String::from_utf8_lossy(error).into_owned())
@@ -154,7 +154,7 @@ pub(crate) fn unpack<'a, V: Deserialize<'a>>(bytes: &'a [u8]) -> Result<V, Strin
 }
 
 /// Arguments or a result as text, for people.
-pub(crate) fn as_text(bytes: &[u8]) -> String {
+pub(crate) fn display_value(bytes: &[u8]) -> String {
     let Ok(value) = unpack::<ron::Value>(bytes) else { return "…".to_string() };
     let text = ron::to_string(&value).unwrap_or_default();
     // The caller writes `method(…)` around arguments, so they need no brackets of their own.
@@ -192,8 +192,8 @@ pub fn as_bytes(bytes: &[u8]) -> &serde_bytes::Bytes {
     serde_bytes::Bytes::new(bytes)
 }
 
-/// A state that is written with names begins with this byte. No text begins with it.
-const NAMED_STATE: u8 = 0xc1;
+/// A state in MessagePack begins with this byte. RON never does.
+const MESSAGE_PACK_STATE: u8 = 0xc1;
 
 /// Follows a state, so that one can see later whether it is still the same.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -210,23 +210,23 @@ impl Footer {
     }
 }
 
-/// Writes a state. `as_text` is for states that cannot be loaded from MessagePack.
+/// Writes a state. `as_ron` is for states that cannot be loaded from MessagePack.
 pub(crate) fn write_state<S: Serialize + DeserializeOwned>(
-    state: &S, as_text: bool, to: &mut dyn Write,
+    state: &S, as_ron: bool, to: &mut dyn Write,
 ) -> io::Result<()> {
     let (structure, fields) =
         structure_with_fields(state, MAX_STATE_DEPTH, usize::MAX).map_err(unserializable)?;
-    let seal = Footer::new(structure, fields);
+    let footer = Footer::new(structure, fields);
     // Most writes and reads are small.
     let mut to = BufWriter::with_capacity(1 << 16, to);
-    if as_text || (structure.has_nested_none && !is_same_as_named(state, &seal)) {
-        text_format().to_io_writer(&mut to, state).map_err(io::Error::other)?;
+    if as_ron || (structure.has_nested_none && !survives_message_pack(state, &footer)) {
+        ron_options().to_io_writer(&mut to, state).map_err(io::Error::other)?;
         // RON takes this for a comment.
-        let seal = ron::to_string(&seal).map_err(io::Error::other)?;
-        writeln!(to, "{SEAL_IN_TEXT}{seal}")?;
+        let footer = ron::to_string(&footer).map_err(io::Error::other)?;
+        writeln!(to, "{RON_FOOTER_PREFIX}{footer}")?;
         return to.flush();
     }
-    write_named_state(state, &seal, &mut to)?;
+    write_message_pack_state(state, &footer, &mut to)?;
     to.flush()
 }
 
@@ -235,29 +235,29 @@ pub(crate) fn unserializable(reason: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidInput, reason)
 }
 
-fn write_named_state<S: Serialize>(
-    state: &S, seal: &Footer, to: &mut impl Write,
+fn write_message_pack_state<S: Serialize>(
+    state: &S, footer: &Footer, to: &mut impl Write,
 ) -> io::Result<()> {
-    to.write_all(&[NAMED_STATE])?;
-    write_named(state, BytesMode::Normal, to).map_err(io::Error::other)?;
-    to.write_all(&postcard::to_stdvec(seal).map_err(io::Error::other)?)
+    to.write_all(&[MESSAGE_PACK_STATE])?;
+    write_message_pack(state, BytesMode::Normal, to).map_err(io::Error::other)?;
+    to.write_all(&postcard::to_stdvec(footer).map_err(io::Error::other)?)
 }
 
 /// Types that are made for JSON keep `Some(None)` and `None` apart by themselves, and cannot be
-/// read from text.
-fn is_same_as_named<S: Serialize + DeserializeOwned>(state: &S, seal: &Footer) -> bool {
-    let mut saved = Vec::new();
-    write_named_state(state, seal, &mut saved).is_ok()
-        && read_state::<S>(&mut saved.as_slice(), true).is_ok()
+/// read from RON.
+fn survives_message_pack<S: Serialize + DeserializeOwned>(state: &S, footer: &Footer) -> bool {
+    let mut serialized = Vec::new();
+    write_message_pack_state(state, footer, &mut serialized).is_ok()
+        && read_state::<S>(&mut serialized.as_slice(), true).is_ok()
 }
 
-/// The seal of a text is in its last line, after this.
-const SEAL_IN_TEXT: &str = "\n// ";
+/// In RON, the footer is the last line, after this.
+const RON_FOOTER_PREFIX: &str = "\n// ";
 
-/// Removes the seal of a text.
-pub(crate) fn without_seal(text: &mut Vec<u8>) {
-    let seal = SEAL_IN_TEXT.as_bytes();
-    if let Some(end) = text.windows(seal.len()).rposition(|part| part == seal) {
+/// Removes the footer of a state in RON.
+pub(crate) fn without_footer(text: &mut Vec<u8>) {
+    let footer = RON_FOOTER_PREFIX.as_bytes();
+    if let Some(end) = text.windows(footer.len()).rposition(|part| part == footer) {
         text.truncate(end);
     }
 }
@@ -265,19 +265,19 @@ pub(crate) fn without_seal(text: &mut Vec<u8>) {
 /// A number that is the same for equal states.
 ///
 /// # Errors
-/// If this state cannot be saved.
+/// If this state cannot be serialized.
 pub(crate) fn state_digest<S: Serialize>(state: &S, between: Between) -> Result<u64, String> {
     Ok(structure_of(state, between, MAX_STATE_DEPTH)?.digest)
 }
 
-fn text_format() -> ron::Options {
+fn ron_options() -> ron::Options {
     ron::Options::default().without_recursion_limit()
 }
 
 /// The error of a state that can be loaded, but is not the same then.
 #[derive(Debug)]
 pub(crate) struct Changed {
-    /// A field that was saved, and that this program lacks.
+    /// A field that was serialized, and that this program lacks.
     lost_field: Option<String>,
 }
 
@@ -303,31 +303,32 @@ pub(crate) fn read_state<S: Serialize + DeserializeOwned>(
     let mut first = [0];
     from.read_exact(&mut first)?;
     let invalid = |error: String| io::Error::new(io::ErrorKind::InvalidData, error);
-    let (state, seal) = if first == [NAMED_STATE] {
+    let (state, footer) = if first == [MESSAGE_PACK_STATE] {
         let mut reader = rmp_serde::Deserializer::new(&mut from).with_human_readable();
         // The writer has limited the depth.
         reader.set_max_depth(usize::MAX);
         let state = S::deserialize(&mut reader).map_err(|error| invalid(error.to_string()))?;
-        let mut seal = Vec::new();
-        from.read_to_end(&mut seal)?;
-        (state, postcard::from_bytes::<Footer>(&seal).ok())
+        let mut footer = Vec::new();
+        from.read_to_end(&mut footer)?;
+        (state, postcard::from_bytes::<Footer>(&footer).ok())
     } else {
         let mut text = String::from_utf8_lossy(&first).into_owned();
         from.read_to_string(&mut text)?;
-        let state = read_text(text_format(), text.as_bytes()).map_err(invalid)?;
-        let seal = text.rsplit_once(SEAL_IN_TEXT).and_then(|(_, seal)| ron::from_str(seal).ok());
-        (state, seal)
+        let state = read_ron(ron_options(), text.as_bytes()).map_err(invalid)?;
+        let footer =
+            text.rsplit_once(RON_FOOTER_PREFIX).and_then(|(_, footer)| ron::from_str(footer).ok());
+        (state, footer)
     };
-    // The text that `simulation::text` shows has no seal.
-    let Some(seal) = seal else { return Ok(state) };
-    let mut lost = lost_fields(&state, &seal).map_err(invalid)?;
-    if must_be_same && state_digest(&state, Between::RoundTrip).map_err(invalid)? != seal.digest {
+    // The RON that `simulation::text` shows has no footer.
+    let Some(footer) = footer else { return Ok(state) };
+    let mut lost = lost_fields(&state, &footer).map_err(invalid)?;
+    if must_be_same && state_digest(&state, Between::RoundTrip).map_err(invalid)? != footer.digest {
         return Err(io::Error::new(io::ErrorKind::InvalidData, Changed { lost_field: lost.pop() }));
     }
     for field in lost {
         warn!(
-            "the saved state has a field {field} that this version of the program lacks, so this node loses its \
-             content. If a newer version has saved it, stop the node, and start the newer version"
+            "the snapshot has a field {field} that this version of the program lacks, so this node loses its \
+             content. If a newer version has written it, stop the node, and start the newer version"
         );
     }
     Ok(state)

@@ -64,7 +64,7 @@ pub trait Fsm {
     ///
     /// # Errors
     /// If the checkpoint of a durable state fails.
-    fn capture(&mut self, as_text: bool) -> Result<(LogId, Capture), Error>;
+    fn capture(&mut self, as_ron: bool) -> Result<(LogId, Capture), Error>;
 
     /// The last entry that the state contains.
     fn last(&self) -> LogId;
@@ -339,10 +339,10 @@ impl<S: Service> Fsm for Applier<S> {
         Ok(())
     }
 
-    fn capture(&mut self, as_text: bool) -> Result<(LogId, Capture), Error> {
+    fn capture(&mut self, as_ron: bool) -> Result<(LogId, Capture), Error> {
         self.checkpoint()?;
         self.shared.activity.begin("State::capture", self.last().index, None);
-        Ok((self.last(), self.machine.capture(as_text)))
+        Ok((self.last(), self.machine.capture(as_ron)))
     }
 
     fn last(&self) -> LogId {

@@ -393,9 +393,9 @@ impl<S: Service> Machine<S> {
 
     /// Captures everything, to be written by another thread. A durable state must have just had a
     /// checkpoint.
-    pub(crate) fn capture(&self, as_text: bool) -> Capture {
+    pub(crate) fn capture(&self, as_ron: bool) -> Capture {
         let system = self.system.clone();
-        let state = (S::KIND.capture)(&self.state, as_text);
+        let state = (S::KIND.capture)(&self.state, as_ron);
         Box::new(move |to| {
             system.write(to)?;
             let written = catch_unwind(AssertUnwindSafe(|| state(to)));

@@ -1,8 +1,8 @@
-//! In debug builds, a shadow state repeats each call. Again and again it is saved and loaded, as on
+//! In debug builds, a shadow state repeats each call. Again and again it is serialized and loaded, as on
 //! a node that was restarted. So a method that is not deterministic shows on the machine of its
 //! author.
 
-use crate::codec::values::as_text;
+use crate::codec::values::display_value;
 use crate::fsm::service::{NoResult, Service};
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -10,9 +10,9 @@ use std::time::Duration;
 
 /// A state whose snapshot is larger has no shadow.
 pub(crate) const MAX_SHADOW_STATE: u64 = 1 << 20;
-/// The same if it takes longer than this to save and load it.
+/// The same if it takes longer than this to serialize and load it.
 const MAX_RELOAD: Duration = Duration::from_millis(100);
-/// The copy is saved and loaded so rarely that this takes a tenth of the time.
+/// The copy is serialized and loaded so rarely that this takes a tenth of the time.
 const PAUSE: u32 = 10;
 
 /// Reads a monotonic clock. It only decides how often the shadow is reloaded.
@@ -21,7 +21,7 @@ pub type Stopwatch = fn() -> Duration;
 pub(crate) struct Shadow<S> {
     stopwatch: Stopwatch,
     pub(crate) copy: S,
-    /// When to save and load it again.
+    /// When to serialize and load it again.
     next_load: Duration,
 }
 
@@ -38,14 +38,14 @@ pub(crate) struct Returned {
 impl fmt::Display for Returned {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.digest {
-            Some(_) => write!(f, "returned ({})", as_text(&self.reply[1..])),
+            Some(_) => write!(f, "returned ({})", display_value(&self.reply[1..])),
             None => f.write_str("panicked"),
         }
     }
 }
 
 impl<S: Service> Shadow<S> {
-    /// Saves and loads a state. Nothing if that is impossible, or takes too long.
+    /// Serializes and loads a state. Nothing if that is impossible, or takes too long.
     pub(crate) fn new(state: &S, stopwatch: Stopwatch) -> Option<Shadow<S>> {
         let began = stopwatch();
         // If it fails or panics, the next snapshot shows that.
@@ -67,10 +67,10 @@ impl<S: Service> Shadow<S> {
     pub(crate) fn compare(
         self, state: &S, method: &str, arguments: &[u8], returned: &Returned, on_copy: &Returned,
     ) -> Result<Option<Shadow<S>>, String> {
-        let call = || format!("{method}({})", as_text(arguments));
+        let call = || format!("{method}({})", display_value(arguments));
         if returned.digest != on_copy.digest {
             return Err(format!(
-                "`{}` {returned}, but {on_copy} on a copy of the state that was saved and loaded. {ADVICE}",
+                "`{}` {returned}, but {on_copy} on a copy of the state that was serialized and loaded. {ADVICE}",
                 call()
             ));
         }
@@ -82,7 +82,7 @@ impl<S: Service> Shadow<S> {
             && digest != on_copy
         {
             return Err(format!(
-                "after `{}`, the state is not the same as a copy that was saved and loaded before. {ADVICE}",
+                "after `{}`, the state is not the same as a copy that was serialized and loaded before. {ADVICE}",
                 call()
             ));
         }
@@ -92,6 +92,6 @@ impl<S: Service> Shadow<S> {
 
 const ADVICE: &str = "\
 So the nodes of a cluster would differ. Look for the order of a `HashMap`, any `HashSet`, a clock other than \
-`little_raft_node::now()`, random numbers, a field with `#[serde(skip)]`, or a container that uses free places \
+`little_raft_node::now()`, random numbers, a field with `#[serde(skip)]`, or a container that uses free slots \
 again, such as `Slab`. `little_raft_sim::check` finds the fewest calls that show it. Only debug builds look for \
 this, and not with `--no-determinism-check` or `NodeBuilder::without_determinism_check`";

@@ -1,4 +1,4 @@
-//! The two kinds of state: one in memory, which the node saves, and one that keeps its own data.
+//! The two kinds of state: one in memory, which the node snapshots, and one that keeps its own data.
 
 use crate::codec::structure::Between;
 use crate::codec::values::{read_state, state_digest, unserializable, write_state};
@@ -10,7 +10,7 @@ use std::io::{self, Read, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 
-/// A state in memory that can be saved and loaded. Every type that implements `Clone`, `Default`
+/// A state in memory that can be serialized and loaded. Every type that implements `Clone`, `Default`
 /// and serde's `Serialize` and `Deserialize` does this already.
 ///
 /// Implement it yourself for a format of your own. For a state in a database, see [`Durable`].
@@ -27,9 +27,9 @@ pub trait State: Send + 'static {
     /// while the state goes on changing.
     fn capture(&self) -> Capture;
 
-    /// Does the same in a second format. A node needs it if [`try_load`](Self::try_load) refuses
-    /// the usual one. Types with one format do nothing.
-    fn capture_as_text(&self) -> Capture {
+    /// Captures the state as RON. A node needs that if [`try_load`](Self::try_load) refuses the
+    /// MessagePack. Types with one format do nothing.
+    fn capture_as_ron(&self) -> Capture {
         self.capture()
     }
 
@@ -54,7 +54,7 @@ pub trait State: Send + 'static {
         Self::load(from).map(drop)
     }
 
-    /// A copy that was saved and loaded. In debug builds, it is the shadow state: it repeats each
+    /// A copy that was serialized and loaded. In debug builds, it is the shadow state: it repeats each
     /// call, and the node stops if it diverges. Types whose data lives elsewhere have none.
     fn reloaded(&self) -> Option<io::Result<Self>>
     where
@@ -83,7 +83,7 @@ impl<S: Clone + Default + Serialize + DeserializeOwned + Send + 'static> State f
         Box::new(move |to| write_state(&state, false, to))
     }
 
-    fn capture_as_text(&self) -> Capture {
+    fn capture_as_ron(&self) -> Capture {
         // To clone a state that is nested far too deeply would fill the stack.
         if let Ok(Err(error)) =
             catch_unwind(AssertUnwindSafe(|| state_digest(self, Between::SameProgram)))
@@ -103,9 +103,9 @@ impl<S: Clone + Default + Serialize + DeserializeOwned + Send + 'static> State f
     }
 
     fn reloaded(&self) -> Option<io::Result<S>> {
-        let mut saved = Vec::new();
-        let written = write_state(self, false, &mut saved);
-        Some(written.and_then(|()| read_state(&mut saved.as_slice(), false)))
+        let mut serialized = Vec::new();
+        let written = write_state(self, false, &mut serialized);
+        Some(written.and_then(|()| read_state(&mut serialized.as_slice(), false)))
     }
 
     fn digest(&self) -> Option<u64> {
@@ -189,7 +189,7 @@ impl<S: State> Storable for S {
         open: |_| Ok(S::create()),
         records: |_| Ok(Records::new()),
         checkpoint: |_, _, _| Ok(()),
-        capture: |state, as_text| if as_text { state.capture_as_text() } else { state.capture() },
+        capture: |state, as_ron| if as_ron { state.capture_as_ron() } else { state.capture() },
         load: |_, from| S::load(from),
         try_load: S::try_load,
         restored: S::restored,
@@ -216,7 +216,7 @@ impl<S: Durable> Kind<S> {
             state.import(from).map_err(io::Error::other)?;
             Ok(state)
         },
-        // A second copy would take too long. The checksum of the file is still verified.
+        // Loading it on trial would take too long. The checksum of the file is still verified.
         try_load: |_| Ok(()),
         restored: S::restored,
         reloaded: |_| None,

@@ -155,10 +155,10 @@ fn no_key_is_forgotten_early_when_there_is_no_room() {
     assert_eq!(call(&mut node, 1 + TTL, "hold", "order 8", 5), done(2));
 }
 
-fn save<S: Service>(node: &Machine<S>) -> Vec<u8> {
-    let mut saved = Vec::new();
-    node.capture(false)(&mut saved).unwrap();
-    saved
+fn snapshot_of<S: Service>(node: &Machine<S>) -> Vec<u8> {
+    let mut serialized = Vec::new();
+    node.capture(false)(&mut serialized).unwrap();
+    serialized
 }
 
 #[test]
@@ -166,7 +166,7 @@ fn keys_are_in_snapshots() {
     let mut node = new_node();
     assert_eq!(call(&mut node, 1, "hold", "order 7", 5), done(1));
     let mut loaded =
-        Machine::<Bookings>::load(None, Path::new(""), &mut save(&node).as_slice()).unwrap();
+        Machine::<Bookings>::load(None, Path::new(""), &mut snapshot_of(&node).as_slice()).unwrap();
     assert_eq!(call(&mut loaded, TTL, "hold", "order 7", 5), done(1));
     assert_eq!(call_when_full(&mut loaded, TTL, "hold", "order 8", 5).0, Code::Refused);
     assert_eq!(call(&mut loaded, 1 + TTL, "hold", "order 7", 5), done(2));
@@ -178,12 +178,12 @@ fn no_bytes_in_a_snapshot_cause_a_panic() {
     const GREATEST: &[u8] = &[0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01];
     let mut node = new_node();
     call(&mut node, 1, "hold", "order 7", 5);
-    let good = save(&node);
+    let good = snapshot_of(&node);
     for at in 0..good.len() {
         for other in [&[][..], &[0], &[0x7f], &[0xdd], &[good[at] ^ 1], GREATEST] {
             let bad = [&good[..at], other, &good[at + 1..]].concat();
             if let Ok(loaded) = Machine::<Bookings>::load(None, Path::new(""), &mut &bad[..]) {
-                save(&loaded);
+                snapshot_of(&loaded);
             }
         }
         let _ = Machine::<Bookings>::load(None, Path::new(""), &mut &good[..at]);
@@ -198,14 +198,14 @@ fn the_cluster_version_changes_at_one_log_index() {
     enable(&mut node, &[VERSION_2]).unwrap();
     assert_eq!(call(&mut node, 1, "hold", "order 2", 5), done(15));
 
-    let saved = save(&node);
+    let serialized = snapshot_of(&node);
     let mut loaded =
-        Machine::<NewBookings>::load(None, Path::new(""), &mut saved.as_slice()).unwrap();
+        Machine::<NewBookings>::load(None, Path::new(""), &mut serialized.as_slice()).unwrap();
     assert_eq!(call(&mut loaded, 1, "hold", "order 3", 5), done(15));
 
     // An older program can neither load the snapshot nor apply the entry.
     let error =
-        Machine::<Bookings>::load(None, Path::new(""), &mut saved.as_slice()).err().unwrap();
+        Machine::<Bookings>::load(None, Path::new(""), &mut serialized.as_slice()).err().unwrap();
     assert!(error.to_string().contains("the cluster version is 2"), "{error}");
     let error = enable(&mut new_node(), &[VERSION_2]).unwrap_err();
     assert!(error.to_string().contains("run a newer version"), "{error}");

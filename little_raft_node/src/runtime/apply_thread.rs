@@ -33,8 +33,8 @@ pub(super) enum Job {
 pub(super) struct ApplyQueue {
     jobs: Sender<Job>,
     is_stopping: Arc<AtomicBool>,
-    /// The latest capture could only be loaded as text, or must be checked before it is cloned.
-    needs_text: Arc<AtomicBool>,
+    /// The latest capture could only be loaded as RON, or must be checked before it is cloned.
+    needs_ron: Arc<AtomicBool>,
 }
 
 impl ApplyQueue {
@@ -50,7 +50,7 @@ impl ApplyQueue {
         let queue = ApplyQueue {
             jobs: sender,
             is_stopping: is_stopping.clone(),
-            needs_text: Arc::default(),
+            needs_ron: Arc::default(),
         };
         let thread = ApplyThread { jobs, is_stopping, dirs, snapshots, began, timeouts };
         let (tell_opened, opened) = unbounded();
@@ -90,22 +90,22 @@ impl ApplyQueue {
     pub(super) fn write_state<R>(
         &self, write: impl Fn(LogId, Capture) -> io::Result<R>,
     ) -> io::Result<R> {
-        let attempt = |as_text| {
-            let captured = self.run(move |fsm| fsm.capture(as_text)).recv();
+        let attempt = |as_ron| {
+            let captured = self.run(move |fsm| fsm.capture(as_ron)).recv();
             let (last, capture) = captured.map_err(|_| io::Error::other("the node has stopped"))?;
             write(last, capture)
         };
-        if !self.needs_text.load(Ordering::Relaxed)
+        if !self.needs_ron.load(Ordering::Relaxed)
             && let Ok(written) = attempt(false)
         {
             return Ok(written);
         }
         let result = attempt(true);
         // If text does not help either, perhaps the disk was full. But a state that is nested too
-        // deeply must not be cloned any more, and only a capture as text checks that first.
-        let needs_text =
+        // deeply must not be cloned any more, and only a capture as RON checks that first.
+        let needs_ron =
             result.as_ref().err().is_none_or(|it| it.kind() == io::ErrorKind::InvalidInput);
-        self.needs_text.store(needs_text, Ordering::Relaxed);
+        self.needs_ron.store(needs_ron, Ordering::Relaxed);
         result
     }
 }

@@ -467,7 +467,7 @@ fn restore<S: Service>(path: &Path, dir: &Path, snapshots: &Snapshots) -> Result
                     format!("cannot restore {}: {error}", backup.path.display()),
                 )
             })?;
-        let write = |as_text| snapshots.write(FOUNDING, machine.capture(as_text));
+        let write = |as_ron| snapshots.write(FOUNDING, machine.capture(as_ron));
         // Some states can be loaded only from text.
         let file = write(false).or_else(|_| write(true))?;
         Ok(Restored { backup: backup.number, file, term: machine.last().term })

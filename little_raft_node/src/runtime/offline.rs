@@ -130,9 +130,9 @@ fn write_recovered<S: Service>(
     let mut snapshot = open_snapshot(dir, log)?.unwrap_or_else(|| Box::new(io::empty()));
     let before = before.unwrap_or(usize::MAX);
     let machine = replay::<S>(log, before, &copy, &dirs.create()?, &mut snapshot)?;
-    let write = |as_text| {
+    let write = |as_ron| {
         let check = |new: &Path| Backup::open(new)?.read(Machine::<S>::try_load);
-        write_checked_file(backup, |to| write_backup(machine.capture(as_text), to), check)
+        write_checked_file(backup, |to| write_backup(machine.capture(as_ron), to), check)
     };
     // Some states can be loaded only from text.
     write(false).or_else(|_| write(true))?;

@@ -4,7 +4,7 @@
 //! "little_raft_node backup FORMAT\n" | number: u64 | state | CRC-32 of everything before: u32
 //! ```
 
-use crate::storage::files::{FORMAT, Summing, explained, invalid};
+use crate::storage::files::{Checksummed, FORMAT, explained, invalid};
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
@@ -28,7 +28,7 @@ pub(crate) struct Backup {
 pub(crate) fn write_backup(
     capture: impl FnOnce(&mut dyn Write) -> io::Result<()>, to: &mut dyn Write,
 ) -> io::Result<()> {
-    let mut to = Summing::new(to);
+    let mut to = Checksummed::new(to);
     to.write_all(&title())?;
     to.write_all(&rand::random::<u64>().to_le_bytes())?;
     capture(&mut to)?;
@@ -44,7 +44,7 @@ impl Backup {
         let number = Backup::read_id(path)?;
         let check = || {
             let mut from = BufReader::with_capacity(1 << 20, File::open(path)?);
-            let mut content = Summing::new((&mut from).take(content_size(path)?));
+            let mut content = Checksummed::new((&mut from).take(content_size(path)?));
             io::copy(&mut content, &mut io::sink())?;
             let expected = content.checksum.finalize();
             let mut checksum = [0; 4];

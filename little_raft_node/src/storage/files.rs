@@ -27,7 +27,7 @@ pub(crate) fn write_checked_file(
     name.push(".new");
     let new = PathBuf::from(name);
     let write = || {
-        let file = Steady { file: File::create(&new)?, unsaved: 0 };
+        let file = IncrementalSync { file: File::create(&new)?, unsynced: 0 };
         let mut file = BufWriter::with_capacity(1 << 20, file);
         write(&mut file)?;
         file.into_inner().map_err(io::IntoInnerError::into_error)?.file.sync_all()?;
@@ -44,17 +44,17 @@ pub(crate) fn write_checked_file(
 
 /// Syncs a file while it grows. If the system had to sync all of a large file at once, the log
 /// would have to wait for that.
-struct Steady {
+struct IncrementalSync {
     file: File,
-    unsaved: usize,
+    unsynced: usize,
 }
 
-impl Write for Steady {
+impl Write for IncrementalSync {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.file.write(bytes)?;
-        self.unsaved += written;
-        if self.unsaved >= 8 << 20 {
-            self.unsaved = 0;
+        self.unsynced += written;
+        if self.unsynced >= 8 << 20 {
+            self.unsynced = 0;
             self.file.sync_data()?;
         }
         Ok(written)
@@ -76,15 +76,15 @@ pub(crate) fn spawn<R: Send + 'static>(
 }
 
 /// Counts the bytes that are read or written through it, and computes their checksum.
-pub(crate) struct Summing<I> {
+pub(crate) struct Checksummed<I> {
     pub(crate) inner: I,
     pub(crate) size: u64,
     pub(crate) checksum: crc32fast::Hasher,
 }
 
-impl<I> Summing<I> {
-    pub(crate) fn new(inner: I) -> Summing<I> {
-        Summing { inner, size: 0, checksum: crc32fast::Hasher::new() }
+impl<I> Checksummed<I> {
+    pub(crate) fn new(inner: I) -> Checksummed<I> {
+        Checksummed { inner, size: 0, checksum: crc32fast::Hasher::new() }
     }
 
     fn count(&mut self, bytes: &[u8]) {
@@ -93,7 +93,7 @@ impl<I> Summing<I> {
     }
 }
 
-impl<I: Write> Write for Summing<I> {
+impl<I: Write> Write for Checksummed<I> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.inner.write(bytes)?;
         self.count(&bytes[..written]);
@@ -105,7 +105,7 @@ impl<I: Write> Write for Summing<I> {
     }
 }
 
-impl<I: Read> Read for Summing<I> {
+impl<I: Read> Read for Checksummed<I> {
     fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
         let read = self.inner.read(to)?;
         self.count(&to[..read]);

@@ -3,7 +3,7 @@
 use crate::codec::values::Changed;
 use crate::proto::log::SnapshotFile;
 use crate::storage::backup::{Backup, write_backup};
-use crate::storage::files::{Summing, explained, invalid, write_file};
+use crate::storage::files::{Checksummed, explained, invalid, write_file};
 use little_raft::{Index, LogId};
 use little_raft_disk::sync_dir;
 use std::fs::{self, File};
@@ -24,7 +24,7 @@ pub(crate) struct Snapshots {
 
 /// Reads a snapshot, and fails at its end unless size and checksum are right.
 struct Verified {
-    from: Summing<BufReader<File>>,
+    from: Checksummed<BufReader<File>>,
     file: SnapshotFile,
     path: PathBuf,
 }
@@ -46,8 +46,10 @@ impl Read for Verified {
 
 pub(crate) fn open_verified(path: PathBuf, file: &SnapshotFile) -> io::Result<impl Read + use<>> {
     let cannot_read = |error| explained(&error, format!("cannot read {}", path.display()));
-    let from =
-        Summing::new(BufReader::with_capacity(1 << 20, File::open(&path).map_err(cannot_read)?));
+    let from = Checksummed::new(BufReader::with_capacity(
+        1 << 20,
+        File::open(&path).map_err(cannot_read)?,
+    ));
     Ok(Verified { from, file: file.clone(), path })
 }
 
@@ -71,7 +73,7 @@ impl Snapshots {
         let name = SnapshotFile::name(last, rand::random());
         let mut file = SnapshotFile { name, size: 0, checksum: 0 };
         write_file(&self.dir.join(&file.name), |to| {
-            let mut to = Summing::new(to);
+            let mut to = Checksummed::new(to);
             capture(&mut to)?;
             file.size = to.size;
             file.checksum = to.checksum.finalize();

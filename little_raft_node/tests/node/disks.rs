@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
-/// Starts three nodes that call these functions before their saves. Node 1 leads.
+/// Starts three nodes that call these functions before their WAL writes. Node 1 leads.
 fn start(disks: [fn(); 3]) -> Cluster {
     let mut cluster = Cluster::prepare(3, None);
     for (id, disk) in (1..).zip(disks) {

@@ -15,14 +15,14 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-/// The size of a saved state.
+/// The size of a serialized state.
 const SIZE: usize = 100_000;
 
 /// The next states of a cluster that are loaded wait in the middle until the sender is gone. A
 /// quarter more is loaded when something is sent.
 static GATES: Mutex<Vec<(u8, Receiver<()>)>> = Mutex::new(Vec::new());
 
-/// Counts. The first byte of a saved state is the number of its cluster.
+/// Counts. The first byte of a serialized state is the number of its cluster.
 struct Counter {
     cluster: u8,
     count: u8,
@@ -34,28 +34,28 @@ impl State for Counter {
     }
 
     fn capture(&self) -> Capture {
-        let mut saved = vec![0; SIZE];
-        saved[0] = self.cluster;
-        saved[SIZE - 1] = self.count;
-        Box::new(move |to| to.write_all(&saved))
+        let mut serialized = vec![0; SIZE];
+        serialized[0] = self.cluster;
+        serialized[SIZE - 1] = self.count;
+        Box::new(move |to| to.write_all(&serialized))
     }
 
     fn load(from: &mut dyn Read) -> io::Result<Counter> {
-        let mut saved = vec![0; SIZE];
-        from.read_exact(&mut saved[..SIZE / 2])?;
-        let cluster = saved[0];
+        let mut serialized = vec![0; SIZE];
+        from.read_exact(&mut serialized[..SIZE / 2])?;
+        let cluster = serialized[0];
         let mut gates = GATES.lock().unwrap();
         let gate = gates.extract_if(.., |(number, _)| *number == cluster).next();
         drop(gates);
         let mut read = SIZE / 2;
         if let Some((_, gate)) = gate {
             for () in gate {
-                from.read_exact(&mut saved[read..read + SIZE / 4])?;
+                from.read_exact(&mut serialized[read..read + SIZE / 4])?;
                 read += SIZE / 4;
             }
         }
-        from.read_exact(&mut saved[read..])?;
-        Ok(Counter { cluster, count: saved[SIZE - 1] })
+        from.read_exact(&mut serialized[read..])?;
+        Ok(Counter { cluster, count: serialized[SIZE - 1] })
     }
 
     fn try_load(_from: &mut dyn Read) -> io::Result<()> {

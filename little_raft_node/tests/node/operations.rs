@@ -531,7 +531,7 @@ impl State for OnlyText {
         Box::new(|to| to.write_all(b"bytes"))
     }
 
-    fn capture_as_text(&self) -> Capture {
+    fn capture_as_ron(&self) -> Capture {
         Box::new(|to| to.write_all(b"text"))
     }
 

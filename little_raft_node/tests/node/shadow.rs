@@ -123,7 +123,7 @@ fn the_clock_of_the_machine_is_noticed() {
     run::<Visits>(false, PATIENT, |visits, _| visits.come().wait().unwrap()).unwrap();
 }
 
-/// Gives out the place that became free last, but does not save which one that is.
+/// Gives out the room that became free last, but does not serialize which one that is.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct Rooms {
     guests: BTreeMap<u32, String>,
@@ -147,15 +147,15 @@ impl Rooms {
 }
 
 #[test]
-fn a_field_that_is_not_saved_is_noticed() {
+fn a_field_that_is_not_serialized_is_noticed() {
     let error = error::<Rooms>(|rooms, number| {
         let _ = rooms.enter("Ann").wait();
         let _ = rooms.enter("Bob").wait();
-        // The copy is saved and loaded only now and then.
+        // The copy is serialized and loaded only now and then.
         thread::sleep(Duration::from_millis(2));
         let _ = rooms.leave(number % 2).wait();
     });
-    assert!(error.contains("`enter(\"") && error.contains("saved and loaded"), "{error}");
+    assert!(error.contains("`enter(\"") && error.contains("serialized and loaded"), "{error}");
 }
 
 #[test]
@@ -166,7 +166,7 @@ fn a_proper_state_goes_on() {
     .unwrap();
 }
 
-/// A type of the user that panics when it is saved.
+/// A type of the user that panics when it is serialized.
 #[derive(Clone, Default, Deserialize)]
 pub struct Fragile {
     count: u32,
@@ -174,7 +174,7 @@ pub struct Fragile {
 
 impl Serialize for Fragile {
     fn serialize<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        assert!(self.count < 3, "this is never saved");
+        assert!(self.count < 3, "this is never serialized");
         to.collect_map([("count", self.count)])
     }
 }
@@ -188,7 +188,7 @@ impl Fragile {
 }
 
 #[test]
-fn a_state_that_panics_when_it_is_saved_goes_on() {
+fn a_state_that_panics_when_it_is_serialized_goes_on() {
     run::<Fragile>(true, PATIENT, |fragile, number| {
         assert_eq!(fragile.increase().wait(), Ok(number + 1));
     })

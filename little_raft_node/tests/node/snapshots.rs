@@ -69,5 +69,5 @@ fn a_program_with_a_new_field_takes_a_snapshot_of_the_old_one() {
 fn a_program_that_has_dropped_a_field_takes_an_earlier_snapshot_and_warns() {
     keep_warnings();
     assert_eq!(add_node::<NamedArchive, Archive, Archive>(60), Ok(()));
-    assert!(warning_with("the saved state has a field `name` in `Archive`").is_some());
+    assert!(warning_with("the snapshot has a field `name` in `Archive`").is_some());
 }

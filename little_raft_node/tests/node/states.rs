@@ -8,13 +8,13 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::thread;
 
-/// Saves a state and loads it again.
-fn reload<S: State>(state: &S, as_text: bool) -> S {
-    let mut saved = Vec::new();
-    let capture = if as_text { state.capture_as_text() } else { state.capture() };
-    capture(&mut saved).unwrap();
-    S::try_load(&mut saved.as_slice()).unwrap();
-    S::load(&mut saved.as_slice()).unwrap()
+/// Serializes a state and loads it again.
+fn reload<S: State>(state: &S, as_ron: bool) -> S {
+    let mut serialized = Vec::new();
+    let capture = if as_ron { state.capture_as_ron() } else { state.capture() };
+    capture(&mut serialized).unwrap();
+    S::try_load(&mut serialized.as_slice()).unwrap();
+    S::load(&mut serialized.as_slice()).unwrap()
 }
 
 #[test]
@@ -34,8 +34,8 @@ fn keys_of_maps_may_be_tuples_structs_and_letters() {
         by_struct: BTreeMap::from([(Seat { row: 1 }, "b".to_string())]),
         by_letter: BTreeMap::from([('c', u128::MAX)]),
     };
-    for as_text in [false, true] {
-        assert_eq!(reload(&halls, as_text), halls);
+    for as_ron in [false, true] {
+        assert_eq!(reload(&halls, as_ron), halls);
     }
 }
 
@@ -46,11 +46,11 @@ fn options_in_options_stay_apart() {
 }
 
 /// Whether a value comes back the same: in a state, and as an argument.
-fn travels<V: State + Serialize + DeserializeOwned>(value: V) -> [bool; 2] {
-    let mut saved = Vec::new();
-    value.capture()(&mut saved).unwrap();
+fn round_trips<V: State + Serialize + DeserializeOwned>(value: V) -> [bool; 2] {
+    let mut serialized = Vec::new();
+    value.capture()(&mut serialized).unwrap();
     let argument = try_argument(&value, |bytes| read_back::<V>(bytes));
-    [V::try_load(&mut saved.as_slice()).is_ok(), argument.is_ok()]
+    [V::try_load(&mut serialized.as_slice()).is_ok(), argument.is_ok()]
 }
 
 #[test]
@@ -65,7 +65,7 @@ fn a_field_may_tell_null_from_missing_as_in_json() {
         Note::deserialize(from).map(Some)
     }
     for note in [None, Some(None), Some(Some("a".into()))] {
-        assert_eq!(travels(Patch { note }), [true; 2]);
+        assert_eq!(round_trips(Patch { note }), [true; 2]);
     }
 }
 
@@ -91,20 +91,20 @@ fn an_untagged_enum_that_comes_back_as_another_variant_is_noticed() {
         Price(Cents),
     }
     let same = vec![Event::Created(Created { id: 1 }), Event::Small(5), Event::Large(1 << 40)];
-    assert_eq!(travels(same), [true; 2]);
+    assert_eq!(round_trips(same), [true; 2]);
     for changed in [Event::Deleted(Deleted { id: 1 }), Event::Large(5), Event::Price(Cents(5))] {
-        assert_eq!(travels(vec![changed]), [false; 2]);
+        assert_eq!(round_trips(vec![changed]), [false; 2]);
     }
 }
 
 #[test]
-fn a_value_that_was_written_as_text_may_become_an_option() {
+fn a_value_that_was_written_as_ron_may_become_an_option() {
     type Old = (u32, Option<Option<u8>>);
     type New = (Option<u32>, Option<Option<u8>>);
     let old: Old = (1, Some(None));
-    let mut saved = Vec::new();
-    old.capture()(&mut saved).unwrap();
-    assert_eq!(New::load(&mut saved.as_slice()).unwrap(), (Some(1), Some(None)));
+    let mut serialized = Vec::new();
+    old.capture()(&mut serialized).unwrap();
+    assert_eq!(New::load(&mut serialized.as_slice()).unwrap(), (Some(1), Some(None)));
     let argument = arguments(&old);
     assert_eq!(decode::<New>(&argument), Ok((Some(1), Some(None))));
 }
@@ -121,14 +121,14 @@ fn a_struct_with_a_new_name_has_lost_no_field() {
         #[serde(default)]
         is_done: bool,
     }
-    let mut saved = Vec::new();
-    Job::default().capture()(&mut saved).unwrap();
-    let error = Task::try_load(&mut saved.as_slice()).unwrap_err();
+    let mut serialized = Vec::new();
+    Job::default().capture()(&mut serialized).unwrap();
+    let error = Task::try_load(&mut serialized.as_slice()).unwrap_err();
     assert_eq!(error.to_string(), "it comes back changed");
 }
 
 #[test]
-fn a_deeply_nested_state_is_saved_and_loaded() {
+fn a_deeply_nested_state_is_serialized_and_loaded() {
     #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
     struct Chain {
         next: Option<Box<Chain>>,
@@ -146,8 +146,8 @@ fn a_deeply_nested_state_is_saved_and_loaded() {
         for _ in 0..20_000 {
             chain = Chain { next: Some(Box::new(chain)) };
         }
-        for as_text in [false, true] {
-            assert_eq!(length(&reload(&chain, as_text)), 20_000);
+        for as_ron in [false, true] {
+            assert_eq!(length(&reload(&chain, as_ron)), 20_000);
         }
         for _ in 0..20_000 {
             chain = Chain { next: Some(Box::new(chain)) };
@@ -167,9 +167,9 @@ struct Labels {
 
 #[test]
 fn a_state_that_cannot_be_loaded_is_noticed() {
-    let mut saved = Vec::new();
-    Labels::default().capture()(&mut saved).unwrap();
-    let error = Labels::try_load(&mut saved.as_slice()).unwrap_err();
+    let mut serialized = Vec::new();
+    Labels::default().capture()(&mut serialized).unwrap();
+    let error = Labels::try_load(&mut serialized.as_slice()).unwrap_err();
     assert!(error.to_string().contains("missing field `labels`"), "{error}");
 }
 
@@ -181,10 +181,10 @@ fn a_state_that_comes_back_changed_is_noticed() {
     fn in_cents<S: serde::Serializer>(euros: &u32, to: S) -> Result<S::Ok, S::Error> {
         to.serialize_u32(100 * euros)
     }
-    for capture in [Price::capture, Price::capture_as_text] {
-        let mut saved = Vec::new();
-        capture(&Price(1))(&mut saved).unwrap();
-        let error = Price::try_load(&mut saved.as_slice()).unwrap_err();
+    for capture in [Price::capture, Price::capture_as_ron] {
+        let mut serialized = Vec::new();
+        capture(&Price(1))(&mut serialized).unwrap();
+        let error = Price::try_load(&mut serialized.as_slice()).unwrap_err();
         assert!(error.to_string().contains("comes back changed"), "{error}");
     }
 }

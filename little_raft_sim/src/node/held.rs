@@ -32,9 +32,9 @@ impl<S: Storable> Held<S> {
         (S::KIND.checkpoint)(&mut self.state.borrow_mut(), changed, removed)
     }
 
-    pub(crate) fn capture(&self, as_text: bool) -> Capture {
+    pub(crate) fn capture(&self, as_ron: bool) -> Capture {
         match self.checkpoint(&Records::new(), &[]) {
-            Ok(()) => (S::KIND.capture)(&self.state.borrow(), as_text),
+            Ok(()) => (S::KIND.capture)(&self.state.borrow(), as_ron),
             Err(error) => Box::new(|_| Err(error)),
         }
     }

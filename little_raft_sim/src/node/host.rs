@@ -201,7 +201,7 @@ pub(super) struct Process {
     captures: Queue<(LogId, Capture)>,
     flushed_at: Duration,
     /// The state cannot be loaded from the usual format.
-    needs_text: bool,
+    needs_ron: bool,
     /// The apply thread has ended, or is in a call that never returns.
     has_halted: bool,
 }
@@ -293,7 +293,7 @@ impl Host {
             apply: Queue { jobs: VecDeque::new() },
             captures: Queue { jobs: VecDeque::new() },
             flushed_at: now,
-            needs_text: false,
+            needs_ron: false,
             has_halted: false,
         });
         Ok(())
@@ -400,11 +400,11 @@ impl Host {
             match &result {
                 Ok(_) => outputs.push(Output::SnapshotWritten),
                 Err(_) if has_space.is_err() => {}
-                Err(error) if process.needs_text => {
+                Err(error) if process.needs_ron => {
                     outputs.push(Output::SnapshotFailed(error.to_string()))
                 }
                 Err(_) => {
-                    process.needs_text = true;
+                    process.needs_ron = true;
                     process.apply.push(now, Action::WriteSnapshot);
                     continue;
                 }
@@ -472,7 +472,7 @@ impl Host {
                 },
                 _ => {
                     let written_at = now + 10 * up_to(self.max_fsync, random);
-                    let captured = process.fsm.capture(process.needs_text);
+                    let captured = process.fsm.capture(process.needs_ron);
                     captured.map(|captured| process.captures.push(written_at, captured))
                 }
             };

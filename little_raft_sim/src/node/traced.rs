@@ -119,8 +119,8 @@ impl<S: Service, const IS_DURABLE: bool> Traced<S, IS_DURABLE> {
         time
     }
 
-    fn write(&self, as_text: bool) -> Capture {
-        let mut state = self.state.capture(as_text);
+    fn write(&self, as_ron: bool) -> Capture {
+        let mut state = self.state.capture(as_ron);
         // The store may be closed, and its directory deleted, before the simulated disk is ready.
         if S::KIND.is_durable {
             let mut bytes = Vec::new();
@@ -150,7 +150,7 @@ impl<S: Service> State for Traced<S, false> {
         self.write(false)
     }
 
-    fn capture_as_text(&self) -> Capture {
+    fn capture_as_ron(&self) -> Capture {
         self.write(true)
     }
 
