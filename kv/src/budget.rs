@@ -53,7 +53,7 @@ pub(crate) struct Budget {
 /// A part of the budget for which requests wait in order.
 struct Share {
     free: Arc<Semaphore>,
-    /// No charge takes more than this. So one huge answer is possible, and leaves room for others.
+    /// No charge takes more than this. So one huge answer is possible, and leaves capacity for others.
     max_charge: u32,
     transfers: Mutex<Vec<Weak<Transfer>>>,
 }
@@ -306,11 +306,11 @@ impl RequestMemory {
     }
 
     /// Whether an answer of this size would not have to wait now.
-    pub(crate) fn has_room_for_answer(&self, bytes: usize) -> bool {
+    pub(crate) fn has_capacity_for_answer(&self, bytes: usize) -> bool {
         self.budget().answers.free.available_permits() >= bytes
     }
 
-    /// Builds the next message of the answer. If the budget has no room for its `size`, the message
+    /// Builds the next message of the answer. If the budget has no capacity for its `size`, the message
     /// is dropped, and built again when there is.
     pub(crate) async fn build_answer<T>(
         &self, size: impl Fn(&T) -> usize, mut build: impl FnMut() -> Result<T, Status>,

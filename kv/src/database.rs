@@ -519,11 +519,11 @@ async fn carry_out_writes(
             waiting.push(next);
         }
         let result_bytes = result_bytes.min(max_results as usize) as u32;
-        let Ok(room) = results.clone().acquire_many_owned(result_bytes).await else { return };
+        let Ok(permit) = results.clone().acquire_many_owned(result_bytes).await else { return };
         let requests = commands.len();
         let began = Instant::now();
         let call = client.apply(commands, retention);
-        let answering = tokio::spawn(answer_writes(call, waiting, room));
+        let answering = tokio::spawn(answer_writes(call, waiting, permit));
         // With many clients, what arrives meanwhile goes into the next call. Few clients are faster
         // if their calls overlap, and so are full calls.
         if (MANY..ENOUGH).contains(&requests) && size < MAX_BATCH {
@@ -534,7 +534,7 @@ async fn carry_out_writes(
 }
 
 /// Gives each write of a call its outcome.
-async fn answer_writes(call: Call<Vec<Bytes>>, waiting: Vec<Write>, _room: OwnedSemaphorePermit) {
+async fn answer_writes(call: Call<Vec<Bytes>>, waiting: Vec<Write>, _permit: OwnedSemaphorePermit) {
     match call.await {
         Ok(outcomes) => {
             for (writer, outcome) in waiting.into_iter().zip(outcomes) {

@@ -1,7 +1,7 @@
 //! The memory budget of a node. Each use has a share of its own, so that none can starve what would
 //! free it. `docs/limits.md` says what happens when a share is used up.
 //!
-//! A share is asked for room before bytes are taken in. So it is exceeded by one request at most.
+//! A share is asked for capacity before bytes are taken in. So it is exceeded by one request at most.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -64,7 +64,7 @@ impl Share {
         self.used.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn has_room(&self) -> bool {
+    pub(crate) fn has_capacity(&self) -> bool {
         self.used() < self.limit
     }
 

@@ -15,7 +15,7 @@ use crate::proto::etcdserverpb::{
 use crate::proto::kv::command::Action;
 use crate::proto::kv::outcome::Result as Outcome;
 use crate::proto::kv::{Caller, Command, Refusal};
-use crate::store::{self, Room, Span, Store, check_transaction, only_reads, puts};
+use crate::store::{self, Allowance, Span, Store, check_transaction, only_reads, puts};
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
 use prost::Message;
@@ -93,9 +93,9 @@ impl Server {
         let caller = client.caller.clone();
         let request = request.clone();
 
-        let build = move |store: &Store, room: &mut Room| {
+        let build = move |store: &Store, allowance: &mut Allowance| {
             check_range(store, &caller, &request)?;
-            Ok(RangeResponse { header: store.header(), ..store.range(&request, room)? })
+            Ok(RangeResponse { header: store.header(), ..store.range(&request, allowance)? })
         };
         let mut answer = self.answer_from_disk(client, build).await?;
         self.complete(&mut answer.header);
@@ -117,9 +117,9 @@ impl Server {
         self.database.read().await?;
         let caller = client.caller.clone();
 
-        let build = move |store: &Store, room: &mut Room| {
+        let build = move |store: &Store, allowance: &mut Allowance| {
             store.access().check_transaction(&caller, &txn)?;
-            Ok(TxnResponse { header: store.header(), ..store.look(txn.clone(), room)? })
+            Ok(TxnResponse { header: store.header(), ..store.look(txn.clone(), allowance)? })
         };
         let mut answer = self.answer_from_disk(client, build).await?;
         self.complete(&mut answer.header);
@@ -193,11 +193,13 @@ impl Server {
 
 impl RangeCursor {
     /// The next keys. Only the last chunk has a header, `more` and `count`.
-    fn chunk(&self, store: &Store, room: &mut Room) -> Result<RangeResponse, store::Error> {
+    fn chunk(
+        &self, store: &Store, allowance: &mut Allowance,
+    ) -> Result<RangeResponse, store::Error> {
         let request = &self.request;
         check_range(store, &self.client.caller, request)?;
         let span = Span::new(&request.key, &request.range_end);
-        let keys = store.keys_at(request.revision, span, room)?;
+        let keys = store.keys_at(request.revision, span, allowance)?;
         let left = span.ranks(&keys).len();
         let wanted = match request.limit {
             _ if request.count_only => 0,
@@ -213,7 +215,7 @@ impl RangeCursor {
             bytes += entry.answer_bytes(key, !request.keys_only);
             found.push((key, entry));
         }
-        let kvs = store.key_values(&found, !request.keys_only, room)?;
+        let kvs = store.key_values(&found, !request.keys_only, allowance)?;
         if kvs.len() < wanted {
             return Ok(RangeResponse { kvs, ..RangeResponse::default() });
         }
@@ -228,7 +230,7 @@ impl RangeCursor {
     /// The next message, and the cursor unless that is the last one.
     async fn next(mut self) -> Result<(RangeStreamResponse, Option<RangeCursor>), Status> {
         let cursor = self.clone();
-        let build = move |store: &Store, room: &mut Room| cursor.chunk(store, room);
+        let build = move |store: &Store, allowance: &mut Allowance| cursor.chunk(store, allowance);
         let chunk = self.server.answer_from_disk(&self.client, build).await?;
         if let Some(last) = chunk.kvs.last() {
             self.request.key = [&last.key[..], &[0]].concat().into();

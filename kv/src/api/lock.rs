@@ -380,9 +380,9 @@ struct Proclamation {
 
 impl Observer {
     async fn next(&mut self) -> Result<LeaderResponse, Status> {
-        // A large value is read only when the budget has room for it.
+        // A large value is read only when the budget has capacity for it.
         let mut charge = None;
-        let mut room = SMALL;
+        let mut capacity = SMALL;
         loop {
             let (store, pending) = self.changes.take()?;
             self.unread = self.unread.or(pending.values().map(|changes| changes.start).min());
@@ -390,7 +390,7 @@ impl Observer {
             let Some(news) = self.news(&store)? else {
                 self.unread = None;
                 charge = None;
-                room = SMALL;
+                capacity = SMALL;
                 drop(store);
                 tokio::select! {
                     () = self.changes.changed() => continue,
@@ -399,11 +399,11 @@ impl Observer {
             };
             let Proclamation { key, entry, revision, unread } = news;
             let bytes = entry.answer_bytes(&key, true);
-            if bytes > room {
+            if bytes > capacity {
                 drop(store);
                 drop(charge);
                 charge = Some(self.client.memory.charge_answer(bytes).await?);
-                room = bytes;
+                capacity = bytes;
                 continue;
             }
             let kv = Some(store.key_value(&key, &entry)?);

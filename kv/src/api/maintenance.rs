@@ -13,7 +13,7 @@ use crate::proto::health::check_response::Status as Health;
 use crate::proto::health::health_server::Health as HealthService;
 use crate::proto::health::{CheckRequest, CheckResponse};
 use crate::proto::kv::command::Action;
-use crate::store::{Room, Span, Store};
+use crate::store::{Allowance, Span, Store};
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::{Bytes, BytesMut};
 use futures_util::stream::{self, StreamExt};
@@ -33,7 +33,7 @@ const PIECE: usize = 32 << 10;
 /// A checksum of the keys at a revision. It is the same at all nodes.
 fn hash(store: &Store, revision: i64) -> Result<u32, Status> {
     let mut context = Context::new(&SHA256);
-    let keys = store.keys_at(revision, Span::ALL, &mut Room::new(0, usize::MAX))?;
+    let keys = store.keys_at(revision, Span::ALL, &mut Allowance::new(0, usize::MAX))?;
     for (key, entry) in Span::ALL.of(&keys) {
         context.update(&store.key_value(key, entry)?.encode_length_delimited_to_vec());
     }

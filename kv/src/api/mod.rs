@@ -27,7 +27,7 @@ use crate::proto::kv::{Caller, Command, Refusal};
 use crate::proto::v3electionpb::election_server::ElectionServer;
 use crate::proto::v3lockpb::lock_server::LockServer;
 use crate::status::Status as NodeStatus;
-use crate::store::{self, DiskError, NO_SPACE, Room, Store};
+use crate::store::{self, Allowance, DiskError, NO_SPACE, Store};
 use futures_util::FutureExt;
 use futures_util::stream::BoxStream;
 use prost::Message;
@@ -241,18 +241,18 @@ impl Server {
         Ok(store)
     }
 
-    /// Builds an answer that is cheap to build again, as soon as the budget has room.
+    /// Builds an answer that is cheap to build again, as soon as the budget has capacity.
     async fn answer_from_store<T: Message>(
         &self, client: &Client, build: impl Fn(&Store) -> Result<T, Status>,
     ) -> Result<T, Status> {
         client.memory.build_answer(T::encoded_len, || build(&*self.database.store()?)).await
     }
 
-    /// Builds an answer with values, which are read only when the budget has room for them. One
+    /// Builds an answer with values, which are read only when the budget has capacity for them. One
     /// that is large, or reads much, is built in another thread.
     async fn answer_from_disk<T: Send + 'static>(
         &self, client: &Client,
-        mut build: impl FnMut(&Store, &mut Room) -> Result<T, store::Error> + Send + 'static,
+        mut build: impl FnMut(&Store, &mut Allowance) -> Result<T, store::Error> + Send + 'static,
     ) -> Result<T, Status> {
         let mut bytes = SMALL;
         let mut is_quick = true;
@@ -263,10 +263,10 @@ impl Server {
             let store = self.database.store()?;
             let result;
             (result, build) = if is_quick {
-                (build(&store, &mut Room::new(bytes, MAX_QUICK_READS)), build)
+                (build(&store, &mut Allowance::new(bytes, MAX_QUICK_READS)), build)
             } else {
-                let mut room = Room::new(bytes, usize::MAX);
-                run_blocking(&self.reading, move || (build(&store, &mut room), build)).await?
+                let mut allowance = Allowance::new(bytes, usize::MAX);
+                run_blocking(&self.reading, move || (build(&store, &mut allowance), build)).await?
             };
             is_quick = false;
             match result {
@@ -284,7 +284,7 @@ impl Server {
         }
     }
 
-    /// Proposes a command as soon as the budget has room, and returns its outcome.
+    /// Proposes a command as soon as the budget has capacity, and returns its outcome.
     async fn propose(&self, client: &Client, command: &Command) -> Result<Outcome, Status> {
         let bytes = command.encoded_len() + command.answer_limit as usize;
         let charge = match command.action {

@@ -16,7 +16,7 @@ use crate::proto::etcdserverpb::{
 };
 use crate::proto::kv::{Caller, Refusal};
 use crate::proto::{SmallBuffers, grpc_frame};
-use crate::store::{self, COMPACTED, Change, DiskError, Entry, Room, Sequence, Span, Store};
+use crate::store::{self, Allowance, COMPACTED, Change, DiskError, Entry, Sequence, Span, Store};
 use bytes::Bytes;
 use futures_util::{FutureExt, stream};
 use http_body_util::StreamBody;
@@ -353,11 +353,11 @@ impl WatchStream {
         let Some(watch) = self.watches.get(&id) else { return Ok(None) };
         // While the budget is full, one write at a time is most likely small enough not to wait.
         let max_bytes =
-            if client.memory.has_room_for_answer(2 * MAX_EVENTS) { MAX_EVENTS } else { 0 };
+            if client.memory.has_capacity_for_answer(2 * MAX_EVENTS) { MAX_EVENTS } else { 0 };
         let filter = watch.filter.clone();
         let reader = client.clone();
-        let build = move |store: &Store, room: &mut Room| {
-            filter.next_part(store, &reader.caller, changes.clone(), max_bytes, room)
+        let build = move |store: &Store, allowance: &mut Allowance| {
+            filter.next_part(store, &reader.caller, changes.clone(), max_bytes, allowance)
         };
         let part = server.answer_from_disk(client, build).await?;
         let header = server.header(part.complete_until().unwrap_or(*revision));
@@ -437,7 +437,7 @@ impl Filter {
     /// The first events among these changes: a message gets no more once it has `max_bytes`.
     fn next_part(
         &self, store: &Store, caller: &Caller, pending: Range<Sequence>, max_bytes: usize,
-        room: &mut Room,
+        allowance: &mut Allowance,
     ) -> Result<Part, store::Error> {
         let mut response = WatchResponse::default();
         if let Err(refusal) = check_permission(store, caller, &self.request) {
@@ -455,7 +455,7 @@ impl Filter {
         let mut rest = end..end;
         let mut latest_revision = 0;
         for (count, (sequence, change)) in pending.zip(changes).enumerate() {
-            room.read_changes(1)?;
+            allowance.read_changes(1)?;
             let change = change?;
             let is_same_write = change.revision == latest_revision;
             if count >= MAX_CHANGES && !is_same_write {
@@ -474,12 +474,12 @@ impl Filter {
             }
             bytes += self.event_bytes(&change);
             latest_revision = change.revision;
-            // Otherwise this only finds out how much room is needed.
-            if room.has(bytes) {
+            // Otherwise this only finds out how much capacity is needed.
+            if allowance.has(bytes) {
                 wanted.push(change);
             }
         }
-        room.answer(bytes)?;
+        allowance.answer(bytes)?;
         for change in &wanted {
             response.events.push(self.event(store, change)?);
         }

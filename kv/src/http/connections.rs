@@ -151,13 +151,13 @@ async fn accept(
             Ok((stream, _)) => stream,
             Err(error) => {
                 log::warn!("cannot accept a connection: {error}");
-                connections.close_longest_idle();
+                connections.evict_idle();
                 tokio::time::sleep(TICK).await;
                 continue;
             }
         };
         let _ = stream.set_nodelay(true);
-        if !connections.make_room() {
+        if !connections.ensure_capacity() {
             log::debug!("refused a connection: all others are busy");
             continue;
         }
@@ -188,7 +188,7 @@ async fn accept(
             all.lock().remove(&number);
         });
         connections.lock().insert(number, Connection { activity, task: task.abort_handle() });
-        // A connection that had to make room closes its file before the next one is opened.
+        // A connection that was evicted closes its file before the next one is opened.
         tokio::task::yield_now().await;
     }
 }
@@ -322,20 +322,20 @@ impl Connections {
         self.started.elapsed().as_millis() as u64
     }
 
-    /// Makes room for a new connection. Returns false if all others are busy.
-    fn make_room(&self) -> bool {
-        self.lock().len() < self.limit || self.close_longest_idle()
+    /// At the limit, evicts an idle connection. Returns false if all others are busy.
+    fn ensure_capacity(&self) -> bool {
+        self.lock().len() < self.limit || self.evict_idle()
     }
 
     /// Closes the connection that was idle for the longest time. Returns false if all are busy.
-    fn close_longest_idle(&self) -> bool {
+    fn evict_idle(&self) -> bool {
         let mut connections = self.lock();
         let idle = connections.iter().filter(|(_, connection)| connection.activity.is_idle());
-        let longest = idle
+        let oldest = idle
             .min_by_key(|(_, connection)| connection.activity.idle_since.load(Ordering::Relaxed));
-        let Some(number) = longest.map(|(number, _)| *number) else { return false };
+        let Some(number) = oldest.map(|(number, _)| *number) else { return false };
         if let Some(connection) = connections.remove(&number) {
-            log::debug!("closed a connection to make room for others");
+            log::debug!("evicted an idle connection for a new one");
             connection.task.abort();
         }
         true

@@ -48,7 +48,7 @@ pub(crate) struct Span<'a> {
 
 /// What a request may take. It is counted before anything is read from the disk.
 #[derive(Debug)]
-pub(crate) struct Room {
+pub(crate) struct Allowance {
     answer_bytes: usize,
     max_answer: usize,
     /// So many more bytes may be read that are not in the answer.
@@ -109,10 +109,10 @@ impl<'a> Span<'a> {
     }
 }
 
-impl Room {
-    /// Room for an answer of so many bytes, and for reading so many others.
-    pub(crate) fn new(max_answer: usize, max_reads: usize) -> Room {
-        Room { answer_bytes: 0, max_answer, reads_left: max_reads }
+impl Allowance {
+    /// Allows an answer of so many bytes, and reading so many others.
+    pub(crate) fn new(max_answer: usize, max_reads: usize) -> Allowance {
+        Allowance { answer_bytes: 0, max_answer, reads_left: max_reads }
     }
 
     /// Whether the answer can have so many more bytes.
@@ -210,9 +210,10 @@ impl Store {
 
     /// The same for many keys, if they fit into an answer.
     pub(crate) fn key_values(
-        &self, keys: &[(&Key, &Entry)], with_values: bool, room: &mut Room,
+        &self, keys: &[(&Key, &Entry)], with_values: bool, allowance: &mut Allowance,
     ) -> Result<Vec<KeyValue>, Error> {
-        room.answer(keys.iter().map(|(key, entry)| entry.answer_bytes(key, with_values)).sum())?;
+        allowance
+            .answer(keys.iter().map(|(key, entry)| entry.answer_bytes(key, with_values)).sum())?;
         let mut kvs = Vec::with_capacity(keys.len());
         for (key, entry) in keys {
             let value = if with_values { self.value(entry)? } else { Bytes::new() };
@@ -223,10 +224,10 @@ impl Store {
 
     /// Reads keys, also of an old revision.
     pub(crate) fn range(
-        &self, request: &RangeRequest, room: &mut Room,
+        &self, request: &RangeRequest, allowance: &mut Allowance,
     ) -> Result<RangeResponse, Error> {
         let span = Span::new(&request.key, &request.range_end);
-        let keys = self.keys_at(request.revision, span, room)?;
+        let keys = self.keys_at(request.revision, span, allowance)?;
         let ranks = span.ranks(&keys);
         let count = ranks.len() as i64;
         if request.count_only {
@@ -237,22 +238,23 @@ impl Store {
         let more = found.len() > limit;
         if request.sort_target() != SortTarget::Value {
             found.truncate(limit);
-            let kvs = self.key_values(&found, !request.keys_only, room)?;
+            let kvs = self.key_values(&found, !request.keys_only, allowance)?;
             return Ok(RangeResponse { header: None, kvs, more, count });
         }
-        let kvs = self.first_by_value(&found, request, limit, room)?;
+        let kvs = self.first_by_value(&found, request, limit, allowance)?;
         Ok(RangeResponse { header: None, kvs, more, count })
     }
 
     /// The first `limit` of these keys, in the order of their values. It holds few others
     /// meanwhile.
     fn first_by_value(
-        &self, keys: &[(&Key, &Entry)], request: &RangeRequest, limit: usize, room: &mut Room,
+        &self, keys: &[(&Key, &Entry)], request: &RangeRequest, limit: usize,
+        allowance: &mut Allowance,
     ) -> Result<Vec<KeyValue>, Error> {
         let mut sizes: Vec<_> = keys.iter().map(|(key, it)| it.answer_bytes(key, true)).collect();
         sizes.sort_unstable();
-        room.answer(sizes.iter().rev().take(limit).sum())?;
-        keys.iter().try_for_each(|(_, entry)| room.read_value(entry))?;
+        allowance.answer(sizes.iter().rev().take(limit).sum())?;
+        keys.iter().try_for_each(|(_, entry)| allowance.read_value(entry))?;
         let mut kvs = Vec::new();
         for part in keys.chunks(limit) {
             for (key, entry) in part {
@@ -271,7 +273,7 @@ impl Store {
     ///
     /// This reads all changes since that revision, unless it was asked for a moment ago.
     pub(crate) fn keys_at(
-        &self, revision: i64, span: Span, room: &mut Room,
+        &self, revision: i64, span: Span, allowance: &mut Allowance,
     ) -> Result<Keys, Error> {
         if revision <= 0 {
             return Ok(self.keys.clone());
@@ -288,7 +290,7 @@ impl Store {
         let first = self.history.sequence_of(revision + 1)?;
         let changes = self.history.end() - first;
         // Also if it is cached: in a write, all nodes must count alike.
-        room.read_changes(changes)?;
+        allowance.read_changes(changes)?;
         if let Some(keys) = self.old_keys.get(revision, span, self.time) {
             return Ok(keys);
         }

@@ -25,7 +25,7 @@ pub use history::Change;
 pub(crate) use history::{History, Sequence};
 pub use index::Key;
 pub use keys::Entry;
-pub(crate) use keys::{Room, Span};
+pub(crate) use keys::{Allowance, Span};
 pub use leases::Lease;
 pub use transaction::check_transaction;
 pub(crate) use transaction::{only_reads, puts};
@@ -109,9 +109,9 @@ pub struct Store {
 #[derive(Debug)]
 pub(crate) enum Error {
     Refused(Refusal),
-    /// The answer needs at least so many bytes, which is more than its [`Room`].
+    /// The answer needs at least so many bytes, which is more than its [`Allowance`].
     TooLarge(usize),
-    /// It would read more from the disk than its [`Room`] allows.
+    /// It would read more from the disk than its [`Allowance`] allows.
     TooSlow,
     Disk(DiskError),
 }

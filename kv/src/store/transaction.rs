@@ -9,7 +9,7 @@ use crate::proto::etcdserverpb::{
 };
 use crate::proto::kv::Refusal;
 use crate::proto::kv::outcome::Result as Answer;
-use crate::store::{Entry, Error, Key, NO_LEASE, Room, Span, Store, refuse};
+use crate::store::{Allowance, Entry, Error, Key, NO_LEASE, Span, Store, refuse};
 use prost::Message;
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -43,9 +43,11 @@ enum Step {
 
 impl Store {
     /// Answers a transaction that only reads.
-    pub(crate) fn look(&self, txn: TxnRequest, room: &mut Room) -> Result<TxnResponse, Error> {
-        let plan = self.plan(txn, room)?;
-        match self.clone().carry_out_plan(plan, self.revision + 1, room) {
+    pub(crate) fn look(
+        &self, txn: TxnRequest, allowance: &mut Allowance,
+    ) -> Result<TxnResponse, Error> {
+        let plan = self.plan(txn, allowance)?;
+        match self.clone().carry_out_plan(plan, self.revision + 1, allowance) {
             Err(error @ Error::TooLarge(bytes))
                 if bytes > self.size_with_history() as usize + MORE_THAN_ALL =>
             {
@@ -58,14 +60,14 @@ impl Store {
     /// Carries out a transaction, or nothing of it. If its answer has more than `answer_limit`
     /// bytes, nothing is done either, and the node may ask again when it has memory for them.
     pub(super) fn write(&mut self, txn: TxnRequest, answer_limit: u64) -> Result<Answer, Error> {
-        let mut room = Room::new(MAX_ANSWER, MAX_READS);
-        let plan = self.plan(txn, &mut room)?;
+        let mut allowance = Allowance::new(MAX_ANSWER, MAX_READS);
+        let plan = self.plan(txn, &mut allowance)?;
         // A single put has a short answer, and is refused before it changes anything.
         let is_single_put =
             matches!(plan.steps[..], [Step::Put(PutRequest { prev_kv: false, .. })]);
         let before = if is_single_put { None } else { Some(self.clone()) };
 
-        let failure = match self.carry_out_plan(plan, self.revision + 1, &mut room) {
+        let failure = match self.carry_out_plan(plan, self.revision + 1, &mut allowance) {
             Ok(mut answer) if is_single_put || answer.encoded_len() as u64 <= answer_limit => {
                 self.finish_write();
                 answer.header = self.header();
@@ -81,10 +83,10 @@ impl Store {
     }
 
     /// Decides all compares, also those of inner transactions, before anything is written.
-    fn plan(&self, txn: TxnRequest, room: &mut Room) -> Result<Plan, Error> {
+    fn plan(&self, txn: TxnRequest, allowance: &mut Allowance) -> Result<Plan, Error> {
         let mut succeeded = true;
         for compare in &txn.compare {
-            succeeded = succeeded && self.holds(compare, room)?;
+            succeeded = succeeded && self.holds(compare, allowance)?;
         }
         let mut steps = Vec::new();
         for RequestOp { request } in if succeeded { txn.success } else { txn.failure } {
@@ -92,7 +94,7 @@ impl Store {
                 Some(Op::RequestRange(range)) => Step::Range(range),
                 Some(Op::RequestPut(put)) => Step::Put(put),
                 Some(Op::RequestDeleteRange(delete)) => Step::Delete(delete),
-                Some(Op::RequestTxn(txn)) => Step::Nested(self.plan(txn, room)?),
+                Some(Op::RequestTxn(txn)) => Step::Nested(self.plan(txn, allowance)?),
                 None => continue,
             });
         }
@@ -101,19 +103,21 @@ impl Store {
 
     /// Whether all keys of the range fulfil a compare. No key at all counts as one without value
     /// and with zeros.
-    fn holds(&self, compare: &Compare, room: &mut Room) -> Result<bool, Error> {
+    fn holds(&self, compare: &Compare, allowance: &mut Allowance) -> Result<bool, Error> {
         let mut is_empty = true;
         for (_, entry) in self.span(Span::new(&compare.key, &compare.range_end)) {
             is_empty = false;
-            if !self.fulfils(entry, compare, room)? {
+            if !self.fulfils(entry, compare, allowance)? {
                 return Ok(false);
             }
         }
         let has_value = compare.target() == CompareTarget::Value;
-        Ok(!is_empty || (!has_value && self.fulfils(&Entry::default(), compare, room)?))
+        Ok(!is_empty || (!has_value && self.fulfils(&Entry::default(), compare, allowance)?))
     }
 
-    fn fulfils(&self, entry: &Entry, compare: &Compare, room: &mut Room) -> Result<bool, Error> {
+    fn fulfils(
+        &self, entry: &Entry, compare: &Compare, allowance: &mut Allowance,
+    ) -> Result<bool, Error> {
         let (number, value): (i64, &[u8]) = match &compare.target_union {
             Some(
                 TargetUnion::Version(number)
@@ -135,7 +139,7 @@ impl Store {
                 entry.value_bytes.cmp(&value.len())
             }
             CompareTarget::Value => {
-                room.read_value(entry)?;
+                allowance.read_value(entry)?;
                 self.value(entry)?[..].cmp(value)
             }
         };
@@ -148,17 +152,19 @@ impl Store {
     }
 
     fn carry_out_plan(
-        &mut self, plan: Plan, next: i64, room: &mut Room,
+        &mut self, plan: Plan, next: i64, allowance: &mut Allowance,
     ) -> Result<TxnResponse, Error> {
         let mut responses = Vec::new();
         for step in plan.steps {
             let mut done = match step {
-                Step::Range(range) => Done::ResponseRange(self.range(&range, room)?),
-                Step::Put(put) => Done::ResponsePut(self.put(put, next, room)?),
+                Step::Range(range) => Done::ResponseRange(self.range(&range, allowance)?),
+                Step::Put(put) => Done::ResponsePut(self.put(put, next, allowance)?),
                 Step::Delete(delete) => {
-                    Done::ResponseDeleteRange(self.delete_range(&delete, next, room)?)
+                    Done::ResponseDeleteRange(self.delete_range(&delete, next, allowance)?)
                 }
-                Step::Nested(plan) => Done::ResponseTxn(self.carry_out_plan(plan, next, room)?),
+                Step::Nested(plan) => {
+                    Done::ResponseTxn(self.carry_out_plan(plan, next, allowance)?)
+                }
             };
             let has_written = self.history.latest() == next;
             let revision = if has_written { next } else { self.revision };
@@ -175,7 +181,7 @@ impl Store {
     }
 
     fn put(
-        &mut self, put: PutRequest, revision: i64, room: &mut Room,
+        &mut self, put: PutRequest, revision: i64, allowance: &mut Allowance,
     ) -> Result<PutResponse, Error> {
         let key = Key::from(put.key.as_ref());
         let old = self.keys.get(&key).copied();
@@ -186,7 +192,7 @@ impl Store {
             return refuse(Code::NotFound, NO_LEASE)?;
         }
         let prev_kv = match &old {
-            Some(old) if put.prev_kv => self.key_values(&[(&key, old)], true, room)?.pop(),
+            Some(old) if put.prev_kv => self.key_values(&[(&key, old)], true, allowance)?.pop(),
             _ => None,
         };
         let mut entry = old.unwrap_or(Entry { created: revision, ..Entry::default() });
@@ -200,12 +206,12 @@ impl Store {
     }
 
     fn delete_range(
-        &mut self, delete: &DeleteRangeRequest, revision: i64, room: &mut Room,
+        &mut self, delete: &DeleteRangeRequest, revision: i64, allowance: &mut Allowance,
     ) -> Result<DeleteRangeResponse, Error> {
         let span = Span::new(&delete.key, &delete.range_end);
         let deleted = span.ranks(&self.keys).len() as i64;
         let previous = if delete.prev_kv { self.span(span).collect() } else { Vec::new() };
-        let prev_kvs = self.key_values(&previous, true, room)?;
+        let prev_kvs = self.key_values(&previous, true, allowance)?;
         self.delete_keys(span, revision);
         Ok(DeleteRangeResponse { header: None, deleted, prev_kvs })
     }

@@ -61,7 +61,7 @@ async fn requests_that_are_too_large_are_refused() {
         cluster.put(0, &format!("/kv/{key}"), &value).await.ok();
     }
     cluster.put(0, "/kv/d", "").await.is(429, "database space exceeded");
-    // Reading and deleting still work, and make room.
+    // Reading and deleting still work, and free space.
     cluster.get(0, "/kv/a").await.ok();
     cluster.delete(0, "/kv/a").await.ok();
     cluster.put(0, "/kv/d", "").await.ok();

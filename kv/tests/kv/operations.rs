@@ -185,7 +185,7 @@ async fn a_write_gets_an_answer_that_is_larger_than_expected() {
 
 #[tokio::test]
 async fn requests_that_never_end_cost_their_connections_and_nothing_else() {
-    // The share for requests has room for two of them.
+    // The share for requests has capacity for two of them.
     let cluster = Cluster::start_with(1, |config| config.limits.memory_bytes = 32 << 20).await;
     let start = "PUT /kv/a HTTP/1.1\r\nhost: localhost\r\ncontent-length: 2000000\r\n\r\n";
     let mut unfinished = Vec::new();

@@ -215,10 +215,10 @@ impl<S: Service> Applier<S> {
         Ok(())
     }
 
-    /// Keeps a query for later. If there is no room for it, it gets this reply instead.
+    /// Keeps a query for later. If there is no capacity for it, it gets this reply instead.
     fn park(&mut self, mut query: PendingQuery, refusal: &[u8]) {
         let share = &self.shared.budget.parked;
-        if query.parked.is_none() && !share.has_room() {
+        if query.parked.is_none() && !share.has_capacity() {
             return self.replies.add(query.origin, self.machine.last().index, refusal);
         }
         query.parked.get_or_insert_with(|| share.reserve(query.body.len() + REQUEST_OVERHEAD));

@@ -80,7 +80,7 @@ impl Keys {
         )))
     }
 
-    /// The reply to a call that must not be done: its key is known, or there is no room for another
+    /// The reply to a call that must not be done: its key is known, or there is no capacity for another
     /// one. Without a reply, the call is to be done now.
     pub(crate) fn deduplicate(&self, method: &str, key: &IdempotencyKey<'_>) -> Option<Bytes> {
         if let Some(reply) = self.known_reply(method, key) {

@@ -27,7 +27,7 @@ pub(crate) struct Sessions {
     pub(super) latest: u64,
     /// After so many more bytes of large results, old ones are forgotten.
     #[serde(skip)]
-    room: usize,
+    bytes_until_eviction: usize,
     /// For a durable state: the sessions that have changed since its latest checkpoint.
     #[serde(skip)]
     changed: Option<BTreeSet<u64>>,
@@ -132,7 +132,7 @@ impl Sessions {
     /// Remembers the result of a call.
     pub(crate) fn remember(&mut self, id: u64, number: u64, result: Bytes) {
         if is_large(&result) {
-            self.room = self.room.saturating_sub(result.len());
+            self.bytes_until_eviction = self.bytes_until_eviction.saturating_sub(result.len());
         }
         if let Some(session) = self.sessions.get_mut(&id) {
             session.results.insert(number, result);
@@ -145,10 +145,10 @@ impl Sessions {
     ///
     /// Nodes may differ in this, because a call whose result is forgotten is not done again either.
     pub(crate) fn limit_results(&mut self, limit: usize) {
-        if self.room > 0 {
+        if self.bytes_until_eviction > 0 {
             return;
         }
-        self.room = limit / 2;
+        self.bytes_until_eviction = limit / 2;
         let mut left_for_all = limit + limit / 2;
         for last_use in self.by_use.iter().rev() {
             let Some(session) = self.sessions.get_mut(&last_use.session) else { continue };

@@ -192,12 +192,12 @@ impl Unread {
     }
 
     /// Removes those for which this holds, and returns them.
-    pub(crate) fn remove_if(&self, has_room: impl Fn(u64) -> bool) -> Vec<u64> {
+    pub(crate) fn remove_if(&self, has_capacity: impl Fn(u64) -> bool) -> Vec<u64> {
         if !self.has_any.load(Ordering::Acquire) {
             return Vec::new();
         }
         let mut connections = self.lock();
-        let removed = connections.extract_if(.., |id| has_room(*id)).collect();
+        let removed = connections.extract_if(.., |id| has_capacity(*id)).collect();
         self.has_any.store(!connections.is_empty(), Ordering::Release);
         removed
     }

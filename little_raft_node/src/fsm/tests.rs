@@ -145,7 +145,7 @@ fn a_panic_uses_up_the_key_and_a_refusal_does_not() {
 }
 
 #[test]
-fn no_key_is_forgotten_early_when_there_is_no_room() {
+fn no_key_is_forgotten_early_when_there_is_no_capacity() {
     let mut node = new_node();
     assert_eq!(call(&mut node, 1, "hold", "order 7", 5), done(1));
     let (code, reason) = call_when_full(&mut node, 1, "hold", "order 8", 5);

@@ -315,7 +315,7 @@ impl Network {
         }
     }
 
-    /// Makes room for a new connection. Those of nodes stay.
+    /// Evicts a connection for a new one. Those of nodes stay.
     fn close_idlest(&mut self) {
         let clients = self.connections.iter().filter(|(_, connection)| !connection.is_node);
         let idlest = clients.min_by_key(|(_, connection)| connection.heard_at);

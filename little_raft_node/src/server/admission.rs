@@ -9,7 +9,7 @@ use crate::proto::frame::ConnectionID;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// A command whose result is expected to have more bytes needs room among the replies.
+/// A command whose result is expected to have more bytes needs capacity among the replies.
 pub(super) const LARGE_RESULT: usize = 1 << 10;
 
 /// While others wait for its room, an upload must bring so many bytes a second, after a grace time.
@@ -21,7 +21,7 @@ const UPLOAD_GRACE: Duration = Duration::from_secs(2);
 pub(super) enum Need {
     /// Only that its client reads its replies.
     Nothing,
-    /// Room to arrive.
+    /// Capacity to arrive.
     Upload,
     Command {
         result_bytes: usize,
@@ -56,18 +56,18 @@ impl Admission {
         Admission { budget, uploads: BTreeMap::new(), paused: BTreeMap::new(), latest: 0 }
     }
 
-    fn has_room(&self, connection: ConnectionID, need: Need, io: &Outbox) -> bool {
+    fn has_capacity(&self, connection: ConnectionID, need: Need, io: &Outbox) -> bool {
         let Budget { uploads, commands, queries, replies, .. } = &self.budget;
         let has_share = match need {
             Need::Nothing => true,
-            Need::Upload => uploads.has_room(),
+            Need::Upload => uploads.has_capacity(),
             Need::Command { result_bytes } if result_bytes > LARGE_RESULT => {
                 // Other clients' replies hold up only a client that has some to read itself.
                 let unsent = if io.unsent(connection) > 0 { io.unsent_to_clients() } else { 0 };
-                commands.has_room() && replies.used() + unsent < replies.limit
+                commands.has_capacity() && replies.used() + unsent < replies.limit
             }
-            Need::Command { .. } => commands.has_room(),
-            Need::Query => queries.has_room(),
+            Need::Command { .. } => commands.has_capacity(),
+            Need::Query => queries.has_capacity(),
         };
         has_share && !io.is_backlogged(connection)
     }
@@ -75,7 +75,7 @@ impl Admission {
     pub(super) fn admit(
         &mut self, connection: ConnectionID, need: Need, io: &Outbox,
     ) -> Result<(), Paused> {
-        if !self.has_room(connection, need, io) {
+        if !self.has_capacity(connection, need, io) {
             self.paused.insert(connection, need);
             return Err(Paused);
         }
@@ -103,7 +103,7 @@ impl Admission {
     /// Closes connections whose uploads trickle while others wait.
     pub(super) fn tick(&self, now: Duration, io: &mut Outbox) {
         let is_awaited = self.paused.values().any(|need| matches!(need, Need::Upload));
-        if !is_awaited || self.budget.uploads.has_room() {
+        if !is_awaited || self.budget.uploads.has_capacity() {
             return;
         }
         for (connection, upload) in &self.uploads {
@@ -125,14 +125,14 @@ impl Admission {
         self.paused.keys().chain(self.uploads.keys()).copied()
     }
 
-    /// Resumes, in turn, the connections for which there is room. Returns whether there are any.
+    /// Resumes, in turn, the connections for which there is capacity. Returns whether there are any.
     pub(super) fn poll(&mut self, io: &mut Outbox) -> bool {
         self.uploads.retain(|connection, _| io.is_open(*connection));
         self.paused.retain(|connection, _| io.is_open(*connection));
         let mut has_resumed = false;
         let later = self.paused.range(self.latest + 1..);
         for (&connection, &need) in later.chain(self.paused.range(..=self.latest)) {
-            if self.has_room(connection, need, io) {
+            if self.has_capacity(connection, need, io) {
                 io.push(Action::Resume(connection));
                 has_resumed = true;
             }

@@ -262,7 +262,7 @@ impl Outbox {
 
     /// Appends replies whose size was not known when their requests were admitted. If they overrun
     /// the budget, their client is told to ask again. A command's session still has its result.
-    /// Returns whether there was room.
+    /// Returns whether there was capacity.
     pub(super) fn deliver(&mut self, connection: ConnectionID, frames: Vec<u8>) -> bool {
         let is_overrun = match self.party(connection) {
             Party::Peer => self.is_congested(connection),

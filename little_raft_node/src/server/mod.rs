@@ -424,8 +424,8 @@ impl Server {
         match report {
             Report::Replies(replies) => {
                 for (connection, frames) in replies {
-                    let had_room = self.io.deliver(connection, frames);
-                    if !had_room || self.io.is_backlogged(connection) {
+                    let had_capacity = self.io.deliver(connection, frames);
+                    if !had_capacity || self.io.is_backlogged(connection) {
                         self.shared.limits.unread.insert(connection);
                     }
                 }
@@ -776,7 +776,7 @@ impl Server {
             self.admission.admit(origin.connection, Need::Command { result_bytes }, &self.io)?;
         }
         // Peers are always read, so what they forward beyond their share is refused.
-        let is_excess = party == Party::Peer && !self.shared.budget.replication.has_room();
+        let is_excess = party == Party::Peer && !self.shared.budget.replication.has_capacity();
         let mut checked = check_length(frame.body.len().saturating_sub(MAX_CALL_HEADER));
         if let Command::KeyedCall { key, .. } = &command {
             checked = checked.and(check_key(key.text, Duration::from_micros(key.ttl)));
@@ -795,7 +795,7 @@ impl Server {
             let is_final = self.upgrade.is_past_barrier(&self.raft);
             self.io.reply(origin, if is_final { Code::Refused } else { Code::Retry }, reason);
         } else {
-            if !self.proposals.has_room_for(frame.body.len()) {
+            if !self.proposals.has_capacity_for(frame.body.len()) {
                 self.propose();
             }
             if let Command::KeyedCall { key, call } = command {
@@ -820,7 +820,7 @@ impl Server {
             self.io.reply(origin, Code::Invalid, "the query cannot be read");
             return Ok(());
         };
-        // One that waits for an index must not take the room of those that can run.
+        // One that waits for an index must not take the capacity of those that can run.
         let waits = matches!(consistency, Consistency::AtLeast(index) if index > self.raft.applied);
         let budget = &self.shared.budget;
         let share = if waits { &budget.parked } else { &budget.queries };
@@ -832,7 +832,7 @@ impl Server {
             self.io.reply(origin, Code::Invalid, error);
         } else if !self.leads() && (consistency == Consistency::Leader || cannot_serve_reads) {
             self.forwarder.forward(origin, frame, Vec::new(), &mut self.io);
-        } else if (waits || party == Party::Peer) && !share.has_room() {
+        } else if (waits || party == Party::Peer) && !share.has_capacity() {
             self.io.retry([origin]);
         } else {
             let reservation = share.reserve(frame.body.len() + REQUEST_OVERHEAD);

@@ -68,7 +68,7 @@ impl Proposals {
         Proposals { budget, next, earlier_commands: 0, in_flight: BTreeMap::new() }
     }
 
-    pub(super) fn has_room_for(&self, bytes: usize) -> bool {
+    pub(super) fn has_capacity_for(&self, bytes: usize) -> bool {
         self.next.commands.len() + bytes <= MAX_ENTRY
     }
 

@@ -66,7 +66,7 @@ fn new_keys_are_refused_while_the_known_ones_take_too_much() {
         }
     };
     assert!(reason.contains("a greater --idempotency-cache"), "{reason}");
-    assert!(results.len() > 1, "there is no room for two keys");
+    assert!(results.len() > 1, "there is no capacity for two keys");
     for (number, result) in results.iter().enumerate() {
         let again = node.client().with_key(format!("order {number}"), DAY).hold(5);
         assert_eq!(again.wait(), Ok(*result));

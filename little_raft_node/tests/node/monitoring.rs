@@ -70,7 +70,7 @@ impl Busy {
 }
 
 #[test]
-fn the_status_needs_no_room_for_calls() {
+fn the_status_needs_no_capacity_for_calls() {
     let (begun, has_begun) = channel();
     let (end, ends) = channel();
     *BUSY.lock().unwrap() = Some((begun, ends));
@@ -88,7 +88,7 @@ fn the_status_needs_no_room_for_calls() {
 }
 
 #[test]
-fn there_is_room_again_when_a_key_has_ended_although_no_call_was_made() {
+fn there_is_capacity_again_when_a_key_has_ended_although_no_call_was_made() {
     let recorder = PrometheusBuilder::new().build_recorder();
     let prometheus = recorder.handle();
     let directory = tempfile::tempdir().unwrap();

@@ -114,7 +114,7 @@ fn queries_that_wait_do_not_fill_the_memory() {
     let refused = waiting.pop().unwrap().wait().unwrap_err().to_string();
     assert!(refused.contains("too many queries"), "{refused}");
     page.set(&text).wait().unwrap();
-    wait_for("room for queries", || page.wait_for_text(&text).wait().ok());
+    wait_for("capacity for queries", || page.wait_for_text(&text).wait().ok());
 }
 
 #[test]
@@ -735,7 +735,7 @@ fn a_frame_that_is_too_large_is_refused_before_it_has_arrived() {
 }
 
 #[test]
-fn an_upload_that_trickles_makes_room_for_others() {
+fn an_upload_that_trickles_is_evicted_for_others() {
     let cluster = Cluster::prepare(1, None);
     let node = cluster.builder(1).memory_budget(1 << 20).start().unwrap();
     let mut stream = TcpStream::connect(node.address()).unwrap();
