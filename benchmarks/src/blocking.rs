@@ -13,7 +13,7 @@ use crossbeam_channel::{Receiver, Sender, bounded};
 use crate::client::{Client, Measurement};
 use crate::command::{Command, State};
 use crate::node::REPLICAS;
-use crate::scenario::{Place, Setup};
+use crate::scenario::{Placement, Setup};
 use crate::threads::wait_until_applied;
 
 /// The number of the no-op with which a leader begins its term. The state machine ignores it.
@@ -268,11 +268,11 @@ struct RemoteClient<C> {
 
 /// Gives the client to the leader's state machine, or connects the two.
 fn connect_client<C>(
-    place: Place,
+    place: Placement,
     client: Client,
     replica: &Notifier,
 ) -> (CommandSource<C>, Option<RemoteClient<C>>) {
-    if place == Place::WithLeader {
+    if place == Placement::WithLeader {
         let source = CommandSource::SameThread {
             client: Box::new(client),
             replica: replica.clone(),

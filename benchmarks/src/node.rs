@@ -4,7 +4,7 @@
 
 use crate::client::Measurement;
 use crate::command::{Command, State};
-use crate::scenario::{Place, Setup};
+use crate::scenario::{Placement, Setup};
 use crate::{one_thread, threads};
 
 pub const REPLICAS: usize = 3;
@@ -34,7 +34,7 @@ pub trait Node: Send + 'static {
 /// Measures three nodes, with one thread or several as the scenario says.
 pub fn measure<N: Node>(setup: &Setup, nodes: [N; REPLICAS]) -> Result<Measurement, String> {
     match setup.scenario.place {
-        Place::AllInOne => one_thread::measure(setup, nodes),
-        Place::WithLeader | Place::OnItsOwn => threads::measure(setup, nodes),
+        Placement::AllInOne => one_thread::measure(setup, nodes),
+        Placement::WithLeader | Placement::OnItsOwn => threads::measure(setup, nodes),
     }
 }

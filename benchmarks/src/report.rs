@@ -5,7 +5,7 @@ use std::fmt::Write;
 use crate::client::Measurement;
 use crate::machine::Machine;
 use crate::options::Run;
-use crate::scenario::{IN_FLIGHT, PAYLOADS, PLACES, Payload, Place, Scenario};
+use crate::scenario::{IN_FLIGHT, PAYLOADS, PLACEMENTS, Payload, Placement, Scenario};
 use crate::studies::write_result;
 use crate::systems::{self, System};
 
@@ -85,7 +85,7 @@ impl Report {
     }
 
     /// The systems with a figure for this place and payload, in the order they are listed.
-    fn systems(&self, place: Place, payload: Payload) -> Vec<System> {
+    fn systems(&self, place: Placement, payload: Payload) -> Vec<System> {
         let measured = |system: &System| {
             self.results.iter().any(|result| {
                 result.system == system.name
@@ -105,7 +105,7 @@ impl Report {
              parentheses. `w` is the number of commands in flight.",
             self.runs, self.seconds
         );
-        for place in PLACES {
+        for place in PLACEMENTS {
             for payload in PAYLOADS {
                 self.write_section(&mut text, place, payload);
             }
@@ -114,14 +114,14 @@ impl Report {
         text
     }
 
-    fn write_section(&self, text: &mut String, place: Place, payload: Payload) {
+    fn write_section(&self, text: &mut String, place: Placement, payload: Payload) {
         if self.systems(place, payload).is_empty() {
             return;
         }
         let _ = write!(text, "\n## {}: {}\n", payload.describe(), place.describe());
         let columns: &[Column] = match place {
             // With one thread, throughput and latency only repeat the CPU time.
-            Place::AllInOne => &[CPU_TIME, MEMORY],
+            Placement::AllInOne => &[CPU_TIME, MEMORY],
             _ => &[THROUGHPUT, P50, P99, CPU_TIME, MEMORY],
         };
         for column in columns {
@@ -129,7 +129,7 @@ impl Report {
         }
     }
 
-    fn write_table(&self, text: &mut String, place: Place, payload: Payload, column: Column) {
+    fn write_table(&self, text: &mut String, place: Placement, payload: Payload, column: Column) {
         let _ = write!(text, "\n| {} |", column.title);
         for in_flight in IN_FLIGHT {
             let _ = write!(text, " w{in_flight} |");

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 /// Where the client runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum Placement {
     /// In the leader's thread: it offers the next commands as the leader applies.
     WithLeader,
     /// In a thread of its own, beside one thread for each replica.
@@ -27,7 +27,7 @@ pub enum Payload {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Scenario {
-    pub place: Place,
+    pub place: Placement,
     pub payload: Payload,
     pub in_flight: u64,
 }
@@ -47,7 +47,8 @@ pub enum Length {
     Commands(u64),
 }
 
-pub const PLACES: [Place; 3] = [Place::WithLeader, Place::OnItsOwn, Place::AllInOne];
+pub const PLACEMENTS: [Placement; 3] =
+    [Placement::WithLeader, Placement::OnItsOwn, Placement::AllInOne];
 pub const PAYLOADS: [Payload; 4] =
     [Payload::Fixed16, Payload::Fixed256, Payload::Bytes16, Payload::Bytes256];
 pub const IN_FLIGHT: [u64; 4] = [1, 64, 1024, 16384];
@@ -56,9 +57,9 @@ pub const IN_FLIGHT: [u64; 4] = [1, 64, 1024, 16384];
 /// the counting costs, and channels between threads would hide that.
 pub fn all() -> Vec<Scenario> {
     let mut scenarios = Vec::new();
-    for place in PLACES {
+    for place in PLACEMENTS {
         for payload in PAYLOADS {
-            if payload == Payload::Bytes16 && place != Place::AllInOne {
+            if payload == Payload::Bytes16 && place != Placement::AllInOne {
                 continue;
             }
             for in_flight in IN_FLIGHT {
@@ -86,22 +87,22 @@ impl Payload {
     }
 }
 
-impl Place {
+impl Placement {
     pub fn describe(self) -> &'static str {
         match self {
-            Place::WithLeader => "three threads, client in the leader's",
-            Place::OnItsOwn => "three threads, client in a fourth",
-            Place::AllInOne => "everything in one thread",
+            Placement::WithLeader => "three threads, client in the leader's",
+            Placement::OnItsOwn => "three threads, client in a fourth",
+            Placement::AllInOne => "everything in one thread",
         }
     }
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for Placement {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(match self {
-            Place::WithLeader => "leader-thread",
-            Place::OnItsOwn => "own-thread",
-            Place::AllInOne => "one-thread",
+            Placement::WithLeader => "leader-thread",
+            Placement::OnItsOwn => "own-thread",
+            Placement::AllInOne => "one-thread",
         })
     }
 }

@@ -11,7 +11,7 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
 use crate::client::{Client, Measurement};
 use crate::command::{Command, State};
 use crate::node::{Node, REPLICAS};
-use crate::scenario::{Place, Setup};
+use crate::scenario::{Placement, Setup};
 
 const TICK: Duration = Duration::from_millis(10);
 /// A busy replica reads the clock only once in this number of loop iterations.
@@ -66,7 +66,7 @@ pub fn measure<N: Node>(setup: &Setup, nodes: [N; REPLICAS]) -> Result<Measureme
     let (progress, applied) = unbounded();
     let client = Client::new(setup);
     let (mut source, client_thread) = match setup.scenario.place {
-        Place::OnItsOwn => {
+        Placement::OnItsOwn => {
             let leader = peers[0].clone();
             let shutdown = shutdown.clone();
             let run = move || run_client::<N>(client, applied, leader, shutdown);

@@ -538,7 +538,7 @@ impl File {
         }
         if self.request_timeout_milliseconds.value <= greatest {
             let reason = format!(
-                "request_timeout_milliseconds must be more than {greatest}, the longest election timeout"
+                "request_timeout_milliseconds must be more than {greatest}, the maximum election timeout"
             );
             return refuse(&self.request_timeout_milliseconds, reason);
         }

@@ -7,7 +7,7 @@
 //! runs a thousand seeds. Copy this file, replace the types by yours, and keep it as a test.
 
 use little_raft::{ReplicaID, Snapshot, StateMachine, StateMachineTransition, TransitionState};
-use little_raft_sim::{Counters, Ending, MemoryStorage, Random, Simulation, Subject};
+use little_raft_sim::{Counters, MemoryStorage, ProposalOutcome, Random, Simulation, Subject};
 use rand::RngExt;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -128,8 +128,8 @@ impl Subject for Banks {
         digest
     }
 
-    fn ended(&mut self, _: Duration, _: u64, ending: Ending, bank: &Bank) {
-        if ending == Ending::Applied {
+    fn ended(&mut self, _: Duration, _: u64, outcome: ProposalOutcome, bank: &Bank) {
+        if outcome == ProposalOutcome::Applied {
             self.acknowledged = self.acknowledged.max(bank.transfers);
         }
     }

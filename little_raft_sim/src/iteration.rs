@@ -8,7 +8,7 @@ use crate::invariants::{Observed, PROPOSAL_OUTCOMES, Violation, WRITE_AHEAD, vio
 use crate::simulation::{
     CrashPoint, Event, MessageOf, OpenReads, Persisting, Running, Simulation, UpdateOf, note,
 };
-use crate::subject::{Ending, Subject};
+use crate::subject::{ProposalOutcome, Subject};
 use little_raft::TransitionAbandonedReason::{ConflictWithLeader, NotLeader, OutcomeUnknown};
 use little_raft::{
     Body, LogId, ReadState, ReplicaID, Role, StateMachine, StateMachineTransition, Storage,
@@ -110,8 +110,8 @@ impl<S: Subject> Simulation<S> {
             }
             return time;
         }
-        let longest = nanos(self.faults.fsync_time);
-        if self.is_calm || longest == 0 { 0 } else { self.random.random_range(0..longest) }
+        let max_time = nanos(self.faults.fsync_time);
+        if self.is_calm || max_time == 0 { 0 } else { self.random.random_range(0..max_time) }
     }
 
     /// The second half of an iteration.
@@ -425,7 +425,7 @@ impl<S: Subject> Simulation<S> {
         if let Some(number) = replica.open.remove(&digest_of(transition)) {
             note!(self, "{id} has applied its own {transition:?}");
             self.counters.acknowledged += 1;
-            self.end_proposal(number, Ending::Applied, machine);
+            self.end_proposal(number, ProposalOutcome::Applied, machine);
         }
     }
 
@@ -455,19 +455,19 @@ impl<S: Subject> Simulation<S> {
             let Some(number) = replica.open.remove(&digest) else {
                 return violation(PROPOSAL_OUTCOMES, format!("{id}: {transition:?} ends twice"));
             };
-            let mut ending = Ending::Refused;
+            let mut outcome = ProposalOutcome::Refused;
             match reason {
                 NotLeader => self.counters.not_leader += 1,
                 ConflictWithLeader => self.counters.overwritten += 1,
                 OutcomeUnknown => {
                     self.counters.unknown += 1;
-                    ending = Ending::Unknown;
+                    outcome = ProposalOutcome::Unknown;
                 }
             }
-            if ending == Ending::Refused {
+            if outcome == ProposalOutcome::Refused {
                 self.invariants.rejects(transition)?;
             }
-            self.end_proposal(number, ending, &replica.machine);
+            self.end_proposal(number, outcome, &replica.machine);
         }
         Ok(())
     }

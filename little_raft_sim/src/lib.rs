@@ -79,7 +79,7 @@ pub use registers::{Access, Bank, REGISTERS, Register, Registers, Value, Values,
 pub use service::{Check, check, check_upgrade};
 pub use shrink::shrink;
 pub use simulation::Simulation;
-pub use subject::{Ending, Subject};
+pub use subject::{ProposalOutcome, Subject};
 
 /// The source of random numbers.
 pub type Random = rand::rngs::Xoshiro256PlusPlus;

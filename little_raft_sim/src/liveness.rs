@@ -4,7 +4,7 @@
 use crate::clock::{Time, nanos};
 use crate::invariants::{Violation, has_quorum, violation};
 use crate::simulation::{Event, Simulation, note};
-use crate::subject::{Ending, Subject};
+use crate::subject::{ProposalOutcome, Subject};
 use little_raft::{Body, Membership, Message, ReadState, ReplicaID, Request, Role};
 use rand::RngExt;
 use rand::seq::SliceRandom;
@@ -42,9 +42,9 @@ impl<S: Subject> Simulation<S> {
         self.network.is_reliable = true;
         self.network.heal();
         // Raft makes progress only if messages take much less time than an election timeout.
-        let longest = self.faults.heartbeat_timeout / 20;
-        self.faults.least_delay = self.faults.least_delay.min(longest);
-        self.faults.more_delay = self.faults.more_delay.min(longest);
+        let max_delay = self.faults.heartbeat_timeout / 20;
+        self.faults.least_delay = self.faults.least_delay.min(max_delay);
+        self.faults.more_delay = self.faults.more_delay.min(max_delay);
         for id in 0..self.nodes.len() {
             let node = &mut self.nodes[id];
             node.stall = None;
@@ -202,8 +202,8 @@ impl<S: Subject> Simulation<S> {
                 proposal = Some((leader, simulation.propose_at(leader)));
                 return false;
             };
-            match simulation.endings.get(&number) {
-                Some(Ending::Applied) => return true,
+            match simulation.outcomes.get(&number) {
+                Some(ProposalOutcome::Applied) => return true,
                 None if at == leader => {}
                 _ => proposal = None,
             }

@@ -160,8 +160,8 @@ impl<S: Subject> Simulation<S> {
     fn stall_disk(&mut self) {
         let id = self.likely_leader();
         let is_endless = self.random.random_ratio(1, 4);
-        let longest = 4 * self.election_timeout();
-        let time = if is_endless { Time::MAX } else { self.random.random_range(0..longest) };
+        let max_time = 4 * self.election_timeout();
+        let time = if is_endless { Time::MAX } else { self.random.random_range(0..max_time) };
         self.nodes[id].stall = Some(time);
     }
 

@@ -73,12 +73,12 @@ impl<T: Clone, D: Clone> Network<T, D> {
         &mut self, now: Time, packet: Packet<T, D>, faults: &Faults, random: &mut Random,
         counters: &mut Counters,
     ) -> Arrival {
-        let mut longest = 2 * nanos(faults.more_delay);
+        let mut max_delay = 2 * nanos(faults.more_delay);
         if self.happens(faults.late, random) {
             counters.late += 1;
-            longest = 8_000_000_000;
+            max_delay = 8_000_000_000;
         }
-        let delay = nanos(faults.least_delay) + random.random_range(0..=longest);
+        let delay = nanos(faults.least_delay) + random.random_range(0..=max_delay);
         Arrival { at: now + delay, slot: self.store(packet) }
     }
 

@@ -2,7 +2,7 @@
 
 use crate::durable::Map;
 use crate::linearizability::{Call, Model, Verdict, check};
-use crate::subject::{Ending, Subject};
+use crate::subject::{ProposalOutcome, Subject};
 use crate::{Faults, MemoryStorage, Random};
 use little_raft::{ReplicaID, Snapshot, StateMachine, StateMachineTransition, TransitionState};
 use rand::RngExt;
@@ -289,12 +289,12 @@ impl Subject for Registers {
         self.writes.insert(number, OpenWrite { write: write.clone(), invoked });
     }
 
-    fn ended(&mut self, _: Duration, number: u64, ending: Ending, bank: &Bank) {
+    fn ended(&mut self, _: Duration, number: u64, outcome: ProposalOutcome, bank: &Bank) {
         let Some(open) = self.writes.remove(&number) else { return };
-        match ending {
-            Ending::Refused => {}
-            Ending::Unknown => self.add_unanswered(open),
-            Ending::Applied => {
+        match outcome {
+            ProposalOutcome::Refused => {}
+            ProposalOutcome::Unknown => self.add_unanswered(open),
+            ProposalOutcome::Applied => {
                 let replaced = bank.values.replaced;
                 let operation = Access::Write { written: open.write.number, replaced };
                 let returned = Some(self.next_moment());

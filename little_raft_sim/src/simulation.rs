@@ -6,7 +6,7 @@ use crate::durable::{Digest, Map};
 use crate::invariants::{Invariants, Observed, Violation, violation};
 use crate::network::{Network, Packet};
 use crate::record::Recording;
-use crate::subject::{Ending, Subject};
+use crate::subject::{ProposalOutcome, Subject};
 use crate::{Faults, Random};
 use little_raft::{
     Hint, Index, LogId, LogUpdate, Membership, Message, Raft, ReadIndex, ReadState, Ready,
@@ -95,7 +95,7 @@ pub(crate) struct Running<S: Subject> {
     pub(crate) requests: Vec<Request>,
     pub(crate) new_proposals: Vec<Proposal<S::Transition>>,
     pub(crate) new_reads: Vec<u64>,
-    /// The transitions that were proposed here and are not decided yet, by entry.
+    /// The transitions that were proposed here and have no outcome yet, by entry.
     pub(crate) proposals: BTreeMap<LogId, Arc<Vec<S::Transition>>>,
     /// The numbers of the proposals that have not ended.
     pub(crate) open: Map<Digest, u64>,
@@ -179,7 +179,7 @@ pub struct Simulation<S: Subject> {
     pub(crate) next_proposal: u64,
     pub(crate) next_read: u64,
     /// How proposals ended, and how reads were answered, after the faults had ended.
-    pub(crate) endings: Map<u64, Ending>,
+    pub(crate) outcomes: Map<u64, ProposalOutcome>,
     pub(crate) answers: Map<u64, ReadState>,
     pub(crate) trace: Option<Vec<String>>,
     pub(crate) recording: Option<Recording<S>>,
@@ -229,7 +229,7 @@ impl<S: Subject> Simulation<S> {
             counters: Counters::default(),
             next_proposal: 0,
             next_read: 0,
-            endings: Map::default(),
+            outcomes: Map::default(),
             answers: Map::default(),
             trace: None,
             recording: None,
@@ -495,7 +495,7 @@ impl<S: Subject> Simulation<S> {
         }
         numbers.sort_unstable();
         for number in numbers {
-            self.end_proposal(number, Ending::Unknown, &replica.machine);
+            self.end_proposal(number, ProposalOutcome::Unknown, &replica.machine);
         }
         self.nodes[id].iteration_at = Time::MAX;
         self.nodes[id].paused_until = self.now;
@@ -507,11 +507,13 @@ impl<S: Subject> Simulation<S> {
         }
     }
 
-    pub(crate) fn end_proposal(&mut self, number: u64, ending: Ending, machine: &S::Machine) {
+    pub(crate) fn end_proposal(
+        &mut self, number: u64, outcome: ProposalOutcome, machine: &S::Machine,
+    ) {
         if self.is_calm {
-            self.endings.insert(number, ending);
+            self.outcomes.insert(number, outcome);
         }
-        self.subject.ended(self.now(), number, ending, machine);
+        self.subject.ended(self.now(), number, outcome, machine);
     }
 
     /// The replica that is up and leads the latest term.

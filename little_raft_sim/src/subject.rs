@@ -7,7 +7,7 @@ use std::time::Duration;
 
 /// How a proposal ended at the replica where it was made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ending {
+pub enum ProposalOutcome {
     /// It has just been applied there.
     Applied,
     /// It was not applied anywhere, and never will be.
@@ -54,7 +54,10 @@ pub trait Subject {
     fn proposed(&mut self, _at: Duration, _number: u64, _transition: &Self::Transition) {}
 
     /// A proposal has ended. `machine` is the state machine of the replica where it was made.
-    fn ended(&mut self, _at: Duration, _number: u64, _ending: Ending, _machine: &Self::Machine) {}
+    fn ended(
+        &mut self, _at: Duration, _number: u64, _ending: ProposalOutcome, _machine: &Self::Machine,
+    ) {
+    }
 
     /// A linearizable read was asked for. The numbers of reads are independent of those of
     /// proposals.

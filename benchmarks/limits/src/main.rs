@@ -18,7 +18,7 @@ use with_redb::{Notes, NotesClient};
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
 const MB: usize = 1 << 20;
-const PATIENCE: Duration = Duration::from_secs(1800);
+const LONG_TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// A state of nearly nothing, so that all memory is the node's.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -107,7 +107,7 @@ impl Drop for Nodes {
 }
 
 fn client() -> Client {
-    Client::connect([address(1)]).with_timeout(PATIENCE)
+    Client::connect([address(1)]).with_timeout(LONG_TIMEOUT)
 }
 
 fn frame(kind: u8, body: &[u8]) -> Vec<u8> {
@@ -163,29 +163,29 @@ fn upload(timeout: Duration) -> Result<()> {
     let put = |_| SinkClient::with(client().with_timeout(timeout)).put(&bytes);
     for call in (0..200).map(put).collect::<Vec<_>>() {
         let result = call.wait();
-        if timeout == PATIENCE {
+        if timeout == LONG_TIMEOUT {
             result?;
         }
     }
     Ok(())
 }
 
-/// Runs a function while one client makes small writes. Returns the longest of those.
-fn longest_call(
+/// Runs a function while one client makes small writes. Returns their max latency.
+fn max_write_latency(
     call: impl Fn() + Sync,
     meanwhile: impl FnOnce() -> Result<()>,
 ) -> Result<Duration> {
     let is_over = AtomicBool::new(false);
     thread::scope(|scope| {
         let calls = scope.spawn(|| {
-            let mut longest = Duration::ZERO;
+            let mut max_latency = Duration::ZERO;
             while !is_over.load(Ordering::Relaxed) {
                 let began = Instant::now();
                 call();
-                longest = longest.max(began.elapsed());
+                max_latency = max_latency.max(began.elapsed());
                 thread::sleep(Duration::from_millis(10));
             }
-            longest
+            max_latency
         });
         let result = meanwhile();
         is_over.store(true, Ordering::Relaxed);
@@ -197,7 +197,7 @@ fn budget() -> Result<()> {
     let unfinished = |_| Ok(frame(3, &vec![0; 3 * MB])[..3 * MB].to_vec());
     let loads: [(&str, &dyn Fn() -> Result<()>); 8] = [
         ("nothing", &|| Ok(())),
-        ("200 clients upload 3 MB each", &|| upload(PATIENCE)),
+        ("200 clients upload 3 MB each", &|| upload(LONG_TIMEOUT)),
         ("the same, but they give up after 0.5 s", &|| upload(Duration::from_millis(500))),
         ("200 connections never finish 3 MB", &|| misbehave(1, 200, unfinished)),
         ("200 connections read no replies to queries", &|| misbehave(1, 200, gets)),
@@ -206,14 +206,14 @@ fn budget() -> Result<()> {
         ("the same at a follower", &|| misbehave(2, 200, takes)),
     ];
     println!(
-        "| load | peak MB of the leader and the followers | longest small write |\n| --- | --- | --- |"
+        "| load | peak MB of the leader and the followers | max latency of small writes |\n| --- | --- | --- |"
     );
     for (name, load) in loads {
         let nodes = Nodes::start("sink", 3)?;
         let sink = SinkClient::with(client());
         sink.put(&[]).wait()?;
-        let longest = longest_call(|| drop(sink.put(&[]).wait()), load)?;
-        println!("| {name} | {:?} | {longest:.0?} |", nodes.peaks());
+        let max_latency = max_write_latency(|| drop(sink.put(&[]).wait()), load)?;
+        println!("| {name} | {:?} | {max_latency:.0?} |", nodes.peaks());
     }
     Ok(())
 }
@@ -259,9 +259,9 @@ fn on_disk(megabytes: usize) -> Result<()> {
     nodes.processes.push(nodes.spawn(2, 1)?);
     let began = Instant::now();
     let add = || Ok(client().add_node(2, address(2)).wait()?);
-    let longest = longest_call(|| drop(notes.add(&note).wait()), add)?;
-    println!("a new node votes after {:.0?}, beside up to 100 writes a second", began.elapsed());
-    println!("the longest of those took {longest:.0?}; peak MB {:?}", nodes.peaks());
+    let max_latency = max_write_latency(|| drop(notes.add(&note).wait()), add)?;
+    println!("a new node votes after {:.0?}, beside up to 100 writes/s", began.elapsed());
+    println!("their max latency was {max_latency:.0?}; peak MB {:?}", nodes.peaks());
     Ok(())
 }
 

@@ -215,25 +215,31 @@ async fn compact_and_delete(add: Figures<'_>) -> Result<()> {
     let header = client.range(probe).await?.into_inner().header;
     let revision = header.ok_or("a response has no header")?.revision;
     let compaction = client.compact(CompactRequest { revision, physical: false });
-    add("longest write beside a compaction, ms", longest_write(&clients[1], compaction).await);
+    add(
+        "max write latency beside a compaction, ms",
+        max_write_latency(&clients[1], compaction).await,
+    );
     let all =
         DeleteRangeRequest { key: PREFIX.into(), range_end: PREFIX_END.into(), prev_kv: false };
     let deletion = client.delete_range(all);
-    add("longest write beside a delete of all, ms", longest_write(&clients[1], deletion).await);
+    add(
+        "max write latency beside a delete of all, ms",
+        max_write_latency(&clients[1], deletion).await,
+    );
     Ok(())
 }
 
-/// The longest latency of one writer, in milliseconds, during an operation and shortly after it.
+/// The max latency of one writer, in milliseconds, during an operation and shortly after it.
 /// The operation may time out: it is carried out all the same.
-async fn longest_write(client: &Client, operation: impl Future) -> f64 {
+async fn max_write_latency(client: &Client, operation: impl Future) -> f64 {
     let mut client = client.clone();
-    let mut longest = Duration::ZERO;
+    let mut max_latency = Duration::ZERO;
     let put = PutRequest { key: "other".into(), value: value(0).into(), ..Default::default() };
     let mut began = Instant::now();
     let writes = async {
         loop {
             if client.put(put.clone()).await.is_ok() {
-                longest = longest.max(began.elapsed());
+                max_latency = max_latency.max(began.elapsed());
                 began = Instant::now();
             }
         }
@@ -246,5 +252,5 @@ async fn longest_write(client: &Client, operation: impl Future) -> f64 {
         () = writes => {}
         () = operation => {}
     }
-    milliseconds(longest.max(began.elapsed()))
+    milliseconds(max_latency.max(began.elapsed()))
 }

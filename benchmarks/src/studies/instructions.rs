@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::{in_package_dir, publish};
 use crate::child::own_program;
 use crate::options::COUNT;
-use crate::scenario::{Length, Payload, Place, Scenario, Setup};
+use crate::scenario::{Length, Payload, Placement, Scenario, Setup};
 use crate::systems;
 
 const BUDGET: &str = "instructions-budget.json";
@@ -36,7 +36,8 @@ struct Budget {
 /// In the process that valgrind watches: applies this many commands, in batches of this size.
 pub fn run_here(system: &str, batch: u64, commands: u64) -> Result<(), String> {
     let system = systems::named(system).ok_or(format!("there is no system {system}"))?;
-    let scenario = Scenario { place: Place::AllInOne, payload: Payload::Fixed16, in_flight: batch };
+    let scenario =
+        Scenario { place: Placement::AllInOne, payload: Payload::Fixed16, in_flight: batch };
     let setup = Setup { scenario, length: Length::Commands(commands) };
     let measurement = (system.measure)(&setup)?;
     let complete = measurement.states.iter().all(|state| state.count == commands);

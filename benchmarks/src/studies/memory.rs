@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use super::{publish, quantile};
 use crate::child::own_program;
 use crate::options::SATURATE;
-use crate::scenario::{Length, Payload, Place, Scenario, Setup};
+use crate::scenario::{Length, Payload, Placement, Scenario, Setup};
 use crate::systems;
 
 const SYSTEM: &str = "little-raft";
@@ -25,7 +25,7 @@ const PARTS: usize = 5;
 /// In the child: applies this many commands at all replicas.
 pub fn run_here(in_flight: u64, commands: u64) -> Result<(), String> {
     let system = systems::named(SYSTEM).ok_or(format!("there is no system {SYSTEM}"))?;
-    let scenario = Scenario { place: Place::WithLeader, payload: Payload::Fixed16, in_flight };
+    let scenario = Scenario { place: Placement::WithLeader, payload: Payload::Fixed16, in_flight };
     let measurement = (system.measure)(&Setup { scenario, length: Length::Commands(commands) })?;
     if !measurement.states_equal() {
         return Err("the state machines are not equal".into());

@@ -19,7 +19,7 @@ use crate::blocking::{self, Machine, Network, Parts, Transition};
 use crate::client::{Client, Measurement};
 use crate::command::{Command, State};
 use crate::node::{self, Node};
-use crate::scenario::{Place, Setup};
+use crate::scenario::{Placement, Setup};
 
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(50);
 /// How many commands are applied between two snapshots, with threads.
@@ -46,15 +46,15 @@ pub fn pure_in_threads() -> System {
         name: "little-raft-pure",
         about: "the same protocol, `Raft`, in threads with the loop of the other sans-I/O protocols",
         package: "little_raft",
-        supports: |scenario| scenario.place != Place::AllInOne,
+        supports: |scenario| scenario.place != Placement::AllInOne,
         measure: |setup| with_command!(setup.scenario.payload, measure_pure(setup)),
     }
 }
 
 fn measure<C: Command>(setup: &Setup) -> Result<Measurement, String> {
     match setup.scenario.place {
-        Place::AllInOne => measure_pure::<C>(setup),
-        Place::WithLeader | Place::OnItsOwn => {
+        Placement::AllInOne => measure_pure::<C>(setup),
+        Placement::WithLeader | Placement::OnItsOwn => {
             blocking::measure::<C, _>(setup, Client::new(setup), start)
         }
     }
@@ -62,8 +62,8 @@ fn measure<C: Command>(setup: &Setup) -> Result<Measurement, String> {
 
 fn measure_pure<C: Command>(setup: &Setup) -> Result<Measurement, String> {
     let delta = match setup.scenario.place {
-        Place::AllInOne => SNAPSHOT_DELTA_IN_CACHE,
-        Place::WithLeader | Place::OnItsOwn => SNAPSHOT_DELTA,
+        Placement::AllInOne => SNAPSHOT_DELTA_IN_CACHE,
+        Placement::WithLeader | Placement::OnItsOwn => SNAPSHOT_DELTA,
     };
     node::measure(setup, [0, 1, 2].map(|id| Pure::<C>::new(id, delta)))
 }

@@ -44,7 +44,7 @@ use super::{System, with_command};
 use crate::client::{Client, Measurement};
 use crate::command::{Command, State};
 use crate::node::REPLICAS;
-use crate::scenario::{Place, Setup};
+use crate::scenario::{Placement, Setup};
 use crate::threads::wait_until_applied;
 
 pub fn system() -> System {
@@ -81,8 +81,8 @@ fn measure<C: Command>(setup: &Setup) -> Result<Measurement, String> {
     run_on(&runtimes[0], elect(leader.clone()))??;
     let client = serve(leader, states[0].clone(), Client::new(setup));
     let client = match setup.scenario.place {
-        Place::OnItsOwn => new_runtime()?.block_on(client),
-        Place::WithLeader | Place::AllInOne => run_on(&runtimes[0], client)?,
+        Placement::OnItsOwn => new_runtime()?.block_on(client),
+        Placement::WithLeader | Placement::AllInOne => run_on(&runtimes[0], client)?,
     }?;
     let read = || states.iter().map(|state| *state.borrow()).collect();
     let states = wait_until_applied(client.proposed(), read);
@@ -110,8 +110,8 @@ fn new_runtime() -> Result<tokio::runtime::Runtime, String> {
 }
 
 /// A runtime for each replica, or the same one for all.
-fn start_runtimes(place: Place) -> Result<Vec<Handle>, String> {
-    let threads = if place == Place::AllInOne { 1 } else { REPLICAS };
+fn start_runtimes(place: Placement) -> Result<Vec<Handle>, String> {
+    let threads = if place == Placement::AllInOne { 1 } else { REPLICAS };
     let mut handles = Vec::new();
     for _ in 0..threads {
         let runtime = new_runtime()?;

@@ -1,8 +1,8 @@
-//! Clusters of processes under load, while nodes are killed, paused, cut off, replaced, and run out
+//! Clusters of processes under load, while nodes are killed, paused, partitioned, replaced, and run out
 //! of disk. What the clients saw must be linearizable, and nothing that was acknowledged may be
 //! lost.
 //!
-//! `KV_PROOF_SECONDS` (10) and `KV_PROOF_NODES` (3) make it longer and larger. `KV_PROOF_SEED`
+//! `SOAK_SECONDS` (10) and `SOAK_NODES` (3) make it longer and larger. `SOAK_SEED`
 //! repeats the decisions of a run.
 
 use crate::common::processes::Processes;
@@ -245,8 +245,8 @@ fn number(name: &str) -> Option<u64> {
 }
 
 fn seed() -> u64 {
-    let seed = number("KV_PROOF_SEED").unwrap_or_else(rand::random);
-    eprintln!("KV_PROOF_SEED={seed}");
+    let seed = number("SOAK_SEED").unwrap_or_else(rand::random);
+    eprintln!("SOAK_SEED={seed}");
     seed
 }
 
@@ -302,8 +302,8 @@ async fn cause_fault(processes: &mut Processes, random: &mut StdRng) {
 async fn a_cluster_stays_linearizable_under_faults() {
     let seed = seed();
     let mut random = StdRng::seed_from_u64(seed);
-    let nodes = number("KV_PROOF_NODES").unwrap_or(3) as usize;
-    let duration = Duration::from_secs(number("KV_PROOF_SECONDS").unwrap_or(10));
+    let nodes = number("SOAK_NODES").unwrap_or(3) as usize;
+    let duration = Duration::from_secs(number("SOAK_SECONDS").unwrap_or(10));
     let mut processes = Processes::start_with_proxies(nodes, SETTINGS).await;
     let load = Load::start(&processes, seed);
     let started = Instant::now();
@@ -319,7 +319,7 @@ async fn a_cluster_stays_linearizable_under_faults() {
 }
 
 #[tokio::test]
-async fn a_leader_that_is_cut_off_answers_no_read_with_old_data() {
+async fn a_leader_that_is_partitioned_answers_no_read_with_old_data() {
     let processes = Processes::start_with_proxies(3, SETTINGS).await;
     processes.make_first_lead().await;
     processes.cut(&[0], true);

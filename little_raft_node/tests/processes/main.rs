@@ -1,7 +1,7 @@
-//! Three processes that are killed, paused, cut off, attacked, replaced, and run out of disk space,
+//! Three processes that are killed, paused, partitioned, attacked, replaced, and run out of disk space,
 //! while clients check each of their calls.
 //!
-//! `DRILL_SECONDS=3600 cargo test --release -p little_raft_node --test processes` does it for an
+//! `SOAK_SECONDS=3600 cargo test --release -p little_raft_node --test processes` does it for an
 //! hour.
 
 #![cfg(unix)]
@@ -101,7 +101,7 @@ fn write(diary: &DiaryClient, client: usize, stop: &AtomicBool, written: &Atomic
 
 #[test]
 fn nothing_is_lost_and_nothing_is_done_twice() {
-    let seconds = env::var("DRILL_SECONDS").map_or(60, |text| text.parse().unwrap());
+    let seconds = env::var("SOAK_SECONDS").map_or(60, |text| text.parse().unwrap());
     let end = Instant::now() + Duration::from_secs(seconds);
     let mut nodes = Nodes::start();
     let stop = AtomicBool::new(false);
@@ -121,7 +121,7 @@ fn nothing_is_lost_and_nothing_is_done_twice() {
             clients.push(scope.spawn(move || write(&diary, client, stop, written)));
         }
         let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-            disturb(&mut nodes, end, &written);
+            inject_faults(&mut nodes, end, &written);
         }));
         stop.store(true, Ordering::Relaxed);
         if let Err(panic) = result {
@@ -138,7 +138,7 @@ fn nothing_is_lost_and_nothing_is_done_twice() {
 }
 
 /// Causes faults until the time is over. The clients must get on after each of them.
-fn disturb(nodes: &mut Nodes, end: Instant, written: &AtomicU64) {
+fn inject_faults(nodes: &mut Nodes, end: Instant, written: &AtomicU64) {
     let mut connections = Vec::new();
     for round in 0.. {
         let ids = nodes.ids();

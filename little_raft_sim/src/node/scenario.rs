@@ -50,7 +50,7 @@ pub enum Fault {
     RottenSnapshot,
     /// For a while, the methods of one node say that its machine has failed.
     MachineFailure,
-    /// A call on one node never returns. The node must say so and stop leading, and is restarted.
+    /// A call on one node never returns. The node must say so and step down, and is restarted.
     StuckCall,
     /// A node is added, as a voter or a learner.
     Add,

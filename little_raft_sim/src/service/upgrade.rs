@@ -136,8 +136,8 @@ impl Upgrade<'_> {
             } else if stage == Stage::Mixed && random.random_ratio(1, 4) {
                 events.push(Event::Restart);
             } else if let Some(call) = self.draw_call(stage, &mut random, &mut corpus) {
-                let longest = if random.random_ratio(1, 20) { 600_000_000 } else { 50_000 };
-                time += random.random_range(0..longest);
+                let max_step = if random.random_ratio(1, 20) { 600_000_000 } else { 50_000 };
+                time += random.random_range(0..max_step);
                 let steps = [Step::Timers { time }, Step::Call { call: call.clone(), time }];
                 // Its result may become an argument of the next call.
                 if coverage.run(&mut learning, &steps).is_ok()

@@ -1,4 +1,4 @@
-//! Clusters of processes, which can be killed, paused and cut off.
+//! Clusters of processes, which can be killed, paused and partitioned.
 
 use super::proxy::{Line, Lines, Proxy};
 use super::{TIMEOUT, eventually, send, try_send};
@@ -32,7 +32,7 @@ impl Processes {
         processes
     }
 
-    /// Starts a cluster whose nodes can be cut off from each other.
+    /// Starts a cluster whose nodes can be partitioned from each other.
     pub(crate) async fn start_with_proxies(nodes: usize, settings: &'static str) -> Processes {
         let mut processes = Processes::prepare(nodes, settings);
         for from in 0..nodes {
