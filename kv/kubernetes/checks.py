@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from urllib.parse import quote, urlsplit
 
 ENDPOINTS = [urlsplit(one if "://" in one else "http://" + one) for one in sys.argv[1].split(",")]
-AUTHORITY, CERTIFICATE, KEY = (os.environ.get("ETCDCTL_" + name) for name in ("CACERT", "CERT", "KEY"))
+CA, CERTIFICATE, KEY = (os.environ.get("ETCDCTL_" + name) for name in ("CACERT", "CERT", "KEY"))
 DIR = tempfile.mkdtemp(prefix="kubernetes-")
 PREFIX = "/check-" + secrets.token_hex(4)
 TOKEN = secrets.token_hex(16)
@@ -74,7 +74,7 @@ def start(name, *command):
 def ask_store(path, body=None, endpoint=ENDPOINTS[0], with_certificate=True):
     """Asks the store itself, by HTTP."""
     if endpoint.scheme == "https":
-        context = ssl.create_default_context(cafile=AUTHORITY)
+        context = ssl.create_default_context(cafile=CA)
         if CERTIFICATE and with_certificate:
             context.load_cert_chain(CERTIFICATE, KEY)
         connection = http.client.HTTPSConnection(endpoint.netloc, timeout=10, context=context)
@@ -142,7 +142,7 @@ class Api:
             json.dump({"apiVersion": "v1", "kind": "Config", "current-context": "it",
                        "clusters": [{"name": "it", "cluster": cluster}], "users": [{"name": "it", "user": {"token": TOKEN}}],
                        "contexts": [{"name": "it", "context": {"cluster": "it", "user": "it"}}]}, file)
-        files = {"cafile": AUTHORITY, "certfile": CERTIFICATE, "keyfile": KEY}
+        files = {"cafile": CA, "certfile": CERTIFICATE, "keyfile": KEY}
         self.process = start(
             name, "kube-apiserver", "--etcd-servers=" + ",".join(self.relay.urls), "--etcd-prefix=" + PREFIX,
             *(f"--etcd-{flag}={path}" for flag, path in files.items() if path),

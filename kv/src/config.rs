@@ -140,7 +140,7 @@ impl Default for Limits {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Tls {
-    /// The certificate of the authority that has signed those of the nodes.
+    /// The certificate of the CA that has signed those of the nodes.
     pub authority: PathBuf,
     /// The certificate of this node.
     pub certificate: PathBuf,
@@ -149,7 +149,7 @@ pub struct Tls {
     /// Whether clients are served with TLS, too.
     #[serde(default)]
     pub clients: bool,
-    /// Whether a client must show a certificate of the authority. Otherwise it may.
+    /// Whether a client must show a certificate of the CA. Otherwise it may.
     #[serde(default)]
     pub require_client_certificates: bool,
 }

@@ -35,7 +35,7 @@ pub(crate) struct Certificates {
 /// The contents of the files.
 #[derive(PartialEq, Eq)]
 struct Pem {
-    authority: Vec<u8>,
+    ca: Vec<u8>,
     certificate: Vec<u8>,
     key: Vec<u8>,
 }
@@ -44,7 +44,7 @@ struct Loaded {
     pem: Pem,
     for_clients: TlsAcceptor,
     for_peers: TlsAcceptor,
-    /// When the certificate expires, or its authority.
+    /// When the certificate expires, or its CA.
     expires_at: SystemTime,
 }
 
@@ -60,7 +60,7 @@ pub(crate) struct Subject {
     pub(crate) common_name: Option<String>,
     pub(crate) expires_at: SystemTime,
     /// It may be used by a server. Only such a certificate opens the port for other nodes, so a
-    /// client of the same authority cannot pretend to be one.
+    /// client of the same CA cannot pretend to be one.
     pub(crate) is_node: bool,
 }
 
@@ -111,7 +111,7 @@ impl Certificates {
     pub(crate) fn for_dialing(&self) -> ClientTlsConfig {
         let pem = &self.current().pem;
         ClientTlsConfig::new()
-            .ca_certificate(Certificate::from_pem(&pem.authority))
+            .ca_certificate(Certificate::from_pem(&pem.ca))
             .identity(Identity::from_pem(&pem.certificate, &pem.key))
     }
 
@@ -136,7 +136,7 @@ impl Certificates {
         } else if warned.of_expiry_at.is_none_or(|at| at.elapsed() > DAY) {
             warned.of_expiry_at = Some(Instant::now());
             log::warn!(
-                "the certificate {}, or its authority, expires in {} hours, and then no client or \
+                "the certificate {}, or its CA, expires in {} hours, and then no client or \
                  node can connect; replace the files, which needs no restart",
                 self.files.certificate.display(),
                 left.as_secs() / 3600
@@ -159,7 +159,7 @@ impl Pem {
     fn read(files: &Tls) -> io::Result<Pem> {
         let read = |path: &Path| std::fs::read(path).map_err(|error| unusable(path, error));
         Ok(Pem {
-            authority: read(&files.authority)?,
+            ca: read(&files.authority)?,
             certificate: read(&files.certificate)?,
             key: read(&files.key)?,
         })
@@ -170,11 +170,11 @@ impl Loaded {
     fn new(files: &Tls, pem: Pem) -> io::Result<Loaded> {
         let provider = Arc::new(default_provider());
         let mut roots = RootCertStore::empty();
-        let mut authority_expires_at = UNIX_EPOCH;
-        for root in parse_certificates(&files.authority, &pem.authority)? {
+        let mut ca_expires_at = UNIX_EPOCH;
+        for root in parse_certificates(&files.authority, &pem.ca)? {
             let subject =
                 Subject::read(&root).map_err(|error| unusable(&files.authority, error))?;
-            authority_expires_at = authority_expires_at.max(subject.expires_at);
+            ca_expires_at = ca_expires_at.max(subject.expires_at);
             roots.add(root).map_err(|error| unusable(&files.authority, error))?;
         }
         let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone());
@@ -213,7 +213,7 @@ impl Loaded {
             true => for_peers.clone(),
             false => acceptor(optional)?,
         };
-        let expires_at = subject.expires_at.min(authority_expires_at);
+        let expires_at = subject.expires_at.min(ca_expires_at);
         Ok(Loaded { pem, for_clients, for_peers, expires_at })
     }
 }

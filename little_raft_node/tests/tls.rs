@@ -22,20 +22,20 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use support::{Tickets, TicketsClient, keep_warnings, wait_for, warning_with};
 
-/// An authority, and the files with the certificates that it has signed.
-struct Authority {
+/// A CA, and the files with the certificates that it has signed.
+struct Ca {
     issuer: CertifiedIssuer<'static, KeyPair>,
     directory: tempfile::TempDir,
 }
 
-impl Authority {
-    fn new() -> Authority {
+impl Ca {
+    fn new() -> Ca {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
         let directory = tempfile::tempdir().unwrap();
         fs::write(directory.path().join("ca.pem"), issuer.pem()).unwrap();
-        Authority { issuer, directory }
+        Ca { issuer, directory }
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -92,10 +92,10 @@ impl Nodes {
 
 #[test]
 fn nodes_and_clients_with_certificates_work_together() {
-    let authority = Authority::new();
-    let tls = authority.tls("node");
+    let ca = Ca::new();
+    let tls = ca.tls("node");
     let nodes = Nodes::start(|node| node.tls(tls.clone()));
-    let client = authority.tls("client");
+    let client = ca.tls("client");
     let client = Client::connect_encrypted(client, nodes.addresses.values().cloned());
     let tickets = TicketsClient::with(client).with_timeout(Duration::from_secs(60));
     // Many bytes in both directions, and many calls at once.
@@ -113,36 +113,36 @@ fn nodes_and_clients_with_certificates_work_together() {
 
 #[test]
 fn a_client_without_a_good_certificate_gets_the_reason() {
-    let authority = Authority::new();
-    let tls = authority.tls("node");
+    let ca = Ca::new();
+    let tls = ca.tls("node");
     let nodes = Nodes::start(|node| node.tls(tls.clone()));
     let none = nodes.refusal(Client::connect);
     assert!(none.contains("the node uses TLS"), "{none}");
-    let foreign = Authority::new().tls("client");
+    let foreign = Ca::new().tls("client");
     let foreign = nodes.refusal(|address| Client::connect_encrypted(foreign.clone(), address));
-    assert!(foreign.contains("another authority has signed it"), "{foreign}");
+    assert!(foreign.contains("another CA has signed it"), "{foreign}");
     // A client with a good certificate still works.
-    let client = authority.tls("client");
+    let client = ca.tls("client");
     let client = Client::connect_encrypted(client, nodes.addresses.values().cloned());
     assert_eq!(TicketsClient::with(client).draw("a").wait(), Ok(1));
 }
 
 #[test]
 fn certificates_can_be_renewed_without_a_restart() {
-    let authority = Authority::new();
-    let tls = authority.tls("node");
+    let ca = Ca::new();
+    let tls = ca.tls("node");
     let nodes = Nodes::start(|node| node.tls(tls.clone()));
-    let successor = Authority::new();
+    let successor = Ca::new();
     let client = successor.tls("client");
     let client = |address| Client::connect_encrypted(client.clone(), address);
     let refusal = nodes.refusal(client);
-    assert!(refusal.contains("another authority has signed it"), "{refusal}");
+    assert!(refusal.contains("another CA has signed it"), "{refusal}");
     // The files change one after the other. A certificate without its key is not used.
     successor.sign("node", |_| {});
     for file in ["ca.pem", "node.pem", "node.key"] {
         let old = Client::connect_encrypted(tls.clone(), nodes.addresses.values().cloned());
         TicketsClient::with(old).draw("old").wait().unwrap();
-        fs::copy(successor.path(file), authority.path(file)).unwrap();
+        fs::copy(successor.path(file), ca.path(file)).unwrap();
     }
     let new = TicketsClient::with(client([nodes.addresses[&1].clone()]));
     assert_eq!(new.draw("new").wait(), Ok(4));
@@ -150,20 +150,20 @@ fn certificates_can_be_renewed_without_a_restart() {
 
 /// An encrypted connection to a node, with any certificate or none.
 fn connect(
-    nodes: &Nodes, authority: &Authority, certificate: Option<&str>,
+    nodes: &Nodes, ca: &Ca, certificate: Option<&str>,
 ) -> StreamOwned<ClientConnection, TcpStream> {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let mut roots = RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_file(authority.path("ca.pem")).unwrap()).unwrap();
+    roots.add(CertificateDer::from_pem_file(ca.path("ca.pem")).unwrap()).unwrap();
     let config = ClientConfig::builder_with_provider(provider);
     let config = config.with_safe_default_protocol_versions().unwrap();
     let config = config.with_root_certificates(roots);
     let config = match certificate {
         None => config.with_no_client_auth(),
         Some(name) => {
-            let certificate = authority.path(&format!("{name}.pem"));
+            let certificate = ca.path(&format!("{name}.pem"));
             let chain = vec![CertificateDer::from_pem_file(certificate).unwrap()];
-            let key = PrivateKeyDer::from_pem_file(authority.path(&format!("{name}.key"))).unwrap();
+            let key = PrivateKeyDer::from_pem_file(ca.path(&format!("{name}.key"))).unwrap();
             config.with_client_auth_cert(chain, key).unwrap()
         }
     };
@@ -175,16 +175,16 @@ fn connect(
 
 #[test]
 fn a_node_accepts_no_client_without_a_valid_certificate() {
-    let authority = Authority::new();
-    let tls = authority.tls("node");
+    let ca = Ca::new();
+    let tls = ca.tls("node");
     let nodes = Nodes::start(|node| node.tls(tls.clone()));
     let error = |certificate| {
-        let mut stream = connect(&nodes, &authority, certificate);
+        let mut stream = connect(&nodes, &ca, certificate);
         stream.read(&mut [0]).unwrap_err().to_string()
     };
     let none = error(None);
     assert!(none.contains("CertificateRequired"), "{none}");
-    authority.sign("old", |params| {
+    ca.sign("old", |params| {
         params.not_before = date_time_ymd(2001, 1, 1);
         params.not_after = date_time_ymd(2002, 1, 1);
     });
@@ -194,10 +194,10 @@ fn a_node_accepts_no_client_without_a_valid_certificate() {
 
 #[test]
 fn nodes_agree_on_keys_that_a_quantum_computer_cannot_find() {
-    let authority = Authority::new();
-    let tls = authority.tls("node");
+    let ca = Ca::new();
+    let tls = ca.tls("node");
     let nodes = Nodes::start(|node| node.tls(tls.clone()));
-    let mut accepted = connect(&nodes, &authority, Some("node"));
+    let mut accepted = connect(&nodes, &ca, Some("node"));
     accepted.conn.complete_io(&mut accepted.sock).unwrap();
     let group = accepted.conn.negotiated_key_exchange_group().unwrap();
     assert_eq!(group.name(), NamedGroup::X25519MLKEM768);
@@ -221,8 +221,8 @@ fn nodes_agree_on_keys_that_a_quantum_computer_cannot_find() {
 
 #[test]
 fn a_client_cannot_pretend_to_be_a_node() {
-    let authority = Authority::new();
-    let tls = authority.tls("node");
+    let ca = Ca::new();
+    let tls = ca.tls("node");
     let nodes = Nodes::start(|node| node.tls(tls.clone()));
     // Records the handshake that a node sends to another one.
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -233,9 +233,9 @@ fn a_client_cannot_pretend_to_be_a_node() {
     let length = listener.accept().unwrap().0.read(&mut handshake).unwrap();
     drop(node);
 
-    authority.sign("client", |_| {});
+    ca.sign("client", |_| {});
     for (certificate, is_answered) in [("client", false), ("node", true)] {
-        let mut stream = connect(&nodes, &authority, Some(certificate));
+        let mut stream = connect(&nodes, &ca, Some(certificate));
         stream.write_all(&handshake[..length]).unwrap();
         let answer = stream.read(&mut [0]);
         assert_eq!(matches!(answer, Ok(1)), is_answered, "{certificate}: {answer:?}");
@@ -245,36 +245,36 @@ fn a_client_cannot_pretend_to_be_a_node() {
 #[test]
 fn a_client_with_tls_gets_the_reason_if_a_node_has_none() {
     let nodes = Nodes::start(|node| node);
-    let client = Authority::new().tls("client");
+    let client = Ca::new().tls("client");
     let refusal = nodes.refusal(|address| Client::connect_encrypted(client.clone(), address));
     assert!(refusal.contains("does it use TLS?"), "{refusal}");
 }
 
 #[test]
 fn files_that_cannot_be_used_are_refused_with_the_reason() {
-    let authority = Authority::new();
-    authority.sign("old", |params| {
+    let ca = Ca::new();
+    ca.sign("old", |params| {
         params.not_before = date_time_ymd(2001, 1, 1);
         params.not_after = date_time_ymd(2002, 1, 1);
     });
     let error = |tls: std::io::Result<Tls>| tls.unwrap_err().to_string();
-    assert!(error(authority.open("old")).contains("it has expired"));
-    authority.sign("new", |params| params.not_before = date_time_ymd(3000, 1, 1));
-    assert!(error(authority.open("new")).contains("do the clocks agree"));
-    assert!(error(authority.open("missing")).contains("cannot read"));
+    assert!(error(ca.open("old")).contains("it has expired"));
+    ca.sign("new", |params| params.not_before = date_time_ymd(3000, 1, 1));
+    assert!(error(ca.open("new")).contains("do the clocks agree"));
+    assert!(error(ca.open("missing")).contains("cannot read"));
 
-    authority.sign("client", |_| {});
-    let ca = authority.path("ca.pem");
-    let certificate = authority.path("client.pem");
-    let other_key = error(Tls::open(&ca, &certificate, authority.path("old.key")));
+    ca.sign("client", |_| {});
+    let ca_file = ca.path("ca.pem");
+    let certificate = ca.path("client.pem");
+    let other_key = error(Tls::open(&ca_file, &certificate, ca.path("old.key")));
     assert!(other_key.contains("does not belong to"), "{other_key}");
-    let no_key = error(Tls::open(&ca, &certificate, &certificate));
+    let no_key = error(Tls::open(&ca_file, &certificate, &certificate));
     assert!(no_key.contains("has no private key"), "{no_key}");
-    let other = Authority::new();
-    let other = error(Tls::open(other.path("ca.pem"), &certificate, authority.path("client.key")));
-    assert!(other.contains("another authority has signed it"), "{other}");
+    let other = Ca::new();
+    let other = error(Tls::open(other.path("ca.pem"), &certificate, ca.path("client.key")));
+    assert!(other.contains("another CA has signed it"), "{other}");
 
-    let client = authority.open("client").unwrap();
+    let client = ca.open("client").unwrap();
     let directory = tempfile::tempdir().unwrap();
     let node = Node::<Tickets>::open(directory.path()).member(1, [(1, free_address())]);
     let error = node.tls(client).start().err().unwrap().to_string();
@@ -286,7 +286,7 @@ fn a_node_says_when_its_certificate_expires() {
     const DAY: u64 = 24 * 3600;
     keep_warnings();
     let prometheus = PrometheusBuilder::new().install_recorder().unwrap();
-    let authority = Authority::new();
+    let ca = Ca::new();
     for (seconds, warning) in [
         (31 * DAY, None),
         (29 * DAY, Some("in less than 29 days")),
@@ -295,11 +295,11 @@ fn a_node_says_when_its_certificate_expires() {
     ] {
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
         let end = date_time_ymd(1970, 1, 1) + since + Duration::from_secs(seconds);
-        authority.sign("node", |params| params.not_after = end);
+        ca.sign("node", |params| params.not_after = end);
         let directory = tempfile::tempdir().unwrap();
         // The nodes of other tests have other ids.
         let node = Node::<Tickets>::open(directory.path()).member(9, [(9, free_address())]);
-        let _node = node.tls(authority.open("node").unwrap()).start().unwrap();
+        let _node = node.tls(ca.open("node").unwrap()).start().unwrap();
         wait_for("the metric", || {
             let text = prometheus.render();
             let name = "little_raft_certificate_seconds_left{cluster=\"little-raft\",node=\"9\"} ";

@@ -35,7 +35,7 @@ pub(crate) enum Repeat {
 
 #[derive(Args)]
 pub(crate) struct TlsFiles {
-    /// Use TLS, and trust the nodes that this authority has certified
+    /// Use TLS, and trust the nodes that this CA has certified
     #[arg(long, env = "KV_CA", global = true, value_name = "FILE")]
     ca: Option<PathBuf>,
     /// Show this client certificate; its common name is the user
@@ -61,8 +61,8 @@ impl TlsFiles {
                 ));
             }
         };
-        let Some(authority) = &self.ca else { return Ok(None) };
-        let tls = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(read(authority)?));
+        let Some(ca) = &self.ca else { return Ok(None) };
+        let tls = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(read(ca)?));
         Ok(Some(match identity {
             Some(identity) => tls.identity(identity),
             None => tls,
@@ -205,7 +205,7 @@ fn is_refused(error: &(dyn Error + 'static)) -> bool {
 fn unreachable(node: &str, status: &Status) -> Failure {
     let message = format!(
         "no node can be reached ({node}: {}), and nothing was done; start one, or name others with \
-         --nodes or KV_NODES. If the cluster uses TLS, name its authority with --ca or KV_CA",
+         --nodes or KV_NODES. If the cluster uses TLS, name its CA with --ca or KV_CA",
         cause(status)
     );
     Failure::new(Kind::Unavailable, "unreachable", message)

@@ -100,7 +100,7 @@ pub(crate) fn init(init: Init) -> Result<(), Failure> {
         write_new(&file, &configuration(&init, &sha256(&token)), false)?;
     }
     let config = Config::load(&file).map_err(|error| Failure::usage(error.to_string()))?;
-    let authority = Authority::open(&init.dir, &config.cluster)?;
+    let ca = Ca::open(&init.dir, &config.cluster)?;
     let mut wanted = match &config.replicas {
         Some(replicas) => vec![Wanted::replicas(replicas)?],
         None => config.nodes.iter().map(Wanted::node).collect(),
@@ -111,7 +111,7 @@ pub(crate) fn init(init: Init) -> Result<(), Failure> {
     for certificate in wanted {
         if !init.dir.join(format!("{}.pem", certificate.file)).exists() {
             names.push(certificate.file);
-            authority.certify(certificate, &init.dir)?;
+            ca.certify(certificate, &init.dir)?;
         }
     }
     let dir = init.dir.display();
@@ -177,14 +177,14 @@ fn configuration(init: &Init, root_token_sha256: &str) -> String {
     text
 }
 
-/// The authority that signs the certificates of nodes and clients.
-struct Authority {
+/// The CA that signs the certificates of nodes and clients.
+struct Ca {
     issuer: Issuer<'static, KeyPair>,
 }
 
-impl Authority {
-    /// Opens the authority in a directory, or creates it.
-    fn open(dir: &Path, cluster: &str) -> Result<Authority, Failure> {
+impl Ca {
+    /// Opens the CA in a directory, or creates it.
+    fn open(dir: &Path, cluster: &str) -> Result<Ca, Failure> {
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
         params.distinguished_name.push(DnType::CommonName, format!("authority of {cluster}"));
@@ -193,7 +193,7 @@ impl Authority {
         let file = dir.join("ca.key");
         if file.exists() {
             let key = KeyPair::from_pem(&std::fs::read_to_string(file)?).map_err(failed)?;
-            return Ok(Authority { issuer: Issuer::new(params, key) });
+            return Ok(Ca { issuer: Issuer::new(params, key) });
         }
         if dir.join("ca.pem").exists() {
             let dir = dir.display();
@@ -205,7 +205,7 @@ impl Authority {
         write_new(&file, &key.serialize_pem(), true)?;
         let certificate = params.self_signed(&key).map_err(failed)?;
         write_new(&dir.join("ca.pem"), &certificate.pem(), false)?;
-        Ok(Authority { issuer: Issuer::new(params, key) })
+        Ok(Ca { issuer: Issuer::new(params, key) })
     }
 
     /// Writes a certificate and its key.

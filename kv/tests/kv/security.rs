@@ -21,16 +21,16 @@ use tokio::time::timeout;
 use tonic::Code;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 
-struct Authority {
+struct Ca {
     issuer: CertifiedIssuer<'static, KeyPair>,
 }
 
-impl Authority {
-    fn new() -> Authority {
+impl Ca {
+    fn new() -> Ca {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
-        Authority { issuer }
+        Ca { issuer }
     }
 
     /// Writes the files of a node, whose certificate expires when this year begins.
@@ -85,10 +85,10 @@ async fn start_with_tls(dir: &Path) -> Cluster {
 #[tokio::test]
 async fn a_certificate_is_required_and_names_the_user() {
     let dir = TempDir::new().unwrap();
-    let authority = Authority::new();
-    authority.write_node(dir.path(), 2200);
+    let ca = Ca::new();
+    ca.write_node(dir.path(), 2200);
     let cluster = start_with_tls(dir.path()).await;
-    let user = |name| authority.connect(cluster.address(0), name);
+    let user = |name| ca.connect(cluster.address(0), name);
     assert!(try_put(user(None)).await.is_err());
     assert_eq!(try_put(user(Some("ann"))).await, Ok(()));
 
@@ -99,7 +99,7 @@ async fn a_certificate_is_required_and_names_the_user() {
     assert_eq!(try_put(user(Some("ann"))).await, Err(Code::PermissionDenied));
     assert_eq!(try_put(user(Some("root"))).await, Ok(()));
 
-    let as_node = authority.connect(&cluster.config.nodes[0].raft, Some("root"));
+    let as_node = ca.connect(&cluster.config.nodes[0].raft, Some("root"));
     assert!(NodeClient::new(as_node).ping(Empty {}).await.is_err(), "a client is no node");
     cluster.end().await;
 }
@@ -107,7 +107,7 @@ async fn a_certificate_is_required_and_names_the_user() {
 #[tokio::test]
 async fn renewed_certificates_are_used_without_a_restart() {
     let dir = TempDir::new().unwrap();
-    let old = Authority::new();
+    let old = Ca::new();
     old.write_node(dir.path(), 2200);
     let cluster = start_with_tls(dir.path()).await;
     let years_left = async || {
@@ -120,7 +120,7 @@ async fn renewed_certificates_are_used_without_a_restart() {
     let open = old.connect(cluster.address(0), Some("ann"));
     try_put(open.clone()).await.unwrap();
 
-    let new = Authority::new();
+    let new = Ca::new();
     new.write_node(dir.path(), 2300);
     eventually("the metric follows", async || years_left().await > before + 99.0).await;
     try_put(new.connect(cluster.address(0), Some("ann"))).await.unwrap();

@@ -25,7 +25,7 @@ const CERTAINLY_EXPIRED: Duration = Duration::from_secs(253_402_300_800);
 
 /// The certificate of a node or of a client, for connections that are encrypted by TLS.
 ///
-/// Each side shows its certificate to the other, and accepts those that the same authority has
+/// Each side shows its certificate to the other, and accepts those that the same CA has
 /// signed. See the [guide](crate::guide::security) for how to make them.
 ///
 /// When the files change, new connections use the new ones.
@@ -314,9 +314,9 @@ fn reason(error: &Error) -> String {
                 CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
                     "it is not valid yet; do the clocks agree?"
                 }
-                // The latter if the other authority has the same name.
+                // The latter if the other CA has the same name.
                 CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-                    "another authority has signed it"
+                    "another CA has signed it"
                 }
                 CertificateError::NotValidForName
                 | CertificateError::NotValidForNameContext { .. } => {
@@ -330,7 +330,7 @@ fn reason(error: &Error) -> String {
             let error = match alert {
                 AlertDescription::CertificateExpired => "it has expired",
                 AlertDescription::UnknownCA | AlertDescription::DecryptError => {
-                    "another authority has signed it"
+                    "another CA has signed it"
                 }
                 AlertDescription::CertificateRequired => "there is none",
                 alert => return format!("the other side has ended the connection: {alert:?}"),
