@@ -11,21 +11,21 @@
 #
 # Needs micromamba, curl, and the ports 23792 and 23802. It exits with 1 if etcd behaves differently.
 set -euo pipefail
-folder=$(mktemp -d)
-trap 'kill $(jobs -p) 2> /dev/null || true; wait; rm -rf "$folder"' EXIT
-micromamba create --quiet --yes --root-prefix "$folder/cache" --prefix "$folder/etcd" --channel conda-forge etcd=3.4.16 > /dev/null
+dir=$(mktemp -d)
+trap 'kill $(jobs -p) 2> /dev/null || true; wait; rm -rf "$dir"' EXIT
+micromamba create --quiet --yes --root-prefix "$dir/cache" --prefix "$dir/etcd" --channel conda-forge etcd=3.4.16 > /dev/null
 address=http://127.0.0.1:23792
-"$folder/etcd/bin/etcd" --data-dir "$folder/data" --listen-client-urls $address --advertise-client-urls $address \
-    --listen-peer-urls http://127.0.0.1:23802 > "$folder/log" 2>&1 &
+"$dir/etcd/bin/etcd" --data-dir "$dir/data" --listen-client-urls $address --advertise-client-urls $address \
+    --listen-peer-urls http://127.0.0.1:23802 > "$dir/log" 2>&1 &
 
-ask() { "$folder/etcd/bin/etcdctl" --endpoints $address --command-timeout 30s "$@"; }
+ask() { "$dir/etcd/bin/etcdctl" --endpoints $address --command-timeout 30s "$@"; }
 post() { curl --silent --fail --max-time 30 --data "$2" "$address/v3/$1"; }
 election=$(printf boss | base64)
 
 # campaign NAME LEASE: returns when the candidate is in the queue. Its answer goes into a file.
 campaign() {
     post lease/grant "{\"ID\": $2, \"TTL\": 600}" > /dev/null
-    post election/campaign "{\"name\": \"$election\", \"lease\": $2, \"value\": \"$(printf "$1" | base64)\"}" > "$folder/$1" &
+    post election/campaign "{\"name\": \"$election\", \"lease\": $2, \"value\": \"$(printf "$1" | base64)\"}" > "$dir/$1" &
     until [ -n "$(ask get "boss/$2")" ]; do sleep 0.1; done
 }
 
@@ -36,11 +36,11 @@ second=$!
 campaign third 3
 third=$!
 ask lease revoke 2 > /dev/null
-post election/resign "$(sed 's/.*"leader"/{"leader"/' "$folder/first")" > /dev/null
+post election/resign "$(sed 's/.*"leader"/{"leader"/' "$dir/first")" > /dev/null
 wait $second
 wait $third
 for name in second third; do
-    grep --quiet '"leader"' "$folder/$name"
+    grep --quiet '"leader"' "$dir/$name"
     echo "$name is told that it leads"
 done
 leader=$(post election/leader "{\"name\": \"$election\"}" | sed 's/.*"value":"\([^"]*\)".*/\1/' | base64 --decode)

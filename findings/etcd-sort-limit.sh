@@ -11,14 +11,14 @@
 #
 # Needs micromamba, and the ports 23791 and 23801. It exits with 1 if etcd behaves differently.
 set -euo pipefail
-folder=$(mktemp -d)
-trap 'kill $(jobs -p) 2> /dev/null || true; wait; rm -rf "$folder"' EXIT
-micromamba create --quiet --yes --root-prefix "$folder/cache" --prefix "$folder/etcd" --channel conda-forge etcd=3.4.16 > /dev/null
+dir=$(mktemp -d)
+trap 'kill $(jobs -p) 2> /dev/null || true; wait; rm -rf "$dir"' EXIT
+micromamba create --quiet --yes --root-prefix "$dir/cache" --prefix "$dir/etcd" --channel conda-forge etcd=3.4.16 > /dev/null
 address=http://127.0.0.1:23791
-"$folder/etcd/bin/etcd" --data-dir "$folder/data" --listen-client-urls $address --advertise-client-urls $address \
-    --listen-peer-urls http://127.0.0.1:23801 > "$folder/log" 2>&1 &
+"$dir/etcd/bin/etcd" --data-dir "$dir/data" --listen-client-urls $address --advertise-client-urls $address \
+    --listen-peer-urls http://127.0.0.1:23801 > "$dir/log" 2>&1 &
 
-ask() { "$folder/etcd/bin/etcdctl" --endpoints $address --command-timeout 30s "$@"; }
+ask() { "$dir/etcd/bin/etcdctl" --endpoints $address --command-timeout 30s "$@"; }
 
 # expect KEYS OPTION…
 expect() {

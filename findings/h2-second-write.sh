@@ -13,10 +13,10 @@
 #
 # Needs Rust. It exits with 1 if the library behaves differently.
 set -euo pipefail
-folder=$(mktemp -d)
-trap 'rm -rf "$folder"' EXIT
-mkdir "$folder/src"
-cat > "$folder/Cargo.toml" <<'END'
+dir=$(mktemp -d)
+trap 'rm -rf "$dir"' EXIT
+mkdir "$dir/src"
+cat > "$dir/Cargo.toml" <<'END'
 [package]
 name = "finding"
 version = "0.0.0"
@@ -28,7 +28,7 @@ h2 = "=0.4.21"
 http = "=1.6.0"
 tokio = { version = "=1.54.2", features = ["io-util", "macros", "rt"] }
 END
-cat > "$folder/src/main.rs" <<'END'
+cat > "$dir/src/main.rs" <<'END'
 use bytes::Bytes;
 use http::{HeaderMap, Request, Response};
 use std::io::{IoSlice, Result};
@@ -80,7 +80,7 @@ async fn writes(is_vectored: bool, length: usize) -> usize {
     });
     let (mut client, connection) = h2::client::handshake(near).await.unwrap();
     tokio::spawn(connection);
-    // The first request also has the greetings, so the second one counts.
+    // The first request also has the handshake, so the second one counts.
     for _ in 0..2 {
         WRITES.store(0, SeqCst);
         let request = Request::get("http://server/").body(()).unwrap();
@@ -104,4 +104,4 @@ async fn main() -> ExitCode {
     if seen == [1, 2, 1, 1] { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 END
-cargo run --quiet --manifest-path "$folder/Cargo.toml"
+cargo run --quiet --manifest-path "$dir/Cargo.toml"

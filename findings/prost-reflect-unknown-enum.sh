@@ -11,9 +11,9 @@
 #
 # Needs Rust. It exits with 1 if the library behaves differently.
 set -euo pipefail
-folder=$(mktemp -d)
-trap 'rm -rf "$folder"' EXIT
-cd "$folder"
+dir=$(mktemp -d)
+trap 'rm -rf "$dir"' EXIT
+cd "$dir"
 mkdir src
 cat > Cargo.toml <<'END'
 [package]
@@ -51,7 +51,7 @@ fn read(pool: &DescriptorPool, is_strict: bool) -> Option<String> {
 }
 
 fn main() -> ExitCode {
-    let mut compiler = protox::Compiler::new(["."]).expect("a folder");
+    let mut compiler = protox::Compiler::new(["."]).expect("a directory");
     let files = compiler.open_file("compare.proto").expect("a protocol").encode_file_descriptor_set();
     let pool = DescriptorPool::decode(files.as_slice()).expect("a protocol");
     let strict = read(&pool, true).unwrap_or_default();

@@ -10,10 +10,10 @@
 #
 # Needs Rust. It exits with 1 if the libraries behave differently.
 set -euo pipefail
-folder=$(mktemp -d)
-trap 'rm -rf "$folder"' EXIT
-mkdir "$folder/src"
-cat > "$folder/Cargo.toml" <<'END'
+dir=$(mktemp -d)
+trap 'rm -rf "$dir"' EXIT
+mkdir "$dir/src"
+cat > "$dir/Cargo.toml" <<'END'
 [package]
 name = "finding"
 version = "0.0.0"
@@ -24,7 +24,7 @@ ron = "=0.12.1"
 serde = { version = "=1.0.229", features = ["derive"] }
 serde_json = "=1.0.154"
 END
-cat > "$folder/src/main.rs" <<'END'
+cat > "$dir/src/main.rs" <<'END'
 use serde::{Deserialize, Serialize};
 use std::process::ExitCode;
 
@@ -55,4 +55,4 @@ fn main() -> ExitCode {
     if is_as_seen { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 END
-cargo run --quiet --manifest-path "$folder/Cargo.toml"
+cargo run --quiet --manifest-path "$dir/Cargo.toml"

@@ -8,10 +8,10 @@
 #
 # Needs Rust and Linux. It exits with 1 if the library behaves differently.
 set -euo pipefail
-folder=$(mktemp -d)
-trap 'rm -rf "$folder"' EXIT
-mkdir "$folder/src"
-cat > "$folder/Cargo.toml" <<'END'
+dir=$(mktemp -d)
+trap 'rm -rf "$dir"' EXIT
+mkdir "$dir/src"
+cat > "$dir/Cargo.toml" <<'END'
 [package]
 name = "finding"
 version = "0.0.0"
@@ -22,7 +22,7 @@ chrono = "=0.4.46"
 libc = "0.2"
 timer = "=0.2.0"
 END
-cat > "$folder/src/main.rs" <<'END'
+cat > "$dir/src/main.rs" <<'END'
 use std::sync::atomic::{AtomicI64, AtomicU32, Ordering::SeqCst};
 use std::{sync::Arc, thread, time::Duration};
 
@@ -63,4 +63,4 @@ fn main() {
     std::process::exit(if is_as_described { 0 } else { 1 });
 }
 END
-cargo run --quiet --manifest-path "$folder/Cargo.toml"
+cargo run --quiet --manifest-path "$dir/Cargo.toml"

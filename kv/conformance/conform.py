@@ -91,7 +91,7 @@ class Names:
             value = sorted(value) if field == "keys" else value
             shown = [self.readable(v, field, message, over_http) for v in value]
             if field == "members":  # A cluster has any number of them, and each must look like etcd's.
-                return [member for place, member in enumerate(shown) if member not in shown[:place]]
+                return [member for index, member in enumerate(shown) if member not in shown[:index]]
             return [f"{len(shown)} times", shown[0]] if len(shown) > 9 and shown.count(shown[0]) == len(shown) else shown
         if isinstance(value, bytes):
             return self.from_bytes(value)
@@ -179,7 +179,7 @@ class Run:
         self.address, self.protocol = address, protocol
         self.channel = grpc.insecure_channel(address, options=[("grpc.max_receive_message_length", -1)])
         self.tokens, self.sends, self.ends = {}, {}, []
-        self.patience = TIMEOUT
+        self.reply_timeout = TIMEOUT
         self.answers = queue.Queue()
         self.names = Names(self.call("Range", {"key": "x"}, names=Names(0))["header"]["revision"])
 
@@ -260,10 +260,10 @@ class Run:
 
     def step(self, line, expected):
         """Does a step and returns the answers. `expected` is how many to wait for, None in a recording."""
-        patience = self.patience
+        reply_timeout = self.reply_timeout
         shown = []
         if match := re.fullmatch(r"wait (\d+)", line):
-            patience += int(match[1])
+            reply_timeout += int(match[1])
             if not expected:
                 time.sleep(int(match[1]))
         elif match := re.fullmatch(r"(POST|GET)(?:#(\w+))? (\S+) (.*)", line):
@@ -286,7 +286,7 @@ class Run:
         if expected == 0 and self.ends:
             time.sleep(0.2)  # a call that blocks must have arrived before the next step
         streamed = []
-        deadline = time.monotonic() + patience
+        deadline = time.monotonic() + reply_timeout
         while self.sends or self.ends:
             if expected is not None and len(shown) + len(streamed) >= expected:
                 break
@@ -294,7 +294,7 @@ class Run:
                 left = QUIET if expected is None else max(0, deadline - time.monotonic())
                 streamed += self.lines(*self.answers.get(timeout=left))
             except queue.Empty:
-                self.patience = QUIET  # after a missing answer, the rest of the scenario need not take long
+                self.reply_timeout = QUIET  # after a missing answer, the rest of the scenario need not take long
                 break
         watch = lambda line: (line.split()[0], int((re.search(r'"watch_id": "?(\d+)', line) or [0, 0])[1]))
         return shown + sorted(streamed, key=watch)

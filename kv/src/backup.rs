@@ -83,7 +83,7 @@ fn unpack(backup: &Path, dir: &Path) -> io::Result<NamedTempFile> {
 /// Verifies a backup, or the data directory of a node that does not run, without changing it.
 ///
 /// # Errors
-/// If it is damaged, is something else, or cannot be read.
+/// If it is corrupt, is not a backup, or cannot be read.
 pub fn inspect(path: &Path) -> io::Result<Inspection> {
     if path.is_dir() {
         return Ok(little_raft_node::inspect::<DurableStore>(path)?);
@@ -95,18 +95,18 @@ pub fn inspect(path: &Path) -> io::Result<Inspection> {
 /// Begins a new node with a backup, so that it can be started later.
 ///
 /// # Errors
-/// If the backup is damaged, or the node is not new.
+/// If the backup is corrupt, or the node is not new.
 pub fn restore_backup(config: &Config, name: &str, backup: &Path) -> io::Result<()> {
     let own = config.node(name).map_err(io::Error::other)?;
     if own.joining {
-        let problem = "it has `joining: true` in the configuration, so it gets its data from the cluster; \
+        let message = "it has `joining: true` in the configuration, so it gets its data from the cluster; \
                        restore the other nodes";
-        return Err(io::Error::other(problem));
+        return Err(io::Error::other(message));
     }
     let dir = config.data_directory.join(name);
     if dir.exists() {
-        let problem = format!("it is not new; move {} away first", dir.display());
-        return Err(io::Error::other(problem));
+        let message = format!("it is not new; move {} away first", dir.display());
+        return Err(io::Error::other(message));
     }
     let plain = unpack(backup, &config.data_directory)?;
     Ok(open(config, own).restore(plain.path()).init()?)

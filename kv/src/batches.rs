@@ -1,4 +1,4 @@
-//! Requests that travel together. A call is work for all nodes, however few requests it has.
+//! Requests that are batched. A call is work for all nodes, however few requests it has.
 //!
 //! A client that has got its answer often sends the next request at once. So after a call with many
 //! requests, the next one waits a little for as many. With few clients, or after a pause, nothing

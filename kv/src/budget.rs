@@ -271,8 +271,8 @@ impl RequestMemory {
                 if small_bytes + unread > budget.small_limit / 8 * 7 {
                     return Err(too_many_requests());
                 }
-                let place = self.account().unread_requests.try_acquire();
-                let _place = place.map_err(|_| too_many_requests())?;
+                let permit = self.account().unread_requests.try_acquire();
+                let _permit = permit.map_err(|_| too_many_requests())?;
                 let _unread = self.charge_small(unread);
                 budget.requests.charge_within(bytes, budget.max_wait).await?
             }

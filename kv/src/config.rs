@@ -379,8 +379,8 @@ fn without_location(text: String) -> String {
     }
 }
 
-fn refuse<T, R>(place: &Spanned<T>, reason: impl Into<String>) -> Result<R, ConfigError> {
-    let line = Some(place.referenced.line()).filter(|line| *line > 0);
+fn refuse<T, R>(spanned: &Spanned<T>, reason: impl Into<String>) -> Result<R, ConfigError> {
+    let line = Some(spanned.referenced.line()).filter(|line| *line > 0);
     Err(ConfigError { line, file: None, reason: reason.into() })
 }
 
@@ -404,18 +404,18 @@ fn is_address(address: &str) -> bool {
     !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0)
 }
 
-fn check_node(place: &Spanned<NodeConfig>) -> Result<(), ConfigError> {
-    let node = &place.value;
+fn check_node(spanned: &Spanned<NodeConfig>) -> Result<(), ConfigError> {
+    let node = &spanned.value;
     if !is_plain(&node.name) {
         let name = &node.name;
         return refuse(
-            place,
+            spanned,
             format!("{name:?} cannot be the name of a node; use letters, digits, - and _"),
         );
     }
     for address in [&node.raft, &node.http].into_iter().chain(&node.metrics) {
         if !is_address(address) {
-            return refuse(place, format!("{address:?} is not an address; write host:port"));
+            return refuse(spanned, format!("{address:?} is not an address; write host:port"));
         }
     }
     Ok(())
@@ -473,20 +473,23 @@ impl File {
     }
 
     fn list_founders(&mut self) -> Result<(), ConfigError> {
-        let Some(place) = &self.replicas else { return Ok(()) };
-        let replicas = &place.value;
+        let Some(spanned) = &self.replicas else { return Ok(()) };
+        let replicas = &spanned.value;
         if !self.nodes.value.is_empty() {
-            return refuse(place, "write either `nodes` or `replicas`");
+            return refuse(spanned, "write either `nodes` or `replicas`");
         }
         if !(1..=MAX_FOUNDERS).contains(&replicas.founders) {
-            return refuse(place, format!("founders must be from 1 to {MAX_FOUNDERS}, usually 3"));
+            return refuse(
+                spanned,
+                format!("founders must be from 1 to {MAX_FOUNDERS}, usually 3"),
+            );
         }
         if !replicas.raft.contains("{}") || !replicas.http.contains("{}") {
-            return refuse(place, "`raft` and `http` need {} for the number of the replica");
+            return refuse(spanned, "`raft` and `http` need {} for the number of the replica");
         }
         for ordinal in 0..replicas.founders {
             let node = replicas.node(&self.cluster.value, ordinal);
-            self.nodes.value.push(Spanned::new(node, place.referenced, place.defined));
+            self.nodes.value.push(Spanned::new(node, spanned.referenced, spanned.defined));
         }
         Ok(())
     }
@@ -497,9 +500,9 @@ impl File {
             return refuse(&self.nodes, reason);
         }
         let mut seen: HashMap<String, u64> = HashMap::new();
-        for place in &self.nodes.value {
-            let node = &place.value;
-            check_node(place)?;
+        for spanned in &self.nodes.value {
+            let node = &spanned.value;
+            check_node(spanned)?;
             let unique = [
                 format!("the name {}", node.name),
                 format!("the id {}", node.id),
@@ -507,9 +510,9 @@ impl File {
                 format!("the address {}", node.http),
             ];
             for value in unique {
-                if let Some(other) = seen.insert(value.clone(), place.referenced.line()) {
+                if let Some(other) = seen.insert(value.clone(), spanned.referenced.line()) {
                     let reason = format!("{value} is used already, on line {other}");
-                    return refuse(place, reason);
+                    return refuse(spanned, reason);
                 }
             }
         }

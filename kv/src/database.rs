@@ -1,6 +1,6 @@
 //! A running node with its store.
 //!
-//! Writes that arrive together are sent as one call. Reads that arrive together share one question
+//! Writes that arrive together are sent as one call. Reads that arrive together share one ReadIndex request
 //! to the leader, and are then answered from the store of this node. `batches` decides what
 //! "together" means.
 
@@ -386,7 +386,7 @@ impl Database {
         let _ = self.client.apply(vec![command], retention(&self.config)).await;
     }
 
-    /// Waits while an election may be underway. If there has been no leader for longer than that,
+    /// Waits while an election may be in progress. If there has been no leader for longer than that,
     /// clients learn at once that nothing was done, and can ask another node.
     async fn wait_for_leader(&self) -> Result<(), Failure> {
         let Role { leader, since, .. } = *self.role.borrow();
@@ -445,7 +445,7 @@ impl Database {
         tokio::task::spawn_blocking(move || node.backup(path)).await.map_err(io::Error::other)?
     }
 
-    /// Stops the node. If it leads, it hands the leadership over first.
+    /// Stops the node. If it leads, it transfers the leadership first.
     ///
     /// # Errors
     /// The reason, if the node had already failed.
@@ -554,7 +554,7 @@ async fn answer_writes(call: Call<Vec<Bytes>>, waiting: Vec<Write>, _permit: Own
 }
 
 /// Asks the leader how far it is, waits until this node is there, and gives its store to all reads
-/// that had arrived before the question.
+/// that had arrived before that request.
 async fn answer_reads(
     mut reads: Batches<Reply<Arc<Store>>>, client: DurableStoreClient, mut store: Stores,
     max_wait: Duration,

@@ -103,8 +103,8 @@ fn nodes_and_clients_with_certificates_work_together() {
     assert_eq!(tickets.draw(&owner).wait(), Ok(1));
     assert_eq!(tickets.owner(1).wait(), Ok(Some(owner)));
     let calls: Vec<_> = (0..500).map(|_| tickets.draw("a")).collect();
-    for (place, call) in calls.iter().enumerate() {
-        assert_eq!(call.wait(), Ok(place as u64 + 2));
+    for (index, call) in calls.iter().enumerate() {
+        assert_eq!(call.wait(), Ok(index as u64 + 2));
     }
     assert_eq!(nodes.nodes[1].client().count().wait(), Ok(501));
     assert_eq!(tickets.client().status().wait().unwrap().nodes.len(), 3);

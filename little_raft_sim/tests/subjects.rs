@@ -15,7 +15,7 @@ enum Bug {
     Nothing,
     /// The storage ignores every seventh fsync.
     LosesWrites,
-    /// The state machine does something else on replica 1.
+    /// The state machine diverges on replica 1.
     DependsOnReplica,
     /// The snapshot lacks a part of the state.
     ForgetsInSnapshots,

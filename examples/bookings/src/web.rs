@@ -41,19 +41,19 @@ pub async fn serve(bookings: BookingsClient, address: &str) -> io::Result<()> {
 
 type Bookings = State<BookingsClient>;
 
-async fn events(State(bookings): Bookings) -> Result<Json<BTreeMap<Uuid, Event>>, Problem> {
+async fn events(State(bookings): Bookings) -> Result<Json<BTreeMap<Uuid, Event>>, ApiError> {
     Ok(Json(bookings.events().await?))
 }
 
 async fn set_event(
     State(bookings): Bookings, Path(id): Path<Uuid>, Json(event): Json<Event>,
-) -> Result<(), Problem> {
+) -> Result<(), ApiError> {
     Ok(bookings.set_event(id, event).await?)
 }
 
 async fn seats(
     State(bookings): Bookings, Path(event): Path<Uuid>,
-) -> Result<Json<Vec<(u16, u16, Booking)>>, Problem> {
+) -> Result<Json<Vec<(u16, u16, Booking)>>, ApiError> {
     Ok(Json(bookings.bookings(event).await?))
 }
 
@@ -65,7 +65,7 @@ struct Hold {
 async fn hold(
     State(bookings): Bookings, Path(seat): Path<(Uuid, u16, u16)>, headers: HeaderMap,
     Json(Hold { customer }): Json<Hold>,
-) -> Result<Json<DateTime<Utc>>, Problem> {
+) -> Result<Json<DateTime<Utc>>, ApiError> {
     Ok(Json(once(&bookings, &headers).hold(seat, &customer).await??))
 }
 
@@ -78,7 +78,7 @@ struct Payment {
 async fn pay(
     State(bookings): Bookings, Path(seat): Path<(Uuid, u16, u16)>, headers: HeaderMap,
     Json(Payment { customer, amount }): Json<Payment>,
-) -> Result<(), Problem> {
+) -> Result<(), ApiError> {
     Ok(once(&bookings, &headers).pay(seat, &customer, amount).await??)
 }
 
@@ -92,35 +92,35 @@ fn once(bookings: &BookingsClient, headers: &HeaderMap) -> BookingsClient {
 }
 
 /// Why a request has no result.
-enum Problem {
+enum ApiError {
     Refused(Refusal),
     Failed(CallError),
 }
 
-impl From<Refusal> for Problem {
-    fn from(refusal: Refusal) -> Problem {
-        Problem::Refused(refusal)
+impl From<Refusal> for ApiError {
+    fn from(refusal: Refusal) -> ApiError {
+        ApiError::Refused(refusal)
     }
 }
 
-impl From<CallError> for Problem {
-    fn from(error: CallError) -> Problem {
-        Problem::Failed(error)
+impl From<CallError> for ApiError {
+    fn from(error: CallError) -> ApiError {
+        ApiError::Failed(error)
     }
 }
 
-impl IntoResponse for Problem {
+impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         match self {
-            Problem::Refused(refusal) => (StatusCode::CONFLICT, Json(refusal)).into_response(),
+            ApiError::Refused(refusal) => (StatusCode::CONFLICT, Json(refusal)).into_response(),
             // It may have been done or not. Whoever asks again with the same key learns that.
-            Problem::Failed(error @ (CallError::Unknown | CallError::NotDone(_))) => {
+            ApiError::Failed(error @ (CallError::Unknown | CallError::NotDone(_))) => {
                 (StatusCode::SERVICE_UNAVAILABLE, error.to_string()).into_response()
             }
-            Problem::Failed(error @ CallError::Invalid(_)) => {
+            ApiError::Failed(error @ CallError::Invalid(_)) => {
                 (StatusCode::UNPROCESSABLE_ENTITY, error.to_string()).into_response()
             }
-            Problem::Failed(error) => {
+            ApiError::Failed(error) => {
                 (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response()
             }
         }

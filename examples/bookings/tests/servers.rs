@@ -85,17 +85,17 @@ impl Servers {
         event
     }
 
-    fn signal(&self, place: usize, signal: &str) {
-        let pid = self.processes[&place].id().to_string();
+    fn signal(&self, index: usize, signal: &str) {
+        let pid = self.processes[&index].id().to_string();
         assert!(Command::new("kill").args([signal, &pid]).status().unwrap().success());
     }
 
-    fn start(&mut self, place: usize, version: u32) {
+    fn start(&mut self, index: usize, version: u32) {
         let nodes: Vec<_> = (1..).zip(&self.nodes).map(|(id, at)| format!("{id}={at}")).collect();
-        let directory: PathBuf = self.directory.path().join(place.to_string());
+        let directory: PathBuf = self.directory.path().join(index.to_string());
         let arguments = format!(
             "--id {} --data {} --nodes {}",
-            place + 1,
+            index + 1,
             directory.display(),
             nodes.join(",")
         );
@@ -109,14 +109,14 @@ impl Servers {
             command.args(arguments.split(' '));
             command
         };
-        command.envs(self.webhook.iter().map(|url| ("WEBHOOK", format!("{url}/{place}"))));
-        let process = command.env("HTTP", &self.http[place]).spawn().unwrap();
-        self.processes.insert(place, process);
+        command.envs(self.webhook.iter().map(|url| ("WEBHOOK", format!("{url}/{index}"))));
+        let process = command.env("HTTP", &self.http[index]).spawn().unwrap();
+        self.processes.insert(index, process);
     }
 
     /// Kills a server without a warning.
-    fn kill(&mut self, place: usize) {
-        let mut process = self.processes.remove(&place).unwrap();
+    fn kill(&mut self, index: usize) {
+        let mut process = self.processes.remove(&index).unwrap();
         process.kill().unwrap();
         process.wait().unwrap();
     }
@@ -124,9 +124,9 @@ impl Servers {
 
 impl Drop for Servers {
     fn drop(&mut self) {
-        for place in 0..SERVERS {
-            if self.processes.contains_key(&place) {
-                self.kill(place);
+        for index in 0..SERVERS {
+            if self.processes.contains_key(&index) {
+                self.kill(index);
             }
         }
     }
@@ -187,8 +187,8 @@ fn book(
 #[test]
 fn every_seat_is_sold_once_while_servers_are_killed_and_upgraded() {
     let mut servers = Servers::new(SERVERS);
-    for place in 0..SERVERS {
-        servers.start(place, 1);
+    for index in 0..SERVERS {
+        servers.start(index, 1);
     }
     let http = servers.http.clone();
     let event = servers.add_concert();
@@ -218,10 +218,10 @@ fn every_seat_is_sold_once_while_servers_are_killed_and_upgraded() {
         let mut is_selling = sell_more();
         // The second time, each server comes back with the new version.
         for version in [1, 2] {
-            for place in 0..SERVERS {
-                servers.kill(place);
+            for index in 0..SERVERS {
+                servers.kill(index);
                 is_selling &= sell_more();
-                servers.start(place, version);
+                servers.start(index, version);
                 is_selling &= sell_more();
             }
         }
@@ -293,7 +293,7 @@ fn a_server_answers_before_it_stops() {
 /// A request to the webhook that has no response yet.
 struct Delivery {
     /// The server that has sent it.
-    place: usize,
+    index: usize,
     token: usize,
     /// The number of the seat.
     number: u16,
@@ -313,8 +313,8 @@ impl Delivery {
         };
         let body = from.take(number_after("content-length: ")? as u64);
         let Confirmation { seat: (_, _, number), .. } = serde_json::from_reader(body).ok()?;
-        let place = number_after("post /")?;
-        Some(Delivery { place, token: number_after("fencing-token: ")?, number, connection })
+        let index = number_after("post /")?;
+        Some(Delivery { index, token: number_after("fencing-token: ")?, number, connection })
     }
 
     fn respond(mut self, status: u16) {
@@ -336,8 +336,8 @@ struct Webhook {
 impl Webhook {
     fn next(&mut self) -> Delivery {
         let delivery = self.deliveries.recv_timeout(Duration::from_secs(60)).expect("a delivery");
-        let sender = *self.senders.entry(delivery.token).or_insert(delivery.place);
-        assert_eq!(sender, delivery.place, "two servers have sent in one term");
+        let sender = *self.senders.entry(delivery.token).or_insert(delivery.index);
+        assert_eq!(sender, delivery.index, "two servers have sent in one term");
         delivery
     }
 
@@ -375,8 +375,8 @@ fn each_paid_seat_is_confirmed_and_a_deposed_leader_is_fenced_off() {
     let senders = BTreeMap::new();
     let confirmed = BTreeSet::new();
     let mut webhook = Webhook { deliveries, greatest_token: 0, senders, confirmed, fenced: 0 };
-    for place in 0..SERVERS {
-        servers.start(place, 2);
+    for index in 0..SERVERS {
+        servers.start(index, 2);
     }
     let event = servers.add_concert();
     let http = servers.http.clone();
@@ -394,7 +394,7 @@ fn each_paid_seat_is_confirmed_and_a_deposed_leader_is_fenced_off() {
     // The leader is paused between two confirmations. It goes on when another one has sent them.
     buy(1..6);
     let held = webhook.hold_leader();
-    let paused = held.place;
+    let paused = held.index;
     servers.signal(paused, "-STOP");
     webhook.serve_until(|webhook| webhook.confirmed.len() == 5);
     held.respond(200);
@@ -404,7 +404,7 @@ fn each_paid_seat_is_confirmed_and_a_deposed_leader_is_fenced_off() {
     // The leader is killed before it learns that a confirmation has arrived.
     buy(6..11);
     let held = webhook.hold_leader();
-    servers.kill(held.place);
+    servers.kill(held.index);
     webhook.serve_until(|webhook| webhook.confirmed == (1..11).collect());
     assert!(webhook.senders.len() >= 3, "{:?}", webhook.senders);
 }

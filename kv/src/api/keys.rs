@@ -126,7 +126,7 @@ impl Server {
         Ok(answer)
     }
 
-    /// The answer travels between the nodes, and must fit into the budget. So the command says how
+    /// The answer is sent between the nodes, and must fit into the budget. So the command says how
     /// large it may be. If that was too little, nothing is done, and it is proposed again.
     async fn write_transaction(
         &self, client: &Client, txn: TxnRequest,

@@ -125,7 +125,7 @@ impl Server {
     ) -> Result<(LeaderKey, i64), Status> {
         let client = client_of(&request)?;
         let LockRequest { name, mut lease } = request.into_inner();
-        let (tell_obtained, obtained) = oneshot::channel();
+        let (obtained_sender, obtained) = oneshot::channel();
         if lease == 0 {
             let grant = LeaseGrantRequest { ttl: OWN_TTL, id: 0 };
             lease = self.grant(&client, grant).await?.id;
@@ -137,7 +137,7 @@ impl Server {
         let mut place = entering.await.map_err(|_| Failure::Stopped)??;
         self.wait_for_turn(&place).await?;
         place.is_kept = true;
-        let _ = tell_obtained.send(());
+        let _ = obtained_sender.send(());
         let leader = LeaderKey { name, key: place.key.clone(), rev: place.created, lease };
         Ok((leader, place.asked))
     }

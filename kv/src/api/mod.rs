@@ -298,8 +298,8 @@ impl Server {
         }
     }
 
-    /// Carries out a change. The store checks the caller at the place of the change in the log. The
-    /// check here only keeps strangers out of the log.
+    /// Carries out a change. The store checks the caller at the log index of the change. The
+    /// check here only keeps unauthorized requests out of the log.
     async fn change(&self, client: &Client, action: Action) -> Result<Outcome, Status> {
         self.store_for_user(&client.caller).await?;
         let caller = Some(client.caller.clone());

@@ -122,7 +122,7 @@ impl Client {
     /// Calls a method of a service at one node after the other until one has answered, or time is
     /// up.
     pub(crate) async fn call<Q: Clone, A, S>(
-        &self, repeat: Repeat, question: Q, service: fn(Channel) -> S,
+        &self, repeat: Repeat, message: Q, service: fn(Channel) -> S,
         method: impl AsyncFn(&mut S, Request<Q>) -> Result<Response<A>, Status>,
     ) -> Result<A, Failure> {
         let deadline = Instant::now() + self.timeout;
@@ -144,7 +144,7 @@ impl Client {
                     Repeat::Yes => MIN_READ_TIMEOUT.max(left / (self.nodes.len() - asked) as u32),
                     Repeat::No => left + LAST_ANSWER,
                 };
-                let mut request = Request::new(question.clone());
+                let mut request = Request::new(message.clone());
                 if let Some(token) = &self.token {
                     request.metadata_mut().insert("token", token.clone());
                 }

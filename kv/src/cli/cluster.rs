@@ -258,7 +258,7 @@ pub(crate) async fn backup(client: &Client, output: Output, backup: Backup) -> R
         Failure::other(format!("{} cannot be written: {error}", backup.file.display()))
     };
     let cut = || {
-        let message = "the backup was cut off; begin again";
+        let message = "the backup is truncated; begin again";
         Failure::new(Kind::Unavailable, "backup_cut", message)
     };
     // The file appears when it is complete.

@@ -83,7 +83,7 @@ enum Command {
     /// Run a node
     #[command(
         after_help = "Ctrl-C, SIGTERM and SIGHUP stop the node. Before that, it answers the requests that \
-                            are underway, and hands the leadership over.\nRUST_LOG=debug logs more."
+                            are in flight, and transfers the leadership.\nRUST_LOG=debug logs more."
     )]
     Serve(serve::Serve),
     /// Write a configuration, certificates and a root token for a new cluster

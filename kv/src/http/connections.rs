@@ -94,7 +94,7 @@ impl Drop for Busy {
     }
 }
 
-/// Serves clients until `stop`, or until the node fails. Then it answers what is underway, and
+/// Serves clients until `stop`, or until the node fails. Then it answers what is in flight, and
 /// stops the node, which hands its leadership over first.
 ///
 /// # Errors

@@ -227,13 +227,13 @@ impl Messages {
             .use_proto_field_name(true)
             .skip_default_fields(true)
             .stringify_64_bit_integers(true);
-        let problem =
+        let internal =
             |error: String| Status::internal(format!("the answer cannot be written: {error}"));
         let message = DynamicMessage::decode(self.method.output(), message.as_ref())
-            .map_err(|error| problem(error.to_string()))?;
+            .map_err(|error| internal(error.to_string()))?;
         message
             .serialize_with_options(serde_json::value::Serializer, &options)
-            .map_err(|error| problem(error.to_string()))
+            .map_err(|error| internal(error.to_string()))
     }
 }
 

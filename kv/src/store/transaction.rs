@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 use std::ops::Bound;
 use tonic::Code;
 
-/// The answer to a write has at most so many bytes, because it travels between the nodes.
+/// The answer to a write has at most so many bytes, because it is sent between the nodes.
 const MAX_ANSWER: usize = 4 << 20;
 /// A write reads at most so many bytes beside its answer, because all other writes wait meanwhile.
 const MAX_READS: usize = 64 << 20;
@@ -28,7 +28,7 @@ const MAX_LISTS: usize = 10;
 
 const TOO_MANY: &str = "etcdserver: too many operations in txn request";
 
-/// A transaction after its compares were decided.
+/// A transaction after its compares were evaluated.
 struct Plan {
     succeeded: bool,
     steps: Vec<Step>,

@@ -56,7 +56,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const LINGER: Duration = Duration::from_secs(5);
 /// How often the round-trip time is measured.
 const PING_INTERVAL: Duration = Duration::from_secs(5);
-/// Bytes that may be underway in a connection.
+/// Bytes that may be in flight in a connection.
 const WINDOW: u32 = 8 << 20;
 /// How long another node may take to report its status.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -68,7 +68,7 @@ pub(crate) type ReportStatus = Arc<dyn Fn(Option<u64>) -> String + Send + Sync>;
 pub(crate) type RemoveMember =
     Box<dyn Fn(u64) -> BoxFuture<'static, Result<MembersResponse, Status>> + Send + Sync>;
 
-/// The connections to the other nodes. The thread of the node serves them between its turns, so
+/// The connections to the other nodes. The thread of the node serves them between its iterations, so
 /// that heartbeats do not wait for clients, and no message waits for another thread.
 pub(crate) struct GrpcTransport {
     own_id: NodeID,
@@ -200,11 +200,11 @@ impl GrpcTransport {
     ) -> io::Result<GrpcTransport> {
         let address = config.listen_address(&own.raft);
         let listener = std::net::TcpListener::bind(&address).map_err(|error| {
-            let problem = format!(
+            let message = format!(
                 "cannot listen at {address} for the other nodes: {error}; stop the program that uses the \
                  address, or change `raft` or `listen` in the configuration"
             );
-            io::Error::new(error.kind(), problem)
+            io::Error::new(error.kind(), message)
         })?;
         listener.set_nonblocking(true)?;
         let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
@@ -417,7 +417,7 @@ impl Transport for GrpcTransport {
         let Some(runtime) = &self.runtime else { return false };
         runtime.block_on(async {
             if self.node.is_none() {
-                // If too many files are open, the node waits by itself, and the next turn tries
+                // If too many files are open, the node waits by itself, and the next iteration tries
                 // again.
                 self.node = register(node).ok();
             }

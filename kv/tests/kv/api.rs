@@ -23,8 +23,8 @@ use tokio::time::{Instant, timeout};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Streaming};
 
-pub(crate) async fn connect(cluster: &Cluster, place: usize) -> Channel {
-    let endpoint = Endpoint::from_shared(format!("http://{}", cluster.address(place))).unwrap();
+pub(crate) async fn connect(cluster: &Cluster, index: usize) -> Channel {
+    let endpoint = Endpoint::from_shared(format!("http://{}", cluster.address(index))).unwrap();
     endpoint.connect().await.unwrap()
 }
 
@@ -112,9 +112,9 @@ async fn progress_comes_after_everything_that_it_promises() {
     for _ in 0..2000 {
         writer.put(put("a", 0)).await.unwrap();
     }
-    for place in 0..3 {
+    for index in 0..3 {
         // After this, the node has everything.
-        cluster.get(place, "/kv/a").await.ok();
+        cluster.get(index, "/kv/a").await.ok();
         let create = WatchCreateRequest {
             key: "a".into(),
             start_revision: 2,
@@ -122,7 +122,7 @@ async fn progress_comes_after_everything_that_it_promises() {
         };
         let requests =
             vec![RequestUnion::CreateRequest(create), RequestUnion::ProgressRequest(Empty {})];
-        let mut answers = watch(connect(&cluster, place).await, requests).await;
+        let mut answers = watch(connect(&cluster, index).await, requests).await;
         let mut seen = 1;
         loop {
             let answer = next(&mut answers).await;
@@ -167,12 +167,12 @@ async fn a_lease_outlasts_an_outage_that_is_longer_than_itself() {
     let lease = LeaseClient::new(node.clone()).lease_grant(lease).await.unwrap().into_inner().id;
     let granted = Instant::now();
     KvClient::new(node.clone()).put(put("a", lease)).await.unwrap();
-    for place in 0..3 {
-        cluster.kill(place).await;
+    for index in 0..3 {
+        cluster.kill(index).await;
     }
     tokio::time::sleep_until(granted + Duration::from_millis(3100)).await;
-    for place in 0..3 {
-        cluster.run(place).await;
+    for index in 0..3 {
+        cluster.run(index).await;
     }
     eventually("a write", async || cluster.put(0, "/kv/b", "").await.status == 200).await;
     // The order of the changes shows that the lease was still there after the outage.
@@ -203,15 +203,15 @@ async fn a_lock_without_a_lease_is_held_while_its_client_is_connected() {
     let id = found.kvs[0].lease;
     let mut least = i64::MAX;
     eventually("the node renews the lease", async || {
-        let question = LeaseTimeToLiveRequest { id, keys: false };
-        let answer = LeaseClient::new(other.clone()).lease_time_to_live(question).await.unwrap();
+        let query = LeaseTimeToLiveRequest { id, keys: false };
+        let answer = LeaseClient::new(other.clone()).lease_time_to_live(query).await.unwrap();
         let left = answer.into_inner().ttl;
         least = least.min(left);
         left > least
     })
     .await;
-    let question = LeaseTimeToLiveRequest { id: unused, keys: false };
-    let left = leases.lease_time_to_live(question).await.unwrap().into_inner().ttl;
+    let query = LeaseTimeToLiveRequest { id: unused, keys: false };
+    let left = leases.lease_time_to_live(query).await.unwrap().into_inner().ttl;
     assert!(left <= least + 1, "the lease of a lock that was given back was renewed: {left} s");
 
     // A client that does not wait any more leaves the queue.
@@ -337,9 +337,9 @@ async fn a_node_that_may_be_behind_does_not_decide_who_is_root() {
 async fn a_node_can_be_asked_to_remove_itself() {
     let cluster = Cluster::start(4).await;
     let leader = cluster.leader().await;
-    for (place, left) in [((leader + 1) % 4, 3), (leader, 2)] {
-        let change = json!({ "ID": place + 1 }).to_string();
-        let answer = cluster.post(place, "/v3/cluster/member/remove", &change).await.ok().json();
+    for (index, left) in [((leader + 1) % 4, 3), (leader, 2)] {
+        let change = json!({ "ID": index + 1 }).to_string();
+        let answer = cluster.post(index, "/v3/cluster/member/remove", &change).await.ok().json();
         assert_eq!(answer["members"].as_array().unwrap().len(), left, "{answer}");
     }
     cluster.end().await;

@@ -222,10 +222,10 @@ async fn members_come_and_go_and_a_backup_begins_a_new_cluster() {
 
     // Other machines, and one of the nodes that was not in the first configuration.
     let mut other = Processes::prepare(3, "");
-    for place in 0..3 {
-        other.write_config(place, 3);
-        let config = other.config(place);
-        let name = format!("node{}", place + 1);
+    for index in 0..3 {
+        other.write_config(index, 3);
+        let config = other.config(index);
+        let name = format!("node{}", index + 1);
         let restore = ["restore", backup, "--config", config.to_str().unwrap(), "--name", &name];
         let restored = run("", &restore);
         assert!(restored.code == 0 && restored.out.contains("has the data of"), "{restored:?}");
@@ -252,16 +252,16 @@ async fn the_configuration_of_init_works_without_changes() {
     // Other tests may use these ports.
     let file = format!("{dir}/cluster.yaml");
     let mut text = std::fs::read_to_string(&file).unwrap();
-    for place in 0..3 {
-        text = text.replace(&format!("127.0.0.1:{}", 7201 + place), &free_address());
-        text = text.replace(&format!("127.0.0.1:{}", 7101 + place), &cluster.raft[place]);
-        text = text.replace(&format!("127.0.0.1:{}", 2379 + place), &cluster.http[place]);
+    for index in 0..3 {
+        text = text.replace(&format!("127.0.0.1:{}", 7201 + index), &free_address());
+        text = text.replace(&format!("127.0.0.1:{}", 7101 + index), &cluster.raft[index]);
+        text = text.replace(&format!("127.0.0.1:{}", 2379 + index), &cluster.http[index]);
     }
     std::fs::write(&file, text).unwrap();
-    for place in 0..3 {
-        let name = format!("node{}", place + 1);
+    for index in 0..3 {
+        let name = format!("node{}", index + 1);
         let serve = ["serve", "--config", &file, "--name", &name];
-        cluster.children[place] =
+        cluster.children[index] =
             Some(program("").args(serve).stdout(Stdio::null()).spawn().unwrap());
     }
 

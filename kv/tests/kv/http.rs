@@ -12,8 +12,8 @@ async fn keys_are_written_and_read_at_any_node() {
     let cluster = Cluster::start(3).await;
     let written = cluster.put(0, "/kv/fruit", "apple").await.ok();
     assert_eq!((written.text().as_str(), written.header("etag")), ("{\"revision\":2}", "\"2\""));
-    for place in 0..3 {
-        let read = cluster.get(place, "/kv/fruit").await.ok();
+    for index in 0..3 {
+        let read = cluster.get(index, "/kv/fruit").await.ok();
         assert_eq!((read.text().as_str(), read.header("etag")), ("apple", "\"2\""));
     }
     cluster.delete(2, "/kv/fruit").await.ok();

@@ -212,8 +212,8 @@ impl Load {
         }
         let mut history = std::mem::take(&mut *self.shared.history.lock().unwrap());
         for (key, calls) in &mut history {
-            for place in 0..processes.http.len() {
-                if processes.children[place].is_none() {
+            for index in 0..processes.http.len() {
+                if processes.children[index].is_none() {
                     continue;
                 }
                 let get = Operation::Get(None);
@@ -221,7 +221,7 @@ impl Load {
                 eventually("the last read", async || {
                     let invoked = self.shared.started.elapsed().as_nanos() as u64;
                     let answer =
-                        try_send(&processes.http[place], "GET", &path, &[], "", CALL_TIMEOUT).await;
+                        try_send(&processes.http[index], "GET", &path, &[], "", CALL_TIMEOUT).await;
                     let Ok(answer) = answer else { return false };
                     let Outcome::Done(operation) = understand(&get, &answer) else { return false };
                     let returned = Some(self.shared.started.elapsed().as_nanos() as u64);
@@ -259,21 +259,21 @@ async fn cause_fault(processes: &mut Processes, random: &mut StdRng) {
     let pause = Duration::from_millis(random.random_range(200..1500));
     match random.random_range(0..14) {
         0..4 => {
-            for place in &victims {
-                processes.kill(*place);
+            for index in &victims {
+                processes.kill(*index);
             }
             sleep(pause).await;
-            for place in &victims {
-                processes.spawn(*place);
+            for index in &victims {
+                processes.spawn(*index);
             }
         }
         4..7 => {
-            for place in &victims {
-                processes.signal(*place, "-STOP");
+            for index in &victims {
+                processes.signal(*index, "-STOP");
             }
             sleep(pause).await;
-            for place in &victims {
-                processes.signal(*place, "-CONT");
+            for index in &victims {
+                processes.signal(*index, "-CONT");
             }
         }
         7..9 => {
@@ -288,11 +288,11 @@ async fn cause_fault(processes: &mut Processes, random: &mut StdRng) {
             processes.cut(&[], true);
         }
         _ => {
-            for place in 0..nodes {
-                processes.kill(place);
+            for index in 0..nodes {
+                processes.kill(index);
             }
-            for place in 0..nodes {
-                processes.spawn(place);
+            for index in 0..nodes {
+                processes.spawn(index);
             }
         }
     }
@@ -312,8 +312,8 @@ async fn a_cluster_stays_linearizable_under_faults() {
         sleep(Duration::from_millis(random.random_range(100..1000))).await;
         processes.check_alive();
     }
-    for place in 0..nodes {
-        processes.wait_until_writable(place).await;
+    for index in 0..nodes {
+        processes.wait_until_writable(index).await;
     }
     load.finish(&processes).await;
 }
@@ -360,14 +360,14 @@ async fn every_process_is_replaced_under_load() {
     let mut processes = Processes::start(3, SETTINGS).await;
     let load = Load::start(&processes, seed());
     for round in 0..3 {
-        let place = 3 + round;
+        let index = 3 + round;
         let id = 4 + round;
         processes.http.push(free_address());
         processes.raft.push(free_address());
         processes.children.push(None);
-        processes.write_config(place, 3);
-        processes.spawn(place);
-        let add = json!({ "ID": id, "peerURLs": [processes.raft[place]] }).to_string();
+        processes.write_config(index, 3);
+        processes.spawn(index);
+        let add = json!({ "ID": id, "peerURLs": [processes.raft[index]] }).to_string();
         let remove = json!({ "ID": round + 1 }).to_string();
         for (path, change) in [("add", add), ("remove", remove)] {
             let path = format!("/v3/cluster/member/{path}");
@@ -384,7 +384,7 @@ async fn every_process_is_replaced_under_load() {
         }
         *load.shared.http.lock().unwrap() = processes.http[round + 1..].to_vec();
         processes.kill(round);
-        processes.wait_until_writable(place).await;
+        processes.wait_until_writable(index).await;
     }
     load.finish(&processes).await;
 }
@@ -498,12 +498,12 @@ async fn change_members(processes: &Processes, arguments: &[&str]) {
 }
 
 /// Starts a node again with an empty disk, and waits until it says what to do.
-async fn wipe(processes: &mut Processes, place: usize, notice: &str) {
-    processes.kill(place);
-    let name = format!("node{}", place + 1);
+async fn wipe(processes: &mut Processes, index: usize, notice: &str) {
+    processes.kill(index);
+    let name = format!("node{}", index + 1);
     std::fs::remove_dir_all(processes.dir.path().join("data").join(name)).unwrap();
-    processes.spawn(place);
-    let http = &processes.http[place];
+    processes.spawn(index);
+    let http = &processes.http[index];
     eventually("the notice", async || {
         let answer = try_send(http, "GET", "/readyz", &[], "", CALL_TIMEOUT).await;
         answer.is_ok_and(|answer| answer.text().contains(notice))
@@ -528,9 +528,9 @@ async fn a_node_that_has_lost_its_disk_serves_nothing_until_it_is_added() {
 #[tokio::test]
 async fn a_node_that_has_founded_a_second_cluster_serves_nothing() {
     let mut processes = Processes::prepare(2, SETTINGS);
-    for place in 0..2 {
-        processes.write_config(place, 1);
-        processes.spawn(place);
+    for index in 0..2 {
+        processes.write_config(index, 1);
+        processes.spawn(index);
     }
     change_members(&processes, &["add", "node2", "--id", "2", "--raft", &processes.raft[1]]).await;
     wipe(&mut processes, 0, "has founded a cluster of its own").await;

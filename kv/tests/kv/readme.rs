@@ -62,28 +62,28 @@ fn the_commands_print_what_it_shows() {
     let child = Command::new(PROGRAM).arg("demo").stdout(Stdio::piped()).spawn().unwrap();
     let mut demo = Demo(child);
     let mut output = BufReader::new(demo.0.stdout.take().unwrap());
-    let mut greeting = String::new();
-    while !greeting.contains("Ctrl-C ends it") {
-        assert_ne!(output.read_line(&mut greeting).unwrap(), 0, "{greeting}");
+    let mut banner = String::new();
+    while !banner.contains("Ctrl-C ends it") {
+        assert_ne!(output.read_line(&mut banner).unwrap(), 0, "{banner}");
     }
     // If the usual ports are in use, the demo takes others, and says which.
     let address = Regex::new(r"127\.0\.0\.1:\d+").unwrap();
     let usual = ["127.0.0.1:2379", "127.0.0.1:2380", "127.0.0.1:2381"].map(str::to_string);
-    let export = greeting.lines().find(|line| line.contains("KV_NODES="));
+    let export = banner.lines().find(|line| line.contains("KV_NODES="));
     let actual: Vec<String> = match export {
         Some(line) => address.find_iter(line).map(|found| found.as_str().to_string()).collect(),
         None => usual.to_vec(),
     };
     let replace = |text: &str, from: &[String], to: &[String]| {
         let other = |found: &Captures| match from.iter().position(|address| *address == found[0]) {
-            Some(place) => to[place].clone(),
+            Some(index) => to[index].clone(),
             None => found[0].to_string(),
         };
         address.replace_all(text, other).into_owned()
     };
     let (first, shown) = commands.next().unwrap();
     assert_eq!(first, "cargo run --release -p kv -- demo");
-    compare(&first, &shown, &replace(&greeting, &actual, &usual));
+    compare(&first, &shown, &replace(&banner, &actual, &usual));
 
     let dir = Path::new(PROGRAM).parent().unwrap().display();
     let path = format!("{dir}:{}", std::env::var("PATH").unwrap());

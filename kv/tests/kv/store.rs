@@ -149,8 +149,8 @@ fn the_store_behaves_like_a_map_and_remembers_each_revision() {
             let mut operations = Vec::new();
             let mut has_changed = false;
             let first = random.below(5);
-            for place in 0..random.below(4) {
-                let key = format!("key{}", (first + place) % 5);
+            for index in 0..random.below(4) {
+                let key = format!("key{}", (first + index) % 5);
                 if random.below(3) == 0 {
                     has_changed |= map.remove(&key).is_some();
                     operations.push(delete_op(&key));
@@ -224,7 +224,7 @@ fn a_transaction_ends_as_soon_as_its_answer_is_too_large() {
     let steps = vec![put_op("b", "1", 0), reads(3), reads(3), put_op("c", "1", 99)];
     assert!(transact(&mut store, steps).unwrap_err().contains("too large"));
     assert!(store.get(b"b").is_none());
-    // This one changes nothing, but its answer travels between the nodes all the same.
+    // This one changes nothing, but its answer is sent between the nodes all the same.
     let steps = vec![delete_op("missing"), reads(5)];
     assert!(transact(&mut store, steps).unwrap_err().contains("too large"));
 }
@@ -241,7 +241,7 @@ fn a_transaction_whose_answer_exceeds_its_limit_is_not_done() {
 }
 
 #[test]
-fn a_token_is_checked_at_the_place_of_its_write_in_the_log() {
+fn a_token_is_checked_at_the_log_index_of_its_write() {
     let mut store = Replica::new();
     let root = |hash: &str| UserRecord {
         name: "root".into(),
@@ -462,8 +462,8 @@ fn a_corrupt_value_is_never_served_and_stops_the_node() {
     drop(durable);
     let file = dir.path().join("store.redb");
     let mut content = std::fs::read(&file).unwrap();
-    let place = content.windows(5).position(|word| word == b"brown").unwrap();
-    content[place] = b'c';
+    let index = content.windows(5).position(|word| word == b"brown").unwrap();
+    content[index] = b'c';
     std::fs::write(&file, content).unwrap();
 
     let mut store = Replica { durable: DurableStore::open(dir.path()).unwrap(), dir };

@@ -387,7 +387,7 @@ pub(crate) fn start_cluster(voters: usize, snapshot_delta: usize) -> Users {
     let config = Config {
         founders: (0..voters).collect(),
         heartbeat_timeout: HEARTBEAT * 2,
-        // On a busy machine, each step of an election waits for the processor.
+        // On a busy machine, each step of an election waits for the CPU.
         election_timeout_range: (ELECTION.0 * 3, ELECTION.1 * 3),
         snapshot_delta,
         call_timeout: DEADLINE,

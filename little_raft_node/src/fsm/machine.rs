@@ -165,7 +165,7 @@ impl<S: Service> Machine<S> {
         Err(Error::new(
             ErrorKind::Diverged,
             format!(
-                "`{method}` has returned something else on this node than on a quorum, at log index \
+                "`{method}` has returned a different result on this node than on a quorum, at log index \
                  {index}. If its program is a new version, start the previous one again. Otherwise \
                  `{method}` is not deterministic, or the state is corrupt: see \"Diverged\" in the \
                  runbook"

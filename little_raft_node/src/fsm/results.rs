@@ -30,7 +30,7 @@ struct CallResult {
     digest: u32,
 }
 
-/// A call that has returned something else on this node than on a quorum.
+/// A call that has returned a different result on this node than on a quorum.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Difference {
     pub(crate) index: Index,
@@ -121,8 +121,8 @@ mod tests {
     /// A node on which calls have returned this, one in each entry of the log.
     fn node(since: Index, digests: &[u64]) -> Results {
         let mut results = Results::starting_at(since);
-        for (place, digest) in digests.iter().enumerate() {
-            results.add(since + 1 + place, place, *digest);
+        for (index, digest) in digests.iter().enumerate() {
+            results.add(since + 1 + index, index, *digest);
         }
         results
     }

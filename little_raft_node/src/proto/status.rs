@@ -83,7 +83,7 @@ pub enum MemberState {
     Leader,
     /// It follows the leader. Only the leader knows how closely.
     Follower,
-    /// It gets data from the leader that it does not have yet. It has this much of it.
+    /// It is catching up with the leader, and has this much of the data.
     CatchingUp {
         /// From 0 to 99.
         percent: u8,

@@ -53,13 +53,13 @@ impl ApplyQueue {
             needs_ron: Arc::default(),
         };
         let thread = ApplyThread { jobs, is_stopping, dirs, snapshots, began, timeouts };
-        let (tell_opened, opened) = unbounded();
+        let (opened_sender, opened) = unbounded();
         let thread = spawn("apply", move || match without_panic(|| thread.open(open)) {
             Ok(mut fsm) => {
-                let _ = tell_opened.send(Ok(fsm.last()));
+                let _ = opened_sender.send(Ok(fsm.last()));
                 without_panic(|| thread.run(&mut *fsm)).unwrap_or_else(fail);
             }
-            Err(error) => drop(tell_opened.send(Err(error))),
+            Err(error) => drop(opened_sender.send(Err(error))),
         })?;
         let last = opened.recv().map_err(io::Error::other)??;
         Ok((queue, thread, last))

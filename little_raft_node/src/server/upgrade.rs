@@ -19,7 +19,7 @@ use little_raft::Term;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// The reason for a refusal may quote the arguments. It is cut off after this many characters.
+/// The reason for a refusal may quote the arguments. It is truncated after this many characters.
 const MAX_REASON: usize = 1000;
 
 /// What the server knows about the user's program.

@@ -17,9 +17,9 @@ use std::time::Duration;
 #[test]
 fn any_node_answers() {
     let cluster = Cluster::new(3, None);
-    for (place, address) in cluster.addresses.values().enumerate() {
+    for (index, address) in cluster.addresses.values().enumerate() {
         let tickets = TicketsClient::connect([address.clone()]);
-        let number = place as u64 + 1;
+        let number = index as u64 + 1;
         assert_eq!(tickets.draw("a").wait(), Ok(number));
         assert_eq!(tickets.owner(number).wait(), Ok(Some("a".into())));
         assert_eq!(tickets.owner(99).wait(), Ok(None));
@@ -190,7 +190,7 @@ fn calls_of_a_client_keep_their_order_while_leaders_change() {
 }
 
 #[test]
-fn calls_that_a_node_passes_on_keep_their_order_while_leaders_change() {
+fn calls_that_a_node_forwards_keep_their_order_while_leaders_change() {
     let mut cluster = Cluster::new(3, Some(MemoryNetwork::default()));
     let clients = [1, 2].map(|id| {
         cluster.halt(id);

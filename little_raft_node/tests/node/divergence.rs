@@ -1,4 +1,4 @@
-//! Nodes that do something else than the others.
+//! Nodes that diverge from the others.
 
 use crate::support::{error_of, wait_for};
 use little_raft_node::{Connect, Node, NodeID, replicated};
@@ -67,12 +67,12 @@ fn a_leader_that_diverges_from_a_quorum_stops() {
     assert_eq!(client.double(2).wait(), Ok(5));
     wait_for("end of the wrong node", || (!nodes[&wrong].is_running()).then_some(()));
     let error = nodes.remove(&wrong).unwrap().stop().unwrap_err().to_string();
-    assert!(error.contains("`double` has returned something else on this node"), "{error}");
+    assert!(error.contains("`double` has returned a different result on this node"), "{error}");
 
     let client = nodes.values().next().unwrap().client();
     assert_eq!(client.double(2).wait(), Ok(4));
     for node in nodes.values() {
-        let told = wait_for("farewell", || node.status().stopped.get(&wrong).cloned());
+        let told = wait_for("the shutdown notice", || node.status().stopped.get(&wrong).cloned());
         assert!(told.contains("`double`"), "{told}");
     }
     client.client().remove_node(wrong).wait().unwrap();
@@ -136,7 +136,7 @@ fn a_node_alone_compares_with_its_log() {
 
     let next = Node::<next_version::Calculator>::open(directory.path()).member(1, [(1, &address)]);
     let error = error_of(next.start()).to_string();
-    assert!(error.contains("`double` has returned something else"), "{error}");
+    assert!(error.contains("`double` has returned a different result"), "{error}");
 
     let node =
         Node::<Calculator>::open(directory.path()).member(1, [(1, &address)]).start().unwrap();

@@ -60,7 +60,7 @@ fn a_caller_can_wait_for_a_change_while_leaders_change() {
     let tickets = cluster.client();
     tickets.draw("a").wait().unwrap();
     assert_eq!(tickets.wait_for_owner(1).wait(), Ok("a".into()));
-    // Through each node, so that some calls are passed on to the leader.
+    // Through each node, so that some calls are forwarded to the leader.
     let mut calls = Vec::new();
     for address in cluster.addresses.values() {
         calls.push(TicketsClient::connect([address.clone()]).wait_for_owner(3));
@@ -319,12 +319,12 @@ fn a_file_that_is_corrupt_or_no_backup_is_refused() {
             Err(error) => error.to_string(),
         }
     };
-    for place in 0..good.len() {
+    for offset in 0..good.len() {
         let mut bad = good.clone();
-        bad[place] ^= 1;
+        bad[offset] ^= 1;
         let error = error(&bad);
-        let expected = if place < 26 { "is not a backup" } else { "is corrupt or incomplete" };
-        assert!(error.contains(expected), "byte {place}: {error}");
+        let expected = if offset < 26 { "is not a backup" } else { "is corrupt or incomplete" };
+        assert!(error.contains(expected), "byte {offset}: {error}");
     }
     for length in 0..good.len() {
         let error = error(&good[..length]);
@@ -385,7 +385,7 @@ fn all_nodes_are_replaced(network: Option<MemoryNetwork>) {
         cluster.nodes.insert(new, node);
         let client = tickets.client().with_timeout(Duration::from_secs(20));
         let added = client.add_node(new, address);
-        wait_for("the new node gets data", || {
+        wait_for("the new node catches up", || {
             (cluster.nodes[&new].status().committed > 0).then_some(())
         });
         // After a restart, it has to get the leader's address again.
@@ -767,16 +767,16 @@ fn requests_to_add_nodes_take_only_a_few_sockets() {
 fn a_reply_does_not_wait_until_the_state_has_nothing_to_do() {
     let cluster = Cluster::new(1, None);
     let node = &cluster.nodes[&1];
-    // These functions run in the thread of the state. Each holds it up until the test lets it go
+    // These functions run in the apply thread. Each holds it up until the test lets it go
     // on.
     let hold = || {
-        let (tell_held, is_held) = mpsc::channel();
+        let (held_sender, is_held) = mpsc::channel();
         let (go_on, may_go_on) = mpsc::channel::<()>();
         node.watch(move |tickets| {
             if tickets.latest == 0 {
                 return ControlFlow::Continue(());
             }
-            let _ = tell_held.send(());
+            let _ = held_sender.send(());
             // Like a slow method.
             thread::sleep(Duration::from_millis(20));
             let _ = may_go_on.recv();
@@ -798,10 +798,10 @@ fn entries_that_wait_for_the_apply_thread_do_not_count_as_applied() {
     let node = &cluster.nodes[&1];
     let client = cluster.client();
     client.draw("a").wait().unwrap();
-    let (tell_held, is_held) = mpsc::channel();
+    let (held_sender, is_held) = mpsc::channel();
     let (go_on, may_go_on) = mpsc::channel::<()>();
     node.watch(move |_| {
-        tell_held.send(()).unwrap();
+        held_sender.send(()).unwrap();
         let _ = may_go_on.recv();
         ControlFlow::Break(())
     });
@@ -832,16 +832,16 @@ fn stop_waits_for_the_apply_thread_and_drops_its_further_tasks() {
     let address = node.address().to_string();
     let has_ended = Arc::new(AtomicBool::new(false));
     let flag = has_ended.clone();
-    let (tell_begun, has_begun) = mpsc::channel();
-    let tell_next_begun = tell_begun.clone();
+    let (begun_sender, has_begun) = mpsc::channel();
+    let next_begun_sender = begun_sender.clone();
     node.watch(move |_| {
-        tell_begun.send(()).unwrap();
+        begun_sender.send(()).unwrap();
         outlast_node(&address, &flag);
         ControlFlow::Break(())
     });
     has_begun.recv().unwrap();
     node.watch(move |_| {
-        tell_next_begun.send(()).unwrap();
+        next_begun_sender.send(()).unwrap();
         ControlFlow::Break(())
     });
     node.stop().unwrap();
@@ -1253,8 +1253,8 @@ fn a_node_can_refuse_the_clients_of_other_programs() {
     assert_eq!(node.client().draw("a").wait(), Ok(1));
     let status = node.client().client().status().wait().unwrap();
     assert_eq!(status.nodes.keys().collect::<Vec<_>>(), [&1]);
-    let stranger = Client::connect([address]).with_timeout(Duration::from_millis(500));
-    let refused = TicketsClient::with(stranger).draw("b").wait();
+    let other_cluster = Client::connect([address]).with_timeout(Duration::from_millis(500));
+    let refused = TicketsClient::with(other_cluster).draw("b").wait();
     assert!(matches!(refused, Err(CallError::NotDone(_))), "{refused:?}");
     node.stop().unwrap();
 }
@@ -1387,7 +1387,7 @@ fn a_node_can_be_added_while_the_log_grows_fast() {
 }
 
 #[test]
-fn a_log_that_grows_fast_is_cut_soon() {
+fn a_log_that_grows_fast_is_compacted_soon() {
     let directory = tempfile::tempdir().unwrap();
     let node = Node::<Depot>::open(directory.path()).member(1, [(1, free_address())]);
     let node = node.without_determinism_check().start().unwrap();

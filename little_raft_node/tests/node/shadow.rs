@@ -1,4 +1,4 @@
-//! In debug builds, a node notices by itself that a method would do something else on another node.
+//! In debug builds, a node notices by itself that a method is not deterministic.
 
 #![cfg(debug_assertions)]
 

@@ -443,10 +443,10 @@ fn a_node_whose_rule_was_changed_by_mistake_stops() {
         servers.upgrade(leader, "three seats by mistake");
         assert!(!servers.processes.get_mut(&leader).unwrap().wait().unwrap().success());
         let errors = fs::read_to_string(servers.errors()).unwrap();
-        assert!(errors.contains("`hold` has returned something else on this node"), "{errors}");
+        assert!(errors.contains("`hold` has returned a different result on this node"), "{errors}");
         let status = servers.client.status().wait().unwrap();
         let told = status.best().unwrap().stopped.get(&leader).cloned().unwrap_or_default();
-        assert!(told.contains("`hold` has returned something else"), "{status}");
+        assert!(told.contains("`hold` has returned a different result"), "{status}");
 
         // With the right program it goes on.
         servers.start(leader, "two seats");

@@ -134,7 +134,7 @@ fn after_a_divergence_the_operator_goes_on_with_the_directory_that_is_trusted() 
     let cluster = Cluster::new();
     cluster.shell.run("touch wrong.2 wrong.3");
     cluster.queue.push(JOBS).wait().unwrap();
-    cluster.shell.wait_for_end(1, "`push` has returned something else");
+    cluster.shell.wait_for_end(1, "`push` has returned a different result");
     cluster.shell.kill(2);
     cluster.shell.kill(3);
     cluster.shell.run("rm wrong.*");

@@ -59,9 +59,9 @@ impl Cluster {
         change(&mut config);
         let nodes = config.nodes.iter().map(|_| None).collect();
         let mut cluster = Cluster { config, dir, nodes };
-        for place in 0..cluster.nodes.len() {
-            if !cluster.config.nodes[place].joining {
-                cluster.run(place).await;
+        for index in 0..cluster.nodes.len() {
+            if !cluster.config.nodes[index].joining {
+                cluster.run(index).await;
             }
         }
         eventually("a leader", async || {
@@ -73,26 +73,26 @@ impl Cluster {
     }
 
     /// Starts a node that does not run.
-    pub(crate) async fn run(&mut self, place: usize) {
-        let node = self.config.nodes[place].clone();
+    pub(crate) async fn run(&mut self, index: usize) {
+        let node = self.config.nodes[index].clone();
         let database = Database::start(self.config.clone(), &node.name).await.unwrap();
         let listener = TcpListener::bind(&node.http).await.unwrap();
         let (stop, stopped) = oneshot::channel();
         let stopped = async move { drop(stopped.await) };
         let serving = tokio::spawn(kv::http::serve(database.clone(), listener, stopped));
-        self.nodes[place] = Some(Running { database, stop, serving });
+        self.nodes[index] = Some(Running { database, stop, serving });
     }
 
     /// Stops a node, as a signal would.
-    pub(crate) async fn stop(&mut self, place: usize) {
-        let node = self.nodes[place].take().expect("the node runs");
+    pub(crate) async fn stop(&mut self, index: usize) {
+        let node = self.nodes[index].take().expect("the node runs");
         node.stop.send(()).unwrap();
         timeout(TIMEOUT, node.serving).await.expect("it stops in time").unwrap().unwrap();
     }
 
     /// Stops a node like a crash.
-    pub(crate) async fn kill(&mut self, place: usize) {
-        let node = self.nodes[place].take().expect("the node runs");
+    pub(crate) async fn kill(&mut self, index: usize) {
+        let node = self.nodes[index].take().expect("the node runs");
         node.serving.abort();
         let _ = node.serving.await;
         node.database.halt().await.unwrap();
@@ -100,32 +100,32 @@ impl Cluster {
 
     /// Ends everything at once.
     pub(crate) async fn end(mut self) {
-        for place in 0..self.nodes.len() {
-            if self.nodes[place].is_some() {
-                self.kill(place).await;
+        for index in 0..self.nodes.len() {
+            if self.nodes[index].is_some() {
+                self.kill(index).await;
             }
         }
     }
 
-    pub(crate) fn address(&self, place: usize) -> &str {
-        &self.config.nodes[place].http
+    pub(crate) fn address(&self, index: usize) -> &str {
+        &self.config.nodes[index].http
     }
 
     /// Where a node answers health checks without TLS.
-    pub(crate) fn monitoring(&self, place: usize) -> &str {
-        self.config.nodes[place].metrics.as_deref().unwrap_or(self.address(place))
+    pub(crate) fn monitoring(&self, index: usize) -> &str {
+        self.config.nodes[index].metrics.as_deref().unwrap_or(self.address(index))
     }
 
-    pub(crate) fn database(&self, place: usize) -> &Database {
-        &self.nodes[place].as_ref().expect("the node runs").database
+    pub(crate) fn database(&self, index: usize) -> &Database {
+        &self.nodes[index].as_ref().expect("the node runs").database
     }
 
-    /// The place of the leader.
+    /// The index of the leader.
     pub(crate) async fn leader(&self) -> usize {
         let mut leader = None;
-        let place = self.nodes.iter().position(Option::is_some).expect("a node runs");
+        let index = self.nodes.iter().position(Option::is_some).expect("a node runs");
         eventually("a leader", async || {
-            let name = self.get(place, "/readyz").await.json()["leader"].clone();
+            let name = self.get(index, "/readyz").await.json()["leader"].clone();
             leader = name.as_str().and_then(|name| name.strip_prefix("node")?.parse().ok());
             leader.is_some()
         })
@@ -133,20 +133,20 @@ impl Cluster {
         leader.unwrap_or(0_usize) - 1
     }
 
-    pub(crate) async fn get(&self, place: usize, path: &str) -> Answer {
-        send(self.address(place), "GET", path, &[], "").await
+    pub(crate) async fn get(&self, index: usize, path: &str) -> Answer {
+        send(self.address(index), "GET", path, &[], "").await
     }
 
-    pub(crate) async fn put(&self, place: usize, path: &str, value: &str) -> Answer {
-        send(self.address(place), "PUT", path, &[], value).await
+    pub(crate) async fn put(&self, index: usize, path: &str, value: &str) -> Answer {
+        send(self.address(index), "PUT", path, &[], value).await
     }
 
-    pub(crate) async fn delete(&self, place: usize, path: &str) -> Answer {
-        send(self.address(place), "DELETE", path, &[], "").await
+    pub(crate) async fn delete(&self, index: usize, path: &str) -> Answer {
+        send(self.address(index), "DELETE", path, &[], "").await
     }
 
-    pub(crate) async fn post(&self, place: usize, path: &str, body: &str) -> Answer {
-        send(self.address(place), "POST", path, &[], body).await
+    pub(crate) async fn post(&self, index: usize, path: &str, body: &str) -> Answer {
+        send(self.address(index), "POST", path, &[], body).await
     }
 }
 

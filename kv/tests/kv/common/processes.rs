@@ -18,7 +18,7 @@ pub(crate) struct Processes {
     pub(crate) http: Vec<String>,
     pub(crate) raft: Vec<String>,
     pub(crate) children: Vec<Option<Child>>,
-    /// From one node to another, by their places. There are none without proxies.
+    /// From one node to another, by their indices. There are none without proxies.
     pub(crate) lines: BTreeMap<(usize, usize), watch::Sender<Line>>,
     /// Further lines of the configuration.
     settings: &'static str,
@@ -66,19 +66,19 @@ impl Processes {
 
     pub(crate) async fn run(&mut self) {
         let nodes = self.http.len();
-        for place in 0..nodes {
-            self.write_config(place, nodes);
-            self.spawn(place);
+        for index in 0..nodes {
+            self.write_config(index, nodes);
+            self.spawn(index);
         }
         self.wait_until_writable(0).await;
     }
 
-    pub(crate) fn config(&self, place: usize) -> PathBuf {
-        self.dir.path().join(format!("node{}.yaml", place + 1))
+    pub(crate) fn config(&self, index: usize) -> PathBuf {
+        self.dir.path().join(format!("node{}.yaml", index + 1))
     }
 
-    /// Writes the configuration of a node. The nodes from a place on join later.
-    pub(crate) fn write_config(&self, place: usize, joining_from: usize) {
+    /// Writes the configuration of a node. The nodes from an index on join later.
+    pub(crate) fn write_config(&self, index: usize, joining_from: usize) {
         let mut text = format!("cluster: test\nlisten: 127.0.0.1\n{}nodes:\n", self.settings);
         for (other, (http, raft)) in self.http.iter().zip(&self.raft).enumerate() {
             let id = other + 1;
@@ -89,7 +89,7 @@ impl Processes {
                 "  - {{ name: node{id}, id: {id}, raft: '{raft}', http: '{http}', joining: {joining} }}"
             );
         }
-        std::fs::write(self.config(place), text).unwrap();
+        std::fs::write(self.config(index), text).unwrap();
     }
 
     pub(crate) fn addresses(&self) -> String {
@@ -105,43 +105,43 @@ impl Processes {
         }
     }
 
-    pub(crate) fn spawn(&mut self, place: usize) {
-        self.spawn_command(place, Command::new(env!("CARGO_BIN_EXE_kv")));
+    pub(crate) fn spawn(&mut self, index: usize) {
+        self.spawn_command(index, Command::new(env!("CARGO_BIN_EXE_kv")));
     }
 
     /// Starts a node from a shell that runs these commands before.
-    pub(crate) fn spawn_after(&mut self, place: usize, commands: &str) {
+    pub(crate) fn spawn_after(&mut self, index: usize, commands: &str) {
         let mut command = Command::new("bash");
         let script = format!("{commands}; exec \"$0\" \"$@\"");
         command.args(["-c", &script, env!("CARGO_BIN_EXE_kv")]);
-        self.spawn_command(place, command);
+        self.spawn_command(index, command);
     }
 
-    fn spawn_command(&mut self, place: usize, mut command: Command) {
-        let log = self.dir.path().join(format!("node{}.log", place + 1));
+    fn spawn_command(&mut self, index: usize, mut command: Command) {
+        let log = self.dir.path().join(format!("node{}.log", index + 1));
         let log = File::options().create(true).append(true).open(log).unwrap();
-        command.args(["serve", "--name", &format!("node{}", place + 1), "--config"]);
-        command.arg(self.config(place)).env("RUST_LOG", "info").stdin(Stdio::null());
+        command.args(["serve", "--name", &format!("node{}", index + 1), "--config"]);
+        command.arg(self.config(index)).env("RUST_LOG", "info").stdin(Stdio::null());
         let child = command.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
-        self.children[place] = Some(child);
+        self.children[index] = Some(child);
     }
 
-    pub(crate) fn signal(&self, place: usize, signal: &str) {
-        let Some(child) = &self.children[place] else { return };
+    pub(crate) fn signal(&self, index: usize, signal: &str) {
+        let Some(child) = &self.children[index] else { return };
         let status = Command::new("kill").args([signal, &child.id().to_string()]).status();
         assert!(status.unwrap().success(), "{signal}");
     }
 
-    pub(crate) fn kill(&mut self, place: usize) {
-        if let Some(mut child) = self.children[place].take() {
+    pub(crate) fn kill(&mut self, index: usize) {
+        if let Some(mut child) = self.children[index].take() {
             child.kill().unwrap();
             child.wait().unwrap();
         }
     }
 
     /// Waits until a process ends by itself, and returns its exit code.
-    pub(crate) fn wait(&mut self, place: usize) -> Option<i32> {
-        let mut child = self.children[place].take().expect("it runs");
+    pub(crate) fn wait(&mut self, index: usize) -> Option<i32> {
+        let mut child = self.children[index].take().expect("it runs");
         let started = Instant::now();
         loop {
             if let Some(status) = child.try_wait().unwrap() {
@@ -154,10 +154,10 @@ impl Processes {
 
     /// Fails if a node has ended by itself.
     pub(crate) fn check_alive(&mut self) {
-        for place in 0..self.children.len() {
-            let child = self.children[place].as_mut();
+        for index in 0..self.children.len() {
+            let child = self.children[index].as_mut();
             let ended = child.and_then(|child| child.try_wait().unwrap());
-            assert!(ended.is_none(), "node{} has ended: {ended:?}\n{}", place + 1, self.logs());
+            assert!(ended.is_none(), "node{} has ended: {ended:?}\n{}", index + 1, self.logs());
         }
     }
 
@@ -183,9 +183,9 @@ impl Processes {
     }
 
     /// Waits until a write at a node is done.
-    pub(crate) async fn wait_until_writable(&self, place: usize) {
-        let address = &self.http[place];
-        eventually(&format!("node{} takes writes", place + 1), async || {
+    pub(crate) async fn wait_until_writable(&self, index: usize) {
+        let address = &self.http[index];
+        eventually(&format!("node{} takes writes", index + 1), async || {
             let answer = try_send(address, "PUT", "/kv/ready", &[], "yes", TIMEOUT).await;
             answer.is_ok_and(|answer| answer.status == 200)
         })
@@ -195,8 +195,8 @@ impl Processes {
 
 impl Drop for Processes {
     fn drop(&mut self) {
-        for place in 0..self.children.len() {
-            self.kill(place);
+        for index in 0..self.children.len() {
+            self.kill(index);
         }
     }
 }
