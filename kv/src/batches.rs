@@ -1,6 +1,6 @@
 //! Requests that are batched. A call is work for all nodes, however few requests it has.
 //!
-//! A client that has got its answer often sends the next request at once. So after a call with many
+//! A client that has got its response often sends the next request at once. So after a call with many
 //! requests, the next one waits a little for as many. With few clients, or after a pause, nothing
 //! waits.
 

@@ -1,14 +1,14 @@
-//! The memory budget: what requests and answers may occupy, whatever clients do.
+//! The memory budget: what requests and responses may occupy, whatever clients do.
 //!
 //! | share | for | when it is full |
 //! | --- | --- | --- |
 //! | 1/8 | large requests, from their first bytes until they are answered | they wait |
 //! | 1/8 | writes, until they are applied or fail, even if the client has gone | they wait |
-//! | 1/4 | large answers, until they have left | they wait |
+//! | 1/4 | large responses, until they have left | they wait |
 //! | 1/4 | open requests, watches, small messages | the connection with the most is closed |
 //! | 1/4 | replication, in the node | writes wait |
 //!
-//! A request takes from these shares in the order requests, answers, writes, so waiting cannot
+//! A request takes from these shares in the order requests, responses, writes, so waiting cannot
 //! deadlock. While others wait for a share, connections that move their large messages too slowly
 //! are closed. Small messages never wait: health checks, most reads, and renewals of leases go on.
 
@@ -42,7 +42,7 @@ const MIN_RATE: f64 = 1_000_000.0;
 pub(crate) struct Budget {
     requests: Share,
     writes: Share,
-    answers: Share,
+    responses: Share,
     small_bytes: AtomicUsize,
     small_limit: usize,
     accounts: Mutex<Vec<Weak<Account>>>,
@@ -53,7 +53,7 @@ pub(crate) struct Budget {
 /// A part of the budget for which requests wait in order.
 struct Share {
     free: Arc<Semaphore>,
-    /// No charge takes more than this. So one huge answer is possible, and leaves capacity for others.
+    /// No charge takes more than this. So one huge response is possible, and leaves capacity for others.
     max_charge: u32,
     transfers: Mutex<Vec<Weak<Transfer>>>,
 }
@@ -88,11 +88,11 @@ pub(crate) struct SmallCharge {
 /// What one request has of the budget.
 pub(crate) struct RequestMemory {
     overhead: SmallCharge,
-    /// For the next frame of the answer.
-    answer: Mutex<Vec<Charge>>,
+    /// For the next frame of the response.
+    response: Mutex<Vec<Charge>>,
 }
 
-/// A part of an answer. It stays charged until the connection has written it.
+/// A part of a response. It stays charged until the connection has written it.
 struct ChargedFrame {
     data: Bytes,
     _large: Vec<Charge>,
@@ -120,7 +120,7 @@ impl Budget {
         Arc::new(Budget {
             requests: Share::new(bytes / 8),
             writes: Share::new(bytes / 8),
-            answers: Share::new(bytes / 4),
+            responses: Share::new(bytes / 4),
             small_bytes: AtomicUsize::new(0),
             small_limit: bytes / 4,
             accounts: Mutex::default(),
@@ -147,7 +147,7 @@ impl Budget {
     /// Evicts the connections that keep others waiting. Call this several times a second.
     pub(crate) fn evict_slow_connections(&self) {
         self.requests.evict_overdue("it sends a large request too slowly");
-        self.answers.evict_overdue("it reads a large answer too slowly");
+        self.responses.evict_overdue("it reads a large response too slowly");
     }
 
     /// An evicted connection stays the largest until it has ended, so no other one follows in vain.
@@ -156,7 +156,7 @@ impl Budget {
         let open = accounts.iter().filter_map(Weak::upgrade);
         let largest = open.max_by_key(|account| account.small_bytes.load(Ordering::Relaxed));
         if let Some(account) = largest {
-            account.evict("it has the most open requests, watches and unread answers");
+            account.evict("it has the most open requests, watches and unread responses");
         }
     }
 }
@@ -235,7 +235,7 @@ impl Account {
     }
 
     pub(crate) fn begin_request(self: &Arc<Self>) -> RequestMemory {
-        RequestMemory { overhead: self.charge_small(REQUEST_OVERHEAD), answer: Mutex::default() }
+        RequestMemory { overhead: self.charge_small(REQUEST_OVERHEAD), response: Mutex::default() }
     }
 }
 
@@ -293,29 +293,29 @@ impl RequestMemory {
         budget.writes.charge_within(bytes + REQUEST_OVERHEAD, budget.max_wait).await
     }
 
-    /// Waits until a write may have a large answer. Give the charge to [`Self::attach`] when the
-    /// answer is there.
-    pub(crate) async fn charge_answer(&self, bytes: usize) -> Result<Charge, Status> {
-        self.budget().answers.charge(bytes).await
+    /// Waits until a write may have a large response. Give the charge to [`Self::attach`] when the
+    /// response is there.
+    pub(crate) async fn charge_response(&self, bytes: usize) -> Result<Charge, Status> {
+        self.budget().responses.charge(bytes).await
     }
 
-    /// Lets the next frame of the answer carry a charge.
+    /// Lets the next frame of the response carry a charge.
     pub(crate) fn attach(&self, mut charge: Charge) {
-        self.budget().answers.begin_transfer(&mut charge, self.account(), Duration::ZERO);
-        lock(&self.answer).push(charge);
+        self.budget().responses.begin_transfer(&mut charge, self.account(), Duration::ZERO);
+        lock(&self.response).push(charge);
     }
 
-    /// Whether an answer of this size would not have to wait now.
-    pub(crate) fn has_capacity_for_answer(&self, bytes: usize) -> bool {
-        self.budget().answers.free.available_permits() >= bytes
+    /// Whether a response of this size would not have to wait now.
+    pub(crate) fn has_capacity_for_response(&self, bytes: usize) -> bool {
+        self.budget().responses.free.available_permits() >= bytes
     }
 
-    /// Builds the next message of the answer. If the budget has no capacity for its `size`, the message
+    /// Builds the next message of the response. If the budget has no capacity for its `size`, the message
     /// is dropped, and built again when there is.
-    pub(crate) async fn build_answer<T>(
+    pub(crate) async fn build_response<T>(
         &self, size: impl Fn(&T) -> usize, mut build: impl FnMut() -> Result<T, Status>,
     ) -> Result<T, Status> {
-        let answers = &self.budget().answers;
+        let responses = &self.budget().responses;
         let mut reserved: Option<Charge> = None;
         loop {
             let message = build()?;
@@ -325,7 +325,7 @@ impl RequestMemory {
             }
             let charge = match reserved.take() {
                 Some(charge) if charge.bytes >= bytes => Some(charge),
-                _ => answers.try_charge(bytes),
+                _ => responses.try_charge(bytes),
             };
             if let Some(charge) = charge {
                 self.attach(charge);
@@ -333,13 +333,13 @@ impl RequestMemory {
             }
             drop(message);
             // It may grow a little meanwhile.
-            reserved = Some(answers.charge(bytes + bytes / 8).await?);
+            reserved = Some(responses.charge(bytes + bytes / 8).await?);
         }
     }
 
     /// The same bytes, which stay charged as long as any part of them exists.
     pub(crate) fn charge_frame(&self, data: Bytes) -> Bytes {
-        let large = take(&mut *lock(&self.answer));
+        let large = take(&mut *lock(&self.response));
         let small = large.is_empty().then(|| self.charge_small(data.len()));
         Bytes::from_owner(ChargedFrame { data, _large: large, _small: small })
     }
@@ -365,26 +365,26 @@ mod tests {
         account.evicted().now_or_never().is_some()
     }
 
-    async fn answer(memory: &RequestMemory, bytes: usize) -> Bytes {
+    async fn respond(memory: &RequestMemory, bytes: usize) -> Bytes {
         let build = || Ok(Bytes::from(vec![0; bytes]));
-        memory.charge_frame(memory.build_answer(Bytes::len, build).await.unwrap())
+        memory.charge_frame(memory.build_response(Bytes::len, build).await.unwrap())
     }
 
     #[tokio::test(start_paused = true)]
-    async fn unread_answers_delay_only_large_ones_and_cost_their_connection() {
+    async fn unread_responses_delay_only_large_ones_and_cost_their_connection() {
         let budget = Budget::new(BYTES, TIMEOUT);
         let stalled = budget.open_account();
-        let first = answer(&stalled.begin_request(), BYTES / 10).await;
-        let second = answer(&stalled.begin_request(), BYTES / 10).await;
+        let first = respond(&stalled.begin_request(), BYTES / 10).await;
+        let second = respond(&stalled.begin_request(), BYTES / 10).await;
         advance(Duration::from_secs(60)).await;
         budget.evict_slow_connections();
         assert!(!is_evicted(&stalled), "nobody waits");
 
         let healthy = budget.open_account();
         let request = healthy.begin_request();
-        let mut large = pin!(answer(&request, BYTES / 10));
+        let mut large = pin!(respond(&request, BYTES / 10));
         assert!(large.as_mut().now_or_never().is_none());
-        assert!(answer(&request, SMALL).now_or_never().is_some());
+        assert!(respond(&request, SMALL).now_or_never().is_some());
         budget.evict_slow_connections();
         assert!(is_evicted(&stalled) && !is_evicted(&healthy));
         let unwritten_part = first.slice(..1);

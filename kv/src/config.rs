@@ -13,10 +13,10 @@ const ELECTION: [u64; 2] = [500, 1000];
 const REQUEST: u64 = 5000;
 const WATCH_PROGRESS: u64 = 5000;
 const HISTORY_SECONDS: u64 = 600;
-/// The release of etcd from which the answers in `conformance` were recorded.
+/// The release of etcd from which the responses in `conformance` were recorded.
 const ETCD_VERSION: &str = "3.5.30";
 const MAX_FOUNDERS: usize = 9;
-/// The least `memory_bytes`. Each share of the budget must hold the largest request or answer.
+/// The least `memory_bytes`. Each share of the budget must hold the largest request or response.
 const MIN_MEMORY: usize = 32 << 20;
 /// The greatest `transaction_bytes`. Larger messages are not read.
 pub(crate) const MAX_TRANSACTION: usize = 2 << 20;
@@ -118,7 +118,7 @@ pub struct Limits {
     pub transaction_bytes: usize,
     /// Compares of a transaction, and operations in each of its branches.
     pub transaction_steps: usize,
-    /// The memory budget: bytes that a node spends on requests, answers and replication.
+    /// The memory budget: bytes that a node spends on requests, responses and replication.
     pub memory_bytes: usize,
     /// Bytes for keys, values, leases and history. History gives way. When the others
     /// have this many, puts and new leases are refused.

@@ -10,7 +10,7 @@ use crate::config::{Config, NodeConfig};
 use crate::metrics::Metrics;
 use crate::proto::kv::caller::Credential;
 use crate::proto::kv::command::Action;
-use crate::proto::kv::outcome::Result as Answer;
+use crate::proto::kv::outcome::Result as CommandResult;
 use crate::proto::kv::{Caller, Command, NodeRecord, Outcome, UnstartedMember};
 use crate::store::{DurableStore, DurableStoreClient, Retention, Store};
 use crate::tls::Certificates;
@@ -64,7 +64,7 @@ pub struct Database {
     reads: mpsc::UnboundedSender<Reply<Arc<Store>>>,
 }
 
-/// Where a request waits for its answer.
+/// Where a request waits for its response.
 type Reply<T> = oneshot::Sender<Result<T, Failure>>;
 
 /// The latest store of this node. None until the state of the node is current.
@@ -128,7 +128,7 @@ impl Changes {
 /// A command that waits for its outcome.
 struct Write {
     command: Bytes,
-    answer_limit: usize,
+    response_limit: usize,
     outcome: Reply<Bytes>,
     /// It lasts until the call has ended, even if the client has gone.
     _charge: Option<Charge>,
@@ -147,7 +147,7 @@ impl Drop for Proposal<'_> {
     }
 }
 
-/// Why a request has no answer.
+/// Why a request has no response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Failure {
     /// There is no leader. Nothing was done.
@@ -212,7 +212,7 @@ impl Database {
         let renewals = start_writer(new_client(), &config);
         let (reads, new_reads) = mpsc::unbounded_channel();
         let max_wait = config.request_timeout;
-        tokio::spawn(answer_reads(
+        tokio::spawn(complete_reads(
             Batches::new(new_reads),
             client.clone(),
             store.clone(),
@@ -355,7 +355,7 @@ impl Database {
     /// See [`Failure`].
     pub(crate) async fn write(
         &self, command: &Command, charge: Option<Charge>,
-    ) -> Result<Answer, Failure> {
+    ) -> Result<CommandResult, Failure> {
         self.pending_proposals.increment(1);
         let mut proposal = Proposal { database: self, has_failed: true };
         let outcome = self.propose(command, charge).await;
@@ -363,16 +363,18 @@ impl Database {
         outcome
     }
 
-    async fn propose(&self, command: &Command, charge: Option<Charge>) -> Result<Answer, Failure> {
+    async fn propose(
+        &self, command: &Command, charge: Option<Charge>,
+    ) -> Result<CommandResult, Failure> {
         self.wait_for_leader().await?;
         let (reply, outcome) = oneshot::channel();
         let queue = match command.action {
             Some(Action::KeepAlive(_)) => &self.renewals,
             _ => &self.writes,
         };
-        let answer_limit = command.answer_limit as usize;
+        let response_limit = command.response_limit as usize;
         let command = command.encode_to_vec().into();
-        let _ = queue.send(Write { command, answer_limit, outcome: reply, _charge: charge });
+        let _ = queue.send(Write { command, response_limit, outcome: reply, _charge: charge });
         let outcome = outcome.await.unwrap_or(Err(Failure::Stopped))?;
         let outcome = Outcome::decode(outcome).map_err(|_| Failure::OutcomeUnknown)?;
         self.answered.fetch_max(outcome.position, Ordering::Relaxed);
@@ -481,7 +483,7 @@ pub(crate) fn open(config: &Config, own: &NodeConfig) -> NodeBuilder<DurableStor
 /// A command of the node itself, which may do everything.
 pub(crate) fn own_command(action: Action) -> Command {
     let caller = Caller { credential: Some(Credential::Root(true)), requires_user: false };
-    Command { caller: Some(caller), answer_limit: 0, action: Some(action) }
+    Command { caller: Some(caller), response_limit: 0, action: Some(action) }
 }
 
 fn retention(config: &Config) -> Retention {
@@ -513,8 +515,8 @@ async fn carry_out_writes(
         while size < MAX_BATCH
             && let Some(mut next) = writes.gathered.pop_front()
         {
-            size += next.command.len() + next.answer_limit;
-            result_bytes += next.answer_limit;
+            size += next.command.len() + next.response_limit;
+            result_bytes += next.response_limit;
             commands.push(take(&mut next.command));
             waiting.push(next);
         }
@@ -523,18 +525,20 @@ async fn carry_out_writes(
         let requests = commands.len();
         let began = Instant::now();
         let call = client.apply(commands, retention);
-        let answering = tokio::spawn(answer_writes(call, waiting, permit));
+        let completing = tokio::spawn(complete_writes(call, waiting, permit));
         // With many clients, what arrives meanwhile goes into the next call. Few clients are faster
         // if their calls overlap, and so are full calls.
         if (MANY..ENOUGH).contains(&requests) && size < MAX_BATCH {
-            let _ = timeout(MAX_WAIT, answering).await;
+            let _ = timeout(MAX_WAIT, completing).await;
         }
         writes.count_call(began, requests);
     }
 }
 
 /// Gives each write of a call its outcome.
-async fn answer_writes(call: Call<Vec<Bytes>>, waiting: Vec<Write>, _permit: OwnedSemaphorePermit) {
+async fn complete_writes(
+    call: Call<Vec<Bytes>>, waiting: Vec<Write>, _permit: OwnedSemaphorePermit,
+) {
     match call.await {
         Ok(outcomes) => {
             for (writer, outcome) in waiting.into_iter().zip(outcomes) {
@@ -555,7 +559,7 @@ async fn answer_writes(call: Call<Vec<Bytes>>, waiting: Vec<Write>, _permit: Own
 
 /// Asks the leader how far it is, waits until this node is there, and gives its store to all reads
 /// that had arrived before that request.
-async fn answer_reads(
+async fn complete_reads(
     mut reads: Batches<Reply<Arc<Store>>>, client: DurableStoreClient, mut store: Stores,
     max_wait: Duration,
 ) {

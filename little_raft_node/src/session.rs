@@ -25,11 +25,11 @@ const MAX_LATER_CALLS: u64 = 10_000;
 const OPEN: u64 = 0;
 
 /// How a call has ended.
-pub type Outcome = Result<Answer, CallError>;
+pub type Outcome = Result<Response, CallError>;
 
 /// What a call has returned.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Answer {
+pub struct Response {
     /// The bytes of its result.
     pub result: Vec<u8>,
     /// The log index of the state that has answered. 0 if no state has.
@@ -433,7 +433,7 @@ impl<T: Clone> Session<T> {
             call.possible_effects = call.possible_effects.saturating_sub(1);
         }
         let outcome = match code {
-            Code::Done => Ok(Answer { result: body.to_vec(), index }),
+            Code::Done => Ok(Response { result: body.to_vec(), index }),
             Code::Refused if is_admin && call.possible_effects > 0 => {
                 call.obstacle = Some(Obstacle { code, since: now, reason: reason() });
                 return self.time_out(tag);

@@ -4,7 +4,7 @@
 //! itself, and the store has only its SHA-256. So every node can check a token, it ends when the
 //! password changes, and neither the log nor a backup lets its reader log in.
 
-use crate::api::{Answer, Client, Server, client_of, run_blocking};
+use crate::api::{Client, RpcResult, Server, client_of, run_blocking};
 use crate::database::own_command;
 use crate::proto::etcdserverpb::auth_server::Auth;
 use crate::proto::etcdserverpb::{
@@ -134,7 +134,7 @@ impl Server {
     /// Makes a change of the users or roles.
     async fn manage<T>(
         &self, request: Request<T>, action: impl FnOnce(T) -> Action,
-    ) -> Answer<Done> {
+    ) -> RpcResult<Done> {
         let client = client_of(&request)?;
         self.change_only(&client, action(request.into_inner())).await
     }
@@ -142,15 +142,15 @@ impl Server {
 
 #[tonic::async_trait]
 impl Auth for Arc<Server> {
-    async fn auth_enable(&self, request: Request<Empty>) -> Answer<Done> {
+    async fn auth_enable(&self, request: Request<Empty>) -> RpcResult<Done> {
         self.manage(request, |_| Action::EnableAccess(true)).await
     }
 
-    async fn auth_disable(&self, request: Request<Empty>) -> Answer<Done> {
+    async fn auth_disable(&self, request: Request<Empty>) -> RpcResult<Done> {
         self.manage(request, |_| Action::EnableAccess(false)).await
     }
 
-    async fn auth_status(&self, request: Request<Empty>) -> Answer<AuthStatusResponse> {
+    async fn auth_status(&self, request: Request<Empty>) -> RpcResult<AuthStatusResponse> {
         let caller = &client_of(&request)?.caller;
         let store = self.store_for_root(caller).await?;
         Ok(Response::new(AuthStatusResponse {
@@ -161,7 +161,7 @@ impl Auth for Arc<Server> {
         }))
     }
 
-    async fn authenticate(&self, request: Request<User>) -> Answer<AuthenticateResponse> {
+    async fn authenticate(&self, request: Request<User>) -> RpcResult<AuthenticateResponse> {
         let client = client_of(&request)?;
         let User { name, password, .. } = request.into_inner();
         let store = self.database.read().await?;
@@ -189,7 +189,7 @@ impl Auth for Arc<Server> {
         Ok(Response::new(AuthenticateResponse { header, token }))
     }
 
-    async fn user_add(&self, request: Request<User>) -> Answer<Done> {
+    async fn user_add(&self, request: Request<User>) -> RpcResult<Done> {
         let client = client_of(&request)?;
         let User { name, password, options, hashed_password } = request.into_inner();
         let password_hash = match options.is_some_and(|options| options.no_password) {
@@ -200,7 +200,7 @@ impl Auth for Arc<Server> {
         self.change_only(&client, Action::AddUser(user)).await
     }
 
-    async fn user_get(&self, request: Request<User>) -> Answer<RolesResponse> {
+    async fn user_get(&self, request: Request<User>) -> RpcResult<RolesResponse> {
         let client = client_of(&request)?;
         let name = &request.get_ref().name;
         let store = self.database.read().await?;
@@ -213,17 +213,19 @@ impl Auth for Arc<Server> {
         Ok(Response::new(RolesResponse { header, roles: user.roles.clone() }))
     }
 
-    async fn user_list(&self, request: Request<Empty>) -> Answer<UsersResponse> {
+    async fn user_list(&self, request: Request<Empty>) -> RpcResult<UsersResponse> {
         let store = self.store_for_root(&client_of(&request)?.caller).await?;
         let users = store.access().users.keys().cloned().collect();
         Ok(Response::new(UsersResponse { header: self.header(store.revision()), users }))
     }
 
-    async fn user_delete(&self, request: Request<User>) -> Answer<Done> {
+    async fn user_delete(&self, request: Request<User>) -> RpcResult<Done> {
         self.manage(request, |user| Action::DeleteUser(user.name)).await
     }
 
-    async fn user_change_password(&self, request: Request<ChangePasswordRequest>) -> Answer<Done> {
+    async fn user_change_password(
+        &self, request: Request<ChangePasswordRequest>,
+    ) -> RpcResult<Done> {
         let client = client_of(&request)?;
         let ChangePasswordRequest { name, password, hashed_password } = request.into_inner();
         let password_hash = self.hash_password(&client, password, &hashed_password).await?;
@@ -231,22 +233,22 @@ impl Auth for Arc<Server> {
         self.change_only(&client, Action::ChangePassword(user)).await
     }
 
-    async fn user_grant_role(&self, request: Request<UserRole>) -> Answer<Done> {
+    async fn user_grant_role(&self, request: Request<UserRole>) -> RpcResult<Done> {
         self.manage(request, Action::GrantRole).await
     }
 
-    async fn user_revoke_role(&self, request: Request<UserRevokeRoleRequest>) -> Answer<Done> {
+    async fn user_revoke_role(&self, request: Request<UserRevokeRoleRequest>) -> RpcResult<Done> {
         let action = |UserRevokeRoleRequest { name, role }| {
             Action::RevokeRole(UserRole { user: name, role })
         };
         self.manage(request, action).await
     }
 
-    async fn role_add(&self, request: Request<Role>) -> Answer<Done> {
+    async fn role_add(&self, request: Request<Role>) -> RpcResult<Done> {
         self.manage(request, |role| Action::AddRole(role.name)).await
     }
 
-    async fn role_get(&self, request: Request<RoleName>) -> Answer<RoleGetResponse> {
+    async fn role_get(&self, request: Request<RoleName>) -> RpcResult<RoleGetResponse> {
         let client = client_of(&request)?;
         let role = &request.get_ref().role;
         let store = self.database.read().await?;
@@ -258,25 +260,25 @@ impl Auth for Arc<Server> {
         Ok(Response::new(RoleGetResponse { header: self.header(store.revision()), perm }))
     }
 
-    async fn role_list(&self, request: Request<Empty>) -> Answer<RolesResponse> {
+    async fn role_list(&self, request: Request<Empty>) -> RpcResult<RolesResponse> {
         let store = self.store_for_root(&client_of(&request)?.caller).await?;
         let roles = store.access().roles.keys().cloned().collect();
         Ok(Response::new(RolesResponse { header: self.header(store.revision()), roles }))
     }
 
-    async fn role_delete(&self, request: Request<RoleName>) -> Answer<Done> {
+    async fn role_delete(&self, request: Request<RoleName>) -> RpcResult<Done> {
         self.manage(request, |role| Action::DeleteRole(role.role)).await
     }
 
     async fn role_grant_permission(
         &self, request: Request<GrantPermissionRequest>,
-    ) -> Answer<Done> {
+    ) -> RpcResult<Done> {
         self.manage(request, Action::GrantPermission).await
     }
 
     async fn role_revoke_permission(
         &self, request: Request<RevokePermissionRequest>,
-    ) -> Answer<Done> {
+    ) -> RpcResult<Done> {
         self.manage(request, Action::RevokePermission).await
     }
 }

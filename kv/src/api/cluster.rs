@@ -3,7 +3,7 @@
 //! A change runs only while its client waits for it. The exception is a member that is added before
 //! it runs: that is a record in the store, which is listed and can be removed.
 
-use crate::api::{Answer, Client, Server, client_of};
+use crate::api::{Client, RpcResult, Server, client_of};
 use crate::database::own_command;
 use crate::proto::etcdserverpb::cluster_server::Cluster;
 use crate::proto::etcdserverpb::{
@@ -172,23 +172,23 @@ fn address(urls: &[String]) -> Result<String, Status> {
 
 #[tonic::async_trait]
 impl Cluster for Arc<Server> {
-    async fn member_list(&self, request: Request<MemberListRequest>) -> Answer<MembersResponse> {
+    async fn member_list(&self, request: Request<MemberListRequest>) -> RpcResult<MembersResponse> {
         let caller = client_of(&request)?.caller.without_root_token();
         if request.get_ref().linearizable {
             self.database.read().await?;
         }
         let may_ask = |store: &Store| store.access().check_user(&caller);
         may_ask(&*self.own_store_for(&caller, may_ask).await?)?;
-        let mut answer = self.members_response();
+        let mut response = self.members_response();
         if mistakes_urls_for_hosts(&request) {
-            for url in answer.members.iter_mut().flat_map(|member| &mut member.client_ur_ls) {
+            for url in response.members.iter_mut().flat_map(|member| &mut member.client_ur_ls) {
                 *url = url.trim_start_matches("http://").to_string();
             }
         }
-        Ok(Response::new(answer))
+        Ok(Response::new(response))
     }
 
-    async fn member_add(&self, request: Request<MemberAddRequest>) -> Answer<MemberAddResponse> {
+    async fn member_add(&self, request: Request<MemberAddRequest>) -> RpcResult<MemberAddResponse> {
         let client = client_of(&request)?;
         self.store_for_root(&client.caller).await?;
         let MemberAddRequest { peer_ur_ls, is_learner, mut id } = request.into_inner();
@@ -204,20 +204,20 @@ impl Cluster for Arc<Server> {
         Ok(Response::new(MemberAddResponse { header, member, members }))
     }
 
-    async fn member_remove(&self, request: Request<MemberChange>) -> Answer<MembersResponse> {
+    async fn member_remove(&self, request: Request<MemberChange>) -> RpcResult<MembersResponse> {
         self.store_for_root(&client_of(&request)?.caller).await?;
         let id = request.into_inner().id;
         self.member(id)?;
         let is_own = id == self.database.own().id as u64;
         let helper = if is_own { self.reachable_peer() } else { None };
-        let answer = match helper {
+        let response = match helper {
             Some(helper) => self.database.grpc().leave(id, helper).await?,
             None => self.remove_member(id).await?,
         };
-        Ok(Response::new(MembersResponse { header: self.header(0), ..answer }))
+        Ok(Response::new(MembersResponse { header: self.header(0), ..response }))
     }
 
-    async fn member_update(&self, request: Request<MemberChange>) -> Answer<MembersResponse> {
+    async fn member_update(&self, request: Request<MemberChange>) -> RpcResult<MembersResponse> {
         let client = client_of(&request)?;
         self.store_for_root(&client.caller).await?;
         let MemberChange { id, peer_ur_ls } = request.into_inner();
@@ -231,7 +231,7 @@ impl Cluster for Arc<Server> {
         Ok(Response::new(self.members_response()))
     }
 
-    async fn member_promote(&self, request: Request<MemberChange>) -> Answer<MembersResponse> {
+    async fn member_promote(&self, request: Request<MemberChange>) -> RpcResult<MembersResponse> {
         self.store_for_root(&client_of(&request)?.caller).await?;
         let member = self.member(request.into_inner().id)?;
         if !member.is_learner {

@@ -1,6 +1,6 @@
 //! Keys: ranges, puts, deletions, transactions and compaction.
 
-use crate::api::{Answer, Answers, Client, Server, client_of, wrong_answer};
+use crate::api::{Client, ResponseStream, RpcResult, Server, client_of, mismatched_response};
 use crate::budget::SMALL;
 use crate::proto::etcdserverpb::kv_server::Kv;
 use crate::proto::etcdserverpb::permission::Type;
@@ -24,7 +24,7 @@ use tonic::{Request, Response, Status};
 
 /// A message of `RangeStream` gets no further keys when it has this many bytes.
 const MAX_CHUNK: usize = 1 << 20;
-/// Bytes of the answer to one operation without its keys, and of a key without its own bytes.
+/// Bytes of the response to one operation without its keys, and of a key without its own bytes.
 const OPERATION_BYTES: usize = 32;
 const KEY_BYTES: usize = 64;
 /// A guess for the bytes of a range that a write reads.
@@ -46,8 +46,8 @@ fn check_range(store: &Store, caller: &Caller, request: &RangeRequest) -> Result
     store.access().check_keys(caller, Span::new(&request.key, &request.range_end), Type::Read)
 }
 
-/// About how many bytes the answer to a transaction has, as far as this node's store tells.
-fn expected_answer_bytes(txn: &TxnRequest, store: &Store) -> usize {
+/// About how many bytes the response to a transaction has, as far as this node's store tells.
+fn expected_response_bytes(txn: &TxnRequest, store: &Store) -> usize {
     let keys = |key: &Bytes, end: &Bytes| {
         if !end.is_empty() {
             return RANGE_BYTES;
@@ -64,7 +64,7 @@ fn expected_answer_bytes(txn: &TxnRequest, store: &Store) -> usize {
             Some(Op::RequestDeleteRange(delete)) if delete.prev_kv => {
                 keys(&delete.key, &delete.range_end)
             }
-            Some(Op::RequestTxn(inner)) => expected_answer_bytes(inner, store),
+            Some(Op::RequestTxn(inner)) => expected_response_bytes(inner, store),
             _ => 0,
         };
     }
@@ -97,9 +97,9 @@ impl Server {
             check_range(store, &caller, &request)?;
             Ok(RangeResponse { header: store.header(), ..store.range(&request, allowance)? })
         };
-        let mut answer = self.answer_from_disk(client, build).await?;
-        self.complete(&mut answer.header);
-        Ok(answer)
+        let mut response = self.respond_from_disk(client, build).await?;
+        self.complete(&mut response.header);
+        Ok(response)
     }
 
     pub(crate) async fn transact(
@@ -121,12 +121,12 @@ impl Server {
             store.access().check_transaction(&caller, &txn)?;
             Ok(TxnResponse { header: store.header(), ..store.look(txn.clone(), allowance)? })
         };
-        let mut answer = self.answer_from_disk(client, build).await?;
-        self.complete(&mut answer.header);
-        Ok(answer)
+        let mut response = self.respond_from_disk(client, build).await?;
+        self.complete(&mut response.header);
+        Ok(response)
     }
 
-    /// The answer is sent between the nodes, and must fit into the budget. So the command says how
+    /// The response is sent between the nodes, and must fit into the budget. So the command says how
     /// large it may be. If that was too little, nothing is done, and it is proposed again.
     async fn write_transaction(
         &self, client: &Client, txn: TxnRequest,
@@ -135,26 +135,26 @@ impl Server {
         if puts(&txn) {
             self.check_space(&store)?;
         }
-        let mut limit = expected_answer_bytes(&txn, &store);
+        let mut limit = expected_response_bytes(&txn, &store);
         drop(store);
         let caller = Some(client.caller.clone());
-        let mut command = Command { caller, answer_limit: 0, action: Some(Action::Txn(txn)) };
+        let mut command = Command { caller, response_limit: 0, action: Some(Action::Txn(txn)) };
         loop {
-            command.answer_limit = limit as u64;
+            command.response_limit = limit as u64;
             let charge = match limit > SMALL {
-                true => Some(client.memory.charge_answer(limit).await?),
+                true => Some(client.memory.charge_response(limit).await?),
                 false => None,
             };
             match self.propose(client, &command).await? {
-                Outcome::Txn(mut answer) => {
+                Outcome::Txn(mut response) => {
                     if let Some(charge) = charge {
                         client.memory.attach(charge);
                     }
-                    self.complete(&mut answer.header);
-                    return Ok(answer);
+                    self.complete(&mut response.header);
+                    return Ok(response);
                 }
-                Outcome::AnswerBytes(bytes) => limit = (bytes + bytes / 8) as usize,
-                _ => return Err(wrong_answer()),
+                Outcome::ResponseBytes(bytes) => limit = (bytes + bytes / 8) as usize,
+                _ => return Err(mismatched_response()),
             }
         }
     }
@@ -165,17 +165,17 @@ impl Server {
     ) -> Result<(Option<ResponseHeader>, OpResponse), Status> {
         let success = vec![RequestOp { request: Some(operation) }];
         let txn = TxnRequest { success, ..TxnRequest::default() };
-        let mut answer = self.transact(client, txn).await?;
-        let response = answer.responses.pop().and_then(|response| response.response);
-        Ok((answer.header, response.ok_or_else(wrong_answer)?))
+        let mut response = self.transact(client, txn).await?;
+        let operation = response.responses.pop().and_then(|response| response.response);
+        Ok((response.header, operation.ok_or_else(mismatched_response)?))
     }
 
     pub(crate) async fn put_key(
         &self, client: &Client, put: PutRequest,
     ) -> Result<PutResponse, Status> {
         match self.operate(client, Op::RequestPut(put)).await? {
-            (header, OpResponse::ResponsePut(answer)) => Ok(PutResponse { header, ..answer }),
-            _ => Err(wrong_answer()),
+            (header, OpResponse::ResponsePut(response)) => Ok(PutResponse { header, ..response }),
+            _ => Err(mismatched_response()),
         }
     }
 
@@ -183,10 +183,10 @@ impl Server {
         &self, client: &Client, delete: DeleteRangeRequest,
     ) -> Result<DeleteRangeResponse, Status> {
         match self.operate(client, Op::RequestDeleteRange(delete)).await? {
-            (header, OpResponse::ResponseDeleteRange(answer)) => {
-                Ok(DeleteRangeResponse { header, ..answer })
+            (header, OpResponse::ResponseDeleteRange(response)) => {
+                Ok(DeleteRangeResponse { header, ..response })
             }
-            _ => Err(wrong_answer()),
+            _ => Err(mismatched_response()),
         }
     }
 }
@@ -212,7 +212,7 @@ impl RangeCursor {
             if bytes >= MAX_CHUNK {
                 break;
             }
-            bytes += entry.answer_bytes(key, !request.keys_only);
+            bytes += entry.response_bytes(key, !request.keys_only);
             found.push((key, entry));
         }
         let kvs = store.key_values(&found, !request.keys_only, allowance)?;
@@ -231,7 +231,7 @@ impl RangeCursor {
     async fn next(mut self) -> Result<(RangeStreamResponse, Option<RangeCursor>), Status> {
         let cursor = self.clone();
         let build = move |store: &Store, allowance: &mut Allowance| cursor.chunk(store, allowance);
-        let chunk = self.server.answer_from_disk(&self.client, build).await?;
+        let chunk = self.server.respond_from_disk(&self.client, build).await?;
         if let Some(last) = chunk.kvs.last() {
             self.request.key = [&last.key[..], &[0]].concat().into();
             self.sent += chunk.kvs.len() as i64;
@@ -243,15 +243,15 @@ impl RangeCursor {
 
 #[tonic::async_trait]
 impl Kv for Arc<Server> {
-    async fn range(&self, request: Request<RangeRequest>) -> Answer<RangeResponse> {
+    async fn range(&self, request: Request<RangeRequest>) -> RpcResult<RangeResponse> {
         self.read_range(&*client_of(&request)?, request.get_ref()).await.map(Response::new)
     }
 
-    type RangeStreamStream = Answers<RangeStreamResponse>;
+    type RangeStreamStream = ResponseStream<RangeStreamResponse>;
 
     async fn range_stream(
         &self, request: Request<RangeRequest>,
-    ) -> Answer<Self::RangeStreamStream> {
+    ) -> RpcResult<Self::RangeStreamStream> {
         let client = client_of(&request)?;
         let mut request = request.into_inner();
         let is_sorted =
@@ -280,24 +280,24 @@ impl Kv for Arc<Server> {
         Ok(Response::new(chunks.boxed()))
     }
 
-    async fn put(&self, request: Request<PutRequest>) -> Answer<PutResponse> {
+    async fn put(&self, request: Request<PutRequest>) -> RpcResult<PutResponse> {
         let client = client_of(&request)?;
         self.put_key(&client, request.into_inner()).await.map(Response::new)
     }
 
     async fn delete_range(
         &self, request: Request<DeleteRangeRequest>,
-    ) -> Answer<DeleteRangeResponse> {
+    ) -> RpcResult<DeleteRangeResponse> {
         let client = client_of(&request)?;
         self.delete_keys(&client, request.into_inner()).await.map(Response::new)
     }
 
-    async fn txn(&self, request: Request<TxnRequest>) -> Answer<TxnResponse> {
+    async fn txn(&self, request: Request<TxnRequest>) -> RpcResult<TxnResponse> {
         let client = client_of(&request)?;
         self.transact(&client, request.into_inner()).await.map(Response::new)
     }
 
-    async fn compact(&self, request: Request<CompactRequest>) -> Answer<Done> {
+    async fn compact(&self, request: Request<CompactRequest>) -> RpcResult<Done> {
         self.change_only(&*client_of(&request)?, Action::Compact(*request.get_ref())).await
     }
 }

@@ -1,6 +1,6 @@
 //! Leases.
 
-use crate::api::{Answer, Answers, Client, Server, client_of, wrong_answer};
+use crate::api::{Client, ResponseStream, RpcResult, Server, client_of, mismatched_response};
 use crate::budget::REQUEST_OVERHEAD;
 use crate::proto::etcdserverpb::lease_server::Lease;
 use crate::proto::etcdserverpb::permission::Type;
@@ -27,43 +27,47 @@ impl Server {
         if request.id == 0 {
             request.id = rand::random::<i64>() & i64::MAX | 1;
         }
-        let Outcome::Grant(mut answer) = self.change(client, Action::Grant(request)).await? else {
-            return Err(wrong_answer());
+        let Outcome::Grant(mut response) = self.change(client, Action::Grant(request)).await?
+        else {
+            return Err(mismatched_response());
         };
-        self.complete(&mut answer.header);
-        Ok(answer)
+        self.complete(&mut response.header);
+        Ok(response)
     }
 
     pub(crate) async fn keep_alive(
         &self, client: &Client, lease: LeaseId,
     ) -> Result<LeaseKeepAliveResponse, Status> {
         let _pending = client.memory.charge_small(REQUEST_OVERHEAD);
-        let Outcome::KeepAlive(mut answer) = self.change(client, Action::KeepAlive(lease)).await?
+        let Outcome::KeepAlive(mut response) =
+            self.change(client, Action::KeepAlive(lease)).await?
         else {
-            return Err(wrong_answer());
+            return Err(mismatched_response());
         };
-        self.complete(&mut answer.header);
-        Ok(answer)
+        self.complete(&mut response.header);
+        Ok(response)
     }
 }
 
 #[tonic::async_trait]
 impl Lease for Arc<Server> {
-    async fn lease_grant(&self, request: Request<LeaseGrantRequest>) -> Answer<LeaseGrantResponse> {
+    async fn lease_grant(
+        &self, request: Request<LeaseGrantRequest>,
+    ) -> RpcResult<LeaseGrantResponse> {
         let client = client_of(&request)?;
         self.grant(&client, request.into_inner()).await.map(Response::new)
     }
 
-    async fn lease_revoke(&self, request: Request<LeaseId>) -> Answer<Done> {
+    async fn lease_revoke(&self, request: Request<LeaseId>) -> RpcResult<Done> {
         let client = client_of(&request)?;
         self.change_only(&client, Action::Revoke(request.into_inner())).await
     }
 
-    type LeaseKeepAliveStream = Answers<LeaseKeepAliveResponse>;
+    type LeaseKeepAliveStream = ResponseStream<LeaseKeepAliveResponse>;
 
     async fn lease_keep_alive(
         &self, request: Request<Streaming<LeaseId>>,
-    ) -> Answer<Self::LeaseKeepAliveStream> {
+    ) -> RpcResult<Self::LeaseKeepAliveStream> {
         let client = client_of(&request)?;
         let server = self.clone();
         let renew = move |lease| {
@@ -73,49 +77,50 @@ impl Lease for Arc<Server> {
         };
         let renewals = request.into_inner().map_ok(renew).try_buffered(RENEWALS_AT_ONCE);
         let server = self.clone();
-        let answers = stream::try_unfold(renewals, move |mut renewals| {
+        let responses = stream::try_unfold(renewals, move |mut renewals| {
             let stopped = server.stopped();
             async move {
                 tokio::select! {
-                    answer = renewals.try_next() => Ok(answer?.map(|answer| (answer, renewals))),
+                    response = renewals.try_next() => Ok(response?.map(|response| (response, renewals))),
                     status = stopped => Err(status),
                 }
             }
         });
-        Ok(Response::new(answers.boxed()))
+        Ok(Response::new(responses.boxed()))
     }
 
     async fn lease_time_to_live(
         &self, request: Request<LeaseTimeToLiveRequest>,
-    ) -> Answer<LeaseTimeToLiveResponse> {
+    ) -> RpcResult<LeaseTimeToLiveResponse> {
         let client = client_of(&request)?;
         let LeaseTimeToLiveRequest { id, keys: with_keys } = request.into_inner();
         let now = self.database.cluster_time().await?;
         self.database.read().await?;
-        let answer = self.answer_from_store(&client, |store| {
+        let response = self.respond_from_store(&client, |store| {
             store.access().check_user(&client.caller)?;
             let header = self.header(store.revision());
-            let mut answer = LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() };
-            let Some(lease) = store.lease(id) else { return Ok(answer) };
-            answer.granted_ttl = lease.ttl;
-            answer.ttl = match store.term() < self.database.term() {
+            let mut response =
+                LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() };
+            let Some(lease) = store.lease(id) else { return Ok(response) };
+            response.granted_ttl = lease.ttl;
+            response.ttl = match store.term() < self.database.term() {
                 // The first call of this term renews it.
                 true => lease.ttl,
                 false => lease.ttl.min((lease.expires_at.saturating_sub(now) / 1000) as i64),
             };
             if with_keys {
                 store.check_lease(&client.caller, id, Type::Read)?;
-                answer.keys = lease.keys.iter().map(|key| Bytes::copy_from_slice(key)).collect();
+                response.keys = lease.keys.iter().map(|key| Bytes::copy_from_slice(key)).collect();
             }
-            Ok(answer)
+            Ok(response)
         });
-        answer.await.map(Response::new)
+        response.await.map(Response::new)
     }
 
-    async fn lease_leases(&self, request: Request<Empty>) -> Answer<LeaseLeasesResponse> {
+    async fn lease_leases(&self, request: Request<Empty>) -> RpcResult<LeaseLeasesResponse> {
         let client = client_of(&request)?;
         self.database.read().await?;
-        let answer = self.answer_from_store(&client, |store| {
+        let response = self.respond_from_store(&client, |store| {
             store.access().check_user(&client.caller)?;
             let mut leases = Vec::new();
             for id in store.leases() {
@@ -124,6 +129,6 @@ impl Lease for Arc<Server> {
             }
             Ok(LeaseLeasesResponse { header: self.header(store.revision()), leases })
         });
-        answer.await.map(Response::new)
+        response.await.map(Response::new)
     }
 }

@@ -1,7 +1,7 @@
 //! Locks and elections. They are keys with leases: who has created the oldest one with a prefix
 //! holds the lock, or leads.
 
-use crate::api::{Answer, Answers, Client, Server, client_of, wrong_answer};
+use crate::api::{Client, ResponseStream, RpcResult, Server, client_of, mismatched_response};
 use crate::budget::SMALL;
 use crate::database::Failure;
 use crate::dispatcher::Subscription;
@@ -159,14 +159,14 @@ impl Server {
             success: operation(Op::RequestPut(put.clone())),
             failure: operation(Op::RequestRange(get)),
         };
-        let answer = self.transact(&client, txn).await.map_err(as_unknown)?;
-        let asked = answer.header.map_or(0, |header| header.revision);
+        let response = self.transact(&client, txn).await.map_err(as_unknown)?;
+        let asked = response.header.map_or(0, |header| header.revision);
         let mut created = asked;
         if let Some(OpResponse::ResponseRange(range)) =
-            answer.responses.into_iter().next().and_then(|response| response.response)
+            response.responses.into_iter().next().and_then(|response| response.response)
         {
             // The same lease has the key already.
-            let known = range.kvs.into_iter().next().ok_or_else(wrong_answer)?;
+            let known = range.kvs.into_iter().next().ok_or_else(mismatched_response)?;
             created = known.create_revision;
             if value.is_some_and(|value| value != known.value) {
                 let compare = created_at(&key, created);
@@ -255,13 +255,13 @@ impl Server {
 
 #[tonic::async_trait]
 impl Lock for Arc<Server> {
-    async fn lock(&self, request: Request<LockRequest>) -> Answer<LockResponse> {
+    async fn lock(&self, request: Request<LockRequest>) -> RpcResult<LockResponse> {
         let (LeaderKey { key, .. }, _) = self.obtain(request, None).await?;
         let header = self.header(self.database.store()?.revision());
         Ok(Response::new(LockResponse { header, key }))
     }
 
-    async fn unlock(&self, request: Request<UnlockRequest>) -> Answer<Done> {
+    async fn unlock(&self, request: Request<UnlockRequest>) -> RpcResult<Done> {
         let client = client_of(&request)?;
         let key = request.into_inner().key;
         let delete = DeleteRangeRequest { key, ..DeleteRangeRequest::default() };
@@ -272,20 +272,22 @@ impl Lock for Arc<Server> {
 
 impl Server {
     /// Does something with the key of a leader, if it still leads.
-    async fn change_leader(&self, client: &Client, leader: &LeaderKey, change: Op) -> Answer<Done> {
+    async fn change_leader(
+        &self, client: &Client, leader: &LeaderKey, change: Op,
+    ) -> RpcResult<Done> {
         let compare = created_at(&leader.key, leader.rev);
         let txn = TxnRequest { compare, success: operation(change), failure: Vec::new() };
-        let answer = self.transact(client, txn).await.map_err(as_unknown)?;
-        if !answer.succeeded {
+        let response = self.transact(client, txn).await.map_err(as_unknown)?;
+        if !response.succeeded {
             return Err(Status::unknown(NOT_LEADER));
         }
-        Ok(Response::new(Done { header: answer.header }))
+        Ok(Response::new(Done { header: response.header }))
     }
 }
 
 #[tonic::async_trait]
 impl Election for Arc<Server> {
-    async fn campaign(&self, request: Request<CampaignRequest>) -> Answer<CampaignResponse> {
+    async fn campaign(&self, request: Request<CampaignRequest>) -> RpcResult<CampaignResponse> {
         let value = request.get_ref().value.clone();
         let request =
             request.map(|CampaignRequest { name, lease, .. }| LockRequest { name, lease });
@@ -293,7 +295,7 @@ impl Election for Arc<Server> {
         Ok(Response::new(CampaignResponse { header: self.header(asked), leader: Some(leader) }))
     }
 
-    async fn proclaim(&self, request: Request<LeaderChange>) -> Answer<Done> {
+    async fn proclaim(&self, request: Request<LeaderChange>) -> RpcResult<Done> {
         let client = client_of(&request)?;
         let LeaderChange { leader, value } = request.into_inner();
         let leader = leader.ok_or_else(|| Status::unknown("\"leader\" field must be provided"))?;
@@ -305,7 +307,7 @@ impl Election for Arc<Server> {
         self.change_leader(&client, &leader, Op::RequestPut(put)).await
     }
 
-    async fn resign(&self, request: Request<LeaderChange>) -> Answer<Done> {
+    async fn resign(&self, request: Request<LeaderChange>) -> RpcResult<Done> {
         let client = client_of(&request)?;
         let leader = request.into_inner().leader;
         let leader = leader.ok_or_else(|| Status::unknown("\"leader\" field must be provided"))?;
@@ -314,23 +316,23 @@ impl Election for Arc<Server> {
         Ok(Response::new(Done { header }))
     }
 
-    async fn leader(&self, request: Request<LeaderRequest>) -> Answer<LeaderResponse> {
+    async fn leader(&self, request: Request<LeaderRequest>) -> RpcResult<LeaderResponse> {
         let client = client_of(&request)?;
         let name = request.into_inner().name;
         self.database.read().await?;
-        let answer = self.answer_from_store(&client, |store| {
+        let response = self.respond_from_store(&client, |store| {
             check_election(store, &client.caller, &name)?;
             let leader = leader(store, &name);
             let (key, entry) = leader.ok_or_else(|| Status::unknown("election: no leader"))?;
             let kv = store.key_value(&key, &entry)?;
             Ok(LeaderResponse { header: self.header(store.revision()), kv: Some(kv) })
         });
-        answer.await.map(Response::new)
+        response.await.map(Response::new)
     }
 
-    type ObserveStream = Answers<LeaderResponse>;
+    type ObserveStream = ResponseStream<LeaderResponse>;
 
-    async fn observe(&self, request: Request<LeaderRequest>) -> Answer<Self::ObserveStream> {
+    async fn observe(&self, request: Request<LeaderRequest>) -> RpcResult<Self::ObserveStream> {
         let client = client_of(&request)?;
         let name = request.into_inner().name;
         if name.len() > MAX_OBSERVED_NAME {
@@ -398,11 +400,11 @@ impl Observer {
                 }
             };
             let Proclamation { key, entry, revision, unread } = news;
-            let bytes = entry.answer_bytes(&key, true);
+            let bytes = entry.response_bytes(&key, true);
             if bytes > capacity {
                 drop(store);
                 drop(charge);
-                charge = Some(self.client.memory.charge_answer(bytes).await?);
+                charge = Some(self.client.memory.charge_response(bytes).await?);
                 capacity = bytes;
                 continue;
             }

@@ -1,7 +1,7 @@
 //! For operators: status, alarms, checksums, snapshots, leadership and health.
 
 use crate::api::cluster::change_error;
-use crate::api::{Answer, Answers, Client, NO_LEADER, Server, client_of, run_blocking};
+use crate::api::{Client, NO_LEADER, ResponseStream, RpcResult, Server, client_of, run_blocking};
 use crate::backup::backup_trailer;
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::maintenance_server::Maintenance;
@@ -68,7 +68,7 @@ impl Server {
         Ok(false)
     }
 
-    async fn hash_at(&self, store: Arc<Store>, revision: i64) -> Answer<HashResponse> {
+    async fn hash_at(&self, store: Arc<Store>, revision: i64) -> RpcResult<HashResponse> {
         let wanted = if revision == 0 { store.revision() } else { revision };
         let header = self.header(store.revision());
         let compact_revision = store.compacted();
@@ -116,7 +116,7 @@ impl Backup {
 
 #[tonic::async_trait]
 impl Maintenance for Arc<Server> {
-    async fn alarm(&self, request: Request<AlarmRequest>) -> Answer<AlarmResponse> {
+    async fn alarm(&self, request: Request<AlarmRequest>) -> RpcResult<AlarmResponse> {
         let client = client_of(&request)?;
         let request = request.into_inner();
         let member = request.member_id;
@@ -143,7 +143,7 @@ impl Maintenance for Arc<Server> {
         Ok(Response::new(AlarmResponse { header: self.header(store.revision()), alarms }))
     }
 
-    async fn status(&self, request: Request<Empty>) -> Answer<StatusResponse> {
+    async fn status(&self, request: Request<Empty>) -> RpcResult<StatusResponse> {
         let caller = client_of(&request)?.caller.without_root_token();
         let mut alarms = BTreeSet::new();
         // A node that is not current tells everybody why, and nothing about the data.
@@ -180,7 +180,7 @@ impl Maintenance for Arc<Server> {
         }))
     }
 
-    async fn defragment(&self, request: Request<Empty>) -> Answer<Done> {
+    async fn defragment(&self, request: Request<Empty>) -> RpcResult<Done> {
         match self.store_for_root(&client_of(&request)?.caller).await {
             // etcd has another error for this request than for others.
             Err(status) if status.code() == Code::PermissionDenied => {
@@ -192,22 +192,22 @@ impl Maintenance for Arc<Server> {
         Ok(Response::new(Done::default()))
     }
 
-    async fn hash(&self, request: Request<Empty>) -> Answer<HashResponse> {
+    async fn hash(&self, request: Request<Empty>) -> RpcResult<HashResponse> {
         let store = self.store_for_root(&client_of(&request)?.caller).await?;
-        let mut answer = self.hash_at(store, 0).await?;
-        answer.get_mut().compact_revision = 0;
-        Ok(answer)
+        let mut response = self.hash_at(store, 0).await?;
+        response.get_mut().compact_revision = 0;
+        Ok(response)
     }
 
-    async fn hash_kv(&self, request: Request<HashKvRequest>) -> Answer<HashResponse> {
+    async fn hash_kv(&self, request: Request<HashKvRequest>) -> RpcResult<HashResponse> {
         let store = self.store_for_root(&client_of(&request)?.caller).await?;
         self.hash_at(store, request.into_inner().revision).await
     }
 
-    type SnapshotStream = Answers<SnapshotResponse>;
+    type SnapshotStream = ResponseStream<SnapshotResponse>;
 
     /// Sends a backup for `kv restore`, and its SHA-256 in the last message.
-    async fn snapshot(&self, request: Request<Empty>) -> Answer<Self::SnapshotStream> {
+    async fn snapshot(&self, request: Request<Empty>) -> RpcResult<Self::SnapshotStream> {
         let client = client_of(&request)?;
         // After this, the node has everything that was acknowledged before.
         self.store_for_root(&client.caller).await?;
@@ -233,19 +233,19 @@ impl Maintenance for Arc<Server> {
         Ok(Response::new(pieces.boxed()))
     }
 
-    async fn move_leader(&self, request: Request<MoveLeaderRequest>) -> Answer<Done> {
+    async fn move_leader(&self, request: Request<MoveLeaderRequest>) -> RpcResult<Done> {
         self.store_for_root(&client_of(&request)?.caller).await?;
         let member = self.member(request.into_inner().target_id)?;
         let client = self.database.cluster().with_timeout(self.database.config().request_timeout);
         client.make_leader(member.id as usize).await.map_err(change_error)?;
-        // This answer of etcd has no header, and a client's test says so.
+        // This response of etcd has no header, and a client's test says so.
         Ok(Response::new(Done::default()))
     }
 }
 
 #[tonic::async_trait]
 impl HealthService for Arc<Server> {
-    async fn check(&self, request: Request<CheckRequest>) -> Answer<CheckResponse> {
+    async fn check(&self, request: Request<CheckRequest>) -> RpcResult<CheckResponse> {
         if !request.get_ref().service.is_empty() {
             return Err(Status::not_found("unknown service"));
         }

@@ -38,14 +38,14 @@ use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 use watch::WatchService;
 
-pub(crate) type Answer<T> = Result<Response<T>, Status>;
-type Answers<T> = BoxStream<'static, Result<T, Status>>;
+pub(crate) type RpcResult<T> = Result<Response<T>, Status>;
+type ResponseStream<T> = BoxStream<'static, Result<T, Status>>;
 
 /// So many passwords are hashed at the same time.
 const HASHING_THREADS: usize = 2;
-/// So many threads read large answers and old revisions at a time.
+/// So many threads read large responses and old revisions at a time.
 const READING_THREADS: usize = 4;
-/// The thread that serves all clients reads at most so many bytes beside a small answer.
+/// The thread that serves all clients reads at most so many bytes beside a small response.
 const MAX_QUICK_READS: usize = 100_000;
 
 /// The texts of etcd, by which its clients know these errors.
@@ -127,9 +127,9 @@ async fn run_blocking<T: Send + 'static>(
     working.await.map_err(|error| Status::internal(error.to_string()))
 }
 
-/// An answer that does not fit its request.
-fn wrong_answer() -> Status {
-    Status::internal("the answer does not fit the request; please report this as a bug")
+/// A response that does not fit its request.
+fn mismatched_response() -> Status {
+    Status::internal("the response does not fit the request; please report this as a bug")
 }
 
 impl Server {
@@ -182,7 +182,7 @@ impl Server {
             .prepare()
     }
 
-    /// The header of an answer, with the revision of the store that it comes from.
+    /// The header of a response, with the revision of the store that it comes from.
     fn header(&self, revision: i64) -> Option<ResponseHeader> {
         let config = self.database.config();
         // Any number will do that is the same at all nodes, and not 0.
@@ -241,16 +241,16 @@ impl Server {
         Ok(store)
     }
 
-    /// Builds an answer that is cheap to build again, as soon as the budget has capacity.
-    async fn answer_from_store<T: Message>(
+    /// Builds a response that is cheap to build again, as soon as the budget has capacity.
+    async fn respond_from_store<T: Message>(
         &self, client: &Client, build: impl Fn(&Store) -> Result<T, Status>,
     ) -> Result<T, Status> {
-        client.memory.build_answer(T::encoded_len, || build(&*self.database.store()?)).await
+        client.memory.build_response(T::encoded_len, || build(&*self.database.store()?)).await
     }
 
-    /// Builds an answer with values, which are read only when the budget has capacity for them. One
+    /// Builds a response with values, which are read only when the budget has capacity for them. One
     /// that is large, or reads much, is built in another thread.
-    async fn answer_from_disk<T: Send + 'static>(
+    async fn respond_from_disk<T: Send + 'static>(
         &self, client: &Client,
         mut build: impl FnMut(&Store, &mut Allowance) -> Result<T, store::Error> + Send + 'static,
     ) -> Result<T, Status> {
@@ -259,7 +259,7 @@ impl Server {
         loop {
             let is_large = bytes > SMALL;
             let charge =
-                if is_large { Some(client.memory.charge_answer(bytes).await?) } else { None };
+                if is_large { Some(client.memory.charge_response(bytes).await?) } else { None };
             let store = self.database.store()?;
             let result;
             (result, build) = if is_quick {
@@ -274,11 +274,11 @@ impl Server {
                 Err(store::Error::TooLarge(needed)) => bytes = (needed + needed / 8).max(2 * bytes),
                 Err(store::Error::TooSlow) => {}
                 result => {
-                    let answer = result?;
+                    let response = result?;
                     if let Some(charge) = charge {
                         client.memory.attach(charge);
                     }
-                    return Ok(answer);
+                    return Ok(response);
                 }
             }
         }
@@ -286,7 +286,7 @@ impl Server {
 
     /// Proposes a command as soon as the budget has capacity, and returns its outcome.
     async fn propose(&self, client: &Client, command: &Command) -> Result<Outcome, Status> {
-        let bytes = command.encoded_len() + command.answer_limit as usize;
+        let bytes = command.encoded_len() + command.response_limit as usize;
         let charge = match command.action {
             // A lease must not expire because others write much.
             Some(Action::KeepAlive(_)) => None,
@@ -303,13 +303,13 @@ impl Server {
     async fn change(&self, client: &Client, action: Action) -> Result<Outcome, Status> {
         self.store_for_user(&client.caller).await?;
         let caller = Some(client.caller.clone());
-        self.propose(client, &Command { caller, answer_limit: 0, action: Some(action) }).await
+        self.propose(client, &Command { caller, response_limit: 0, action: Some(action) }).await
     }
 
     /// Carries out a change that has no result.
-    async fn change_only(&self, client: &Client, action: Action) -> Answer<Done> {
+    async fn change_only(&self, client: &Client, action: Action) -> RpcResult<Done> {
         let Outcome::Done(mut done) = self.change(client, action).await? else {
-            return Err(wrong_answer());
+            return Err(mismatched_response());
         };
         self.complete(&mut done.header);
         Ok(Response::new(done))

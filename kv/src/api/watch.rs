@@ -44,7 +44,7 @@ const MAX_EVENTS: usize = 1 << 20;
 const MAX_CHANGES: usize = 10_000;
 /// About how many bytes a watch needs beside the copies of its keys.
 const WATCH_OVERHEAD: usize = 512;
-/// The id in answers that belong to no watch.
+/// The id in responses that belong to no watch.
 const NO_WATCH: i64 = -1;
 
 /// The gRPC service. It frames its messages itself, because the encoder of `tonic` would keep the
@@ -62,10 +62,10 @@ struct WatchStream {
     requests: Option<Streaming<WatchRequest>>,
     subscription: Subscription,
     watches: BTreeMap<i64, Watch>,
-    /// Watches that this node has cancelled. Clients cancel them as well, and wait for the answer.
+    /// Watches that this node has cancelled. Clients cancel them as well, and wait for the response.
     cancelled: BTreeMap<i64, SmallCharge>,
     next_id: i64,
-    /// Answers without events, which leave before the next events.
+    /// Responses without events, which leave before the next events.
     notices: VecDeque<WatchResponse>,
     /// The revision up to which this round sends changes.
     revision: i64,
@@ -353,13 +353,13 @@ impl WatchStream {
         let Some(watch) = self.watches.get(&id) else { return Ok(None) };
         // While the budget is full, one write at a time is most likely small enough not to wait.
         let max_bytes =
-            if client.memory.has_capacity_for_answer(2 * MAX_EVENTS) { MAX_EVENTS } else { 0 };
+            if client.memory.has_capacity_for_response(2 * MAX_EVENTS) { MAX_EVENTS } else { 0 };
         let filter = watch.filter.clone();
         let reader = client.clone();
         let build = move |store: &Store, allowance: &mut Allowance| {
             filter.next_part(store, &reader.caller, changes.clone(), max_bytes, allowance)
         };
-        let part = server.answer_from_disk(client, build).await?;
+        let part = server.respond_from_disk(client, build).await?;
         let header = server.header(part.complete_until().unwrap_or(*revision));
         let Part { response, rest } = part;
         let response = WatchResponse { header, watch_id: id, ..response };
@@ -418,7 +418,7 @@ impl Filter {
 
     /// About how many bytes an event has.
     fn event_bytes(&self, change: &Change) -> usize {
-        let bytes = |entry: Entry| entry.answer_bytes(&change.key, true);
+        let bytes = |entry: Entry| entry.response_bytes(&change.key, true);
         bytes(change.new.unwrap_or_default()) + self.previous(change).map_or(0, bytes)
     }
 
@@ -479,7 +479,7 @@ impl Filter {
                 wanted.push(change);
             }
         }
-        allowance.answer(bytes)?;
+        allowance.add_to_response(bytes)?;
         for change in &wanted {
             response.events.push(self.event(store, change)?);
         }

@@ -21,8 +21,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
 /// A node gets this long for a read, even if less time is left: else it would seem not to answer.
 const MIN_READ_TIMEOUT: Duration = Duration::from_millis(500);
-/// A write may take this much longer, because an answer that nothing was done is better than none.
-const LAST_ANSWER: Duration = Duration::from_secs(3);
+/// A write may take this much longer, because a response that nothing was done is better than none.
+const RESPONSE_GRACE: Duration = Duration::from_secs(3);
 
 /// Whether a request may be sent again when its outcome is unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -142,18 +142,18 @@ impl Client {
                 left = match repeat {
                     // Time remains to ask the other nodes, if this one does not answer.
                     Repeat::Yes => MIN_READ_TIMEOUT.max(left / (self.nodes.len() - asked) as u32),
-                    Repeat::No => left + LAST_ANSWER,
+                    Repeat::No => left + RESPONSE_GRACE,
                 };
                 let mut request = Request::new(message.clone());
                 if let Some(token) = &self.token {
                     request.metadata_mut().insert("token", token.clone());
                 }
                 let mut service = service(node.channel.clone());
-                let answer = timeout(left, method(&mut service, request)).await;
-                let status = match answer {
-                    Ok(Ok(answer)) => {
+                let response = timeout(left, method(&mut service, request)).await;
+                let status = match response {
+                    Ok(Ok(response)) => {
                         self.preferred.store(position, Ordering::Relaxed);
-                        return Ok(answer.into_inner());
+                        return Ok(response.into_inner());
                     }
                     Ok(Err(status)) => status,
                     Err(_) => Status::unavailable(TIMED_OUT),
@@ -164,7 +164,7 @@ impl Client {
                         latest = unreachable(address, &status);
                     }
                 } else if status.source().is_some() || status.message() == TIMED_OUT {
-                    let failure = no_answer(address, &status);
+                    let failure = no_response(address, &status);
                     if repeat == Repeat::No {
                         return Err(failure);
                     }
@@ -211,7 +211,7 @@ fn unreachable(node: &str, status: &Status) -> Failure {
     Failure::new(Kind::Unavailable, "unreachable", message)
 }
 
-fn no_answer(node: &str, status: &Status) -> Failure {
+fn no_response(node: &str, status: &Status) -> Failure {
     let reason = if status.source().is_some() { cause(status) } else { "it took too long".into() };
     let message = format!(
         "{node} did not answer ({reason}): a change may have been made or not; read to find out"

@@ -31,7 +31,7 @@ async fn list(client: &Client) -> Result<Vec<Member>, Failure> {
 
 /// Asks each member for its status. None if it does not answer.
 async fn ask(client: &Client) -> Result<Vec<(Member, Option<StatusResponse>)>, Failure> {
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     for member in list(client).await? {
         let mut status = None;
         if let Ok(mut client) = client.only(&member.client_ur_ls) {
@@ -44,9 +44,9 @@ async fn ask(client: &Client) -> Result<Vec<(Member, Option<StatusResponse>)>, F
             );
             status = asking.await.ok();
         }
-        answers.push((member, status));
+        responses.push((member, status));
     }
-    Ok(answers)
+    Ok(responses)
 }
 
 pub(crate) async fn status(client: &Client, output: Output) -> Result<(), Failure> {

@@ -47,8 +47,8 @@ async fn log_in(etcd: &Client, user: &str) -> Result<Client, Failure> {
     let (name, password) =
         user.split_once(':').ok_or_else(|| Failure::usage("write --user as NAME:PASSWORD"))?;
     let user = User { name: name.into(), password: password.into(), ..User::default() };
-    let answer = etcd.call(Repeat::Yes, user, AuthClient::new, AuthClient::authenticate).await?;
-    etcd.clone().with_token(&answer.token)
+    let response = etcd.call(Repeat::Yes, user, AuthClient::new, AuthClient::authenticate).await?;
+    etcd.clone().with_token(&response.token)
 }
 
 /// The lease with its full time. One that has ended meanwhile gets none, so its keys go at once.

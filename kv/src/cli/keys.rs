@@ -17,7 +17,7 @@ use serde_json::json;
 use std::io::{IsTerminal, Read, Write, stdin, stdout};
 use std::path::PathBuf;
 
-/// How fresh an answer must be.
+/// How fresh a response must be.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Consistency {
     /// It has everything that was written before
@@ -34,7 +34,7 @@ pub(crate) struct Get {
     /// The value that the key had at this revision
     #[arg(long, default_value_t = 0, hide_default_value = true)]
     revision: i64,
-    /// How fresh the answer must be
+    /// How fresh the response must be
     #[arg(long, value_enum, default_value_t)]
     consistency: Consistency,
 }
@@ -107,7 +107,7 @@ pub(crate) struct List {
     /// Print only how many keys there are
     #[arg(long)]
     count_only: bool,
-    /// How fresh the answer must be
+    /// How fresh the response must be
     #[arg(long, value_enum, default_value_t)]
     consistency: Consistency,
 }
@@ -209,9 +209,9 @@ async fn write(
     txn.success.push(RequestOp { request: Some(operation) });
     let read = RangeRequest { key: key.to_string().into(), ..RangeRequest::default() };
     txn.failure.push(RequestOp { request: Some(Op::RequestRange(read)) });
-    let answer = client.call(Repeat::No, txn, KvClient::new, KvClient::txn).await?;
-    let revision = answer.header.map_or(0, |header| header.revision);
-    let response = answer.responses.into_iter().next().and_then(|response| response.response);
+    let response = client.call(Repeat::No, txn, KvClient::new, KvClient::txn).await?;
+    let revision = response.header.map_or(0, |header| header.revision);
+    let response = response.responses.into_iter().next().and_then(|response| response.response);
     let message = match response {
         Some(OpResponse::ResponseRange(range)) => {
             let found = match range.kvs.first() {
@@ -223,7 +223,7 @@ async fn write(
             );
             return Err(Failure::new(Kind::Negative, "condition_failed", message));
         }
-        Some(OpResponse::ResponseDeleteRange(answer)) if answer.deleted == 0 => {
+        Some(OpResponse::ResponseDeleteRange(response)) if response.deleted == 0 => {
             return Err(Failure::missing(key));
         }
         Some(OpResponse::ResponseDeleteRange(_)) => {

@@ -150,8 +150,8 @@ async fn take(
         let taken =
             client.call(Repeat::Yes, campaign, ElectionClient::new, ElectionClient::campaign).await;
         match taken {
-            Ok(answer) => {
-                let leader = answer.leader.unwrap_or_default();
+            Ok(response) => {
+                let leader = response.leader.unwrap_or_default();
                 return Ok((String::from_utf8_lossy(&leader.key).into_owned(), leader.rev));
             }
             Err(failure) if matches!(failure.kind, Kind::Unavailable | Kind::OutcomeUnknown) => {
@@ -179,11 +179,11 @@ async fn deletion(client: &Client, key: &str, created: i64) {
                 filters: vec![FilterType::Noput as i32],
                 ..WatchCreateRequest::default()
             };
-            if let Ok(mut answers) = watch::open(client, create).await {
-                while let Ok(Some(answer)) = answers.message().await
-                    && !answer.canceled
+            if let Ok(mut responses) = watch::open(client, create).await {
+                while let Ok(Some(response)) = responses.message().await
+                    && !response.canceled
                 {
-                    if !answer.events.is_empty() {
+                    if !response.events.is_empty() {
                         return;
                     }
                 }
@@ -288,9 +288,9 @@ async fn renew(client: &Client, lease: i64) -> Result<bool, Failure> {
     let lease = LeaseId { id: lease };
     let renew = async |client: &mut LeaseClient<Channel>, request: Request<LeaseId>| {
         let request = request.map(|lease| stream::iter([lease]));
-        let mut answers = client.lease_keep_alive(request).await?;
-        let answer = answers.get_mut().message().await?;
-        Ok(Response::new(answer.is_some_and(|answer| answer.ttl > 0)))
+        let mut responses = client.lease_keep_alive(request).await?;
+        let response = responses.get_mut().message().await?;
+        Ok(Response::new(response.is_some_and(|response| response.ttl > 0)))
     };
     client.call(Repeat::Yes, lease, LeaseClient::new, renew).await
 }

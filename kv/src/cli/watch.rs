@@ -54,17 +54,17 @@ pub(crate) async fn watch(client: &Client, output: Output, watch: Watch) -> Resu
     };
     let mut left = watch.count.unwrap_or(usize::MAX);
     while left > 0 {
-        let mut answers = match open(client, create.clone()).await {
-            Ok(answers) => answers,
+        let mut responses = match open(client, create.clone()).await {
+            Ok(responses) => responses,
             // Without a node there is nothing to print, but one may come back.
             Err(failure) if failure.kind == Kind::Unavailable => continue,
             Err(failure) => return Err(failure),
         };
         // Another node continues where this one has ended.
-        while let Ok(Some(answer)) = answers.message().await {
-            if answer.canceled {
-                let oldest = answer.compact_revision;
-                let message = match answer.cancel_reason.as_str() {
+        while let Ok(Some(response)) = responses.message().await {
+            if response.canceled {
+                let oldest = response.compact_revision;
+                let message = match response.cancel_reason.as_str() {
                     "" => format!(
                         "changes before revision {oldest} are not known any more; read the keys, and watch from then on"
                     ),
@@ -72,16 +72,16 @@ pub(crate) async fn watch(client: &Client, output: Output, watch: Watch) -> Resu
                 };
                 return Err(Failure::new(Kind::Negative, "canceled", message));
             }
-            for event in answer.events.iter().take(left) {
+            for event in response.events.iter().take(left) {
                 print(output, event)?;
             }
-            left = left.saturating_sub(answer.events.len());
+            left = left.saturating_sub(response.events.len());
             if left == 0 {
                 return Ok(());
             }
-            let is_news = !answer.created || create.start_revision == 0;
-            if is_news && let Some(header) = answer.header {
-                let events = answer.events.iter().filter_map(|event| event.kv.as_ref());
+            let is_news = !response.created || create.start_revision == 0;
+            if is_news && let Some(header) = response.header {
+                let events = response.events.iter().filter_map(|event| event.kv.as_ref());
                 let latest = events.map(|kv| kv.mod_revision).max();
                 create.start_revision = latest.unwrap_or(header.revision) + 1;
             }

@@ -1,4 +1,4 @@
-//! The bodies of requests and answers, within the memory budget.
+//! The bodies of requests and responses, within the memory budget.
 
 use crate::api::Client;
 use crate::budget::{Charge, RequestMemory, SMALL};
@@ -18,7 +18,7 @@ use tonic::body::Body;
 
 /// How long a body may take to arrive.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
-/// A connection gets an answer in pieces of this size, because HTTP/1 copies what it gets.
+/// A connection gets a response in pieces of this size, because HTTP/1 copies what it gets.
 pub(super) const PIECE: usize = 64 << 10;
 
 /// What says in advance how long a body is.
@@ -64,7 +64,7 @@ async fn collect(
             return Err(too_large(length.min(limit)));
         }
         if length > limit {
-            // A client of HTTP/1 reads no answer before it has sent the body.
+            // A client of HTTP/1 reads no response before it has sent the body.
             drop(bytes);
             discard(body, limit).await;
             return Err(too_large(limit));
@@ -96,7 +96,7 @@ fn too_large(limit: usize) -> Status {
     Status::resource_exhausted(format!("the body has more than {limit} bytes"))
 }
 
-/// The body of an answer. Its bytes are charged until they have left.
+/// The body of a response. Its bytes are charged until they have left.
 pub(super) struct Outgoing {
     body: Body,
     /// What the connection has not taken yet of the latest frame.

@@ -32,7 +32,7 @@ const MAX_CONNECTIONS: u64 = 20_000;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often a silent connection with HTTP/2 is checked.
 const KEEP_ALIVE: Duration = Duration::from_secs(20);
-/// When the server stops, it waits for the last answers this much longer than a request may take.
+/// When the server stops, it waits for the last responses this much longer than a request may take.
 const LAST_REQUESTS: Duration = Duration::from_secs(2);
 const TICK: Duration = Duration::from_millis(50);
 /// With less free space than this, puts are refused: the log and the store need some to go on.
@@ -53,7 +53,7 @@ struct Connection {
 
 /// What happens in a connection.
 struct Activity {
-    /// Requests whose answers were not sent as a whole.
+    /// Requests whose responses were not sent as a whole.
     requests: AtomicUsize,
     /// When the latest of them ended, in milliseconds since the server was started.
     idle_since: AtomicU64,
@@ -117,7 +117,7 @@ pub async fn serve(
     }
     drop(listener);
     drop(monitoring);
-    // Each connection ends after its last answer, and streams end now.
+    // Each connection ends after its last response, and streams end now.
     server.is_stopping.send_replace(true);
     let max_wait = database.config().request_timeout + LAST_REQUESTS;
     let stopped = Instant::now();
@@ -226,7 +226,7 @@ impl Accepted {
     ) -> io::Result<()> {
         let Accepted { port, activity, account, .. } = self;
         let audience = self.audience;
-        let answer = |request: hyper::Request<hyper::body::Incoming>| {
+        let handler = |request: hyper::Request<hyper::body::Incoming>| {
             let busy = Busy::new(activity.clone());
             if request.version() == Version::HTTP_2 {
                 activity.speaks_http2.store(true, Ordering::Relaxed);
@@ -239,7 +239,7 @@ impl Accepted {
             let port = port.clone();
             // The future is moved several times on its way to a task. In a box, that costs little.
             Box::pin(async move {
-                let (response, call) = port.answer(request, &client, audience).await;
+                let (response, call) = port.handle(request, &client, audience).await;
                 Ok::<_, Infallible>(response.map(|body| Outgoing::new(body, client, call, busy)))
             })
         };
@@ -256,7 +256,7 @@ impl Accepted {
             // One client may have thousands of watches. The budget limits them.
             .max_concurrent_streams(u32::MAX);
         let stream = TokioIo::new(OneWrite { stream });
-        let mut serving = pin!(builder.serve_connection(stream, service_fn(answer)));
+        let mut serving = pin!(builder.serve_connection(stream, service_fn(handler)));
         let served = tokio::select! {
             served = &mut serving => served,
             () = port.server.stopping() => {

@@ -106,7 +106,7 @@ impl Gateway {
         Gateway { grpc, methods }
     }
 
-    pub(super) async fn answer(
+    pub(super) async fn handle(
         &self, path: &str, client: &Arc<Client>, body: &[u8],
     ) -> Result<Response, Status> {
         let Some(method) = self.methods.get(path) else {
@@ -115,17 +115,17 @@ impl Gateway {
         let frames = read_messages(method, body);
         let frames = frames.map_err(|error| Status::invalid_argument(error.to_string()))?;
         let request = grpc_request(method, client, frames)?;
-        let Ok(answer) = self.grpc.clone().call(request).await;
-        if let Some(status) = failed(answer.headers()) {
+        let Ok(response) = self.grpc.clone().call(request).await;
+        if let Some(status) = failed(response.headers()) {
             return Err(status);
         }
         let mut messages =
-            Messages { body: answer.into_body(), rest: BytesMut::new(), method: method.clone() };
+            Messages { body: response.into_body(), rest: BytesMut::new(), method: method.clone() };
         if !method.is_server_streaming() {
             let message = messages
                 .next()
                 .await
-                .unwrap_or_else(|| Err(Status::internal("there was no answer")))?;
+                .unwrap_or_else(|| Err(Status::internal("there was no response")))?;
             return Ok(json_response(&message));
         }
         let lines = stream::unfold(Some(messages), |messages| async {
@@ -136,9 +136,9 @@ impl Gateway {
             };
             Some((Ok::<_, Infallible>(Frame::data(Bytes::from(format!("{line}\n")))), next))
         });
-        let mut answer = response("application/json", "");
-        *answer.body_mut() = Body::new(StreamBody::new(lines.boxed()));
-        Ok(answer)
+        let mut response = response("application/json", "");
+        *response.body_mut() = Body::new(StreamBody::new(lines.boxed()));
+        Ok(response)
     }
 }
 
@@ -182,7 +182,7 @@ fn grpc_request(
     Ok(request)
 }
 
-/// The messages of an answer.
+/// The messages of a response.
 struct Messages {
     body: Body,
     rest: BytesMut,
@@ -228,7 +228,7 @@ impl Messages {
             .skip_default_fields(true)
             .stringify_64_bit_integers(true);
         let internal =
-            |error: String| Status::internal(format!("the answer cannot be written: {error}"));
+            |error: String| Status::internal(format!("the response cannot be written: {error}"));
         let message = DynamicMessage::decode(self.method.output(), message.as_ref())
             .map_err(|error| internal(error.to_string()))?;
         message
@@ -237,7 +237,7 @@ impl Messages {
     }
 }
 
-/// The error in the headers or trailers of a gRPC answer.
+/// The error in the headers or trailers of a gRPC response.
 fn failed(headers: &HeaderMap) -> Option<Status> {
     Status::from_header_map(headers).filter(|status| status.code() != Code::Ok)
 }

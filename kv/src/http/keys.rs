@@ -34,12 +34,12 @@ pub(super) async fn command(
     let received = receive(body, Framing::Http, MAX_TRANSACTION, &client.memory).await?;
     let CommandBody { key, value } = parse_json(&received.bytes)?;
     let put = PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() };
-    let answer = server.put_key(client, put).await?;
-    let revision = answer.header.map_or(0, |header| header.revision);
+    let response = server.put_key(client, put).await?;
+    let revision = response.header.map_or(0, |header| header.revision);
     Ok(json_response(&json!({ "revision": revision })))
 }
 
-pub(super) async fn answer(
+pub(super) async fn handle(
     server: &Arc<Server>, client: &Client, method: &Method, key: &str, parts: &Parts,
     body: Incoming,
 ) -> Result<Response, Status> {
@@ -49,9 +49,9 @@ pub(super) async fn answer(
         let range = RangeRequest { key, serializable, ..RangeRequest::default() };
         let found = server.read_range(client, &range).await?;
         let Some(kv) = found.kvs.into_iter().next() else { return Err(missing()) };
-        let mut answer = response("application/octet-stream", kv.value);
-        answer.headers_mut().insert(ETAG, etag(kv.mod_revision));
-        return Ok(answer);
+        let mut response = response("application/octet-stream", kv.value);
+        response.headers_mut().insert(ETAG, etag(kv.mod_revision));
+        return Ok(response);
     }
     let received = receive(body, Framing::Http, MAX_TRANSACTION, &client.memory).await?;
     let change = match method.as_str() {
@@ -75,14 +75,15 @@ pub(super) async fn answer(
         return Err(Status::failed_precondition(message));
     }
     let response = responses.into_iter().next().and_then(|response| response.response);
-    if matches!(&response, Some(OpResponse::ResponseDeleteRange(answer)) if answer.deleted == 0) {
+    if matches!(&response, Some(OpResponse::ResponseDeleteRange(response)) if response.deleted == 0)
+    {
         return Err(missing());
     }
     let revision = header.map_or(0, |header| header.revision);
-    let mut answer = json_response(&json!({ "revision": revision }));
-    answer.headers_mut().insert(ETAG, etag(revision));
-    *answer.status_mut() = StatusCode::OK;
-    Ok(answer)
+    let mut response = json_response(&json!({ "revision": revision }));
+    response.headers_mut().insert(ETAG, etag(revision));
+    *response.status_mut() = StatusCode::OK;
+    Ok(response)
 }
 
 fn missing() -> Status {

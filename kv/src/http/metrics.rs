@@ -101,7 +101,7 @@ impl GrpcCall {
         }
     }
 
-    /// Notes a frame of the answer.
+    /// Notes a frame of the response.
     pub(super) fn observe(&mut self, frame: &Frame<Bytes>) {
         if let Some(data) = frame.data_ref() {
             self.method.sent_bytes.increment(data.len() as u64);
@@ -123,7 +123,7 @@ impl Drop for GrpcCall {
     }
 }
 
-/// Records the time until the answer to a request began that is not gRPC.
+/// Records the time until the response to a request began that is not gRPC.
 pub(super) fn record_http(
     metrics: &Metrics, route: &'static str, status: StatusCode, time: Duration,
 ) {
@@ -133,7 +133,7 @@ pub(super) fn record_http(
 }
 
 /// `GET /metrics`
-pub(super) fn answer(server: &Server) -> Response {
+pub(super) fn handle(server: &Server) -> Response {
     let metrics = server.database.metrics();
     metrics.scope(|| {
         set_node_gauges(server);

@@ -77,8 +77,8 @@ impl Port {
         Port { server, grpc, keys, methods, gateway }
     }
 
-    /// Returns the answer, and for gRPC the call that ends with it.
-    async fn answer(
+    /// Returns the response, and for gRPC the call that ends with it.
+    async fn handle(
         &self, request: hyper::Request<Incoming>, client: &Arc<Client>, audience: Audience,
     ) -> (Response, Option<GrpcCall>) {
         let kind = request.headers().get(CONTENT_TYPE);
@@ -88,7 +88,7 @@ impl Port {
             && kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
         if !is_grpc || audience == Audience::Monitoring {
             // This future is large. Without the box, each gRPC request would copy its space.
-            return (Box::pin(self.answer_http(request, client, audience)).await, None);
+            return (Box::pin(self.handle_http(request, client, audience)).await, None);
         }
         let path = request.uri().path();
         let Some(method) = self.methods.get(path) else {
@@ -96,13 +96,13 @@ impl Port {
             return (Status::unimplemented(message).into_http(), None);
         };
         let mut call = method.begin_call();
-        let response = self.answer_grpc(method, request, client).await;
+        let response = self.handle_grpc(method, request, client).await;
         let response = response.unwrap_or_else(Status::into_http);
         call.observe_status(response.headers());
         (response, Some(call))
     }
 
-    async fn answer_grpc(
+    async fn handle_grpc(
         &self, method: &GrpcMethod, request: hyper::Request<Incoming>, client: &Arc<Client>,
     ) -> Result<Response, Status> {
         let (mut parts, body) = request.into_parts();
@@ -130,21 +130,21 @@ impl Port {
     }
 
     /// Answers a request that is not gRPC.
-    async fn answer_http(
+    async fn handle_http(
         &self, request: hyper::Request<Incoming>, client: &Arc<Client>, audience: Audience,
     ) -> Response {
         let started = Instant::now();
         let (parts, body) = request.into_parts();
         let path = parts.uri.path();
-        let (route, answer) = match MONITORING_PATHS.into_iter().find(|known| *known == path) {
-            Some(route) => (route, self.answer_monitoring(route, &parts).await),
+        let (route, response) = match MONITORING_PATHS.into_iter().find(|known| *known == path) {
+            Some(route) => (route, self.handle_monitoring(route, &parts).await),
             None if audience == Audience::Monitoring => {
                 let paths = MONITORING_PATHS.join(", ");
                 (UNKNOWN, Err(Status::not_found(format!("this port serves only {paths}"))))
             }
-            None => self.answer_path(&parts, body, client).await,
+            None => self.handle_path(&parts, body, client).await,
         };
-        let mut response = answer.unwrap_or_else(|status| gateway::failure(&status));
+        let mut response = response.unwrap_or_else(|status| gateway::failure(&status));
         // A value may contain HTML from a client. Browsers must not show it as a page.
         response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
         let registry = self.server.database.metrics();
@@ -152,14 +152,14 @@ impl Port {
         response
     }
 
-    async fn answer_monitoring(&self, route: &str, parts: &Parts) -> Result<Response, Status> {
+    async fn handle_monitoring(&self, route: &str, parts: &Parts) -> Result<Response, Status> {
         if parts.method != Method::GET && parts.method != Method::HEAD {
             return Ok(wrong_method("GET"));
         }
         let server = &self.server;
         let config = server.database.config();
         match route {
-            "/metrics" => Ok(metrics::answer(server)),
+            "/metrics" => Ok(metrics::handle(server)),
             "/version" => {
                 let cluster = config.etcd_cluster_version();
                 let versions = json!({ "etcdserver": config.etcd_version, "etcdcluster": cluster });
@@ -171,21 +171,21 @@ impl Port {
         }
     }
 
-    /// Returns the name of the route, and the answer.
-    async fn answer_path(
+    /// Returns the name of the route, and the response.
+    async fn handle_path(
         &self, parts: &Parts, body: Incoming, client: &Arc<Client>,
     ) -> (&'static str, Result<Response, Status>) {
         let path = parts.uri.path();
         let method = if parts.method == Method::HEAD { &Method::GET } else { &parts.method };
         if let Some(call) = JSON_PATHS.iter().find_map(|start| path.strip_prefix(start)) {
-            return ("/v3", self.answer_json(call, parts, body, client).await);
+            return ("/v3", self.handle_json(call, parts, body, client).await);
         }
         if let Err(status) = origin::check(parts, self.server.database.config()) {
             return (UNKNOWN, Err(status));
         }
         if let Some(key) = path.strip_prefix("/kv/") {
-            let answer = keys::answer(&self.server, client, method, key, parts, body).await;
-            return ("/kv/{key}", answer);
+            let response = keys::handle(&self.server, client, method, key, parts, body).await;
+            return ("/kv/{key}", response);
         }
         let (route, needed) = match path {
             "/" => ("/", "GET"),
@@ -199,15 +199,15 @@ impl Port {
         if *method != needed {
             return (route, Ok(wrong_method(needed)));
         }
-        let answer = match route {
+        let response = match route {
             "/" => Ok(page()),
             "/command" => keys::command(&self.server, client, body).await,
             _ => self.cluster_status(parts, client).await,
         };
-        (route, answer)
+        (route, response)
     }
 
-    async fn answer_json(
+    async fn handle_json(
         &self, call: &str, parts: &Parts, body: Incoming, client: &Arc<Client>,
     ) -> Result<Response, Status> {
         origin::check_page(parts, self.server.database.config())?;
@@ -215,7 +215,7 @@ impl Port {
             return Ok(wrong_method("POST"));
         }
         let received = receive(body, Framing::Http, gateway::MAX_JSON, &client.memory).await?;
-        self.gateway.answer(call, client, &received.bytes).await
+        self.gateway.handle(call, client, &received.bytes).await
     }
 
     /// `GET /cluster/status`: the status of each member, as it reports it.
@@ -227,14 +227,14 @@ impl Port {
         let since = query.strip_prefix("since=").and_then(|since| since.parse().ok());
         let own = self.server.status.report(since);
         let ask = own.members.iter().map(|member| async {
-            let answer = match member.id == own.id {
+            let response = match member.id == own.id {
                 true => Ok(json!(own)),
                 false => match self.server.database.grpc().status(member.id, since).await {
                     Ok(report) => serde_json::from_str(&report).map_err(|error| error.to_string()),
                     Err(error) => Err(error),
                 },
             };
-            let (status, error) = match answer {
+            let (status, error) = match response {
                 Ok(status) => (Some(status), None),
                 Err(error) => (None, Some(error)),
             };

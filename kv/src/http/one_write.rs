@@ -1,4 +1,4 @@
-//! A connection through which a short answer leaves with one write.
+//! A connection through which a short response leaves with one write.
 //!
 //! If a connection can write several buffers at once, the crate `h2` sends a body of 256 bytes or
 //! more first, and the status after it in a second packet. If it cannot, that happens only from

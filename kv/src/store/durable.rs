@@ -1,6 +1,6 @@
 //! The store as the node sees it: its replicated methods, its checkpoints and its exports.
 
-use crate::proto::kv::outcome::Result as Answer;
+use crate::proto::kv::outcome::Result as CommandResult;
 use crate::proto::kv::{self, Command, Outcome};
 use crate::store::disk::{Disk, corrupt};
 use crate::store::history::History;
@@ -42,7 +42,7 @@ impl DurableStore {
                     .map_err(Error::from),
             };
             let result =
-                Some(result.or_else(|it| it.into_refusal().map(Answer::Refusal)).or_stop());
+                Some(result.or_else(|it| it.into_refusal().map(CommandResult::Refusal)).or_stop());
             outcomes.push(Outcome { position: store.calls, result }.encode_to_vec().into());
         }
         store.retain(retention).or_stop();

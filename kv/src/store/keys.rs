@@ -49,15 +49,15 @@ pub(crate) struct Span<'a> {
 /// What a request may take. It is counted before anything is read from the disk.
 #[derive(Debug)]
 pub(crate) struct Allowance {
-    answer_bytes: usize,
-    max_answer: usize,
-    /// So many more bytes may be read that are not in the answer.
+    response_bytes: usize,
+    max_response: usize,
+    /// So many more bytes may be read that are not in the response.
     reads_left: usize,
 }
 
 impl Entry {
-    /// The bytes of this entry with its key in an answer, or a few more.
-    pub(crate) fn answer_bytes(&self, key: &[u8], with_value: bool) -> usize {
+    /// The bytes of this entry with its key in a response, or a few more.
+    pub(crate) fn response_bytes(&self, key: &[u8], with_value: bool) -> usize {
         let value_bytes = if with_value { self.value_bytes } else { 0 };
         let numbers = [self.created, self.modified, self.version, self.lease].map(|it| it as u64);
         let lengths = [key.len(), value_bytes, key.len() + value_bytes].map(|it| it as u64);
@@ -110,20 +110,20 @@ impl<'a> Span<'a> {
 }
 
 impl Allowance {
-    /// Allows an answer of so many bytes, and reading so many others.
-    pub(crate) fn new(max_answer: usize, max_reads: usize) -> Allowance {
-        Allowance { answer_bytes: 0, max_answer, reads_left: max_reads }
+    /// Allows a response of so many bytes, and reading so many others.
+    pub(crate) fn new(max_response: usize, max_reads: usize) -> Allowance {
+        Allowance { response_bytes: 0, max_response, reads_left: max_reads }
     }
 
-    /// Whether the answer can have so many more bytes.
+    /// Whether the response can have so many more bytes.
     pub(crate) fn has(&self, bytes: usize) -> bool {
-        self.answer_bytes + bytes <= self.max_answer
+        self.response_bytes + bytes <= self.max_response
     }
 
-    pub(crate) fn answer(&mut self, bytes: usize) -> Result<(), Error> {
-        self.answer_bytes += bytes;
-        match self.answer_bytes > self.max_answer {
-            true => Err(Error::TooLarge(self.answer_bytes)),
+    pub(crate) fn add_to_response(&mut self, bytes: usize) -> Result<(), Error> {
+        self.response_bytes += bytes;
+        match self.response_bytes > self.max_response {
+            true => Err(Error::TooLarge(self.response_bytes)),
             false => Ok(()),
         }
     }
@@ -208,12 +208,13 @@ impl Store {
         Ok(entry.with_value(key, self.value(entry)?))
     }
 
-    /// The same for many keys, if they fit into an answer.
+    /// The same for many keys, if they fit into a response.
     pub(crate) fn key_values(
         &self, keys: &[(&Key, &Entry)], with_values: bool, allowance: &mut Allowance,
     ) -> Result<Vec<KeyValue>, Error> {
-        allowance
-            .answer(keys.iter().map(|(key, entry)| entry.answer_bytes(key, with_values)).sum())?;
+        allowance.add_to_response(
+            keys.iter().map(|(key, entry)| entry.response_bytes(key, with_values)).sum(),
+        )?;
         let mut kvs = Vec::with_capacity(keys.len());
         for (key, entry) in keys {
             let value = if with_values { self.value(entry)? } else { Bytes::new() };
@@ -251,9 +252,9 @@ impl Store {
         &self, keys: &[(&Key, &Entry)], request: &RangeRequest, limit: usize,
         allowance: &mut Allowance,
     ) -> Result<Vec<KeyValue>, Error> {
-        let mut sizes: Vec<_> = keys.iter().map(|(key, it)| it.answer_bytes(key, true)).collect();
+        let mut sizes: Vec<_> = keys.iter().map(|(key, it)| it.response_bytes(key, true)).collect();
         sizes.sort_unstable();
-        allowance.answer(sizes.iter().rev().take(limit).sum())?;
+        allowance.add_to_response(sizes.iter().rev().take(limit).sum())?;
         keys.iter().try_for_each(|(_, entry)| allowance.read_value(entry))?;
         let mut kvs = Vec::new();
         for part in keys.chunks(limit) {

@@ -37,7 +37,7 @@ use crate::proto::etcdserverpb::{
     TxnRequest,
 };
 use crate::proto::kv::command::Action;
-use crate::proto::kv::outcome::Result as Answer;
+use crate::proto::kv::outcome::Result as CommandResult;
 use crate::proto::kv::{Caller, Command, Import, NodeRecord, Refusal};
 use bytes::Bytes;
 use imbl::{OrdMap, OrdSet};
@@ -63,7 +63,7 @@ const FUTURE: &str = "etcdserver: mvcc: required revision is a future revision";
 /// The error for a lease that has ended, or never existed.
 pub const NO_LEASE: &str = "etcdserver: requested lease not found";
 pub(crate) const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
-const TOO_LARGE: &str = "the answer to this transaction is too large, so nothing was done: one that may write can have \
+const TOO_LARGE: &str = "the response to this transaction is too large, so nothing was done: one that may write can have \
                          4 MB. Read large ranges with requests of their own";
 const TOO_SLOW: &str = "this transaction would read too many values or too much history, so nothing was done: one that \
                         may write can read 64 MB. Do that with requests that only read";
@@ -105,11 +105,11 @@ pub struct Store {
     alarms: OrdSet<u64>,
 }
 
-/// Why the store has no answer.
+/// Why the store has no response.
 #[derive(Debug)]
 pub(crate) enum Error {
     Refused(Refusal),
-    /// The answer needs at least so many bytes, which is more than its [`Allowance`].
+    /// The response needs at least so many bytes, which is more than its [`Allowance`].
     TooLarge(usize),
     /// It would read more from the disk than its [`Allowance`] allows.
     TooSlow,
@@ -195,7 +195,7 @@ impl Store {
         self.history.compact_to_size(free / 2, self.revision)
     }
 
-    fn carry_out(&mut self, command: Command) -> Result<Answer, Error> {
+    fn carry_out(&mut self, command: Command) -> Result<CommandResult, Error> {
         let caller = &command.caller.unwrap_or_default();
         let Some(action) = command.action else { return Ok(self.done()) };
         match action {
@@ -207,12 +207,12 @@ impl Store {
                 if puts(&txn) {
                     self.check_alarms()?;
                 }
-                self.write(txn, command.answer_limit)
+                self.write(txn, command.response_limit)
             }
             Action::Grant(request) => {
                 self.access.check_user(caller)?;
                 self.check_alarms()?;
-                Ok(Answer::Grant(self.grant(request)?))
+                Ok(CommandResult::Grant(self.grant(request)?))
             }
             Action::Revoke(lease) => {
                 self.revoke(caller, lease.id)?;
@@ -222,7 +222,7 @@ impl Store {
                 self.check_lease(caller, lease.id, Type::Write)?;
                 let ttl = self.leases.renew(lease.id, self.time).unwrap_or(0);
                 let header = self.header();
-                Ok(Answer::KeepAlive(LeaseKeepAliveResponse { header, id: lease.id, ttl }))
+                Ok(CommandResult::KeepAlive(LeaseKeepAliveResponse { header, id: lease.id, ttl }))
             }
             other => {
                 self.access.check_root(caller)?;
@@ -269,11 +269,11 @@ impl Store {
         if self.alarms.is_empty() { Ok(()) } else { refuse(Code::ResourceExhausted, NO_SPACE) }
     }
 
-    fn done(&self) -> Answer {
-        Answer::Done(Done { header: self.header() })
+    fn done(&self) -> CommandResult {
+        CommandResult::Done(Done { header: self.header() })
     }
 
-    /// The node that sends an answer adds the rest.
+    /// The node that sends a response adds the rest.
     pub(crate) fn header(&self) -> Option<ResponseHeader> {
         Some(ResponseHeader { revision: self.revision, ..ResponseHeader::default() })
     }

@@ -8,18 +8,18 @@ use crate::proto::etcdserverpb::{
     RequestOp, ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
 };
 use crate::proto::kv::Refusal;
-use crate::proto::kv::outcome::Result as Answer;
+use crate::proto::kv::outcome::Result as CommandResult;
 use crate::store::{Allowance, Entry, Error, Key, NO_LEASE, Span, Store, refuse};
 use prost::Message;
 use std::collections::BTreeSet;
 use std::ops::Bound;
 use tonic::Code;
 
-/// The answer to a write has at most so many bytes, because it is sent between the nodes.
-const MAX_ANSWER: usize = 4 << 20;
-/// A write reads at most so many bytes beside its answer, because all other writes wait meanwhile.
+/// The response to a write has at most so many bytes, because it is sent between the nodes.
+const MAX_RESPONSE: usize = 4 << 20;
+/// A write reads at most so many bytes beside its response, because all other writes wait meanwhile.
 const MAX_READS: usize = 64 << 20;
-/// The answer to a transaction that only reads may have so many bytes more than all keys and
+/// The response to a transaction that only reads may have so many bytes more than all keys and
 /// values.
 const MORE_THAN_ALL: usize = 64 << 20;
 /// With its inner transactions, a transaction may have this many times as many steps as one of its
@@ -57,23 +57,27 @@ impl Store {
         }
     }
 
-    /// Carries out a transaction, or nothing of it. If its answer has more than `answer_limit`
+    /// Carries out a transaction, or nothing of it. If its response has more than `response_limit`
     /// bytes, nothing is done either, and the node may ask again when it has memory for them.
-    pub(super) fn write(&mut self, txn: TxnRequest, answer_limit: u64) -> Result<Answer, Error> {
-        let mut allowance = Allowance::new(MAX_ANSWER, MAX_READS);
+    pub(super) fn write(
+        &mut self, txn: TxnRequest, response_limit: u64,
+    ) -> Result<CommandResult, Error> {
+        let mut allowance = Allowance::new(MAX_RESPONSE, MAX_READS);
         let plan = self.plan(txn, &mut allowance)?;
-        // A single put has a short answer, and is refused before it changes anything.
+        // A single put has a short response, and is refused before it changes anything.
         let is_single_put =
             matches!(plan.steps[..], [Step::Put(PutRequest { prev_kv: false, .. })]);
         let before = if is_single_put { None } else { Some(self.clone()) };
 
         let failure = match self.carry_out_plan(plan, self.revision + 1, &mut allowance) {
-            Ok(mut answer) if is_single_put || answer.encoded_len() as u64 <= answer_limit => {
+            Ok(mut response)
+                if is_single_put || response.encoded_len() as u64 <= response_limit =>
+            {
                 self.finish_write();
-                answer.header = self.header();
-                return Ok(Answer::Txn(answer));
+                response.header = self.header();
+                return Ok(CommandResult::Txn(response));
             }
-            Ok(answer) => Ok(Answer::AnswerBytes(answer.encoded_len() as u64)),
+            Ok(response) => Ok(CommandResult::ResponseBytes(response.encoded_len() as u64)),
             Err(error) => Err(error),
         };
         if let Some(before) = before {

@@ -117,13 +117,13 @@ async fn serve_calls(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, grpc: Grpc, streams: Streams,
 ) -> io::Result<()> {
     let service = NodeServer::new(grpc).max_decoding_message_size(2 * MAX_ENVELOPE);
-    let answer = move |mut request: hyper::Request<Incoming>| {
+    let handler = move |mut request: hyper::Request<Incoming>| {
         request.extensions_mut().insert(streams.clone());
         service.clone().call(request)
     };
     let mut builder = http2::Builder::new(TokioExecutor::new());
     builder.max_concurrent_streams(MAX_CALLS);
     builder.initial_stream_window_size(WINDOW).initial_connection_window_size(WINDOW);
-    let serving = builder.serve_connection(TokioIo::new(stream), service_fn(answer));
+    let serving = builder.serve_connection(TokioIo::new(stream), service_fn(handler));
     serving.await.map_err(io::Error::other)
 }

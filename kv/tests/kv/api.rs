@@ -39,7 +39,7 @@ pub(crate) async fn watch(node: Channel, requests: Vec<RequestUnion>) -> Streami
 }
 
 pub(crate) async fn next<T>(stream: &mut Streaming<T>) -> T {
-    timeout(TIMEOUT, stream.message()).await.expect("an answer in time").unwrap().unwrap()
+    timeout(TIMEOUT, stream.message()).await.expect("a response in time").unwrap().unwrap()
 }
 
 async fn end_of<T>(mut stream: Streaming<T>) -> Code {
@@ -54,13 +54,13 @@ async fn a_header_names_no_revision_whose_events_have_yet_to_come() {
         cluster.put(0, "/kv/a", &"x".repeat(600_000)).await.ok();
     }
     let create = WatchCreateRequest { key: "a".into(), start_revision: 2, ..Default::default() };
-    let mut answers =
+    let mut responses =
         watch(connect(&cluster, 0).await, vec![RequestUnion::CreateRequest(create)]).await;
-    assert!(next(&mut answers).await.created);
+    assert!(next(&mut responses).await.created);
     for expected in [3, 5, 6] {
-        let mut answer = next(&mut answers).await;
-        assert_eq!(answer.events.pop().unwrap().kv.unwrap().mod_revision, expected);
-        assert_eq!(answer.header.unwrap().revision, expected);
+        let mut response = next(&mut responses).await;
+        assert_eq!(response.events.pop().unwrap().kv.unwrap().mod_revision, expected);
+        assert_eq!(response.header.unwrap().revision, expected);
     }
     cluster.end().await;
 }
@@ -122,16 +122,16 @@ async fn progress_comes_after_everything_that_it_promises() {
         };
         let requests =
             vec![RequestUnion::CreateRequest(create), RequestUnion::ProgressRequest(Empty {})];
-        let mut answers = watch(connect(&cluster, index).await, requests).await;
+        let mut responses = watch(connect(&cluster, index).await, requests).await;
         let mut seen = 1;
         loop {
-            let answer = next(&mut answers).await;
-            for event in answer.events {
+            let response = next(&mut responses).await;
+            for event in response.events {
                 seen += 1;
                 assert_eq!(event.kv.unwrap().mod_revision, seen);
             }
-            if answer.watch_id == -1 {
-                assert_eq!(answer.header.unwrap().revision, 2001);
+            if response.watch_id == -1 {
+                assert_eq!(response.header.unwrap().revision, 2001);
                 break;
             }
         }
@@ -178,10 +178,10 @@ async fn a_lease_outlasts_an_outage_that_is_longer_than_itself() {
     // The order of the changes shows that the lease was still there after the outage.
     let create =
         WatchCreateRequest { key: "a".into(), start_revision: 3, ..WatchCreateRequest::default() };
-    let mut answers =
+    let mut responses =
         watch(connect(&cluster, 0).await, vec![RequestUnion::CreateRequest(create)]).await;
-    assert!(next(&mut answers).await.created);
-    let deletion = next(&mut answers).await.events.remove(0);
+    assert!(next(&mut responses).await.created);
+    let deletion = next(&mut responses).await.events.remove(0);
     assert!(deletion.kv.unwrap().mod_revision > 3);
     cluster.end().await;
 }
@@ -204,8 +204,8 @@ async fn a_lock_without_a_lease_is_held_while_its_client_is_connected() {
     let mut least = i64::MAX;
     eventually("the node renews the lease", async || {
         let query = LeaseTimeToLiveRequest { id, keys: false };
-        let answer = LeaseClient::new(other.clone()).lease_time_to_live(query).await.unwrap();
-        let left = answer.into_inner().ttl;
+        let response = LeaseClient::new(other.clone()).lease_time_to_live(query).await.unwrap();
+        let left = response.into_inner().ttl;
         least = least.min(left);
         left > least
     })
@@ -235,12 +235,12 @@ async fn grant(node: &Channel) -> i64 {
 }
 
 /// Asks for the lock `door`, and gives up after so many milliseconds. Returns its key, if there was
-/// an answer.
+/// a response.
 async fn try_lock(node: &Channel, lease: i64, milliseconds: u64) -> Option<bytes::Bytes> {
     let mut client = LockClient::new(node.clone());
     let asking = client.lock(LockRequest { name: "door".into(), lease });
-    let answer = timeout(Duration::from_millis(milliseconds), asking).await.ok()?;
-    Some(answer.unwrap().into_inner().key)
+    let response = timeout(Duration::from_millis(milliseconds), asking).await.ok()?;
+    Some(response.unwrap().into_inner().key)
 }
 
 /// The leases of those that hold the lock `door`, or wait for it.
@@ -263,8 +263,8 @@ async fn a_candidate_whose_lease_ends_while_it_waits_does_not_win() {
         eventually("it waits", async || queue(&node).await.contains(&lease)).await;
         LeaseClient::new(node.clone()).lease_revoke(LeaseId { id: lease }).await.unwrap();
     };
-    let (answer, ()) = tokio::join!(timeout(TIMEOUT, election.campaign(campaign)), revoke);
-    let error = answer.expect("it ends at once").unwrap_err();
+    let (response, ()) = tokio::join!(timeout(TIMEOUT, election.campaign(campaign)), revoke);
+    let error = response.expect("it ends at once").unwrap_err();
     assert!(error.message().contains("lease not found"), "{error}");
     cluster.end().await;
 }
@@ -311,12 +311,12 @@ async fn renewals_of_one_stream_do_not_wait_for_each_other() {
     let before = entries().await;
     let requests = stream::iter(ids.clone()).map(|id| LeaseId { id });
     let mut client = LeaseClient::new(node.clone());
-    let mut answers = client.lease_keep_alive(requests).await.unwrap().into_inner();
+    let mut responses = client.lease_keep_alive(requests).await.unwrap().into_inner();
     for id in ids {
-        let answer = next(&mut answers).await;
-        assert_eq!((answer.id, answer.ttl), (id, 600));
+        let response = next(&mut responses).await;
+        assert_eq!((response.id, response.ttl), (id, 600));
     }
-    assert_eq!(end_of(answers).await, Code::Ok);
+    assert_eq!(end_of(responses).await, Code::Ok);
     let written = entries().await - before;
     assert!(written < 250, "500 renewals took {written} entries of the log");
     cluster.end().await;
@@ -328,8 +328,8 @@ async fn a_node_that_may_be_behind_does_not_decide_who_is_root() {
     // The others may have begun to ask for users meanwhile.
     cluster.kill(1).await;
     cluster.kill(2).await;
-    let answer = cluster.post(0, "/v3/cluster/member/promote", r#"{"ID": 9}"#).await;
-    assert_eq!(answer.status, 503, "{}", answer.text());
+    let response = cluster.post(0, "/v3/cluster/member/promote", r#"{"ID": 9}"#).await;
+    assert_eq!(response.status, 503, "{}", response.text());
     cluster.end().await;
 }
 
@@ -339,8 +339,8 @@ async fn a_node_can_be_asked_to_remove_itself() {
     let leader = cluster.leader().await;
     for (index, left) in [((leader + 1) % 4, 3), (leader, 2)] {
         let change = json!({ "ID": index + 1 }).to_string();
-        let answer = cluster.post(index, "/v3/cluster/member/remove", &change).await.ok().json();
-        assert_eq!(answer["members"].as_array().unwrap().len(), left, "{answer}");
+        let response = cluster.post(index, "/v3/cluster/member/remove", &change).await.ok().json();
+        assert_eq!(response["members"].as_array().unwrap().len(), left, "{response}");
     }
     cluster.end().await;
 }
@@ -451,8 +451,8 @@ async fn large_writes_that_arrive_together_are_done() {
         async move { client.put(write).await }
     });
     // Together they have more than fits into one call of the node.
-    for answer in futures_util::future::join_all(writes).await {
-        answer.unwrap();
+    for response in futures_util::future::join_all(writes).await {
+        response.unwrap();
     }
     cluster.end().await;
 }

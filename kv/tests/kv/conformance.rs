@@ -1,4 +1,4 @@
-//! The answers of a cluster are those of etcd, as the scenarios in `conformance` have recorded
+//! The responses of a cluster are those of etcd, as the scenarios in `conformance` have recorded
 //! them. Without Python, or its packages for gRPC, this test is skipped.
 
 use crate::common::processes::Processes;
@@ -19,7 +19,7 @@ async fn play(address: &str) {
 }
 
 #[tokio::test]
-async fn the_answers_are_those_of_etcd() {
+async fn the_responses_are_those_of_etcd() {
     if !run_script(&["--help"]).await.is_some_and(|output| output.status.success()) {
         return eprintln!("skipped: conformance/run.sh cannot install its packages");
     }

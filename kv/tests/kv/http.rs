@@ -1,6 +1,6 @@
 //! What is served beside gRPC, over real connections: keys for `curl`, and JSON.
 
-use crate::common::{Answer, Cluster, eventually, send};
+use crate::common::{Cluster, HttpResponse, eventually, send};
 use bytes::Bytes;
 use serde_json::json;
 use std::time::Duration;
@@ -76,7 +76,7 @@ async fn wrong_paths_methods_and_hosts_are_refused() {
     wrong.is(405, "GET, PUT, DELETE");
     assert_eq!(wrong.header("allow"), "GET, PUT, DELETE");
     cluster.get(0, "/v3/kv/range").await.is(405, "POST");
-    let put = async |headers: &[(&str, &str)]| -> Answer {
+    let put = async |headers: &[(&str, &str)]| -> HttpResponse {
         send(cluster.address(0), "PUT", "/kv/a", headers, "x").await
     };
     put(&[("origin", "http://evil.example")]).await.is(403, "may not write here");
@@ -84,7 +84,7 @@ async fn wrong_paths_methods_and_hosts_are_refused() {
     let rebound = [("host", "evil.example:2379"), ("origin", "http://evil.example:2379")];
     put(&rebound).await.is(403, "is not known as");
     put(&rebound[..1]).await.is(403, "is not known as");
-    let range = async |headers: &[(&str, &str)]| -> Answer {
+    let range = async |headers: &[(&str, &str)]| -> HttpResponse {
         send(cluster.address(0), "POST", "/v3/kv/range", headers, "{\"key\":\"YQ==\"}").await
     };
     range(&rebound).await.is(403, "is not known as");
@@ -210,12 +210,13 @@ async fn invalid_requests_do_no_harm() {
     for request in requests {
         let mut stream = TcpStream::connect(cluster.address(0)).await.unwrap();
         stream.write_all(request).await.unwrap();
-        let mut answer = [0; 12];
-        let read = tokio::time::timeout(Duration::from_millis(300), stream.read(&mut answer)).await;
+        let mut response = [0; 12];
+        let read =
+            tokio::time::timeout(Duration::from_millis(300), stream.read(&mut response)).await;
         if let Ok(Ok(12)) = read
-            && answer.starts_with(b"HTTP")
+            && response.starts_with(b"HTTP")
         {
-            assert!(answer.starts_with(b"HTTP/1.1 4"), "{}", String::from_utf8_lossy(&answer));
+            assert!(response.starts_with(b"HTTP/1.1 4"), "{}", String::from_utf8_lossy(&response));
         }
     }
     cluster.get(0, "/kv/a").await.is(404, "no such key");

@@ -73,7 +73,7 @@ async fn a_write_that_its_client_gives_up_counts_as_failed() {
     cluster.kill(1 - leader).await;
     let has = async |line: &str| cluster.get(leader, "/metrics").await.text().contains(line);
     tokio::select! {
-        answer = keys.put(put("a", 0)) => panic!("{answer:?}"),
+        response = keys.put(put("a", 0)) => panic!("{response:?}"),
         () = eventually("it is pending", async || has("proposals_pending 1").await) => {}
     }
     let labels = r#"grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary"}"#;
@@ -170,16 +170,16 @@ async fn the_chunks_of_a_range_stream_are_the_range_of_one_revision() {
 }
 
 #[tokio::test]
-async fn a_write_gets_an_answer_that_is_larger_than_expected() {
+async fn a_write_gets_a_response_that_is_larger_than_expected() {
     let cluster = Cluster::start(1).await;
     let mut keys = KvClient::new(connect(&cluster, 0).await);
     keys.put(PutRequest { value: vec![1; 600_000].into(), ..put("a", 0) }).await.unwrap();
     let range = RangeRequest { key: "a".into(), range_end: "b".into(), ..RangeRequest::default() };
     let steps = [Op::RequestPut(put("c", 0)), Op::RequestRange(range)];
     let success = steps.map(|step| RequestOp { request: Some(step) }).into();
-    let answer = keys.txn(TxnRequest { success, ..TxnRequest::default() }).await.unwrap();
-    assert!(answer.get_ref().encoded_len() > 600_000);
-    assert_eq!(answer.get_ref().header.unwrap().revision, 3, "it is done once");
+    let response = keys.txn(TxnRequest { success, ..TxnRequest::default() }).await.unwrap();
+    assert!(response.get_ref().encoded_len() > 600_000);
+    assert_eq!(response.get_ref().header.unwrap().revision, 3, "it is done once");
     cluster.end().await;
 }
 

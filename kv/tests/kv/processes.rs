@@ -7,7 +7,7 @@
 
 use crate::common::processes::Processes;
 use crate::common::proxy::Line;
-use crate::common::{Answer, TIMEOUT, eventually, send, try_send};
+use crate::common::{HttpResponse, TIMEOUT, eventually, send, try_send};
 use little_raft_sim::free_address;
 use little_raft_sim::linearizability::{Call, Model, Verdict, check};
 use rand::rngs::StdRng;
@@ -24,7 +24,7 @@ use tokio::time::sleep;
 
 const KEYS: usize = 6;
 const CLIENTS: usize = 8;
-/// How long a client waits for an answer.
+/// How long a client waits for a response.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 const SETTINGS: &str = "heartbeat_milliseconds: 50\nelection_timeout_milliseconds: [300, 600]\n\
                         request_timeout_milliseconds: 1500\n";
@@ -156,17 +156,17 @@ impl Client {
             }
         };
         match try_send(&self.node(), method, &path, &headers, value, CALL_TIMEOUT).await {
-            Ok(answer) => understand(wanted, &answer),
+            Ok(response) => understand(wanted, &response),
             Err(was_sent) if was_sent => Outcome::Unknown,
             Err(_) => Outcome::NotDone,
         }
     }
 }
 
-/// The outcome that an answer stands for.
-fn understand(wanted: &Operation, answer: &Answer) -> Outcome {
-    let operation = match (answer.status.as_u16(), wanted) {
-        (200, Operation::Get(_)) => Operation::Get(Some(answer.text().parse().unwrap())),
+/// The outcome that a response stands for.
+fn understand(wanted: &Operation, response: &HttpResponse) -> Outcome {
+    let operation = match (response.status.as_u16(), wanted) {
+        (200, Operation::Get(_)) => Operation::Get(Some(response.text().parse().unwrap())),
         (404, Operation::Get(_)) => Operation::Get(None),
         (200, Operation::Put(value)) => Operation::Put(*value),
         (200, Operation::Delete { .. }) => Operation::Delete { existed: Some(true) },
@@ -175,7 +175,7 @@ fn understand(wanted: &Operation, answer: &Answer) -> Outcome {
         (412, Operation::Create(value, _)) => Operation::Create(*value, Some(false)),
         (429 | 503, _) => return Outcome::NotDone,
         (504, _) => return Outcome::Unknown,
-        _ => panic!("{wanted:?}: {} {}", answer.status, answer.text()),
+        _ => panic!("{wanted:?}: {} {}", response.status, response.text()),
     };
     Outcome::Done(operation)
 }
@@ -220,10 +220,12 @@ impl Load {
                 let path = format!("/kv/key{key}");
                 eventually("the last read", async || {
                     let invoked = self.shared.started.elapsed().as_nanos() as u64;
-                    let answer =
+                    let response =
                         try_send(&processes.http[index], "GET", &path, &[], "", CALL_TIMEOUT).await;
-                    let Ok(answer) = answer else { return false };
-                    let Outcome::Done(operation) = understand(&get, &answer) else { return false };
+                    let Ok(response) = response else { return false };
+                    let Outcome::Done(operation) = understand(&get, &response) else {
+                        return false;
+                    };
                     let returned = Some(self.shared.started.elapsed().as_nanos() as u64);
                     calls.push(Call { operation, invoked, returned });
                     true
@@ -351,8 +353,8 @@ async fn a_reply_of_the_leader_that_got_lost_is_asked_for_again() {
         processes.wait_until_writable(0).await;
         line.send_replace(Line::Works);
     };
-    let (answer, ()) = tokio::join!(send(follower, "PUT", "/kv/a", &[], "1"), repair);
-    answer.ok();
+    let (response, ()) = tokio::join!(send(follower, "PUT", "/kv/a", &[], "1"), repair);
+    response.ok();
 }
 
 #[tokio::test]
@@ -374,11 +376,11 @@ async fn every_process_is_replaced_under_load() {
             // A change that was interrupted continues when it is asked for again.
             eventually("the change", async || {
                 let http = &processes.http[round + 1];
-                let answer = try_send(http, "POST", &path, &[], &change, TIMEOUT / 6).await;
-                let answer = answer.map(|answer| (answer.status.as_u16(), answer.text()));
-                eprintln!("{answer:?}");
-                // 404: an attempt without an answer has removed the node.
-                answer.is_ok_and(|(status, _)| [200, 404].contains(&status))
+                let response = try_send(http, "POST", &path, &[], &change, TIMEOUT / 6).await;
+                let response = response.map(|response| (response.status.as_u16(), response.text()));
+                eprintln!("{response:?}");
+                // 404: an attempt without a response has removed the node.
+                response.is_ok_and(|(status, _)| [200, 404].contains(&status))
             })
             .await;
         }
@@ -403,8 +405,8 @@ async fn a_full_disk_ends_one_process_and_loses_nothing() {
     while processes.children[0].as_mut().unwrap().try_wait().unwrap().is_none() {
         assert!(started.elapsed() < TIMEOUT, "{} writes\n{}", written.len(), processes.logs());
         let path = format!("/kv/large{}", written.len());
-        let answer = try_send(&processes.http[1], "PUT", &path, &[], &value, CALL_TIMEOUT).await;
-        if answer.is_ok_and(|answer| answer.status == 200) {
+        let response = try_send(&processes.http[1], "PUT", &path, &[], &value, CALL_TIMEOUT).await;
+        if response.is_ok_and(|response| response.status == 200) {
             written.push(path);
         }
     }
@@ -505,8 +507,8 @@ async fn wipe(processes: &mut Processes, index: usize, notice: &str) {
     processes.spawn(index);
     let http = &processes.http[index];
     eventually("the notice", async || {
-        let answer = try_send(http, "GET", "/readyz", &[], "", CALL_TIMEOUT).await;
-        answer.is_ok_and(|answer| answer.text().contains(notice))
+        let response = try_send(http, "GET", "/readyz", &[], "", CALL_TIMEOUT).await;
+        response.is_ok_and(|response| response.text().contains(notice))
     })
     .await;
     assert_eq!(send(http, "GET", "/kv/ready?consistency=stale", &[], "").await.status, 503);

@@ -92,9 +92,9 @@ async fn replicas_with_one_command_line_found_grow_and_heal() {
         cluster.children[ordinal] = Some(command.stdout(Stdio::null()).spawn().unwrap());
     };
     let votes = async |cluster: &Processes, ordinal: usize| {
-        let answer = try_send(&cluster.http[ordinal], "GET", "/cluster/status", &[], "", TIMEOUT);
-        answer.await.is_ok_and(|answer| {
-            let own = &answer.json()["nodes"][ordinal]["status"];
+        let response = try_send(&cluster.http[ordinal], "GET", "/cluster/status", &[], "", TIMEOUT);
+        response.await.is_ok_and(|response| {
+            let own = &response.json()["nodes"][ordinal]["status"];
             own["members"][ordinal]["is_voter"] == true && own["notice"].is_null()
         })
     };

@@ -11,7 +11,7 @@ use kv::proto::etcdserverpb::{
 };
 use kv::proto::kv::caller::Credential;
 use kv::proto::kv::command::Action;
-use kv::proto::kv::outcome::Result as Answer;
+use kv::proto::kv::outcome::Result as CommandResult;
 use kv::proto::kv::{Caller, Command, Outcome, Token, UserRecord};
 use kv::store::{DurableStore, Retention, Store, check_transaction};
 use little_raft_node::{Durable, Records, StoreResult, at, at_term, run_timers};
@@ -72,13 +72,13 @@ impl Deref for Replica {
     }
 }
 
-fn apply(store: &mut Replica, command: Command) -> Answer {
+fn apply(store: &mut Replica, command: Command) -> CommandResult {
     let outcome = store.durable.apply(vec![command.encode_to_vec().into()], RETENTION).remove(0);
     Outcome::decode(outcome).unwrap().result.unwrap()
 }
 
-fn act(store: &mut Replica, action: Action) -> Answer {
-    apply(store, Command { caller: None, answer_limit: u64::MAX, action: Some(action) })
+fn act(store: &mut Replica, action: Action) -> CommandResult {
+    apply(store, Command { caller: None, response_limit: u64::MAX, action: Some(action) })
 }
 
 fn second(second: u64) -> SystemTime {
@@ -87,8 +87,8 @@ fn second(second: u64) -> SystemTime {
 
 fn transact(store: &mut Replica, operations: Vec<Op>) -> Result<TxnResponse, String> {
     match act(store, Action::Txn(txn_of(operations))) {
-        Answer::Txn(answer) => Ok(answer),
-        Answer::Refusal(refusal) => Err(refusal.message),
+        CommandResult::Txn(response) => Ok(response),
+        CommandResult::Refusal(refusal) => Err(refusal.message),
         other => panic!("{other:?}"),
     }
 }
@@ -115,8 +115,8 @@ fn read(store: &mut Replica, revision: i64) -> Result<RangeResponse, String> {
 }
 
 fn range_of(store: &mut Replica, range: RangeRequest) -> Result<RangeResponse, String> {
-    let answer = transact(store, vec![Op::RequestRange(range)])?;
-    match answer.responses.into_iter().next().unwrap().response {
+    let response = transact(store, vec![Op::RequestRange(range)])?;
+    match response.responses.into_iter().next().unwrap().response {
         Some(Response::ResponseRange(range)) => Ok(range),
         other => panic!("{other:?}"),
     }
@@ -124,7 +124,7 @@ fn range_of(store: &mut Replica, range: RangeRequest) -> Result<RangeResponse, S
 
 fn grant(store: &mut Replica, id: i64, ttl: i64) {
     let granted = act(store, Action::Grant(LeaseGrantRequest { ttl, id }));
-    assert!(matches!(granted, Answer::Grant(_)), "{granted:?}");
+    assert!(matches!(granted, CommandResult::Grant(_)), "{granted:?}");
 }
 
 /// Small random numbers, the same in each run.
@@ -215,7 +215,7 @@ fn txn_of(operations: Vec<Op>) -> TxnRequest {
 }
 
 #[test]
-fn a_transaction_ends_as_soon_as_its_answer_is_too_large() {
+fn a_transaction_ends_as_soon_as_its_response_is_too_large() {
     let mut store = Replica::new();
     put(&mut store, "large", &"x".repeat(1 << 20));
     let reads = |count| Op::RequestTxn(txn_of(vec![range_op("large"); count]));
@@ -224,20 +224,25 @@ fn a_transaction_ends_as_soon_as_its_answer_is_too_large() {
     let steps = vec![put_op("b", "1", 0), reads(3), reads(3), put_op("c", "1", 99)];
     assert!(transact(&mut store, steps).unwrap_err().contains("too large"));
     assert!(store.get(b"b").is_none());
-    // This one changes nothing, but its answer is sent between the nodes all the same.
+    // This one changes nothing, but its response is sent between the nodes all the same.
     let steps = vec![delete_op("missing"), reads(5)];
     assert!(transact(&mut store, steps).unwrap_err().contains("too large"));
 }
 
 #[test]
-fn a_transaction_whose_answer_exceeds_its_limit_is_not_done() {
+fn a_transaction_whose_response_exceeds_its_limit_is_not_done() {
     let mut store = Replica::new();
     put(&mut store, "large", &"x".repeat(100_000));
     let action = Some(Action::Txn(txn_of(vec![put_op("a", "1", 0), range_op("large")])));
-    let command = Command { caller: None, answer_limit: 1000, action };
-    let Answer::AnswerBytes(answer_limit) = apply(&mut store, command.clone()) else { panic!() };
+    let command = Command { caller: None, response_limit: 1000, action };
+    let CommandResult::ResponseBytes(response_limit) = apply(&mut store, command.clone()) else {
+        panic!()
+    };
     assert_eq!((store.len(), store.revision()), (1, 2));
-    assert!(matches!(apply(&mut store, Command { answer_limit, ..command }), Answer::Txn(_)));
+    assert!(matches!(
+        apply(&mut store, Command { response_limit, ..command }),
+        CommandResult::Txn(_)
+    ));
 }
 
 #[test]
@@ -253,14 +258,14 @@ fn a_token_is_checked_at_the_log_index_of_its_write() {
     let credential = Credential::Token(Token { user: "root".into(), sha256: "digest".into() });
     let write = Command {
         caller: Some(Caller { credential: Some(credential), requires_user: true }),
-        answer_limit: 1000,
+        response_limit: 1000,
         action: Some(Action::Txn(txn_of(vec![put_op("a", "1", 0)]))),
     };
-    assert!(matches!(apply(&mut store, write.clone()), Answer::Txn(_)));
+    assert!(matches!(apply(&mut store, write.clone()), CommandResult::Txn(_)));
     act(&mut store, Action::ChangePassword(root("new")));
     // A login with the old password that was on its way does not bring the token back.
-    assert!(matches!(act(&mut store, Action::LogIn(root("old"))), Answer::Refusal(_)));
-    let Answer::Refusal(refusal) = apply(&mut store, write) else { panic!() };
+    assert!(matches!(act(&mut store, Action::LogIn(root("old"))), CommandResult::Refusal(_)));
+    let CommandResult::Refusal(refusal) = apply(&mut store, write) else { panic!() };
     assert_eq!(refusal.message, "etcdserver: invalid auth token");
 }
 
@@ -297,7 +302,7 @@ fn an_export_and_a_checkpoint_have_everything() {
         assert_eq!([0, 3, 4, 5, 6].map(|revision| read(&mut loaded, revision)), revisions);
         assert!(read(&mut loaded, 3).unwrap_err().contains("compacted"));
         let again = act(&mut loaded, Action::AddRole("reader".into()));
-        assert!(matches!(again, Answer::Refusal(_)), "{again:?}");
+        assert!(matches!(again, CommandResult::Refusal(_)), "{again:?}");
         // The lease still knows its key.
         act(&mut loaded, Action::Revoke(LeaseId { id: 7 }));
         assert_eq!(read(&mut loaded, 0).unwrap().count, 1);
@@ -311,7 +316,7 @@ fn an_export_and_a_checkpoint_have_everything() {
 
 fn compact(store: &mut Replica, revision: i64) {
     let done = act(store, Action::Compact(CompactRequest { revision, physical: false }));
-    assert!(matches!(done, Answer::Done(_)), "{done:?}");
+    assert!(matches!(done, CommandResult::Done(_)), "{done:?}");
 }
 
 /// A value of 1 MB that compresses to nothing, so that a test is fast.
@@ -413,7 +418,7 @@ fn a_large_delete_is_whole_while_it_is_flushed_in_slices() {
 }
 
 #[test]
-fn a_write_reads_a_bounded_amount_beside_its_answer() {
+fn a_write_reads_a_bounded_amount_beside_its_response() {
     let mut store = Replica::new();
     for letter in 0..6 {
         put(&mut store, &format!("key{letter}"), &megabyte(letter));
@@ -440,8 +445,10 @@ fn a_write_reads_a_bounded_amount_beside_its_answer() {
             Action::Txn(TxnRequest { compare: vec![compare; 11], ..Default::default() }),
         )
     };
-    assert!(matches!(compare(CompareResult::NotEqual), Answer::Txn(answer) if answer.succeeded));
-    let Answer::Refusal(refusal) = compare(CompareResult::Greater) else { panic!() };
+    assert!(
+        matches!(compare(CompareResult::NotEqual), CommandResult::Txn(response) if response.succeeded)
+    );
+    let CommandResult::Refusal(refusal) = compare(CompareResult::Greater) else { panic!() };
     assert!(refusal.message.contains("would read too many values"), "{refusal:?}");
 }
 
@@ -503,7 +510,7 @@ fn the_store_is_deterministic_in_the_simulator() {
     }
     let mut check = Check::<DurableStore>::new();
     for action in actions {
-        let command = Command { caller: None, answer_limit: 1 << 20, action: Some(action) };
+        let command = Command { caller: None, response_limit: 1 << 20, action: Some(action) };
         let commands = vec![Bytes::from(command.encode_to_vec())];
         let retention = Retention { milliseconds: 3000, quota_bytes: 8000 };
         check = check.example("apply", (commands, retention));

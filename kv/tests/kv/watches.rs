@@ -22,8 +22,8 @@ async fn a_watch_that_has_kept_up_outlasts_any_compaction() {
     let node = connect(&cluster, 0).await;
     let busy = WatchCreateRequest { prev_kv: true, ..create("busy") };
     let requests = [create("quiet"), busy].map(RequestUnion::CreateRequest);
-    let mut answers = watch(node.clone(), requests.into()).await;
-    assert!(next(&mut answers).await.created && next(&mut answers).await.created);
+    let mut responses = watch(node.clone(), requests.into()).await;
+    assert!(next(&mut responses).await.created && next(&mut responses).await.created);
 
     let mut keys = KvClient::new(node);
     let write = PutRequest { value: vec![0; 20_000].into(), ..put("busy", 0) };
@@ -38,9 +38,9 @@ async fn a_watch_that_has_kept_up_outlasts_any_compaction() {
 
     let mut revisions = Vec::new();
     while revisions.len() < 22 {
-        let answer = next(&mut answers).await;
-        assert!(!answer.canceled, "{answer:?}");
-        for event in answer.events {
+        let response = next(&mut responses).await;
+        assert!(!response.canceled, "{response:?}");
+        for event in response.events {
             let revision = event.kv.unwrap().mod_revision;
             assert_eq!(event.prev_kv.is_some(), (3..=22).contains(&revision));
             revisions.push(revision);
@@ -60,10 +60,10 @@ async fn a_watch_begins_and_reports_progress_without_a_leader() {
     cluster.kill(1).await;
     eventually("no leader", async || cluster.get(0, "/readyz").await.status == 503).await;
     let quiet = WatchCreateRequest { progress_notify: true, ..create("b") };
-    let mut answers =
+    let mut responses =
         watch(connect(&cluster, 0).await, vec![RequestUnion::CreateRequest(quiet)]).await;
-    assert!(next(&mut answers).await.created);
-    let progress = next(&mut answers).await;
+    assert!(next(&mut responses).await.created);
+    let progress = next(&mut responses).await;
     assert_eq!((progress.header.unwrap().revision, progress.canceled), (2, false));
     cluster.end().await;
 }
@@ -77,8 +77,8 @@ async fn a_watch_from_a_later_revision_is_not_set_back_by_progress() {
         RequestUnion::ProgressRequest(Empty {}),
         RequestUnion::CreateRequest(create("b")),
     ];
-    let mut answers = watch(connect(&cluster, 0).await, requests).await;
-    assert!(next(&mut answers).await.created && next(&mut answers).await.created);
+    let mut responses = watch(connect(&cluster, 0).await, requests).await;
+    assert!(next(&mut responses).await.created && next(&mut responses).await.created);
     cluster.end().await;
 }
 
@@ -108,8 +108,8 @@ async fn a_watch_finds_its_event_behind_a_long_history_of_other_keys() {
     }
     keys.put(put("a", 0)).await.unwrap();
     let old = WatchCreateRequest { start_revision: 1, ..create("a") };
-    let mut answers = watch(node, vec![RequestUnion::CreateRequest(old)]).await;
-    assert!(next(&mut answers).await.created);
-    assert_eq!(next(&mut answers).await.events[0].kv.as_ref().unwrap().mod_revision, 24);
+    let mut responses = watch(node, vec![RequestUnion::CreateRequest(old)]).await;
+    assert!(next(&mut responses).await.created);
+    assert_eq!(next(&mut responses).await.events[0].kv.as_ref().unwrap().mod_revision, 24);
     cluster.end().await;
 }

@@ -126,7 +126,7 @@ mod tests {
     use crate::client::driver::Driver;
     use crate::client::thread::shared_thread;
     use crate::codec::values::pack_untyped;
-    use crate::session::Answer;
+    use crate::session::Response;
     use std::thread;
 
     #[test]
@@ -142,7 +142,7 @@ mod tests {
         while slot.lock().result == Some(Err(CallError::Unknown)) {
             thread::yield_now();
         }
-        slot.end(Ok(Answer { result: pack_untyped(&7_u8).unwrap(), index: 1 }));
+        slot.end(Ok(Response { result: pack_untyped(&7_u8).unwrap(), index: 1 }));
         assert_eq!(result.join().unwrap(), Ok(7));
     }
 }

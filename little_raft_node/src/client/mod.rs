@@ -16,7 +16,7 @@ use crate::proto::message::{AdminRequest, Consistency};
 use crate::proto::status::ClusterStatus;
 #[cfg(feature = "cli")]
 use crate::proto::status::NodeStatus;
-use crate::session::{Answer, Key, Request};
+use crate::session::{Key, Request, Response};
 pub use call::Call;
 use direct::Cluster;
 use driver::{Driver, Handle};
@@ -329,7 +329,9 @@ impl Client {
         let cluster = self.handle.driver.cluster();
         std::thread::spawn(move || {
             let result = work(&cluster).and_then(|result| pack_untyped(&result));
-            slot.end(result.map(|result| Answer { result, index: 0 }).map_err(CallError::NotDone));
+            slot.end(
+                result.map(|result| Response { result, index: 0 }).map_err(CallError::NotDone),
+            );
         });
         call
     }

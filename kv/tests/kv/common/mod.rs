@@ -1,4 +1,4 @@
-//! Clusters in the process of a test, and a client that checks every answer.
+//! Clusters in the process of a test, and a client that checks every response.
 
 pub(crate) mod processes;
 pub(crate) mod proxy;
@@ -65,8 +65,9 @@ impl Cluster {
             }
         }
         eventually("a leader", async || {
-            let answer = try_send(cluster.monitoring(0), "GET", "/readyz", &[], "", TIMEOUT).await;
-            answer.is_ok_and(|answer| answer.status == 200)
+            let response =
+                try_send(cluster.monitoring(0), "GET", "/readyz", &[], "", TIMEOUT).await;
+            response.is_ok_and(|response| response.status == 200)
         })
         .await;
         cluster
@@ -133,19 +134,19 @@ impl Cluster {
         leader.unwrap_or(0_usize) - 1
     }
 
-    pub(crate) async fn get(&self, index: usize, path: &str) -> Answer {
+    pub(crate) async fn get(&self, index: usize, path: &str) -> HttpResponse {
         send(self.address(index), "GET", path, &[], "").await
     }
 
-    pub(crate) async fn put(&self, index: usize, path: &str, value: &str) -> Answer {
+    pub(crate) async fn put(&self, index: usize, path: &str, value: &str) -> HttpResponse {
         send(self.address(index), "PUT", path, &[], value).await
     }
 
-    pub(crate) async fn delete(&self, index: usize, path: &str) -> Answer {
+    pub(crate) async fn delete(&self, index: usize, path: &str) -> HttpResponse {
         send(self.address(index), "DELETE", path, &[], "").await
     }
 
-    pub(crate) async fn post(&self, index: usize, path: &str, body: &str) -> Answer {
+    pub(crate) async fn post(&self, index: usize, path: &str, body: &str) -> HttpResponse {
         send(self.address(index), "POST", path, &[], body).await
     }
 }
@@ -159,20 +160,20 @@ pub(crate) async fn eventually(what: &str, mut is_true: impl AsyncFnMut() -> boo
     }
 }
 
-/// An answer with its whole body.
+/// A response with its whole body.
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct HttpResponse {
     pub(crate) status: StatusCode,
     pub(crate) headers: HeaderMap,
     pub(crate) body: Bytes,
 }
 
-/// Sends a request. If the answer is a refusal, checks its form.
+/// Sends a request. If the response is a refusal, checks its form.
 pub(crate) async fn send(
     address: &str, method: &str, path: &str, headers: &[(&str, &str)], body: impl AsRef<[u8]>,
-) -> Answer {
-    let answer = try_send(address, method, path, headers, body, TIMEOUT).await;
-    answer
+) -> HttpResponse {
+    let response = try_send(address, method, path, headers, body, TIMEOUT).await;
+    response
         .unwrap_or_else(|was_sent| panic!("no answer to {method} {path}; was it sent? {was_sent}"))
 }
 
@@ -180,17 +181,17 @@ pub(crate) async fn send(
 pub(crate) async fn try_send(
     address: &str, method: &str, path: &str, headers: &[(&str, &str)], body: impl AsRef<[u8]>,
     max_wait: Duration,
-) -> Result<Answer, bool> {
+) -> Result<HttpResponse, bool> {
     let receive = async {
         let (parts, body) = try_open(address, method, path, headers, body).await?.into_parts();
         let body = body.collect().await.map_err(|_| true)?.to_bytes();
-        Ok(Answer { status: parts.status, headers: parts.headers, body })
+        Ok(HttpResponse { status: parts.status, headers: parts.headers, body })
     };
-    let answer = timeout(max_wait, receive).await.unwrap_or(Err(true))?;
-    if answer.status.as_u16() >= 400 && method != "HEAD" {
-        answer.check_refusal();
+    let response = timeout(max_wait, receive).await.unwrap_or(Err(true))?;
+    if response.status.as_u16() >= 400 && method != "HEAD" {
+        response.check_refusal();
     }
-    Ok(answer)
+    Ok(response)
 }
 
 async fn try_open(
@@ -211,7 +212,7 @@ async fn try_open(
     sender.send_request(request).await.map_err(|_| true)
 }
 
-impl Answer {
+impl HttpResponse {
     #[track_caller]
     pub(crate) fn json(&self) -> Value {
         let text = String::from_utf8_lossy(&self.body);
@@ -244,7 +245,7 @@ impl Answer {
 
     /// Checks that it is a success.
     #[track_caller]
-    pub(crate) fn ok(self) -> Answer {
+    pub(crate) fn ok(self) -> HttpResponse {
         assert!(self.status.is_success(), "{}: {}", self.status, self.text());
         self
     }

@@ -186,8 +186,8 @@ impl Processes {
     pub(crate) async fn wait_until_writable(&self, index: usize) {
         let address = &self.http[index];
         eventually(&format!("node{} takes writes", index + 1), async || {
-            let answer = try_send(address, "PUT", "/kv/ready", &[], "yes", TIMEOUT).await;
-            answer.is_ok_and(|answer| answer.status == 200)
+            let response = try_send(address, "PUT", "/kv/ready", &[], "yes", TIMEOUT).await;
+            response.is_ok_and(|response| response.status == 200)
         })
         .await;
     }
