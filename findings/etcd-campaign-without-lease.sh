@@ -1,15 +1,17 @@
 #!/usr/bin/env bash
-# etcd 3.4.16: a candidate whose lease ends while it waits in Campaign is still told that it leads when its turn comes.
-# Its key is gone by then, so the next candidate is told the same, and two programs act as the leader.
+# etcd 3.4.16: a candidate whose lease ends while it waits in Campaign is still told that it leads
+# when its turn comes. Its key is gone by then, so the next candidate is told the same, and two
+# programs act as the leader.
 #
-# After Campaign has returned, call Leader or Proclaim before you act. Seen, when "first" resigns after the lease of
-# "second" was revoked:
+# After Campaign has returned, call Leader or Proclaim before you act. Seen, when "first" resigns
+# after the lease of "second" was revoked:
 #
 #   second is told that it leads
 #   third is told that it leads
 #   the leader is third
 #
-# Needs micromamba, curl, and the ports 23792 and 23802. It exits with 1 if etcd behaves differently.
+# Needs micromamba, curl, and the ports 23792 and 23802. It exits with 1 if etcd behaves
+# differently.
 set -euo pipefail
 dir=$(mktemp -d)
 trap 'kill $(jobs -p) 2> /dev/null || true; wait; rm -rf "$dir"' EXIT

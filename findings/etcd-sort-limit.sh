@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# etcd 3.4.16: a range that is sorted without naming an order is ascending. With a limit, it does not begin with the same
-# key: only the first few keys of the alphabet are sorted then.
+# etcd 3.4.16: a range that is sorted without naming an order is ascending. With a limit, it does
+# not begin with the same key: only the first few keys of the alphabet are sorted then.
 #
-# So a queue that asks for "the oldest job" gets a younger one, without an error. Always name the order. Seen, after
-# c, b and a were written in this order:
+# So a queue that asks for "the oldest job" gets a younger one, without an error. Always name the
+# order. Seen, after c, b and a were written in this order:
 #
 #   --sort-by=CREATE: job/c job/b job/a
 #   --sort-by=CREATE --limit=1: job/b

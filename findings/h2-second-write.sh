@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
-# h2 0.4.21, which is below hyper and tonic: an answer whose headers, body and trailers are all ready leaves with two
-# writes as soon as its body has 256 bytes. With 255 bytes it is one.
+# h2 0.4.21, which is below hyper and tonic: an answer whose headers, body and trailers are all
+# ready leaves with two writes as soon as its body has 256 bytes. With 255 bytes it is one.
 #
-# Each successful answer of gRPC has trailers, so most answers cost a second packet, at the server and at the client.
-# It only happens if the stream can write several buffers at once, as a `TcpStream` can, which is meant to save writes.
-# A stream that cannot gets one write, up to 1,023 bytes. Output seen:
+# Each successful answer of gRPC has trailers, so most answers cost a second packet, at the server
+# and at the client. It only happens if the stream can write several buffers at once, as a
+# `TcpStream` can, which is meant to save writes. A stream that cannot gets one write, up to 1,023
+# bytes. Output seen:
 #
 #   several buffers at once: true,  body of  255 bytes, writes: 1
 #   several buffers at once: true,  body of  256 bytes, writes: 2

@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# prost-reflect 0.16.5: `deny_unknown_fields(false)` also accepts unknown values of enums in JSON. The field then has its
-# default value, which is the first one of the enum.
+# prost-reflect 0.16.5: `deny_unknown_fields(false)` also accepts unknown values of enums in JSON.
+# The field then has its default value, which is the first one of the enum.
 #
-# A server sets this option so that newer clients may send fields that it does not know. If such a client sends a new
-# comparison, the server reads it as EQUAL, and does what the client did not ask for. Remove unknown fields yourself,
-# and read the rest strictly. Seen:
+# A server sets this option so that newer clients may send fields that it does not know. If such a
+# client sends a new comparison, the server reads it as EQUAL, and does what the client did not ask
+# for. Remove unknown fields yourself, and read the rest strictly. Seen:
 #
 #   {"result":"AT_LEAST"} strictly: unrecognized enum value 'AT_LEAST' at line 1 column 20
 #   {"result":"AT_LEAST"} with unknown fields allowed: EQUAL

@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
-# redb 5.0.1: dropping a database persists its commits with `Durability::None`. The documentation of that level says that
-# they are not persisted unless a commit with `Durability::Immediate` follows.
+# redb 5.0.1: dropping a database persists its commits with `Durability::None`. The documentation of
+# that level says that they are not persisted unless a commit with `Durability::Immediate` follows.
 #
-# So after a crash the file is as of the last durable commit, and after an orderly stop, or an error that unwinds, it is
-# not. Whoever records a log index only in durable commits applies the later entries twice. Output seen:
+# So after a crash the file is as of the last durable commit, and after an orderly stop, or an error
+# that unwinds, it is not. Whoever records a log index only in durable commits applies the later
+# entries twice. Output seen:
 #
 #   after exit without a drop: 1
 #   after a drop: 2

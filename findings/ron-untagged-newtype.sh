@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# ron 0.12.1 with serde 1.0.229: in an enum with `#[serde(untagged)]`, a newtype comes back as an earlier variant that is
-# a struct with one field. There is no error.
+# ron 0.12.1 with serde 1.0.229: in an enum with `#[serde(untagged)]`, a newtype comes back as an
+# earlier variant that is a struct with one field. There is no error.
 #
-# RON writes the newtype as `(5)`, and the struct as `(id:5)`. So the text tells them apart, but reading it does not.
-# serde_json brings the same value back. Give the enum a tag. Output seen:
+# RON writes the newtype as `(5)`, and the struct as `(id:5)`. So the text tells them apart, but
+# reading it does not. serde_json brings the same value back. Give the enum a tag. Output seen:
 #
 #   RON   (5) is read as Created(Created { id: 5 })
 #   JSON  5 is read as Price(Cents(5))

@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# serde_json 1.0.154 with serde 1.0.229: a map with numbers as keys is written, and cannot be read again, if it is in an
-# enum with `#[serde(tag = "…")]` or in a field with `#[serde(flatten)]`.
+# serde_json 1.0.154 with serde 1.0.229: a map with numbers as keys is written, and cannot be read
+# again, if it is in an enum with `#[serde(tag = "…")]` or in a field with `#[serde(flatten)]`.
 #
-# The same map alone, or in a plain struct, comes back. So a program saves its data for months, and fails when it first
-# loads it. Write a test that reads what was written, or use keys that are text.
+# The same map alone, or in a plain struct, comes back. So a program saves its data for months, and
+# fails when it first loads it. Write a test that reads what was written, or use keys that are text.
 #
 # Needs Rust. It exits with 1 if the libraries behave differently.
 set -euo pipefail

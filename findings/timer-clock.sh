@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
 # timer 0.2.0: a repeated callback follows the clock of the machine, not the time that passes.
 #
-# It runs every 100 ms. When the clock is set back by 10 seconds, as after a correction by NTP, nothing runs for 10
-# seconds, although no time that a program can measure with `Instant` is missing. When the clock is set ahead, or the
-# machine wakes up after a sleep, all missed calls are made at once. So heartbeats, retries and leases need a wait of
-# their own besides it, such as `recv_timeout`.
+# It runs every 100 ms. When the clock is set back by 10 seconds, as after a correction by NTP,
+# nothing runs for 10 seconds, although no time that a program can measure with `Instant` is
+# missing. When the clock is set ahead, or the machine wakes up after a sleep, all missed calls are
+# made at once. So heartbeats, retries and leases need a wait of their own besides it, such as
+# `recv_timeout`.
 #
 # Needs Rust and Linux. It exits with 1 if the library behaves differently.
 set -euo pipefail

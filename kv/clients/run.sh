@@ -1,9 +1,11 @@
 #!/usr/bin/env bash
-# Runs the clients of etcd against three processes of kv. Each client takes a lease and a lock, and watches a key. Then it
-# kills the leader with `kill-leader`, and looks whether all that goes on. Exits with 0 if it does for all clients.
+# Runs the clients of etcd against three processes of kv. Each client takes a lease and a lock, and
+# watches a key. Then it kills the leader with `kill-leader`, and looks whether all that goes on.
+# Exits with 0 if it does for all clients.
 #
-# Usage: run.sh [CLIENT…], of etcdctl, etcd3, etcd3gw, aetcd, node and rust. KV names a program other than that of
-# `cargo build --release`. Needs Python, Node, and Debian's etcd-client and protobuf-compiler.
+# Usage: run.sh [CLIENT…], of etcdctl, etcd3, etcd3gw, aetcd, node and rust. KV names a program
+# other than that of `cargo build --release`. Needs Python, Node, and Debian's etcd-client and
+# protobuf-compiler.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/kv-clients

@@ -425,7 +425,8 @@ def checks():
         finally:
             manager.kill()
 
-    # Kubernetes counts on five minutes of history. These two checks have 45 writes of 1 MB, in some seconds.
+    # Kubernetes counts on five minutes of history. These two checks have 45 writes of 1 MB, in some
+    # seconds.
     def write_much(name):
         maps = api.namespace(name) + "/configmaps"
         api.do("POST", maps, config_map("big"))

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Runs the real API server and controllers of Kubernetes on three processes of kv. Exits with 0 if all checks hold.
+# Runs the real API server and controllers of Kubernetes on three processes of kv. Exits with 0 if
+# all checks hold.
 #
 # Usage: run.sh [plain|init|kubeadm] [--kill-leader]
 #
@@ -8,8 +9,9 @@
 #   kubeadm        with the certificates that kubeadm makes for etcd; a client must show one
 #   --kill-leader  kills the leader with SIGKILL in the middle of the checks, and starts it again
 #
-# KV names a program other than that of `cargo build --release`. Needs Python, openssl, and the ports 2379 to 2381, 7101 to
-# 7103 and 7201 to 7203. If the programs of Kubernetes are not in the PATH, micromamba installs them into ~/.cache.
+# KV names a program other than that of `cargo build --release`. Needs Python, openssl, and the
+# ports 2379 to 2381, 7101 to 7103 and 7201 to 7203. If the programs of Kubernetes are not in the
+# PATH, micromamba installs them into ~/.cache.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 mode=${1:-plain}

@@ -99,8 +99,8 @@ pub fn inspect(path: &Path) -> io::Result<Inspection> {
 pub fn restore_backup(config: &Config, name: &str, backup: &Path) -> io::Result<()> {
     let own = config.node(name).map_err(io::Error::other)?;
     if own.joining {
-        let message = "it has `joining: true` in the configuration, so it gets its data from the cluster; \
-                       restore the other nodes";
+        let message = "it has `joining: true` in the configuration, so it gets its data from the \
+                       cluster; restore the other nodes";
         return Err(io::Error::other(message));
     }
     let dir = config.data_directory.join(name);

@@ -1,8 +1,8 @@
 //! Requests that are batched. A call is work for all nodes, however few requests it has.
 //!
-//! A client that has got its response often sends the next request at once. So after a call with many
-//! requests, the next one waits a little for as many. With few clients, or after a pause, nothing
-//! waits.
+//! A client that has got its response often sends the next request at once. So after a call with
+//! many requests, the next one waits a little for as many. With few clients, or after a pause,
+//! nothing waits.
 
 use std::collections::VecDeque;
 use std::time::Duration;

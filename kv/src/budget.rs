@@ -53,7 +53,8 @@ pub(crate) struct Budget {
 /// A part of the budget for which requests wait in order.
 struct Share {
     free: Arc<Semaphore>,
-    /// No charge takes more than this. So one huge response is possible, and leaves capacity for others.
+    /// No charge takes more than this. So one huge response is possible, and leaves capacity for
+    /// others.
     max_charge: u32,
     transfers: Mutex<Vec<Weak<Transfer>>>,
 }
@@ -310,8 +311,8 @@ impl RequestMemory {
         self.budget().responses.free.available_permits() >= bytes
     }
 
-    /// Builds the next message of the response. If the budget has no capacity for its `size`, the message
-    /// is dropped, and built again when there is.
+    /// Builds the next message of the response. If the budget has no capacity for its `size`, the
+    /// message is dropped, and built again when there is.
     pub(crate) async fn build_response<T>(
         &self, size: impl Fn(&T) -> usize, mut build: impl FnMut() -> Result<T, Status>,
     ) -> Result<T, Status> {

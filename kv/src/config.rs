@@ -448,8 +448,8 @@ impl File {
         if let Some(hash) = &self.root_token_sha256
             && (hash.value.len() != 64 || !hash.value.bytes().all(|byte| byte.is_ascii_hexdigit()))
         {
-            let reason = "root_token_sha256 must have 64 hexadecimal digits; `kv init` writes it, and \
-                          `printf %s TOKEN | sha256sum` prints it";
+            let reason = "root_token_sha256 must have 64 hexadecimal digits; `kv init` writes it, \
+                          and `printf %s TOKEN | sha256sum` prints it";
             return refuse(hash, reason);
         }
         let milliseconds = Duration::from_millis;
@@ -541,7 +541,8 @@ impl File {
         }
         if self.request_timeout_milliseconds.value <= greatest {
             let reason = format!(
-                "request_timeout_milliseconds must be more than {greatest}, the maximum election timeout"
+                "request_timeout_milliseconds must be more than {greatest}, the maximum election \
+                 timeout"
             );
             return refuse(&self.request_timeout_milliseconds, reason);
         }

@@ -1,7 +1,7 @@
 //! A running node with its store.
 //!
-//! Writes that arrive together are sent as one call. Reads that arrive together share one ReadIndex request
-//! to the leader, and are then answered from the store of this node. `batches` decides what
+//! Writes that arrive together are sent as one call. Reads that arrive together share one ReadIndex
+//! request to the leader, and are then answered from the store of this node. `batches` decides what
 //! "together" means.
 
 use crate::batches::{Batches, ENOUGH, MANY, MAX_WAIT};
@@ -388,8 +388,8 @@ impl Database {
         let _ = self.client.apply(vec![command], retention(&self.config)).await;
     }
 
-    /// Waits while an election may be in progress. If there has been no leader for longer than that,
-    /// clients learn at once that nothing was done, and can ask another node.
+    /// Waits while an election may be in progress. If there has been no leader for longer than
+    /// that, clients learn at once that nothing was done, and can ask another node.
     async fn wait_for_leader(&self) -> Result<(), Failure> {
         let Role { leader, since, .. } = *self.role.borrow();
         if leader.is_some() {

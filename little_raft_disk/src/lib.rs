@@ -6,7 +6,8 @@
 //! # fn example<S, T, C>(replica: Replica<S, T, C>) -> std::io::Result<()>
 //! # where
 //! #     S: StateMachine<T>,
-//! #     T: StateMachineTransition + Send + serde::Serialize + serde::de::DeserializeOwned + 'static,
+//! #     T: StateMachineTransition + Send + serde::Serialize
+//! #         + serde::de::DeserializeOwned + 'static,
 //! #     C: Cluster<T>,
 //! # {
 //! let replica = replica.with_storage(little_raft_disk::DiskStorage::open("data/1")?);

@@ -1,7 +1,8 @@
 //! The memory budget of a node. Each use has a share of its own, so that none can starve what would
 //! free it. `docs/limits.md` says what happens when a share is used up.
 //!
-//! A share is asked for capacity before bytes are taken in. So it is exceeded by one request at most.
+//! A share is asked for capacity before bytes are taken in. So it is exceeded by one request at
+//! most.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

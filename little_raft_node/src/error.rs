@@ -125,7 +125,8 @@ impl fmt::Display for CallError {
             CallError::Panicked => {
                 write!(
                     f,
-                    "the method has panicked, as the log of the nodes shows; what it had changed before stays changed"
+                    "the method has panicked, as the log of the nodes shows; what it had changed \
+                     before stays changed"
                 )
             }
             CallError::Unknown => {

@@ -104,8 +104,16 @@ pub mod guide {
     pub mod timers {}
 
     #[doc = include_str!("../docs/on-disk.md")]
-    #[doc = concat!("## With redb\n```no_run\n", include_str!("../docs/on-disk/with_redb.rs"), "```")]
-    #[doc = concat!("## With SQLite\n```no_run\n", include_str!("../docs/on-disk/with_sqlite.rs"), "```")]
+    #[doc = concat!(
+        "## With redb\n```no_run\n",
+        include_str!("../docs/on-disk/with_redb.rs"),
+        "```"
+    )]
+    #[doc = concat!(
+        "## With SQLite\n```no_run\n",
+        include_str!("../docs/on-disk/with_sqlite.rs"),
+        "```"
+    )]
     pub mod on_disk {}
 
     #[doc = include_str!("../docs/members.md")]

@@ -206,7 +206,8 @@ fn budget() -> Result<()> {
         ("the same at a follower", &|| misbehave(2, 200, takes)),
     ];
     println!(
-        "| load | peak MB of the leader and the followers | max latency of small writes |\n| --- | --- | --- |"
+        "| load | peak MB of the leader and the followers | max latency of small writes |\n\
+         | --- | --- | --- |"
     );
     for (name, load) in loads {
         let nodes = Nodes::start("sink", 3)?;

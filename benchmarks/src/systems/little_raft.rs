@@ -44,7 +44,8 @@ pub fn system() -> System {
 pub fn pure_in_threads() -> System {
     System {
         name: "little-raft-pure",
-        about: "the same protocol, `Raft`, in threads with the loop of the other sans-I/O protocols",
+        about: "the same protocol, `Raft`, in threads with the loop of the other sans-I/O \
+                protocols",
         package: "little_raft",
         supports: |scenario| scenario.place != Placement::AllInOne,
         measure: |setup| with_command!(setup.scenario.payload, measure_pure(setup)),

@@ -25,7 +25,11 @@ pub enum Network {
 #[derive(Clone, Debug, Args)]
 pub struct Bounds {
     /// The number of replicas that vote at the beginning.
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=MAX_REPLICAS as i64))]
+    #[arg(
+        long,
+        default_value_t = 3,
+        value_parser = clap::value_parser!(u8).range(1..=MAX_REPLICAS as i64)
+    )]
     pub servers: u8,
     /// What the network may do to messages.
     #[arg(long, value_enum, default_value_t = Network::Lossy)]

@@ -126,8 +126,8 @@ impl Server {
         Ok(response)
     }
 
-    /// The response is sent between the nodes, and must fit into the budget. So the command says how
-    /// large it may be. If that was too little, nothing is done, and it is proposed again.
+    /// The response is sent between the nodes, and must fit into the budget. So the command says
+    /// how large it may be. If that was too little, nothing is done, and it is proposed again.
     async fn write_transaction(
         &self, client: &Client, txn: TxnRequest,
     ) -> Result<TxnResponse, Status> {

@@ -81,7 +81,7 @@ impl Lease for Arc<Server> {
             let stopped = server.stopped();
             async move {
                 tokio::select! {
-                    response = renewals.try_next() => Ok(response?.map(|response| (response, renewals))),
+                    next = renewals.try_next() => Ok(next?.map(|renewal| (renewal, renewals))),
                     status = stopped => Err(status),
                 }
             }

@@ -61,8 +61,8 @@ impl Server {
             return Ok(true);
         }
         if self.alarms(&store).contains(&member) {
-            let message = "the alarm NOSPACE ends by itself when there is space: free the disk if it \
-                           is full, and otherwise delete keys or raise `quota_bytes`";
+            let message = "the alarm NOSPACE ends by itself when there is space: free the disk if \
+                           it is full, and otherwise delete keys or raise `quota_bytes`";
             return Err(Status::failed_precondition(message));
         }
         Ok(false)

@@ -248,8 +248,8 @@ impl Server {
         client.memory.build_response(T::encoded_len, || build(&*self.database.store()?)).await
     }
 
-    /// Builds a response with values, which are read only when the budget has capacity for them. One
-    /// that is large, or reads much, is built in another thread.
+    /// Builds a response with values, which are read only when the budget has capacity for them.
+    /// One that is large, or reads much, is built in another thread.
     async fn respond_from_disk<T: Send + 'static>(
         &self, client: &Client,
         mut build: impl FnMut(&Store, &mut Allowance) -> Result<T, store::Error> + Send + 'static,

@@ -62,7 +62,8 @@ struct WatchStream {
     requests: Option<Streaming<WatchRequest>>,
     subscription: Subscription,
     watches: BTreeMap<i64, Watch>,
-    /// Watches that this node has cancelled. Clients cancel them as well, and wait for the response.
+    /// Watches that this node has cancelled. Clients cancel them as well, and wait for the
+    /// response.
     cancelled: BTreeMap<i64, SmallCharge>,
     next_id: i64,
     /// Responses without events, which leave before the next events.

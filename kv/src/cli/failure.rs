@@ -88,7 +88,8 @@ impl From<Status> for Failure {
         };
         let message = match status.message() {
             NO_LEADER => {
-                "there is no leader, so nothing was done; a quorum of the nodes must run and reach each other"
+                "there is no leader, so nothing was done; a quorum of the nodes must run and reach \
+                 each other"
             }
             message => message,
         };

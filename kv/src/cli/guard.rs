@@ -80,7 +80,9 @@ impl Guarded {
             .spawn()?;
         let (socket, _) = tokio::select! {
             accepted = listener.accept() => accepted?,
-            status = guard.wait() => return Err(io::Error::other(format!("its guard ended: {}", status?))),
+            status = guard.wait() => {
+                return Err(io::Error::other(format!("its guard ended: {}", status?)));
+            }
         };
         Ok(Guarded { guard, socket, grace, kill_time: Duration::ZERO })
     }

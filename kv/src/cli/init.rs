@@ -150,10 +150,12 @@ fn configuration(init: &Init, root_token_sha256: &str) -> String {
     if let Some(host) = &init.replicas {
         return format!(
             "cluster: {}\n\
-             replicas: {{ founders: 3, raft: \"{host}:7101\", http: \"{host}:2379\", metrics: \"{host}:7201\" }}\n\
+             replicas: {{ founders: 3, raft: \"{host}:7101\", http: \"{host}:2379\", metrics: \
+             \"{host}:7201\" }}\n\
              listen: 0.0.0.0\n\
              data_directory: /var/lib/kv\n\
-             tls: {{ authority: ca.pem, certificate: {REPLICA}.pem, key: {REPLICA}.key, clients: true }}\n\
+             tls: {{ authority: ca.pem, certificate: {REPLICA}.pem, key: {REPLICA}.key, clients: \
+             true }}\n\
              root_token_sha256: {root_token_sha256}\n",
             init.cluster
         );
@@ -172,7 +174,8 @@ fn configuration(init: &Init, root_token_sha256: &str) -> String {
              metrics: \"{host}:{metrics}\" }}"
         );
     }
-    text += "tls: { authority: ca.pem, certificate: \"{name}.pem\", key: \"{name}.key\", clients: true }\n";
+    text += "tls: { authority: ca.pem, certificate: \"{name}.pem\", key: \"{name}.key\", clients: \
+             true }\n";
     text += &format!("root_token_sha256: {root_token_sha256}\n");
     text
 }

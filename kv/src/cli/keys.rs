@@ -219,11 +219,12 @@ async fn write(
                 None => "does not exist".to_string(),
             };
             let message = format!(
-                "nothing was done: the key {key:?} {found}; read it again before you decide what to write"
+                "nothing was done: the key {key:?} {found}; read it again before you decide what \
+                 to write"
             );
             return Err(Failure::new(Kind::Negative, "condition_failed", message));
         }
-        Some(OpResponse::ResponseDeleteRange(response)) if response.deleted == 0 => {
+        Some(OpResponse::ResponseDeleteRange(delete)) if delete.deleted == 0 => {
             return Err(Failure::missing(key));
         }
         Some(OpResponse::ResponseDeleteRange(_)) => {

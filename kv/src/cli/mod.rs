@@ -81,18 +81,19 @@ struct Shared {
 #[derive(Subcommand)]
 enum Command {
     /// Run a node
-    #[command(
-        after_help = "Ctrl-C, SIGTERM and SIGHUP stop the node. Before that, it answers the requests that \
-                            are in flight, and transfers the leadership.\nRUST_LOG=debug logs more."
-    )]
+    #[command(after_help = "\
+            Ctrl-C, SIGTERM and SIGHUP stop the node. Before that, it answers the requests that \
+            are in flight, and transfers the leadership.\n\
+            RUST_LOG=debug logs more.")]
     Serve(serve::Serve),
     /// Write a configuration, certificates and a root token for a new cluster
-    #[command(
-        after_help = "Examples:\n  kv init                      three nodes on this machine\n  kv init \
-                            shop --hosts 10.0.0.1,10.0.0.2,10.0.0.3\n\nIf the configuration exists, only \
-                            certificates that are missing are written: for nodes that you have added to it, \
-                            for --client, and for those that you have deleted to renew them."
-    )]
+    #[command(after_help = "\
+            Examples:\n\
+            \x20 kv init                      three nodes on this machine\n\
+            \x20 kv init shop --hosts 10.0.0.1,10.0.0.2,10.0.0.3\n\n\
+            If the configuration exists, only certificates that are missing are written: for \
+            nodes that you have added to it, for --client, and for those that you have deleted \
+            to renew them.")]
     Init(init::Init),
     /// Run three nodes in this process, with data in a temporary directory
     Demo(demo::Demo),
@@ -100,55 +101,67 @@ enum Command {
     #[command(after_help = "Examples:\n  kv get fruit\n  kv get picture > picture.png")]
     Get(keys::Get),
     /// Give a key a value
-    #[command(
-        after_help = "Examples:\n  kv put fruit apple\n  kv put picture --file picture.png\n  date | kv put \
-                            now -\n  kv put session/7 alice --ttl 3600"
-    )]
+    #[command(after_help = "\
+            Examples:\n\
+            \x20 kv put fruit apple\n\
+            \x20 kv put picture --file picture.png\n\
+            \x20 date | kv put now -\n\
+            \x20 kv put session/7 alice --ttl 3600")]
     Put(keys::Put),
     /// Delete a key
     #[command(visible_alias = "delete")]
     Del(keys::Delete),
     /// Give a key a value, if it is as expected
-    #[command(
-        after_help = "Examples:\n  kv cas fruit pear --revision 7   if it has not changed\n  kv cas \
-                            fruit pear --absent       if it does not exist"
-    )]
+    #[command(after_help = "\
+            Examples:\n\
+            \x20 kv cas fruit pear --revision 7   if it has not changed\n\
+            \x20 kv cas fruit pear --absent       if it does not exist")]
     Cas(keys::CompareAndSwap),
     /// List keys, their revisions and values
     #[command(
         visible_alias = "ls",
-        after_help = "Examples:\n  kv list\n  kv list users/ --limit 10\n  kv list --output json | jq -r .key"
+        after_help = "\
+            Examples:\n\
+            \x20 kv list\n\
+            \x20 kv list users/ --limit 10\n\
+            \x20 kv list --output json | jq -r .key"
     )]
     List(keys::List),
     /// Print changes as they happen
-    #[command(
-        after_help = "Examples:\n  kv watch\n  kv watch users/ --from 120\n  kv watch fruit --count 1    \
-                            wait for a change, then end"
-    )]
+    #[command(after_help = "\
+            Examples:\n\
+            \x20 kv watch\n\
+            \x20 kv watch users/ --from 120\n\
+            \x20 kv watch fruit --count 1    wait for a change, then end")]
     Watch(watch::Watch),
     /// Run a program while holding a lock
-    #[command(
-        after_help = "Example:\n  kv lock deploy -- ./deploy.sh\n\nThe program finds the key in KV_KEY, and in \
-                            KV_REVISION a number that is greater for each holder.\nIt ends before the lock does, with all that it \
-                            has started: SIGTERM comes a quarter of --ttl before the lease\nmay expire, and SIGKILL \
-                            in time before that happens. If somebody deletes the key, SIGKILL comes at once."
-    )]
+    #[command(after_help = "\
+            Example:\n\
+            \x20 kv lock deploy -- ./deploy.sh\n\n\
+            The program finds the key in KV_KEY, and in KV_REVISION a number that is greater \
+            for each holder.\n\
+            It ends before the lock does, with all that it has started: SIGTERM comes a quarter \
+            of --ttl before the lease\n\
+            may expire, and SIGKILL in time before that happens. If somebody deletes the key, \
+            SIGKILL comes at once.")]
     Lock(lock::Lock),
     /// Run a program while being the elected leader
-    #[command(
-        after_help = "Example:\n  kv elect scheduler 10.0.0.7:9000 -- ./scheduler\n\nkv list \
-                            scheduler/ tells others who leads: the key with the lowest revision."
-    )]
+    #[command(after_help = "\
+            Example:\n\
+            \x20 kv elect scheduler 10.0.0.7:9000 -- ./scheduler\n\n\
+            kv list scheduler/ tells others who leads: the key with the lowest revision.")]
     Elect(lock::Elect),
     /// Print the status of all nodes
     #[command(after_help = "Exits with 3 if there is no leader.")]
     Status,
     /// Print the members of the cluster, or change them
-    #[command(
-        after_help = "Examples:\n  kv members\n  kv members add node4 --id 4 --raft 10.0.0.4:7101\n  kv members \
-                            remove node2\n\nStart a new node first, with `joining: true` in its configuration.\nIf a \
-                            change was interrupted, give the same command again."
-    )]
+    #[command(after_help = "\
+            Examples:\n\
+            \x20 kv members\n\
+            \x20 kv members add node4 --id 4 --raft 10.0.0.4:7101\n\
+            \x20 kv members remove node2\n\n\
+            Start a new node first, with `joining: true` in its configuration.\n\
+            If a change was interrupted, give the same command again.")]
     Members(cluster::Members),
     /// Make another node the leader
     Transfer(cluster::Transfer),
@@ -158,25 +171,26 @@ enum Command {
     /// Write all data to a file
     Backup(cluster::Backup),
     /// Give a node of a new cluster the data of a backup, before its first start
-    #[command(
-        after_help = "Example, with the same backup for every node of the new cluster:\n  kv restore \
-                            monday.backup --config cluster.yaml --name node1"
-    )]
+    #[command(after_help = "\
+            Example, with the same backup for every node of the new cluster:\n\
+            \x20 kv restore monday.backup --config cluster.yaml --name node1")]
     Restore(serve::Restore),
     /// Copy the keys and leases of a running etcd into a backup
-    #[command(
-        after_help = "Example:\n  kv import etcd.backup --from 10.0.0.1:2379 --ca ca.crt --cert client.crt \
-                            --cert-key client.key\n\nStop the clients of etcd first: later writes are not copied. \
-                            Neither are users and roles."
-    )]
+    #[command(after_help = "\
+            Example:\n\
+            \x20 kv import etcd.backup --from 10.0.0.1:2379 --ca ca.crt --cert client.crt \
+            --cert-key client.key\n\n\
+            Stop the clients of etcd first: later writes are not copied. Neither are users and \
+            roles.")]
     Import(import::Import),
     /// Verify a backup, or the data directory of a stopped node, and say what it holds
     Inspect(serve::Inspect),
     /// Write a backup from the data directory of a stopped node, when the quorum is lost for good
-    #[command(
-        after_help = "Example:\n  kv recover data/node1 last.backup\n\nTake the node for which `kv inspect` \
-                            shows the greatest term, and then the greatest index."
-    )]
+    #[command(after_help = "\
+            Example:\n\
+            \x20 kv recover data/node1 last.backup\n\n\
+            Take the node for which `kv inspect` shows the greatest term, and then the greatest \
+            index.")]
     Recover(serve::Recover),
     #[command(hide = true)]
     Guard(guard::Guard),

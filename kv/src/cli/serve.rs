@@ -129,8 +129,8 @@ fn ignores_hangup() -> bool {
 pub(crate) async fn listen(address: &str) -> Result<TcpListener, Failure> {
     TcpListener::bind(address).await.map_err(|error| {
         Failure::other(format!(
-            "cannot listen at {address} for clients: {error}; stop the program that uses the address, or \
-             choose another one"
+            "cannot listen at {address} for clients: {error}; stop the program that uses the \
+             address, or choose another one"
         ))
     })
 }

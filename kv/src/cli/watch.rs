@@ -66,7 +66,8 @@ pub(crate) async fn watch(client: &Client, output: Output, watch: Watch) -> Resu
                 let oldest = response.compact_revision;
                 let message = match response.cancel_reason.as_str() {
                     "" => format!(
-                        "changes before revision {oldest} are not known any more; read the keys, and watch from then on"
+                        "changes before revision {oldest} are not known any more; read the keys, \
+                         and watch from then on"
                     ),
                     reason => reason.to_string(),
                 };
@@ -96,7 +97,9 @@ fn print(output: Output, event: &Event) -> Result<(), Failure> {
     if output == Output::Json {
         let mut line = json_entry(kv);
         if is_deletion {
-            line = serde_json::json!({ "key": line["key"], "revision": line["revision"], "deleted": true });
+            line = serde_json::json!({
+                "key": line["key"], "revision": line["revision"], "deleted": true
+            });
         }
         return Ok(output.print(&line, String::new)?);
     }

@@ -36,7 +36,8 @@ pub(super) struct Received {
     _charge: Option<Charge>,
 }
 
-/// Receives a body of at most `limit` bytes. A large one is read when the budget has capacity for it.
+/// Receives a body of at most `limit` bytes. A large one is read when the budget has capacity for
+/// it.
 pub(super) async fn receive(
     body: Incoming, framing: Framing, limit: usize, memory: &RequestMemory,
 ) -> Result<Received, Status> {

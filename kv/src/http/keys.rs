@@ -70,13 +70,12 @@ pub(super) async fn handle(
     let txn = TxnRequest { compare, success, failure: Vec::new() };
     let TxnResponse { header, succeeded, responses } = server.transact(client, txn).await?;
     if !succeeded {
-        let message = "the condition is not true, so nothing was done; read the key again before you decide \
-                       what to write";
+        let message = "the condition is not true, so nothing was done; read the key again before \
+                       you decide what to write";
         return Err(Status::failed_precondition(message));
     }
     let response = responses.into_iter().next().and_then(|response| response.response);
-    if matches!(&response, Some(OpResponse::ResponseDeleteRange(response)) if response.deleted == 0)
-    {
+    if matches!(&response, Some(OpResponse::ResponseDeleteRange(delete)) if delete.deleted == 0) {
         return Err(missing());
     }
     let revision = header.map_or(0, |header| header.revision);
@@ -117,7 +116,7 @@ fn condition(headers: &HeaderMap, key: &Bytes) -> Result<Option<Compare>, Status
 
 fn bad_condition() -> Status {
     Status::invalid_argument(
-        "a write can have one condition: If-Match with a revision such as \"7\", If-Match: * if the key must \
-         exist, or If-None-Match: * if it must not",
+        "a write can have one condition: If-Match with a revision such as \"7\", If-Match: * if \
+         the key must exist, or If-None-Match: * if it must not",
     )
 }

@@ -238,7 +238,10 @@ impl Port {
                 Ok(status) => (Some(status), None),
                 Err(error) => (None, Some(error)),
             };
-            json!({ "id": member.id, "name": member.name, "http": member.http, "status": status, "error": error })
+            json!({
+                "id": member.id, "name": member.name, "http": member.http,
+                "status": status, "error": error
+            })
         });
         let nodes = join_all(ask).await;
         Ok(json_response(&json!({ "asked": own.name, "nodes": nodes })))
@@ -271,9 +274,9 @@ fn wrong_method(needed: &'static str) -> Response {
 
 /// The page. It may load nothing from elsewhere.
 fn page() -> Response {
-    const POLICY: &str = "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; \
-                          img-src data:; connect-src 'self'; base-uri 'none'; form-action 'none'; \
-                          frame-ancestors 'none'";
+    const POLICY: &str = "default-src 'none'; script-src 'unsafe-inline'; style-src \
+                          'unsafe-inline'; img-src data:; connect-src 'self'; base-uri 'none'; \
+                          form-action 'none'; frame-ancestors 'none'";
     let mut page = response("text/html; charset=utf-8", include_str!("../page/index.html"));
     let headers = page.headers_mut();
     headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(POLICY));

@@ -20,8 +20,8 @@ pub(super) fn check(parts: &Parts, config: &Config) -> Result<(), Status> {
     // no token.
     if config.root_token_sha256.is_none() && !is_known_host(host, config) {
         let message = format!(
-            "this node is not known as {host:?}; use its address in the configuration or its IP address, or \
-             protect the cluster with tokens, see `kv init --help`"
+            "this node is not known as {host:?}; use its address in the configuration or its IP \
+             address, or protect the cluster with tokens, see `kv init --help`"
         );
         return Err(Status::permission_denied(message));
     }

@@ -63,10 +63,12 @@ const FUTURE: &str = "etcdserver: mvcc: required revision is a future revision";
 /// The error for a lease that has ended, or never existed.
 pub const NO_LEASE: &str = "etcdserver: requested lease not found";
 pub(crate) const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
-const TOO_LARGE: &str = "the response to this transaction is too large, so nothing was done: one that may write can have \
-                         4 MB. Read large ranges with requests of their own";
-const TOO_SLOW: &str = "this transaction would read too many values or too much history, so nothing was done: one that \
-                        may write can read 64 MB. Do that with requests that only read";
+const TOO_LARGE: &str = "the response to this transaction is too large, so nothing was done: one \
+                         that may write can have 4 MB. Read large ranges with requests of their \
+                         own";
+const TOO_SLOW: &str = "this transaction would read too many values or too much history, so \
+                        nothing was done: one that may write can read 64 MB. Do that with requests \
+                        that only read";
 
 /// How much history is kept if no client compacts it. It is an argument of each call, so that all
 /// nodes compact alike even while their configurations differ.

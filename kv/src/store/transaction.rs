@@ -17,7 +17,8 @@ use tonic::Code;
 
 /// The response to a write has at most so many bytes, because it is sent between the nodes.
 const MAX_RESPONSE: usize = 4 << 20;
-/// A write reads at most so many bytes beside its response, because all other writes wait meanwhile.
+/// A write reads at most so many bytes beside its response, because all other writes wait
+/// meanwhile.
 const MAX_READS: usize = 64 << 20;
 /// The response to a transaction that only reads may have so many bytes more than all keys and
 /// values.

@@ -68,8 +68,8 @@ pub(crate) type ReportStatus = Arc<dyn Fn(Option<u64>) -> String + Send + Sync>;
 pub(crate) type RemoveMember =
     Box<dyn Fn(u64) -> BoxFuture<'static, Result<MembersResponse, Status>> + Send + Sync>;
 
-/// The connections to the other nodes. The thread of the node serves them between its iterations, so
-/// that heartbeats do not wait for clients, and no message waits for another thread.
+/// The connections to the other nodes. The thread of the node serves them between its iterations,
+/// so that heartbeats do not wait for clients, and no message waits for another thread.
 pub(crate) struct GrpcTransport {
     own_id: NodeID,
     certificates: Option<Arc<Certificates>>,
@@ -201,8 +201,8 @@ impl GrpcTransport {
         let address = config.listen_address(&own.raft);
         let listener = std::net::TcpListener::bind(&address).map_err(|error| {
             let message = format!(
-                "cannot listen at {address} for the other nodes: {error}; stop the program that uses the \
-                 address, or change `raft` or `listen` in the configuration"
+                "cannot listen at {address} for the other nodes: {error}; stop the program that \
+                 uses the address, or change `raft` or `listen` in the configuration"
             );
             io::Error::new(error.kind(), message)
         })?;
@@ -417,8 +417,8 @@ impl Transport for GrpcTransport {
         let Some(runtime) = &self.runtime else { return false };
         runtime.block_on(async {
             if self.node.is_none() {
-                // If too many files are open, the node waits by itself, and the next iteration tries
-                // again.
+                // If too many files are open, the node waits by itself, and the next iteration
+                // tries again.
                 self.node = register(node).ok();
             }
             match &self.node {
@@ -450,7 +450,8 @@ impl Drop for GrpcTransport {
 }
 
 /// Lets the present runtime notice when a file becomes readable.
-#[allow(deprecated)] // `with_interest` is unsound for a file that others can close. This one is a copy of its own.
+// `with_interest` is unsound for a file that others can close. This one is a copy of its own.
+#[allow(deprecated)]
 fn register(file: BorrowedFd<'_>) -> io::Result<AsyncFd<OwnedFd>> {
     AsyncFd::with_interest(file.try_clone_to_owned()?, Interest::READABLE)
 }

@@ -1,5 +1,5 @@
-//! Clusters of processes under load, while nodes are killed, paused, partitioned, replaced, and run out
-//! of disk. What the clients saw must be linearizable, and nothing that was acknowledged may be
+//! Clusters of processes under load, while nodes are killed, paused, partitioned, replaced, and run
+//! out of disk. What the clients saw must be linearizable, and nothing that was acknowledged may be
 //! lost.
 //!
 //! `SOAK_SECONDS` (10) and `SOAK_NODES` (3) make it longer and larger. `SOAK_SEED`

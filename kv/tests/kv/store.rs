@@ -445,9 +445,7 @@ fn a_write_reads_a_bounded_amount_beside_its_response() {
             Action::Txn(TxnRequest { compare: vec![compare; 11], ..Default::default() }),
         )
     };
-    assert!(
-        matches!(compare(CompareResult::NotEqual), CommandResult::Txn(response) if response.succeeded)
-    );
+    assert!(matches!(compare(CompareResult::NotEqual), CommandResult::Txn(txn) if txn.succeeded));
     let CommandResult::Refusal(refusal) = compare(CompareResult::Greater) else { panic!() };
     assert!(refusal.message.contains("would read too many values"), "{refusal:?}");
 }

@@ -180,8 +180,8 @@ impl Client {
     /// a key has 1 to 256 bytes. The call ends as [`Invalid`](CallError::Invalid) if that is not
     /// so, or if the first call with the key had other arguments. It ends as
     /// [`NotDone`](CallError::NotDone) if the cluster remembers too much already (see
-    /// [`idempotency_cache`](crate::NodeBuilder::idempotency_cache)). A call that was not done does not use up its
-    /// key. Calls that only read ignore it.
+    /// [`idempotency_cache`](crate::NodeBuilder::idempotency_cache)). A call that was not done does
+    /// not use up its key. Calls that only read ignore it.
     pub fn with_key(&self, key: impl Into<String>, ttl: Duration) -> Client {
         Client { key: Some(Key { text: key.into(), ttl, arguments: 0 }), ..self.clone() }
     }

@@ -24,8 +24,9 @@ const MAX_STATE_DEPTH: usize = 50_000;
 const USUAL_SIZE: usize = 64;
 
 /// Why a reply has no result at all.
-const FORGOTTEN: &str = "it got lost on its way, and the nodes have forgotten it since, because newer results needed \
-                         the memory. With a greater --memory-budget, they keep more";
+const FORGOTTEN: &str = "it got lost on its way, and the nodes have forgotten it since, because \
+                         newer results needed the memory. With a greater --memory-budget, they \
+                         keep more";
 
 /// How a value is written. This is the first byte of arguments and results.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -327,8 +328,9 @@ pub(crate) fn read_state<S: Serialize + DeserializeOwned>(
     }
     for field in lost {
         warn!(
-            "the snapshot has a field {field} that this version of the program lacks, so this node loses its \
-             content. If a newer version has written it, stop the node, and start the newer version"
+            "the snapshot has a field {field} that this version of the program lacks, so this node \
+             loses its content. If a newer version has written it, stop the node, and start the \
+             newer version"
         );
     }
     Ok(state)

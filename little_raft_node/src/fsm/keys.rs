@@ -80,8 +80,8 @@ impl Keys {
         )))
     }
 
-    /// The reply to a call that must not be done: its key is known, or there is no capacity for another
-    /// one. Without a reply, the call is to be done now.
+    /// The reply to a call that must not be done: its key is known, or there is no capacity for
+    /// another one. Without a reply, the call is to be done now.
     pub(crate) fn deduplicate(&self, method: &str, key: &IdempotencyKey<'_>) -> Option<Bytes> {
         if let Some(reply) = self.known_reply(method, key) {
             return Some(reply);
@@ -90,8 +90,9 @@ impl Keys {
             return None;
         }
         Some(Code::Refused.with(&format!(
-            "the results of calls with a key take {} MB of memory, and no more is allowed: start all nodes with a \
-             greater --idempotency-cache, or have your program keep keys for a shorter time",
+            "the results of calls with a key take {} MB of memory, and no more is allowed: start \
+             all nodes with a greater --idempotency-cache, or have your program keep keys for a \
+             shorter time",
             self.bytes >> 20
         )))
     }

@@ -165,10 +165,10 @@ impl<S: Service> Machine<S> {
         Err(Error::new(
             ErrorKind::Diverged,
             format!(
-                "`{method}` has returned a different result on this node than on a quorum, at log index \
-                 {index}. If its program is a new version, start the previous one again. Otherwise \
-                 `{method}` is not deterministic, or the state is corrupt: see \"Diverged\" in the \
-                 runbook"
+                "`{method}` has returned a different result on this node than on a quorum, at log \
+                 index {index}. If its program is a new version, start the previous one again. \
+                 Otherwise `{method}` is not deterministic, or the state is corrupt: see \
+                 \"Diverged\" in the runbook"
             ),
         ))
     }
@@ -258,9 +258,10 @@ impl<S: Service> Machine<S> {
     ) -> Result<Bytes, Error> {
         if let Some(reply) = self.system.keys.deduplicate(call.method, key) {
             if key.must_be_known {
-                self.keys_are_full_warning.warn(self.clock(),
-                    "calls with new keys are refused, because the results of earlier ones take all the memory that \
-                     --idempotency-cache allows",
+                self.keys_are_full_warning.warn(
+                    self.clock(),
+                    "calls with new keys are refused, because the results of earlier ones take all \
+                     the memory that --idempotency-cache allows",
                 );
             }
             return Ok(reply);
@@ -313,8 +314,9 @@ impl<S: Service> Machine<S> {
             // The leader has read them before the call entered the log. So this program has other
             // types.
             Err(NoResult::Arguments(error)) => Err(incompatible(format!(
-                "the log has a call of `{method}` whose arguments this program cannot read: {error}. Nothing \
-                 is lost: run the version of the program that made the call on this node"
+                "the log has a call of `{method}` whose arguments this program cannot read: \
+                 {error}. Nothing is lost: run the version of the program that made the call on \
+                 this node"
             ))),
             Err(NoResult::NotYet) => Ok(Code::Refused.with(&format!("`{method}` must not wait"))),
             Err(NoResult::Method) => Err(incompatible(format!(
@@ -484,8 +486,8 @@ fn incompatible(text: String) -> Error {
 
 fn store_failed(method: &str, error: &io::Error) -> Error {
     let text = format!(
-        "this machine has failed in `Durable::{method}`: {error}. Nothing is lost. Repair that, and \
-         start the node again. If the store is corrupt, replace the replica"
+        "this machine has failed in `Durable::{method}`: {error}. Nothing is lost. Repair that, \
+         and start the node again. If the store is corrupt, replace the replica"
     );
     Error::new(ErrorKind::MachineFailed, text)
 }

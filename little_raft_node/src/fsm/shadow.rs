@@ -1,6 +1,6 @@
-//! In debug builds, a shadow state repeats each call. Again and again it is serialized and loaded, as on
-//! a node that was restarted. So a method that is not deterministic shows on the machine of its
-//! author.
+//! In debug builds, a shadow state repeats each call. Again and again it is serialized and loaded,
+//! as on a node that was restarted. So a method that is not deterministic shows on the machine of
+//! its author.
 
 use crate::codec::values::display_value;
 use crate::fsm::service::{NoResult, Service};
@@ -70,7 +70,8 @@ impl<S: Service> Shadow<S> {
         let call = || format!("{method}({})", display_value(arguments));
         if returned.digest != on_copy.digest {
             return Err(format!(
-                "`{}` {returned}, but {on_copy} on a copy of the state that was serialized and loaded. {ADVICE}",
+                "`{}` {returned}, but {on_copy} on a copy of the state that was serialized and \
+                 loaded. {ADVICE}",
                 call()
             ));
         }
@@ -82,7 +83,8 @@ impl<S: Service> Shadow<S> {
             && digest != on_copy
         {
             return Err(format!(
-                "after `{}`, the state is not the same as a copy that was serialized and loaded before. {ADVICE}",
+                "after `{}`, the state is not the same as a copy that was serialized and loaded \
+                 before. {ADVICE}",
                 call()
             ));
         }
@@ -91,7 +93,8 @@ impl<S: Service> Shadow<S> {
 }
 
 const ADVICE: &str = "\
-So the nodes of a cluster would differ. Look for the order of a `HashMap`, any `HashSet`, a clock other than \
-`little_raft_node::now()`, random numbers, a field with `#[serde(skip)]`, or a container that uses free slots \
-again, such as `Slab`. `little_raft_sim::check` finds the fewest calls that show it. Only debug builds look for \
-this, and not with `--no-determinism-check` or `NodeBuilder::without_determinism_check`";
+So the nodes of a cluster would differ. Look for the order of a `HashMap`, any `HashSet`, a clock \
+other than `little_raft_node::now()`, random numbers, a field with `#[serde(skip)]`, or a \
+container that uses free slots again, such as `Slab`. `little_raft_sim::check` finds the fewest \
+calls that show it. Only debug builds look for this, and not with `--no-determinism-check` or \
+`NodeBuilder::without_determinism_check`";

@@ -1,4 +1,5 @@
-//! The two kinds of state: one in memory, which the node snapshots, and one that keeps its own data.
+//! The two kinds of state: one in memory, which the node snapshots, and one that keeps its own
+//! data.
 
 use crate::codec::structure::Between;
 use crate::codec::values::{read_state, state_digest, unserializable, write_state};
@@ -10,8 +11,8 @@ use std::io::{self, Read, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 
-/// A state in memory that can be serialized and loaded. Every type that implements `Clone`, `Default`
-/// and serde's `Serialize` and `Deserialize` does this already.
+/// A state in memory that can be serialized and loaded. Every type that implements `Clone`,
+/// `Default` and serde's `Serialize` and `Deserialize` does this already.
 ///
 /// Implement it yourself for a format of your own. For a state in a database, see [`Durable`].
 pub trait State: Send + 'static {
@@ -54,8 +55,8 @@ pub trait State: Send + 'static {
         Self::load(from).map(drop)
     }
 
-    /// A copy that was serialized and loaded. In debug builds, it is the shadow state: it repeats each
-    /// call, and the node stops if it diverges. Types whose data lives elsewhere have none.
+    /// A copy that was serialized and loaded. In debug builds, it is the shadow state: it repeats
+    /// each call, and the node stops if it diverges. Types whose data lives elsewhere have none.
     fn reloaded(&self) -> Option<io::Result<Self>>
     where
         Self: Sized,

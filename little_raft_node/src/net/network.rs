@@ -321,9 +321,13 @@ impl Network {
         let idlest = clients.min_by_key(|(_, connection)| connection.heard_at);
         if let Some(id) = idlest.map(|(id, _)| *id) {
             let limit = self.max_connections;
-            self.too_many.warn(self.began.elapsed(), &format!(
-                "closed an idle connection, because {limit} are open: raise the limit, see `ulimit -n`"
-            ));
+            self.too_many.warn(
+                self.began.elapsed(),
+                &format!(
+                    "closed an idle connection, because {limit} are open: raise the limit, see \
+                 `ulimit -n`"
+                ),
+            );
             self.lose(id, ErrorKind::ConnectionAborted.into());
         }
     }

@@ -104,8 +104,8 @@ pub fn recover<S: Service>(
         if let Some(index) = before.filter(|it| *it <= summary.commit_index && Some(*it) != deadly)
         {
             let text = format!(
-                "entry {index} is committed, and the latest process has not ended in a write there. \
-                 To leave it out would lose acknowledged writes: see `inspect`"
+                "entry {index} is committed, and the latest process has not ended in a write \
+                 there. To leave it out would lose acknowledged writes: see `inspect`"
             );
             return Err(Error::new(ErrorKind::InvalidConfig, text));
         }

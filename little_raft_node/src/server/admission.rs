@@ -125,7 +125,8 @@ impl Admission {
         self.paused.keys().chain(self.uploads.keys()).copied()
     }
 
-    /// Resumes, in turn, the connections for which there is capacity. Returns whether there are any.
+    /// Resumes, in turn, the connections for which there is capacity. Returns whether there are
+    /// any.
     pub(super) fn poll(&mut self, io: &mut Outbox) -> bool {
         self.uploads.retain(|connection, _| io.is_open(*connection));
         self.paused.retain(|connection, _| io.is_open(*connection));

@@ -144,9 +144,9 @@ impl Divergence {
             Verdict::Agreed | Verdict::Diverged => self.disagreement = None,
             Verdict::NoQuorum if self.disagreement.is_none() => {
                 let text = format!(
-                    "the nodes have returned different results for calls between the log indices {} \
-                     and {}, and no quorum agrees. Find out which node is right, and replace the \
-                     others: see the runbook",
+                    "the nodes have returned different results for calls between the log indices \
+                     {} and {}, and no quorum agrees. Find out which node is right, and replace \
+                     the others: see the runbook",
                     own.since, own.at
                 );
                 error!("{text}");

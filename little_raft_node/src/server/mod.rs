@@ -869,7 +869,8 @@ impl Server {
     fn handle_backup(&mut self, origin: Origin) {
         if !self.leads() && !self.publisher.status().is_current {
             let text = "this node has not caught up since its start, so its data directory has \
-                        more than its state. If no quorum will come back, stop it, and `recover` it";
+                        more than its state. If no quorum will come back, stop it, and `recover` \
+                        it";
             return self.io.reply(origin, Code::Refused, text);
         }
         self.backups.tick(self.now.monotonic, self.config.timeouts.chunk, &mut self.io);

@@ -1,5 +1,5 @@
-//! Three processes that are killed, paused, partitioned, attacked, replaced, and run out of disk space,
-//! while clients check each of their calls.
+//! Three processes that are killed, paused, partitioned, attacked, replaced, and run out of disk
+//! space, while clients check each of their calls.
 //!
 //! `SOAK_SECONDS=3600 cargo test --release -p little_raft_node --test processes` does it for an
 //! hour.

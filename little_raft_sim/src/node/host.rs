@@ -299,8 +299,8 @@ impl Host {
         Ok(())
     }
 
-    /// Ends the process. The write in flight may have reached the disk. If the power is lost, so may
-    /// be what was not synced.
+    /// Ends the process. The write in flight may have reached the disk. If the power is lost, so
+    /// may be what was not synced.
     pub(super) fn kill(&mut self, loses_power: bool, random: &mut Random) -> Option<Process> {
         let mut process = self.process.take()?;
         self.paused_until = Duration::ZERO;

@@ -1,4 +1,5 @@
-//! The service that the simulator runs by itself: it has a timer, a blocking query, and two versions.
+//! The service that the simulator runs by itself: it has a timer, a blocking query, and two
+//! versions.
 
 use super::{Binary, Call, Scenario, Workload};
 use crate::Random;

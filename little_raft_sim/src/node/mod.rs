@@ -1,5 +1,5 @@
-//! Simulated clusters of [`little_raft_node`]. They run its real server, applier and client session.
-//! Only threads, clocks, disks and sockets are models. A seed repeats a run exactly.
+//! Simulated clusters of [`little_raft_node`]. They run its real server, applier and client
+//! session. Only threads, clocks, disks and sockets are models. A seed repeats a run exactly.
 //!
 //! ```
 //! use little_raft_sim::node::{Cluster, Ledger, Scenario};

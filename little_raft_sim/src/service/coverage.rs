@@ -136,8 +136,9 @@ impl MethodCoverage {
             if is_seldom && method.needs_example() {
                 let service = service.name();
                 warnings += &format!(
-                    "warning: `{service}::{name}` has changed the state in only {changes} of {calls} calls, so this \
-                     test may miss some of its code. Give it arguments that work: `.example(\"{name}\", …)`\n"
+                    "warning: `{service}::{name}` has changed the state in only {changes} of \
+                     {calls} calls, so this test may miss some of its code. Give it arguments that \
+                     work: `.example(\"{name}\", …)`\n"
                 );
             }
         }
@@ -169,8 +170,8 @@ impl MethodCoverage {
         };
         let service = service.name();
         Some(format!(
-            "`{service}::{name}` has not changed the state in any of {calls} calls, so this test has not \
-             reached what it does. For example:\n\n{shown}\n{advice}\n\n\
+            "`{service}::{name}` has not changed the state in any of {calls} calls, so this test \
+             has not reached what it does. For example:\n\n{shown}\n{advice}\n\n\
              {BEGINNING}\n\n\
              If `{name}` never changes the state, say so: `.changes_nothing(\"{name}\")`."
         ))
@@ -193,7 +194,8 @@ fn preparation_advice(method: &Method, methods: &AllMethods) -> String {
         format!("These have none yet: {}.", others.join(", "))
     };
     format!(
-        "`{name}` {reason}, so other calls must prepare the state that it needs. Give examples for those\n\
+        "`{name}` {reason}, so other calls must prepare the state that it needs. Give examples for \
+         those\n\
          methods too, with values that fit together. {hint}"
     )
 }

@@ -311,7 +311,8 @@ impl AllMethods {
                 let name = method.name;
                 return Some(format!(
                     "No random arguments fit `{name}`: {refusal}.\n\n{advice}\n\n\
-                     A method may have several examples. For an enum with `tag` or `untagged`, give one for each variant."
+                     A method may have several examples. For an enum with `tag` or `untagged`, \
+                     give one for each variant."
                 ));
             }
         }

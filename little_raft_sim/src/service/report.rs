@@ -18,16 +18,20 @@ It panics on every node, and what it has changed before stays changed.
 Return an `Option` or a `Result` instead.";
 
 const TIMER_ADVICE: &str = "\
-The cluster calls a method with `#[call_at(…)]` when its time has come. Then it must change the state, so
-that the next time is later, or that there is none. It may be called late, after a pause of the cluster: it
+The cluster calls a method with `#[call_at(…)]` when its time has come. Then it must change the \
+state, so
+that the next time is later, or that there is none. It may be called late, after a pause of the \
+cluster: it
 must end everything whose time is not after `little_raft_node::now()`.";
 
 const QUERY_ADVICE: &str = "\
-A method with `&self` runs on one node, and is not in the log, so what it changes gets lost. Give it `&mut self`,
+A method with `&self` runs on one node, and is not in the log, so what it changes gets lost. Give \
+it `&mut self`,
 also if the compiler does not ask for that, as with a `Cell` or the connection to a database.";
 
 const CHECKPOINT_ADVICE: &str = "\
-Only `Durable::checkpoint` may make changes durable. Otherwise the node would apply calls twice when it
+Only `Durable::checkpoint` may make changes durable. Otherwise the node would apply calls twice \
+when it
 replays its log. Keep one transaction open from each checkpoint to the next.";
 
 const FORMAT_ADVICE: &str = "\
@@ -36,19 +40,23 @@ Serde must be able to read what it has written. Look for
 - a `Serialize` and a `Deserialize` that do not match.";
 
 const SNAPSHOT_ADVICE: &str = "\
-A node loads a snapshot when it starts, or has missed much. All of the state must come back. Look for
+A node loads a snapshot when it starts, or has missed much. All of the state must come back. Look \
+for
 - a field with `#[serde(skip)]`;
 - a `Serialize` and a `Deserialize` that do not match;
 - a `Clone` that shares data with the original, such as an `Arc`;
-- containers that use free slots again, such as `Slab`, `SlotMap` and `StableGraph`: take a `BTreeMap`;
-- a `PriorityQueue` with equal priorities, or a `HashMap` with a fixed hasher: their order is not serialized.";
+- containers that use free slots again, such as `Slab`, `SlotMap` and `StableGraph`: take a \
+`BTreeMap`;
+- a `PriorityQueue` with equal priorities, or a `HashMap` with a fixed hasher: their order is not \
+serialized.";
 
 const DETERMINISM_ADVICE: &str = "\
 Every node runs the methods, so they must be deterministic. They may use only the state and their
 arguments:
 - no clock: call `little_raft_node::now()`, which is the same on every node;
 - no random numbers and no files: let the caller pass them as arguments;
-- not the order of a `HashMap`, and no `HashSet`, with any hasher: take a `BTreeMap` or a `BTreeSet`.";
+- not the order of a `HashMap`, and no `HashSet`, with any hasher: take a `BTreeMap` or a \
+`BTreeSet`.";
 
 /// A defect of the service itself. `divergence` is how nodes have differed in the cluster.
 pub(crate) fn service(
@@ -219,7 +227,8 @@ pub(crate) fn cluster(
     }
     let end = trace[trace.len().saturating_sub(LINES)..].join("\n");
     format!(
-        "The cluster did something wrong, and `{name}` is not the cause. This is a bug in Little Raft.\n\
+        "The cluster did something wrong, and `{name}` is not the cause. This is a bug in Little \
+         Raft.\n\
          Please report it with this text.\n\n{detail}\n\n\
          The end of the run, with the time in seconds:\n\n{end}\n\n\
          This violates the invariant \"{invariant}\".\n{repeat}"

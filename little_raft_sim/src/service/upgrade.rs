@@ -112,10 +112,11 @@ impl Upgrade<'_> {
         }
         let service = self.new.name();
         Some(format!(
-            "`{service}` behaved the same with version {old} and version {new} in all calls, so this test has \
-             not reached what is different.\n\n\
-             Give an example of arguments that lead there, and examples for the calls that prepare the state:\n\n    \
-             little_raft_sim::Check::new().example(\"METHOD\", …).run_upgrade::<Old>(…)\n\n{BEGINNING}"
+            "`{service}` behaved the same with version {old} and version {new} in all calls, so \
+             this test has not reached what is different.\n\n\
+             Give an example of arguments that lead there, and examples for the calls that prepare \
+             the state:\n\n    little_raft_sim::Check::new().example(\"METHOD\", \
+             …).run_upgrade::<Old>(…)\n\n{BEGINNING}"
         ))
     }
 
@@ -305,8 +306,10 @@ impl Upgrade<'_> {
         let version = self.old.version() + 1;
         format!(
             "`{method}` {headline}.\n\n{events}\n{loading}\
-             During an upgrade, some nodes have the old program and some the new one. They must not diverge.\n\
-             Where the new one behaves differently, or writes a new field, let it check the cluster\n\
+             During an upgrade, some nodes have the old program and some the new one. They must \
+             not diverge.\n\
+             Where the new one behaves differently, or writes a new field, let it check the \
+             cluster\n\
              version, which changes when all nodes have the new program:\n\n    \
              #[replicated(version = {version})]\n    \
              if little_raft_node::version() >= {version} {{ new rule }} else {{ old rule }}\n\n\

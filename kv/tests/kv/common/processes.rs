@@ -86,7 +86,8 @@ impl Processes {
             let joining = other >= joining_from;
             let _ = writeln!(
                 text,
-                "  - {{ name: node{id}, id: {id}, raft: '{raft}', http: '{http}', joining: {joining} }}"
+                "  - {{ name: node{id}, id: {id}, raft: '{raft}', http: '{http}', joining: \
+                 {joining} }}"
             );
         }
         std::fs::write(self.config(index), text).unwrap();
