@@ -212,7 +212,7 @@ where
     let (machines, replicas) = start_replicas(start, &leads, &halt);
     wait_for_leader(&leads)?;
     // Not earlier: a replica that does not lead may take transitions and abandon them.
-    let (source, remote_client) = connect_client(setup.scenario.place, client, &replicas[0]);
+    let (source, remote_client) = connect_client(setup.scenario.placement, client, &replicas[0]);
     lock(&machines[0]).source = source;
     replicas[0].notify();
     let client = match remote_client {
@@ -268,11 +268,11 @@ struct RemoteClient<C> {
 
 /// Gives the client to the leader's state machine, or connects the two.
 fn connect_client<C>(
-    place: Placement,
+    placement: Placement,
     client: Client,
     replica: &Notifier,
 ) -> (CommandSource<C>, Option<RemoteClient<C>>) {
-    if place == Placement::WithLeader {
+    if placement == Placement::WithLeader {
         let source = CommandSource::SameThread {
             client: Box::new(client),
             replica: replica.clone(),

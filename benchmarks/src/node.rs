@@ -33,7 +33,7 @@ pub trait Node: Send + 'static {
 
 /// Measures three nodes, with one thread or several as the scenario says.
 pub fn measure<N: Node>(setup: &Setup, nodes: [N; REPLICAS]) -> Result<Measurement, String> {
-    match setup.scenario.place {
+    match setup.scenario.placement {
         Placement::AllInOne => one_thread::measure(setup, nodes),
         Placement::WithLeader | Placement::OnItsOwn => threads::measure(setup, nodes),
     }

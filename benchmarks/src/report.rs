@@ -84,12 +84,12 @@ impl Report {
         self.results.iter().all(|outcome| outcome.states_equal)
     }
 
-    /// The systems with a figure for this place and payload, in the order they are listed.
-    fn systems(&self, place: Placement, payload: Payload) -> Vec<System> {
+    /// The systems with a figure for this placement and payload, in the order they are listed.
+    fn systems(&self, placement: Placement, payload: Payload) -> Vec<System> {
         let measured = |system: &System| {
             self.results.iter().any(|result| {
                 result.system == system.name
-                    && result.scenario.place == place
+                    && result.scenario.placement == placement
                     && result.scenario.payload == payload
                     && !result.runs.is_empty()
             })
@@ -105,40 +105,46 @@ impl Report {
              parentheses. `w` is the number of commands in flight.",
             self.runs, self.seconds
         );
-        for place in PLACEMENTS {
+        for placement in PLACEMENTS {
             for payload in PAYLOADS {
-                self.write_section(&mut text, place, payload);
+                self.write_section(&mut text, placement, payload);
             }
         }
         self.write_checks(&mut text);
         text
     }
 
-    fn write_section(&self, text: &mut String, place: Placement, payload: Payload) {
-        if self.systems(place, payload).is_empty() {
+    fn write_section(&self, text: &mut String, placement: Placement, payload: Payload) {
+        if self.systems(placement, payload).is_empty() {
             return;
         }
-        let _ = write!(text, "\n## {}: {}\n", payload.describe(), place.describe());
-        let columns: &[Column] = match place {
+        let _ = write!(text, "\n## {}: {}\n", payload.describe(), placement.describe());
+        let columns: &[Column] = match placement {
             // With one thread, throughput and latency only repeat the CPU time.
             Placement::AllInOne => &[CPU_TIME, MEMORY],
             _ => &[THROUGHPUT, P50, P99, CPU_TIME, MEMORY],
         };
         for column in columns {
-            self.write_table(text, place, payload, *column);
+            self.write_table(text, placement, payload, *column);
         }
     }
 
-    fn write_table(&self, text: &mut String, place: Placement, payload: Payload, column: Column) {
+    fn write_table(
+        &self,
+        text: &mut String,
+        placement: Placement,
+        payload: Payload,
+        column: Column,
+    ) {
         let _ = write!(text, "\n| {} |", column.title);
         for in_flight in IN_FLIGHT {
             let _ = write!(text, " w{in_flight} |");
         }
         let _ = writeln!(text, "\n|---|{}", "---:|".repeat(IN_FLIGHT.len()));
-        for system in self.systems(place, payload) {
+        for system in self.systems(placement, payload) {
             let _ = write!(text, "| {} |", system.name);
             for in_flight in IN_FLIGHT {
-                let scenario = Scenario { place, payload, in_flight };
+                let scenario = Scenario { placement, payload, in_flight };
                 let _ = write!(text, " {} |", self.cell(scenario, system.name, column));
             }
             text.push('\n');

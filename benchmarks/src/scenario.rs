@@ -27,7 +27,7 @@ pub enum Payload {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Scenario {
-    pub place: Placement,
+    pub placement: Placement,
     pub payload: Payload,
     pub in_flight: u64,
 }
@@ -57,13 +57,13 @@ pub const IN_FLIGHT: [u64; 4] = [1, 64, 1024, 16384];
 /// the counting costs, and channels between threads would hide that.
 pub fn all() -> Vec<Scenario> {
     let mut scenarios = Vec::new();
-    for place in PLACEMENTS {
+    for placement in PLACEMENTS {
         for payload in PAYLOADS {
-            if payload == Payload::Bytes16 && place != Placement::AllInOne {
+            if payload == Payload::Bytes16 && placement != Placement::AllInOne {
                 continue;
             }
             for in_flight in IN_FLIGHT {
-                scenarios.push(Scenario { place, payload, in_flight });
+                scenarios.push(Scenario { placement, payload, in_flight });
             }
         }
     }
@@ -120,6 +120,6 @@ impl fmt::Display for Payload {
 
 impl fmt::Display for Scenario {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{}/{}/w{}", self.place, self.payload, self.in_flight)
+        write!(formatter, "{}/{}/w{}", self.placement, self.payload, self.in_flight)
     }
 }

@@ -65,7 +65,7 @@ pub fn measure<N: Node>(setup: &Setup, nodes: [N; REPLICAS]) -> Result<Measureme
     let (peers, inboxes): (Vec<_>, Vec<_>) = (0..REPLICAS).map(|_| unbounded()).unzip();
     let (progress, applied) = unbounded();
     let client = Client::new(setup);
-    let (mut source, client_thread) = match setup.scenario.place {
+    let (mut source, client_thread) = match setup.scenario.placement {
         Placement::OnItsOwn => {
             let leader = peers[0].clone();
             let shutdown = shutdown.clone();

@@ -37,7 +37,7 @@ struct Budget {
 pub fn run_here(system: &str, batch: u64, commands: u64) -> Result<(), String> {
     let system = systems::named(system).ok_or(format!("there is no system {system}"))?;
     let scenario =
-        Scenario { place: Placement::AllInOne, payload: Payload::Fixed16, in_flight: batch };
+        Scenario { placement: Placement::AllInOne, payload: Payload::Fixed16, in_flight: batch };
     let setup = Setup { scenario, length: Length::Commands(commands) };
     let measurement = (system.measure)(&setup)?;
     let complete = measurement.states.iter().all(|state| state.count == commands);

@@ -25,7 +25,8 @@ const PARTS: usize = 5;
 /// In the child: applies this many commands at all replicas.
 pub fn run_here(in_flight: u64, commands: u64) -> Result<(), String> {
     let system = systems::named(SYSTEM).ok_or(format!("there is no system {SYSTEM}"))?;
-    let scenario = Scenario { place: Placement::WithLeader, payload: Payload::Fixed16, in_flight };
+    let scenario =
+        Scenario { placement: Placement::WithLeader, payload: Payload::Fixed16, in_flight };
     let measurement = (system.measure)(&Setup { scenario, length: Length::Commands(commands) })?;
     if !measurement.states_equal() {
         return Err("the state machines are not equal".into());

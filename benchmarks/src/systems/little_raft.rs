@@ -47,13 +47,13 @@ pub fn pure_in_threads() -> System {
         about: "the same protocol, `Raft`, in threads with the loop of the other sans-I/O \
                 protocols",
         package: "little_raft",
-        supports: |scenario| scenario.place != Placement::AllInOne,
+        supports: |scenario| scenario.placement != Placement::AllInOne,
         measure: |setup| with_command!(setup.scenario.payload, measure_pure(setup)),
     }
 }
 
 fn measure<C: Command>(setup: &Setup) -> Result<Measurement, String> {
-    match setup.scenario.place {
+    match setup.scenario.placement {
         Placement::AllInOne => measure_pure::<C>(setup),
         Placement::WithLeader | Placement::OnItsOwn => {
             blocking::measure::<C, _>(setup, Client::new(setup), start)
@@ -62,7 +62,7 @@ fn measure<C: Command>(setup: &Setup) -> Result<Measurement, String> {
 }
 
 fn measure_pure<C: Command>(setup: &Setup) -> Result<Measurement, String> {
-    let delta = match setup.scenario.place {
+    let delta = match setup.scenario.placement {
         Placement::AllInOne => SNAPSHOT_DELTA_IN_CACHE,
         Placement::WithLeader | Placement::OnItsOwn => SNAPSHOT_DELTA,
     };

@@ -61,7 +61,7 @@ type Node<C> = Raft<Types<C>, Machine<C>>;
 type Nodes<C> = Arc<OnceLock<Vec<Node<C>>>>;
 
 fn measure<C: Command>(setup: &Setup) -> Result<Measurement, String> {
-    let runtimes = start_runtimes(setup.scenario.place)?;
+    let runtimes = start_runtimes(setup.scenario.placement)?;
     let nodes: Nodes<C> = Arc::default();
     let mut started = Vec::new();
     let mut states = Vec::new();
@@ -80,7 +80,7 @@ fn measure<C: Command>(setup: &Setup) -> Result<Measurement, String> {
     nodes.set(started).map_err(|_| "the nodes are known already")?;
     run_on(&runtimes[0], elect(leader.clone()))??;
     let client = serve(leader, states[0].clone(), Client::new(setup));
-    let client = match setup.scenario.place {
+    let client = match setup.scenario.placement {
         Placement::OnItsOwn => new_runtime()?.block_on(client),
         Placement::WithLeader | Placement::AllInOne => run_on(&runtimes[0], client)?,
     }?;
@@ -110,8 +110,8 @@ fn new_runtime() -> Result<tokio::runtime::Runtime, String> {
 }
 
 /// A runtime for each replica, or the same one for all.
-fn start_runtimes(place: Placement) -> Result<Vec<Handle>, String> {
-    let threads = if place == Placement::AllInOne { 1 } else { REPLICAS };
+fn start_runtimes(placement: Placement) -> Result<Vec<Handle>, String> {
+    let threads = if placement == Placement::AllInOne { 1 } else { REPLICAS };
     let mut handles = Vec::new();
     for _ in 0..threads {
         let runtime = new_runtime()?;
