@@ -9,7 +9,7 @@ use crate::error::CallError;
 use crate::proto::frame::{Code, Frame, Kind, Malformed, write_value};
 use crate::proto::handshake::{Handshake, ServerInfo};
 use crate::proto::log::{ClusterID, Command, IdempotencyKey, SessionCall};
-use crate::proto::message::{AdminRequest, Consistency, Query};
+use crate::proto::message::{AdminRequest, Consistency, Fetch, Query};
 use crate::time::{Interval, Now};
 use little_raft::Index;
 use std::collections::BTreeMap;
@@ -46,6 +46,44 @@ pub enum Request {
     Query { method: String, arguments: Vec<u8>, consistency: Consistency },
     /// Changes the cluster.
     Admin(AdminRequest),
+    /// Asks a node for its status. This and the next two are for a [direct](Session::direct) session.
+    Status,
+    /// Has it write a backup.
+    Backup,
+    /// Fetches a chunk of that.
+    Fetch { name: String, offset: u64 },
+}
+
+/// A backup that is fetched from one node, chunk by chunk.
+#[derive(Debug, Default)]
+pub struct BackupDownload {
+    /// The name of the file and its size, when the node has written it.
+    file: Option<(String, u64)>,
+    offset: u64,
+}
+
+impl BackupDownload {
+    /// What to ask next. Nothing if the backup is complete.
+    pub fn request(&self) -> Option<Request> {
+        let Some((name, size)) = &self.file else { return Some(Request::Backup) };
+        (self.offset < *size).then(|| Request::Fetch { name: name.clone(), offset: self.offset })
+    }
+
+    /// Takes the result of that request. Returns the next bytes of the backup.
+    ///
+    /// # Errors
+    /// If the result makes no sense.
+    pub fn advance(&mut self, result: Vec<u8>) -> Result<Vec<u8>, String> {
+        if self.file.is_none() {
+            self.file = Some(postcard::from_bytes(&result).map_err(|error| error.to_string())?);
+            return Ok(Vec::new());
+        }
+        if result.is_empty() {
+            return Err("the backup ends too early".into());
+        }
+        self.offset += result.len() as u64;
+        Ok(result)
+    }
 }
 
 /// An idempotency key that the caller has chosen.
@@ -71,6 +109,8 @@ pub struct Session<T> {
     pub ended: Vec<(T, Outcome)>,
     /// It goes to the leader. Otherwise it stays with the first node that can help.
     pub seeks_leader: bool,
+    /// It talks to one node only.
+    is_direct: bool,
     addresses: Addresses,
     /// The name of the cluster, once it is known, and its ID.
     cluster_name: Option<String>,
@@ -184,6 +224,13 @@ impl Addresses {
         }
     }
 
+    /// Another cluster answers. It may have been founded by mistake, so its leader cannot remove
+    /// the addresses of the previous one.
+    fn keep_all(&mut self) {
+        self.given.clone_from(&self.all);
+        self.members.clear();
+    }
+
     /// Dials the leader next, unless that is the present node or was just tried. Returns if so.
     fn redirect(&mut self, info: &ServerInfo) -> bool {
         let leader = info.leader.filter(|leader| *leader != info.node);
@@ -208,6 +255,7 @@ impl<T: Clone> Session<T> {
                 ..Addresses::default()
             },
             seeks_leader: true,
+            is_direct: false,
             cluster_name,
             cluster: None,
             seen: 0,
@@ -229,6 +277,16 @@ impl<T: Clone> Session<T> {
             progress_logs: Interval::default(),
             timeouts: Timeouts::DEFAULT,
         }
+    }
+
+    /// A client of one node, for what each node answers for itself. If the connection fails, or the
+    /// node is silent for [`Timeouts::request`], the calls end as `NotDone`.
+    pub fn direct(address: String, cluster_name: Option<String>, secret: String) -> Session<T> {
+        let mut session = Session::new(vec![address], cluster_name, secret);
+        session.seeks_leader = false;
+        session.is_direct = true;
+        session.timeouts.unhelpful = session.timeouts.request / 3;
+        session
     }
 
     /// When [`poll`](Self::poll) must be called next. Nothing if no call is in flight.
@@ -260,7 +318,9 @@ impl<T: Clone> Session<T> {
 
     /// Remembers where the members are, and forgets those that were removed.
     pub fn learn(&mut self, members: BTreeMap<NodeID, String>, is_from_leader: bool) {
-        self.addresses.learn(members, is_from_leader);
+        if !self.is_direct {
+            self.addresses.learn(members, is_from_leader);
+        }
     }
 
     /// Begins a call, and returns its tag.
@@ -333,6 +393,11 @@ impl<T: Clone> Session<T> {
         self.link = Link::Down;
         self.output.clear();
         self.poll_soon(now);
+        if self.is_direct {
+            for call in take(&mut self.calls).into_values() {
+                self.ended.push((call.caller, Err(CallError::NotDone(reason.into()))));
+            }
+        }
     }
 
     /// The node has sent or taken bytes, so it is not silent.
@@ -390,6 +455,7 @@ impl<T: Clone> Session<T> {
         // The log of a cluster that was restored begins anew.
         if info.cluster.is_some() && replace(&mut self.cluster, info.cluster) != info.cluster {
             self.seen = 0;
+            self.addresses.keep_all();
         }
         self.learn(info.addresses.clone(), info.leader == Some(info.node));
         self.failing_since = None;
@@ -568,8 +634,8 @@ impl<T: Clone> Session<T> {
         let timeout = self.timeouts.unhelpful + 2 * self.round_trip;
         let max_silence = match self.link {
             Link::Down | Link::Dialing => return,
-            Link::Handshake { is_encrypted: false } => timeout,
-            Link::Handshake { is_encrypted: true } | Link::Up => 3 * timeout,
+            Link::Handshake { is_encrypted: false } if !self.is_direct => timeout,
+            Link::Handshake { .. } | Link::Up => 3 * timeout,
         };
         let silence = now.saturating_sub(self.heard_at);
         if silence > max_silence {
@@ -633,6 +699,11 @@ impl<T: Clone> Session<T> {
                 write_value(output, Kind::Query, tag, &Query { method, arguments, consistency });
             }
             (Request::Admin(request), _) => write_value(output, Kind::Admin, tag, request),
+            (Request::Status, _) => write_value(output, Kind::Status, tag, &()),
+            (Request::Backup, _) => write_value(output, Kind::Backup, tag, &()),
+            (Request::Fetch { name, offset }, _) => {
+                write_value(output, Kind::Fetch, tag, &Fetch { name, offset: *offset });
+            }
         }
         let Some(call) = self.calls.get_mut(&tag) else { return };
         call.possible_effects = call.possible_effects.saturating_add(1);
@@ -691,6 +762,21 @@ mod tests {
         assert_eq!(client.addresses(), ["one:1", "two:1", "joins:1"]);
         client.learn([(1, "moved:1".to_string())].into(), true);
         assert_eq!(client.addresses(), ["moved:1", "one:1"]);
+    }
+
+    #[test]
+    fn a_second_cluster_does_not_make_a_client_forget_the_first() {
+        let mut client = client();
+        let leader_of = |cluster, addresses: &[&str]| ServerInfo {
+            cluster: Some(cluster),
+            node: 1,
+            leader: Some(1),
+            addresses: (1..).zip(addresses.iter().map(|address| address.to_string())).collect(),
+            ..ServerInfo::default()
+        };
+        client.handle_handshake(ZERO, &leader_of(1, &["one:1", "two:1", "three:1"]));
+        client.handle_handshake(ZERO, &leader_of(2, &["one:1"]));
+        assert_eq!(client.addresses(), ["one:1", "two:1", "three:1"]);
     }
 
     #[test]

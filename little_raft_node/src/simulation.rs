@@ -20,7 +20,7 @@ pub use crate::server::identity::Stored;
 pub use crate::server::io::{Action, Event};
 pub use crate::server::upgrade::Program;
 pub use crate::server::{Received, Server};
-pub use crate::session::{Key, Outcome, Request, Response, Session};
+pub use crate::session::{BackupDownload, Key, Outcome, Request, Response, Session};
 pub use crate::storage::state_dir::copy_dir;
 pub use crate::time::{Now, system_time};
 

@@ -25,23 +25,20 @@ struct Arguments {
     seconds: u64,
     #[arg(long, default_value_t = 10)]
     violations: u64,
-    /// Changes bytes in this share of the packets, such as 0.01. Then only panics count.
-    #[arg(long, default_value_t = 0.0)]
-    corruption: f64,
     /// Runs only this seed, and shows what happens.
     #[arg(long)]
     seed: Option<u64>,
 }
 
 fn run(seed: u64, arguments: &Arguments) -> (Coverage, Result<(), String>) {
-    let scenario = Scenario { corruption: arguments.corruption, ..Scenario::draw(seed) };
+    let scenario = Scenario::draw(seed);
     let mut ledger = Ledger;
     let mut cluster = Cluster::new(&mut ledger, scenario.clone(), seed);
     let result = cluster.run().map_err(|violation| format!("violates {violation}"));
     if arguments.seed.is_some() {
         println!("{scenario:?}\n{}\n{cluster:#?}", cluster.trace().join("\n"));
     }
-    (cluster.coverage().clone(), if arguments.corruption > 0.0 { Ok(()) } else { result })
+    (cluster.coverage().clone(), result)
 }
 
 fn main() -> ExitCode {

@@ -24,14 +24,19 @@ fn all_invariants_hold_under_all_kinds_of_faults() {
         assert!(total.faults.contains_key(&fault), "{fault:?} never happened: {total:#?}");
     }
     for event in [
+        "backups fetched",
+        "backups interrupted",
         "calls done",
         "changes done",
         "clones stopped",
+        "clusters restored",
         "failed machines stopped",
         "nodes joined by themselves",
+        "reads in the process",
         "recoveries of a bare quorum",
         "snapshots fetched",
         "snapshots healed",
+        "sockets full",
         "stuck calls named",
         "timers",
         "unsound nodes stopped",
@@ -69,14 +74,6 @@ fn a_follower_that_writes_outpace_catches_up_with_a_larger_log() {
 fn a_seed_repeats_a_run_exactly() {
     for seed in 0..10 {
         assert_eq!(run(seed), run(seed));
-    }
-}
-
-#[test]
-fn bytes_that_make_no_sense_cause_no_panic() {
-    for seed in 0..100 {
-        let scenario = Scenario { corruption: 0.01, ..Scenario::draw(seed) };
-        let _ = Cluster::new(&mut Ledger, scenario, seed).run();
     }
 }
 

@@ -115,12 +115,12 @@ impl Gateway {
         let frames = read_messages(method, body);
         let frames = frames.map_err(|error| Status::invalid_argument(error.to_string()))?;
         let request = grpc_request(method, client, frames)?;
-        let Ok(response) = self.grpc.clone().call(request).await;
-        if let Some(status) = failed(response.headers()) {
+        let Ok(reply) = self.grpc.clone().call(request).await;
+        if let Some(status) = failed(reply.headers()) {
             return Err(status);
         }
         let mut messages =
-            Messages { body: response.into_body(), rest: BytesMut::new(), method: method.clone() };
+            Messages { body: reply.into_body(), rest: BytesMut::new(), method: method.clone() };
         if !method.is_server_streaming() {
             let message = messages
                 .next()

@@ -1,7 +1,7 @@
 //! A call that is in flight: to be waited for, or awaited in any async runtime.
 
 use super::driver::Handle;
-use super::slot::Slot;
+use super::slot::{Progress, Slot};
 use crate::error::CallError;
 use crate::session::Outcome;
 use serde::de::DeserializeOwned;
@@ -43,17 +43,7 @@ impl<R: DeserializeOwned> Call<R> {
         if self.slot.lock().result.is_none() {
             self.client.driver.flush();
         }
-        let mut progress = self.slot.lock();
-        loop {
-            if let Some(result) = progress.hand_out() {
-                return result;
-            }
-            progress.has_waiting_thread = true;
-            progress = match self.slot.changed.wait(progress) {
-                Ok(progress) => progress,
-                Err(poisoned) => poisoned.into_inner(),
-            };
-        }
+        self.slot.wait(Progress::hand_out)
     }
 
     /// When the call has succeeded: a log index at which the state has it. Read with
@@ -122,8 +112,7 @@ impl<R> Drop for Call<R> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::direct::Cluster;
-    use crate::client::driver::Driver;
+    use crate::client::driver::{Cluster, Driver};
     use crate::client::thread::shared_thread;
     use crate::codec::values::pack_untyped;
     use crate::session::Response;
@@ -134,7 +123,8 @@ mod tests {
         let slot = Arc::new(Slot::default());
         slot.end(Err(CallError::Unknown));
         // This client does not know the call, as if its result had just arrived.
-        let driver = Arc::new(Driver::new(Cluster::default(), true, shared_thread(0)));
+        let session = Cluster::default().session();
+        let driver = Arc::new(Driver::new(Cluster::default(), session, shared_thread(0)));
         let client = Arc::new(Handle { driver });
         let call: Call<u8> = Call::new(slot.clone(), 1, client);
         assert_eq!(call.wait(), Err(CallError::Unknown));

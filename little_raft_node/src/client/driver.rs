@@ -1,9 +1,8 @@
 //! Runs a [`Session`] with a socket and the clock.
 
-use super::direct::Cluster;
 use super::slot::Slot;
-
 use crate::net::connection::Connection;
+use crate::net::tls::Tls;
 use crate::proto::frame::append;
 use crate::session::{Outcome, Request, Session};
 use crate::time::{Now, microseconds};
@@ -16,6 +15,24 @@ use std::{io, thread};
 
 /// More output than this is sent at once, even if no caller waits yet.
 const LARGE_OUTPUT: usize = 64 << 10;
+
+/// How to reach a cluster.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Cluster {
+    /// Its name, if that is known.
+    pub(super) name: Option<String>,
+    /// Where its nodes are reached. This need not be complete.
+    pub(super) addresses: Vec<String>,
+    pub(super) tls: Option<Tls>,
+    /// For nodes that accept only the clients of their own process.
+    pub(super) secret: String,
+}
+
+impl Cluster {
+    pub(super) fn session(&self) -> Session<Arc<Slot>> {
+        Session::new(self.addresses.clone(), self.name.clone(), self.secret.clone())
+    }
+}
 
 /// The part of a client that its callers share with the thread of all clients.
 #[derive(Debug)]
@@ -80,11 +97,10 @@ impl ClientThread {
 }
 
 impl Driver {
-    pub(super) fn new(cluster: Cluster, seeks_leader: bool, thread: Arc<ClientThread>) -> Driver {
+    pub(super) fn new(
+        cluster: Cluster, session: Session<Arc<Slot>>, thread: Arc<ClientThread>,
+    ) -> Driver {
         static CLIENTS: AtomicUsize = AtomicUsize::new(0);
-        let Cluster { addresses, name, secret, .. } = cluster.clone();
-        let mut session = Session::new(addresses, name, secret);
-        session.seeks_leader = seeks_leader;
         let state = State {
             session,
             began: Instant::now(),

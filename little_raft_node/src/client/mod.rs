@@ -18,8 +18,7 @@ use crate::proto::status::ClusterStatus;
 use crate::proto::status::NodeStatus;
 use crate::session::{Key, Request, Response};
 pub use call::Call;
-use direct::Cluster;
-use driver::{Driver, Handle};
+use driver::{Cluster, Driver, Handle};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use slot::Slot;
@@ -132,7 +131,9 @@ impl Client {
 
     fn new(cluster: &Cluster) -> Client {
         let open = |seeks_leader| {
-            let driver = Driver::new(cluster.clone(), seeks_leader, shared_thread(process::id()));
+            let mut session = cluster.session();
+            session.seeks_leader = seeks_leader;
+            let driver = Driver::new(cluster.clone(), session, shared_thread(process::id()));
             Arc::new(Handle { driver: Arc::new(driver) })
         };
         let consistency = Consistency::default();

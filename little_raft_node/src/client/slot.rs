@@ -6,14 +6,14 @@ use crate::session::Outcome;
 use serde::de::DeserializeOwned;
 use std::mem::take;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Condvar, Mutex, MutexGuard};
+use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 
 /// Where the result of a call arrives.
 #[derive(Debug, Default)]
 pub(crate) struct Slot {
     progress: Mutex<Progress>,
-    pub(super) changed: Condvar,
+    changed: Condvar,
 }
 
 #[derive(Debug, Default)]
@@ -22,7 +22,7 @@ pub(super) struct Progress {
     pub(super) waker: Option<Waker>,
     /// A thread waits for the result. If there is none, waking it would still cost a call of the
     /// system.
-    pub(super) has_waiting_thread: bool,
+    has_waiting_thread: bool,
     /// The caller has got the result. If it waits again, it wants to ask again.
     pub(super) was_returned: bool,
 }
@@ -38,7 +38,19 @@ impl Progress {
 
 impl Slot {
     pub(super) fn lock(&self) -> MutexGuard<'_, Progress> {
-        self.progress.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Blocks until a function finds a result.
+    pub(super) fn wait<R>(&self, find: impl Fn(&mut Progress) -> Option<R>) -> R {
+        let mut progress = self.lock();
+        loop {
+            if let Some(result) = find(&mut progress) {
+                return result;
+            }
+            progress.has_waiting_thread = true;
+            progress = self.changed.wait(progress).unwrap_or_else(PoisonError::into_inner);
+        }
     }
 
     /// Ends the call.

@@ -188,6 +188,9 @@ impl<S: Service> Machine<S> {
                     machine.call_with_key(index, &key, &call)
                 });
             }
+            Command::Refuse { call, reason } => {
+                return self.call_once(&call, previous, |_| Ok(Code::Refused.with(reason)));
+            }
             Command::Compare { .. } => return Ok(done(&())),
             Command::Enable { capabilities } => {
                 self.system.header.enabled.extend(capabilities.into_iter().map(str::to_string));

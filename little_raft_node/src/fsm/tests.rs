@@ -110,6 +110,24 @@ fn done(result: u32) -> (Code, String) {
 }
 
 #[test]
+fn of_a_call_and_its_refusal_the_first_in_the_log_counts() {
+    let mut node = new_node();
+    let session = postcard::from_bytes(&apply(&mut node, 1, &Command::Open).unwrap()[1..]).unwrap();
+    let arguments = &pack_untyped(&(5,)).unwrap();
+    for (number, expected) in [(1, Code::Done), (2, Code::Refused)] {
+        let call = SessionCall { session, number, answered: 1, method: "hold", arguments };
+        let mut commands = [Command::Call(call), Command::Refuse { call, reason: "unreadable" }];
+        if expected == Code::Refused {
+            commands.reverse();
+        }
+        for command in commands {
+            assert_eq!(apply(&mut node, 1, &command).unwrap()[0], expected as u8);
+        }
+    }
+    assert_eq!(node.state().count, 1);
+}
+
+#[test]
 fn a_key_brings_the_first_result_until_its_time_is_over() {
     let mut node = new_node();
     assert_eq!(call(&mut node, 1, "hold", "order 7", 5), done(1));

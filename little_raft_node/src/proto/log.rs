@@ -49,7 +49,7 @@ pub(crate) struct Roster {
 }
 
 /// The node that runs a replica.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) struct Endpoint {
     pub(crate) node: NodeID,
     pub(crate) address: String,
@@ -127,6 +127,15 @@ pub enum Command<'a> {
         /// The outcome of the previous check.
         #[serde(borrow)]
         agreed: Option<Agreed<'a>>,
+    },
+    /// Takes the place of a call that the leader's program cannot read. Another leader may have
+    /// proposed that very call, so only its session can say that it is not done.
+    Refuse {
+        /// The call, without its method and arguments.
+        #[serde(borrow)]
+        call: SessionCall<'a>,
+        /// Why it cannot be read.
+        reason: &'a str,
     },
 }
 

@@ -7,6 +7,9 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
+/// No column of the status table is padded further.
+const MAX_COLUMN: usize = 100;
+
 /// The status of a node and of its cluster, as the node sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStatus {
@@ -208,7 +211,7 @@ impl fmt::Display for ClusterStatus {
             return Ok(());
         };
         let length = best.members.values().map(|member| member.address.len()).max();
-        let width = length.unwrap_or_default().max("address".len());
+        let width = length.unwrap_or_default().clamp("address".len(), MAX_COLUMN);
         writeln!(f, "node  {:width$}  votes  applied  state", "address")?;
         for (id, member) in &best.members {
             let votes = if member.is_voter { "yes" } else { "no" };

@@ -315,7 +315,7 @@ impl<S: Service> NodeBuilder<S> {
         spawn("node", || event_loop.run(apply_thread))?;
         let client = own_client(&config, &address, host.tls);
         info!("listening at {address}");
-        let inner = Inner { address, client, inputs, published, apply, snapshots };
+        let inner = Inner { address, client, inputs, published, apply };
         let node = Node { inner: Arc::new(inner), service: PhantomData };
 
         while node.is_running() {

@@ -3,19 +3,20 @@
 use super::apply_thread::ApplyQueue;
 use super::event_loop::{Input, Inputs, Published};
 use super::observed::{Observed, keep};
+use super::offline::with_large_stack;
 use super::pending::{Pending, pending, stopped};
 use crate::client::{Client, Connect};
 use crate::config::NodeID;
 use crate::error::{Error, ErrorKind};
+use crate::fsm::machine::Machine;
 use crate::fsm::service::Service;
 use crate::fsm::tasks::InProcessRead;
 use crate::proto::message::Consistency;
 use crate::proto::status::NodeStatus;
 use crate::server::io::Event;
-use crate::storage::files::{spawn, write_file};
-use crate::storage::snapshots::Snapshots;
+use crate::storage::backup::write_backup;
 use std::any::Any;
-use std::io::{self, Write};
+use std::io;
 use std::marker::PhantomData;
 use std::ops::ControlFlow;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -40,7 +41,6 @@ pub(super) struct Inner {
     pub(super) inputs: Inputs,
     pub(super) published: Arc<Observed<Published>>,
     pub(super) apply: ApplyQueue,
-    pub(super) snapshots: Snapshots,
 }
 
 /// Who leads which term, as one node sees it.
@@ -177,26 +177,11 @@ impl<S: Service> Node<S> {
     /// # Errors
     /// Those of [`read`](Self::read), and if the file cannot be written.
     pub fn backup(&self, path: impl AsRef<Path>) -> io::Result<()> {
-        write_file(path.as_ref(), |to| self.write_backup(to))
-    }
-
-    /// Like [`backup`](Self::backup), but writes to anything.
-    ///
-    /// # Errors
-    /// Those of [`backup`](Self::backup).
-    pub fn write_backup(&self, to: &mut dyn Write) -> io::Result<()> {
         self.read(|_| ())?;
-        let name = format!("{:016x}.backup", rand::random::<u64>());
-        // To serialize a state needs a thread with a large stack.
         let apply = self.inner.apply.clone();
-        let snapshots = self.inner.snapshots.clone();
-        let file = name.clone();
-        let write = move || apply.write_state(|_, state| snapshots.write_backup(&file, state));
-        let written = spawn("backup", write)?.join();
-        written.map_err(|_| io::Error::other("the backup has panicked"))??;
-        let copied = self.inner.snapshots.copy(&name, to);
-        self.inner.snapshots.delete(&name);
-        copied
+        let path = path.as_ref().to_path_buf();
+        let write = move |_, state| write_backup(&path, state, Machine::<S>::try_load);
+        Ok(with_large_stack(move || Ok(apply.write_state(write)?))?)
     }
 
     /// Whether the node runs. If it does not, [`stopped`](Self::stopped) says why.

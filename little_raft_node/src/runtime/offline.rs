@@ -10,7 +10,7 @@ use crate::proto::log::NodeUpdate;
 use crate::proto::status::CallSite;
 use crate::storage::backup::{Backup, write_backup};
 use crate::storage::data_dir::{Wal, read_call, read_commit, read_metadata};
-use crate::storage::files::{spawn, write_checked_file};
+use crate::storage::files::spawn;
 use crate::storage::snapshots::open_verified;
 use crate::storage::state_dir::{StateDirs, copy_dir};
 use little_raft::LogId;
@@ -130,10 +130,7 @@ fn write_recovered<S: Service>(
     let mut snapshot = open_snapshot(dir, log)?.unwrap_or_else(|| Box::new(io::empty()));
     let before = before.unwrap_or(usize::MAX);
     let machine = replay::<S>(log, before, &copy, &dirs.create()?, &mut snapshot)?;
-    let write = |as_ron| {
-        let check = |new: &Path| Backup::open(new)?.read(Machine::<S>::try_load);
-        write_checked_file(backup, |to| write_backup(machine.capture(as_ron), to), check)
-    };
+    let write = |as_ron| write_backup(backup, machine.capture(as_ron), Machine::<S>::try_load);
     // Some states can be loaded only from text.
     write(false).or_else(|_| write(true))?;
     Ok(machine.last())

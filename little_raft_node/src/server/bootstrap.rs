@@ -45,7 +45,7 @@ pub(super) fn next_step(
     // A cluster that has grown can outlive all its founders. Its members dial their addresses.
     if config.auto_joins && seed.nodes.len() > 1 {
         let endpoint = Endpoint { node: config.node, address: config.address().into() };
-        if let Some(peer) = member_of_other_cluster(peers, &endpoint) {
+        if let Some(peer) = claimants(peers, &endpoint).next() {
             let node = peer.identity.node;
             return Bootstrap::Wait(format!(
                 "is empty, but a member of node {node}'s cluster: {add}"
@@ -92,22 +92,28 @@ pub(super) fn next_step(
     ))
 }
 
-/// A peer whose cluster has this node's name, but another ID, and has this endpoint as a member.
-fn member_of_other_cluster<'p>(peers: &'p Peers, endpoint: &Endpoint) -> Option<&'p PeerInfo> {
+/// The peers whose cluster has this node's name, but another ID, and has this endpoint as a member.
+fn claimants<'p>(peers: &'p Peers, endpoint: &Endpoint) -> impl Iterator<Item = &'p PeerInfo> {
     let own = &peers.own().identity;
-    peers.inbound().find(|peer| {
+    peers.inbound().filter(move |peer| {
         peer.identity.cluster_name == own.cluster_name
             && peer.identity.cluster.is_some_and(|other| Some(other) != own.cluster)
             && peer.members.values().any(|member| member == endpoint)
     })
 }
 
-/// A node that is alone in its list founds a cluster at once, also if it has only lost its disk.
-/// Returns why it must not serve, if a peer shows that. The text completes "node 1 ...".
+/// If all nodes of a list lose their disks, they found a second cluster, although the first may
+/// have grown beyond them. Returns why this node must not serve, if a peer shows that. The text
+/// completes "node 1 ...".
+///
+/// Several founders yield only to a leader. Otherwise one survivor of a lost cluster could stop the
+/// cluster that was restored in its place.
 pub(super) fn conflict(config: &Config, peers: &Peers) -> Option<String> {
     let own = peers.own();
-    let endpoint = own.members.get(&own.identity.replica).filter(|_| own.members.len() == 1)?;
-    let peer = member_of_other_cluster(peers, endpoint)?;
+    let endpoint = own.members.get(&own.identity.replica)?;
+    let is_alone = own.members.len() == 1;
+    let prevails = |peer: &&PeerInfo| is_alone || (own.founders.is_some() && peer.is_leader);
+    let peer = claimants(peers, endpoint).find(prevails)?;
     Some(format!(
         "has stopped serving: it has founded a cluster of its own, but node {} belongs to another \
          one that has node {} at this address. If this node has lost its data, stop it, move {} \

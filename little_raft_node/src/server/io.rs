@@ -12,7 +12,7 @@ use crate::proto::status::NodeStatus;
 use foldhash::fast::FixedState;
 use little_raft::{Index, LogId};
 use std::collections::HashMap;
-use std::mem::take;
+use std::mem::{replace, take};
 
 /// So many bytes may wait for any connection, whatever the others hold.
 const FREE_OUTPUT: usize = 64 << 10;
@@ -98,9 +98,10 @@ pub enum Action {
 }
 
 /// Who is at the other end of a connection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Party {
     /// It has sent no handshake yet, or the connection is closed.
+    #[default]
     Unknown,
     /// A client.
     Client,
@@ -109,7 +110,7 @@ pub(super) enum Party {
 }
 
 /// An open connection.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Connection {
     party: Party,
     /// Where the other side is, for messages.
@@ -118,6 +119,8 @@ pub(super) struct Connection {
     /// Frames for the next [`Action::Send`].
     frames: Vec<u8>,
     unsent: usize,
+    /// An [`Action::ReadChunk`] for it is in flight.
+    is_fetching: bool,
 }
 
 impl Connection {
@@ -168,8 +171,7 @@ impl Outbox {
     }
 
     pub(super) fn open(&mut self, id: ConnectionID, remote: String, may_be_peer: bool) {
-        let party = Party::Unknown;
-        let connection = Connection { party, remote, may_be_peer, frames: Vec::new(), unsent: 0 };
+        let connection = Connection { remote, may_be_peer, ..Connection::default() };
         self.connections.insert(id, connection);
     }
 
@@ -202,6 +204,11 @@ impl Outbox {
 
     pub(super) fn set_party(&mut self, connection: ConnectionID, party: Party) {
         self.update(connection, |open| open.party = party);
+    }
+
+    /// Notes whether a chunk is being read for a connection. Returns whether one was.
+    pub(super) fn set_fetching(&mut self, connection: ConnectionID, is_fetching: bool) -> bool {
+        self.update(connection, |open| replace(&mut open.is_fetching, is_fetching)) == Some(true)
     }
 
     pub(super) fn is_open(&self, connection: ConnectionID) -> bool {

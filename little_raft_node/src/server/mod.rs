@@ -46,8 +46,8 @@ use crate::proto::frame::{
 };
 use crate::proto::handshake::{Handshake, PeerInfo, ServerInfo, VERSION};
 use crate::proto::log::{
-    Command, IdempotencyKey, NodeRaft, NodeSnapshot, NodeUpdate, RaftMessage, SnapshotFile,
-    SnapshotHeader, check_key,
+    Command, NodeRaft, NodeSnapshot, NodeUpdate, RaftMessage, SnapshotFile, SnapshotHeader,
+    check_key,
 };
 use crate::proto::message::{AdminRequest, Consistency, Fetch, PeerMessage, Query, ReadPoint};
 use crate::proto::status::NodeStatus;
@@ -74,6 +74,7 @@ use reads::{READ_TAG, Read, Reads};
 use recovery::Recovery;
 use rosters::Rosters;
 use status::{Members, Publisher};
+use std::borrow::Cow;
 use std::cmp::max_by_key;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -86,6 +87,8 @@ use watchdog::Watchdog;
 const MAX_INFLIGHT: usize = 64;
 /// The name of the method, the key and the numbers of a call have at most so many bytes together.
 const MAX_CALL_HEADER: usize = 1 << 10;
+/// No snapshot or backup has a longer name.
+const MAX_FILE_NAME: usize = 100;
 
 /// A node, as a state machine.
 #[derive(Debug)]
@@ -375,7 +378,10 @@ impl Server {
             Event::BackupWritten { origin, result } => {
                 self.backups.end(now, origin, result, &mut self.io)
             }
-            Event::ChunkRead { origin, chunk } => self.send_chunk(origin, chunk),
+            Event::ChunkRead { origin, chunk } => {
+                self.io.set_fetching(origin.connection, false);
+                self.send_chunk(origin, chunk);
+            }
             Event::ChunkStored(result) => {
                 if let Some(message) = self.download.stored(now, result, &self.peers, &mut self.io)
                 {
@@ -546,7 +552,10 @@ impl Server {
                 if self.io.is_backlogged(connection) {
                     return malformed("requests without reading the replies");
                 }
-                if matches!(frame.kind, Kind::Command | Kind::Query | Kind::Admin | Kind::Fetch) {
+                if matches!(
+                    frame.kind,
+                    Kind::Command | Kind::Query | Kind::Admin | Kind::Fetch | Kind::Backup
+                ) {
                     self.io.reply(origin, Code::NoLeader, "");
                     return Ok(());
                 }
@@ -790,22 +799,20 @@ impl Server {
             self.forwarder.forward(origin, frame, reservations, &mut self.io);
         } else if !self.upgrade.has_enabled_capabilities() || is_excess {
             self.io.retry([origin]);
-        } else if let Some(reason) = call.and_then(|call| self.upgrade.program.refusal(&call)) {
-            // An earlier leader with another program may have proposed this very call.
-            let is_final = self.upgrade.is_past_barrier(&self.raft);
-            self.io.reply(origin, if is_final { Code::Refused } else { Code::Retry }, reason);
         } else {
-            if !self.proposals.has_capacity_for(frame.body.len()) {
+            let refusal = call.and_then(|call| self.upgrade.program.refusal(call, previous));
+            let bytes = match (refusal, command) {
+                (Some(refusal), _) => Cow::Owned(refusal),
+                (None, Command::KeyedCall { mut key, call }) => {
+                    key.must_be_known = self.shared.limits.keys_are_full();
+                    Cow::Owned(Command::KeyedCall { key, call }.to_bytes(previous))
+                }
+                (None, _) => Cow::Borrowed(frame.body),
+            };
+            if !self.proposals.has_capacity_for(bytes.len()) {
                 self.propose();
             }
-            if let Command::KeyedCall { key, call } = command {
-                let key =
-                    IdempotencyKey { must_be_known: self.shared.limits.keys_are_full(), ..key };
-                let bytes = Command::KeyedCall { key, call }.to_bytes(previous);
-                self.proposals.add(origin, party, &bytes, result_bytes);
-            } else {
-                self.proposals.add(origin, party, frame.body, result_bytes);
-            }
+            self.proposals.add(origin, party, &bytes, result_bytes);
         }
         Ok(())
     }
@@ -899,8 +906,12 @@ impl Server {
     }
 
     fn handle_fetch(&mut self, origin: Origin, fetch: &Fetch<'_>) {
-        if self.compaction.is_corrupt(fetch.name) {
+        if fetch.name.len() > MAX_FILE_NAME || self.compaction.is_corrupt(fetch.name) {
             return self.send_chunk(origin, None);
+        }
+        // This bounds the queue of the disk.
+        if self.io.set_fetching(origin.connection, true) {
+            return self.io.reply(origin, Code::Refused, "fetch one chunk at a time");
         }
         if let Some(replica) = self.peers.sender(origin.connection) {
             self.compaction.set_uploaded(self.now.monotonic, replica, fetch.offset);

@@ -15,11 +15,13 @@ use crate::proto::log::Endpoint;
 use crate::proto::message::PeerMessage;
 use crate::time::{Interval, Warning};
 use little_raft::ReplicaID;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Each probe needs a thread and a socket.
 const MAX_PROBES: usize = 8;
+/// A node that asks to join dials so many of the members that others report.
+const MAX_REPORTED_MEMBERS: usize = 64;
 
 #[derive(Debug)]
 pub(super) struct Peers {
@@ -283,7 +285,8 @@ impl Peers {
         }
     }
 
-    /// A connection has ended. Returns the replica that has last answered at its address.
+    /// A connection has ended. Returns the replica that has last answered at its address, unless
+    /// that answers at another one.
     pub(super) fn handle_closed(
         &mut self, now: Duration, connection: ConnectionID, reason: &str,
     ) -> Option<ReplicaID> {
@@ -298,7 +301,7 @@ impl Peers {
         link.backoff = (2 * link.backoff).clamp(min_backoff, max_backoff);
         let last_replica = link.last_replica;
         self.is_dirty = true;
-        last_replica
+        last_replica.filter(|replica| self.info(*replica).is_none())
     }
 
     /// When the next address is dialed.
@@ -418,7 +421,8 @@ impl Peers {
             let name = &self.own.identity.cluster_name;
             let members =
                 answers.chain(self.inbound()).filter(|peer| peer.identity.cluster_name == *name);
-            for Endpoint { node, address } in members.flat_map(|peer| peer.members.values()) {
+            let endpoints: BTreeSet<_> = members.flat_map(|peer| peer.members.values()).collect();
+            for Endpoint { node, address } in endpoints.into_iter().take(MAX_REPORTED_MEMBERS) {
                 if *node != config.node {
                     wanted.insert(address.clone(), *node);
                 }

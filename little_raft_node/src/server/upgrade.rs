@@ -40,9 +40,10 @@ impl Program {
         }
     }
 
-    /// Why it cannot read a call. A node has to stop at such a call in its log.
-    pub(super) fn refusal(&self, call: &SessionCall<'_>) -> Option<String> {
-        let SessionCall { method, arguments, .. } = *call;
+    /// The command that takes the place of a call that it cannot read. A node has to stop at such a
+    /// call in its log.
+    pub(super) fn refusal(&self, call: SessionCall<'_>, previous: Option<u64>) -> Option<Vec<u8>> {
+        let SessionCall { method, arguments, .. } = call;
         // The types of users may panic at what they cannot read.
         let reason = match with_new_arguments(|| (self.check)(method, arguments)) {
             Ok(Ok(())) => return None,
@@ -51,7 +52,9 @@ impl Program {
             Ok(Err(NoResult::NotYet)) => other_arguments(method, "it waits"),
             Err(_) => other_arguments(method, "their type panicked"),
         };
-        Some(reason.chars().take(MAX_REASON).collect())
+        let reason: String = reason.chars().take(MAX_REASON).collect();
+        let call = SessionCall { method: "", arguments: &[], ..call };
+        Some(Command::Refuse { call, reason: &reason }.to_bytes(previous))
     }
 }
 

@@ -4,7 +4,7 @@
 //! "little_raft_node backup FORMAT\n" | number: u64 | state | CRC-32 of everything before: u32
 //! ```
 
-use crate::storage::files::{Checksummed, FORMAT, explained, invalid};
+use crate::storage::files::{Checksummed, FORMAT, explained, invalid, write_checked_file};
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
@@ -24,17 +24,20 @@ pub(crate) struct Backup {
     pub(crate) number: u64,
 }
 
-/// Writes a captured state as a backup.
+/// Writes a captured state as a backup. An older file with this name stays unless `try_load` can
+/// load the new one.
 pub(crate) fn write_backup(
-    capture: impl FnOnce(&mut dyn Write) -> io::Result<()>, to: &mut dyn Write,
+    path: &Path, capture: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+    try_load: impl FnOnce(&mut dyn Read) -> io::Result<()>,
 ) -> io::Result<()> {
-    let mut to = Checksummed::new(to);
-    to.write_all(&title())?;
-    to.write_all(&rand::random::<u64>().to_le_bytes())?;
-    capture(&mut to)?;
-    let checksum = to.checksum.finalize();
-    to.inner.write_all(&checksum.to_le_bytes())?;
-    to.inner.flush()
+    let write = |to: &mut dyn Write| {
+        let mut to = Checksummed::new(to);
+        to.write_all(&title())?;
+        to.write_all(&rand::random::<u64>().to_le_bytes())?;
+        capture(&mut to)?;
+        to.inner.write_all(&to.checksum.finalize().to_le_bytes())
+    };
+    write_checked_file(path, write, |new| Backup::open(new)?.read(try_load))
 }
 
 impl Backup {

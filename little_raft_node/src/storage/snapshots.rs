@@ -2,7 +2,7 @@
 
 use crate::codec::values::Changed;
 use crate::proto::log::SnapshotFile;
-use crate::storage::backup::{Backup, write_backup};
+use crate::storage::backup::write_backup;
 use crate::storage::files::{Checksummed, explained, invalid, write_file};
 use little_raft::{Index, LogId};
 use little_raft_disk::sync_dir;
@@ -93,14 +93,8 @@ impl Snapshots {
         &self, name: &str, capture: impl FnOnce(&mut dyn Write) -> io::Result<()>,
     ) -> io::Result<u64> {
         let path = self.dir.join(name);
-        write_file(&path, |to| write_backup(capture, to))?;
-        let loaded = Backup::open(&path).and_then(|backup| backup.read(self.try_load));
-        loaded.inspect_err(|_| self.delete(name))?;
+        write_backup(&path, capture, self.try_load)?;
         Ok(fs::metadata(&path)?.len())
-    }
-
-    pub(crate) fn copy(&self, name: &str, to: &mut dyn Write) -> io::Result<()> {
-        io::copy(&mut File::open(self.dir.join(name))?, to).map(drop)
     }
 
     /// A reader that fails at the end of the file if that is corrupt.

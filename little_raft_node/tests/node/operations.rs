@@ -654,6 +654,19 @@ fn a_node_refuses_a_key_that_the_client_has_not_checked() {
 }
 
 #[test]
+fn a_connection_fetches_one_chunk_at_a_time() {
+    let cluster = Cluster::new(1, None);
+    let mut frames = Vec::new();
+    send_frame(&mut frames, 1, CLIENT_HELLO);
+    for _ in 0..2 {
+        send_frame(&mut frames, 6, &postcard::to_stdvec(&("a.backup", 0_u64)).unwrap());
+    }
+    let mut stream = TcpStream::connect(&cluster.addresses[&1]).unwrap();
+    stream.write_all(&frames).unwrap();
+    read_until(&mut stream, "fetch one chunk at a time");
+}
+
+#[test]
 fn a_peer_of_another_protocol_version_is_refused_and_told_the_version() {
     keep_warnings();
     let cluster = Cluster::new(1, None);

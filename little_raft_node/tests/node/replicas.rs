@@ -234,6 +234,27 @@ fn a_wiped_first_node_of_a_grown_cluster_stops_serving() {
 }
 
 #[test]
+fn several_wiped_founders_of_a_grown_cluster_stop_serving() {
+    let mut cluster = Cluster::new(2, None);
+    let founders = cluster.addresses.clone();
+    assert_eq!(cluster.client().draw("a").wait(), Ok(1));
+    for id in 3..=5 {
+        grow(&mut cluster, id);
+    }
+    wait_until_connected(&cluster);
+    let tickets = cluster.client();
+    assert_eq!(tickets.draw("b").wait(), Ok(2));
+    wipe(&mut cluster, 1);
+    wipe(&mut cluster, 2);
+    let start = |id| Node::<Tickets>::open(cluster.directory(id)).member(id, founders.clone());
+    let wiped = [1, 2].map(|id| start(id).start().unwrap());
+    // The second one may learn of the conflict before it has learned of the founding.
+    wait_for_notice(&wiped[0], "has stopped serving");
+    wait_for("neither leads", || wiped.iter().all(|it| it.status().leader.is_none()).then_some(()));
+    assert_eq!(tickets.draw("c").wait(), Ok(3));
+}
+
+#[test]
 fn a_node_that_has_founded_a_cluster_of_its_own_is_not_added() {
     let cluster = cluster_in_use(None);
     let address = free_address();

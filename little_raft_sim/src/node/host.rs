@@ -7,7 +7,8 @@ use super::traced::{
 use crate::{Random, append};
 use little_raft::{Index, LogId};
 use little_raft_node::simulation::{
-    Action, Config, Event, Fsm, Now, Report, Restored, Server, Shared, SnapshotFile, Stored, Task,
+    Action, Config, Event, Fsm, Now, Origin, Report, Restored, Server, Shared, SnapshotFile,
+    Stored, Task,
 };
 use little_raft_node::{Capture, ConnectionID, Error};
 use rand::RngExt;
@@ -199,6 +200,7 @@ pub(super) struct Process {
     files: Queue<Action>,
     apply: Queue<Action>,
     captures: Queue<(LogId, Capture)>,
+    backups: Queue<(Origin, String, Capture)>,
     flushed_at: Duration,
     /// The state cannot be loaded from the usual format.
     needs_ron: bool,
@@ -259,6 +261,7 @@ impl Host {
         &mut self, now: Duration, number: u64, random: &mut Random,
     ) -> Result<(), Error> {
         self.has_power = true;
+        self.disk.files.retain(|name, _| !name.ends_with(".backup"));
         let stored = &mut self.disk.stored;
         stored.next_incarnation(&self.config, self.restored.clone(), random)?;
         let shared = Shared::new(&self.config, self.binary.commands);
@@ -292,6 +295,7 @@ impl Host {
             files: Queue { jobs: VecDeque::new() },
             apply: Queue { jobs: VecDeque::new() },
             captures: Queue { jobs: VecDeque::new() },
+            backups: Queue { jobs: VecDeque::new() },
             flushed_at: now,
             needs_ron: false,
             has_halted: false,
@@ -346,10 +350,13 @@ impl Host {
                 Action::PersistLog(_) | Action::PersistMetadata(_) => {
                     process.wal.push(fsync_at, action)
                 }
-                Action::Apply(_) | Action::Restore { .. } | Action::WriteSnapshot => {
+                Action::Apply(_)
+                | Action::Restore { .. }
+                | Action::WriteSnapshot
+                | Action::WriteBackup { .. } => {
                     process.apply.push(now + up_to(self.max_apply, random), action);
                 }
-                Action::Publish(_) | Action::WriteBackup { .. } => {}
+                Action::Publish(_) => {}
                 Action::Stop(result) => {
                     // The runtime waits for the WAL, unless that has failed.
                     while let Some(write) = process.wal.pop(Duration::MAX) {
@@ -363,7 +370,8 @@ impl Host {
         }
         let until_deadline = process.server.deadline().saturating_sub(monotonic);
         let deadline = now + until_deadline.div_f64(self.clock_rate);
-        let disk = process.wal.next().min(process.files.next()).min(process.captures.next());
+        let captures = process.captures.next().min(process.backups.next());
+        let disk = process.wal.next().min(process.files.next()).min(captures);
         let apply = if process.has_halted { Duration::MAX } else { process.apply.next() };
         let next = deadline.min(apply).min(disk.max(self.disk_hangs_until));
         self.process = Some(process);
@@ -411,6 +419,13 @@ impl Host {
             }
             let result = result.map_err(|error| error.to_string());
             events.push(Event::SnapshotWritten(result));
+        }
+        while let Some((origin, name, capture)) = process.backups.pop(now) {
+            let mut bytes = Vec::new();
+            let written = has_space.map_err(io::Error::from).and_then(|()| capture(&mut bytes));
+            let result = written.map(|()| bytes.len() as u64).map_err(|error| error.to_string());
+            disk.files.extend(result.is_ok().then(|| (name, bytes.into())));
+            events.push(Event::BackupWritten { origin, result });
         }
         while let Some(action) = process.files.pop(now) {
             match action {
@@ -470,10 +485,14 @@ impl Host {
                     }
                     None => Err(io::Error::from(io::ErrorKind::InvalidData).into()),
                 },
-                _ => {
+                action => {
                     let written_at = now + 10 * up_to(self.max_fsync, random);
-                    let captured = process.fsm.capture(process.needs_ron);
-                    captured.map(|captured| process.captures.push(written_at, captured))
+                    process.fsm.capture(process.needs_ron).map(|(last, capture)| match action {
+                        Action::WriteBackup { origin, name } => {
+                            process.backups.push(written_at, (origin, name, capture));
+                        }
+                        _ => process.captures.push(written_at, (last, capture)),
+                    })
                 }
             };
             self.disk.sync_state();
@@ -504,11 +523,6 @@ impl Host {
 }
 
 impl Process {
-    /// Nothing if the apply thread does not get to it.
-    pub(super) fn capture(&mut self) -> Option<(LogId, Capture)> {
-        if self.has_halted { None } else { self.fsm.capture(false).ok() }
-    }
-
     /// The apply thread ends at an error.
     fn check(&mut self, result: Result<(), Error>) {
         if let Err(error) = result {

@@ -17,17 +17,21 @@
 //! | linearizability | a call takes effect after all that clients had seen when it was made, so nothing acknowledged is lost |
 //! | stale reads | a client never sees an older state than it has seen, at whichever node |
 //! | at most once | also if a call is sent again, or several clients make it with one idempotency key |
-//! | not done means not done | a call that ends as `NotDone` is never executed |
+//! | not done means not done | a call that ends as `NotDone` is never executed, and such a removal has not begun |
 //! | a client's order | commands of one client are executed in their order |
 //! | calls have results | no call is invalid, and no method panics |
 //! | cluster time | it never goes back |
 //! | snapshots load | a state can be written and loaded again, unless the disk is full |
+//! | backups load | a backup that was fetched to its end can be restored |
+//! | one directory is enough | `recover` has all that its node has shown |
+//! | applied means applied | the status is never ahead of the state |
 //! | local reads | a node never shows an older state than before, not after a restart either |
 //! | healthy nodes run | a node stops itself, or does not start, only if its disk or its program is at fault |
 //! | lost entries are noticed | a node does not start with a WAL that ends before its commit position |
 //! | clients keep addresses | no handshake makes a client forget all nodes |
 //! | liveness | when the faults end, the operator's change completes, calls succeed, and all members catch up |
 
+mod backup;
 pub(crate) mod held;
 mod history;
 mod host;
@@ -47,14 +51,18 @@ pub use traced::{Binary, Execution};
 
 use crate::Random;
 use crate::invariants::{Violation, violation};
+use backup::Backup;
 use host::{Buffer, Host, Input, Output};
-use little_raft_node::simulation::{Action, Config, Event, Key, Now, Request, Session};
+use little_raft_node::simulation::{
+    Action, Config, Event, InProcessRead, Key, Now, Request, Session,
+};
 use little_raft_node::{ConnectionID, Consistency, NodeID};
 use network::{Network, Packet, Place, Socket};
 use operator::{Operator, Role};
 use rand::{RngExt, SeedableRng};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 /// When all runs begin, in microseconds since 1970: on 15 January 2027, at 8:00 UTC.
@@ -111,6 +119,9 @@ impl Coverage {
     }
 }
 
+/// May change each packet.
+type Tamper = Box<dyn FnMut(&mut Vec<u8>)>;
+
 /// What happens at a time.
 #[derive(Clone, Copy, Debug)]
 enum Due {
@@ -126,7 +137,8 @@ enum Due {
     Operator,
 }
 
-/// A client, with the real session logic. The last one is the operator's.
+/// A client, with the real session logic. The last two are the operator's: one for changes, and one
+/// for backups.
 struct Client {
     session: Session<usize>,
     socket: Option<Socket>,
@@ -135,6 +147,22 @@ struct Client {
     latest_command: Option<usize>,
     /// The greatest position that it has seen.
     seen: u64,
+}
+
+impl Client {
+    fn new(session: Session<usize>) -> Client {
+        let input = Vec::new();
+        let in_flight = BTreeSet::new();
+        Client { session, socket: None, input, in_flight, latest_command: None, seen: 0 }
+    }
+}
+
+/// A linearizable read by the program of a node itself.
+struct LocalRead {
+    /// The greatest position that any client had seen when it began.
+    floor: u64,
+    /// What it has seen. The node drops its clone when the read has ended.
+    position: Arc<OnceLock<u64>>,
 }
 
 /// A cluster, its clients, and all that happens to them.
@@ -154,9 +182,12 @@ pub struct Cluster<'w> {
     counter: u64,
     network: Network,
     misroutes_until: Duration,
+    tamper: Tamper,
     hosts: Vec<Host>,
     clients: Vec<Client>,
     operator: Operator,
+    backup: Option<Backup>,
+    local_reads: Vec<LocalRead>,
     /// A call with an idempotency key, which other clients repeat.
     keyed_call: Option<usize>,
     /// The first call that was made after the last fault, and whether such a call has succeeded.
@@ -186,8 +217,11 @@ impl<'w> Cluster<'w> {
             counter: 0,
             network: Network::new(scenario.max_latency, scenario.bandwidth),
             misroutes_until: Duration::ZERO,
+            tamper: Box::new(|_| {}),
             hosts: Vec::new(),
             clients: Vec::new(),
+            backup: None,
+            local_reads: Vec::new(),
             keyed_call: None,
             first_calm_call: None,
             has_recovered: false,
@@ -205,13 +239,28 @@ impl<'w> Cluster<'w> {
         cluster
     }
 
+    /// Lets a function change the bytes of each packet. Raft does not survive that: invariants may
+    /// be violated then, and only a panic is a defect.
+    pub fn tamper(&mut self, change: impl FnMut(&mut Vec<u8>) + 'static) {
+        self.tamper = Box::new(change);
+    }
+
     /// Runs until the cluster has recovered from the last fault.
     ///
     /// # Errors
     /// The first invariant that is violated.
     pub fn run(&mut self) -> Result<(), Violation> {
+        self.run_until(Duration::MAX)
+    }
+
+    /// The same, but not beyond this simulated time.
+    ///
+    /// # Errors
+    /// The first invariant that is violated.
+    pub fn run_until(&mut self, end: Duration) -> Result<(), Violation> {
         traced::take_executions();
-        while let Some(((at, _), due)) = self.agenda.pop_first() {
+        while let Some(next) = self.agenda.first_entry().filter(|next| next.key() < &(end, 0)) {
+            let ((at, _), due) = next.remove_entry();
             self.now = at;
             self.coverage.simulated = at;
             match due {
@@ -329,15 +378,9 @@ impl<'w> Cluster<'w> {
         let first = self.hosts.len();
         let list: BTreeMap<_, _> =
             (0..self.scenario.founders).map(|at| (at + 1, address(first + at))).collect();
-        let new_client = |_| Client {
-            session: Session::new(list.values().cloned().collect(), None, String::new()),
-            socket: None,
-            input: Vec::new(),
-            in_flight: BTreeSet::new(),
-            latest_command: None,
-            seen: 0,
-        };
-        self.clients = (0..=self.scenario.clients).map(new_client).collect();
+        let addresses: Vec<_> = list.values().cloned().collect();
+        let new_client = |_| Client::new(Session::new(addresses.clone(), None, String::new()));
+        self.clients = (0..=self.backup_client()).map(new_client).collect();
         for client in &mut self.clients {
             client.session.seeks_leader = self.random.random();
         }
@@ -377,13 +420,25 @@ impl<'w> Cluster<'w> {
     }
 
     fn send(&mut self, from: Socket, mut packet: Packet) {
-        if let Packet::Bytes(bytes) = &mut packet
-            && self.scenario.corruption > 0.0
-            && self.random.random_bool(self.scenario.corruption)
-        {
-            network::corrupt(bytes, &mut self.random);
+        if let Packet::Bytes(bytes) = &mut packet {
+            (self.tamper)(bytes);
         }
         self.network.send(self.now, from, packet, &mut self.random);
+        self.report_unsent(from);
+    }
+
+    fn report_unsent(&mut self, socket: Socket) {
+        if let Place::Host(host) = socket.place
+            && let Some(bytes) = self.network.take_unsent(socket)
+            && let Some(process) = &mut self.hosts[host].process
+            && process.number == socket.process
+        {
+            self.coverage.count("sockets full");
+            process
+                .inbox
+                .push(Input::Event(Event::Unsent { connection: socket.connection, bytes }));
+            self.wake(socket.place, self.now);
+        }
     }
 
     /// Opens a connection. Bytes that are sent before it is accepted follow it.
@@ -429,6 +484,7 @@ impl<'w> Cluster<'w> {
                 }
             }
         }
+        self.report_unsent(from);
     }
 
     fn deliver_to_host(&mut self, host: usize, to: Socket, packet: Packet) {
@@ -494,6 +550,10 @@ impl<'w> Cluster<'w> {
         let next = host.run(self.now, wall, &mut self.random, &mut outputs);
         let Some(process) = &host.process else { return Ok(()) };
         let node = host.config.node;
+        let applied = process.server.status().applied;
+        if applied > process.fsm.last().index {
+            return violation("applied means applied", format!("node {node} reports {applied}"));
+        }
         let raft = process.server.raft();
         let place = Place::Host(number);
         let process = process.number;
@@ -534,6 +594,35 @@ impl<'w> Cluster<'w> {
                 Output::Network(_) | Output::Applied(_) => {}
             }
         }
+        self.check_local_reads()
+    }
+
+    fn begin_local_read(&mut self) {
+        let host = scenario::pick(&self.hosts_in_use(), &mut self.random);
+        let position_of = self.hosts[host].binary.position;
+        let is_member = self.operator.roles[host] == Role::Member;
+        let Some(process) = self.hosts[host].process.as_mut().filter(|_| is_member) else { return };
+        let position = Arc::new(OnceLock::new());
+        self.local_reads.push(LocalRead { floor: self.history.seen, position: position.clone() });
+        let read = InProcessRead::new(move |state| {
+            if let Ok(state) = state {
+                position.get_or_init(|| position_of(state));
+            }
+        });
+        process.inbox.push(Input::Event(Event::Read { consistency: Consistency::Local, read }));
+        self.wake(Place::Host(host), self.now);
+    }
+
+    fn check_local_reads(&mut self) -> Result<(), Violation> {
+        let has_ended = |read: &mut LocalRead| Arc::strong_count(&read.position) == 1;
+        for LocalRead { floor, position } in self.local_reads.extract_if(.., has_ended) {
+            let Some(&position) = position.get() else { continue };
+            self.coverage.count("reads in the process");
+            if position < floor {
+                let detail = format!("a node reads {position}, after a client had seen {floor}");
+                return violation("linearizability", detail);
+            }
+        }
         Ok(())
     }
 
@@ -541,6 +630,9 @@ impl<'w> Cluster<'w> {
         self.schedule_within(2 * self.scenario.call_interval, Due::NextCall(number));
         if self.clients[number].in_flight.len() >= IN_FLIGHT || self.operator.pauses_clients() {
             return;
+        }
+        if self.random.random_ratio(1, 10) {
+            self.begin_local_read();
         }
         // Keys would expire when the time jumps.
         let uses_keys = !self.scenario.faults.contains(&Fault::TimeJump);
@@ -589,7 +681,7 @@ impl<'w> Cluster<'w> {
         let tag = session.begin(now, id, request, timeout);
         if client == self.scenario.clients {
             self.operator.tag = tag;
-        } else if self.random.random() {
+        } else if client < self.scenario.clients && self.random.random() {
             self.clients[client].session.forget(tag);
         }
         self.wake(Place::Client(client), self.now);
@@ -625,7 +717,12 @@ impl<'w> Cluster<'w> {
         }
         self.wake(place, next.unwrap_or(Duration::MAX));
         for (id, outcome) in ended {
+            if number == self.backup_client() {
+                self.backup_request_ended(outcome)?;
+                continue;
+            }
             if number == self.scenario.clients {
+                self.check_not_done(&outcome)?;
                 self.change_ended(outcome);
                 continue;
             }

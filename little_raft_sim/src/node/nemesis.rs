@@ -26,7 +26,8 @@ impl Cluster<'_> {
         let host = leader.unwrap_or(pick(&hosts, &mut self.random));
         let until = self.within(self.scenario.max_outage);
         let was_possible = match fault {
-            Fault::Restore | Fault::Recover => self.restore(host, fault)?,
+            Fault::Backup | Fault::Restore => self.begin_backup(host, fault == Fault::Restore),
+            Fault::Recover => self.recover(host)?,
             _ => self.try_fault(fault, host, until),
         };
         if was_possible {

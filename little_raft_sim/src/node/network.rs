@@ -8,6 +8,8 @@ use std::time::Duration;
 
 /// With little bandwidth, bytes arrive in segments of this size.
 const SEGMENT: usize = 1400;
+/// So many bytes that have not arrived count as sent.
+const SOCKET_BUFFER: usize = 16 << 10;
 
 /// A machine on the network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,6 +37,12 @@ pub(super) enum Packet {
     Refused,
 }
 
+impl Packet {
+    fn length(&self) -> usize {
+        if let Packet::Bytes(bytes) = self { bytes.len() } else { 0 }
+    }
+}
+
 /// What is on its way from a socket.
 #[derive(Debug)]
 struct Pipe {
@@ -42,6 +50,10 @@ struct Pipe {
     packets: VecDeque<(Duration, Packet)>,
     /// When the last packet arrives.
     busy_until: Duration,
+    /// The bytes in the packets.
+    queued: usize,
+    /// What the sender was last told about those that are unsent.
+    reported: usize,
 }
 
 #[derive(Debug)]
@@ -65,7 +77,13 @@ impl Network {
 
     pub(super) fn join(&mut self, one: Socket, other: Socket) {
         for (from, to) in [(one, other), (other, one)] {
-            let pipe = Pipe { to, packets: VecDeque::new(), busy_until: Duration::ZERO };
+            let pipe = Pipe {
+                to,
+                packets: VecDeque::new(),
+                busy_until: Duration::ZERO,
+                queued: 0,
+                reported: 0,
+            };
             self.pipes.insert(from, pipe);
         }
     }
@@ -76,6 +94,7 @@ impl Network {
         let Some(pipe) = self.pipes.get_mut(&from) else { return };
         let latency = self.max_latency.mul_f64(random.random_range(0.2..1.0));
         pipe.busy_until = pipe.busy_until.max(now + latency);
+        pipe.queued += packet.length();
         let packets = match (packet, self.bandwidth) {
             (Packet::Bytes(bytes), Some(_)) => {
                 bytes.chunks(SEGMENT).map(|segment| Packet::Bytes(segment.to_vec())).collect()
@@ -100,11 +119,19 @@ impl Network {
             return None;
         }
         let (_, packet) = pipe.packets.pop_front()?;
+        pipe.queued -= packet.length();
         if matches!(packet, Packet::Close | Packet::Refused) {
             self.pipes.remove(&from);
             self.pipes.remove(&to);
         }
         Some((to, packet))
+    }
+
+    /// How many bytes a socket has not taken yet, if that has changed since the last call.
+    pub(super) fn take_unsent(&mut self, from: Socket) -> Option<usize> {
+        let pipe = self.pipes.get_mut(&from)?;
+        let unsent = pipe.queued.saturating_sub(SOCKET_BUFFER);
+        (std::mem::replace(&mut pipe.reported, unsent) != unsent).then_some(unsent)
     }
 
     pub(super) fn sockets(&self) -> Vec<Socket> {
@@ -122,25 +149,4 @@ impl Network {
         self.cuts.clear();
         self.due.extend(self.pipes.keys().map(|socket| (now, *socket)));
     }
-}
-
-/// Changes one byte, or puts the greatest number in its place. The frame keeps a correct length.
-pub(super) fn corrupt(bytes: &mut Vec<u8>, random: &mut Random) {
-    const GREATEST: [u8; 10] = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01];
-    if bytes.is_empty() {
-        return;
-    }
-    let at = random.random_range(0..bytes.len());
-    let mut start = 0;
-    while let Some(length) = bytes.get(start..).and_then(<[u8]>::first_chunk) {
-        let length = u32::from_le_bytes(*length);
-        let end = start + 4 + length as usize;
-        if (start + 13..end).contains(&at) && random.random() {
-            bytes.splice(at..=at, GREATEST);
-            bytes[start..start + 4].copy_from_slice(&(length + 9).to_le_bytes());
-            return;
-        }
-        start = end;
-    }
-    bytes[at] ^= 1 << random.random_range(0..8);
 }

@@ -5,15 +5,16 @@
 
 use super::host::Disk;
 use super::scenario::pick;
-use super::traced::{CHECKPOINT, CURRENT, LOADED, take_executions};
+
 use super::{Binary, Cluster, Due, Fault, RECOVERY, address};
 use crate::invariants::{Violation, violation};
-use little_raft_node::simulation::{AdminRequest, FOUNDING, Outcome, Request, Restored};
-use little_raft_node::{Error, ErrorKind, Member, MemberState, NodeID, NodeStatus};
+use little_raft::Term;
+use little_raft_node::simulation::{AdminRequest, Outcome, Request};
+use little_raft_node::{CallError, Error, ErrorKind, Member, MemberState, NodeID, NodeStatus};
 use rand::RngExt;
 use std::collections::BTreeMap;
 use std::io;
-use std::path::Path;
+
 use std::time::Duration;
 
 /// The cluster grows no further.
@@ -64,13 +65,16 @@ pub(super) struct Operator {
     is_asking: bool,
     /// The tag of the latest request.
     pub(super) tag: u64,
+    /// While all attempts of a removal have ended as `NotDone`: the term in which it began, and
+    /// whether the node voted.
+    before_removal: Option<(Term, bool)>,
     /// Why the latest request has failed.
     error: String,
     /// An earlier copy of a machine's data directory.
     images: BTreeMap<usize, Disk>,
     next_node: NodeID,
     /// The cluster has three voters or more, and no change has begun since that was seen.
-    can_spare_a_node: bool,
+    pub(super) can_spare_a_node: bool,
     /// This machine stays down after the faults, until the others have served a call.
     pub(super) absent: Option<usize>,
 }
@@ -84,6 +88,7 @@ impl Operator {
             change: None,
             is_asking: false,
             tag: 0,
+            before_removal: None,
             error: String::new(),
             images: BTreeMap::new(),
             next_node: 10,
@@ -94,6 +99,10 @@ impl Operator {
 
     pub(super) fn binary(&self) -> Binary {
         self.binaries[self.version].clone()
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.change.is_none()
     }
 
     /// Whether the clients make no calls at the moment.
@@ -135,7 +144,9 @@ impl Cluster<'_> {
         let Some(status) = leader.and_then(|leader| self.status(leader)) else { return false };
         let voters = status.voters().len();
         let members = status.members.len();
+        let term = status.term;
         let node = self.hosts[host].config.node;
+        let is_member = status.members.contains_key(&node);
         let votes = status.members.get(&node).is_some_and(|member| member.is_voter);
         // The others must have got as far as to know that they are a quorum without this one.
         let may_fail = voters >= 3 && self.is_settled();
@@ -145,7 +156,10 @@ impl Cluster<'_> {
             Fault::Add if members < MAX_MEMBERS => self.add_node(),
             // A node that does not know yet that it has voted would ask to join again.
             Fault::Remove if self.scenario.auto_joins && !self.is_settled() => return false,
-            Fault::Remove if voters > 1 || !votes => Change::Request(AdminRequest::Remove { node }),
+            Fault::Remove if voters > 1 || !votes => {
+                self.operator.before_removal = is_member.then_some((term, votes));
+                Change::Request(AdminRequest::Remove { node })
+            }
             Fault::Wipe if may_fail => self.wipe(host),
             Fault::Rollback if may_fail => match self.roll_back(host) {
                 Some(change) => change,
@@ -294,64 +308,6 @@ impl Cluster<'_> {
         copy
     }
 
-    /// The backup of a running node, or one from its data directory.
-    fn backup(&mut self, source: usize, fault: Fault) -> Option<Vec<u8>> {
-        let host = &mut self.hosts[source];
-        let capture = if fault == Fault::Restore {
-            let (_, capture) = host.process.as_mut()?.capture()?;
-            host.disk.sync_state();
-            capture
-        } else {
-            let mut snapshot = match host.disk.snapshot() {
-                Some(file) => host.disk.read(file)?,
-                None => &[],
-            };
-            let log = host.disk.stored.log.as_ref()?;
-            CHECKPOINT.set(host.disk.checkpoint.clone());
-            let recover = self.operator.binary().recover;
-            recover(log, Path::new(CURRENT), Path::new("new"), &mut snapshot).ok()?
-        };
-        let mut backup = Vec::new();
-        capture(&mut backup).ok()?;
-        Some(backup)
-    }
-
-    /// Takes a backup, destroys the cluster, and restores a new one on other machines. Returns
-    /// whether that is possible now.
-    pub(super) fn restore(&mut self, source: usize, fault: Fault) -> Result<bool, Violation> {
-        if self.operator.change.is_some() || self.operator.roles[source] != Role::Member {
-            return Ok(false);
-        }
-        let backup = self.backup(source, fault);
-        let replayed = take_executions();
-        CHECKPOINT.take();
-        let Some(backup) = backup else { return Ok(false) };
-        let mut snapshot = Vec::new();
-        let restored = (self.operator.binary().restore)(Path::new("new"), &mut &backup[..]);
-        let written =
-            restored.and_then(|(capture, term)| Ok(capture(&mut snapshot).map(|()| term)?));
-        CHECKPOINT.take();
-        let term = written.or_else(|error| violation("snapshots load", error.to_string()))?;
-        let position = LOADED.get();
-        let shown = self.hosts[source].disk.shown;
-        if fault == Fault::Recover && position < shown {
-            return violation("one directory is enough", format!("{position} of {shown} commands"));
-        }
-        for host in 0..self.hosts.len() {
-            self.kill(host, false);
-            self.operator.roles[host] = Role::Retired;
-        }
-        self.history.restore(position, replayed);
-        self.operator.can_spare_a_node = false;
-        let backup = self.unique();
-        for host in self.found() {
-            let host = &mut self.hosts[host];
-            let file = host.disk.add_snapshot(FOUNDING, snapshot.clone(), self.random.random());
-            host.restored = Some(Restored { backup, file, term });
-        }
-        Ok(true)
-    }
-
     /// A node has stopped by itself, or does not start.
     pub(super) fn stopped(
         &mut self, host: usize, result: Result<(), Error>,
@@ -466,7 +422,7 @@ impl Cluster<'_> {
         self.raise_max_log();
         let status = self.leader().and_then(|leader| self.status(leader));
         let voters = status.map_or(0, |status| status.voters().len());
-        let is_idle = self.operator.change.is_none();
+        let is_idle = self.operator.is_idle();
         self.operator.can_spare_a_node |= is_idle && voters >= 3 && self.is_settled();
         if let Some(host) = self.operator.absent.take_if(|_| self.has_recovered) {
             self.coverage.count("recoveries of a bare quorum");
@@ -535,6 +491,22 @@ impl Cluster<'_> {
         Ok(())
     }
 
+    /// Checks that a removal which has only ended as `NotDone` has not begun.
+    pub(super) fn check_not_done(&mut self, outcome: &Outcome) -> Result<(), Violation> {
+        if !matches!(outcome, Err(CallError::NotDone(_))) {
+            self.operator.before_removal = None;
+        }
+        if let Some((term, had_voted)) = self.operator.before_removal
+            && let Some(Change::Request(AdminRequest::Remove { node })) = &self.operator.change
+            && let Some(leader) = self.leader().and_then(|leader| self.status(leader))
+            && leader.term >= term
+            && leader.members.get(node).is_none_or(|member| had_voted && !member.is_voter)
+        {
+            return violation("not done means not done", format!("node {node} is being removed"));
+        }
+        Ok(())
+    }
+
     pub(super) fn change_ended(&mut self, outcome: Outcome) {
         self.operator.is_asking = false;
         // A late result must not be taken for that of the next change.
@@ -571,6 +543,9 @@ impl Cluster<'_> {
         }
         if !self.has_recovered {
             return Some("no call succeeds".into());
+        }
+        if self.backup.is_some() {
+            return Some("a backup does not end".into());
         }
         if let Some(change) = &self.operator.change {
             return Some(format!("{change:?} does not complete: {}", self.operator.error));

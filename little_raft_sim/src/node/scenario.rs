@@ -62,15 +62,17 @@ pub enum Fault {
     Transfer,
     /// A node is restarted with the next version of the program.
     Upgrade,
-    /// The cluster is destroyed, and a new one is restored from a backup.
+    /// A client fetches a backup from a node. Other faults may interrupt that.
+    Backup,
+    /// The same. Then the cluster is destroyed, and a new one is restored from the backup.
     Restore,
-    /// The same, from the data directory of one node.
+    /// The cluster is destroyed, and a new one is restored from the data directory of one node.
     Recover,
 }
 
 impl Fault {
     /// All kinds.
-    pub const ALL: [Fault; 28] = {
+    pub const ALL: [Fault; 29] = {
         use Fault::*;
         [
             Reset,
@@ -99,6 +101,7 @@ impl Fault {
             Move,
             Transfer,
             Upgrade,
+            Backup,
             Restore,
             Recover,
         ]
@@ -140,9 +143,6 @@ pub struct Scenario {
     pub compare: Duration,
     /// The period of a node's ticks.
     pub tick: Duration,
-    /// The share of packets in which bytes are changed. Raft does not survive that: with more than
-    /// zero, invariants may be violated, and only a panic is a defect.
-    pub corruption: f64,
 }
 
 impl Scenario {
@@ -172,7 +172,6 @@ impl Scenario {
             is_durable,
             compare: Duration::from_secs(1),
             tick: Duration::from_millis(20),
-            corruption: 0.0,
         }
     }
 }

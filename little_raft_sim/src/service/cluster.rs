@@ -34,7 +34,6 @@ pub(crate) fn scenario(seed: u64) -> Scenario {
         is_durable: false,
         compare: Duration::from_millis(200),
         tick: Duration::from_millis(100),
-        corruption: 0.0,
     }
 }
 

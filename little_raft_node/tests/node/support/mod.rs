@@ -7,7 +7,6 @@ use little_raft_sim::free_address;
 use log::{LevelFilter, Log, Metadata, Record};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::io;
 use std::path::PathBuf;
 use std::sync::Mutex;
 use std::task::Poll;
@@ -127,7 +126,8 @@ pub fn error_of<S: Service>(started: Result<Node<S>, Error>) -> Error {
     };
     wait_for("the node stops", || (!node.is_running()).then_some(()));
     assert!(node.read(|_| ()).is_err(), "its state may be wrong");
-    assert!(node.write_backup(&mut io::sink()).is_err(), "its state may be wrong");
+    let dir = tempfile::tempdir().unwrap();
+    assert!(node.backup(dir.path().join("backup")).is_err(), "its state may be wrong");
     node.stop().unwrap_err()
 }
 
