@@ -110,6 +110,8 @@ fn claimants<'p>(peers: &'p Peers, endpoint: &Endpoint) -> impl Iterator<Item = 
 /// cluster that was restored in its place.
 pub(super) fn conflict(config: &Config, peers: &Peers) -> Option<String> {
     let own = peers.own();
+    // Until its cluster ID is persisted, every cluster would be another one.
+    own.identity.cluster?;
     let endpoint = own.members.get(&own.identity.replica)?;
     let is_alone = own.members.len() == 1;
     let prevails = |peer: &&PeerInfo| is_alone || (own.founders.is_some() && peer.is_leader);

@@ -1,9 +1,12 @@
 //! Snapshots that go from one node to another.
 
-use crate::support::{keep_warnings, warning_with};
+use crate::support::{Cluster, keep_warnings, wait_for, warning_with};
+use little_raft_node::simulation::SnapshotFile;
 use little_raft_node::{CallError, Connect, Node, Service, replicated};
 use little_raft_sim::free_address;
 use serde::{Deserialize, Serialize};
+use std::fs;
+use std::io::{Seek, SeekFrom, Write};
 use std::time::Duration;
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -70,4 +73,41 @@ fn a_program_that_has_dropped_a_field_takes_an_earlier_snapshot_and_warns() {
     keep_warnings();
     assert_eq!(add_node::<NamedArchive, Archive, Archive>(60), Ok(()));
     assert!(warning_with("the snapshot has a field `name` in `Archive`").is_some());
+}
+
+#[test]
+fn a_corrupt_snapshot_is_written_again_for_a_follower() {
+    let mut cluster = Cluster::prepare(3, None);
+    for id in 1..=3 {
+        cluster.nodes.insert(id, cluster.builder(id).max_log(30_000).start().unwrap());
+    }
+    let tickets = cluster.client();
+    tickets.draw("a").wait().unwrap();
+    wait_for("node 3 is a member", || cluster.nodes[&3].status().is_current.then_some(()));
+    cluster.halt(3);
+    let snapshots = |id| {
+        let files = fs::read_dir(cluster.directory(id).join("snapshots")).unwrap().flatten();
+        files.filter_map(|file| {
+            Some((SnapshotFile::index_in(file.file_name().to_str()?)?, file.path()))
+        })
+    };
+    // Each of these causes a snapshot, and nothing after them does.
+    for _ in 0..4 {
+        let call = tickets.draw(&"x".repeat(20_000));
+        call.wait().unwrap();
+        for id in [1, 2] {
+            wait_for("a snapshot", || snapshots(id).find(|(last, _)| Some(*last) >= call.index()));
+        }
+    }
+    for (_, path) in snapshots(1).chain(snapshots(2)) {
+        // An old one may be gone by now.
+        if let Ok(mut file) = fs::File::options().write(true).open(path) {
+            file.seek(SeekFrom::End(-1_000)).unwrap();
+            file.write_all(b"rot").unwrap();
+        }
+    }
+    cluster.start(3);
+    wait_for("node 3 has all tickets", || {
+        cluster.nodes[&3].read(|tickets| tickets.latest).ok().filter(|latest| *latest == 5)
+    });
 }
