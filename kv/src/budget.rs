@@ -1,12 +1,6 @@
 //! The memory budget: what requests and responses may occupy, whatever clients do.
 //!
-//! | share | for | when it is full |
-//! | --- | --- | --- |
-//! | 1/8 | large requests, from their first bytes until they are answered | they wait |
-//! | 1/8 | writes, until they are applied or fail, even if the client has gone | they wait |
-//! | 1/4 | large responses, until they have left | they wait |
-//! | 1/4 | open requests, watches, small messages | the connection with the most is closed |
-//! | 1/4 | replication, in the node | writes wait |
+//! The README lists its shares.
 //!
 //! A request takes from these shares in the order requests, responses, writes, so waiting cannot
 //! deadlock. While others wait for a share, connections that move their large messages too slowly

@@ -384,8 +384,9 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         Status { term, leader, role: self.role.clone(), membership, is_changing, commit, applied }
     }
 
-    /// Sends a message in the current term, when all that has changed until now is durable. A newer
-    /// leader may replace acknowledged entries before then: that is as if the response were late.
+    /// Sends a message in the current term, when all that has changed until now is durable. If a
+    /// newer leader truncates entries meanwhile, a response that acknowledges them still has the
+    /// old term. It is as harmless as one that the network has delayed.
     pub(crate) fn send(&mut self, to_id: ReplicaID, body: Body<T, D>) {
         self.after_persist.push(Message { from_id: self.id, to_id, term: self.term, body });
     }

@@ -99,7 +99,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
             // If `prev` is compacted, use the base. A peer that lacks it rejects the message, and
             // gets a snapshot.
             let prev = self.log.id(peer.next - 1).unwrap_or(self.log.base);
-            // `matched` begins at 0, so a new leader may have to wait for a first response.
+            // Until a peer first responds, `matched` is 0, so the whole log counts as in flight.
             let in_flight = prev.index - peer.matched;
             let is_paused = in_flight >= self.max_inflight || peer.snapshot_sent_at.is_some();
             let max_batch = if is_paused { 0 } else { self.max_batch };
@@ -141,10 +141,9 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         }
         // What comes after `last` may differ from the leader's log.
         self.commit = self.commit.max(commit.min(last.index));
-        // The leader must hear this follower even while its disk is busy. So the response to a
-        // heartbeat does not wait, if it can name an entry of this term that is durable already:
-        // only this leader creates those, so the logs match up to there. A heartbeat has no
-        // entries, so its `last` is its `prev`.
+        // A heartbeat (`last == prev`) is answered before the fsync, so that a busy disk does not
+        // silence this follower. The response acknowledges only what is durable already. If that
+        // ends with an entry of this term, it came from this leader, so the logs match up to there.
         let durable = LogId { term: self.term, index: self.log.durable };
         if last == prev && self.log.contains(durable) {
             let commit = self.commit.min(durable.index);

@@ -22,9 +22,9 @@ use std::{env, fmt, thread};
 /// How often the command `wait` asks the nodes.
 const ASK_AGAIN: Duration = Duration::from_millis(100);
 /// What runs beside a node may need this long to end.
-const MAX_SHUTDOWN: Duration = Duration::from_secs(10);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 /// So long, the process waits for a method or a snapshot of a node that has stopped.
-const MAX_THREADS: Duration = Duration::from_secs(3);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(3);
 
 type AnyError = Box<dyn Error + Send + Sync>;
 
@@ -313,12 +313,12 @@ fn run_node<S: Service>(
     };
     request_shutdown();
     if outcome.is_none() && has_beside {
-        outcome = beside.recv_timeout(MAX_SHUTDOWN).ok();
+        outcome = beside.recv_timeout(SHUTDOWN_TIMEOUT).ok();
     }
     let threads = node.shutdown();
     let result = node.stopped().wait();
     // A method that hangs must not keep the process.
-    let _ = in_thread(|| threads.wait()).recv_timeout(MAX_THREADS);
+    let _ = in_thread(|| threads.wait()).recv_timeout(JOIN_TIMEOUT);
     result?;
     outcome.unwrap_or(Ok(()))
 }

@@ -45,7 +45,7 @@ pub struct Config {
     pub timeouts: Timeouts,
 }
 
-/// All timeouts and periods of nodes and clients. Safety depends on none of them.
+/// The timeouts and periods of servers and sessions. Safety depends on none of them.
 #[derive(Clone, Copy, Debug)]
 pub struct Timeouts {
     /// Between two heartbeats of the leader.

@@ -85,7 +85,7 @@ pub mod macros {
 /// |---|---|
 /// | Tutorial | [`testing`](guide::testing) |
 /// | Write it | [`asynchronous`](guide::asynchronous), [`reads`](guide::reads), [`leader`](guide::leader), [`timers`](guide::timers), [`on_disk`](guide::on_disk) |
-/// | Run it | [`members`](guide::members), [`containers`](guide::containers), [`upgrading`](guide::upgrading), [`backups`](guide::backups), [`security`](guide::security), [`runbook`](guide::runbook) |
+/// | Run it | [`operations`](guide::operations), [`upgrading`](guide::upgrading), [`security`](guide::security), [`runbook`](guide::runbook) |
 /// | Reference | [`guarantees`](guide::guarantees), [`types`](guide::types), [`limits`](guide::limits), [`command_line`](guide::command_line), [`monitoring`](guide::monitoring) |
 pub mod guide {
     #[doc = include_str!("../docs/testing.md")]
@@ -116,17 +116,11 @@ pub mod guide {
     )]
     pub mod on_disk {}
 
-    #[doc = include_str!("../docs/members.md")]
-    pub mod members {}
-
-    #[doc = include_str!("../docs/containers.md")]
-    pub mod containers {}
+    #[doc = include_str!("../docs/operations.md")]
+    pub mod operations {}
 
     #[doc = include_str!("../docs/upgrading.md")]
     pub mod upgrading {}
-
-    #[doc = include_str!("../docs/backups.md")]
-    pub mod backups {}
 
     #[doc = include_str!("../docs/security.md")]
     pub mod security {}

@@ -13,7 +13,7 @@ use crate::proto::message::{AdminRequest, Consistency, Fetch, Query};
 use crate::time::{Interval, Now};
 use little_raft::Index;
 use std::collections::BTreeMap;
-use std::mem::{replace, take};
+use std::mem::take;
 use std::time::Duration;
 
 /// Longer timeouts are shortened to this, some 30 years, because a later time may be impossible.
@@ -453,10 +453,11 @@ impl<T: Clone> Session<T> {
             return self.disconnected(now, &reason);
         }
         // The log of a cluster that was restored begins anew.
-        if info.cluster.is_some() && replace(&mut self.cluster, info.cluster) != info.cluster {
+        if self.cluster.zip(info.cluster).is_some_and(|(known, found)| known != found) {
             self.seen = 0;
             self.addresses.keep_all();
         }
+        self.cluster = info.cluster.or(self.cluster);
         self.learn(info.addresses.clone(), info.leader == Some(info.node));
         self.failing_since = None;
         if self.link == Link::Up {
@@ -508,6 +509,9 @@ impl<T: Clone> Session<T> {
             Code::Invalid => Err(CallError::Invalid(reason())),
             Code::Panicked => Err(CallError::Panicked),
             Code::Expired => return self.expire_session(now, tag),
+            Code::Retry | Code::NoLeader if self.is_direct => Err(CallError::NotDone(
+                "it is busy, or has just lost the leadership: try again".into(),
+            )),
             Code::Retry | Code::NoLeader => {
                 call.must_be_sent = true;
                 self.commands_wait |= call.is_command();
@@ -547,15 +551,15 @@ impl<T: Clone> Session<T> {
         }
     }
 
-    /// The cluster has forgotten the session, and says so about the call with the tag `answered`.
+    /// The cluster has forgotten the session, and says so about the call with this tag.
     /// If that was sent only once, it was not applied, and neither were those sent after it. They
     /// go into a new session.
-    fn expire_session(&mut self, now: Duration, answered: u64) {
+    fn expire_session(&mut self, now: Duration, expired: u64) {
         let is_first_try = |call: &Pending<T>| {
             call.possible_effects == 1 && !call.must_be_sent && call.deadline.is_some()
         };
-        let answered = self.calls.get(&answered).filter(|call| is_first_try(call));
-        let first_not_done = answered.map_or(u64::MAX, |call| call.sent_after);
+        let expired = self.calls.get(&expired).filter(|call| is_first_try(call));
+        let first_not_done = expired.map_or(u64::MAX, |call| call.sent_after);
         for (tag, mut call) in take(&mut self.calls) {
             if call.is_command() && call.possible_effects > 0 {
                 if call.sent_after < first_not_done || !is_first_try(&call) {

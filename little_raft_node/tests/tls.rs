@@ -18,6 +18,7 @@ use std::fs;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::path::PathBuf;
+use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use support::{Tickets, TicketsClient, keep_warnings, wait_for, warning_with};
@@ -311,4 +312,27 @@ fn a_node_says_when_its_certificate_expires() {
         }
     }
     assert_eq!(warning_with("in less than 31 days"), None);
+}
+
+#[test]
+fn the_certificates_of_the_guide_work() {
+    let version = Command::new("openssl").arg("version").output();
+    if !version.is_ok_and(|output| output.stdout.starts_with(b"OpenSSL 3")) {
+        return eprintln!("skipped: OpenSSL 3 is not installed");
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let blocks = include_str!("../docs/security.md").split("```");
+    for arguments in blocks.filter_map(|block| block.strip_prefix("text\n$ openssl")) {
+        let command = format!("openssl{arguments}");
+        let output = Command::new("sh").args(["-c", &command]).current_dir(&dir).output().unwrap();
+        assert!(output.status.success(), "{command}: {output:?}");
+    }
+    let path = |name: &str| dir.path().join(name);
+    let tls = |name| {
+        Tls::open(path("ca.pem"), path(&format!("{name}.pem")), path(&format!("{name}.key")))
+    };
+    let builder = Node::<Tickets>::open(path("data")).member(1, [(1, free_address())]);
+    let node = builder.tls(tls("node").unwrap()).start().unwrap();
+    let client = Client::connect_encrypted(tls("worker").unwrap(), [node.address()]);
+    assert_eq!(TicketsClient::with(client).draw("a").wait(), Ok(1));
 }

@@ -723,7 +723,7 @@ impl ForgetsTheHour {
 fn a_timer_that_never_ends_is_found() {
     finds::<ForgetsTheHour>(&[
         "`ForgetsTheHour` has a timer that never ends.",
-        "(time passes)  fails: `end` was called 100 times, and its time has still come",
+        "(time passes)  fails: `end` was called 100 times, and is still due",
         "`#[call_at(…)]`",
     ]);
 }

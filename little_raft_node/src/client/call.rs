@@ -53,8 +53,8 @@ impl<R: DeserializeOwned> Call<R> {
         Some(self.slot.lock().result.as_ref()?.as_ref().ok()?.index)
     }
 
-    /// Renews a call that has ended without an answer, if the caller knows that: later calls may be
-    /// done first.
+    /// Sends a call again whose time had run out, but only after its error was returned to the
+    /// caller: it has lost its place in the client's order.
     fn ask_again(&self) {
         if !take(&mut self.slot.lock().was_returned) {
             return;

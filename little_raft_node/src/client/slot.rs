@@ -20,8 +20,7 @@ pub(crate) struct Slot {
 pub(super) struct Progress {
     pub(super) result: Option<Outcome>,
     pub(super) waker: Option<Waker>,
-    /// A thread waits for the result. If there is none, waking it would still cost a call of the
-    /// system.
+    /// A thread waits for the result. If there is none, waking it would still cost a system call.
     has_waiting_thread: bool,
     /// The caller has got the result. If it waits again, it wants to ask again.
     pub(super) was_returned: bool,

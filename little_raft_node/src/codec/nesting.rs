@@ -23,8 +23,8 @@ pub(crate) fn with_new_arguments<R>(read: impl FnOnce() -> R) -> Result<R, Box<d
     result
 }
 
-/// Looks through MessagePack without knowing its type. Then an enum is one map or two, and maps are
-/// counted.
+/// Fails if MessagePack is nested too deeply. Read without its type, an enum is one or two maps,
+/// which `rmp_serde` does count. Hence `2 * levels`.
 pub(crate) fn check_depth(bytes: &[u8], levels: usize) -> Result<(), rmp_serde::decode::Error> {
     if !IS_LIMITED.get() {
         return Ok(());

@@ -49,8 +49,8 @@ pub(crate) enum Between {
 pub(crate) fn structure_of<V: Serialize + ?Sized>(
     value: &V, between: Between, depth: usize,
 ) -> Result<Structure, String> {
-    let look = Look { between, depth, entries: usize::MAX, fields: None };
-    value.serialize(look).map_err(|error| error.to_string())
+    let hasher = Hasher { between, depth, entries: usize::MAX, fields: None };
+    value.serialize(hasher).map_err(|error| error.to_string())
 }
 
 /// The same for a round trip, with the fields of all structs. Of most lists and maps, it looks only
@@ -59,13 +59,14 @@ pub(crate) fn structure_with_fields<V: Serialize + ?Sized>(
     value: &V, depth: usize, entries: usize,
 ) -> Result<(Structure, Vec<Field>), String> {
     let fields = RefCell::default();
-    let look = Look { between: Between::RoundTrip, depth, entries, fields: Some(&fields) };
-    let structure = value.serialize(look).map_err(|error| error.to_string())?;
+    let hasher = Hasher { between: Between::RoundTrip, depth, entries, fields: Some(&fields) };
+    let structure = value.serialize(hasher).map_err(|error| error.to_string())?;
     Ok((structure, fields.into_inner()))
 }
 
+/// A serde `Serializer` that computes a [`Structure`] instead of bytes.
 #[derive(Clone, Copy)]
-struct Look<'a> {
+struct Hasher<'a> {
     between: Between,
     /// How many more levels there may be.
     depth: usize,
@@ -76,7 +77,7 @@ struct Look<'a> {
 
 /// A value that has others in it.
 struct Parts<'a> {
-    look: Look<'a>,
+    hasher: Hasher<'a>,
     structure: Structure,
     /// The digest of the latest key of a map.
     key: u64,
@@ -110,11 +111,11 @@ impl Structure {
     }
 }
 
-impl<'a> Look<'a> {
-    fn inside(self) -> Result<Look<'a>, Error> {
+impl<'a> Hasher<'a> {
+    fn inside(self) -> Result<Hasher<'a>, Error> {
         let depth = self.depth.checked_sub(1);
         let depth = depth.ok_or_else(|| ser::Error::custom("it is nested too deeply"))?;
-        Ok(Look { depth, ..self })
+        Ok(Hasher { depth, ..self })
     }
 
     /// Lets the name of the type count. Nothing else may tell two variants of an `untagged` enum
@@ -135,7 +136,7 @@ impl<'a> Look<'a> {
 
     fn parts(self, kind: u64, name: &'static str) -> Result<Parts<'a>, Error> {
         Ok(Parts {
-            look: self.inside()?,
+            hasher: self.inside()?,
             structure: self.of_type(name, Structure::new(kind).blank_if(true)),
             key: 0,
             name,
@@ -145,21 +146,21 @@ impl<'a> Look<'a> {
 }
 
 impl Parts<'_> {
-    fn look_at<V: Serialize + ?Sized>(&mut self, value: &V) -> Result<Structure, Error> {
-        let structure = value.serialize(self.look)?;
+    fn hash<V: Serialize + ?Sized>(&mut self, value: &V) -> Result<Structure, Error> {
+        let structure = value.serialize(self.hasher)?;
         self.structure.has_nested_none |= structure.has_nested_none;
         Ok(structure)
     }
 
     fn in_order<V: Serialize + ?Sized>(&mut self, value: &V) -> Result<(), Error> {
-        let part = self.look_at(value)?;
+        let part = self.hash(value)?;
         self.structure.digest = mix(self.structure.digest, part.digest);
         self.structure.is_blank &= part.is_blank;
         Ok(())
     }
 
     fn field<V: Serialize + ?Sized>(&mut self, name: &'static str, value: &V) -> Result<(), Error> {
-        if let Some(fields) = self.look.fields {
+        if let Some(fields) = self.hasher.fields {
             let field = (self.name, name);
             let mut fields = fields.borrow_mut();
             // Names are constants, so their places can be compared, which is fast.
@@ -171,8 +172,8 @@ impl Parts<'_> {
             }
         }
         let name = mix_bytes(name.as_bytes());
-        if self.look.between == Between::Versions {
-            let part = self.look_at(value)?;
+        if self.hasher.between == Between::Versions {
+            let part = self.hash(value)?;
             self.in_any_order(name, part);
             return Ok(());
         }
@@ -198,7 +199,7 @@ macro_rules! numbers {
     )*};
 }
 
-impl<'a> ser::Serializer for Look<'a> {
+impl<'a> ser::Serializer for Hasher<'a> {
     type Ok = Structure;
     type Error = Error;
     type SerializeSeq = Parts<'a>;
@@ -351,10 +352,10 @@ impl SerializeSeq for Parts<'_> {
 
     fn serialize_element<V: Serialize + ?Sized>(&mut self, value: &V) -> Result<(), Error> {
         self.structure.is_blank = false;
-        if self.look.between != Between::RoundTrip {
+        if self.hasher.between != Between::RoundTrip {
             return self.in_order(value);
         }
-        let entry = self.look_at(value)?;
+        let entry = self.hash(value)?;
         self.in_any_order(0, entry);
         Ok(())
     }
@@ -369,12 +370,12 @@ impl SerializeMap for Parts<'_> {
     type Error = Error;
 
     fn serialize_key<V: Serialize + ?Sized>(&mut self, key: &V) -> Result<(), Error> {
-        self.key = self.look_at(key)?.digest;
+        self.key = self.hash(key)?.digest;
         Ok(())
     }
 
     fn serialize_value<V: Serialize + ?Sized>(&mut self, value: &V) -> Result<(), Error> {
-        let value = self.look_at(value)?;
+        let value = self.hash(value)?;
         self.in_any_order(self.key, value);
         Ok(())
     }

@@ -343,7 +343,7 @@ fn lost_fields<S: Serialize>(state: &S, written: &Footer) -> Result<Vec<String>,
     for entries in [100, usize::MAX] {
         let (_, fields) = structure_with_fields(state, MAX_STATE_DEPTH, entries)?;
         for (name, field) in &fields {
-            // A struct with a new name may be one that has gone.
+            // The struct may have been renamed: its old name is gone, and a new one has this field.
             let is_new = written.fields.iter().all(|(old, _)| old != name);
             let has_gone = |old: &str| fields.iter().all(|(present, _)| *present != old);
             let is_same = |old: &str| old == *name || (is_new && has_gone(old));

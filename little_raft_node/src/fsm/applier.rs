@@ -195,7 +195,7 @@ impl<S: Service> Applier<S> {
     /// Answers a query, or parks it.
     fn answer(&mut self, now: Duration, query: PendingQuery) -> Result<(), Error> {
         let index = self.machine.last().index;
-        if self.shared.limits.unread.contains(query.origin.connection) {
+        if self.shared.limits.backlogged.contains(query.origin.connection) {
             self.park(query, &[Code::Retry as u8]);
             return Ok(());
         }
@@ -257,7 +257,8 @@ impl<S: Service> Fsm for Applier<S> {
             Task::Apply { id, batch, origins, reservations: _held } => {
                 self.apply(id, &batch, origins)?;
             }
-            // Its time is that of its ReadIndex, which a quorum has been told.
+            // With `since` as the present time, the first run sees exactly the cluster time of its
+            // ReadIndex, which a quorum has been told. Only reruns add the time that has passed.
             Task::Query { query, reservation: _held } => self.answer(query.since, query)?,
             Task::Checkpoint => {
                 self.checkpoint()?;

@@ -18,7 +18,7 @@ pub(crate) struct Keys {
     /// The first call with each key, by [`name`].
     first_calls: BTreeMap<Bytes, FirstCall>,
     /// When each key is forgotten, in microseconds since 1970, and its name.
-    ends: BTreeSet<(u64, Bytes)>,
+    expiries: BTreeSet<(u64, Bytes)>,
     /// The memory that all this takes, roughly.
     bytes: u64,
     /// For a durable state: the names that have come or gone since its latest checkpoint.
@@ -33,7 +33,7 @@ struct FirstCall {
     arguments: u64,
     reply: Bytes,
     /// When it is forgotten.
-    end: u64,
+    expires_at: u64,
 }
 
 /// A key belongs to a method, so two methods can use the same order number.
@@ -41,7 +41,7 @@ fn name(method: &str, key: &IdempotencyKey<'_>) -> Bytes {
     encoded(&(method, key.text)).into()
 }
 
-/// The memory that a key and its result take. After a restart, `first_calls` and `ends` do not
+/// The memory that a key and its result take. After a restart, `first_calls` and `expiries` do not
 /// share the name any more.
 fn size(name: &Bytes, reply: &Bytes) -> u64 {
     (2 * name.len() + reply.len() + OVERHEAD) as u64
@@ -50,8 +50,8 @@ fn size(name: &Bytes, reply: &Bytes) -> u64 {
 impl Keys {
     /// Forgets the keys whose time is over.
     pub(crate) fn forget_old(&mut self, now: u64) {
-        while self.ends.first().is_some_and(|(end, _)| *end <= now) {
-            let Some((_, name)) = self.ends.pop_first() else { return };
+        while self.expiries.first().is_some_and(|(expires_at, _)| *expires_at <= now) {
+            let Some((_, name)) = self.expiries.pop_first() else { return };
             if let Some(first) = self.first_calls.remove(&name) {
                 self.bytes = self.bytes.saturating_sub(size(&name, &first.reply));
             }
@@ -63,7 +63,7 @@ impl Keys {
 
     /// When the next key is forgotten.
     pub(crate) fn next_expiry(&self) -> Option<u64> {
-        self.ends.first().map(|(end, _)| *end)
+        self.expiries.first().map(|(expires_at, _)| *expires_at)
     }
 
     /// The reply to a call whose key is known.
@@ -108,13 +108,13 @@ impl Keys {
         if let Some(changed) = &mut self.changed {
             changed.insert(name.clone());
         }
-        let end = now.saturating_add(key.ttl);
-        self.insert(name, FirstCall { arguments: key.arguments, reply: reply.clone(), end });
+        let expires_at = now.saturating_add(key.ttl);
+        self.insert(name, FirstCall { arguments: key.arguments, reply: reply.clone(), expires_at });
     }
 
     fn insert(&mut self, name: Bytes, first: FirstCall) {
         self.bytes += size(&name, &first.reply);
-        self.ends.insert((first.end, name.clone()));
+        self.expiries.insert((first.expires_at, name.clone()));
         self.first_calls.insert(name, first);
     }
 

@@ -218,7 +218,7 @@ impl<S: Service> Machine<S> {
         }
         let reply = run(self)?;
         self.system.sessions.remember(call.session, call.number, reply.clone());
-        if let Some(limit) = self.limits.max_results {
+        if let Some(limit) = self.limits.max_result_bytes {
             self.system.sessions.limit_results(limit);
         }
         Ok(reply)

@@ -139,9 +139,9 @@ impl Sessions {
         }
     }
 
-    /// Forgets old large results, each time that new ones have half of `limit` bytes. The latest
-    /// `limit` bytes of each session stay, and half as many more of all together. So one client
-    /// cannot push out the results of the others, and all take twice `limit` at most.
+    /// Forgets old large results, each time that new ones have half of `limit` bytes. From the most
+    /// recently used session on, each keeps about `limit` bytes of its latest ones, until about 1.5
+    /// times `limit` are kept in all. So one client cannot push out the results of the others.
     ///
     /// Nodes may differ in this, because a call whose result is forgotten is not done again either.
     pub(crate) fn limit_results(&mut self, limit: usize) {

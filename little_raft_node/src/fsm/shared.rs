@@ -34,8 +34,8 @@ impl Shared {
         let budget = Budget::new(config.memory_budget);
         let limits = Limits {
             result_sizes: ResultSizes::new(commands),
-            // So many may be on their way to a client when its connection breaks.
-            max_results: Some(budget.replies.limit),
+            // A session keeps as many bytes of results as a broken connection can lose.
+            max_result_bytes: Some(budget.replies.limit),
             idempotency_cache: config.idempotency_cache as u64,
             ..Limits::default()
         };
@@ -117,10 +117,10 @@ impl Read for Counted<'_> {
 /// What bounds the memory of results.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Limits {
-    pub(crate) unread: Unread,
+    pub(crate) backlogged: Backlogged,
     pub(crate) result_sizes: ResultSizes,
     /// The bytes of a client's latest results that its session keeps. `None` keeps all.
-    pub(crate) max_results: Option<usize>,
+    pub(crate) max_result_bytes: Option<usize>,
     /// While idempotency keys take this many bytes, the leader accepts no new ones.
     idempotency_cache: u64,
     key_bytes: Arc<AtomicU64>,
@@ -171,13 +171,13 @@ impl ResultSizes {
 /// The connections that have too many unsent replies. The server writes this, and the applier reads
 /// it.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Unread {
+pub(crate) struct Backlogged {
     connections: Arc<Mutex<BTreeSet<ConnectionID>>>,
     /// Whether there is any. That is seldom so, and then nobody needs the lock.
     has_any: Arc<AtomicBool>,
 }
 
-impl Unread {
+impl Backlogged {
     fn lock(&self) -> MutexGuard<'_, BTreeSet<ConnectionID>> {
         self.connections.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }

@@ -165,7 +165,7 @@ pub struct Kind<S> {
     pub open: fn(&Path) -> io::Result<S>,
     pub records: fn(&S) -> io::Result<Records>,
     pub checkpoint: fn(&mut S, &Records, &[Vec<u8>]) -> io::Result<()>,
-    /// The flag asks for the second format.
+    /// The flag asks for RON.
     pub capture: fn(&S, bool) -> Capture,
     pub load: fn(&Path, &mut dyn Read) -> io::Result<S>,
     pub try_load: fn(&mut dyn Read) -> io::Result<()>,

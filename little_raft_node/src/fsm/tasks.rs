@@ -41,7 +41,7 @@ pub enum Task {
 pub struct PendingQuery {
     pub(crate) origin: Origin,
     pub(crate) body: Bytes,
-    /// When it was asked, in cluster time and on the monotonic clock.
+    /// The cluster time at which it runs, and when that was so on the monotonic clock.
     pub(crate) time: u64,
     pub(crate) since: Duration,
     /// What it takes of the budget while it is parked.

@@ -27,7 +27,7 @@ pub(crate) fn call_due<T, E>(
 /// Why a method is called again and again.
 pub(crate) fn stays_due(method: &str) -> String {
     format!(
-        "`{method}` was called {MAX_CALLS} times, and its time has still come. It must change the \
+        "`{method}` was called {MAX_CALLS} times, and is still due. It must change the \
          state so that its next time is later, or that there is none"
     )
 }

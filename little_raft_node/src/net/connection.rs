@@ -201,7 +201,7 @@ impl Connection {
     }
 }
 
-/// Like `read_to_end`, but with one call of the system if little has arrived. On Linux, a read that
+/// Like `read_to_end`, but with one system call if little has arrived. On Linux, a read that
 /// does not fill its buffer has taken everything, see epoll(7). Then this ends with `WouldBlock`,
 /// as the next read would.
 fn read_what_is_there(

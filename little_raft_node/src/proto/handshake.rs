@@ -37,7 +37,7 @@ pub(crate) struct ServerInfo {
 pub(crate) struct PeerInfo {
     pub(crate) identity: Identity,
     /// While it is empty, and may found a cluster: what that would begin with.
-    pub(crate) seed: Option<BootstrapConfig>,
+    pub(crate) bootstrap: Option<BootstrapConfig>,
     /// The members, as far as its log knows them.
     pub(crate) members: BTreeMap<ReplicaID, Endpoint>,
     /// The roster with which the cluster was founded, as long as those are the members.

@@ -193,6 +193,7 @@ impl<'a> Command<'a> {
     }
 
     /// Reads a command, and the number of the call of its session that must be applied before it.
+    /// `None` and `Some(0)` both mean that there is none.
     ///
     /// # Errors
     /// If the bytes are no command.

@@ -103,9 +103,9 @@ impl ApplyQueue {
         let result = attempt(true);
         // If text does not help either, perhaps the disk was full. But a state that is nested too
         // deeply must not be cloned any more, and only a capture as RON checks that first.
-        let needs_ron =
-            result.as_ref().err().is_none_or(|it| it.kind() == io::ErrorKind::InvalidInput);
-        self.needs_ron.store(needs_ron, Ordering::Relaxed);
+        if result.as_ref().err().is_none_or(|error| error.kind() == io::ErrorKind::InvalidInput) {
+            self.needs_ron.store(true, Ordering::Relaxed);
+        }
         result
     }
 }

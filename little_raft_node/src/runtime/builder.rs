@@ -191,8 +191,7 @@ impl<S: Service> NodeBuilder<S> {
     /// of them may need a snapshot. The default is 48 MB, or for a state in memory three times its
     /// size if that is more. See the [guide](crate::guide::limits).
     pub fn max_log(mut self, bytes: usize) -> Self {
-        // It has the entries since the last snapshot but one, and those come at up to 1.5 times
-        // this.
+        // The log spans two snapshot intervals, each of up to 1.5 times `snapshot_growth`.
         self.config.snapshot_growth = bytes as u64 / 3;
         self.config.is_log_bounded = true;
         self

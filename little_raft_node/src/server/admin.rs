@@ -68,7 +68,8 @@ impl Admin<'_> {
         for (node, address) in joiners {
             let member = self.rosters.replica_of(self.raft, node);
             let member = member.and_then(|member| self.rosters.get(member));
-            // A member elsewhere may only be partitioned. One whose address answers is gone.
+            // A member with this node ID at another address may only be partitioned. If it has the
+            // address of the joiner, the joiner has replaced it.
             let result = match member {
                 Some(member) if member.address != address => Err(Refused(format!(
                     "a member with that ID is at {}. If that is lost: `add {node}={address}`",
@@ -89,7 +90,8 @@ impl Admin<'_> {
         let member = self.rosters.replica_of(self.raft, node);
         let endpoint = Endpoint { node, address: address.into() };
         let mut next = Membership::clone(self.raft.log.membership());
-        // A voter need not answer to lose its vote.
+        // A voter at an unchanged address is not probed if it is this leader, or if it loses its
+        // vote: then it may be down.
         let is_unmoved_voter =
             |id: &ReplicaID| self.rosters.get(*id) == Some(&endpoint) && next.voters.contains(id);
         let replica = match member.filter(is_unmoved_voter) {

@@ -1,6 +1,6 @@
 //! Admission control: which requests of clients are read, and which have to wait (backpressure).
 //!
-//! Invariant: a connection holds a few kilobytes for free. Anything more is charged to the
+//! Invariant: a connection holds 64 KB in each direction for free. Anything more is charged to the
 //! [`Budget`] before it is read. A request that has to wait holds up only its own connection.
 
 use super::io::{Action, Outbox};
@@ -12,7 +12,7 @@ use std::time::Duration;
 /// A command whose result is expected to have more bytes needs capacity among the replies.
 pub(super) const LARGE_RESULT: usize = 1 << 10;
 
-/// While others wait for its room, an upload must bring so many bytes a second, after a grace time.
+/// While others wait for its capacity, an upload must bring so many bytes a second, after a grace time.
 const MIN_UPLOAD_RATE: f64 = 100_000.0;
 const UPLOAD_GRACE: Duration = Duration::from_secs(2);
 

@@ -23,8 +23,8 @@ pub(super) enum Bootstrap {
 
 /// `new_cluster` is the ID for a cluster that this node founds.
 pub(super) fn next_step(
-    now: Duration, config: &Config, own: &Identity, seed: Option<&BootstrapConfig>, peers: &Peers,
-    new_cluster: ClusterID,
+    now: Duration, config: &Config, own: &Identity, bootstrap: Option<&BootstrapConfig>,
+    peers: &Peers, new_cluster: ClusterID,
 ) -> Bootstrap {
     for peer in peers.inbound() {
         if let Some(cluster) = peer.identity.cluster
@@ -39,11 +39,11 @@ pub(super) fn next_step(
         true => "it has asked the leader, whose log says why that takes long".into(),
         false => format!("`add {}={}`", config.node, config.address()),
     };
-    let Some(seed) = seed else {
+    let Some(bootstrap) = bootstrap else {
         return Bootstrap::Wait(format!("is empty, and waits to be added: {add}"));
     };
     // A cluster that has grown can outlive all its founders. Its members dial their addresses.
-    if config.auto_joins && seed.nodes.len() > 1 {
+    if config.auto_joins && bootstrap.nodes.len() > 1 {
         let endpoint = Endpoint { node: config.node, address: config.address().into() };
         if let Some(peer) = claimants(peers, &endpoint).next() {
             let node = peer.identity.node;
@@ -67,7 +67,7 @@ pub(super) fn next_step(
                      directory. To make it a member, in the place of a lost one too: {add}"
                 ));
             }
-            Probe::Found(peer) if peer.seed.as_ref() == Some(seed) => {
+            Probe::Found(peer) if peer.bootstrap.as_ref() == Some(bootstrap) => {
                 capabilities.retain(|capability| peer.capabilities.contains(capability));
                 Ok(peer.identity.replica)
             }
@@ -83,8 +83,10 @@ pub(super) fn next_step(
     }
     let reason = match obstacle {
         Some(reason) => reason,
-        None if replicas.len() < seed.nodes.len() => "two have the same replica ID".into(),
-        None if seed.nodes.first() != Some(&config.node) => "the first one has not done so".into(),
+        None if replicas.len() < bootstrap.nodes.len() => "two have the same replica ID".into(),
+        None if bootstrap.nodes.first() != Some(&config.node) => {
+            "the first one has not done so".into()
+        }
         None => return Bootstrap::Create(Roster { cluster: new_cluster, replicas, capabilities }),
     };
     Bootstrap::Wait(format!(
@@ -106,15 +108,15 @@ fn claimants<'p>(peers: &'p Peers, endpoint: &Endpoint) -> impl Iterator<Item = 
 /// have grown beyond them. Returns why this node must not serve, if a peer shows that. The text
 /// completes "node 1 ...".
 ///
-/// Several founders yield only to a leader. Otherwise one survivor of a lost cluster could stop the
-/// cluster that was restored in its place.
+/// A cluster of several nodes yields only to a leader. Otherwise any survivor of a lost cluster
+/// would stop the one that was restored in its place.
 pub(super) fn conflict(config: &Config, peers: &Peers) -> Option<String> {
     let own = peers.own();
     // Until its cluster ID is persisted, every cluster would be another one.
     own.identity.cluster?;
     let endpoint = own.members.get(&own.identity.replica)?;
     let is_alone = own.members.len() == 1;
-    let prevails = |peer: &&PeerInfo| is_alone || (own.founders.is_some() && peer.is_leader);
+    let prevails = |peer: &&PeerInfo| is_alone || peer.is_leader;
     let peer = claimants(peers, endpoint).find(prevails)?;
     Some(format!(
         "has stopped serving: it has founded a cluster of its own, but node {} belongs to another \

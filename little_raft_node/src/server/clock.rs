@@ -78,12 +78,12 @@ impl Clock {
     }
 }
 
-/// If the clocks of a quorum jump by more microseconds than this, the time does not follow them
-/// back.
+/// A greater difference between the expected time and the quorum's clocks is a clock step, in
+/// microseconds.
 const MAX_STEP: u64 = 100_000;
 
-/// The time of the cluster, in microseconds since 1970. It never goes back. If it is ahead of the
-/// clocks, it goes on 1 % slower until they are there.
+/// The cluster time, in microseconds since 1970. It never goes back. If it is ahead of the clocks,
+/// it is slewed: it runs 1 % slower until they have caught up.
 #[derive(Debug, Default)]
 struct ClusterTime {
     latest: u64,
@@ -102,9 +102,10 @@ struct Reading {
 }
 
 impl ClusterTime {
-    /// Takes in what a quorum of the clocks has reached. Returns the time of the cluster. It
-    /// follows them forward at once. If they jump back, it runs 1 % slower until they have caught
-    /// up.
+    /// Takes in what a quorum of the clocks has reached, and returns the cluster time. There are
+    /// two estimates: the clocks plus `ahead`, and the monotonic clock slowed by 1 %. The smaller
+    /// counts, but never less than the clocks or the previous time. After a clock step, both begin
+    /// again at `expected`.
     fn advance(&mut self, clocks: u64, now: Duration) -> u64 {
         let passed = microseconds_between(self.at, now);
         let slower = passed - passed / 100;

@@ -23,9 +23,9 @@ use std::collections::BTreeMap;
 use std::mem::replace;
 use std::time::Duration;
 
-/// While followers fetch its snapshot, a leader puts off compaction for so many times its usual
-/// growth of the log.
-const MORE_LOG: u64 = 8;
+/// While followers fetch its snapshot, a leader defers compaction until the log has grown by this
+/// many times `threshold`.
+const MAX_DEFERRAL: u64 = 8;
 /// The memory of an entry beside its commands, roughly.
 const ENTRY_OVERHEAD: u64 = 256;
 
@@ -50,7 +50,7 @@ pub(super) struct Compaction {
     /// The bytes that were committed since compaction was first put off.
     deferred_growth: u64,
     /// The followers that fetch a snapshot from here.
-    uploads: BTreeMap<ReplicaID, Upload>,
+    transfers: BTreeMap<ReplicaID, Transfer>,
     overruns: Warning,
     /// The last index of the latest snapshot that the WAL has got since the start.
     persisted: Index,
@@ -60,7 +60,7 @@ pub(super) struct Compaction {
 
 /// The latest chunk that a peer has fetched.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Upload {
+pub(super) struct Transfer {
     pub(super) offset: u64,
     at: Duration,
     /// The log was compacted meanwhile, so the peer may have to begin again.
@@ -100,9 +100,9 @@ impl Compaction {
         self.deferred_growth += bytes as u64 + ENTRY_OVERHEAD;
     }
 
-    /// Begins a snapshot if the log has grown enough, or if the latest one cannot be sent. Returns
-    /// true if the latest one is corrupt. The leader must then append an entry, because a snapshot
-    /// counts only if it ends after the latest one.
+    /// Begins a snapshot if the log has grown enough, or to replace a corrupt one. Returns true for
+    /// the latter. The leader must then append an entry, because a snapshot counts only if it ends
+    /// after the latest one.
     pub(super) fn poll(
         &mut self, now: Duration, raft: &NodeRaft, config: &Config, io: &mut Outbox,
     ) -> bool {
@@ -131,12 +131,12 @@ impl Compaction {
     }
 
     /// The core sends a peer the latest snapshot.
-    pub(super) fn begin_upload(&mut self, now: Duration, to: ReplicaID) {
-        self.uploads.entry(to).or_default().at = now;
+    pub(super) fn begin_transfer(&mut self, now: Duration, to: ReplicaID) {
+        self.transfers.entry(to).or_default().at = now;
     }
 
-    pub(super) fn has_uploads(&self) -> bool {
-        !self.uploads.is_empty()
+    pub(super) fn has_transfers(&self) -> bool {
+        !self.transfers.is_empty()
     }
 
     pub(super) fn set_corrupt(&mut self, name: String, raft: &NodeRaft) {
@@ -186,22 +186,22 @@ impl Compaction {
     }
 
     pub(super) fn tick(&mut self, now: Duration, raft: &mut NodeRaft, config: &Config) {
-        self.uploads.retain(|_, upload| now - upload.at < config.timeouts.chunk);
+        self.transfers.retain(|_, transfer| now - transfer.at < config.timeouts.chunk);
         let Some(snapshot) = &self.deferred else { return };
         let index = snapshot.last_included_index;
-        let is_within_bound = self.deferred_growth / MORE_LOG < self.threshold;
+        let is_within_bound = self.deferred_growth / MAX_DEFERRAL < self.threshold;
         let waiting: Vec<_> = match &raft.role {
             Role::Leader { peers, .. } if self.corrupt.is_none() => {
                 let lacks_entries = |id| peers.get(id).is_some_and(|peer| peer.matched < index);
-                self.uploads.iter_mut().filter(|(id, _)| lacks_entries(*id)).collect()
+                self.transfers.iter_mut().filter(|(id, _)| lacks_entries(*id)).collect()
             }
             _ => Vec::new(),
         };
         if raft.applied < index || (is_within_bound && !waiting.is_empty()) {
             return;
         }
-        for (_, upload) in waiting {
-            upload.is_outpaced = true;
+        for (_, transfer) in waiting {
+            transfer.is_outpaced = true;
             let text = "the log is compacted while a follower fetches a snapshot, so it may have \
                         to begin again. If it never catches up, raise --max-log";
             self.overruns.warn(now, text);
@@ -214,15 +214,15 @@ impl Compaction {
         }
     }
 
-    pub(super) fn set_uploaded(&mut self, now: Duration, replica: ReplicaID, offset: u64) {
-        let upload = self.uploads.entry(replica).or_default();
-        upload.offset = offset;
-        upload.at = now;
+    pub(super) fn set_fetched(&mut self, now: Duration, replica: ReplicaID, offset: u64) {
+        let transfer = self.transfers.entry(replica).or_default();
+        transfer.offset = offset;
+        transfer.at = now;
     }
 
     /// How far a peer is with a snapshot.
-    pub(super) fn upload(&self, replica: ReplicaID) -> Upload {
-        self.uploads.get(&replica).copied().unwrap_or_default()
+    pub(super) fn transfer(&self, replica: ReplicaID) -> Transfer {
+        self.transfers.get(&replica).copied().unwrap_or_default()
     }
 
     /// The WAL has a new snapshot. Peers may still fetch the previous one, and the state may have

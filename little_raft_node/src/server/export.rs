@@ -34,12 +34,12 @@ impl Export {
     /// Begins an export if one is needed, and deletes one that no follower fetches, or after which
     /// the log has a gap.
     pub(super) fn tick(
-        &mut self, now: Duration, has_uploads: bool, raft: &NodeRaft, timeouts: &Timeouts,
+        &mut self, now: Duration, has_transfers: bool, raft: &NodeRaft, timeouts: &Timeouts,
         io: &mut Outbox,
     ) {
-        self.waiting.retain(|_, message| has_uploads && message.term == raft.term);
+        self.waiting.retain(|_, message| has_transfers && message.term == raft.term);
         if let Some((snapshot, _)) = &self.written {
-            if !has_uploads || !raft.log.contains(snapshot.last()) {
+            if !has_transfers || !raft.log.contains(snapshot.last()) {
                 self.discard(io);
             }
             return;
@@ -59,8 +59,8 @@ impl Export {
         }
     }
 
-    /// The messages that were held back, with the export in them. They wait until a quorum has had
-    /// the same results, which is so up to `agreed`, but not for nodes that do not answer.
+    /// The messages that were held back, with the export in them. They wait until the divergence
+    /// check has confirmed it (`agreed`), or for `timeouts.digests` if no node has disputed it.
     pub(super) fn take_messages(
         &mut self, now: Duration, agreed: Index, is_disputed: bool, raft: &NodeRaft,
         timeouts: &Timeouts,

@@ -145,7 +145,7 @@ impl MetadataKeeper {
     }
 
     /// What this node would found a cluster with.
-    pub(super) fn seed(&self, config: &Config) -> Option<BootstrapConfig> {
+    pub(super) fn bootstrap_config(&self, config: &Config) -> Option<BootstrapConfig> {
         if config.joins || self.identity().cluster.is_some() {
             return None;
         }
@@ -170,8 +170,8 @@ impl MetadataKeeper {
             data: SnapshotHeader { file: Some(file), roster },
         });
         let first = FOUNDING.index + 1;
-        // Terms are fencing tokens, and earlier clusters with this backup have gone on. None has
-        // had an election each second since 1970.
+        // Terms are fencing tokens, so this cluster must begin above every term of earlier clusters
+        // with this backup. The Unix time in seconds is such a bound.
         let seconds = Term::try_from(now.wall / 1_000_000).unwrap_or_default();
         let term = backup_term.saturating_add(1).max(seconds);
         NodeUpdate { term, base: FOUNDING, membership, first, snapshot, ..empty_update() }
@@ -205,8 +205,9 @@ impl MetadataKeeper {
         peer.is_stale_to(&self.next.identity)
     }
 
-    /// Stops the node, and keeps the proof: at a later start, the witness may be down.
-    pub(super) fn stop_as_stale(&mut self, proof: &str, config: &Config, io: &mut Outbox) -> Error {
+    /// Persists the proof that this directory is stale: at a later start, the witness may be down.
+    /// Returns the error with which the node must stop.
+    pub(super) fn mark_stale(&mut self, proof: &str, config: &Config, io: &mut Outbox) -> Error {
         let text = format!(
             "{} is an older copy of the data directory of node {}: {proof}. It may have forgotten \
              votes and writes, so it must not be used. {}",

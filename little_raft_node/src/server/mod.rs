@@ -2,11 +2,12 @@
 //!
 //! Give a [`Server`] the bytes and the [`Event`]s that have arrived, then call
 //! [`poll`](Server::poll), and execute the [`Action`]s that it returns. Each component has a file,
-//! owns its fields, and describes its rules there. This file only connects them.
+//! owns its fields, and describes its rules there. This file routes frames and events to them,
+//! and has the rules that concern several.
 //!
 //! | Where | A command | A query |
 //! |---|---|---|
-//! | a follower | `forwarder` | `forwarder` |
+//! | a follower | `forwarder` | `forwarder` for `Consistency::Leader`, otherwise `reads` |
 //! | the leader | `proposals` | `reads` |
 //! | when a quorum has answered | `Task::Apply` | `Task::Query` |
 
@@ -102,7 +103,7 @@ pub struct Server {
     raft: NodeRaft,
     wal: Wal,
     /// The file `node`: this replica's identity, and the incarnations of its peers.
-    registry: MetadataKeeper,
+    metadata: MetadataKeeper,
     rosters: Rosters,
     peers: Peers,
     admission: Admission,
@@ -235,9 +236,9 @@ impl Server {
         config: Config, program: Program, stored: Stored, shared: Shared, seed: u64,
     ) -> Result<Server, Error> {
         let no_metadata = || Error::new(ErrorKind::Corrupt, "the data directory has no metadata");
-        let mut registry = MetadataKeeper::new(stored.metadata.ok_or_else(no_metadata)?);
+        let mut metadata = MetadataKeeper::new(stored.metadata.ok_or_else(no_metadata)?);
         let mut random = Xoshiro256PlusPlus::seed_from_u64(seed);
-        let replica = registry.identity().replica;
+        let replica = metadata.identity().replica;
         let commit = max_by_key(stored.commit, stored.checkpoint, |id| id.index);
         let raft = load_raft(&config, replica, stored.log, commit, random.random())?;
         if stored.checkpoint.index < raft.log.snapshot_last().index && latest_file(&raft).is_none()
@@ -252,15 +253,15 @@ impl Server {
         let rosters = Rosters::of(&raft);
         // A crash may have come between the founding entry and the metadata.
         if let Some(roster) = rosters.latest() {
-            registry.join(roster.cluster);
+            metadata.join(roster.cluster);
         }
         let mut server = Server {
             now: Now::default(),
             random,
             io: Outbox::new(shared.budget.clone()),
-            phase: if registry.is_empty() { Phase::Empty(String::new()) } else { Phase::Member },
+            phase: if metadata.is_empty() { Phase::Empty(String::new()) } else { Phase::Member },
             wal: Wal::new(config.timeouts),
-            registry,
+            metadata,
             rosters,
             peers: Peers::new(config.timeouts),
             admission: Admission::new(shared.budget.clone()),
@@ -292,7 +293,8 @@ impl Server {
     /// lacks.
     fn replay(&mut self, checkpoint: Index) {
         let last = self.raft.log.snapshot_last().index;
-        // If less is known to be committed, `replicate` loads the snapshot instead.
+        // If the recorded commit position is before the snapshot, `take_restore` returns that
+        // later.
         if checkpoint < last && self.raft.applied >= last {
             self.restore();
         }
@@ -358,7 +360,7 @@ impl Server {
             Event::Read { consistency, read } => self.handle_local_read(consistency, read),
             Event::LogPersisted => self.handle_log_persisted(),
             Event::MetadataPersisted => {
-                self.registry.persisted();
+                self.metadata.persisted();
                 self.publish();
             }
             Event::Report(report) => self.handle_report(report),
@@ -416,7 +418,7 @@ impl Server {
             self.rosters = Rosters::of(&self.raft);
             self.phase = Phase::Member;
             if let Some(roster) = self.rosters.latest() {
-                self.registry.join(roster.cluster);
+                self.metadata.join(roster.cluster);
             }
         } else if let Some(write) = self.wal.persisted(self.now.monotonic, &mut self.raft) {
             self.route(write.messages);
@@ -432,7 +434,7 @@ impl Server {
                 for (connection, frames) in replies {
                     let had_capacity = self.io.deliver(connection, frames);
                     if !had_capacity || self.io.is_backlogged(connection) {
-                        self.shared.limits.unread.insert(connection);
+                        self.shared.limits.backlogged.insert(connection);
                     }
                 }
             }
@@ -624,7 +626,7 @@ impl Server {
     }
 
     fn handle_peer_info(&mut self, connection: ConnectionID, is_dialed: bool, peer: PeerInfo) {
-        let own = self.registry.identity();
+        let own = self.metadata.identity();
         let other = &peer.identity;
         // Anybody may dial this node. So only those that it has dialed can prove anything.
         if is_dialed && own.is_stale_to(other) {
@@ -723,7 +725,7 @@ impl Server {
     fn route(&mut self, messages: Vec<RaftMessage>) {
         for message in messages {
             if let Body::InstallSnapshot { .. } = message.body {
-                self.compaction.begin_upload(self.now.monotonic, message.to_id);
+                self.compaction.begin_transfer(self.now.monotonic, message.to_id);
                 if self.upgrade.program.is_durable {
                     self.export.request(message);
                     continue;
@@ -742,7 +744,7 @@ impl Server {
     fn send_export(&mut self) {
         let now = self.now.monotonic;
         let Server { raft, export, config: Config { timeouts, .. }, .. } = self;
-        export.tick(now, self.compaction.has_uploads(), raft, timeouts, &mut self.io);
+        export.tick(now, self.compaction.has_transfers(), raft, timeouts, &mut self.io);
         let agreed = self.shared.progress.agreed();
         let is_disputed = self.divergence.disagreement().is_some();
         for message in export.take_messages(now, agreed, is_disputed, raft, timeouts) {
@@ -914,7 +916,7 @@ impl Server {
             return self.io.reply(origin, Code::Refused, "fetch one chunk at a time");
         }
         if let Some(replica) = self.peers.sender(origin.connection) {
-            self.compaction.set_uploaded(self.now.monotonic, replica, fetch.offset);
+            self.compaction.set_fetched(self.now.monotonic, replica, fetch.offset);
             if let Some(file) = self.export.file().or(latest_file(&self.raft))
                 && fetch.offset == 0
             {
@@ -945,8 +947,8 @@ impl Server {
             self.tick();
         }
         if !matches!(self.phase, Phase::Stopped) {
-            self.peers.poll(now.monotonic, &self.config, &mut self.registry, &mut self.io);
-            self.registry.persist(&mut self.io);
+            self.peers.poll(now.monotonic, &self.config, &mut self.metadata, &mut self.io);
+            self.metadata.persist(&mut self.io);
         }
         self.schedule.is_busy = false;
         if self.is_member() {
@@ -1048,7 +1050,7 @@ impl Server {
             }
             return;
         }
-        self.peers.tick(now, &self.registry, &mut self.io);
+        self.peers.tick(now, &self.metadata, &mut self.io);
         self.download.tick(self.raft.leader, &self.io);
         self.reads.tick(now, self.config.timeouts.request, &mut self.io);
         self.watchdog.tick(now, &self.shared, &self.config.timeouts, &mut self.io);
@@ -1071,10 +1073,10 @@ impl Server {
             }
         }
         if self.raft.log.membership_at(self.raft.commit).voters.contains(&self.raft.id) {
-            self.registry.set_joined();
+            self.metadata.set_joined();
         }
         let has_read = |connection| !self.io.is_backlogged(connection);
-        for connection in self.shared.limits.unread.remove_if(has_read) {
+        for connection in self.shared.limits.backlogged.remove_if(has_read) {
             let is_open = self.io.is_open(connection);
             self.io.push(Action::Apply(Task::Resume { connection, is_open }));
         }
@@ -1143,23 +1145,23 @@ impl Server {
         }
         let Phase::Empty(_) = self.phase else { return };
         // The list of nodes, and the backup, on which all founders must agree.
-        let seed = self.registry.seed(&self.config);
-        let own = self.registry.identity();
+        let bootstrap = self.metadata.bootstrap_config(&self.config);
+        let own = self.metadata.identity();
         match bootstrap::next_step(
             self.now.monotonic,
             &self.config,
             own,
-            seed.as_ref(),
+            bootstrap.as_ref(),
             &self.peers,
             self.random.random(),
         ) {
             Bootstrap::Create(roster) => {
-                let update = self.registry.founding_update(self.now, roster);
+                let update = self.metadata.founding_update(self.now, roster);
                 self.io.push(Action::PersistLog(update.clone()));
                 self.phase = Phase::Founding(update);
             }
             Bootstrap::Join(cluster) => {
-                self.registry.join(cluster);
+                self.metadata.join(cluster);
                 self.phase = Phase::Member;
             }
             Bootstrap::Wait(reason) => self.phase = Phase::Empty(reason),
@@ -1182,8 +1184,8 @@ impl Server {
     /// Tells peers, clients and the program what has changed.
     fn publish(&mut self) {
         let own = PeerInfo {
-            identity: self.registry.identity().clone(),
-            seed: self.registry.seed(&self.config),
+            identity: self.metadata.identity().clone(),
+            bootstrap: self.metadata.bootstrap_config(&self.config),
             members: self.rosters.members(&self.raft),
             founders: self.rosters.founders(&self.raft).cloned(),
             is_leader: self.leads(),
@@ -1192,7 +1194,7 @@ impl Server {
             is_current: self.shared.is_current(),
             is_stuck: self.watchdog.stuck_in().is_some(),
             join_address: self
-                .registry
+                .metadata
                 .asks_to_join(&self.config)
                 .then(|| self.config.address().into()),
         };
@@ -1200,7 +1202,7 @@ impl Server {
         let status = self.current_status();
         let mut info = ServerInfo {
             cluster_name: self.config.cluster.clone(),
-            cluster: self.registry.identity().cluster,
+            cluster: self.metadata.identity().cluster,
             node: self.config.node,
             leader: None,
             addresses: BTreeMap::new(),
@@ -1248,7 +1250,7 @@ impl Server {
     }
 
     fn stop_as_stale(&mut self, proof: &str) {
-        let error = self.registry.stop_as_stale(proof, &self.config, &mut self.io);
+        let error = self.metadata.mark_stale(proof, &self.config, &mut self.io);
         self.stop(Err(error));
     }
 

@@ -285,8 +285,8 @@ impl Peers {
         }
     }
 
-    /// A connection has ended. Returns the replica that has last answered at its address, unless
-    /// that answers at another one.
+    /// A connection has ended. Returns the replica that may be down: the last one seen at this
+    /// address, unless it is reachable at another.
     pub(super) fn handle_closed(
         &mut self, now: Duration, connection: ConnectionID, reason: &str,
     ) -> Option<ReplicaID> {
@@ -312,12 +312,12 @@ impl Peers {
     }
 
     /// Keeps connections alive, closes those that are silent, and warns of what lasts.
-    pub(super) fn tick(&mut self, now: Duration, registry: &MetadataKeeper, io: &mut Outbox) {
+    pub(super) fn tick(&mut self, now: Duration, metadata: &MetadataKeeper, io: &mut Outbox) {
         if !self.keepalives.is_due(now, self.timeouts.keepalive) {
             return;
         }
         self.broadcast(&PeerMessage::Keepalive, io);
-        self.warn_of_outages(now, registry);
+        self.warn_of_outages(now, metadata);
         self.warn_of_clones(now);
         // A link to anybody but a member counts as silent. The address may lead elsewhere next
         // time.
@@ -335,7 +335,7 @@ impl Peers {
         self.is_dirty = true;
     }
 
-    fn warn_of_outages(&mut self, now: Duration, registry: &MetadataKeeper) {
+    fn warn_of_outages(&mut self, now: Duration, metadata: &MetadataKeeper) {
         for (replica, Endpoint { node, address }) in &self.own.members {
             let Some(since) = self.down_since(*replica) else { continue };
             let text = match self.probe(*node, address) {
@@ -347,7 +347,7 @@ impl Peers {
                     "node {node} at {address} runs with another data directory than the member \
                      with that ID. If the old one is lost: `add {node}={address}`"
                 ),
-                Probe::Found(peer) if registry.finds_stale(&peer.identity) => {
+                Probe::Found(peer) if metadata.finds_stale(&peer.identity) => {
                     format!(
                         "node {node} at {address} runs with an older copy of its data directory"
                     )
@@ -397,7 +397,7 @@ impl Peers {
 
     /// Chooses a route to each replica, and opens and closes connections, if anything has changed.
     pub(super) fn poll(
-        &mut self, now: Duration, config: &Config, registry: &mut MetadataKeeper, io: &mut Outbox,
+        &mut self, now: Duration, config: &Config, metadata: &mut MetadataKeeper, io: &mut Outbox,
     ) {
         if now < self.deadline() {
             return;
@@ -407,7 +407,7 @@ impl Peers {
         self.routes.clear();
         for (replica, endpoints) in self.candidates(config) {
             for Endpoint { node, address } in endpoints {
-                let keeps_address = self.try_route(replica, &address, registry, io);
+                let keeps_address = self.try_route(replica, &address, metadata, io);
                 wanted.insert(address, node);
                 if keeps_address {
                     break;
@@ -428,7 +428,7 @@ impl Peers {
                 }
             }
         }
-        if self.own.seed.is_some() || self.own.join_address.is_some() {
+        if self.own.bootstrap.is_some() || self.own.join_address.is_some() {
             let others = config.seeds.iter().filter(|(node, _)| **node != config.node);
             wanted.extend(others.map(|(node, address)| (address.clone(), *node)));
         }
@@ -451,7 +451,7 @@ impl Peers {
     /// Makes an address the route to a replica, if that answers there. Returns false if the address
     /// has failed, so that the next one is tried. True is also for one that is still being dialed.
     fn try_route(
-        &mut self, replica: ReplicaID, address: &str, registry: &mut MetadataKeeper,
+        &mut self, replica: ReplicaID, address: &str, metadata: &mut MetadataKeeper,
         io: &mut Outbox,
     ) -> bool {
         let Some(link) = self.links.get_mut(address) else { return true };
@@ -460,10 +460,10 @@ impl Peers {
         };
         let is_member =
             identity.replica == replica && identity.cluster == self.own.identity.cluster;
-        if !is_member || registry.finds_stale(identity) {
+        if !is_member || metadata.finds_stale(identity) {
             return false;
         }
-        if !registry.remember(identity) {
+        if !metadata.remember(identity) {
             return true;
         }
         if !link.is_subscribed {

@@ -10,15 +10,16 @@ use super::replication::bytes_at;
 use crate::fsm::shared::Progress;
 use crate::fsm::tasks::Task;
 use crate::proto::log::{NodeRaft, RaftMessage};
-use little_raft::{Body, Index, LogId};
+use little_raft::{Body, Index, Term};
 
 #[derive(Debug)]
 pub(super) struct Recovery {
     progress: Progress,
     /// The last index of the log at the start. Nothing if it was empty.
     found: Option<Index>,
-    /// The term and the commit index of the first Append from the latest leader.
-    leader_commit: LogId,
+    /// The term of the latest leader, and the commit index in its first Append.
+    leader_term: Term,
+    leader_commit: Index,
     is_marked_current: bool,
     /// The last index of the log when the loading began.
     last: Index,
@@ -31,11 +32,12 @@ pub(super) struct Recovery {
 impl Recovery {
     pub(super) fn new(raft: &NodeRaft, progress: Progress) -> Recovery {
         let found = Some(raft.log.last().index).filter(|last| *last > 0);
-        let leader_commit = LogId::default();
+
         let mut recovery = Recovery {
             progress,
             found,
-            leader_commit,
+            leader_term: 0,
+            leader_commit: 0,
             is_marked_current: false,
             last: 0,
             size: 0,
@@ -72,9 +74,10 @@ impl Recovery {
 
     pub(super) fn observe(&mut self, message: &RaftMessage) {
         if let Body::Append { commit, .. } = message.body
-            && message.term > self.leader_commit.term
+            && message.term > self.leader_term
         {
-            self.leader_commit = LogId { term: message.term, index: commit };
+            self.leader_term = message.term;
+            self.leader_commit = commit;
         }
     }
 
@@ -87,7 +90,7 @@ impl Recovery {
         // commit index of the present one covers the rest.
         let has_term = raft.log.id(raft.applied).is_some_and(|id| id.term == raft.term);
         let has_commit = raft.leader == Some(raft.id)
-            || (self.leader_commit.term == raft.term && raft.applied >= self.leader_commit.index);
+            || (self.leader_term == raft.term && raft.applied >= self.leader_commit);
         let has_caught_up = raft.leader.is_some() && has_term && has_commit;
         if has_caught_up || self.found.is_some_and(|found| raft.applied >= found) {
             self.is_marked_current = true;

@@ -139,15 +139,15 @@ impl Members<'_> {
         let Some(progress) = progress.filter(|_| !raft.is_caught_up(replica)) else {
             return MemberState::Follower;
         };
-        let upload = self.compaction.upload(replica);
+        let transfer = self.compaction.transfer(replica);
         let (part, whole) = match &raft.log.snapshot {
             Some(snapshot) if progress.matched < raft.log.base.index => {
                 let size = self.export.file().map_or(snapshot.data.size(), |file| file.size);
-                (upload.offset, size)
+                (transfer.offset, size)
             }
             _ => (progress.matched as u64, raft.commit as u64),
         };
         let percent = (part.saturating_mul(100) / whole.max(1)).min(99) as u8;
-        MemberState::CatchingUp { percent, is_outpaced: upload.is_outpaced }
+        MemberState::CatchingUp { percent, is_outpaced: transfer.is_outpaced }
     }
 }

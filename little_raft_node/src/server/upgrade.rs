@@ -1,6 +1,8 @@
 //! Rolling upgrades of the user's program. A capability is a method, or a cluster version. The
 //! leader enables it through the log when the program of every member has it.
 //!
+//! It also tracks a new leader's barrier, for which `admin` and `divergence` wait too.
+//!
 //! Invariant: a call enters the log only if the leader's program can read it.
 
 use super::io::{Action, Outbox};
@@ -20,7 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// The reason for a refusal may quote the arguments. It is truncated after this many characters.
-const MAX_REASON: usize = 1000;
+const MAX_REASON: usize = 300;
 
 /// What the server knows about the user's program.
 #[derive(Clone, Debug)]

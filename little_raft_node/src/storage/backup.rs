@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 /// How the backups of all format versions begin.
 const MAGIC: &str = "little_raft_node backup ";
 
-fn title() -> Vec<u8> {
+fn header_line() -> Vec<u8> {
     format!("{MAGIC}{FORMAT}\n").into_bytes()
 }
 
@@ -32,7 +32,7 @@ pub(crate) fn write_backup(
 ) -> io::Result<()> {
     let write = |to: &mut dyn Write| {
         let mut to = Checksummed::new(to);
-        to.write_all(&title())?;
+        to.write_all(&header_line())?;
         to.write_all(&rand::random::<u64>().to_le_bytes())?;
         capture(&mut to)?;
         to.inner.write_all(&to.checksum.finalize().to_le_bytes())
@@ -69,13 +69,13 @@ impl Backup {
         let name = path.display();
         let explain = |error: io::Error| explained(&error, format!("cannot read {name}"));
         let mut start = Vec::new();
-        let length = title().len() + 8;
+        let length = header_line().len() + 8;
         File::open(path)
             .and_then(|file| file.take(length as u64).read_to_end(&mut start))
             .map_err(explain)?;
-        match start.strip_prefix(title().as_slice()).and_then(|rest| rest.first_chunk()) {
+        match start.strip_prefix(header_line().as_slice()).and_then(|rest| rest.first_chunk()) {
             Some(number) => Ok(u64::from_le_bytes(*number)),
-            None if start.starts_with(MAGIC.as_bytes()) && !start.starts_with(&title()) => {
+            None if start.starts_with(MAGIC.as_bytes()) && !start.starts_with(&header_line()) => {
                 Err(invalid(format!(
                     "{name} is not a backup of format version {FORMAT}: restore it with the \
                      version of little_raft_node that wrote it"
@@ -93,7 +93,7 @@ impl Backup {
         &self, read: impl FnOnce(&mut dyn Read) -> Result<R, E>,
     ) -> Result<R, E> {
         let mut from = BufReader::with_capacity(1 << 20, File::open(&self.path)?);
-        let start = title().len() as u64 + 8;
+        let start = header_line().len() as u64 + 8;
         io::copy(&mut (&mut from).take(start), &mut io::sink())?;
         let size = content_size(&self.path)?.saturating_sub(start);
         read(&mut from.take(size))

@@ -1,13 +1,5 @@
-//! The data directory.
-//!
-//! | File | Content |
-//! |---|---|
-//! | `node` | the [`Metadata`]: a title line, postcard, and a CRC-32 |
-//! | `commit` | the commit position: postcard, and a CRC-32. It is not synced. |
-//! | `call` | the call that runs, in the same way |
-//! | `log/` | the WAL |
-//! | `snapshots/` | snapshots, and backups while they are fetched |
-//! | `state/` | a durable state |
+//! The small files of the data directory, which `docs/node.md` describes. Each holds postcard and a
+//! CRC-32. The file `node` has a header line before them.
 
 use crate::codec::encoding::encoded;
 use crate::proto::handshake::Metadata;
@@ -25,7 +17,7 @@ use std::path::Path;
 pub(crate) type Wal = DiskStorage<Batch, SnapshotHeader>;
 
 /// The first line of the file `node`. It names the format of the whole directory.
-fn title() -> String {
+fn header_line() -> String {
     format!("little_raft_node data {FORMAT}\n")
 }
 
@@ -45,7 +37,7 @@ fn checked<V: DeserializeOwned>(bytes: &[u8]) -> Option<V> {
 pub(crate) fn read_metadata(dir: &Path) -> io::Result<Option<Metadata>> {
     let path = dir.join("node");
     let Some(bytes) = read_file(&path)? else { return Ok(None) };
-    let Some(bytes) = bytes.strip_prefix(title().as_bytes()) else {
+    let Some(bytes) = bytes.strip_prefix(header_line().as_bytes()) else {
         return Err(invalid(format!(
             "{} is not a data directory of format version {FORMAT}, and was left unchanged: run \
              the version of little_raft_node that wrote it",
@@ -58,7 +50,7 @@ pub(crate) fn read_metadata(dir: &Path) -> io::Result<Option<Metadata>> {
 
 pub(crate) fn write_metadata(dir: &Path, metadata: &Metadata) -> io::Result<()> {
     write_file(&dir.join("node"), |to| {
-        to.write_all(title().as_bytes())?;
+        to.write_all(header_line().as_bytes())?;
         to.write_all(&with_checksum(encoded(metadata)))
     })
 }

@@ -15,7 +15,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
-use tempfile::tempdir;
+use tempfile::{TempDir, tempdir};
 
 /// `u64::MAX`, as postcard writes it.
 const MAX_VARINT: [u8; 10] = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01];
@@ -215,10 +215,18 @@ fn edited_with_checksum(valid: &[u8], unchecked: usize, edits: &[u8]) -> Vec<u8>
 
 /// Edits a backup or a file of a data directory, with or without correcting its checksum. Then it
 /// is inspected, recovered or restored, and a node starts with it.
+///
+/// The valid files have random IDs and times, so an input may not repeat a panic. Its files are left
+/// in a temporary directory whose name begins with `little_raft_fuzz`.
 pub fn files(input: &[u8]) {
     let Some((&choice, edits)) = input.split_first() else { return };
-    let root = tempdir().unwrap();
-    let dir = root.path().join("data");
+    let root = TempDir::with_prefix("little_raft_fuzz").unwrap().keep();
+    edit_and_read(&root, choice, edits);
+    fs::remove_dir_all(root).unwrap();
+}
+
+fn edit_and_read(root: &Path, choice: u8, edits: &[u8]) {
+    let dir = root.join("data");
     for (name, bytes) in &*FILES {
         fs::create_dir_all(dir.join(name).parent().unwrap()).unwrap();
         fs::write(dir.join(name), bytes).unwrap();
@@ -241,10 +249,10 @@ pub fn files(input: &[u8]) {
     }
     if name == Path::new("backup") {
         assert_no_panic(inspect::<Values>(&path));
-        assert_no_panic(open_node(&root.path().join("restored")).restore(&path).init());
+        assert_no_panic(open_node(&root.join("restored")).restore(&path).init());
     } else {
         assert_no_panic(inspect::<Values>(&dir));
-        assert_no_panic(recover::<Values>(&dir, root.path().join("recovered"), None));
+        assert_no_panic(recover::<Values>(&dir, root.join("recovered"), None));
         assert_no_panic(open_node(&dir).start().and_then(|node| node.halt()));
     }
 }

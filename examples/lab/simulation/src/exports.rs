@@ -15,7 +15,7 @@ thread_local! {
     static TEXT: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Makes room for a request. Returns the address at which the page writes it.
+/// Allocates memory for a request. Returns the address at which the page writes it.
 #[unsafe(no_mangle)]
 pub extern "C" fn prepare(length: usize) -> usize {
     TEXT.with_borrow_mut(|text| {

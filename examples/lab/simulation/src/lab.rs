@@ -131,7 +131,7 @@ struct View {
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "kebab-case")]
-enum Answer {
+enum Response {
     /// Nothing has changed but the time.
     Now(Time),
     View(Box<View>),
@@ -167,13 +167,13 @@ impl Lab {
     /// Answers a request. Both are JSON.
     pub fn call(&mut self, request: &str) -> String {
         let answer = match serde_json::from_str(request) {
-            Ok(request) => self.answer(request).unwrap_or_else(Answer::Error),
-            Err(error) => Answer::Error(format!("the page sent a wrong request: {error}")),
+            Ok(request) => self.respond(request).unwrap_or_else(Response::Error),
+            Err(error) => Response::Error(format!("the page sent a wrong request: {error}")),
         };
         serde_json::to_string(&answer).unwrap_or_default()
     }
 
-    fn answer(&mut self, request: Request) -> Result<Answer, String> {
+    fn respond(&mut self, request: Request) -> Result<Response, String> {
         match request {
             Request::Begin { replicas, seed } => {
                 let setup = Setup { replicas, seed, lesson: None };
@@ -197,17 +197,17 @@ impl Lab {
                 let trace = Trace::parse(&text).map_err(|error| with_advice(error, &text))?;
                 self.source = Source::Playback(Playback::new(trace));
             }
-            Request::Lessons => return Ok(Answer::Lessons(all_lessons())),
+            Request::Lessons => return Ok(Response::Lessons(all_lessons())),
             _ => {
                 return match &mut self.source {
-                    Source::Run(run) => answer_in_run(run, request),
-                    Source::Playback(playback) => answer_in_playback(playback, request),
+                    Source::Run(run) => handle_in_run(run, request),
+                    Source::Playback(playback) => handle_in_playback(playback, request),
                 };
             }
         }
         Ok(match &self.source {
-            Source::Run(run) => Answer::View(Box::new(view_run(run))),
-            Source::Playback(playback) => Answer::View(Box::new(view_playback(playback))),
+            Source::Run(run) => Response::View(Box::new(view_run(run))),
+            Source::Playback(playback) => Response::View(Box::new(view_playback(playback))),
         })
     }
 }
@@ -223,13 +223,13 @@ fn with_advice(error: String, text: &str) -> String {
         .into()
 }
 
-fn answer_in_run(run: &mut Run, request: Request) -> Result<Answer, String> {
+fn handle_in_run(run: &mut Run, request: Request) -> Result<Response, String> {
     match request {
         Request::Advance { to } => {
             let before = run.world.changed;
             run.advance_in_lesson(to);
             if run.world.changed == before {
-                return Ok(Answer::Now(run.world.now));
+                return Ok(Response::Now(run.world.now));
             }
         }
         Request::Go { to } => run.go(to),
@@ -238,29 +238,29 @@ fn answer_in_run(run: &mut Run, request: Request) -> Result<Answer, String> {
         Request::Message { number } => {
             let packet = run.world.packets.iter().find(|packet| packet.number == number);
             let Packet { message, .. } = packet.ok_or(ARRIVED)?;
-            return Ok(Answer::Explanation(explain(message, String::clone)));
+            return Ok(Response::Explanation(explain(message, String::clone)));
         }
         Request::Entry { replica, index } => {
             let replicas: Vec<ReplicaView> =
                 run.world.nodes.iter().map(|node| machine(node).replica).collect();
             let explanation = why_entry(&replicas, replica, index);
-            return Ok(Answer::Explanation(explanation.ok_or(REMOVED)?));
+            return Ok(Response::Explanation(explanation.ok_or(REMOVED)?));
         }
         _ => return Err("a run cannot do this".into()),
     }
-    Ok(Answer::View(Box::new(view_run(run))))
+    Ok(Response::View(Box::new(view_run(run))))
 }
 
 const ARRIVED: &str = "this message has arrived already";
 const REMOVED: &str = "this entry is not there any more";
 
-fn answer_in_playback(playback: &mut Playback, request: Request) -> Result<Answer, String> {
+fn handle_in_playback(playback: &mut Playback, request: Request) -> Result<Response, String> {
     match request {
         Request::Advance { to } => {
             let before = playback.index();
             playback.go(to);
             if playback.index() == before {
-                return Ok(Answer::Now(playback.now));
+                return Ok(Response::Now(playback.now));
             }
         }
         Request::Go { to } => playback.go(to),
@@ -268,15 +268,15 @@ fn answer_in_playback(playback: &mut Playback, request: Request) -> Result<Answe
         Request::Message { number } => {
             let packet = playback.step().packets.iter().find(|packet| packet.number == number);
             let message = &packet.ok_or(ARRIVED)?.packet.message;
-            return Ok(Answer::Explanation(explain(message, String::clone)));
+            return Ok(Response::Explanation(explain(message, String::clone)));
         }
         Request::Entry { replica, index } => {
             let explanation = why_entry(&replicas(playback.step()), replica, index);
-            return Ok(Answer::Explanation(explanation.ok_or(REMOVED)?));
+            return Ok(Response::Explanation(explanation.ok_or(REMOVED)?));
         }
         _ => return Err("this is a trace: it can be watched, but not changed".into()),
     }
-    Ok(Answer::View(Box::new(view_playback(playback))))
+    Ok(Response::View(Box::new(view_playback(playback))))
 }
 
 /// The votes that were refused a short time ago, or to a replica that still asks for votes.
