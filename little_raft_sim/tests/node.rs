@@ -1,8 +1,12 @@
 //! Real servers and clients in simulated clusters.
 
+#![allow(missing_docs)]
+
+use little_raft_node::replicated;
 use little_raft_node::simulation::untyped_arguments;
 use little_raft_sim::Random;
 use little_raft_sim::node::{Binary, Call, Cluster, Coverage, Fault, Ledger, Scenario, Workload};
+use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 fn run(seed: u64) -> (Coverage, Vec<String>) {
@@ -43,31 +47,6 @@ fn all_invariants_hold_under_all_kinds_of_faults() {
     ] {
         assert!(total.events.contains_key(event), "no {event}: {total:#?}");
     }
-}
-
-#[test]
-fn a_follower_that_writes_outpace_catches_up_with_a_larger_log() {
-    let mut total = Coverage::default();
-    for seed in 0..3 {
-        // Idempotency keys make the state large.
-        let scenario = Scenario {
-            founders: 1,
-            clients: 3,
-            call_interval: Duration::from_millis(20),
-            duration: Duration::from_secs(20),
-            faults: vec![Fault::Add],
-            fault_interval: Duration::from_secs(5),
-            max_latency: Duration::from_millis(60),
-            snapshot_growth: 1_500,
-            is_durable: true,
-            ..Scenario::draw(seed)
-        };
-        let mut ledger = Ledger;
-        let mut cluster = Cluster::new(&mut ledger, scenario, seed);
-        cluster.run().unwrap();
-        total.add(cluster.coverage());
-    }
-    assert!(total.events.contains_key("logs enlarged"), "{total:#?}");
 }
 
 #[test]
@@ -129,4 +108,49 @@ fn a_large_write_over_slow_links_costs_no_election() {
         results += usize::from(workload.has_result);
     }
     assert!(results > 0);
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub struct Page {
+    text: String,
+}
+
+#[replicated]
+impl Page {
+    pub fn fill(&mut self, length: usize) {
+        self.text = "x".repeat(length);
+    }
+}
+
+/// Small writes to a state whose transfer takes many seconds.
+struct LargeState;
+
+impl Workload for LargeState {
+    fn binaries(&self, _: &Scenario) -> Vec<Binary> {
+        vec![Binary::durable::<Page>()]
+    }
+
+    fn next_call(&mut self, _: &mut Random) -> Option<Call> {
+        let arguments = untyped_arguments(&(100_000,));
+        Some(Call { method: "fill", text: "fill".into(), arguments, is_command: true })
+    }
+}
+
+#[test]
+fn a_follower_that_writes_outpace_catches_up_with_a_larger_log() {
+    let scenario = Scenario {
+        founders: 1,
+        clients: 1,
+        call_interval: Duration::from_millis(20),
+        duration: Duration::from_secs(20),
+        faults: vec![Fault::Add],
+        fault_interval: Duration::from_secs(4),
+        max_latency: Duration::from_millis(60),
+        snapshot_growth: 1_500,
+        ..Scenario::draw(0)
+    };
+    let mut workload = LargeState;
+    let mut cluster = Cluster::new(&mut workload, scenario, 0);
+    cluster.run().unwrap();
+    assert_eq!(cluster.coverage().events.get("logs enlarged"), Some(&1), "{:#?}", cluster.trace());
 }

@@ -67,6 +67,7 @@ fn a_snapshot_may_be_finished_later() {
     let replica = Running::start(&user, new_replica(&user).with_storage(storage.clone()));
     replica.wait_until("leadership", User::leads);
     for number in 1..=2 {
+        replica.wait_until("all entries", |user| user.applied_index == number);
         let mut user = replica.user();
         let last_index = user.applied_index;
         let snapshot = user.create_snapshot(last_index, 1);

@@ -654,19 +654,6 @@ fn a_node_refuses_a_key_that_the_client_has_not_checked() {
 }
 
 #[test]
-fn a_connection_fetches_one_chunk_at_a_time() {
-    let cluster = Cluster::new(1, None);
-    let mut frames = Vec::new();
-    send_frame(&mut frames, 1, CLIENT_HELLO);
-    for _ in 0..2 {
-        send_frame(&mut frames, 6, &postcard::to_stdvec(&("a.backup", 0_u64)).unwrap());
-    }
-    let mut stream = TcpStream::connect(&cluster.addresses[&1]).unwrap();
-    stream.write_all(&frames).unwrap();
-    read_until(&mut stream, "fetch one chunk at a time");
-}
-
-#[test]
 fn a_peer_of_another_protocol_version_is_refused_and_told_the_version() {
     keep_warnings();
     let cluster = Cluster::new(1, None);
@@ -1102,7 +1089,7 @@ fn take_parcels_without_reading(asked: NodeID) {
 }
 
 #[test]
-fn a_client_that_reads_no_parts_of_a_backup_gets_no_more_of_them() {
+fn a_client_cannot_queue_up_the_chunks_of_a_backup() {
     let cluster = Cluster::new(1, None);
     cluster.client().draw(&"a".repeat(2 << 20)).wait().unwrap();
     let mut stream = TcpStream::connect(&cluster.addresses[&1]).unwrap();
@@ -1115,7 +1102,7 @@ fn a_client_that_reads_no_parts_of_a_backup_gets_no_more_of_them() {
     }
     stream.write_all(&requests).unwrap();
     let mut replies = (0..100).map(|_| read_frame(&mut stream));
-    assert!(replies.any(|reply| reply[9..] == [Code::Retry as u8]));
+    assert!(replies.any(|reply| reply.ends_with(b"fetch one chunk at a time")));
 }
 
 /// What the next reply says. It must be that of a request that was done.

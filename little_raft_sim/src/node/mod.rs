@@ -14,8 +14,7 @@
 //! | --- | --- |
 //! | one leader per term, committed entries stay | as in the core |
 //! | same commands, same results | all nodes execute the same commands at the same cluster time, with the same results |
-//! | linearizability | a call takes effect after all that clients had seen when it was made, so nothing acknowledged is lost |
-//! | stale reads | a client never sees an older state than it has seen, at whichever node |
+//! | linearizability | a call takes effect after all that clients had seen when it was made, so nothing acknowledged is lost; a stale read, after all that its own client had seen |
 //! | at most once | also if a call is sent again, or several clients make it with one idempotency key |
 //! | not done means not done | a call that ends as `NotDone` is never executed, and such a removal has not begun |
 //! | a client's order | commands of one client are executed in their order |

@@ -373,14 +373,16 @@ impl Cluster<'_> {
         }
     }
 
-    /// Whether the nodes cannot decide which one has diverged, because another waits for a
-    /// snapshot.
+    /// Whether the nodes cannot decide which one has diverged. A third one may wait for a snapshot,
+    /// or have got one, and so lack the results in question.
     fn is_disputed(&self) -> bool {
+        let lasts = self.now > self.scenario.duration + RECOVERY / 6;
+        let lacks_results = lasts && self.coverage.events.contains_key("snapshots fetched");
         let mut all = (0..self.hosts.len()).filter_map(|host| self.status(host));
         all.any(|status| {
             let waits = |member: &Member| matches!(member.state, MemberState::CatchingUp { .. });
             status.snapshot_error.as_ref().is_some_and(|error| error.contains("no quorum agrees"))
-                && status.members.values().any(waits)
+                && (lacks_results || status.members.values().any(waits))
         })
     }
 
