@@ -72,9 +72,11 @@ impl Divergence {
     }
 
     /// At the leader: logs what a quorum agrees on, and begins the next check. Returns true if this
-    /// node has diverged. Then another one must lead, whose next check stops this one.
+    /// node has diverged. Then another one must lead, whose next check stops this one. Its own
+    /// results are confirmed up to `confirmed`.
     pub(super) fn tick(
-        &mut self, now: Duration, raft: &NodeRaft, timeouts: &Timeouts, proposals: &mut Proposals,
+        &mut self, now: Duration, raft: &NodeRaft, confirmed: Index, timeouts: &Timeouts,
+        proposals: &mut Proposals,
     ) -> bool {
         let (began, term) = self.began;
         let waited = if term == raft.term { now - began } else { Duration::MAX };
@@ -106,7 +108,7 @@ impl Divergence {
             // Another node must lead.
             Verdict::Diverged => self.began = (now, raft.term),
             // Begin again, from where a quorum knows all results.
-            _ => self.begin(now, raft, self.known_since(raft, &own), None, proposals),
+            _ => self.begin(now, raft, self.known_since(raft, &own, confirmed), None, proposals),
         }
         verdict == Verdict::Diverged
     }
@@ -157,11 +159,14 @@ impl Divergence {
     }
 
     /// The index after which a quorum and this node know all results. A node that has loaded a
-    /// snapshot does not know those before it.
-    fn known_since(&self, raft: &NodeRaft, own: &DigestReport) -> Index {
+    /// snapshot does not know those before it. If this one has no unconfirmed results up to there,
+    /// the check begins later, so that such a node can break a tie.
+    fn known_since(&self, raft: &NodeRaft, own: &DigestReport, confirmed: Index) -> Index {
         // A quorum "reaches" great values. Here a small index is better, hence `Reverse`.
         let known_since = |id| Some(Reverse(self.reports.get(&id)?.known_since));
         let reached = raft.log.membership().reached_by_quorum(known_since);
-        reached.map_or(0, |Reverse(index)| index).max(own.known_since)
+        let of_quorum = reached.map_or(0, |Reverse(index)| index);
+        let of_all = self.reports.values().map(|report| report.known_since).max().unwrap_or(0);
+        of_quorum.max(own.known_since).max(of_all.min(confirmed))
     }
 }

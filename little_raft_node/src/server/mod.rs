@@ -1100,8 +1100,9 @@ impl Server {
         let now = self.now.monotonic;
         let Server { raft, peers, rosters, proposals, config: Config { timeouts, .. }, .. } = self;
         self.upgrade.enable(now, raft, peers, rosters, timeouts, proposals);
+        let confirmed = self.shared.progress.agreed();
         if self.upgrade.is_past_barrier(raft)
-            && self.divergence.tick(now, raft, timeouts, proposals)
+            && self.divergence.tick(now, raft, confirmed, timeouts, proposals)
         {
             error!("this node leads, but has diverged from a quorum: it transfers the leadership");
             transfer_leadership(raft, peers);
