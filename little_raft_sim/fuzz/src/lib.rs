@@ -234,7 +234,7 @@ fn edit_and_read(root: &Path, choice: u8, edits: &[u8]) {
     let (name, valid) = FILES.iter().cycle().nth(usize::from(choice / 2)).unwrap();
     let path = dir.join(name);
     let title = valid.iter().position(|byte| *byte == b'\n').map_or(0, |end| end + 1);
-    match name.to_str().filter(|_| choice % 2 == 0) {
+    match name.to_str().filter(|_| choice.is_multiple_of(2)) {
         Some("node") => fs::write(&path, edited_with_checksum(valid, title, edits)).unwrap(),
         Some("backup" | "commit" | "call") => {
             fs::write(&path, edited_with_checksum(valid, 0, edits)).unwrap();
