@@ -10,7 +10,20 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: rustup toolchain install stable --profile minimal --component rustfmt,clippy
+      # Ubuntu forbids unprivileged user namespaces, in which one test mounts a small disk.
+      - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: .ci/run
+  other-systems:
+    strategy:
+      matrix:
+        os: [windows-latest, macos-latest]
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup toolchain install stable --profile minimal
+      - run: cargo test -p little_raft -p little_raft_cluster -p little_raft_disk -p little_raft_protocol -p jobs
+      - run: cargo check -p little_raft_node -p little_raft_check -p little_raft_sim
   oldest-rust:
     runs-on: ubuntu-latest
     timeout-minutes: 60

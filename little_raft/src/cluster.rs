@@ -12,7 +12,10 @@ use crate::{Message, RejectionReason, ReplicaID, Request, Status};
 pub trait Cluster<T, D = Vec<u8>> {
     /// Sends a message to another replica. It may get lost, and it may arrive late, twice, out of
     /// order, or at another replica of the cluster. A lost snapshot is sent again after 100
-    /// heartbeat timeouts.
+    /// heartbeat timeouts, or right away if you report a [`Hint`].
+    ///
+    /// A follower that has fallen behind gets about 4,096 transitions in one message. If that may
+    /// be too many bytes for your transport, `little_raft_protocol::split_message` cuts it up.
     ///
     /// A replica also responds to senders that are not members, so `to_id` may be unknown. Then
     /// drop the message. Keep the addresses outside the state machine: a replica needs them before
@@ -55,11 +58,15 @@ pub trait Cluster<T, D = Vec<u8>> {
 /// What a transport knows about another replica. Hints only move timers, so a wrong one never
 /// costs safety. Without hints, the timeouts decide alone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Hint {
     /// Its process is gone: the connection was closed, and a new one is refused. Repeat the hint
     /// while that is so. If a quorum of the voters gets it about their leader, they elect another
     /// one without waiting for the election timeout. At fewer voters it starts no election.
     Down(ReplicaID),
+    /// There is a new connection to it, so what was sent earlier may never have arrived. If that
+    /// included a snapshot, the leader sends it again.
+    Reconnected(ReplicaID),
     /// More bytes of a long message have just arrived: here from that replica, or there from this
     /// one. Heartbeats may be queued behind the message, so the hint stands in for them. A follower
     /// postpones its election, and a leader postpones stepping down. It never confirms a read.

@@ -6,8 +6,12 @@
 //! the lease has ended: the one that the leader itself asks for, and one for which a quorum
 //! suspects that the leader is down.
 
-use crate::{Hint, Raft, Role, message::*};
+use crate::{Body, Hint, LogId, ReplicaID, Role, Term, raft::Raft};
 use {rand::RngExt, std::collections::BTreeSet, std::time::Duration};
+
+/// A follower that suspects its leader campaigns this many times sooner. With the usual timeouts
+/// that is a few tens of milliseconds, which is still long enough to keep two candidates apart.
+const SUSPICION_SPEEDUP: u32 = 32;
 
 impl<T: Clone, D: Clone> Raft<T, D> {
     /// Takes in what the transport knows about another replica.
@@ -17,18 +21,23 @@ impl<T: Clone, D: Clone> Raft<T, D> {
             (Hint::Streaming(id), Role::Leader { peers, .. }) => {
                 peers.entry(id).and_modify(|peer| peer.active_at = self.now);
             }
+            (Hint::Down(id) | Hint::Reconnected(id), Role::Leader { peers, .. }) => {
+                peers.entry(id).and_modify(|peer| peer.snapshot_sent_at = None);
+            }
             (Hint::Streaming(id), _) if self.leader == Some(id) => self.follow(Some(id)),
             (Hint::Down(id), Role::Follower) if self.leader == Some(id) => self.follow(None),
             _ => {}
         }
     }
 
-    /// Whether this replica suspects that its leader is down: it has given it up during the lease.
+    /// Whether this replica suspects that its leader is down. That needs no field of its own: only a
+    /// [`Hint::Down`] makes a follower give up its leader while the lease is still running.
     pub fn suspects(&self) -> bool {
         self.leader.is_none() && self.now < self.lease_until
     }
 
-    /// Follows the leader that was just heard, or waits for one. Restarts the election timer.
+    /// Becomes a follower, and restarts the election timer. `leader` is the leader that we have just
+    /// heard from, or `None` if we are going to wait for one.
     pub(crate) fn follow(&mut self, leader: Option<ReplicaID>) {
         self.role = Role::Follower;
         self.leader = leader;
@@ -38,7 +47,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         // The timeout is random, so that two replicas seldom campaign at the same time. If the
         // leader is down, that is its only purpose, and a few milliseconds are enough.
         let timeout = self.random.random_range(self.election_timeout.clone());
-        let timeout = if self.suspects() { timeout / 32 } else { timeout };
+        let timeout = if self.suspects() { timeout / SUSPICION_SPEEDUP } else { timeout };
         self.election_at = self.now.saturating_add(timeout);
     }
 
@@ -54,8 +63,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     /// When the election timer has run out, asks whether this replica would win an election. Only
     /// then does it raise its term (thesis §9.6).
     pub(crate) fn campaign_if_due(&mut self) {
-        // The deadline is `election_at`, or never while an update is being persisted.
-        if !matches!(self.role, Role::Leader { .. }) && self.now >= self.deadline() {
+        if !matches!(self.role, Role::Leader { .. }) && self.now >= self.election_at {
             self.follow(None);
             self.request_votes(true, self.suspects());
             // A pre-vote promises nothing, so its own one counts at once.
@@ -85,16 +93,15 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     /// Votes for a candidate whose log is at least as up-to-date (§5.4.1), but for only one in each
     /// term. A pre-vote asks about the next term, in which this replica has not voted yet.
     pub(crate) fn on_request_vote(&mut self, from: ReplicaID, last: LogId, pre_vote: bool) {
-        let voted_for_other = self.voted_for.is_some_and(|id| id != from);
-        if last < self.log.last() || (voted_for_other && !pre_vote) {
-            return;
+        let may_vote = pre_vote || self.voted_for.is_none_or(|id| id == from);
+        if may_vote && last >= self.log.last() {
+            if !pre_vote {
+                // If we were about to campaign ourselves, we give this candidate time instead.
+                self.follow(None);
+                self.voted_for = Some(from);
+            }
+            self.send(from, Body::Vote { pre_vote });
         }
-        if !pre_vote {
-            // If it was about to campaign itself, it gives that up.
-            self.follow(None);
-            self.voted_for = Some(from);
-        }
-        self.send(from, Body::Vote { pre_vote });
     }
 
     /// Counts a vote or a pre-vote, if that is what this replica asks for.

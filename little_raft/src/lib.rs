@@ -24,18 +24,95 @@
 //! 3. Create a [`Replica`] on each machine, with a [`Storage`] if it must survive a crash, and call
 //!    [`Replica::start`] in a thread.
 //!
-//! This program has three replicas in one process (`cargo run -p little_raft --example counter`):
+//! This program has three replicas in one process:
 //!
-#![doc = concat!("```no_run\n", include_str!("../examples/counter.rs"), "```")]
+//! ```no_run
+//! use crossbeam_channel::{Receiver, Sender, bounded, unbounded};
+//! use little_raft::{Cluster, Message, Replica, StateMachine};
+//! use little_raft::{StateMachineTransition, TransitionState};
+//! use std::sync::{Arc, Mutex};
+//! use std::{mem, thread, time::Duration};
 //!
-//! The package `little_raft_cluster` has all of that but the data, ready to import: clusters over
-//! channels and over TCP, a handle that waits for outcomes, and a cluster for tests.
+//! /// The state machine, of which each replica has a copy.
+//! #[derive(Default)]
+//! struct Counter { value: i64, pending: Vec<Add> }
 //!
-//! The library logs what goes wrong with the crate [`log`](https://docs.rs/log). To see that, your
-//! program needs a logger, such as `env_logger`.
+//! impl StateMachine<Add> for Counter {
+//!     fn apply_transition(&mut self, add: Add) { self.value += add.amount; }
+//!     fn get_pending_transitions(&mut self) -> Vec<Add> { mem::take(&mut self.pending) }
+//!     fn register_transition_state(&mut self, _id: u64, _state: TransitionState) {}
+//! }
 //!
-//! If you have an event loop of your own, use [`Raft`] instead of [`Replica`]: the protocol without
-//! any threads, clocks or files.
+//! #[derive(Clone, Debug)]
+//! struct Add { id: u64, amount: i64 }
+//!
+//! impl StateMachineTransition for Add {
+//!     type TransitionID = u64;
+//!     fn get_id(&self) -> u64 { self.id }
+//! }
+//!
+//! /// The network. Each replica has an inbox, and a channel that wakes it up.
+//! struct Channels { inbox: Receiver<Message<Add>>, peers: Vec<Peer>, leader: Option<usize> }
+//!
+//! #[derive(Clone)]
+//! struct Peer { inbox: Sender<Message<Add>>, wake: Sender<()> }
+//!
+//! impl Cluster<Add> for Channels {
+//!     fn send_message(&mut self, to_id: usize, message: Message<Add>) {
+//!         let _ = self.peers[to_id].inbox.send(message);
+//!         let _ = self.peers[to_id].wake.try_send(());
+//!     }
+//!     fn receive_messages(&mut self) -> Vec<Message<Add>> { self.inbox.try_iter().collect() }
+//!     fn register_leader(&mut self, leader: Option<usize>) { self.leader = leader; }
+//!     fn halt(&self) -> bool { false }
+//! }
+//!
+//! fn main() {
+//!     let inboxes = [(); 3].map(|()| (unbounded(), bounded(1)));
+//!     let peers = inboxes.clone().map(|((inbox, _), (wake, _))| Peer { inbox, wake }).to_vec();
+//!     let mut replicas = Vec::new();
+//!     for (id, ((_, inbox), (_, recv_msg))) in inboxes.into_iter().enumerate() {
+//!         let network = Channels { inbox, peers: peers.clone(), leader: None };
+//!         let network = Arc::new(Mutex::new(network));
+//!         let counter = Arc::new(Mutex::new(Counter::default()));
+//!         let others = (0..3).filter(|other| *other != id).collect();
+//!         let noop = Add { id: 0, amount: 0 };
+//!         let heartbeat = Duration::from_millis(100);
+//!         let election = (5 * heartbeat, 10 * heartbeat);
+//!         let mut replica =
+//!             Replica::new(id, others, network.clone(), counter.clone(), noop, heartbeat, election);
+//!         let (wake, recv_transition) = bounded(1);
+//!         thread::spawn(move || replica.start(recv_msg, recv_transition));
+//!         replicas.push((network, counter, wake));
+//!     }
+//!
+//!     // Only the leader accepts transitions, so we wait for the election.
+//!     let leader = wait_for(|| replicas.iter().find_map(|(net, ..)| net.lock().unwrap().leader));
+//!     let (_, counter, wake) = &replicas[leader];
+//!     counter.lock().unwrap().pending.push(Add { id: 1, amount: 42 });
+//!     wake.send(()).unwrap();
+//!
+//!     for (id, (_, counter, _)) in replicas.iter().enumerate() {
+//!         let value = wait_for(|| Some(counter.lock().unwrap().value).filter(|value| *value > 0));
+//!         println!("replica {id} has counted to {value}");
+//!     }
+//! }
+//!
+//! fn wait_for<V>(check: impl Fn() -> Option<V>) -> V {
+//!     loop {
+//!         if let Some(value) = check() { return value; }
+//!         thread::sleep(Duration::from_millis(10));
+//!     }
+//! }
+//! ```
+//!
+//! You rarely need to write all of that yourself. The package `little_raft_cluster` has a network
+//! over channels and one over TCP, a handle that returns the outcome of a command, and a cluster for
+//! tests. `little_raft_disk` has a write-ahead log. If you have an event loop of your own and want
+//! the protocol without threads, clocks or files, use `little_raft_protocol`.
+//!
+//! The library reports what goes wrong through the crate [`log`](https://docs.rs/log), so install a
+//! logger such as `env_logger`.
 //!
 //! # Adding and removing replicas
 //!
@@ -47,6 +124,8 @@
 //! 4. The leader's status shows the [`Progress`] of the learner. When `matched` has reached
 //!    `commit`, make it a voter with another request.
 //!
+//! `little_raft_cluster::Handle::add_voter` does the last three steps in one call.
+//!
 //! To remove a replica, make a request that names only the others, and stop the replica when the
 //! change is complete. Never use the id of a replica again whose data was lost, not even after its
 //! removal.
@@ -56,9 +135,9 @@
 //! In this order, from the simple to the hard:
 //!
 //! 1. [`message`]: what the log holds, and what replicas say to each other.
-//! 2. [`state_machine`], [`cluster`] and [`storage`]: what you implement.
+//! 2. [`state_machine`], [`cluster`] and `storage`: what you implement.
 //! 3. `log`: the log of one replica.
-//! 4. [`raft`]: the state of one replica, and what goes in and out.
+//! 4. `raft`: the state of one replica, and what goes in and out.
 //! 5. `election`: how a leader is elected.
 //! 6. `replication`: how the leader's log reaches the others, and when an entry is committed.
 //! 7. `members`: how replicas are added and removed.
@@ -74,12 +153,14 @@ mod election;
 mod log;
 mod members;
 mod replication;
+mod storage;
 
 pub mod cluster;
 pub mod message;
+#[doc(hidden)]
 pub mod raft;
 pub mod replica;
 pub mod state_machine;
-pub mod storage;
 
-pub use {self::log::*, cluster::*, message::*, raft::*, replica::*, state_machine::*, storage::*};
+#[doc(inline)]
+pub use {cluster::*, message::*, replica::*, state_machine::*, storage::*};

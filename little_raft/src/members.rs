@@ -1,6 +1,7 @@
 //! How the membership changes (§6), and how a leadership transfer begins (thesis §3.10).
 
-use crate::{Progress, Raft, RejectionReason::*, Role, message::*};
+use crate::RejectionReason as Reason;
+use crate::{Entry, Membership, Progress, ReplicaID, Request, Role, raft::Raft};
 use std::{collections::BTreeSet, sync::Arc};
 
 impl<T: Clone, D: Clone> Raft<T, D> {
@@ -8,24 +9,24 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     ///
     /// # Errors
     /// Why the request is rejected. Then nothing has changed.
-    pub fn request(&mut self, request: Request) -> Result<(), RejectionReason> {
+    pub fn request(&mut self, request: Request) -> Result<(), Reason> {
         let is_changing = self.status().is_changing;
         let current = &self.log.membership().voters;
-        let Role::Leader { transferee, .. } = &mut self.role else { return Err(NotLeader) };
+        let Role::Leader { transferee, .. } = &mut self.role else { return Err(Reason::NotLeader) };
         match request {
-            _ if transferee.is_some() => return Err(TransferInProgress),
+            _ if transferee.is_some() => return Err(Reason::TransferInProgress),
             Request::TransferLeadership(to) if to != self.id && current.contains(&to) => {
                 *transferee = Some(to);
                 self.transfer_until = self.now.saturating_add(*self.election_timeout.end());
                 // The transferee takes over when a response shows that it has the whole log.
                 self.heartbeat_at = self.now;
             }
-            Request::TransferLeadership(_) => return Err(InvalidTransferee),
-            _ if is_changing => return Err(ChangeInProgress),
+            Request::TransferLeadership(_) => return Err(Reason::InvalidTransferee),
+            _ if is_changing => return Err(Reason::ChangeInProgress),
             Request::ChangeMembers { voters, learners } => {
                 let next = Membership { voters, learners, outgoing: BTreeSet::new() };
                 if !next.reached_by_quorum(|id| self.is_caught_up(id)) {
-                    return Err(NoQuorum);
+                    return Err(Reason::NoQuorum);
                 }
                 let joint = Membership { outgoing: current.clone(), ..next };
                 self.append_membership(joint, Arc::default());
@@ -42,9 +43,9 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     /// At the leader: whether a member has an entry of this term, lacks at most `max_inflight`
     /// committed entries, and has responded within an election timeout.
     pub fn is_caught_up(&self, id: ReplicaID) -> bool {
-        let Role::Leader { peers, .. } = &self.role else { return false };
+        let Role::Leader { since, peers, .. } = &self.role else { return false };
         let Some(peer) = peers.get(&id) else { return id == self.id };
-        let needed = self.term_start.max(self.commit.saturating_sub(self.max_inflight));
+        let needed = self.commit.saturating_sub(self.max_inflight).max(*since);
         peer.matched >= needed && self.now - peer.acked_at <= *self.election_timeout.end()
     }
 
@@ -76,10 +77,10 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         // The latest membership may never be committed, so the ones before it still count.
         let memberships = self.log.memberships_from(self.commit);
         let members: BTreeSet<_> = memberships.flat_map(|one| one.members()).collect();
-        let Role::Leader { peers, .. } = &mut self.role else { return };
+        let Role::Leader { since, peers, .. } = &mut self.role else { return };
         peers.retain(|id, _| members.contains(id));
         // `next` is a first guess, which a rejection corrects.
-        let new = Progress { next: self.term_start, active_at: self.now, ..Progress::default() };
+        let new = Progress { next: *since, active_at: self.now, ..Progress::default() };
         for id in members.into_iter().filter(|id| *id != self.id) {
             peers.entry(id).or_insert(new.clone());
         }

@@ -1,11 +1,11 @@
-//! The vocabulary: what the log holds, what replicas say to each other, and what users ask of them.
+//! The vocabulary: what the log holds, what replicas say to each other, what users ask of them, and
+//! what they report about themselves.
 
 #![allow(missing_docs)] // The variants explain their fields.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
-
-/// Identifies a replica in its cluster.
-pub type ReplicaID = usize;
+use crate::{ReplicaID, Snapshot};
+use std::collections::{BTreeMap, BTreeSet};
+use std::{sync::Arc, time::Duration};
 
 /// The number of an election and of the time after it (§5.1). It only grows; 0 stands for "before
 /// the first election".
@@ -64,7 +64,7 @@ impl Membership {
         &self.all_voters() | &self.learners
     }
 
-    /// The greatest value that a quorum has reached. If the logs of three voters are durable up to
+    /// The highest value that a quorum has reached. If the logs of three voters are durable up to
     /// 9, 7 and 4, a quorum has reached 7. If the values are votes (true: granted), the result says
     /// whether the election is won.
     pub fn reached_by_quorum<V: Ord + Copy + Default>(&self, each: impl Fn(ReplicaID) -> V) -> V {
@@ -75,25 +75,6 @@ impl Membership {
             values.get(values.len() / 2).copied()
         });
         reached.into_iter().flatten().min().unwrap_or_default()
-    }
-}
-
-/// The state of a state machine after all entries up to `last_included_index`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
-pub struct Snapshot<D> {
-    /// The index of the last entry in the snapshot. Programs for Little Raft 0.2 use this name.
-    pub last_included_index: usize,
-    /// The term of that entry.
-    pub last_included_term: usize,
-    /// The state itself, or a handle to it. It is cloned for each replica that needs it.
-    pub data: D,
-}
-
-impl<D> Snapshot<D> {
-    /// The last entry in the snapshot.
-    pub fn last(&self) -> LogId {
-        LogId { term: self.last_included_term, index: self.last_included_index }
     }
 }
 
@@ -111,17 +92,20 @@ pub struct Message<T, D = Vec<u8>> {
     pub body: Body<T, D>,
 }
 
-/// What a message says.
+/// What a message says. A transport has no need to look inside, and later releases may add kinds.
 ///
-/// A leader's messages carry the time at which they were sent, by the leader's clock, and responses
-/// echo it. So the leader knows that the follower still followed it at that time.
+/// A leader's messages carry the time at which they were sent, by the leader's own clock, and the
+/// responses echo it. That tells the leader that the follower was still following it at that time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[non_exhaustive]
 pub enum Body<T, D = Vec<u8>> {
-    /// A candidate, whose log ends with `last`, asks for a vote (§5.2). With `pre_vote` it only
-    /// asks whether it would get the vote in the next term (thesis §9.6), and carries its present
-    /// one. An `early` election has not waited for the election timeout: the leader has asked for
-    /// it (thesis §3.10), or is [down](crate::Hint::Down).
+    /// A candidate whose log ends with `last` asks for a vote (§5.2). With `pre_vote`, it has not
+    /// raised its term yet, and only asks whether it would get the vote (thesis §9.6).
+    ///
+    /// A voter that has recently heard from its leader normally ignores the request. `early` asks
+    /// it not to, because the candidate has a reason for not waiting: either the leader handed over
+    /// to it (thesis §3.10), or it was told that the leader is [down](crate::Hint::Down).
     RequestVote { last: LogId, pre_vote: bool, early: bool },
     /// Grants a vote or, with `pre_vote`, a pre-vote. No response means no.
     Vote { pre_vote: bool },
@@ -143,6 +127,7 @@ pub enum Body<T, D = Vec<u8>> {
 
 /// A request to change the cluster. Only the leader can fulfil it.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Request {
     /// Change the membership to these voters and learners. These are all members, not only the new
     /// ones. Add a new replica as a learner first, and make it a voter when it has caught up.
@@ -154,6 +139,7 @@ pub enum Request {
 
 /// Why a [`Request`] was rejected. It has changed nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum RejectionReason {
     /// This replica is not the leader. Ask the leader.
     NotLeader,
@@ -167,4 +153,64 @@ pub enum RejectionReason {
     NoQuorum,
     /// The transferee is not a voter, or is the leader itself.
     InvalidTransferee,
+}
+
+/// What a replica is at the moment.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub enum Role {
+    /// It follows a leader, or waits for one.
+    Follower,
+    /// Its election timer has run out. If it is a voter, it asks for votes or, with `pre_vote`,
+    /// whether it would get them (thesis §9.6). A learner only waits.
+    Candidate { pre_vote: bool, votes: BTreeSet<ReplicaID> },
+    /// It leads its term, whose first entry has the index `since`. `peers` are the other members.
+    /// If there is a `transferee`, the leadership is being handed over to it (thesis §3.10).
+    #[non_exhaustive]
+    Leader { since: Index, peers: BTreeMap<ReplicaID, Progress>, transferee: Option<ReplicaID> },
+}
+
+/// What a leader knows about a peer. All times are on the leader's clock, which starts at zero when
+/// its replica starts.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Progress {
+    /// The peer's log is durable, and matches the leader's, up to this index.
+    pub matched: Index,
+    /// The next entry to send.
+    pub next: Index,
+    /// When the latest message was sent that the peer has acknowledged. It still followed this
+    /// leader then, which confirms earlier reads.
+    pub acked_at: Duration,
+    /// The latest sign of life: a response, a [hint](crate::Hint::Streaming), or the time when the
+    /// peer was added. It only keeps the leader from stepping down.
+    pub active_at: Duration,
+    /// When a response last updated `matched` and `next`. The rejection of a message that was sent
+    /// before that is stale.
+    pub updated_at: Duration,
+    /// When the snapshot was sent that is in flight, if there is one (§7). Until the peer has it,
+    /// it gets only heartbeats.
+    pub snapshot_sent_at: Option<Duration>,
+}
+
+/// What a replica knows about itself and its cluster.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Status {
+    /// The current term.
+    pub term: Term,
+    /// The leader of that term, if this replica hears it.
+    pub leader: Option<ReplicaID>,
+    /// What this replica is. A leader also knows the progress of the other replicas.
+    pub role: Role,
+    /// The latest membership. It may not be committed yet.
+    pub membership: Arc<Membership>,
+    /// Whether that membership is joint, or not known to be committed. A leader's first entry
+    /// repeats the membership, so this is also true until that entry is committed. Only then does
+    /// the leader know the outcome of earlier changes (§5.4.2).
+    pub is_changing: bool,
+    /// The commit index, as far as this replica knows.
+    pub commit: Index,
+    /// The index up to which the log has been applied here.
+    pub applied: Index,
 }

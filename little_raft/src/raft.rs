@@ -1,68 +1,22 @@
 //! The protocol, without threads, clocks, files or sockets. Messages, proposals, reads and the time
 //! go in; what must be sent, persisted and applied comes out.
 //!
-//! This file has the state of one replica, the entrance for messages, and the [`Ready`]. The rules
-//! are in `election`, `replication` and `members`.
+//! This file has the state of one replica, the entry point for messages, and what comes out.
+//! The rules are in `election`, `replication` and `members`.
+//!
+//! **This module is not part of the public API,** and may change in any release. If you want to
+//! drive the protocol from an event loop of your own, use the package `little_raft_protocol`. It
+//! keeps these fields out of reach, and adds what it takes to persist in the background.
 
-use crate::{Log, LogUpdate, message::*};
+pub use crate::log::Log;
+use crate::{Body, Entry, Index, LogId, LogUpdate, Membership, Message};
+use crate::{ReplicaID, Role, Snapshot, Status, Term};
 use rand::{RngExt, SeedableRng, rngs::Xoshiro256PlusPlus};
-use std::{collections::*, io, mem::take, ops::RangeInclusive, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, io, ops::RangeInclusive, sync::Arc, time::Duration};
 
-/// What a replica is at the moment.
-#[derive(Clone, Debug)]
-#[allow(missing_docs)] // The variants explain their fields.
-pub enum Role {
-    /// It follows a leader, or waits for one.
-    Follower,
-    /// Its election timer has run out. If it is a voter, it asks for votes or, with `pre_vote`,
-    /// whether it would get them (thesis §9.6). A learner only waits.
-    Candidate { pre_vote: bool, votes: BTreeSet<ReplicaID> },
-    /// It leads its term. `peers` are the other members of the cluster. If there is a `transferee`,
-    /// the leadership is being transferred to it (thesis §3.10).
-    Leader { peers: BTreeMap<ReplicaID, Progress>, transferee: Option<ReplicaID> },
-}
-
-/// What a leader knows about a peer. All times are those of the leader's clock.
-#[derive(Clone, Debug, Default)]
-pub struct Progress {
-    /// The peer's log is durable, and matches the leader's, up to this index.
-    pub matched: Index,
-    /// The next entry to send.
-    pub next: Index,
-    /// When the latest message was sent that the peer has acknowledged. It still followed this
-    /// leader then, which confirms earlier reads.
-    pub acked_at: Duration,
-    /// The latest sign of life: a response, a [hint](crate::Hint::Streaming), or the time when the
-    /// peer was added. It only keeps the leader from stepping down.
-    pub active_at: Duration,
-    /// When a response last updated `matched` and `next`. The rejection of a message that was sent
-    /// before that is stale.
-    pub updated_at: Duration,
-    /// When the snapshot was sent that is in flight, if there is one (§7). Until the peer has it,
-    /// it gets only heartbeats.
-    pub snapshot_sent_at: Option<Duration>,
-}
-
-/// What a replica knows about itself and its cluster.
-#[derive(Clone, Debug)]
-pub struct Status {
-    /// The current term.
-    pub term: Term,
-    /// The leader of that term, if this replica hears it.
-    pub leader: Option<ReplicaID>,
-    /// What this replica is. A leader also knows the progress of the other replicas.
-    pub role: Role,
-    /// The latest membership. It may not be committed yet.
-    pub membership: Arc<Membership>,
-    /// Whether that membership is joint, or not known to be committed. A leader's first entry
-    /// repeats the membership, so this is also true until that entry is committed. Only then does
-    /// the leader know the outcome of earlier changes (§5.4.2).
-    pub is_changing: bool,
-    /// The commit index, as far as this replica knows.
-    pub commit: Index,
-    /// The index up to which the log has been applied here.
-    pub applied: Index,
-}
+/// The default for both [`Raft::max_batch`] and [`Raft::max_inflight`]. The value is arbitrary. It
+/// is large enough that neither limit slows down a follower that is keeping up.
+const WINDOW: usize = 4096;
 
 /// A read that waits until the leader is sure that it still leads (thesis §6.4). Reads are ordered
 /// by their fields, which only grow. So a later one is ready no sooner than an earlier one.
@@ -74,52 +28,17 @@ pub struct ReadIndex {
     pub asked_at: Duration,
 }
 
-/// What to do after each iteration of the loop around [`Raft`], in the order of the fields.
-#[derive(Clone, Debug)]
-pub struct Ready<T, D = Vec<u8>> {
-    /// Messages that acknowledge no unpersisted state, and may be sent before the fsync.
-    pub before_persist: Vec<Message<T, D>>,
-    /// What to persist. Call [`Raft::persisted`] when it is durable.
-    pub update: Option<LogUpdate<T, D>>,
-    /// Messages to send only when the update is durable.
-    pub after_persist: Vec<Message<T, D>>,
-}
-
-/// One replica.
+/// The state of one replica. Whoever drives it repeats these steps:
 ///
-/// An iteration consists of any number of calls of [`step`](Self::step), [`hint`](Self::hint),
-/// [`propose`](Self::propose), [`read_index`](Self::read_index) and [`request`](Self::request),
-/// and then one of [`ready`](Self::ready). After that, load the snapshot of
-/// [`take_restore`](Self::take_restore), if there is one, into the state machine, and apply the
-/// entries of [`next_to_apply`](Self::next_to_apply).
+/// 1. Pass in what has arrived, with [`step`](Self::step), [`hint`](Self::hint),
+///    [`propose`](Self::propose), [`read_index`](Self::read_index) and [`request`](Self::request).
+/// 2. Call [`tick`](Self::tick), and send the messages in `before_persist`.
+/// 3. Persist what [`take_update`](Self::take_update) returns, send the messages in
+///    `after_persist`, and call [`persisted`](Self::persisted).
+/// 4. Load the snapshot of [`take_restore`](Self::take_restore) into the state machine, if there is
+///    one, and apply the entries of [`next_to_apply`](Self::next_to_apply).
 ///
-/// ```
-/// use little_raft::Raft;
-/// use std::{collections::BTreeSet, sync::Arc, time::Duration};
-///
-/// // The only replica of a cluster elects itself.
-/// let voters = BTreeSet::from([1]);
-/// let heartbeat = Duration::from_millis(100);
-/// let election = Duration::from_millis(500)..=Duration::from_millis(1000);
-/// let mut raft: Raft<&str> = Raft::new(1, voters, "no-op", heartbeat, election, rand::random());
-/// let mut applied = Vec::new();
-/// for iteration in 1..=25 {
-///     // First take in what has arrived.
-///     raft.propose(Arc::new(vec!["hello"]));
-///     // Then do what comes out.
-///     let ready = raft.ready(iteration * Duration::from_millis(50));
-///     // Send `ready.before_persist`, persist `ready.update`, and send `ready.after_persist`.
-///     raft.persisted();
-///     while let Some(entry) = raft.next_to_apply() {
-///         applied.extend(entry.transitions.iter().copied());
-///         raft.entry_applied();
-///     }
-/// }
-/// assert_eq!(applied[..3], ["no-op", "hello", "hello"]);
-/// ```
-///
-/// You can read all fields. Change only `election_timeout`, `max_batch` and `max_inflight`:
-/// otherwise the protocol would break.
+/// The fields are visible to the model checker and the simulators, which inspect all of them.
 #[derive(Clone, Debug)]
 pub struct Raft<T, D = Vec<u8>> {
     /// The id of this replica.
@@ -143,7 +62,7 @@ pub struct Raft<T, D = Vec<u8>> {
     pub term: Term,
     /// The replica that got this replica's vote in that term.
     pub voted_for: Option<ReplicaID>,
-    /// The hard state, which is term and vote, of the previous [`Ready::update`]. It is durable
+    /// The hard state, which is term and vote, of the previous update. It is durable
     /// once [`persisted`](Self::persisted) is called.
     pub prev_hard_state: (Term, Option<ReplicaID>),
     /// The leader of the current term, if this replica hears it.
@@ -162,20 +81,15 @@ pub struct Raft<T, D = Vec<u8>> {
     pub transfer_until: Duration,
     /// The log.
     pub log: Log<T, D>,
-    /// While an update is being persisted: the last entry of the log that is durable afterwards.
-    pub persisting: Option<LogId>,
-    /// The snapshot for the next [`Ready::update`].
+    /// The snapshot for the next update.
     pub new_snapshot: Option<Snapshot<D>>,
     /// The commit index, as far as this replica knows.
     pub commit: Index,
     /// The index up to which the log has been applied.
     pub applied: Index,
-    /// The index of the first entry of the latest term that this replica has led. Until that is
-    /// committed, a leader does not know what else is committed (§5.4.2).
-    pub term_start: Index,
-    /// Messages for the next [`Ready::before_persist`].
+    /// Messages that promise nothing about our disk, and so need not wait for it.
     pub before_persist: Vec<Message<T, D>>,
-    /// Messages for the next [`Ready::after_persist`].
+    /// Messages that may only be sent once the next update is durable.
     pub after_persist: Vec<Message<T, D>>,
 }
 
@@ -198,8 +112,8 @@ impl<T: Clone, D: Clone> Raft<T, D> {
             // There may be no leader to wait for. If there is one, a pre-vote does no harm.
             election_at: random.random_range(Duration::ZERO..=*election_timeout.end()),
             election_timeout,
-            max_batch: 4096,
-            max_inflight: 4096,
+            max_batch: WINDOW,
+            max_inflight: WINDOW,
             random,
             now: Duration::ZERO,
             term: 0,
@@ -212,11 +126,9 @@ impl<T: Clone, D: Clone> Raft<T, D> {
             announce_commit_at: Duration::MAX,
             transfer_until: Duration::ZERO,
             log: Log::new(LogId::default(), membership, None),
-            persisting: None,
             new_snapshot: None,
             commit: 0,
             applied: 0,
-            term_start: 0,
             before_persist: Vec::new(),
             after_persist: Vec::new(),
         }
@@ -228,9 +140,9 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     /// # Errors
     /// If what was stored contradicts itself, or if the log ends before `applied`.
     pub fn load(&mut self, stored: Option<LogUpdate<T, D>>, applied: Index) -> io::Result<()> {
-        let has_no_gap = stored.as_ref().is_none_or(|stored| stored.first == stored.base.index + 1);
+        let has_gap = stored.as_ref().is_some_and(|stored| stored.first != stored.base.index + 1);
         if let Some(stored) = stored {
-            // `prev_hard_state` stays, so term and vote are persisted once more. That does no harm.
+            // We leave `prev_hard_state` alone, so the first update harmlessly repeats these two.
             self.term = stored.term;
             self.voted_for = stored.voted_for;
             self.log = Log::new(stored.base, stored.membership, stored.snapshot);
@@ -239,9 +151,8 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         }
         self.commit = applied.max(self.log.snapshot_last().index);
         self.applied = applied;
-        let last = self.log.last();
-        let is_consistent = last.term <= self.term && self.log.contains(self.log.snapshot_last());
-        if !has_no_gap || !is_consistent || self.commit > last.index {
+        let is_consistent = !has_gap && self.log.contains(self.log.snapshot_last());
+        if !is_consistent || self.log.last().term > self.term || self.log.durable < applied {
             return Err(io::Error::other("the log is inconsistent, or older than the state"));
         }
         Ok(())
@@ -250,13 +161,15 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     /// Takes in a message.
     pub fn step(&mut self, now: Duration, message: Message<T, D>) {
         self.now = now.max(self.now);
-        // A term that is very far ahead comes from a corrupt message, and would use up all terms.
+        // Adopting an absurd term from a corrupt message would leave no room for later elections.
         let is_corrupt = message.term.saturating_sub(self.term) > Term::MAX / 4;
         let is_led = self.leader == Some(self.id) || self.now < self.lease_until;
+        // The order matters: each arm may assume that none of those above it applied.
         match message.body {
             _ if message.to_id != self.id || is_corrupt => return,
             _ if message.term < self.term => return self.send(message.from_id, Body::NewerTerm),
-            // The lease, see `election`. Such a request does not even raise the term.
+            // While we have a healthy leader, a request for votes does not even raise our term.
+            // See `election` for this lease.
             Body::RequestVote { early: false, .. } if is_led => return,
             // An early pre-vote is granted only by a replica that suspects the leader itself.
             Body::RequestVote { pre_vote: true, early: true, .. } if !self.suspects() => return,
@@ -277,51 +190,37 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         match body {
             Body::RequestVote { last, pre_vote, .. } => self.on_request_vote(from, last, pre_vote),
             Body::Vote { pre_vote } => self.on_vote(from, pre_vote),
-            Body::Append { prev, entries, commit, sent_at } => {
-                self.on_append(from, prev, entries, commit, sent_at);
-            }
+            Body::Append { .. } => self.on_append(from, body),
             Body::InstallSnapshot { snapshot, membership, sent_at } => {
-                let last = snapshot.last();
+                let prev = snapshot.last();
                 self.install(snapshot, membership);
-                // The rest is the same as for a heartbeat after the snapshot's last entry.
-                self.on_append(from, last, Vec::new(), last.index, sent_at);
+                // From here on, it is just a heartbeat that follows the snapshot's last entry.
+                let heartbeat = Body::Append { prev, entries: vec![], commit: prev.index, sent_at };
+                self.on_append(from, heartbeat);
             }
-            Body::AppendResponse { success, last, commit, sent_at } if sent_at <= self.now => {
-                self.on_append_response(from, success, last, commit, sent_at);
-            }
+            Body::AppendResponse { .. } => self.on_append_response(from, body),
             Body::TimeoutNow if self.leader == Some(from) => self.start_election(true),
-            // `step` has taken the term of `NewerTerm`. A response from the future is corrupt.
-            Body::TimeoutNow | Body::NewerTerm | Body::AppendResponse { .. } => {}
+            // All that `NewerTerm` has to say is its term, and `step` has adopted that already.
+            Body::TimeoutNow | Body::NewerTerm => {}
         }
     }
 
-    /// When [`ready`](Self::ready) must be called next, even if nothing arrives.
+    /// When [`tick`](Self::tick) must be called next, even if nothing arrives. For a leader that is
+    /// the time of its next heartbeat, and for any other replica the time of its next election.
     pub fn deadline(&self) -> Duration {
-        // An election waits for the disk: the vote could not become durable before.
-        let election_at = if self.persisting.is_some() { Duration::MAX } else { self.election_at };
-        let Role::Leader { .. } = self.role else { return election_at };
+        let Role::Leader { .. } = self.role else { return self.election_at };
         self.heartbeat_at.min(self.announce_commit_at)
     }
 
-    /// Ends an iteration: acts on the timers, and returns what to do.
-    ///
-    /// If your own loop persists in the background, also call this meanwhile: heartbeats and a
-    /// leader's entries do not wait for the disk (thesis §10.2.1). Stop calling it if the disk
-    /// hangs, so that another replica can lead.
-    pub fn ready(&mut self, now: Duration) -> Ready<T, D> {
+    /// Acts on the timers, and lets a leader send what has been proposed since the last call.
+    pub fn tick(&mut self, now: Duration) {
         self.now = now.max(self.now);
         self.campaign_if_due();
         self.lead();
-        let before_persist = take(&mut self.before_persist);
-        if self.persisting.is_some() {
-            return Ready { before_persist, update: None, after_persist: Vec::new() };
-        }
-        let after_persist = take(&mut self.after_persist);
-        Ready { before_persist, update: self.take_update(), after_persist }
     }
 
-    /// Takes everything that is not persisted yet.
-    fn take_update(&mut self) -> Option<LogUpdate<T, D>> {
+    /// Takes everything that has changed since the previous update, if anything has.
+    pub fn take_update(&mut self) -> Option<LogUpdate<T, D>> {
         let Raft { term, voted_for, log: Log { base, durable, .. }, .. } = *self;
         let snapshot = self.new_snapshot.take();
         let has_entries = durable < self.log.last().index;
@@ -329,20 +228,17 @@ impl<T: Clone, D: Clone> Raft<T, D> {
             return None;
         }
         self.prev_hard_state = (term, voted_for);
-        self.persisting = Some(self.log.last());
         let membership = self.log.membership_at(base.index).clone();
         let first = durable.max(base.index) + 1;
         let entries = self.log.entries_from(first, usize::MAX);
         Some(LogUpdate { term, voted_for, base, membership, first, entries, snapshot })
     }
 
-    /// Call this when [`Ready::update`] is durable.
-    pub fn persisted(&mut self) {
-        // What has arrived meanwhile may have replaced those entries.
-        if let Some(last) = self.persisting.take().filter(|last| self.log.contains(*last)) {
-            self.log.durable = last.index;
-        }
-        // A candidate's own vote counts when it is durable, like that of any other voter.
+    /// Call this when the update is durable, and with it the log up to the index `durable`.
+    pub fn persisted(&mut self, durable: Index) {
+        self.log.durable = durable;
+        // A candidate's own vote only counts once it is durable, like that of any other voter.
+        // Otherwise a lone voter could lead a term, crash, forget it, and lead the same term again.
         if self.prev_hard_state == (self.term, Some(self.id)) {
             self.on_vote(self.id, false);
         }
@@ -376,7 +272,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         self.log.id(self.applied).unwrap_or_default()
     }
 
-    /// What this replica knows about itself and its cluster.
+    /// A copy of what this replica knows about itself and its cluster.
     pub fn status(&self) -> Status {
         let Raft { term, leader, commit, applied, .. } = *self;
         let membership = self.log.membership().clone();

@@ -1,12 +1,20 @@
 //! The blocking loop around the protocol. Threads, mutexes, clocks and channels are only here.
 
-use crate::state_machine::{TransitionAbandonedReason::*, TransitionState::*};
-use crate::{Cluster, Log, LogId, Raft, ReadIndex, Role, Storage, state_machine::*};
+use crate::TransitionAbandonedReason::{ConflictWithLeader, NotLeader, OutcomeUnknown};
+use crate::TransitionState::{self, Abandoned, Applied, Committed, Queued};
+use crate::raft::{Log, Raft, ReadIndex};
+use crate::{Cluster, LogId, Role, StateMachine, StateMachineTransition, Storage};
 use crossbeam_channel::{Receiver, Select, TryRecvError, bounded, never};
-use std::{collections::*, io, mem::take, ops::*, sync::*, time::*};
+use std::io::{Error, Result};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::{collections::BTreeMap, mem::take, ops::RangeBounds, time::Duration, time::Instant};
 
-// Programs for Little Raft 0.2 look for it here.
-pub use crate::message::ReplicaID;
+/// Identifies a replica in its cluster.
+pub type ReplicaID = usize;
+
+/// We apply transitions in slices of this fraction of the heartbeat timeout, and attend to the
+/// network in between. So a long backlog delays a heartbeat by a quarter of its timeout at most.
+const SLICES_PER_HEARTBEAT: u32 = 4;
 
 /// Runs one replica, which keeps your state machine the same as those of the other replicas.
 ///
@@ -29,8 +37,8 @@ pub use crate::message::ReplicaID;
 ///         .with_storage(storage)
 ///         .with_snapshots(10_000);
 ///
-/// let (messages_have_come, recv_msg) = crossbeam_channel::bounded(1);
-/// let (transitions_wait, recv_transition) = crossbeam_channel::bounded(1);
+/// let (notify_messages, recv_msg) = crossbeam_channel::bounded(1);
+/// let (notify_transitions, recv_transition) = crossbeam_channel::bounded(1);
 /// thread::spawn(move || {
 ///     // Without its replica, this process should not go on.
 ///     if let Err(error) = replica.start(recv_msg, recv_transition) {
@@ -55,6 +63,11 @@ pub struct Replica<S, T: StateMachineTransition, C, D = Vec<u8>> {
     since_snapshot: usize,
     /// How many transitions of the next entry have been applied already.
     applied_in_entry: usize,
+    /// Rings when the current slice is over, which is far cheaper to check after each transition
+    /// than the clock. `timer` follows the wall clock, so we only ever ask it for one alarm, and
+    /// decide by the monotonic clock when to ask again. A repeating alarm would fall silent when the
+    /// wall clock is set back, and make up for a whole year of ticks when it is set a year ahead.
+    alarm: Receiver<()>,
 }
 
 impl<S: StateMachine<T, D>, T: StateMachineTransition, C: Cluster<T, D>, D: Clone>
@@ -68,15 +81,15 @@ impl<S: StateMachine<T, D>, T: StateMachineTransition, C: Cluster<T, D>, D: Clon
     /// * `noop_transition` is applied whenever a leader is elected. It must not change anything.
     /// * `heartbeat_timeout` is the time between two heartbeats of the leader. It must be longer
     ///   than a message takes.
-    /// * The last argument is the range of the election timeout: the least and the greatest time
+    /// * The last argument is the range of the election timeout: the shortest and the longest time
     ///   without a leader before a replica campaigns. Several heartbeat timeouts are a good choice.
     pub fn new(
         id: ReplicaID, peer_ids: Vec<ReplicaID>, cluster: Arc<Mutex<C>>,
         state_machine: Arc<Mutex<S>>, noop_transition: T, heartbeat_timeout: Duration,
-        (least, greatest): (Duration, Duration),
+        (shortest, longest): (Duration, Duration),
     ) -> Self {
         let voters = peer_ids.into_iter().chain([id]).collect();
-        let range = least..=greatest;
+        let range = shortest..=longest;
         Replica {
             raft: Raft::new(id, voters, noop_transition, heartbeat_timeout, range, rand::random()),
             cluster,
@@ -88,6 +101,7 @@ impl<S: StateMachine<T, D>, T: StateMachineTransition, C: Cluster<T, D>, D: Clon
             reads: BTreeMap::new(),
             since_snapshot: 0,
             applied_in_entry: 0,
+            alarm: never(),
         }
     }
 
@@ -128,57 +142,65 @@ impl<S: StateMachine<T, D>, T: StateMachineTransition, C: Cluster<T, D>, D: Clon
     /// enough for any number of them, so use channels of capacity one and `try_send`.
     ///
     /// # Errors
-    /// * The timeouts make no sense.
+    /// The replica stops, logs the error and returns it in these cases:
+    ///
+    /// * The storage fails.
     /// * What the storage returned is inconsistent, or older than the state machine.
     /// * A thread panicked while it held the mutex of the cluster or the state machine.
-    /// * Any error of the storage.
-    pub fn start(
-        &mut self, mut recv_msg: Receiver<()>, mut recv_transition: Receiver<()>,
-    ) -> io::Result<()> {
-        self.load()?;
-        // The timeout of the loop below serves Raft's deadlines. Ticks wake it to ask `halt`, and
-        // tell `apply` when to pause, so that it need not read the clock for each entry.
-        let heartbeat = self.raft.heartbeat_timeout;
-        let (send_tick, mut tick) = bounded(1);
+    /// * The timeouts make no sense.
+    pub fn start(&mut self, recv_msg: Receiver<()>, recv_transition: Receiver<()>) -> Result<()> {
+        let result = self.load().and_then(|()| self.run(recv_msg, recv_transition));
+        result.inspect_err(|error| log::error!("replica {} stopped: {error}", self.raft.id))
+    }
+
+    /// Waits for work, takes in all that has arrived, persists once, applies, and repeats.
+    fn run(&mut self, mut messages: Receiver<()>, mut transitions: Receiver<()>) -> Result<()> {
+        let slice = self.raft.heartbeat_timeout / SLICES_PER_HEARTBEAT;
+        let delay = chrono::Duration::from_std(slice).map_err(Error::other)?;
         let timer = timer::Timer::new();
-        let interval = chrono::Duration::from_std(heartbeat / 4).map_err(io::Error::other)?;
-        let _ticking = timer.schedule_repeating(interval, move || _ = send_tick.try_send(()));
+        let mut slice_ends_at = Duration::ZERO;
         while !lock(&self.cluster)?.halt() {
             let mut select = Select::new();
-            for channel in [&recv_msg, &recv_transition, &tick] {
-                select.recv(channel);
-            }
-            let timeout = self.raft.deadline().saturating_sub(self.began.elapsed());
-            let _ = select.ready_timeout(timeout.min(heartbeat));
-            let woken_at = Instant::now();
+            select.recv(&messages);
+            select.recv(&transitions);
+            let _ = select.ready_deadline(self.began + self.raft.deadline().min(slice_ends_at));
+            let woken_at = self.began.elapsed();
             let earlier_leader = self.raft.leader;
-            if take_notifications(&mut recv_msg) {
-                // The `Arc` is cloned so that the guard does not borrow `self`.
-                self.receive(&mut *lock(&self.cluster.clone())?);
+            if take_notifications(&mut messages) {
+                // We clone the `Arc` so that the guard does not borrow `self`.
+                self.receive(&mut *lock(&self.cluster.clone())?, woken_at);
             }
-            if take_notifications(&mut recv_transition) {
+            if take_notifications(&mut transitions) {
                 self.propose(&mut *lock(&self.state_machine.clone())?);
             }
-            self.handle_ready()?;
+            self.send_and_persist()?;
             if self.raft.leader != earlier_leader {
                 lock(&self.cluster)?.register_leader(self.raft.leader);
             }
-            self.update_state_machine(&mut *lock(&self.state_machine.clone())?, &mut tick);
+            if self.began.elapsed() >= slice_ends_at {
+                slice_ends_at = self.began.elapsed() + slice;
+                let (ring, alarm) = bounded(1);
+                timer.schedule_with_delay(delay, move || _ = ring.try_send(())).ignore();
+                self.alarm = alarm;
+            }
+            self.update_state_machine(&mut *lock(&self.state_machine.clone())?);
             lock(&self.cluster)?.register_status(self.raft.status());
-            if woken_at.elapsed() > heartbeat {
-                log::warn!("a slow method or mutex delayed heartbeats by {:?}", woken_at.elapsed());
+            let took = self.began.elapsed() - woken_at;
+            if took > self.raft.heartbeat_timeout {
+                log::warn!("a slow method or mutex delayed heartbeats by {took:?}");
             }
         }
         Ok(())
     }
 
     /// Checks the settings, and continues from what the storage and the state machine hold.
-    fn load(&mut self) -> io::Result<()> {
+    fn load(&mut self) -> Result<()> {
         let Raft { heartbeat_timeout: heartbeat, election_timeout: election, .. } = &self.raft;
         if heartbeat.is_zero() || heartbeat >= election.start() || election.is_empty() {
-            return Err(io::Error::other("the timeouts must be: 0 < heartbeat < election"));
+            return Err(Error::other("the timeouts must be: 0 < heartbeat < election"));
         } else if self.raft.now > Duration::ZERO {
-            return Err(io::Error::other("a replica can be started only once"));
+            // The clock of the protocol stands at zero until the line below starts it.
+            return Err(Error::other("a replica can be started only once"));
         }
         self.raft.now = self.began.elapsed();
         let stored = self.storage.as_mut().map_or(Ok(None), |storage| storage.load())?;
@@ -196,12 +218,12 @@ impl<S: StateMachine<T, D>, T: StateMachineTransition, C: Cluster<T, D>, D: Clon
     }
 
     /// Takes in messages, hints and requests.
-    fn receive(&mut self, cluster: &mut C) {
+    fn receive(&mut self, cluster: &mut C, now: Duration) {
         for message in cluster.receive_messages() {
-            self.raft.step(self.began.elapsed(), message);
+            self.raft.step(now, message);
         }
         for hint in cluster.get_pending_hints() {
-            self.raft.hint(self.began.elapsed(), hint);
+            self.raft.hint(now, hint);
         }
         for request in cluster.get_pending_requests() {
             cluster.register_request_result(self.raft.request(request));
@@ -226,29 +248,30 @@ impl<S: StateMachine<T, D>, T: StateMachineTransition, C: Cluster<T, D>, D: Clon
     }
 
     /// Does what the protocol asks for: sends, persists, and sends what had to wait for that.
-    fn handle_ready(&mut self) -> io::Result<()> {
-        let ready = self.raft.ready(self.began.elapsed());
-        for message in ready.before_persist {
+    fn send_and_persist(&mut self) -> Result<()> {
+        // We read the clock again, because only a message that is newer than a read confirms it.
+        self.raft.tick(self.began.elapsed());
+        for message in self.raft.before_persist.drain(..) {
             lock(&self.cluster)?.send_message(message.to_id, message);
         }
-        if let Some((storage, update)) = self.storage.as_mut().zip(ready.update) {
+        if let Some((storage, update)) = self.storage.as_mut().zip(self.raft.take_update()) {
             storage.persist(update)?;
         }
-        self.raft.persisted();
-        for message in ready.after_persist {
+        for message in self.raft.after_persist.drain(..) {
             lock(&self.cluster)?.send_message(message.to_id, message);
         }
+        self.raft.persisted(self.raft.log.last().index);
         Ok(())
     }
 
     /// Brings the state machine up to date, answers its reads, and takes its snapshots.
-    fn update_state_machine(&mut self, state_machine: &mut S, tick: &mut Receiver<()>) {
+    fn update_state_machine(&mut self, state_machine: &mut S) {
         if let Some(snapshot) = self.raft.take_restore() {
             self.applied_in_entry = 0;
             self.abandon(..=snapshot.last(), Abandoned(OutcomeUnknown), state_machine);
             state_machine.set_snapshot(snapshot);
         }
-        self.apply(state_machine, tick);
+        self.apply(state_machine);
         if self.raft.next_to_apply().is_none() && matches!(self.raft.role, Role::Candidate { .. }) {
             // Only a leader can decide what becomes of the other proposals, and there is none.
             self.abandon(.., Abandoned(OutcomeUnknown), state_machine);
@@ -266,17 +289,16 @@ impl<S: StateMachine<T, D>, T: StateMachineTransition, C: Cluster<T, D>, D: Clon
         }
     }
 
-    /// Applies committed entries, but pauses at the next tick, even in the middle of an entry. So
-    /// heartbeats can leave.
-    fn apply(&mut self, state_machine: &mut S, tick: &mut Receiver<()>) {
-        take_notifications(tick);
+    /// Applies committed entries, but pauses when the slice is over, even in the middle of an
+    /// entry, so that heartbeats leave on time.
+    fn apply(&mut self, state_machine: &mut S) {
         while let Some(entry) = self.raft.next_to_apply() {
             for transition in &entry.transitions[self.applied_in_entry..] {
-                if !tick.is_empty() {
+                if !self.alarm.is_empty() {
                     return;
                 }
                 state_machine.register_transition_state(transition.get_id(), Committed);
-                state_machine.apply_transition(transition.clone());
+                state_machine.apply_borrowed(transition);
                 state_machine.register_transition_state(transition.get_id(), Applied);
                 self.applied_in_entry += 1;
             }
@@ -314,16 +336,16 @@ impl<S: StateMachine<T, D>, T: StateMachineTransition, C: Cluster<T, D>, D: Clon
 fn take_notifications(channel: &mut Receiver<()>) -> bool {
     let first = channel.try_recv();
     if first == Err(TryRecvError::Disconnected) {
-        // A closed channel always has news, so the loop would never rest.
+        // A disconnected channel is always ready, which would make the loop spin.
         *channel = never();
     }
-    // Only those that wait now: a thread that sends all the time must not keep this one here.
+    // We only take those that are there now, or a busy sender could keep us here forever.
     channel.try_iter().take(channel.len()).for_each(drop);
     first.is_ok()
 }
 
 /// Locks a mutex of the user. If a thread has panicked while it held the mutex, what it protects
 /// may be incomplete.
-fn lock<M>(mutex: &Mutex<M>) -> io::Result<MutexGuard<'_, M>> {
-    mutex.lock().map_err(|_| io::Error::other("a thread panicked while it held a replica's mutex"))
+fn lock<M>(mutex: &Mutex<M>) -> Result<MutexGuard<'_, M>> {
+    mutex.lock().map_err(|_| Error::other("a thread panicked while it held a replica's mutex"))
 }

@@ -1,20 +1,30 @@
 //! How a leader replicates its log (§5.3), what it may commit (§5.4), and how it knows that it
 //! still leads.
 
-use crate::{Log, Progress, Raft, ReadIndex, ReadState, Role, message::*};
+use crate::raft::{Log, Raft, ReadIndex};
+use crate::{Body, Entry, Index, LogId, Membership, Message, Progress};
+use crate::{ReadState, ReplicaID, Role, Snapshot};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 /// How long a new commit index waits for new entries to carry it, before a heartbeat does. So a
 /// busy leader sends no more messages for it, and the followers of a quiet one apply at once.
 const COMMIT_DELAY: Duration = Duration::from_millis(1);
 
+/// A leader steps down after this many election timeouts without hearing from a quorum. One would do
+/// for a partition, but followers whose disks are busy can take longer than that to respond.
+const CHECK_QUORUM_TIMEOUTS: u32 = 3;
+
+/// A snapshot counts as lost after this many heartbeat timeouts. It may be large, so we would rather
+/// wait too long than send it twice. A [`Hint`](crate::Hint) ends the wait sooner.
+const SNAPSHOT_HEARTBEATS: u32 = 100;
+
 impl<T: Clone, D: Clone> Raft<T, D> {
     /// Begins to lead, with an entry that says so.
     pub(crate) fn become_leader(&mut self) {
         log::info!("replica {} leads term {}", self.id, self.term);
         self.leader = Some(self.id);
-        self.role = Role::Leader { peers: BTreeMap::new(), transferee: None };
-        self.term_start = self.log.last().index + 1;
+        let since = self.log.last().index + 1;
+        self.role = Role::Leader { since, peers: BTreeMap::new(), transferee: None };
         // Only an entry of its own term lets a leader commit what earlier leaders left (§5.4.2). It
         // repeats the membership, because replicas that join later do not know the first one.
         self.append_membership(Membership::clone(self.log.membership()), self.noop.clone());
@@ -36,7 +46,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
 
     /// Begins a linearizable read, which writes nothing to the log (ReadIndex, thesis §6.4). Only
     /// messages with a later time can confirm it, so read the clock again before you call
-    /// [`ready`](Self::ready).
+    /// [`tick`](Self::tick).
     pub fn read_index(&mut self) -> ReadIndex {
         // The read waits for responses to messages that are sent from now on. So send some.
         self.heartbeat_at = self.now;
@@ -45,9 +55,9 @@ impl<T: Clone, D: Clone> Raft<T, D> {
 
     /// Whether a read can be answered from the state machine now. `None` if it has to wait.
     pub fn read_state(&self, read: ReadIndex) -> Option<ReadState> {
-        let Role::Leader { .. } = self.role else { return Some(ReadState::Abandoned) };
+        let Role::Leader { since, .. } = self.role else { return Some(ReadState::Abandoned) };
         // Until its first entry is committed, a leader does not know what else is committed.
-        let is_current = self.applied >= read.commit.max(self.term_start);
+        let is_current = self.applied >= read.commit.max(since);
         // Not `<=`: a message of the same time may have left before the read was asked for.
         let is_confirmed = read.asked_at < self.quorum(self.now, |peer| peer.acked_at);
         (is_current && is_confirmed).then_some(ReadState::Ready)
@@ -61,16 +71,15 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     }
 
     /// What a leader does at the end of each iteration.
-    pub(crate) fn lead(&mut self) {
+    pub fn lead(&mut self) {
         let Role::Leader { transferee, .. } = &mut self.role else { return };
         transferee.take_if(|_| self.now >= self.transfer_until);
         if self.now < self.deadline() {
             return self.send_appends(false);
         }
-        // A quorum that is silent may have elected another leader (check-quorum, thesis §6.2). Busy
-        // disks make responses late, so this waits for three election timeouts.
+        // A quorum that is silent may have elected another leader (check-quorum, thesis §6.2).
         let silence = self.now - self.quorum(self.now, |peer| peer.active_at);
-        if silence / 3 > *self.election_timeout.end() {
+        if silence / CHECK_QUORUM_TIMEOUTS > *self.election_timeout.end() {
             log::warn!("replica {} steps down: no quorum responds", self.id);
             return self.follow(None);
         }
@@ -84,9 +93,10 @@ impl<T: Clone, D: Clone> Raft<T, D> {
 
     /// Commits what is durable on a quorum (§5.3), if this replica leads.
     pub(crate) fn advance_commit(&mut self) {
+        let Role::Leader { since, .. } = self.role else { return };
         let index = self.quorum(self.log.durable, |peer| peer.matched);
         // Entries of earlier terms are committed together with one of this term (§5.4.2).
-        if index > self.commit && index >= self.term_start {
+        if index > self.commit && index >= since {
             self.commit = index;
             self.announce_commit_at = self.now + COMMIT_DELAY;
         }
@@ -99,7 +109,8 @@ impl<T: Clone, D: Clone> Raft<T, D> {
             // If `prev` is compacted, use the base. A peer that lacks it rejects the message, and
             // gets a snapshot.
             let prev = self.log.id(peer.next - 1).unwrap_or(self.log.base);
-            // Until a peer first responds, `matched` is 0, so the whole log counts as in flight.
+            // Until a peer first responds, `matched` is 0, and its whole log seems to be in flight.
+            // So if the log is long, we only probe with heartbeats until we know where the peer is.
             let in_flight = prev.index - peer.matched;
             let is_paused = in_flight >= self.max_inflight || peer.snapshot_sent_at.is_some();
             let max_batch = if is_paused { 0 } else { self.max_batch };
@@ -115,10 +126,8 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     }
 
     /// Takes over the leader's entries if this log has the one before them.
-    pub(crate) fn on_append(
-        &mut self, from: ReplicaID, prev: LogId, entries: Vec<Entry<T>>, commit: Index,
-        sent_at: Duration,
-    ) {
+    pub(crate) fn on_append(&mut self, from: ReplicaID, body: Body<T, D>) {
+        let Body::Append { prev, entries, commit, sent_at } = body else { return };
         // Compacted entries are committed, so the leader has the same ones.
         if !self.log.contains_or_compacted(prev) {
             let last = self.log.last();
@@ -141,30 +150,20 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         }
         // What comes after `last` may differ from the leader's log.
         self.commit = self.commit.max(commit.min(last.index));
-        // A heartbeat (`last == prev`) is answered before the fsync, so that a busy disk does not
-        // silence this follower. The response acknowledges only what is durable already. If that
-        // ends with an entry of this term, it came from this leader, so the logs match up to there.
-        let durable = LogId { term: self.term, index: self.log.durable };
-        if last == prev && self.log.contains(durable) {
-            let commit = self.commit.min(durable.index);
-            let body = Body::AppendResponse { success: true, last: durable, commit, sent_at };
-            let message = Message { from_id: self.id, to_id: from, term: self.term, body };
-            return self.before_persist.push(message);
-        }
         self.send(from, Body::AppendResponse { success: true, last, commit: self.commit, sent_at });
     }
 
     /// Takes note of how far a peer is. If it lacks compacted entries, sends it a snapshot (§7).
-    pub(crate) fn on_append_response(
-        &mut self, from: ReplicaID, success: bool, last: LogId, commit: Index, sent_at: Duration,
-    ) {
-        let Role::Leader { peers, transferee } = &mut self.role else { return };
-        let Some(peer) = peers.get_mut(&from) else { return };
+    pub(crate) fn on_append_response(&mut self, from: ReplicaID, body: Body<T, D>) {
+        let Body::AppendResponse { success, last, commit, sent_at } = body else { return };
+        let Role::Leader { peers, transferee, .. } = &mut self.role else { return };
+        // A response to a message from the future can only be corrupt.
+        let Some(peer) = peers.get_mut(&from).filter(|_| sent_at <= self.now) else { return };
         peer.acked_at = peer.acked_at.max(sent_at);
         peer.active_at = self.now;
         if !success {
             // A peer rejects heartbeats until its snapshot arrives, which a copy would only delay.
-            let timeout = self.heartbeat_timeout.saturating_mul(100);
+            let timeout = self.heartbeat_timeout.saturating_mul(SNAPSHOT_HEARTBEATS);
             let is_in_flight = peer.snapshot_sent_at.is_some_and(|at| self.now - at < timeout);
             if is_in_flight || sent_at <= peer.updated_at {
                 return;
@@ -198,7 +197,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     /// Replaces the log by a snapshot, unless the log has all that is in it (§7).
     pub(crate) fn install(&mut self, snapshot: Snapshot<D>, membership: Arc<Membership>) {
         let last = snapshot.last();
-        // No log is so long that its index comes near the greatest number, which would overflow.
+        // Reject absurd indices, so that later arithmetic cannot overflow.
         let is_possible = last.term <= self.term && last.index < Index::MAX / 2;
         if is_possible && last.index > self.commit && !self.log.contains(last) {
             self.commit = last.index;

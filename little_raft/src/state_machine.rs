@@ -1,12 +1,12 @@
 //! The user's side of replication: transitions, and the state machine that they change.
 
-// Programs for Little Raft 0.2 look for it here.
-pub use crate::message::Snapshot;
+use crate::LogId;
 
 /// A change of the state machine. Users propose it; every replica applies it, all in the same
 /// order.
 ///
-/// Each replica clones a transition before it applies it, so put large values behind an `Arc`.
+/// Each replica clones a transition to apply it, unless you override
+/// [`StateMachine::apply_borrowed`].
 pub trait StateMachineTransition: Clone + std::fmt::Debug {
     /// The type of the ids.
     type TransitionID: Eq;
@@ -32,8 +32,9 @@ pub trait StateMachineTransition: Clone + std::fmt::Debug {
 /// * `Queued`, `Abandoned`: the leader changed meanwhile.
 /// * `Abandoned`: this replica is not the leader.
 ///
-/// Ignore an `Abandoned` that follows `Applied`. That is rare: applying can pause in the middle of
-/// an entry. If a snapshot arrives then, all transitions of that entry are reported as abandoned.
+/// In one rare case, `Abandoned(OutcomeUnknown)` follows `Applied`: the replica paused halfway
+/// through an entry, and then a snapshot replaced that entry. The transition was applied, so trust
+/// the first report.
 ///
 /// A replica that has stopped reports nothing more. The outcome of queued transitions is unknown.
 ///
@@ -74,6 +75,25 @@ pub enum ReadState {
     Abandoned,
 }
 
+/// The state of a state machine after all entries up to `last_included_index`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+pub struct Snapshot<D> {
+    /// The index of the last entry in the snapshot. Programs for Little Raft 0.2 use this name.
+    pub last_included_index: usize,
+    /// The term of that entry.
+    pub last_included_term: usize,
+    /// The state itself, or a handle to it. It is cloned for each replica that needs it.
+    pub data: D,
+}
+
+impl<D> Snapshot<D> {
+    /// The last entry in the snapshot.
+    pub fn last(&self) -> LogId {
+        LogId { term: self.last_included_term, index: self.last_included_index }
+    }
+}
+
 /// What is replicated. It must be deterministic: the same transitions in the same order lead to the
 /// same state on every replica. So it must not use clocks, random numbers or any other input.
 ///
@@ -92,8 +112,17 @@ pub trait StateMachine<T: StateMachineTransition, D: Clone = Vec<u8>> {
     /// no-op, which arrives here as well.
     fn apply_transition(&mut self, transition: T);
 
+    /// Like [`apply_transition`](Self::apply_transition), but the transition stays in the log. This
+    /// is what the replica calls, so override it if your transitions are expensive to clone.
+    fn apply_borrowed(&mut self, transition: &T) {
+        self.apply_transition(transition.clone());
+    }
+
     /// The transitions to propose; each is returned once. Called after a notification on the
     /// channel `recv_transition` of [`Replica::start`](crate::Replica::start).
+    ///
+    /// Up to 4,096 of them become one log entry, which always travels in one message. So if your
+    /// transitions are large, return a few megabytes at a time and send another notification.
     fn get_pending_transitions(&mut self) -> Vec<T>;
 
     /// For a state machine that keeps its state on disk: the index of the last entry that is
@@ -107,9 +136,9 @@ pub trait StateMachine<T: StateMachineTransition, D: Clone = Vec<u8>> {
     /// keeps its state on disk persists the index together with the state, in one atomic write.
     fn register_applied_index(&mut self, _last_index: usize, _last_term: usize) {}
 
-    /// The state to begin with, if there is one. Called at the first start of a replica of a new
-    /// cluster. The snapshot is then passed to [`set_snapshot`](Self::set_snapshot). All replicas
-    /// must return the same.
+    /// The initial state of a new cluster, if it should not start out empty. Called only at the
+    /// very first start, and all replicas must return the same state. The replica chooses a term
+    /// and an index for it, and hands it back through [`set_snapshot`](Self::set_snapshot).
     fn get_snapshot(&mut self) -> Option<Snapshot<D>> {
         None
     }

@@ -3,16 +3,17 @@
 mod common;
 
 use common::{NOOP, Write};
-use little_raft::Log;
-use little_raft::{Body, Entry, Index, LogId, LogUpdate, Membership, Message, Raft, Snapshot};
-use little_raft_sim::append;
+use little_raft::raft::Log;
+use little_raft::{Body, Entry, Index, LogId, LogUpdate, Membership, Message, Snapshot};
+use little_raft_protocol::Protocol;
+use little_raft_protocol::append;
 use proptest::collection::{btree_set, vec};
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-type Replica = Raft<Write, ()>;
+type Replica = Protocol<Write, ()>;
 
 fn entry(term: usize, numbers: &[usize], learner: Option<usize>) -> Entry<Write> {
     let transitions = Arc::new(numbers.iter().copied().map(Write).collect());
@@ -141,7 +142,7 @@ struct Driver {
 
 fn new_raft() -> Replica {
     let ms = Duration::from_millis;
-    Raft::new(3, [1, 2, 3].into(), Write(NOOP), ms(50), ms(200)..=ms(400), 1)
+    Protocol::new(3, [1, 2, 3].into(), Write(NOOP), ms(50), ms(200)..=ms(400), 1)
 }
 
 impl Driver {

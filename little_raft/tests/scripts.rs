@@ -16,7 +16,8 @@
 
 mod runner;
 
-use little_raft::{Body, Message, Raft, ReadState, Role, Snapshot};
+use little_raft::{Body, Message, ReadState, Role, Snapshot};
+use little_raft_protocol::Protocol;
 use runner::Cluster;
 use std::{collections::BTreeSet, env, fs, panic::*, path::Path, sync::Arc, time::Duration};
 
@@ -95,7 +96,7 @@ fn scripts() {
 /// Replica 1 of three. In a script, each command ends an iteration. Here the test says when an
 /// iteration ends.
 struct Iterations {
-    raft: Raft<&'static str>,
+    raft: Protocol<&'static str>,
     now: Duration,
 }
 
@@ -104,7 +105,7 @@ impl Iterations {
     fn candidate() -> Iterations {
         let voters = BTreeSet::from([1, 2, 3]);
         let election = Duration::from_millis(100)..=Duration::from_millis(200);
-        let raft = Raft::new(1, voters, "noop", Duration::from_millis(10), election, 7);
+        let raft = Protocol::new(1, voters, "noop", Duration::from_millis(10), election, 7);
         let mut iterations = Iterations { raft, now: Duration::from_millis(500) };
         iterations.end();
         iterations.receive(0, Body::Vote { pre_vote: true });

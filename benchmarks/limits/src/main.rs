@@ -1,9 +1,9 @@
 //! Three nodes as processes, with the default limits. See `../README.md`.
 
-#[path = "../../../little_raft_node/docs/on-disk/with_redb.rs"]
+#[path = "../../../crates/little_raft_node/docs/on-disk/with_redb.rs"]
 mod with_redb;
 
-use little_raft_node::simulation::{Command, SessionCall, arguments};
+use little_raft_logic::simulation::{Command, SessionCall, arguments};
 use little_raft_node::{Client, Connect, Consistency, replicated, serve_with};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;

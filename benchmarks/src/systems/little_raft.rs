@@ -9,10 +9,8 @@ use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
 
-use little_raft::{
-    Cluster, Message, Raft, Replica, Snapshot, StateMachine, StateMachineTransition,
-    TransitionState,
-};
+use little_raft::{Cluster, Message, Replica, Snapshot, StateMachine, StateMachineTransition, TransitionState};
+use little_raft_protocol::{Protocol};
 
 use super::{System, with_command};
 use crate::blocking::{self, Machine, Network, Parts, Transition};
@@ -103,6 +101,10 @@ impl<C: Command> StateMachine<Transition<C>, State> for Machine<C> {
         self.apply(&transition);
     }
 
+    fn apply_borrowed(&mut self, transition: &Transition<C>) {
+        self.apply(transition);
+    }
+
     fn get_pending_transitions(&mut self) -> Vec<Transition<C>> {
         self.take_pending()
     }
@@ -137,7 +139,7 @@ impl<C: Command> Cluster<Transition<C>, State> for Network<Message<Transition<C>
 
 /// The sans-I/O protocol of one replica. A snapshot is a copy of the state machine, which is small.
 struct Pure<C> {
-    raft: Raft<Transition<C>, State>,
+    raft: Protocol<Transition<C>, State>,
     now: Duration,
     has_input: bool,
     snapshot_delta: usize,
@@ -151,7 +153,7 @@ impl<C: Command> Pure<C> {
         let voters = (0..node::REPLICAS).collect();
         let noop = Transition::noop();
         Self {
-            raft: Raft::new(id, voters, noop, HEARTBEAT_TIMEOUT, least..=greatest, id as u64),
+            raft: Protocol::new(id, voters, noop, HEARTBEAT_TIMEOUT, least..=greatest, id as u64),
             now: Duration::ZERO,
             has_input: false,
             snapshot_delta,

@@ -4,8 +4,8 @@ mod version_1;
 
 use bookings::{Booking, Bookings, Event, Refusal, Seat};
 use chrono::{DateTime, TimeDelta, Utc};
+use little_raft_check::Check;
 use little_raft_node::{at, run_timers};
-use little_raft_sim::Check;
 use rust_decimal::dec;
 use uuid::Uuid;
 

@@ -8,7 +8,6 @@ mod version_1;
 use bookings::{Booking, Confirmation, Event};
 use chrono::{TimeDelta, Utc};
 use little_raft_node::serve_while;
-use little_raft_sim::free_address;
 use rust_decimal::dec;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,6 +21,7 @@ use std::sync::mpsc::{self, Receiver};
 use std::thread;
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
+use test_support::free_address;
 use tokio::runtime::Runtime;
 use uuid::Uuid;
 

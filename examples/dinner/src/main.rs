@@ -5,7 +5,6 @@
 
 use clap::Parser;
 use little_raft_node::{CallError, Node, replicated};
-use little_raft_sim::free_address;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -13,6 +12,7 @@ use std::io::{self, Write, stdin, stdout};
 use std::path::{Path, PathBuf};
 use std::task::Poll;
 use std::thread;
+use test_support::free_address;
 
 /// What the guests have said, in the order in which all of them hear it.
 #[derive(Clone, Default, Serialize, Deserialize)]

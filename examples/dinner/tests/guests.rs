@@ -1,9 +1,9 @@
 //! The program, with all guests in one process, and with a process for each.
 
-use little_raft_sim::free_address;
 use std::io::{BufRead, BufReader, Lines, Write};
 use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
+use test_support::free_address;
 
 fn program() -> Command {
     Command::new(env!("CARGO_BIN_EXE_dinner"))

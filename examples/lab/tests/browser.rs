@@ -99,8 +99,7 @@ fn serve(listener: &TcpListener, reports: &Sender<Value>) {
 #[test]
 fn in_a_browser() {
     let Some(program) = find_chromium() else {
-        println!("skipped: there is no Chromium on the PATH");
-        return;
+        return test_support::skip("there is no Chromium on the PATH");
     };
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port is free");
     let address = listener.local_addr().expect("it has an address");

@@ -203,6 +203,7 @@ pub(crate) fn describe_packet(message: &Message) -> u64 {
         }
         Body::TimeoutNow => hash("timeout now"),
         Body::NewerTerm => hash("newer term"),
+        body => unreachable!("the fingerprint must cover {body:?}"),
     };
     hash((message.term, body))
 }
@@ -243,7 +244,7 @@ impl Edges {
 
 /// Everything that a crash destroys. Names all fields, so that a new one is not forgotten.
 fn describe_running(running: &Running, edges: &mut Edges) -> u64 {
-    let little_raft::Raft {
+    let little_raft::raft::Raft {
         // These never change.
         id: _,
         noop: _,
@@ -255,7 +256,6 @@ fn describe_running(running: &Running, edges: &mut Edges) -> u64 {
         random: _,
         // After an iteration, the first is the current vote, and the others are empty.
         prev_hard_state: _,
-        persisting: _,
         before_persist: _,
         after_persist: _,
         // This only brings a heartbeat forward, and the checker decides when that comes.
@@ -273,10 +273,10 @@ fn describe_running(running: &Running, edges: &mut Edges) -> u64 {
         new_snapshot,
         commit,
         applied,
-        term_start,
-    } = &running.raft;
+    } = &*running.raft;
     edges.add("vote", *voted_for);
     edges.add("leader", *leader);
+    let mut term_start = None;
     let role = match role {
         Role::Follower => "follower",
         Role::Candidate { pre_vote, votes } => {
@@ -285,13 +285,15 @@ fn describe_running(running: &Running, edges: &mut Edges) -> u64 {
             }
             if *pre_vote { "pre-candidate" } else { "candidate" }
         }
-        Role::Leader { peers, transferee } => {
+        Role::Leader { peers, transferee, since, .. } => {
+            term_start = Some(since);
             edges.add("transferee", *transferee);
             for (id, peer) in peers {
                 edges.add(describe_peer(peer, *now), Some(*id));
             }
             "leader"
         }
+        role => unreachable!("the fingerprint must cover {role:?}"),
     };
     let deadlines = [election_at, lease_until, heartbeat_at, transfer_until];
     let timers = deadlines.map(|deadline| heartbeats_until(*deadline, *now));
@@ -311,7 +313,7 @@ fn describe_log(log: &Log) -> u64 {
 }
 
 fn describe_peer(peer: &Progress, now: Duration) -> impl Hash {
-    let Progress { matched, next, acked_at, active_at, updated_at: _, snapshot_sent_at } = *peer;
+    let Progress { matched, next, acked_at, active_at, snapshot_sent_at, .. } = *peer;
     // After many heartbeats, a snapshot is sent again.
     let waited = snapshot_sent_at.map(|at| (now - at).as_nanos() / HEARTBEAT.as_nanos());
     // Zero stands for no response yet. Its age would be that of the clock, which decides nothing.

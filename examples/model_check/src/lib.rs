@@ -1,4 +1,4 @@
-//! Model checking of [`little_raft::Raft`]: not of a model of it, but of the code itself.
+//! Model checking of [`little_raft_protocol::Protocol`]: not of a model of it, but of the code itself.
 //!
 //! A state consists of the replicas, what they have persisted, and the messages in flight. An
 //! action gives one replica one input, or is a fault. `stateright` visits every state that any

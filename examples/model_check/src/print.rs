@@ -109,6 +109,7 @@ impl Debug for Packet {
             }
             Body::TimeoutNow => write!(f, "start an election now"),
             Body::NewerTerm => write!(f, "your term is over"),
+            body => write!(f, "{body:?}"),
         }
     }
 }
@@ -129,6 +130,7 @@ impl Debug for Replica {
                 Role::Candidate { pre_vote: false, votes } => write!(f, "has votes of {votes:?}")?,
                 Role::Leader { transferee: None, .. } => write!(f, "leads")?,
                 Role::Leader { transferee: Some(to), .. } => write!(f, "leads, transfers to {to}")?,
+                role => write!(f, "{role:?}")?,
             },
         }
         write!(f, ", term {}", self.disk.term)?;

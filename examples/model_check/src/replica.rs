@@ -1,9 +1,9 @@
-//! One replica: a real [`little_raft::Raft`], its disk and its state machine.
+//! One replica: a real [`little_raft_protocol::Protocol`], its disk and its state machine.
 
 use crate::bounds::Bounds;
 use crate::fingerprint::{Edge, describe_packet, describe_replica};
 use little_raft::{LogId, ReplicaID, Request, Role, Snapshot};
-use little_raft_sim::append_to;
+use little_raft_protocol::append_to;
 use little_raft_sim::invariants::Monitor;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -32,8 +32,8 @@ pub enum Transition {
 pub type Entry = little_raft::Entry<Transition>;
 /// The state of the state machine: all entries that it has applied.
 pub(crate) type Applied = Vec<Entry>;
-pub(crate) type Raft = little_raft::Raft<Transition, Applied>;
-pub(crate) type Log = little_raft::Log<Transition, Applied>;
+pub(crate) type Raft = little_raft_protocol::Protocol<Transition, Applied>;
+pub(crate) type Log = little_raft::raft::Log<Transition, Applied>;
 pub(crate) type LogUpdate = little_raft::LogUpdate<Transition, Applied>;
 pub(crate) type Message = little_raft::Message<Transition, Applied>;
 
@@ -180,10 +180,9 @@ impl Replica {
         let voters = BTreeSet::new();
         let mut raft =
             Raft::new(self.id, voters, Transition::Noop, HEARTBEAT, ELECTION..=ELECTION, 0);
-        raft.max_batch = bounds.limit;
-        raft.max_inflight = bounds.limit;
+        raft.set_limits(bounds.limit, bounds.limit);
         // The first election would come at once.
-        raft.election_at = ELECTION;
+        raft.campaign_at(ELECTION);
         raft.load(Some(self.disk.clone()), 0)
             .expect("a replica must start with what it has persisted");
         history.invariants.starts(&raft);

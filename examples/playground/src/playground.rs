@@ -10,7 +10,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-type Transition = little_raft_cluster::Command<Write>;
+type Transition = little_raft_cluster::Command<Write, Option<String>>;
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
 // `help` shows the comments at the commands.
@@ -168,8 +168,7 @@ impl Playground {
 
     /// Returns the value that the key had before.
     fn write(&self, write: Write) -> Result<Option<String>> {
-        let previous = |store: &Plain<Store>| store.previous();
-        Ok(self.cluster.at_leader(|leader| leader.submit_then(write.clone(), previous))?)
+        Ok(self.cluster.submit(write)?)
     }
 
     fn status(&self) -> String {
@@ -177,9 +176,9 @@ impl Playground {
             let replica = self.running(*id)?;
             let status = replica.status()?;
             let role = match status.role {
-                Role::Follower => "follower",
                 Role::Candidate { .. } => "candidate",
                 Role::Leader { .. } => "leader",
+                _ => "follower",
             };
             let summary = replica.read_stale(|store| store.summary());
             let term = status.term;

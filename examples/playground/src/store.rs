@@ -1,18 +1,17 @@
 //! The state that is replicated: a map from keys to values.
 
 use little_raft_cluster::State;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
-#[derive(Clone, Default)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Store {
     values: BTreeMap<String, String>,
-    /// The value that the key of the latest write had before it.
-    previous: Option<String>,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Write {
     Set { key: String, value: String },
     SetAll(Arc<[(String, String)]>),
@@ -22,9 +21,11 @@ pub(crate) enum Write {
 
 impl State for Store {
     type Command = Write;
+    /// The value that the key had before.
+    type Outcome = Option<String>;
 
-    fn apply(&mut self, write: Write) {
-        self.previous = match write {
+    fn apply(&mut self, write: Write) -> Option<String> {
+        match write {
             Write::Set { key, value } => self.values.insert(key, value),
             Write::SetAll(pairs) => {
                 self.values.extend(pairs.iter().cloned());
@@ -35,17 +36,13 @@ impl State for Store {
                 self.values.insert(key, new)
             }
             Write::CompareAndSwap { key, .. } => self.get(&key),
-        };
+        }
     }
 }
 
 impl Store {
     pub(crate) fn get(&self, key: &str) -> Option<String> {
         self.values.get(key).cloned()
-    }
-
-    pub(crate) fn previous(&self) -> Option<String> {
-        self.previous.clone()
     }
 
     /// What the store holds, in short. Different texts mean different data.

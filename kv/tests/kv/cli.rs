@@ -2,11 +2,11 @@
 
 use crate::common::processes::Processes;
 use crate::common::{eventually, send};
-use little_raft_sim::free_address;
 use serde_json::{Value, json};
 use std::io::Write;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
+use test_support::free_address;
 use tokio::net::TcpStream;
 
 /// The result of a run.

@@ -21,7 +21,7 @@ async fn play(address: &str) {
 #[tokio::test]
 async fn the_responses_are_those_of_etcd() {
     if !run_script(&["--help"]).await.is_some_and(|output| output.status.success()) {
-        return eprintln!("skipped: conformance/run.sh cannot install its packages");
+        return test_support::skip("conformance/run.sh cannot install its packages");
     }
     let mut cluster = Processes::start(3, "").await;
     cluster.make_first_lead().await;

@@ -29,7 +29,7 @@ async fn the_page_shows_nodes_and_keys_and_warns() {
     let mut cluster = Cluster::start(3).await;
     cluster.put(0, "/kv/fruit", "<b>apple</b>").await.ok();
     let Some(page) = show(cluster.address(0)).await else {
-        return eprintln!("chromium is not installed, so the page is not tested");
+        return test_support::skip("there is no Chromium on the PATH");
     };
     for text in [
         "leads, 3 of 3 voters run.",

@@ -8,7 +8,6 @@
 use crate::common::processes::Processes;
 use crate::common::proxy::Line;
 use crate::common::{HttpResponse, TIMEOUT, eventually, send, try_send};
-use little_raft_sim::free_address;
 use little_raft_sim::linearizability::{Call, Model, Verdict, check};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -20,6 +19,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
+use test_support::free_address;
 use tokio::time::sleep;
 
 const KEYS: usize = 6;

@@ -88,6 +88,9 @@ fn the_commands_print_what_it_shows() {
     let dir = Path::new(PROGRAM).parent().unwrap().display();
     let path = format!("{dir}:{}", std::env::var("PATH").unwrap());
     let has_etcdctl = Command::new("etcdctl").arg("version").output().is_ok();
+    if !has_etcdctl {
+        test_support::skip("etcdctl is missing, so its commands are not compared");
+    }
     for (command, shown) in commands {
         if command.starts_with("alias") {
             continue;
@@ -106,10 +109,7 @@ fn the_commands_print_what_it_shows() {
             .output()
             .unwrap();
         if output.status.code() == Some(127) {
-            eprintln!(
-                "{command:?} needs a program that is not installed, so the rest is not tried"
-            );
-            break;
+            return test_support::skip(&format!("{command:?} needs a program that is missing"));
         }
         let printed = String::from_utf8(output.stdout).unwrap();
         if !is_replaced {

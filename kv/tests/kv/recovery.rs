@@ -3,9 +3,9 @@
 use crate::cli::{program, run};
 use crate::common::processes::Processes;
 use crate::common::{TIMEOUT, eventually, send, try_send};
-use little_raft_sim::free_address;
 use serde_json::{Value, json};
 use std::process::Stdio;
+use test_support::free_address;
 
 /// A cluster of one node that begins with a backup.
 async fn restored(backup: &str) -> Processes {

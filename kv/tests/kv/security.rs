@@ -9,7 +9,6 @@ use kv::proto::etcdserverpb::{Empty, User, UserRole};
 use kv::proto::kv::node_client::NodeClient;
 use kv::proto::v3electionpb::LeaderRequest;
 use kv::proto::v3electionpb::election_client::ElectionClient;
-use little_raft_sim::free_address;
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, date_time_ymd,
@@ -17,6 +16,7 @@ use rcgen::{
 use serde_json::{Value, json};
 use std::path::Path;
 use tempfile::TempDir;
+use test_support::free_address;
 use tokio::time::timeout;
 use tonic::Code;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};

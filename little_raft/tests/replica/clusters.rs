@@ -11,12 +11,12 @@ use std::time::Instant;
 #[test]
 fn members_change_and_the_leadership_is_transferred() {
     let mut cluster = start_cluster(1, 0);
-    cluster.submit(Write(1)).unwrap();
+    cluster.propose(Write(1)).unwrap();
     cluster.add_member(1).unwrap();
     cluster.add_member(2).unwrap();
     cluster.replica(0).transfer_leadership(2).unwrap();
     assert_eq!(cluster.wait_for_leader(), Ok(2));
-    cluster.submit(Write(2)).unwrap();
+    cluster.propose(Write(2)).unwrap();
     let written = cluster.wait_until_converged(|user| user.written.clone());
     assert_eq!(written.unwrap(), [NOOP, 1, NOOP, 2]);
 }
@@ -57,10 +57,12 @@ fn survive(count: usize, snapshot_delta: usize, seed: u64) {
             for replica in cluster.running() {
                 last += 1;
                 written_before.insert(last, written);
-                replica.enqueue(|user| {
-                    user.pending_reads.push(last);
-                    user.pending.push(Write(last));
-                });
+                replica
+                    .enqueue(|user| {
+                        user.pending_reads.push(last);
+                        user.pending.push(Write(last));
+                    })
+                    .unwrap();
             }
             began.elapsed() > ELECTION.1 * 3 && ready_reads(&cluster) > answered
         });
@@ -70,11 +72,11 @@ fn survive(count: usize, snapshot_delta: usize, seed: u64) {
     // No replica has a transition of its own left when each has given an outcome to a later one.
     for replica in cluster.running() {
         last += 1;
-        let _ = replica.submit(Write(last));
+        let _ = replica.propose(Write(last));
     }
     wait_until("a last write", || {
         last += 1;
-        cluster.submit(Write(last)).is_ok()
+        cluster.propose(Write(last)).is_ok()
     });
     let written = cluster.wait_until_converged(|user| user.written.clone()).unwrap();
     for replica in cluster.running().chain(&stopped) {

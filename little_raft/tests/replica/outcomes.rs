@@ -50,9 +50,9 @@ fn a_partitioned_leader_does_not_know_the_outcome() {
     let cluster = start_cluster(3, 1);
     let old = cluster.wait_for_leader().unwrap();
     cluster.partition([old]);
-    cluster.replica(old).enqueue(|user| user.pending.push(Write(1000)));
+    cluster.replica(old).enqueue(|user| user.pending.push(Write(1000))).unwrap();
     for number in 1..=5 {
-        cluster.submit(Write(number)).unwrap();
+        cluster.propose(Write(number)).unwrap();
     }
     cluster.heal();
     cluster.wait_until_converged(|user| user.written.clone()).unwrap();

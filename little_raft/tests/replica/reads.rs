@@ -8,9 +8,9 @@ fn a_leader_answers_when_its_state_has_everything_from_before() {
     let cluster = start_cluster(3, 0);
     let mut ready = 0;
     for written in 1..=20 {
-        cluster.submit(Write(written)).unwrap();
+        cluster.propose(Write(written)).unwrap();
         let leader = cluster.replica(cluster.wait_for_leader().unwrap());
-        leader.enqueue(|user| user.pending_reads.push(written));
+        leader.enqueue(|user| user.pending_reads.push(written)).unwrap();
         wait_until("an answer", || leader.read_stale(|user| user.answer_to(written).is_some()));
         let answer = leader.read_stale(|user| user.answers.last().cloned()).unwrap();
         if answer.state == Ready {
@@ -37,7 +37,7 @@ fn a_partitioned_leader_answers_no_read() {
     let mut last = 0;
     wait_until("another leader", || {
         last += 1;
-        old.enqueue(|user| user.pending_reads.push(last));
+        old.enqueue(|user| user.pending_reads.push(last)).unwrap();
         cluster.leader().is_some()
     });
     wait_until("all answers", || old.read_stale(|user| user.answers.len() == last));

@@ -20,6 +20,7 @@
 //! members n1 {n1 n2}           n1 is asked to change the members of the cluster
 //! transfer n1 n2               n1 is asked to make n2 the next leader
 //! down n2 n1                   the transport of n2 says that n1 is down
+//! reconnected n2 n1            it says that there is a new connection to n1
 //! streaming n2 n1              it says that a long message between the two makes progress
 //! snapshot n1                  n1 takes a snapshot of its state machine
 //!
@@ -128,6 +129,7 @@ impl Cluster {
                 self.request(id, Request::TransferLeadership(transferee));
             }
             "down" => self.hint(id, Hint::Down(parse_replica(words.get(2)))),
+            "reconnected" => self.hint(id, Hint::Reconnected(parse_replica(words.get(2)))),
             "streaming" => self.hint(id, Hint::Streaming(parse_replica(words.get(2)))),
             "snapshot" => self.take_snapshot(id),
             "slow-fsync" => self.node(id).persists_slowly = true,
@@ -417,8 +419,8 @@ impl Cluster {
             (Role::Leader { .. }, _) => "leads".to_string(),
             (Role::Candidate { pre_vote: true, .. }, _) => "asks for pre-votes in".to_string(),
             (Role::Candidate { .. }, _) => "asks for votes in".to_string(),
-            (Role::Follower, Some(leader)) => format!("follows n{leader} in"),
-            (Role::Follower, None) => "waits for a leader in".to_string(),
+            (_, Some(leader)) => format!("follows n{leader} in"),
+            (_, None) => "waits for a leader in".to_string(),
         };
         let term = raft.term;
         let reads = if self.node(id).reads.is_empty() { "" } else { ", and a read is waiting" };

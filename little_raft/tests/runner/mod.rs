@@ -1,4 +1,4 @@
-//! A cluster of [`Raft`]s in one thread. The script decides when messages arrive, when time passes
+//! A cluster of [`Protocol`]s in one thread. The script decides when messages arrive, when time passes
 //! and how long an fsync takes.
 
 mod commands;
@@ -7,7 +7,8 @@ mod record;
 mod text;
 
 use disk::Disk;
-use little_raft::{Index, LogId, Membership, Raft, ReadIndex, ReadState, ReplicaID, Role};
+use little_raft::{Index, LogId, Membership, ReadState, ReplicaID, Role};
+use little_raft_protocol::{Protocol, ReadIndex};
 use little_raft_sim::invariants::{Invariants, Violation};
 use little_raft_sim::trace::Recorder;
 use std::{cell::RefCell, collections::*, mem::take, time::Duration};
@@ -19,7 +20,7 @@ type Message = little_raft::Message<String, State>;
 type Body = little_raft::Body<String, State>;
 type Entry = little_raft::Entry<String>;
 type LogUpdate = little_raft::LogUpdate<String, State>;
-type Ready = little_raft::Ready<String, State>;
+type Ready = little_raft_protocol::Ready<String, State>;
 
 /// Scripts name the replicas n1 to n9.
 const MAX_ID: ReplicaID = 9;
@@ -28,7 +29,7 @@ const MAX_ID: ReplicaID = 9;
 #[derive(Default)]
 struct Node {
     /// The protocol, unless the replica is down.
-    raft: Option<Raft<String, State>>,
+    raft: Option<Protocol<String, State>>,
     /// The voters of the new cluster. There are none if the replica waits to be added to one.
     voters: BTreeSet<ReplicaID>,
     starts: u64,
@@ -61,7 +62,7 @@ struct Envelope {
 #[derive(Default)]
 pub(crate) struct Cluster {
     nodes: BTreeMap<ReplicaID, Node>,
-    /// [`Raft::max_batch`] and [`Raft::max_inflight`].
+    /// [`Protocol::set_limits`].
     limit: Option<usize>,
     /// Messages in flight, in the order in which they were sent.
     sent: Vec<Envelope>,
@@ -91,7 +92,7 @@ impl Cluster {
         self.nodes.get_mut(&id).unwrap_or_else(|| panic!("there is no n{id}"))
     }
 
-    fn raft(&mut self, id: ReplicaID) -> &mut Raft<String, State> {
+    fn raft(&mut self, id: ReplicaID) -> &mut Protocol<String, State> {
         self.node(id).raft.as_mut().unwrap_or_else(|| panic!("n{id} is down"))
     }
 
@@ -108,7 +109,7 @@ impl Cluster {
     /// Checks an event of a running replica against the invariants.
     fn check(
         &mut self, id: ReplicaID,
-        event: impl FnOnce(&mut Invariants, &Raft<String, State>) -> Result<(), Violation>,
+        event: impl FnOnce(&mut Invariants, &Protocol<String, State>) -> Result<(), Violation>,
     ) {
         let raft = self.nodes[&id].raft.as_ref().unwrap_or_else(|| panic!("n{id} is down"));
         let invariants = self.invariants.as_mut().expect("a script begins with `cluster`");
@@ -129,9 +130,10 @@ impl Cluster {
         let heartbeat = Duration::from_millis(10);
         let election = Duration::from_millis(100)..=Duration::from_millis(200);
         let noop = "noop".to_string();
-        let mut raft = Raft::new(id, node.voters.clone(), noop, heartbeat, election, seed);
-        raft.max_batch = limit.unwrap_or(raft.max_batch);
-        raft.max_inflight = limit.unwrap_or(raft.max_inflight);
+        let mut raft = Protocol::new(id, node.voters.clone(), noop, heartbeat, election, seed);
+        if let Some(limit) = limit {
+            raft.set_limits(limit, limit);
+        }
         raft.load(node.disk.persisted.clone(), 0).expect("what was persisted is consistent");
         node.state = State::new();
         self.invariants().starts(&raft);

@@ -248,5 +248,6 @@ pub(crate) fn show_body(body: &Body) -> String {
         }
         Body::TimeoutNow => "TimeoutNow".into(),
         Body::NewerTerm => "NewerTerm".into(),
+        _ => format!("{body:?}"),
     }
 }

@@ -27,6 +27,7 @@ pub fn kind<T, D>(body: &Body<T, D>) -> &'static str {
         Body::AppendResponse { .. } => "refuse",
         Body::TimeoutNow => "timeout-now",
         Body::NewerTerm => "newer-term",
+        _ => "unknown",
     }
 }
 
@@ -179,6 +180,7 @@ pub fn explain<T, D>(message: &Message<T, D>, text: impl Fn(&T) -> String) -> Ex
             ),
             "§5.1",
         ),
+        _ => unreachable!("the lab must explain every kind of message"),
     };
     let text = vec![format!("“{says}”"), why];
     Explanation { title: title.into(), text, section: section.into() }

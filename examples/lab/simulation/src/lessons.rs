@@ -3,7 +3,8 @@
 
 use crate::action::Action;
 use crate::world::{CrashPoint, LinkState, World};
-use little_raft::{Body, Membership, Raft, ReplicaID, Role};
+use little_raft::{Body, Membership, ReplicaID, Role};
+use little_raft_protocol::Protocol;
 use std::collections::BTreeSet;
 
 /// A part of a lesson.
@@ -30,7 +31,7 @@ pub struct Lesson {
     pub replicas: usize,
     /// The replicas whose timers end first.
     pub first_candidates: &'static [ReplicaID],
-    /// See [`Raft::max_batch`] and [`Raft::max_inflight`].
+    /// See [`Protocol::set_limits`].
     pub limit: usize,
     /// Its parts.
     pub steps: &'static [Step],
@@ -49,7 +50,7 @@ fn never(_: &World) -> bool {
     false
 }
 
-fn raft(world: &World, id: ReplicaID) -> Option<&Raft<String, String>> {
+fn raft(world: &World, id: ReplicaID) -> Option<&Protocol<String, String>> {
     world.node(id)?.raft.as_ref()
 }
 

@@ -1,6 +1,6 @@
 //! The cluster that the page of the lab shows.
 //!
-//! The replicas are the [`Raft`](little_raft::Raft) of the library. Around them are a simulated
+//! The replicas are the [`Protocol`](little_raft_protocol::Protocol) of the library. Around them are a simulated
 //! clock, network and disks. Everything is deterministic, so a run can go back in time, and a link
 //! can lead to any moment of it.
 //!

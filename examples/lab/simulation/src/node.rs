@@ -1,14 +1,15 @@
-//! One machine: a [`Raft`], its disk, its clock, and the state machine. It does what
+//! One machine: a [`Protocol`], its disk, its clock, and the state machine. It does what
 //! [`little_raft::Replica`] does in each iteration, but an fsync takes simulated time, and a
 //! visitor may crash it in the middle of one.
 
 use crate::world::{CrashPoint, Time};
 use crate::{warnings, why};
 use little_raft::{
-    Body, Index, Log, LogId, LogUpdate, Membership, Message, Raft, ReadIndex, ReadState, Ready,
-    RejectionReason, ReplicaID, Request, Role, Snapshot, Term,
+    Body, Index, LogId, LogUpdate, Message, ReadState, RejectionReason, ReplicaID, Request, Role,
+    Snapshot, Term,
 };
-use little_raft_sim::append;
+use little_raft_protocol::append;
+use little_raft_protocol::{Protocol, ReadIndex, Ready};
 use little_raft_sim::invariants::Monitor;
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
@@ -93,7 +94,7 @@ pub struct Node {
     /// The id of its replica.
     pub id: ReplicaID,
     /// The protocol, unless the replica is down.
-    pub raft: Option<Raft<Letter, Text>>,
+    pub raft: Option<Protocol<Letter, Text>>,
     /// Everything that the replica has persisted.
     pub disk: Option<LogUpdate<Letter, Text>>,
     /// The state of the state machine.
@@ -154,7 +155,7 @@ impl Node {
         self.started_at = now;
         self.ahead = 0;
         let (least, greatest) = ELECTION;
-        let mut raft = Raft::new(
+        let mut raft = Protocol::new(
             self.id,
             self.first_voters.clone(),
             Letter::new(),
@@ -162,11 +163,7 @@ impl Node {
             Duration::from_micros(least)..=Duration::from_micros(greatest),
             self.seed.wrapping_add(self.starts.wrapping_mul(SEED_STEP)),
         );
-        raft.max_batch = self.limit;
-        raft.max_inflight = self.limit;
-        if self.first_voters.is_empty() {
-            raft.log = Log::new(LogId::default(), Arc::new(Membership::default()), None);
-        }
+        raft.set_limits(self.limit, self.limit);
         // The state was in memory only, so nothing is applied yet.
         if let Err(error) = raft.load(self.disk.clone(), 0) {
             // Only this file writes the disk, so the bug would be in this file.
@@ -181,15 +178,14 @@ impl Node {
         self.update_state_machine(&mut Effects::new(monitor));
     }
 
-    /// Makes these replicas campaign first. `limit` is [`Raft::max_batch`] and
-    /// [`Raft::max_inflight`], also after a restart.
+    /// Makes these replicas campaign first. `limit` is both arguments of
+    /// [`Protocol::set_limits`], also after a restart.
     pub(crate) fn prepare(&mut self, first_candidates: &[ReplicaID], limit: usize) {
         self.limit = limit;
         let Some(raft) = &mut self.raft else { return };
-        raft.max_batch = limit;
-        raft.max_inflight = limit;
+        raft.set_limits(limit, limit);
         let is_first = first_candidates.contains(&self.id);
-        raft.election_at = Duration::from_micros(if is_first { 30_000 } else { ELECTION.1 });
+        raft.campaign_at(Duration::from_micros(if is_first { 30_000 } else { ELECTION.1 }));
     }
 
     /// Stops the replica at once. What it has not persisted is lost.
@@ -234,7 +230,7 @@ impl Node {
     /// For each read that waits here, the replicas that have confirmed since then that this one
     /// leads.
     pub fn waiting_reads(&self) -> Vec<BTreeSet<ReplicaID>> {
-        let Some(Raft { role: Role::Leader { peers, .. }, .. }) = &self.raft else {
+        let Some(Role::Leader { peers, .. }) = self.raft.as_ref().map(|raft| &raft.role) else {
             return Vec::new();
         };
         let mut waiting = Vec::new();
@@ -460,13 +456,14 @@ fn why_rejected(reason: RejectionReason) -> &'static str {
         RejectionReason::ChangeInProgress => "a change is in progress",
         RejectionReason::NoQuorum => "too few of the new voters have caught up",
         RejectionReason::InvalidTransferee => "only another voter can take over",
+        _ => "it is not possible",
     }
 }
 
 /// Why a replica in this state does not give a candidate its vote. This only makes the text: the
 /// library decides.
 fn why_refused(
-    raft: &Raft<Letter, Text>, message: &Message<Letter, Text>, clock: Duration,
+    raft: &Protocol<Letter, Text>, message: &Message<Letter, Text>, clock: Duration,
 ) -> String {
     let Body::RequestVote { last, pre_vote, early } = &message.body else {
         return String::new();
@@ -507,23 +504,24 @@ struct Observed {
     commit: usize,
 }
 
-fn role_of(raft: &Raft<Letter, Text>) -> &'static str {
+fn role_of(raft: &Protocol<Letter, Text>) -> &'static str {
     match &raft.role {
-        Role::Follower => "follower",
         Role::Candidate { pre_vote: true, .. } => "pre-candidate",
         Role::Candidate { .. } => "candidate",
         Role::Leader { .. } => "leader",
+        _ => "follower",
     }
 }
 
 impl Observed {
-    fn of(raft: &Raft<Letter, Text>) -> Observed {
+    fn of(raft: &Protocol<Letter, Text>) -> Observed {
         Observed { term: raft.term, role: role_of(raft), commit: raft.commit }
     }
 
     /// Adds a note for each change since then.
-    fn compare(&self, raft: &Raft<Letter, Text>, effects: &mut Effects) {
-        let Raft { id, term, .. } = raft;
+    fn compare(&self, raft: &Protocol<Letter, Text>, effects: &mut Effects) {
+        let id = &raft.id;
+        let term = &raft.term;
         let role = role_of(raft);
         if self.role == "leader" && (role != "leader" || self.term != *term) {
             effects.notes.push(format!("Replica {id} no longer leads."));

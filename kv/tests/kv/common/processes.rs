@@ -2,7 +2,6 @@
 
 use super::proxy::{Line, Lines, Proxy};
 use super::{TIMEOUT, eventually, send, try_send};
-use little_raft_sim::free_address;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::fs::File;
@@ -10,6 +9,7 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Instant;
 use tempfile::TempDir;
+use test_support::free_address;
 use tokio::sync::watch;
 
 /// The nodes of a cluster, each a process.

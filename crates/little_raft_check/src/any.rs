@@ -1,0 +1,123 @@
+//! Hides the type of a service. So the simulator is compiled once, and not for each service.
+
+use crate::Check;
+use crate::generator::short_name;
+use crate::methods::{AllMethods, Call};
+use crate::simulator::Binary;
+use crate::simulator::held::Held;
+use little_raft_logic::simulation;
+use little_raft_node::{Capture, NoResult, Records, Service};
+use std::any::type_name;
+use std::io::{Read, Result};
+
+/// A service that is tested.
+pub(crate) trait AnyService: Sync {
+    /// Its name, without its module.
+    fn name(&self) -> String;
+    fn methods(&self) -> &AllMethods;
+    /// The latest version that it supports.
+    fn version(&self) -> u32;
+    /// Whether a node with this program can do a call.
+    fn accepts(&self, call: &Call) -> bool;
+    fn is_durable(&self) -> bool;
+    fn create(&self) -> Box<dyn AnyState>;
+    fn load(&self, from: &mut dyn Read) -> Result<Box<dyn AnyState>>;
+    fn binary(&self) -> Binary;
+}
+
+/// See [`Service`].
+pub(crate) trait AnyState {
+    fn apply(
+        &mut self, method: &str, arguments: &[u8], reply: &mut Vec<u8>,
+    ) -> std::result::Result<(), NoResult>;
+    fn query(
+        &self, method: &str, arguments: &[u8], reply: &mut Vec<u8>,
+    ) -> std::result::Result<(), NoResult>;
+    /// See [`simulation::try_timers`].
+    fn call_timers(
+        &mut self, known: &[&'static str],
+    ) -> std::result::Result<Vec<&'static str>, String>;
+    fn capture(&self) -> Capture;
+    /// The state as text, if it has such a format.
+    fn text(&self) -> Vec<u8>;
+    /// See [`State::digest`](little_raft_node::State::digest).
+    fn digest(&self) -> Option<u64>;
+    fn checkpoint(&self, changed: &Records, removed: &[Vec<u8>]) -> Result<()>;
+    /// See [`Held::reopen`].
+    fn reopen(self: Box<Self>, is_killed: bool) -> Result<(Box<dyn AnyState>, Records)>;
+}
+
+impl<S: Service> AnyService for Check<S> {
+    fn name(&self) -> String {
+        short_name(type_name::<S>())
+    }
+
+    fn methods(&self) -> &AllMethods {
+        &self.methods
+    }
+
+    fn version(&self) -> u32 {
+        S::VERSION
+    }
+
+    fn accepts(&self, call: &Call) -> bool {
+        S::check(call.method.name, &call.arguments.bytes).is_ok()
+    }
+
+    fn is_durable(&self) -> bool {
+        S::KIND.is_durable
+    }
+
+    fn create(&self) -> Box<dyn AnyState> {
+        Box::new(Held::<S>::create())
+    }
+
+    fn load(&self, from: &mut dyn Read) -> Result<Box<dyn AnyState>> {
+        Ok(Box::new(Held::<S>::load(from)?))
+    }
+
+    fn binary(&self) -> Binary {
+        Binary::of::<S>()
+    }
+}
+
+impl<S: Service> AnyState for Held<S> {
+    fn apply(
+        &mut self, method: &str, arguments: &[u8], reply: &mut Vec<u8>,
+    ) -> std::result::Result<(), NoResult> {
+        self.state.get_mut().apply(method, arguments, reply)
+    }
+
+    fn query(
+        &self, method: &str, arguments: &[u8], reply: &mut Vec<u8>,
+    ) -> std::result::Result<(), NoResult> {
+        self.state.borrow().query(method, arguments, reply)
+    }
+
+    fn call_timers(
+        &mut self, known: &[&'static str],
+    ) -> std::result::Result<Vec<&'static str>, String> {
+        simulation::try_timers(self.state.get_mut(), known)
+    }
+
+    fn capture(&self) -> Capture {
+        Held::capture(self, false)
+    }
+
+    fn text(&self) -> Vec<u8> {
+        Held::text(self)
+    }
+
+    fn digest(&self) -> Option<u64> {
+        (S::KIND.digest)(&self.state.borrow())
+    }
+
+    fn checkpoint(&self, changed: &Records, removed: &[Vec<u8>]) -> Result<()> {
+        Held::checkpoint(self, changed, removed)
+    }
+
+    fn reopen(self: Box<Self>, is_killed: bool) -> Result<(Box<dyn AnyState>, Records)> {
+        let (held, records) = Held::reopen(*self, is_killed)?;
+        Ok((Box::new(held), records))
+    }
+}

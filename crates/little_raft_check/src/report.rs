@@ -1,0 +1,236 @@
+//! What went wrong, in words.
+
+use crate::any::AnyService;
+use crate::reference::{Defect, Diagnosis, Failure, Instance, Step};
+
+use crate::simulator::Violation;
+
+/// How many lines of a run are shown.
+const LINES: usize = 40;
+/// A state with a longer text is not shown.
+const MAX_STATE: usize = 300;
+
+/// What an example with a date needs to know.
+pub(crate) const BEGINNING: &str = "All tests begin on 15 January 2027, at 8:00 UTC.";
+
+const PANIC_ADVICE: &str = "\
+It panics on every node, and what it has changed before stays changed.
+Return an `Option` or a `Result` instead.";
+
+const TIMER_ADVICE: &str = "\
+The cluster calls a method with `#[call_at(…)]` when its time has come. Then it must change the \
+state, so
+that the next time is later, or that there is none. It may be called late, after a pause of the \
+cluster: it
+must end everything whose time is not after `little_raft_node::now()`.";
+
+const QUERY_ADVICE: &str = "\
+A method with `&self` runs on one node, and is not in the log, so what it changes gets lost. Give \
+it `&mut self`,
+also if the compiler does not ask for that, as with a `Cell` or the connection to a database.";
+
+const CHECKPOINT_ADVICE: &str = "\
+Only `Durable::checkpoint` may make changes durable. Otherwise the node would apply calls twice \
+when it
+replays its log. Keep one transaction open from each checkpoint to the next.";
+
+const FORMAT_ADVICE: &str = "\
+Serde must be able to read what it has written. Look for
+- a field with `skip_serializing_if`, but without `#[serde(default)]`;
+- a `Serialize` and a `Deserialize` that do not match.";
+
+const SNAPSHOT_ADVICE: &str = "\
+A node loads a snapshot when it starts, or has missed much. All of the state must come back. Look \
+for
+- a field with `#[serde(skip)]`;
+- a `Serialize` and a `Deserialize` that do not match;
+- a `Clone` that shares data with the original, such as an `Arc`;
+- containers that use free slots again, such as `Slab`, `SlotMap` and `StableGraph`: take a \
+`BTreeMap`;
+- a `PriorityQueue` with equal priorities, or a `HashMap` with a fixed hasher: their order is not \
+serialized.";
+
+const DETERMINISM_ADVICE: &str = "\
+Every node runs the methods, so they must be deterministic. They may use only the state and their
+arguments:
+- no clock: call `little_raft_node::now()`, which is the same on every node;
+- no random numbers and no files: let the caller pass them as arguments;
+- not the order of a `HashMap`, and no `HashSet`, with any hasher: take a `BTreeMap` or a \
+`BTreeSet`.";
+
+/// A defect of the service itself. `divergence` is how nodes have differed in the cluster.
+pub(crate) fn service(
+    service: &dyn AnyService, diagnosis: &Diagnosis, seed: u64, divergence: Option<&str>,
+) -> String {
+    let name = service.name();
+    let headline = headline(&name, diagnosis);
+    let calls = calls(service, diagnosis);
+    let mut text = format!("{headline}\n\n{calls}\n");
+    let failure = &diagnosis.failure;
+    let differs = matches!(failure.defect, Defect::DifferentResults | Defect::DifferentStates);
+    if differs && let Some(divergence) = divergence {
+        text += &format!("In the simulated cluster, {divergence}.\n\n");
+    }
+    let advice = advice(failure.defect);
+    text += &format!("{advice}\n\n{}", repeat(seed));
+    text
+}
+
+fn headline(name: &str, diagnosis: &Diagnosis) -> String {
+    let method = |index: usize| match diagnosis.steps.get(index) {
+        Some(Step::Call { call, .. }) => format!("{name}::{}", call.method.name),
+        Some(Step::Snapshot | Step::Timers { .. }) => name.to_string(),
+        // New instances differ already.
+        None => format!("{name}::default"),
+    };
+    let failing = method(diagnosis.failure.at);
+    match diagnosis.failure.defect {
+        Defect::Panics => format!("`{failing}` panics."),
+        Defect::StaysDue => format!("`{name}` has a timer that never ends."),
+        Defect::UnreadableArguments => {
+            format!("`{failing}` cannot be called: nodes cannot read its arguments.")
+        }
+        Defect::UnreadableResult => {
+            format!("`{failing}` cannot be called: clients cannot read its result.")
+        }
+        Defect::QueryWrites => format!("`{failing}` takes `&self`, but changes the state."),
+        Defect::NotAtCheckpoint => format!("`{name}` is not as of its checkpoint after a crash."),
+        Defect::CannotBeSerialized => format!("`{name}` cannot be serialized."),
+        Defect::CannotBeLoaded => format!("`{name}` cannot be loaded again."),
+        Defect::LostInSnapshot => {
+            format!("`{name}` does not survive a snapshot.")
+        }
+        Defect::DifferentResults | Defect::DifferentStates => {
+            format!("`{}` is not deterministic.", method(diagnosis.differing))
+        }
+    }
+}
+
+fn advice(defect: Defect) -> &'static str {
+    match defect {
+        Defect::Panics => PANIC_ADVICE,
+        Defect::StaysDue => TIMER_ADVICE,
+        Defect::QueryWrites => QUERY_ADVICE,
+        Defect::NotAtCheckpoint => CHECKPOINT_ADVICE,
+        Defect::UnreadableArguments | Defect::UnreadableResult => FORMAT_ADVICE,
+        Defect::CannotBeSerialized | Defect::CannotBeLoaded | Defect::LostInSnapshot => {
+            SNAPSHOT_ADVICE
+        }
+        Defect::DifferentResults | Defect::DifferentStates => DETERMINISM_ADVICE,
+    }
+}
+
+pub(crate) fn repeat(seed: u64) -> String {
+    let next = seed.saturating_add(1);
+    format!("Found with seed {seed}. To repeat it, run the seeds {seed}..{next}.")
+}
+
+/// The calls with their results.
+fn calls(service: &dyn AnyService, diagnosis: &Diagnosis) -> String {
+    let Diagnosis { steps, failure, .. } = diagnosis;
+    let mut texts = Vec::new();
+    for step in steps {
+        texts.push(match step {
+            Step::Call { call, .. } => call.to_string(),
+            Step::Snapshot => "(snapshot and restore)".into(),
+            Step::Timers { .. } => "(time passes)".into(),
+        });
+    }
+    let mut instance = Instance::new(service);
+    // If a call fails, this has the replies before it.
+    let _ = instance.run(steps, false);
+    let mut rows = Vec::new();
+    for (index, text) in texts.into_iter().enumerate() {
+        let results = if index == failure.at {
+            failing_results(failure)
+        } else {
+            usual_result(&steps[index], instance.replies.get(index))
+        };
+        rows.push((text, results));
+    }
+    table(&rows) + &states(failure)
+}
+
+/// If states differ, and are short: both.
+pub(crate) fn states(failure: &Failure) -> String {
+    let Failure { defect, what, other, .. } = failure;
+    if *defect != Defect::DifferentStates || what.len().max(other.len()) >= MAX_STATE {
+        return String::new();
+    }
+    format!("\n    The state is then  {what}\n    on another node    {other}\n")
+}
+
+/// What happened, with the results beside it.
+pub(crate) fn table(rows: &[(String, Vec<String>)]) -> String {
+    let width = rows.iter().map(|(text, _)| text.chars().count()).max().unwrap_or_default();
+    let mut table = String::new();
+    for (text, results) in rows {
+        let first = results.first().map_or("", String::as_str);
+        table += format!("    {text:width$}  {first}").trim_end();
+        table += "\n";
+        for result in results.iter().skip(1) {
+            table += &format!("    {:width$}  {result}\n", "");
+        }
+    }
+    table
+}
+
+fn usual_result(step: &Step, reply: Option<&Vec<u8>>) -> Vec<String> {
+    let call = match step {
+        Step::Call { call, .. } => call,
+        Step::Timers { .. } => {
+            let called = reply.map(|names| String::from_utf8_lossy(names).into_owned());
+            return called.map(|names| format!("calls {names}")).into_iter().collect();
+        }
+        Step::Snapshot => return Vec::new(),
+    };
+    let result = reply.map(|reply| call.show_reply(reply)).unwrap_or_default();
+    // A method that returns nothing has no result to show.
+    if result == "()" { Vec::new() } else { vec![format!("returns {result}")] }
+}
+
+/// What went wrong in the last step.
+pub(crate) fn failing_results(failure: &Failure) -> Vec<String> {
+    let Failure { defect, what, other, .. } = failure;
+    match defect {
+        Defect::Panics => vec![format!("panics: {what}")],
+        Defect::CannotBeSerialized
+        | Defect::CannotBeLoaded
+        | Defect::NotAtCheckpoint
+        | Defect::StaysDue
+        | Defect::UnreadableArguments
+        | Defect::UnreadableResult => vec![format!("fails: {what}")],
+        Defect::LostInSnapshot => {
+            vec![format!("returns {what},"), format!("but {other} without the snapshot")]
+        }
+        Defect::DifferentResults => {
+            vec![format!("returns {what} on one node,"), format!("but {other} on another")]
+        }
+        Defect::DifferentStates => Vec::new(),
+        Defect::QueryWrites => vec!["changes the state".into()],
+    }
+}
+
+/// Something went wrong in the cluster, although the service alone has no defect.
+pub(crate) fn cluster(
+    service: &dyn AnyService, seed: u64, violation: &Violation, trace: &[String],
+) -> String {
+    let name = service.name();
+    let repeat = repeat(seed);
+    let Violation { invariant, detail } = violation;
+    if super::run_once(service, seed).result.err().as_ref() != Some(violation) {
+        // The simulator repeats a run exactly, so the difference comes from the service.
+        return format!(
+            "`{name}` is not deterministic.\n\n{detail}\n\n\
+             This did not happen again with the same seed.\n\n{DETERMINISM_ADVICE}\n\n{repeat}"
+        );
+    }
+    let end = trace[trace.len().saturating_sub(LINES)..].join("\n");
+    format!(
+        "The cluster did something wrong, and `{name}` is not the cause. This is a bug in Little \
+         Raft.\n\
+         Please report it with this text.\n\n{detail}\n\n\
+         The end of the run, with the time in seconds:\n\n{end}\n\n\
+         This violates the invariant \"{invariant}\".\n{repeat}"
+    )
+}

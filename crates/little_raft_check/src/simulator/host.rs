@@ -1,0 +1,570 @@
+//! A machine with a disk and a process. It takes the place of the node's runtime: it feeds the real
+//! `Server` and `Applier`, and executes their actions on a model of the disk.
+
+use super::Random;
+use super::traced::{
+    Binary, CHECKPOINT, CURRENT, Checkpoint, DIVERGES, Execution, FAILS, WAS_CALLED,
+    take_executions,
+};
+use little_raft::{Index, LogId};
+use little_raft_logic::simulation::{
+    Action, Applier, Config, Event, Now, Origin, Report, Restored, Server, Shared, SnapshotFile,
+    Stored, Task,
+};
+use little_raft_node::{Capture, ConnectionID, Error};
+use little_raft_protocol::append;
+use rand::RngExt;
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, VecDeque};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::io;
+use std::ops::ControlFlow;
+use std::path::Path;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// Snapshots are sent in chunks of this size, so that there are several.
+const CHUNK: usize = 700;
+
+/// A data directory.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Disk {
+    pub(super) stored: Stored,
+    files: BTreeMap<String, Rc<[u8]>>,
+    pub(super) checkpoint: Option<Checkpoint>,
+    /// The name of a snapshot that is being fetched, and what has arrived.
+    part: (String, Vec<u8>),
+    /// The commit position before the latest one, which was not synced.
+    earlier_commit: LogId,
+    /// The greatest position that a process with this directory has shown to a local read.
+    pub(super) shown: u64,
+}
+
+fn checksum(bytes: &[u8]) -> u32 {
+    BuildHasherDefault::<DefaultHasher>::new().hash_one(bytes) as u32
+}
+
+impl Disk {
+    /// The content of a snapshot, unless it is missing or corrupt.
+    pub(super) fn read(&self, file: &SnapshotFile) -> Option<&[u8]> {
+        let bytes = self.files.get(&file.name)?;
+        (checksum(bytes) == file.checksum).then_some(bytes)
+    }
+
+    /// Keeps the checkpoint that a durable state has just written.
+    pub(super) fn sync_state(&mut self) {
+        if let Some(checkpoint) = CHECKPOINT.take() {
+            self.checkpoint = Some(checkpoint);
+        }
+    }
+
+    /// The snapshot with which the WAL begins.
+    pub(super) fn snapshot(&self) -> Option<&SnapshotFile> {
+        self.stored.log.as_ref()?.snapshot.as_ref()?.data.file.as_ref()
+    }
+
+    /// Changes a byte of that snapshot. Returns whether there is one.
+    pub(super) fn rot(&mut self, random: &mut Random) -> bool {
+        let Some(file) = self.snapshot() else { return false };
+        let Some(mut bytes) = self.read(file).map(<[u8]>::to_vec) else { return false };
+        bytes[random.random_range(0..file.size as usize)] ^= 1;
+        self.files.insert(file.name.clone(), bytes.into());
+        true
+    }
+
+    /// Cuts the WAL off before the recorded commit position. Returns whether that is possible.
+    pub(super) fn truncate(&mut self, random: &mut Random) -> bool {
+        let commit = self.stored.commit.index;
+        let Some(log) = self.stored.log.as_mut().filter(|log| log.first <= commit) else {
+            return false;
+        };
+        log.entries.truncate(random.random_range(0..=commit - log.first));
+        true
+    }
+
+    /// Whether the WAL ends before the recorded commit position.
+    pub(super) fn is_truncated(&self) -> bool {
+        let last = self.stored.log.as_ref().map_or(0, |log| log.base.index + log.entries.len());
+        last < self.stored.commit.index
+    }
+
+    pub(super) fn add_snapshot(
+        &mut self, last: LogId, bytes: Vec<u8>, number: u32,
+    ) -> SnapshotFile {
+        let name = SnapshotFile::name(last, number);
+        let file = SnapshotFile {
+            name: name.clone(),
+            size: bytes.len() as u64,
+            checksum: checksum(&bytes),
+        };
+        self.files.insert(name, bytes.into());
+        file
+    }
+
+    fn write(&mut self, action: Action) -> Option<Event> {
+        match action {
+            Action::PersistLog(update) => {
+                append(&mut self.stored.log, update);
+                Some(Event::LogPersisted)
+            }
+            Action::PersistMetadata(metadata) => {
+                self.stored.metadata = Some(metadata);
+                Some(Event::MetadataPersisted)
+            }
+            _ => None,
+        }
+    }
+
+    fn store_chunk(&mut self, file: &SnapshotFile, chunk: &[u8]) -> Result<u64, io::ErrorKind> {
+        if self.read(file).is_some() {
+            return Ok(file.size);
+        }
+        if self.part.0 != file.name {
+            self.part = (file.name.clone(), Vec::new());
+        }
+        self.part.1.extend(chunk);
+        let size = self.part.1.len() as u64;
+        if size >= file.size {
+            let (name, bytes) = std::mem::take(&mut self.part);
+            if checksum(&bytes) != file.checksum {
+                return Err(io::ErrorKind::InvalidData);
+            }
+            self.files.insert(name, bytes.into());
+        }
+        Ok(size)
+    }
+}
+
+/// What comes to a process from the network.
+#[derive(Debug)]
+pub(super) enum Input {
+    Event(Event),
+    Bytes(ConnectionID, Vec<u8>),
+}
+
+/// What a process has done that concerns others.
+pub(super) enum Output {
+    /// `Dial`, `Send` or `Close`.
+    Network(Action),
+    Applied(LogId),
+    Executed(Execution),
+    /// The state needs an entry at this cluster time.
+    Timer(u64),
+    SnapshotWritten,
+    SnapshotFailed(String),
+    SnapshotFetched,
+    SnapshotLoaded,
+    /// A local read shows an older state than an earlier one: this position, after that one.
+    WentBack(u64, u64),
+    Stopped(Result<(), Error>),
+}
+
+/// Jobs that one thread does in their order, each with the time at which it ends.
+struct Queue<J> {
+    jobs: VecDeque<(Duration, J)>,
+}
+
+impl<J> Queue<J> {
+    fn push(&mut self, at: Duration, job: J) {
+        self.jobs.push_back((at.max(self.jobs.back().map_or(at, |(last, _)| *last)), job));
+    }
+
+    fn pop(&mut self, now: Duration) -> Option<J> {
+        self.jobs.front().filter(|(at, _)| *at <= now)?;
+        self.jobs.pop_front().map(|(_, job)| job)
+    }
+
+    fn next(&self) -> Duration {
+        self.jobs.front().map_or(Duration::MAX, |(at, _)| *at)
+    }
+}
+
+/// What has arrived through a connection.
+#[derive(Default)]
+pub(super) struct Buffer {
+    bytes: Vec<u8>,
+    /// The server sees no more of it until it says so.
+    is_paused: bool,
+}
+
+pub(super) struct Process {
+    pub(super) number: u64,
+    pub(super) server: Server,
+    pub(super) fsm: Applier,
+    pub(super) inbox: Vec<Input>,
+    /// What has arrived through each open connection, and was not used yet.
+    pub(super) inputs: BTreeMap<ConnectionID, Buffer>,
+    began: Duration,
+    reports: Rc<RefCell<Vec<Report>>>,
+    /// The position that a watch has last seen.
+    shown: Rc<Cell<Option<u64>>>,
+    wal: Queue<Action>,
+    files: Queue<Action>,
+    apply: Queue<Action>,
+    captures: Queue<(LogId, Capture)>,
+    backups: Queue<(Origin, String, Capture)>,
+    flushed_at: Duration,
+    /// The state cannot be loaded from the usual format.
+    needs_ron: bool,
+    /// The apply thread has ended, or is in a call that never returns.
+    has_halted: bool,
+}
+
+pub(super) struct Host {
+    /// The command line. A restart uses the same one.
+    pub(super) config: Config,
+    pub(super) binary: Binary,
+    pub(super) restored: Option<Restored>,
+    pub(super) disk: Disk,
+    pub(super) process: Option<Process>,
+    /// Without power, the machine does not even refuse connections.
+    pub(super) has_power: bool,
+    pub(super) paused_until: Duration,
+    pub(super) max_fsync: Duration,
+    pub(super) max_apply: Duration,
+    pub(super) disk_hangs_until: Duration,
+    pub(super) disk_full_until: Duration,
+    /// How far the wall clock is ahead, in microseconds, and how fast the monotonic one runs.
+    pub(super) clock_offset: i64,
+    pub(super) clock_rate: f64,
+    pub(super) diverges: bool,
+    pub(super) methods_fail_until: Duration,
+    /// The next call never returns.
+    pub(super) gets_stuck: bool,
+}
+
+fn up_to(limit: Duration, random: &mut Random) -> Duration {
+    limit.mul_f64(random.random_range(0.1..1.0))
+}
+
+impl Host {
+    pub(super) fn new(config: Config, binary: Binary, max_fsync: Duration) -> Host {
+        Host {
+            config,
+            binary,
+            restored: None,
+            disk: Disk::default(),
+            process: None,
+            has_power: true,
+            paused_until: Duration::ZERO,
+            max_fsync,
+            max_apply: Duration::from_micros(100),
+            disk_hangs_until: Duration::ZERO,
+            disk_full_until: Duration::ZERO,
+            clock_offset: 0,
+            clock_rate: 1.0,
+            diverges: false,
+            methods_fail_until: Duration::ZERO,
+            gets_stuck: false,
+        }
+    }
+
+    pub(super) fn start(
+        &mut self, now: Duration, number: u64, random: &mut Random,
+    ) -> Result<(), Error> {
+        self.has_power = true;
+        self.disk.files.retain(|name, _| !name.ends_with(".backup"));
+        let stored = &mut self.disk.stored;
+        stored.next_incarnation(&self.config, self.restored.clone(), random)?;
+        let shared = Shared::new(&self.config, self.binary.program.commands);
+        let config = self.config.clone();
+        let program = self.binary.program.clone();
+
+        let reports = Rc::<RefCell<Vec<Report>>>::default();
+        let reported = reports.clone();
+        let report = Box::new(move |report| reported.borrow_mut().push(report));
+        CHECKPOINT.set(self.disk.checkpoint.clone());
+        let mut fsm = Applier::open(
+            &self.binary.program,
+            Path::new(CURRENT),
+            shared.clone(),
+            self.config.timeouts,
+            None,
+            report,
+        )?;
+        let stored = Stored { checkpoint: fsm.last(), ..stored.clone() };
+        let server = Server::new(config, program, stored, shared, random.random())?;
+        let shown = Rc::<Cell<Option<u64>>>::default();
+        let watched = shown.clone();
+        let position = self.binary.position;
+        fsm.watch(Box::new(move |state| {
+            watched.set(Some(watched.get().unwrap_or(u64::MAX).min(position(state))));
+            ControlFlow::Continue(())
+        }));
+        self.process = Some(Process {
+            number,
+            server,
+            fsm,
+            inbox: Vec::new(),
+            inputs: BTreeMap::new(),
+            began: now,
+            reports,
+            shown,
+            wal: Queue { jobs: VecDeque::new() },
+            files: Queue { jobs: VecDeque::new() },
+            apply: Queue { jobs: VecDeque::new() },
+            captures: Queue { jobs: VecDeque::new() },
+            backups: Queue { jobs: VecDeque::new() },
+            flushed_at: now,
+            needs_ron: false,
+            has_halted: false,
+        });
+        Ok(())
+    }
+
+    /// Ends the process. The write in flight may have reached the disk. If the power is lost, so
+    /// may be what was not synced.
+    pub(super) fn kill(&mut self, loses_power: bool, random: &mut Random) -> Option<Process> {
+        let mut process = self.process.take()?;
+        self.paused_until = Duration::ZERO;
+        if let Some(write) = process.wal.pop(Duration::MAX).filter(|_| random.random()) {
+            self.disk.write(write);
+        }
+        if loses_power {
+            self.has_power = false;
+            let is_torn = random.random_ratio(1, 4);
+            self.disk.stored.commit =
+                if is_torn { LogId::default() } else { self.disk.earlier_commit };
+            self.disk.part = Default::default();
+        }
+        Some(process)
+    }
+
+    /// Does all that is due. `wall` is the true time. Returns when to do this again.
+    pub(super) fn run(
+        &mut self, now: Duration, wall: u64, random: &mut Random, outputs: &mut Vec<Output>,
+    ) -> Duration {
+        if now < self.paused_until {
+            return self.paused_until;
+        }
+        let Some(mut process) = self.process.take() else { return Duration::MAX };
+        let monotonic = (now - process.began).mul_f64(self.clock_rate);
+        let clock = Now { monotonic, wall: wall.saturating_add_signed(self.clock_offset) };
+        self.use_disk(now, &mut process, random, outputs);
+        self.apply(now, monotonic, &mut process, random, outputs);
+        process.receive(clock);
+        for action in process.server.poll(clock) {
+            let fsync_at = now + up_to(self.max_fsync, random);
+            match action {
+                Action::Dial { connection, .. } => {
+                    process.inputs.insert(connection, Buffer::default());
+                    outputs.push(Output::Network(action));
+                }
+                Action::Close(connection) => {
+                    process.inputs.remove(&connection);
+                    outputs.push(Output::Network(action));
+                }
+                Action::Send { .. } => outputs.push(Output::Network(action)),
+                Action::Resume(connection) => process.offer(clock, connection),
+                Action::PersistLog(_) | Action::PersistMetadata(_) => {
+                    process.wal.push(fsync_at, action)
+                }
+                Action::Apply(_)
+                | Action::Restore { .. }
+                | Action::WriteSnapshot
+                | Action::WriteBackup { .. } => {
+                    process.apply.push(now + up_to(self.max_apply, random), action);
+                }
+                Action::Publish(_) => {}
+                Action::Stop(result) => {
+                    // The runtime waits for the WAL, unless that has failed.
+                    while let Some(write) = process.wal.pop(Duration::MAX) {
+                        self.disk.write(write);
+                    }
+                    outputs.push(Output::Stopped(result));
+                    break;
+                }
+                _ => process.files.push(fsync_at, action),
+            }
+        }
+        let until_deadline = process.server.deadline().saturating_sub(monotonic);
+        let deadline = now + until_deadline.div_f64(self.clock_rate);
+        let captures = process.captures.next().min(process.backups.next());
+        let disk = process.wal.next().min(process.files.next()).min(captures);
+        let apply = if process.has_halted { Duration::MAX } else { process.apply.next() };
+        let next = deadline.min(apply).min(disk.max(self.disk_hangs_until));
+        self.process = Some(process);
+        next
+    }
+
+    fn use_disk(
+        &mut self, now: Duration, process: &mut Process, random: &mut Random,
+        outputs: &mut Vec<Output>,
+    ) {
+        if now < self.disk_hangs_until {
+            return;
+        }
+        let disk = &mut self.disk;
+        let has_space =
+            if now < self.disk_full_until { Err(io::ErrorKind::StorageFull) } else { Ok(()) };
+        let mut events = Vec::new();
+        while let Some(write) = process.wal.pop(now) {
+            // A WAL writes over old segments, so it may go on for a while.
+            if let Err(full) = has_space
+                && random.random_ratio(1, 20)
+            {
+                process.wal.jobs.clear();
+                events.push(Event::Failed(io::Error::from(full).into()));
+            } else {
+                events.extend(disk.write(write));
+            }
+        }
+        while let Some((last, capture)) = process.captures.pop(now) {
+            let mut bytes = Vec::new();
+            let written = has_space.map_err(io::Error::from).and_then(|()| capture(&mut bytes));
+            let result = written.and_then(|()| (self.binary.program.try_load)(&mut &bytes[..]));
+            let result = result.map(|()| (last, disk.add_snapshot(last, bytes, random.random())));
+            match &result {
+                Ok(_) => outputs.push(Output::SnapshotWritten),
+                Err(_) if has_space.is_err() => {}
+                Err(error) if process.needs_ron => {
+                    outputs.push(Output::SnapshotFailed(error.to_string()))
+                }
+                Err(_) => {
+                    process.needs_ron = true;
+                    process.apply.push(now, Action::WriteSnapshot);
+                    continue;
+                }
+            }
+            let result = result.map_err(|error| error.to_string());
+            events.push(Event::SnapshotWritten(result));
+        }
+        while let Some((origin, name, capture)) = process.backups.pop(now) {
+            let mut bytes = Vec::new();
+            let written = has_space.map_err(io::Error::from).and_then(|()| capture(&mut bytes));
+            let result = written.map(|()| bytes.len() as u64).map_err(|error| error.to_string());
+            disk.files.extend(result.is_ok().then(|| (name, bytes.into())));
+            events.push(Event::BackupWritten { origin, result });
+        }
+        while let Some(action) = process.files.pop(now) {
+            match action {
+                Action::RecordCommit(position) => {
+                    disk.earlier_commit = std::mem::replace(&mut disk.stored.commit, position);
+                }
+                Action::ReadChunk { origin, name, offset } => {
+                    let rest = disk.files.get(&name).and_then(|file| file.get(offset as usize..));
+                    let chunk = rest.map(|rest| rest[..rest.len().min(CHUNK)].to_vec());
+                    events.push(Event::ChunkRead { origin, chunk });
+                }
+                Action::StoreChunk { file, chunk, .. } => {
+                    let stored = has_space.and_then(|()| disk.store_chunk(&file, &chunk));
+                    outputs.extend((stored == Ok(file.size)).then_some(Output::SnapshotFetched));
+                    events.push(Event::ChunkStored(stored.map_err(|error| error.to_string())));
+                }
+                Action::VerifySnapshot(file) if disk.read(&file).is_none() => {
+                    events.push(Event::SnapshotCorrupt(file.name));
+                }
+                Action::DeleteFile(name) => drop(disk.files.remove(&name)),
+                Action::DeleteSnapshotsBefore(index) => {
+                    let is_old = |last: Index| last < index;
+                    disk.files.retain(|name, _| !SnapshotFile::index_in(name).is_some_and(is_old));
+                }
+                _ => {}
+            }
+        }
+        process.inbox.extend(events.into_iter().map(Input::Event));
+    }
+
+    /// What the apply thread does.
+    fn apply(
+        &mut self, now: Duration, monotonic: Duration, process: &mut Process, random: &mut Random,
+        outputs: &mut Vec<Output>,
+    ) {
+        let is_idle = now - process.flushed_at < self.config.timeouts.query_again;
+        if process.has_halted || (is_idle && process.apply.next() > now) {
+            return;
+        }
+        DIVERGES.set(self.diverges);
+        FAILS.set(now < self.methods_fail_until);
+        while !process.has_halted
+            && let Some(action) = process.apply.pop(now)
+        {
+            WAS_CALLED.set(false);
+            let result = match action {
+                Action::Apply(task) => {
+                    if let Task::Apply { id, .. } = &task {
+                        outputs.push(Output::Applied(*id));
+                    }
+                    process.fsm.perform(monotonic, task)
+                }
+                Action::Restore { last, file } => match self.disk.read(&file) {
+                    Some(mut bytes) => {
+                        outputs.push(Output::SnapshotLoaded);
+                        process.fsm.restore(last, &file, Path::new("new"), &mut bytes)
+                    }
+                    None => Err(io::Error::from(io::ErrorKind::InvalidData).into()),
+                },
+                action => {
+                    let written_at = now + 10 * up_to(self.max_fsync, random);
+                    process.fsm.capture(process.needs_ron).map(|(last, capture)| match action {
+                        Action::WriteBackup { origin, name } => {
+                            process.backups.push(written_at, (origin, name, capture));
+                        }
+                        _ => process.captures.push(written_at, (last, capture)),
+                    })
+                }
+            };
+            self.disk.sync_state();
+            process.has_halted = self.gets_stuck && WAS_CALLED.get();
+            process.check(result);
+            if let Some(shown) = process.shown.take() {
+                outputs.extend(
+                    (shown < self.disk.shown).then_some(Output::WentBack(shown, self.disk.shown)),
+                );
+                self.disk.shown = (self.binary.position)(process.fsm.state());
+            }
+        }
+        if !process.has_halted {
+            let result = process.fsm.flush(monotonic);
+            process.check(result);
+        }
+        self.disk.sync_state();
+        FAILS.set(false);
+        process.flushed_at = now;
+        outputs.extend(take_executions().into_iter().map(Output::Executed));
+        for report in process.reports.take() {
+            if let Report::Timer(Some(time)) = report {
+                outputs.push(Output::Timer(time));
+            }
+            process.inbox.push(Input::Event(Event::Report(report)));
+        }
+    }
+}
+
+impl Process {
+    /// The apply thread ends at an error.
+    fn check(&mut self, result: Result<(), Error>) {
+        if let Err(error) = result {
+            self.has_halted = true;
+            self.inbox.push(Input::Event(Event::Failed(error)));
+        }
+    }
+
+    /// Gives the server all that has arrived.
+    fn receive(&mut self, now: Now) {
+        for input in std::mem::take(&mut self.inbox) {
+            match input {
+                Input::Event(event) => {
+                    if let Event::Closed { connection, .. } = &event {
+                        self.inputs.remove(connection);
+                    }
+                    self.server.handle(now, event);
+                }
+                Input::Bytes(connection, bytes) => {
+                    let Some(input) = self.inputs.get_mut(&connection) else { continue };
+                    input.bytes.extend(bytes);
+                    if !input.is_paused {
+                        self.offer(now, connection);
+                    }
+                }
+            }
+        }
+    }
+
+    fn offer(&mut self, now: Now, connection: ConnectionID) {
+        let Some(input) = self.inputs.get_mut(&connection) else { return };
+        let received = self.server.receive(now, connection, &input.bytes);
+        input.bytes.drain(..received.used.min(input.bytes.len()));
+        input.is_paused = received.limit == 0;
+    }
+}

@@ -1,0 +1,756 @@
+//! Simulated clusters of [`little_raft_node`]. They run its real server, applier and client
+//! session. Only threads, clocks, disks and sockets are models. A seed repeats a run exactly.
+//!
+//! [`check`](crate::check) runs your struct in these clusters. The package `node_sim` in the
+//! repository runs them for much longer and with more kinds of faults, to test the node itself.
+//!
+//! [`Fault`] lists what goes wrong. These invariants are checked:
+//!
+//! | Invariant | |
+//! | --- | --- |
+//! | one leader per term, committed entries stay | as in the core |
+//! | same commands, same results | all nodes execute the same commands at the same cluster time, with the same results |
+//! | linearizability | a call takes effect after all that clients had seen when it was made, so nothing acknowledged is lost; a stale read, after all that its own client had seen |
+//! | at most once | also if a call is sent again, or several clients make it with one idempotency key |
+//! | not done means not done | a call that ends as `NotDone` is never executed, and such a removal has not begun |
+//! | a client's order | commands of one client are executed in their order |
+//! | calls have results | no call is invalid, and no method panics |
+//! | cluster time | it never goes back |
+//! | snapshots load | a state can be written and loaded again, unless the disk is full |
+//! | backups load | a backup that was fetched to its end can be restored |
+//! | one directory is enough | `recover` has all that its node has shown |
+//! | applied means applied | the status is never ahead of the state |
+//! | local reads | a node never shows an older state than before, not after a restart either |
+//! | healthy nodes run | a node stops itself, or does not start, only if its disk or its program is at fault |
+//! | lost entries are noticed | a node does not start with a WAL that ends before its commit position |
+//! | clients keep addresses | no handshake makes a client forget all nodes |
+//! | liveness | when the faults end, the operator's change completes, calls succeed, and all members catch up |
+
+mod backup;
+pub(crate) mod held;
+mod history;
+mod host;
+mod nemesis;
+mod network;
+mod operator;
+mod scenario;
+mod traced;
+mod violation;
+
+pub(crate) use history::SAME_RESULTS;
+pub use history::{Call, History};
+pub use scenario::{Fault, Scenario};
+pub(crate) use traced::term_at;
+pub use traced::{Binary, Execution};
+pub use violation::Violation;
+
+use backup::Backup;
+use host::{Buffer, Host, Input, Output};
+use little_raft_logic::simulation::{
+    Action, Config, Event, InProcessRead, Key, Now, Request, Session,
+};
+use little_raft_node::{ConnectionID, Consistency, NodeID};
+use network::{Network, Packet, Place, Socket};
+use operator::{Operator, Role};
+use rand::{RngExt, SeedableRng};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use violation::violation;
+
+/// The source of random numbers.
+pub type Random = rand::rngs::Xoshiro256PlusPlus;
+
+/// When all runs begin, in microseconds since 1970: on 15 January 2027, at 8:00 UTC.
+pub(crate) const BEGIN: u64 = 1_800_000_000_000_000;
+/// The cluster must recover within this time after the last fault.
+const RECOVERY: Duration = Duration::from_secs(90);
+/// A process or a client does nothing twice within this time.
+const STEP: Duration = Duration::from_micros(10);
+/// How many calls a client has in flight at most.
+const IN_FLIGHT: usize = 4;
+
+/// The programs of a cluster, and the calls of its clients.
+pub trait Workload {
+    /// The versions of the program, the oldest first.
+    fn binaries(&self, scenario: &Scenario) -> Vec<Binary>;
+
+    /// Draws the next call. Its ID is the number of those before it.
+    fn next_call(&mut self, random: &mut Random) -> Option<Call>;
+
+    /// A client has got this result.
+    fn observe(&mut self, _call: usize, _result: &[u8]) {}
+
+    /// Whether a client learns the same from two results of a call.
+    fn is_same_result(&self, _call: usize, one: &[u8], other: &[u8]) -> bool {
+        one == other
+    }
+}
+
+/// How often things have happened. It shows what runs have really tested.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Coverage {
+    /// The time that has passed in the clusters.
+    pub simulated: Duration,
+    /// How often each fault was injected.
+    pub faults: BTreeMap<Fault, u64>,
+    /// How often other things have happened, by name.
+    pub events: BTreeMap<&'static str, u64>,
+}
+
+impl Coverage {
+    fn count(&mut self, event: &'static str) {
+        *self.events.entry(event).or_default() += 1;
+    }
+
+    /// Adds that of another run.
+    pub fn add(&mut self, other: &Coverage) {
+        self.simulated += other.simulated;
+        for (fault, count) in &other.faults {
+            *self.faults.entry(*fault).or_default() += count;
+        }
+        for (event, count) in &other.events {
+            *self.events.entry(event).or_default() += count;
+        }
+    }
+}
+
+/// May change each packet.
+type Tamper = Box<dyn FnMut(&mut Vec<u8>)>;
+
+/// What happens at a time.
+#[derive(Clone, Copy, Debug)]
+enum Due {
+    Run(Place),
+    /// A packet from this socket may have arrived.
+    Packet(Socket),
+    /// An attempt to connect has timed out.
+    Unreachable(Socket),
+    Start(usize),
+    NextCall(usize),
+    Fault,
+    Heal,
+    Operator,
+}
+
+/// A client, with the real session logic. The last two are the operator's: one for changes, and one
+/// for backups.
+struct Client {
+    session: Session<usize>,
+    socket: Option<Socket>,
+    input: Vec<u8>,
+    in_flight: BTreeSet<usize>,
+    latest_command: Option<usize>,
+    /// The greatest position that it has seen.
+    seen: u64,
+}
+
+impl Client {
+    fn new(session: Session<usize>) -> Client {
+        let input = Vec::new();
+        let in_flight = BTreeSet::new();
+        Client { session, socket: None, input, in_flight, latest_command: None, seen: 0 }
+    }
+}
+
+/// A linearizable read by the program of a node itself.
+struct LocalRead {
+    /// The greatest position that any client had seen when it began.
+    floor: u64,
+    /// What it has seen. The node drops its clone when the read has ended.
+    position: Arc<OnceLock<u64>>,
+}
+
+/// A cluster, its clients, and all that happens to them.
+pub struct Cluster<'w> {
+    workload: &'w mut dyn Workload,
+    scenario: Scenario,
+    random: Random,
+    now: Duration,
+    /// How far the true wall clock has jumped, in microseconds.
+    jumped: u64,
+    /// The latest cluster time at which a state has wanted an entry.
+    timer: u64,
+    agenda: BTreeMap<(Duration, u64), Due>,
+    /// When each process and client runs next.
+    wakeups: BTreeMap<Place, Duration>,
+    /// Numbers everything that must be unique.
+    counter: u64,
+    network: Network,
+    misroutes_until: Duration,
+    tamper: Tamper,
+    hosts: Vec<Host>,
+    clients: Vec<Client>,
+    operator: Operator,
+    backup: Option<Backup>,
+    local_reads: Vec<LocalRead>,
+    /// A call with an idempotency key, which other clients repeat.
+    keyed_call: Option<usize>,
+    /// The first call that was made after the last fault, and whether such a call has succeeded.
+    first_calm_call: Option<usize>,
+    has_recovered: bool,
+    history: History,
+    coverage: Coverage,
+    trace: Vec<String>,
+}
+
+fn address(host: usize) -> String {
+    format!("host{host}")
+}
+
+impl<'w> Cluster<'w> {
+    /// A cluster whose nodes are empty, and about to start.
+    pub fn new(workload: &'w mut dyn Workload, scenario: Scenario, seed: u64) -> Cluster<'w> {
+        let mut cluster = Cluster {
+            operator: Operator::new(workload.binaries(&scenario)),
+            workload,
+            random: Random::seed_from_u64(seed),
+            now: Duration::ZERO,
+            jumped: 0,
+            timer: 0,
+            agenda: BTreeMap::new(),
+            wakeups: BTreeMap::new(),
+            counter: 0,
+            network: Network::new(scenario.max_latency, scenario.bandwidth),
+            misroutes_until: Duration::ZERO,
+            tamper: Box::new(|_| {}),
+            hosts: Vec::new(),
+            clients: Vec::new(),
+            backup: None,
+            local_reads: Vec::new(),
+            keyed_call: None,
+            first_calm_call: None,
+            has_recovered: false,
+            history: History::default(),
+            coverage: Coverage::default(),
+            trace: Vec::new(),
+            scenario,
+        };
+        cluster.found();
+        for client in 0..cluster.scenario.clients {
+            cluster.schedule(Duration::ZERO, Due::NextCall(client));
+        }
+        cluster.schedule(Duration::ZERO, Due::Operator);
+        cluster.schedule_within(2 * cluster.scenario.fault_interval, Due::Fault);
+        cluster
+    }
+
+    /// Lets a function change the bytes of each packet. Raft does not survive that: invariants may
+    /// be violated then, and only a panic is a defect.
+    pub fn tamper(&mut self, change: impl FnMut(&mut Vec<u8>) + 'static) {
+        self.tamper = Box::new(change);
+    }
+
+    /// Runs until the cluster has recovered from the last fault.
+    ///
+    /// # Errors
+    /// The first invariant that is violated.
+    pub fn run(&mut self) -> Result<(), Violation> {
+        self.run_until(Duration::MAX)
+    }
+
+    /// The same, but not beyond this simulated time.
+    ///
+    /// # Errors
+    /// The first invariant that is violated.
+    pub fn run_until(&mut self, end: Duration) -> Result<(), Violation> {
+        traced::take_executions();
+        while let Some(next) = self.agenda.first_entry().filter(|next| next.key() < &(end, 0)) {
+            let ((at, _), due) = next.remove_entry();
+            self.now = at;
+            self.coverage.simulated = at;
+            match due {
+                Due::Run(place) if self.wakeups.get(&place) == Some(&at) => {
+                    self.run_place(place)?
+                }
+                Due::Run(_) => {}
+                Due::Packet(from) => self.deliver(from),
+                Due::Unreachable(socket) => self.notify_closed(socket, false),
+                Due::Start(host) => self.start(host)?,
+                Due::NextCall(client) => self.call(client),
+                Due::Fault => self.inject_fault()?,
+                Due::Heal => self.network.heal(at),
+                Due::Operator => {
+                    self.operate()?;
+                    match self.obstacle() {
+                        None => return Ok(()),
+                        Some(why) if at > self.scenario.duration + RECOVERY => {
+                            return violation("liveness", why);
+                        }
+                        Some(_) => self.schedule(at + Duration::from_millis(100), Due::Operator),
+                    }
+                }
+            }
+            for (at, socket) in std::mem::take(&mut self.network.due) {
+                self.schedule(at, Due::Packet(socket));
+            }
+        }
+        Ok(())
+    }
+
+    /// What clients have asked, and nodes have executed.
+    pub fn history(&self) -> &History {
+        &self.history
+    }
+
+    /// How many terms have had a leader.
+    pub fn leaderships(&self) -> usize {
+        self.history.leaders.len()
+    }
+
+    /// What the run has tested.
+    pub fn coverage(&self) -> &Coverage {
+        &self.coverage
+    }
+
+    /// The faults, the operator's steps, and the starts and stops of nodes, one in each line.
+    pub fn trace(&self) -> &[String] {
+        &self.trace
+    }
+
+    fn note(&mut self, what: fmt::Arguments<'_>) {
+        self.trace.push(format!("{:8.3}  {what}", self.now.as_secs_f64()));
+    }
+
+    fn unique(&mut self) -> u64 {
+        self.counter += 1;
+        self.counter
+    }
+
+    fn schedule(&mut self, at: Duration, due: Due) {
+        let number = self.unique();
+        self.agenda.insert((at.max(self.now), number), due);
+    }
+
+    fn within(&mut self, limit: Duration) -> Duration {
+        self.now + limit.mul_f64(self.random.random())
+    }
+
+    fn schedule_within(&mut self, limit: Duration, due: Due) {
+        let at = self.within(limit);
+        self.schedule(at, due);
+    }
+
+    fn wake(&mut self, place: Place, at: Duration) {
+        let at = at.max(self.now + STEP);
+        if at < self.wakeups.get(&place).copied().unwrap_or(Duration::MAX) {
+            self.wakeups.insert(place, at);
+            self.schedule(at, Due::Run(place));
+        }
+    }
+
+    fn wall(&self) -> u64 {
+        BEGIN + self.jumped + self.now.as_micros() as u64
+    }
+
+    /// Adds a machine, which starts soon. `others` is its list without itself.
+    fn add_host(&mut self, node: NodeID, others: BTreeMap<NodeID, String>, role: Role) -> usize {
+        let number = self.hosts.len();
+        let Scenario { memory_budget, auto_joins, snapshot_growth, max_fsync, .. } = self.scenario;
+        let mut config = Config {
+            cluster: "simulated".into(),
+            node,
+            seeds: others,
+            auto_joins,
+            memory_budget,
+            large_request: 1_000,
+            snapshot_growth,
+            ..Config::default()
+        };
+        config.seeds.insert(node, address(number));
+        config.timeouts.tick = self.scenario.tick;
+        config.timeouts.compare = self.scenario.compare;
+        config.timeouts.scrub = Duration::from_secs(10);
+        let mut host = Host::new(config, self.operator.binary(), max_fsync);
+        host.clock_rate = self.random.random_range(0.95..1.05);
+        self.hosts.push(host);
+        self.operator.roles.push(role);
+        self.schedule_within(Duration::from_millis(100), Due::Start(number));
+        number
+    }
+
+    /// Adds the machines of a new cluster, and replaces all clients. Returns the machines.
+    fn found(&mut self) -> Vec<usize> {
+        let first = self.hosts.len();
+        let list: BTreeMap<_, _> =
+            (0..self.scenario.founders).map(|at| (at + 1, address(first + at))).collect();
+        let addresses: Vec<_> = list.values().cloned().collect();
+        let new_client = |_| Client::new(Session::new(addresses.clone(), None, String::new()));
+        self.clients = (0..=self.backup_client()).map(new_client).collect();
+        for client in &mut self.clients {
+            client.session.seeks_leader = self.random.random();
+        }
+        self.keyed_call = None;
+        list.keys().map(|node| self.add_host(*node, list.clone(), Role::Member)).collect()
+    }
+
+    fn start(&mut self, host: usize) -> Result<(), Violation> {
+        let stays_down =
+            self.operator.roles[host] == Role::Retired || self.operator.absent == Some(host);
+        if self.hosts[host].process.is_some() || stays_down {
+            return Ok(());
+        }
+        let number = self.unique();
+        let node = self.hosts[host].config.node;
+        self.note(format_args!("node {node} starts on host{host}"));
+        match self.hosts[host].start(self.now, number, &mut self.random) {
+            Ok(()) if self.hosts[host].disk.is_truncated() => {
+                return violation("lost entries are noticed", format!("node {node} starts"));
+            }
+            Ok(()) => self.wake(Place::Host(host), self.now),
+            Err(error) => self.stopped(host, Err(error))?,
+        }
+        Ok(())
+    }
+
+    /// Ends a process. Unless the power is lost, the system closes its connections.
+    fn kill(&mut self, host: usize, loses_power: bool) {
+        let Some(process) = self.hosts[host].kill(loses_power, &mut self.random) else { return };
+        if !loses_power {
+            for connection in process.inputs.into_keys() {
+                let socket =
+                    Socket { place: Place::Host(host), process: process.number, connection };
+                self.send(socket, Packet::Close);
+            }
+        }
+    }
+
+    fn send(&mut self, from: Socket, mut packet: Packet) {
+        if let Packet::Bytes(bytes) = &mut packet {
+            (self.tamper)(bytes);
+        }
+        self.network.send(self.now, from, packet, &mut self.random);
+        self.report_unsent(from);
+    }
+
+    fn report_unsent(&mut self, socket: Socket) {
+        if let Place::Host(host) = socket.place
+            && let Some(bytes) = self.network.take_unsent(socket)
+            && let Some(process) = &mut self.hosts[host].process
+            && process.number == socket.process
+        {
+            self.coverage.count("sockets full");
+            process
+                .inbox
+                .push(Input::Event(Event::Unsent { connection: socket.connection, bytes }));
+            self.wake(socket.place, self.now);
+        }
+    }
+
+    /// Opens a connection. Bytes that are sent before it is accepted follow it.
+    fn dial(&mut self, from: Socket, address: &str) {
+        let mut host = address.strip_prefix("host").and_then(|it| it.parse().ok()).unwrap_or(0);
+        if self.now < self.misroutes_until && self.random.random_ratio(1, 3) {
+            let other = self.random.random_range(0..self.hosts.len());
+            // Only the operator may put a clone in the place of its original.
+            host = if self.operator.roles[other] == Role::Clone { host } else { other };
+        }
+        if host >= self.hosts.len() {
+            return self.schedule(self.now, Due::Unreachable(from));
+        }
+        let place = Place::Host(host);
+        let cuts = &self.network.cuts;
+        let is_cut = cuts.contains(&(from.place, place)) || cuts.contains(&(place, from.place));
+        // The documents say that such a node may acknowledge writes which are lost.
+        let is_doomed =
+            matches!(from.place, Place::Client(_)) && self.operator.roles[host] == Role::Rogue;
+        if is_cut || is_doomed || !self.hosts[host].has_power {
+            return self.schedule(self.now + Duration::from_secs(2), Due::Unreachable(from));
+        }
+        let process = self.hosts[host].process.as_ref().map_or(0, |process| process.number);
+        let to = Socket { place, process, connection: 2 * self.unique() };
+        self.network.join(from, to);
+        self.send(from, Packet::Connect);
+    }
+
+    fn deliver(&mut self, from: Socket) {
+        while let Some((to, packet)) = self.network.take(self.now, from) {
+            match (packet, to.place) {
+                (Packet::Close, _) => self.notify_closed(to, false),
+                (Packet::Refused, _) => self.notify_closed(to, true),
+                (packet, Place::Host(host)) => self.deliver_to_host(host, to, packet),
+                (packet, Place::Client(number)) => {
+                    let client = &mut self.clients[number];
+                    match packet {
+                        _ if client.socket != Some(to) => continue,
+                        Packet::Bytes(bytes) => client.input.extend(bytes),
+                        _ => client.session.connected(self.now, false),
+                    }
+                    self.wake(to.place, self.now);
+                }
+            }
+        }
+        self.report_unsent(from);
+    }
+
+    fn deliver_to_host(&mut self, host: usize, to: Socket, packet: Packet) {
+        let Host { process, has_power, .. } = &mut self.hosts[host];
+        let Some(process) = process.as_mut().filter(|process| process.number == to.process) else {
+            if *has_power {
+                self.send(
+                    to,
+                    if let Packet::Connect = packet { Packet::Refused } else { Packet::Close },
+                );
+            }
+            return;
+        };
+        let connection: ConnectionID = to.connection;
+        match packet {
+            Packet::Bytes(bytes) => process.inbox.push(Input::Bytes(connection, bytes)),
+            // The answer to a dial of its own.
+            _ if connection % 2 == 1 => return,
+            _ => {
+                process.inputs.insert(connection, Buffer::default());
+                let accepted =
+                    Event::Accepted { connection, remote: String::new(), may_be_peer: true };
+                process.inbox.push(Input::Event(accepted));
+                self.send(to, Packet::Connect);
+            }
+        }
+        self.wake(to.place, self.now);
+    }
+
+    fn notify_closed(&mut self, socket: Socket, is_refused: bool) {
+        let reason = "the connection has ended".to_string();
+        match socket.place {
+            Place::Host(host) => {
+                let process = self.hosts[host].process.as_mut();
+                let Some(process) = process.filter(|it| it.number == socket.process) else {
+                    return;
+                };
+                let connection = socket.connection;
+                process.inbox.push(Input::Event(Event::Closed { connection, reason, is_refused }));
+            }
+            Place::Client(client) => {
+                let client = &mut self.clients[client];
+                if client.socket.take_if(|own| *own == socket).is_some() {
+                    client.session.disconnected(self.now, &reason);
+                }
+            }
+        }
+        self.wake(socket.place, self.now);
+    }
+
+    fn run_place(&mut self, place: Place) -> Result<(), Violation> {
+        self.wakeups.remove(&place);
+        match place {
+            Place::Host(host) => self.run_host(host),
+            Place::Client(client) => self.run_client(client),
+        }
+    }
+
+    fn run_host(&mut self, number: usize) -> Result<(), Violation> {
+        let mut outputs = Vec::new();
+        let wall = self.wall();
+        let host = &mut self.hosts[number];
+        let next = host.run(self.now, wall, &mut self.random, &mut outputs);
+        let Some(process) = &host.process else { return Ok(()) };
+        let node = host.config.node;
+        let applied = process.server.status().applied;
+        if applied > process.fsm.last().index {
+            return violation("applied means applied", format!("node {node} reports {applied}"));
+        }
+        let raft = process.server.raft();
+        let place = Place::Host(number);
+        let process = process.number;
+        let counts = self.operator.roles[number] != Role::Rogue;
+        if counts && raft.leader == Some(raft.id) {
+            self.history.leads(raft.id, raft.term)?;
+        }
+        self.wake(place, next);
+        for output in outputs {
+            let socket = |connection| Socket { place, process, connection };
+            match output {
+                Output::Network(Action::Dial { connection, address, .. }) => {
+                    self.dial(socket(connection), &address);
+                }
+                Output::Network(Action::Send { connection, bytes }) => {
+                    self.send(socket(connection), Packet::Bytes(bytes));
+                }
+                Output::Network(Action::Close(connection)) => {
+                    self.send(socket(connection), Packet::Close)
+                }
+                Output::Applied(id) if counts => self.history.applies(node, id)?,
+                Output::Executed(execution) => {
+                    if execution.call.is_none() {
+                        self.coverage.count("timers");
+                    }
+                    self.history.executes(node, execution, self.workload)?;
+                }
+                Output::Timer(time) => self.timer = time,
+                Output::SnapshotFailed(error) => return violation("snapshots load", error),
+                Output::SnapshotWritten => self.coverage.count("snapshots written"),
+                Output::SnapshotLoaded => self.coverage.count("snapshots loaded"),
+                Output::SnapshotFetched => self.coverage.count("snapshots fetched"),
+                Output::WentBack(shown, before) => {
+                    let detail = format!("node {node} shows position {shown}, after {before}");
+                    return violation("local reads", detail);
+                }
+                Output::Stopped(result) => self.stopped(number, result)?,
+                Output::Network(_) | Output::Applied(_) => {}
+            }
+        }
+        self.check_local_reads()
+    }
+
+    fn begin_local_read(&mut self) {
+        let host = scenario::pick(&self.hosts_in_use(), &mut self.random);
+        let position_of = self.hosts[host].binary.position;
+        let is_member = self.operator.roles[host] == Role::Member;
+        let Some(process) = self.hosts[host].process.as_mut().filter(|_| is_member) else { return };
+        let position = Arc::new(OnceLock::new());
+        self.local_reads.push(LocalRead { floor: self.history.seen, position: position.clone() });
+        let read = InProcessRead::new(move |state| {
+            if let Ok(state) = state {
+                position.get_or_init(|| position_of(state));
+            }
+        });
+        process.inbox.push(Input::Event(Event::Read { consistency: Consistency::Local, read }));
+        self.wake(Place::Host(host), self.now);
+    }
+
+    fn check_local_reads(&mut self) -> Result<(), Violation> {
+        let has_ended = |read: &mut LocalRead| Arc::strong_count(&read.position) == 1;
+        for LocalRead { floor, position } in self.local_reads.extract_if(.., has_ended) {
+            let Some(&position) = position.get() else { continue };
+            self.coverage.count("reads in the process");
+            if position < floor {
+                let detail = format!("a node reads {position}, after a client had seen {floor}");
+                return violation("linearizability", detail);
+            }
+        }
+        Ok(())
+    }
+
+    fn call(&mut self, number: usize) {
+        self.schedule_within(2 * self.scenario.call_interval, Due::NextCall(number));
+        if self.clients[number].in_flight.len() >= IN_FLIGHT || self.operator.pauses_clients() {
+            return;
+        }
+        if self.random.random_ratio(1, 10) {
+            self.begin_local_read();
+        }
+        // Keys would expire when the time jumps.
+        let uses_keys = !self.scenario.faults.contains(&Fault::TimeJump);
+        let has_key = uses_keys && self.random.random_ratio(1, 6);
+        let consistencies = [Consistency::Leader, Consistency::Local, Consistency::Stale];
+        let consistency = scenario::pick(&consistencies, &mut self.random);
+        let client = &mut self.clients[number];
+        let id = match self.keyed_call.filter(|_| has_key && self.random.random()) {
+            Some(id) => id,
+            None => {
+                let Some(call) = self.workload.next_call(&mut self.random) else {
+                    // Without calls, none can show that the cluster has recovered.
+                    self.has_recovered |= self.history.len() == 0;
+                    return;
+                };
+                let is_ordered = call.is_command && !has_key;
+                let is_stale = !call.is_command && consistency == Consistency::Stale;
+                let floor = if is_stale { client.seen } else { self.history.seen };
+                let previous = if is_ordered { client.latest_command } else { None };
+                let id = self.history.begin(call, floor, previous, has_key);
+                client.latest_command = if is_ordered { Some(id) } else { client.latest_command };
+                id
+            }
+        };
+        let call = self.history.call(id);
+        let method = call.method.to_string();
+        let arguments = traced::with_id(id, &call.arguments);
+        let request = if call.is_command {
+            self.keyed_call = if has_key { Some(id) } else { self.keyed_call };
+            let key = Key { text: id.to_string(), ttl: Duration::from_secs(86_400), arguments: 0 };
+            Request::Command { method, arguments, key: has_key.then_some(key) }
+        } else {
+            Request::Query { method, arguments, consistency }
+        };
+        let timeout = scenario::pick(
+            &[300, 2_000, if call.is_command { 10_000 } else { 500 }],
+            &mut self.random,
+        );
+        client.in_flight.insert(id);
+        self.begin(number, id, request, Duration::from_millis(timeout));
+    }
+
+    fn begin(&mut self, client: usize, id: usize, request: Request, timeout: Duration) {
+        let now = Now { monotonic: self.now, wall: self.wall() };
+        let session = &mut self.clients[client].session;
+        let tag = session.begin(now, id, request, timeout);
+        if client == self.scenario.clients {
+            self.operator.tag = tag;
+        } else if client < self.scenario.clients && self.random.random() {
+            self.clients[client].session.forget(tag);
+        }
+        self.wake(Place::Client(client), self.now);
+    }
+
+    fn run_client(&mut self, number: usize) -> Result<(), Violation> {
+        let place = Place::Client(number);
+        let Client { session, input, socket, .. } = &mut self.clients[number];
+        let was_connected = session.is_connected();
+        if !input.is_empty() && was_connected {
+            let used = session.receive(self.now, input);
+            input.drain(..used);
+        }
+        let address = session.poll(self.now);
+        let output = std::mem::take(&mut session.output);
+        let ended = std::mem::take(&mut session.ended);
+        let next = session.deadline();
+        if let Some(open) = *socket {
+            if was_connected && !session.is_connected() {
+                *socket = None;
+                self.send(open, Packet::Close);
+            } else if !output.is_empty() {
+                self.send(open, Packet::Bytes(output));
+            }
+        }
+        if let Some(address) = address {
+            let socket = Socket { place, process: 0, connection: self.unique() };
+            self.clients[number].socket = Some(socket);
+            self.clients[number].input.clear();
+            self.dial(socket, &address);
+            // The real client gives up on a machine that has lost its power meanwhile.
+            self.schedule(self.now + RECOVERY / 9, Due::Unreachable(socket));
+        }
+        self.wake(place, next.unwrap_or(Duration::MAX));
+        for (id, outcome) in ended {
+            if number == self.backup_client() {
+                self.backup_request_ended(outcome)?;
+                continue;
+            }
+            if number == self.scenario.clients {
+                self.check_not_done(&outcome)?;
+                self.change_ended(outcome);
+                continue;
+            }
+            // A call whose time has run out ends again if its result still comes.
+            self.clients[number].in_flight.remove(&id);
+            self.coverage.count(if outcome.is_ok() {
+                "calls done"
+            } else {
+                "calls without a result"
+            });
+            // A stale read would succeed without a quorum.
+            let is_new = self.first_calm_call.is_some_and(|first| id >= first);
+            let counts = self.history.call(id).is_command || self.history.commands.is_empty();
+            self.has_recovered |= outcome.is_ok() && is_new && counts;
+            if let Some(seen) = self.history.ends(id, outcome, self.workload)? {
+                self.clients[number].seen = self.clients[number].seen.max(seen.position);
+                self.workload.observe(id, &seen.result.unwrap_or_default());
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The status of each node.
+impl fmt::Debug for Cluster<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut hosts = f.debug_map();
+        for (number, (host, role)) in self.hosts.iter().zip(&self.operator.roles).enumerate() {
+            let status = host.process.as_ref().map(|process| process.server.status());
+            hosts.entry(&address(number), &format_args!("{role:?} {status:?}"));
+        }
+        hosts.finish()
+    }
+}

@@ -1,0 +1,131 @@
+//! The faults of networks, disks, processes and clocks. Each ends by itself.
+
+use super::host::Input;
+use super::network::Place;
+use super::operator::Role;
+use super::scenario::pick;
+use super::violation::Violation;
+use super::{Cluster, Due, Fault};
+use little_raft_logic::simulation::Event;
+use rand::RngExt;
+use rand::seq::IndexedRandom;
+use std::time::Duration;
+
+impl Cluster<'_> {
+    pub(super) fn inject_fault(&mut self) -> Result<(), Violation> {
+        if self.now >= self.scenario.duration {
+            self.end_faults();
+            return Ok(());
+        }
+        let next = self.within(2 * self.scenario.fault_interval).min(self.scenario.duration);
+        self.schedule(next, Due::Fault);
+        let Some(&fault) = self.scenario.faults.choose(&mut self.random) else { return Ok(()) };
+        let hosts = self.hosts_in_use();
+        // Faults of the leader matter most.
+        let leader = self.leader().filter(|_| self.random.random_ratio(1, 3));
+        let host = leader.unwrap_or(pick(&hosts, &mut self.random));
+        let until = self.within(self.scenario.max_outage);
+        let was_possible = match fault {
+            Fault::Backup | Fault::Restore => self.begin_backup(host, fault == Fault::Restore),
+            Fault::Recover => self.recover(host)?,
+            _ => self.try_fault(fault, host, until),
+        };
+        if was_possible {
+            *self.coverage.faults.entry(fault).or_default() += 1;
+            let until = until.as_secs_f64();
+            self.note(format_args!("{fault:?} (host{host}, until {until:.3})"));
+        }
+        Ok(())
+    }
+
+    /// Returns whether the fault was possible.
+    fn try_fault(&mut self, fault: Fault, number: usize, until: Duration) -> bool {
+        let host = &mut self.hosts[number];
+        match fault {
+            Fault::Reset => {
+                let Some(&socket) = self.network.sockets().choose(&mut self.random) else {
+                    return false;
+                };
+                for end in self.network.reset(socket).into_iter().chain([socket]) {
+                    self.notify_closed(end, false);
+                }
+            }
+            Fault::Partition => self.partition(number, until),
+            Fault::Misrouting => self.misroutes_until = until,
+            Fault::SlowNode => {
+                host.max_fsync = Duration::from_millis(pick(&[1, 200, 2_000], &mut self.random));
+                host.max_apply = Duration::from_millis(pick(&[1, 100, 2_000], &mut self.random));
+            }
+            Fault::HangingDisk => host.disk_hangs_until = until,
+            Fault::FullDisk => host.disk_full_until = until,
+            Fault::MachineFailure => host.methods_fail_until = until,
+            Fault::Crash | Fault::PowerLoss => self.crash(number, fault == Fault::PowerLoss, until),
+            Fault::Blackout => {
+                for host in self.hosts_in_use() {
+                    let until = self.within(self.scenario.max_outage);
+                    self.crash(host, true, until);
+                }
+            }
+            Fault::Restart => {
+                let Some(process) = &mut host.process else { return false };
+                process.inbox.push(Input::Event(Event::Shutdown));
+            }
+            Fault::Pause => host.paused_until = until,
+            Fault::WrongClock => {
+                host.clock_offset = self.random.random_range(-100_000_000..100_000_000)
+            }
+            Fault::TimeJump => {
+                let to_timer = self.timer.saturating_sub(self.wall());
+                self.jumped +=
+                    pick(&[to_timer, self.random.random_range(0..600_000_000)], &mut self.random);
+            }
+            _ => return self.try_change(fault, number),
+        }
+        true
+    }
+
+    pub(super) fn crash(&mut self, host: usize, loses_power: bool, until: Duration) {
+        self.kill(host, loses_power);
+        self.schedule(until, Due::Start(host));
+    }
+
+    /// Cuts a host off from some of the others and from some clients, in one direction or in both.
+    fn partition(&mut self, host: usize, until: Duration) {
+        let hosts = self.hosts_in_use().into_iter().filter(|other| *other != host).map(Place::Host);
+        let share = pick(&[0.5, 1.0], &mut self.random);
+        let (outgoing, incoming) =
+            pick(&[(true, true), (true, false), (false, true)], &mut self.random);
+        for other in hosts.chain((0..self.clients.len()).map(Place::Client)) {
+            let is_client = matches!(other, Place::Client(_));
+            if self.random.random_bool(if is_client { 0.3 } else { share }) {
+                self.network.cuts.extend(outgoing.then_some((Place::Host(host), other)));
+                self.network.cuts.extend(incoming.then_some((other, Place::Host(host))));
+            }
+        }
+        self.schedule(until, Due::Heal);
+    }
+
+    fn end_faults(&mut self) {
+        self.note(format_args!("the faults end"));
+        self.network.heal(self.now);
+        self.misroutes_until = self.now;
+        self.first_calm_call = Some(self.history.len());
+        self.upgrade_new_node();
+        self.keep_a_node_down();
+        for number in self.hosts_in_use() {
+            let host = &mut self.hosts[number];
+            host.max_fsync = self.scenario.max_fsync;
+            host.max_apply = Duration::from_micros(100);
+            host.paused_until = self.now;
+            host.disk_hangs_until = self.now;
+            host.disk_full_until = self.now;
+            host.methods_fail_until = self.now;
+            self.wake(Place::Host(number), self.now);
+            self.schedule(self.now, Due::Start(number));
+        }
+    }
+
+    pub(super) fn hosts_in_use(&self) -> Vec<usize> {
+        (0..self.hosts.len()).filter(|host| self.operator.roles[*host] != Role::Retired).collect()
+    }
+}

@@ -1,0 +1,209 @@
+//! What a run is made of. Each seed leaves out other kinds of faults, so that the rest reach
+//! deeper.
+
+use super::Random;
+use rand::seq::IndexedRandom;
+use rand::{RngExt, SeedableRng};
+use std::time::Duration;
+
+/// Something that goes wrong, or that an operator does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Fault {
+    /// A connection ends, and loses what is in flight.
+    Reset,
+    /// Packets between some machines wait, in one direction or in both.
+    Partition,
+    /// For a while, connections may lead to another node than the one that was dialed.
+    Misrouting,
+    /// Fsyncs and methods become slow on one node.
+    SlowNode,
+    /// The disk of a node hangs for a while.
+    HangingDisk,
+    /// The disk of a node is full for a while.
+    FullDisk,
+    /// A process is killed, and restarted with the same arguments.
+    Crash,
+    /// The same for its machine: nobody is told, and unsynced writes are lost.
+    PowerLoss,
+    /// The same for all machines at once.
+    Blackout,
+    /// A process is stopped gracefully, and restarted.
+    Restart,
+    /// A process is paused.
+    Pause,
+    /// The wall clock of a node is set wrong.
+    WrongClock,
+    /// All wall clocks jump ahead by minutes, or to the next timer.
+    TimeJump,
+    /// A data directory is lost, and the node restarted with the same arguments. It is replaced.
+    Wipe,
+    /// A data directory is rolled back to before its latest start. The node is replaced.
+    Rollback,
+    /// A copy of a data directory runs on another machine.
+    Clone,
+    /// A node reports other results than the others. It must stop, and is replaced.
+    Diverge,
+    /// A WAL loses entries that its node had applied. The node must not start, and is replaced.
+    TruncatedLog,
+    /// A byte of the latest snapshot changes. Its node writes a new one, or is replaced if it needs
+    /// it.
+    RottenSnapshot,
+    /// For a while, the methods of one node say that its machine has failed.
+    MachineFailure,
+    /// A call on one node never returns. The node must say so and step down, and is restarted.
+    StuckCall,
+    /// A node is added, as a voter or a learner.
+    Add,
+    /// A node is removed.
+    Remove,
+    /// A node moves to another address.
+    Move,
+    /// The leadership is transferred.
+    Transfer,
+    /// A node is restarted with the next version of the program.
+    Upgrade,
+    /// A client fetches a backup from a node. Other faults may interrupt that.
+    Backup,
+    /// The same. Then the cluster is destroyed, and a new one is restored from the backup.
+    Restore,
+    /// The cluster is destroyed, and a new one is restored from the data directory of one node.
+    Recover,
+}
+
+impl Fault {
+    /// All kinds.
+    pub const ALL: [Fault; 29] = {
+        use Fault::*;
+        [
+            Reset,
+            Partition,
+            Misrouting,
+            SlowNode,
+            HangingDisk,
+            FullDisk,
+            Crash,
+            PowerLoss,
+            Blackout,
+            Restart,
+            Pause,
+            WrongClock,
+            TimeJump,
+            Wipe,
+            Rollback,
+            Clone,
+            Diverge,
+            TruncatedLog,
+            RottenSnapshot,
+            MachineFailure,
+            StuckCall,
+            Add,
+            Remove,
+            Move,
+            Transfer,
+            Upgrade,
+            Backup,
+            Restore,
+            Recover,
+        ]
+    };
+}
+
+/// The parameters of a run.
+#[derive(Clone, Debug)]
+pub struct Scenario {
+    /// How many nodes found the cluster.
+    pub founders: usize,
+    /// How many clients call it.
+    pub clients: usize,
+    /// The mean time between two calls of a client.
+    pub call_interval: Duration,
+    /// How long there are faults. Afterwards the cluster must recover.
+    pub duration: Duration,
+    /// The faults to choose from.
+    pub faults: Vec<Fault>,
+    /// The mean time between two of them.
+    pub fault_interval: Duration,
+    /// The longest that one of them lasts.
+    pub max_outage: Duration,
+    /// The greatest latency of the network, in one direction.
+    pub max_latency: Duration,
+    /// The bytes a second of each connection, if they are few.
+    pub bandwidth: Option<u64>,
+    /// The longest fsync of a healthy disk.
+    pub max_fsync: Duration,
+    /// The bytes of log between two snapshots.
+    pub snapshot_growth: u64,
+    /// The memory budget of a node, in bytes.
+    pub memory_budget: usize,
+    /// New and empty nodes join by themselves.
+    pub auto_joins: bool,
+    /// The nodes take the state for a durable one, if the workload has that choice.
+    pub is_durable: bool,
+    /// The period of the divergence check, for which compaction waits.
+    pub compare: Duration,
+    /// The period of a node's ticks.
+    pub tick: Duration,
+}
+
+impl Scenario {
+    /// The scenario that [`check`](crate::check) uses: a short run with many calls, snapshots and
+    /// restarts.
+    pub fn short(seed: u64) -> Scenario {
+        use Fault::*;
+        let mut random = Random::seed_from_u64(seed);
+        Scenario {
+            founders: if random.random_ratio(1, 4) { 1 } else { 3 },
+            clients: 3,
+            call_interval: Duration::from_millis(random.random_range(30..120)),
+            duration: Duration::from_millis(random.random_range(1_500..3_000)),
+            faults: vec![
+                Reset, Partition, Crash, Crash, PowerLoss, Pause, TimeJump, TimeJump, Transfer,
+                Wipe,
+            ],
+            fault_interval: Duration::from_millis(250),
+            max_outage: Duration::from_millis(300),
+            max_latency: Duration::from_millis(1),
+            bandwidth: None,
+            max_fsync: Duration::from_millis(2),
+            snapshot_growth: 1_000,
+            memory_budget: 128 << 20,
+            auto_joins: false,
+            is_durable: false,
+            compare: Duration::from_millis(200),
+            tick: Duration::from_millis(100),
+        }
+    }
+
+    /// The scenario of a seed.
+    pub fn draw(seed: u64) -> Scenario {
+        let random = &mut Random::seed_from_u64(seed);
+        let mut faults = Fault::ALL.to_vec();
+        let is_rare = |fault: &Fault| matches!(fault, Fault::Restore | Fault::Recover);
+        faults.retain(|fault| random.random_ratio(1, if is_rare(fault) { 12 } else { 2 }));
+        let millis =
+            |choices: &[u64], random: &mut Random| Duration::from_millis(pick(choices, random));
+        let is_durable = random.random();
+        Scenario {
+            founders: pick(&[1, 2, 3, 3, 3, 3, 4, 5], random),
+            clients: random.random_range(1..=3),
+            call_interval: millis(&[20, 100, 300], random),
+            duration: millis(&[5_000, 15_000, 40_000], random),
+            faults,
+            fault_interval: millis(&[200, 700, 2_000], random),
+            max_outage: millis(&[100, 1_000, 3_000, 12_000], random),
+            max_latency: millis(&[1, 1, 5, 30], random),
+            bandwidth: pick(&[None, None, None, Some(100_000)], random),
+            max_fsync: millis(&[1, 1, 10, 40], random),
+            snapshot_growth: pick(&[1_500, 20_000, 1 << 20], random),
+            memory_budget: pick(&[8_000, 128 << 20, 128 << 20], random),
+            auto_joins: random.random_ratio(1, 3),
+            is_durable,
+            compare: Duration::from_secs(1),
+            tick: Duration::from_millis(20),
+        }
+    }
+}
+
+pub(super) fn pick<T: Copy>(choices: &[T], random: &mut Random) -> T {
+    *choices.choose(random).expect("there is a choice")
+}

@@ -1,0 +1,281 @@
+//! The [`Cluster`] that all networks of this package share.
+
+use crate::Error;
+use crate::encoding::{Measure, measure};
+use crossbeam_channel::{Receiver, Sender, bounded};
+use little_raft::{Cluster, Hint, Message, RejectionReason, ReplicaID, Request, Status};
+use parking_lot::{Condvar, Mutex};
+use serde::{Serialize, de::DeserializeOwned};
+use std::collections::VecDeque;
+use std::fmt;
+use std::mem::take;
+use std::sync::Arc;
+use std::time::Instant;
+
+/// A replica that has this many unread messages is stuck, so we drop further ones, which Raft
+/// allows. A healthy one gets a few thousand at most, because the leader limits what is in flight.
+const MAX_UNREAD: usize = 10_000;
+
+type RequestResult = Result<(), RejectionReason>;
+
+/// One replica's end of a network. It implements [`Cluster`], and notifies the replica.
+///
+/// Give it to [`Handle::start`](crate::Handle::start). Or use it with a
+/// [`Replica`](little_raft::Replica) of your own, whose `recv_msg` is
+/// [`notifications`](Self::notifications). When it is dropped, the replica leaves the network.
+pub struct Endpoint<T, D = Vec<u8>> {
+    id: ReplicaID,
+    remote: Remote<T, D>,
+    send: Box<dyn FnMut(Message<T, D>) + Send>,
+    notifications: Receiver<()>,
+    pub(crate) measure: Measure<T>,
+    /// The hints that came with the messages of this iteration. A later hint must not overtake the
+    /// last message of a replica that is down.
+    hints: Vec<Hint>,
+    /// Those whose requests the replica has taken in this iteration, in their order.
+    requesters: VecDeque<Sender<RequestResult>>,
+    /// The results of these requests. They wait for the status that shows their effect.
+    results: Vec<RequestResult>,
+}
+
+/// The outside of an [`Endpoint`], for other threads. Clones refer to the same endpoint.
+pub struct Remote<T, D = Vec<u8>> {
+    shared: Arc<Shared<T, D>>,
+}
+
+struct Shared<T, D> {
+    mailbox: Mutex<Mailbox<T, D>>,
+    /// Signals a new status, and the end of the replica.
+    changed: Condvar,
+    notify: Sender<()>,
+}
+
+struct Mailbox<T, D> {
+    messages: Vec<Message<T, D>>,
+    hints: Vec<Hint>,
+    requests: Vec<(Request, Sender<RequestResult>)>,
+    leader: Option<ReplicaID>,
+    status: Option<Arc<Status>>,
+    should_halt: bool,
+    is_dropped: bool,
+}
+
+impl<T, D> Endpoint<T, D> {
+    /// An endpoint for a transport of your own. `connect` gets the [`Remote`] to which that
+    /// delivers, and returns the function that sends a message to its `to_id` without blocking.
+    pub fn new<F>(id: ReplicaID, connect: impl FnOnce(Remote<T, D>) -> F) -> Self
+    where
+        F: FnMut(Message<T, D>) + Send + 'static,
+    {
+        let (notify, notifications) = bounded(1);
+        let mailbox = Mailbox {
+            messages: Vec::new(),
+            hints: Vec::new(),
+            requests: Vec::new(),
+            leader: None,
+            status: None,
+            should_halt: false,
+            is_dropped: false,
+        };
+        let shared = Shared { mailbox: Mutex::new(mailbox), changed: Condvar::new(), notify };
+        let remote = Remote { shared: Arc::new(shared) };
+        Endpoint {
+            id,
+            send: Box::new(connect(remote.clone())),
+            remote,
+            notifications,
+            measure: |_| Ok(0),
+            hints: Vec::new(),
+            requesters: VecDeque::new(),
+            results: Vec::new(),
+        }
+    }
+
+    /// Tells a [`Handle`](crate::Handle) that transitions are going to be serialized, whether by
+    /// the transport or by the storage. The handle then refuses those that could not be read back,
+    /// and limits each entry to about 1 MiB. The endpoints of a [`TcpNetwork`](crate::TcpNetwork)
+    /// do this already.
+    pub fn serializing(mut self) -> Self
+    where
+        T: Serialize + DeserializeOwned,
+    {
+        self.measure = measure;
+        self
+    }
+
+    /// The id of its replica.
+    pub fn id(&self) -> ReplicaID {
+        self.id
+    }
+
+    /// The argument `recv_msg` of [`Replica::start`](little_raft::Replica::start).
+    pub fn notifications(&self) -> Receiver<()> {
+        self.notifications.clone()
+    }
+
+    /// The outside of this endpoint.
+    pub fn remote(&self) -> Remote<T, D> {
+        self.remote.clone()
+    }
+}
+
+impl<T, D> Cluster<T, D> for Endpoint<T, D> {
+    fn send_message(&mut self, _to_id: ReplicaID, message: Message<T, D>) {
+        (self.send)(message);
+    }
+
+    fn receive_messages(&mut self) -> Vec<Message<T, D>> {
+        let mut mailbox = self.remote.shared.mailbox.lock();
+        self.hints.append(&mut mailbox.hints);
+        take(&mut mailbox.messages)
+    }
+
+    fn halt(&self) -> bool {
+        self.remote.shared.mailbox.lock().should_halt
+    }
+
+    fn register_leader(&mut self, leader_id: Option<ReplicaID>) {
+        self.remote.shared.mailbox.lock().leader = leader_id;
+    }
+
+    fn register_status(&mut self, status: Status) {
+        self.remote.shared.mailbox.lock().status = Some(Arc::new(status));
+        self.remote.shared.changed.notify_all();
+        for (result, requester) in self.results.drain(..).zip(self.requesters.drain(..)) {
+            let _ = requester.send(result);
+        }
+    }
+
+    fn get_pending_hints(&mut self) -> Vec<Hint> {
+        take(&mut self.hints)
+    }
+
+    fn get_pending_requests(&mut self) -> Vec<Request> {
+        let mut requests = Vec::new();
+        for (request, requester) in take(&mut self.remote.shared.mailbox.lock().requests) {
+            requests.push(request);
+            self.requesters.push_back(requester);
+        }
+        requests
+    }
+
+    fn register_request_result(&mut self, result: RequestResult) {
+        self.results.push(result);
+    }
+}
+
+impl<T, D> Drop for Endpoint<T, D> {
+    fn drop(&mut self) {
+        let mut mailbox = self.remote.shared.mailbox.lock();
+        mailbox.is_dropped = true;
+        mailbox.requests.clear();
+        mailbox.leader = None;
+        mailbox.status = None;
+        self.remote.shared.changed.notify_all();
+    }
+}
+
+impl<T, D> Remote<T, D> {
+    /// Gives the replica a message.
+    pub fn deliver(&self, message: Message<T, D>) {
+        self.post(|mailbox| {
+            if mailbox.messages.len() < MAX_UNREAD {
+                mailbox.messages.push(message);
+            }
+        });
+    }
+
+    /// Gives the replica a hint.
+    pub fn hint(&self, hint: Hint) {
+        self.post(|mailbox| {
+            if !mailbox.hints.contains(&hint) {
+                mailbox.hints.push(hint);
+            }
+        });
+    }
+
+    /// Tells the replica to stop. It does so at the end of its iteration.
+    pub fn halt(&self) {
+        self.post(|mailbox| mailbox.should_halt = true);
+    }
+
+    /// The leader, if the replica runs and knows one.
+    pub fn leader(&self) -> Option<ReplicaID> {
+        self.shared.mailbox.lock().leader
+    }
+
+    /// The replica's latest status. `None` before its first one, and when it has stopped.
+    pub fn status(&self) -> Option<Status> {
+        self.shared.mailbox.lock().status.as_deref().cloned()
+    }
+
+    /// Gives the replica a request. The channel is closed if the replica stops without a result.
+    pub(crate) fn request(&self, request: Request) -> Receiver<RequestResult> {
+        let (requester, result) = bounded(1);
+        self.post(|mailbox| mailbox.requests.push((request, requester)));
+        result
+    }
+
+    /// Waits for a status that fulfils a condition. No lock is held while the condition runs.
+    pub(crate) fn wait_for(
+        &self, deadline: Instant, condition: impl Fn(&Status) -> bool,
+    ) -> Result<Status, Error> {
+        let mut status = self.next_status(deadline, None)?;
+        while !condition(&status) {
+            if Instant::now() >= deadline {
+                return Err(Error::Timeout);
+            }
+            status = self.next_status(deadline, Some(&status))?;
+        }
+        Ok(Arc::unwrap_or_clone(status))
+    }
+
+    /// Waits for a status other than the one that was `seen`.
+    fn next_status(
+        &self, deadline: Instant, seen: Option<&Arc<Status>>,
+    ) -> Result<Arc<Status>, Error> {
+        let mut mailbox = self.shared.mailbox.lock();
+        loop {
+            if mailbox.is_dropped {
+                return Err(Error::Stopped);
+            }
+            if let Some(status) = &mailbox.status
+                && seen.is_none_or(|seen| !Arc::ptr_eq(seen, status))
+            {
+                return Ok(status.clone());
+            }
+            if Instant::now() >= deadline {
+                return Err(Error::Timeout);
+            }
+            self.shared.changed.wait_until(&mut mailbox, deadline);
+        }
+    }
+
+    /// Puts something into the mailbox, and notifies the replica.
+    fn post(&self, put: impl FnOnce(&mut Mailbox<T, D>)) {
+        let mut mailbox = self.shared.mailbox.lock();
+        if !mailbox.is_dropped {
+            put(&mut mailbox);
+        }
+        drop(mailbox);
+        let _ = self.shared.notify.try_send(());
+    }
+}
+
+impl<T, D> Clone for Remote<T, D> {
+    fn clone(&self) -> Self {
+        Remote { shared: self.shared.clone() }
+    }
+}
+
+impl<T, D> fmt::Debug for Endpoint<T, D> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Endpoint").field("id", &self.id).finish_non_exhaustive()
+    }
+}
+
+impl<T, D> fmt::Debug for Remote<T, D> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Remote").field("status", &self.status()).finish_non_exhaustive()
+    }
+}

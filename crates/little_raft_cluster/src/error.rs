@@ -1,0 +1,112 @@
+//! Why a call of a replica has no result.
+
+use crate::encoding::ADVICE;
+use little_raft::{RejectionReason, ReplicaID};
+use std::fmt;
+
+/// Why a call has no result. [`is_definite`](Self::is_definite) says whether it may still take
+/// effect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Error {
+    /// This replica does not lead.
+    NotLeader {
+        /// The leader, if this replica knows it.
+        leader: Option<ReplicaID>,
+    },
+    /// This replica is not a member of the cluster. It was removed, or has not been added yet.
+    NotMember,
+    /// The transition was refused, because it can be serialized but not deserialized.
+    Unreadable,
+    /// The transition was refused, because it does not fit into a message of 1 GiB.
+    TooLarge,
+    /// The command was applied, but the state machine did not do that with
+    /// [`Command::apply`](crate::Command::apply), so there is no outcome to return.
+    NoOutcome,
+    /// The other replica did not take over the leadership within an election timeout.
+    TransferFailed,
+    /// A new leader has replaced the transition's entry before it was committed.
+    Overwritten,
+    /// The leader has rejected a membership change or a leadership transfer, or is in the middle of
+    /// a transfer and accepts no transitions.
+    Rejected(RejectionReason),
+    /// The leadership was lost during the call.
+    OutcomeUnknown,
+    /// There was no outcome within [`Config::call_timeout`](crate::Config::call_timeout).
+    Timeout,
+    /// The replica has stopped, before or during the call.
+    /// [`Handle::wait_until_stopped`](crate::Handle::wait_until_stopped) says why.
+    Stopped,
+}
+
+impl Error {
+    /// Whether the call has certainly had no effect and never will, so that it is safe to repeat.
+    pub fn is_definite(&self) -> bool {
+        self.is_worth_retrying() || matches!(self, Error::Unreadable | Error::TooLarge)
+    }
+
+    /// Whether the same call is safe to repeat, and may succeed later or at another replica.
+    pub(crate) fn is_worth_retrying(&self) -> bool {
+        matches!(
+            self,
+            Error::NotLeader { .. } | Error::NotMember | Error::Overwritten | Error::Rejected(_)
+        )
+    }
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let text = match self {
+            Error::NotLeader { leader: Some(leader) } => {
+                return write!(f, "this replica does not lead: ask replica {leader}");
+            }
+            Error::NotLeader { leader: None } | Error::Rejected(RejectionReason::NotLeader) => {
+                "this replica does not lead, and knows no leader: try again soon"
+            }
+            Error::NotMember => "this replica is not a member of the cluster: ask one that is",
+            Error::Unreadable => {
+                return write!(
+                    f,
+                    "the transition was refused: it could not be read back. {ADVICE}"
+                );
+            }
+            Error::TooLarge => "the transition was refused: it must be smaller than 1 GiB",
+            Error::NoOutcome => {
+                "the command was applied, but has no outcome: call `Command::apply` in \
+                 `apply_transition`"
+            }
+            Error::TransferFailed => {
+                "the other replica did not take over the leadership: check that it is running"
+            }
+            Error::Overwritten => "a new leader has overwritten the transition: submit it again",
+            Error::Rejected(RejectionReason::TransferInProgress) => {
+                "the leadership is being transferred: try again soon"
+            }
+            Error::Rejected(RejectionReason::ChangeInProgress) => {
+                "the latest membership change is not complete: try again soon"
+            }
+            Error::Rejected(RejectionReason::NoQuorum) => {
+                "no quorum of the new voters has caught up: start them, and add them as learners \
+                 first"
+            }
+            Error::Rejected(RejectionReason::InvalidTransferee) => {
+                "the leadership can only go to another voter: choose one"
+            }
+            Error::Rejected(reason) => return write!(f, "the request was rejected: {reason:?}"),
+            Error::OutcomeUnknown => {
+                "the leadership was lost, and the call may still take effect: check before you \
+                 repeat it"
+            }
+            Error::Timeout => {
+                "no outcome in time, but the call may still take effect: check that a quorum is \
+                 connected"
+            }
+            Error::Stopped => {
+                "the replica has stopped, and the call may still take effect: ask another replica"
+            }
+        };
+        f.write_str(text)
+    }
+}
+
+impl std::error::Error for Error {}

@@ -1,0 +1,469 @@
+//! A replica in a thread, and the calls that wait for it.
+
+use crate::hosted::{Hosted, Shared};
+use crate::{Command, Endpoint, Error, Remote, TcpNetwork};
+use crossbeam_channel::{Receiver, RecvTimeoutError, bounded};
+use little_raft::{
+    Index, Membership, ReadState, RejectionReason, Replica, ReplicaID, Request, Role,
+};
+use little_raft::{
+    StateMachine, StateMachineTransition, Status, Storage, TransitionAbandonedReason,
+};
+use little_raft_disk::{DiskStorage, read_identity};
+use parking_lot::{Mutex, MutexGuard};
+use serde::{Serialize, de::DeserializeOwned};
+use std::any::Any;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::{self, Debug};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::path::Path;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+use std::{io, thread};
+
+/// The settings of a replica. [`Replica::new`] explains the timeouts.
+///
+/// ```
+/// use little_raft_cluster::Config;
+/// use std::time::Duration;
+///
+/// // Three founders, which take a snapshot after every 10,000 transitions.
+/// let mut config = Config::new(1..=3, 10_000);
+/// config.call_timeout = Duration::from_secs(5);
+/// ```
+#[derive(Clone, Debug)]
+pub struct Config {
+    /// The voters with which the cluster was founded; the same at all of them, and at each start.
+    /// A replica that is not among them waits until the leader adds it. Default: none.
+    pub founders: BTreeSet<ReplicaID>,
+    /// The time between two heartbeats. Default: 100 ms.
+    pub heartbeat_timeout: Duration,
+    /// The shortest and the longest election timeout. Default: 500 ms and 1 s.
+    pub election_timeout_range: (Duration, Duration),
+    /// Transitions between two snapshots, see [`Replica::with_snapshots`]. Default: 0, for none.
+    pub snapshot_delta: usize,
+    /// How long a call of the handle waits before it returns [`Error::Timeout`]. Default: 30 s.
+    pub call_timeout: Duration,
+}
+
+impl Default for Config {
+    fn default() -> Config {
+        Config {
+            founders: BTreeSet::new(),
+            heartbeat_timeout: Duration::from_millis(100),
+            election_timeout_range: (Duration::from_millis(500), Duration::from_secs(1)),
+            snapshot_delta: 0,
+            call_timeout: Duration::from_secs(30),
+        }
+    }
+}
+
+impl Config {
+    /// The default timeouts, with these [`founders`](Self::founders) and this
+    /// [`snapshot_delta`](Self::snapshot_delta).
+    pub fn new(founders: impl IntoIterator<Item = ReplicaID>, snapshot_delta: usize) -> Config {
+        Config { founders: founders.into_iter().collect(), snapshot_delta, ..Config::default() }
+    }
+
+    /// Settings for a [`TestCluster`](crate::TestCluster) of the replicas 1 to `voters`. They have
+    /// short timeouts, and take a snapshot after every four transitions, so that even a short test
+    /// exercises snapshots.
+    pub fn for_tests(voters: usize) -> Config {
+        Config {
+            heartbeat_timeout: Duration::from_millis(20),
+            election_timeout_range: (Duration::from_millis(200), Duration::from_millis(400)),
+            ..Config::new(1..=voters, 4)
+        }
+    }
+
+    /// When a call that begins now times out.
+    pub(crate) fn deadline(&self) -> Instant {
+        // `Duration::MAX` would overflow the clock.
+        const CENTURY: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
+        Instant::now() + self.call_timeout.min(CENTURY)
+    }
+}
+
+/// A running replica. Any number of threads may call it at once. Dropping it stops the replica.
+///
+/// Every call that returns an [`Error`] gives up after [`Config::call_timeout`], whatever the
+/// replica is busy with. If a closure that you pass in panics, the panic reaches you, and the
+/// replica carries on.
+pub struct Handle<S, T: StateMachineTransition, D = Vec<u8>> {
+    id: ReplicaID,
+    config: Config,
+    shared: Arc<Shared<S, T>>,
+    remote: Remote<T, D>,
+    /// Held while we read the membership, edit it and request the result, so that two callers do
+    /// not undo each other's changes.
+    changing_members: Mutex<()>,
+    /// Set once the replica has stopped, and has let go of its port and its storage.
+    ending: Arc<OnceLock<io::Result<()>>>,
+}
+
+impl<S, T, D> Handle<S, T, D>
+where
+    S: StateMachine<T, D> + Send + 'static,
+    T: StateMachineTransition<TransitionID: Send> + Send + Sync + 'static,
+    D: Clone + Send + 'static,
+{
+    /// Starts a replica with its log on disk and a [`TcpNetwork`]. `dir` must have been
+    /// [created](crate::create), and says which replica this is. The no-op is `T::default()`.
+    ///
+    /// `addresses` are `host:port`. They must include this replica, which listens there, and should
+    /// include the founders. It learns the addresses of later members by itself.
+    ///
+    /// # Errors
+    /// Those of [`DiskStorage::open`], [`TcpNetwork::bind`] and [`start`](Self::start).
+    pub fn open(
+        config: Config, dir: impl AsRef<Path>,
+        addresses: impl IntoIterator<Item = (ReplicaID, impl Into<String>)>, machine: S,
+    ) -> io::Result<Self>
+    where
+        T: Default + Serialize + DeserializeOwned,
+        D: Serialize + DeserializeOwned,
+    {
+        let identity = read_identity(&dir)?;
+        let storage = DiskStorage::open(&dir, identity)?;
+        let addresses: BTreeMap<ReplicaID, String> =
+            addresses.into_iter().map(|(id, address)| (id, address.into())).collect();
+        let Some(own_address) = addresses.get(&identity.replica) else {
+            let dir = dir.as_ref().display();
+            let error = format!("{dir} belongs to {identity}, which is not among the addresses");
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, error));
+        };
+        let (network, endpoint) = TcpNetwork::bind(identity, own_address)?;
+        for (id, address) in addresses {
+            network.set_peer(id, address);
+        }
+        Handle::start(config, endpoint, storage, machine, T::default())
+    }
+
+    /// Starts a replica on any network and any storage, and returns once it has loaded the storage.
+    /// `noop` is the transition that changes nothing, as for [`Replica::new`].
+    ///
+    /// # Errors
+    /// If the replica cannot start, for the reasons that [`Replica::start`] lists.
+    pub fn start(
+        config: Config, endpoint: Endpoint<T, D>, storage: impl Storage<T, D> + 'static,
+        machine: S, noop: T,
+    ) -> io::Result<Self> {
+        let id = endpoint.id();
+        let remote = endpoint.remote();
+        let recv_msg = endpoint.notifications();
+        let (notify, recv_transition) = bounded(1);
+        let shared = Arc::new(Shared::new(machine, endpoint.measure, notify));
+        let mut replica = Replica::new(
+            id,
+            config.founders.iter().copied().filter(|founder| *founder != id).collect(),
+            Arc::new(std::sync::Mutex::new(endpoint)),
+            Arc::new(std::sync::Mutex::new(Hosted { shared: shared.clone(), noop: noop.clone() })),
+            noop,
+            config.heartbeat_timeout,
+            config.election_timeout_range,
+        );
+        replica = replica.with_storage(storage).with_snapshots(config.snapshot_delta);
+        if !config.founders.contains(&id) {
+            replica = replica.joining();
+        }
+        let ending = Arc::new(OnceLock::new());
+        let callers = shared.clone();
+        let report = ending.clone();
+        thread::Builder::new().name(format!("replica {id}")).spawn(move || {
+            // The closure owns the replica, so its port and its storage are closed afterwards.
+            let run = move || replica.start(recv_msg, recv_transition);
+            let result = catch_unwind(AssertUnwindSafe(run));
+            callers.release_callers();
+            drop(callers);
+            let _ = report.set(result.unwrap_or_else(|panic| Err(report_panic(id, &*panic))));
+        })?;
+        let handle =
+            Handle { id, config, shared, remote, changing_members: Mutex::new(()), ending };
+        // A large storage may take longer to load than a call may wait.
+        while let Err(error) = handle.wait_for(|_| true) {
+            if error == Error::Stopped {
+                handle.wait_until_stopped()?;
+                break;
+            }
+        }
+        Ok(handle)
+    }
+
+    /// Proposes a transition of any type, and waits until this replica has applied it. If your
+    /// transitions are [`Command`]s, [`submit`](Self::submit) also returns the outcome.
+    ///
+    /// # Errors
+    /// [`Error::NotLeader`] names the leader. Only repeat the call after a
+    /// [definite](Error::is_definite) error, or the transition may be applied twice.
+    pub fn propose(&self, transition: impl Into<T>) -> Result<(), Error> {
+        self.submit_then(transition, |_| ())
+    }
+
+    /// Like [`propose`](Self::propose), but returns what `observe` sees right after the transition,
+    /// before any other one. `observe` runs on the replica's thread, so it must be quick.
+    ///
+    /// # Errors
+    /// Those of [`propose`](Self::propose).
+    pub fn submit_then<R: Send + 'static>(
+        &self, transition: impl Into<T>, observe: impl FnOnce(&S) -> R + Send + 'static,
+    ) -> Result<R, Error> {
+        let deadline = self.config.deadline();
+        let transition = transition.into();
+        let bytes = (self.shared.measure)(&transition)?;
+        let (send_outcome, outcome) = bounded(1);
+        let on_outcome = move |state: Result<&S, _>| {
+            let observed = state.map(|state| catch_unwind(AssertUnwindSafe(|| observe(state))));
+            let _ = send_outcome.send(observed);
+        };
+        self.shared.submit(transition, bytes, Box::new(on_outcome));
+        match receive(&outcome, deadline)? {
+            Ok(Ok(observed)) => Ok(observed),
+            Ok(Err(panic)) => resume_unwind(panic),
+            Err(TransitionAbandonedReason::NotLeader) => Err(self.not_leader()),
+            Err(TransitionAbandonedReason::ConflictWithLeader) => Err(Error::Overwritten),
+            Err(TransitionAbandonedReason::OutcomeUnknown) => Err(Error::OutcomeUnknown),
+        }
+    }
+
+    /// A linearizable read (thesis §6.4): `read` sees every transition that was applied anywhere
+    /// before this call. The replica cannot apply anything while `read` runs, so keep it short.
+    ///
+    /// # Errors
+    /// [`Error::NotLeader`] names the leader. A read is always safe to repeat.
+    pub fn read<R>(&self, read: impl FnOnce(&S) -> R) -> Result<R, Error> {
+        let deadline = self.config.deadline();
+        match receive(&self.shared.read(), deadline)? {
+            ReadState::Ready => Ok(read(&*self.lock_machine(deadline)?)),
+            ReadState::Abandoned => Err(self.not_leader()),
+        }
+    }
+
+    /// Reads the local state, which may be behind that of the cluster. This works at followers, and
+    /// after the replica has stopped. It has no timeout, but it only waits for the one method of
+    /// your state machine that may be running at the moment.
+    pub fn read_stale<R>(&self, read: impl FnOnce(&S) -> R) -> R {
+        read(&self.shared.machine.lock())
+    }
+
+    /// For a state machine with pending transitions or reads of its own: lets `queue` add some, and
+    /// notifies the replica. `queue` must not change the replicated state.
+    ///
+    /// # Errors
+    /// [`Error::Timeout`] if the state machine stays busy, in which case `queue` has not run.
+    pub fn enqueue(&self, queue: impl FnOnce(&mut S)) -> Result<(), Error> {
+        queue(&mut *self.lock_machine(self.config.deadline())?);
+        self.shared.notify();
+        Ok(())
+    }
+
+    /// Makes a replica a voter, whether it is a learner or not a member yet. A new one joins as a
+    /// learner, and gets its vote only once it has caught up (thesis §4.2.1). Start it first, with
+    /// the same [`Config`] as the others.
+    ///
+    /// # Errors
+    /// Those of [`change_members`](Self::change_members). After [`Error::Timeout`] the replica may
+    /// still be catching up as a learner. The call is always safe to repeat.
+    pub fn add_voter(&self, id: ReplicaID) -> Result<(), Error> {
+        let deadline = self.config.deadline();
+        self.edit_members(deadline, |members| {
+            if !members.voters.contains(&id) {
+                members.learners.insert(id);
+            }
+        })?;
+        let goal = self.remote.wait_for(deadline, |_| true)?.commit;
+        self.remote.wait_for(deadline, |status| !is_behind(status, id, goal))?;
+        self.edit_members(deadline, |members| {
+            members.learners.remove(&id);
+            members.voters.insert(id);
+        })
+    }
+
+    /// Removes a voter or a learner. Stop it afterwards, and never use its ID again.
+    ///
+    /// # Errors
+    /// Those of [`change_members`](Self::change_members). The call is always safe to repeat.
+    pub fn remove_member(&self, id: ReplicaID) -> Result<(), Error> {
+        self.edit_members(self.config.deadline(), |members| {
+            members.learners.remove(&id);
+            members.voters.remove(&id);
+        })
+    }
+
+    /// Changes the membership to exactly these voters and learners (§6), and waits until that is
+    /// committed.
+    ///
+    /// # Errors
+    /// [`Error::NotLeader`] names the leader, and [`Error::Rejected`] has any other reason.
+    pub fn change_members(
+        &self, voters: impl IntoIterator<Item = ReplicaID>,
+        learners: impl IntoIterator<Item = ReplicaID>,
+    ) -> Result<(), Error> {
+        let voters = BTreeSet::from_iter(voters);
+        let learners = BTreeSet::from_iter(learners);
+        self.edit_members(self.config.deadline(), |members| {
+            members.voters = voters;
+            members.learners = learners;
+        })
+    }
+
+    /// Transfers the leadership to another voter (thesis §3.10), and waits until that one leads.
+    /// The cluster accepts no transitions meanwhile.
+    ///
+    /// # Errors
+    /// Those of [`change_members`](Self::change_members), and [`Error::TransferFailed`].
+    pub fn transfer_leadership(&self, to: ReplicaID) -> Result<(), Error> {
+        let deadline = self.config.deadline();
+        self.request(Request::TransferLeadership(to), deadline)?;
+        let status = self.remote.wait_for(deadline, |status| match status.role {
+            Role::Leader { transferee, .. } => transferee.is_none(),
+            _ => status.leader.is_some(),
+        })?;
+        if status.leader == Some(to) { Ok(()) } else { Err(Error::TransferFailed) }
+    }
+
+    /// Waits until the replica's status meets a condition, and returns that status.
+    ///
+    /// # Errors
+    /// [`Error::Timeout`] or [`Error::Stopped`].
+    pub fn wait_for(&self, condition: impl Fn(&Status) -> bool) -> Result<Status, Error> {
+        self.remote.wait_for(self.config.deadline(), condition)
+    }
+
+    fn edit_members(
+        &self, deadline: Instant, edit: impl FnOnce(&mut Membership),
+    ) -> Result<(), Error> {
+        let _changing = self.changing_members.try_lock_until(deadline).ok_or(Error::Timeout)?;
+        // A new leader has to commit an entry before it may change the membership, and we have to
+        // start from the latest one. So we wait for both instead of bothering the caller.
+        let leads = |status: &Status| status.leader == Some(self.id);
+        let status =
+            self.remote.wait_for(deadline, |status| !leads(status) || !status.is_changing)?;
+        if !leads(&status) {
+            return Err(self.not_leader());
+        }
+        let mut wanted = Membership::clone(&status.membership);
+        edit(&mut wanted);
+        let voters = wanted.voters.clone();
+        let learners = wanted.learners.clone();
+        self.request(Request::ChangeMembers { voters, learners }, deadline)?;
+        let status = self.remote.wait_for(deadline, |status| !status.is_changing)?;
+        if *status.membership == wanted { Ok(()) } else { Err(Error::OutcomeUnknown) }
+    }
+
+    fn request(&self, request: Request, deadline: Instant) -> Result<(), Error> {
+        receive(&self.remote.request(request), deadline)?.map_err(|reason| match reason {
+            RejectionReason::NotLeader => self.not_leader(),
+            reason => Error::Rejected(reason),
+        })
+    }
+
+    fn lock_machine(&self, deadline: Instant) -> Result<MutexGuard<'_, S>, Error> {
+        self.shared.machine.try_lock_until(deadline).ok_or(Error::Timeout)
+    }
+
+    /// The core turns a call down with "not the leader" in several situations, which call for
+    /// different advice.
+    fn not_leader(&self) -> Error {
+        match (self.status(), self.remote.leader()) {
+            (_, Some(leader)) if leader != self.id => Error::NotLeader { leader: Some(leader) },
+            (Some(Status { role: Role::Leader { transferee: Some(_), .. }, .. }), _) => {
+                Error::Rejected(RejectionReason::TransferInProgress)
+            }
+            (Some(status), _) if !status.membership.members().contains(&self.id) => {
+                Error::NotMember
+            }
+            _ => Error::NotLeader { leader: None },
+        }
+    }
+}
+
+impl<S, C, O, D> Handle<S, Command<C, O>, D>
+where
+    S: StateMachine<Command<C, O>, D> + Send + 'static,
+    C: Clone + Debug + Send + Sync + 'static,
+    O: Send + 'static,
+    D: Clone + Send + 'static,
+{
+    /// Proposes a command, waits until this replica has applied it, and returns its outcome.
+    ///
+    /// # Errors
+    /// [`Error::NotLeader`] names the leader. Only repeat the call after a
+    /// [definite](Error::is_definite) error, or the command may be applied twice.
+    pub fn submit(&self, command: C) -> Result<O, Error> {
+        let slot = Arc::new(Mutex::new(None));
+        self.propose(Command::with_slot(command, &slot))?;
+        slot.lock().take().ok_or(Error::NoOutcome)
+    }
+}
+
+impl<S, T: StateMachineTransition, D> Handle<S, T, D> {
+    /// The id of the replica.
+    pub fn id(&self) -> ReplicaID {
+        self.id
+    }
+
+    /// The replica's latest status. `None` once it has stopped.
+    pub fn status(&self) -> Option<Status> {
+        self.remote.status()
+    }
+
+    /// Stops the replica, and returns once it has closed its port and its storage. Calls that are
+    /// waiting get [`Error::Stopped`].
+    ///
+    /// # Errors
+    /// Those of [`wait_until_stopped`](Self::wait_until_stopped).
+    pub fn stop(&self) -> io::Result<()> {
+        self.remote.halt();
+        self.wait_until_stopped()
+    }
+
+    /// Blocks for as long as the replica runs. Make this the last line of your `main`, so that the
+    /// process does not live on after its replica has failed.
+    ///
+    /// # Errors
+    /// Why the replica stopped by itself: its storage failed, or the state machine panicked. The
+    /// same reason went to the log when that happened.
+    pub fn wait_until_stopped(&self) -> io::Result<()> {
+        match self.ending.wait() {
+            Ok(()) => Ok(()),
+            Err(error) => Err(io::Error::new(error.kind(), error.to_string())),
+        }
+    }
+}
+
+impl<S, T: StateMachineTransition, D> Drop for Handle<S, T, D> {
+    fn drop(&mut self) {
+        // If it has failed, that is in the log already.
+        let _ = self.stop();
+    }
+}
+
+impl<S, T: StateMachineTransition, D> Debug for Handle<S, T, D> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut fields = f.debug_struct("Handle");
+        fields.field("id", &self.id).field("status", &self.status()).finish_non_exhaustive()
+    }
+}
+
+fn receive<R>(outcome: &Receiver<R>, deadline: Instant) -> Result<R, Error> {
+    outcome.recv_deadline(deadline).map_err(|error| match error {
+        RecvTimeoutError::Timeout => Error::Timeout,
+        RecvTimeoutError::Disconnected => Error::Stopped,
+    })
+}
+
+/// Whether we lead, and this peer still lacks entries up to `goal`.
+fn is_behind(status: &Status, id: ReplicaID, goal: Index) -> bool {
+    let Role::Leader { peers, .. } = &status.role else { return false };
+    peers.get(&id).is_some_and(|peer| peer.matched < goal)
+}
+
+/// Logs the panic that has stopped a replica, and turns it into an error.
+fn report_panic(id: ReplicaID, panic: &(dyn Any + Send)) -> io::Error {
+    let literal = panic.downcast_ref::<&str>().copied();
+    let formatted = panic.downcast_ref::<String>().map(String::as_str);
+    let message = literal.or(formatted).unwrap_or("see stderr");
+    let error = io::Error::other(format!("its state machine or storage panicked: {message}"));
+    log::error!("replica {id} stopped: {error}");
+    error
+}

@@ -1,0 +1,209 @@
+//! Connects the user's state machine to the callers of a [`Handle`](crate::Handle).
+//!
+//! The replica keeps its state machine locked for as long as it applies entries or takes a
+//! snapshot, which can be seconds. If callers needed that lock to hand in a transition, they would
+//! wait far beyond their timeout. So the replica gets a [`Hosted`] that nobody else ever locks, and
+//! that shares two things with the callers, each behind a mutex of its own: the user's state
+//! machine, and the [`Queues`], which are only ever locked for a moment.
+
+use crate::encoding::{BATCH_BYTES, Measure};
+use crossbeam_channel::{Receiver, Sender, bounded};
+use little_raft::{ReadState, Snapshot, StateMachine, StateMachineTransition};
+use little_raft::{TransitionAbandonedReason, TransitionState};
+use parking_lot::Mutex;
+use std::collections::VecDeque;
+use std::mem::take;
+use std::sync::Arc;
+
+/// Gets the state right after a transition was applied, or why that will not happen here.
+pub(crate) type OnOutcome<S> = Box<dyn FnOnce(Result<&S, TransitionAbandonedReason>) + Send>;
+
+/// What the replica's thread and its callers share.
+pub(crate) struct Shared<S, T: StateMachineTransition> {
+    pub(crate) machine: Mutex<S>,
+    pub(crate) measure: Measure<T>,
+    queues: Mutex<Queues<S, T>>,
+    notify: Sender<()>,
+}
+
+struct Queues<S, T: StateMachineTransition> {
+    /// The transitions that the replica has not picked up yet.
+    transitions: VecDeque<Measured<T>>,
+    /// In the order of their transitions, so the next outcome is nearly always that of the first.
+    writers: VecDeque<(T::TransitionID, OnOutcome<S>)>,
+    /// How many of the `readers` the replica has not picked up yet.
+    new_reads: usize,
+    readers: VecDeque<Sender<ReadState>>,
+    has_stopped: bool,
+}
+
+struct Measured<T> {
+    transition: T,
+    bytes: usize,
+}
+
+impl<S, T: StateMachineTransition> Shared<S, T> {
+    /// `notify` is the sending end of the replica's `recv_transition`.
+    pub(crate) fn new(machine: S, measure: Measure<T>, notify: Sender<()>) -> Self {
+        let queues = Queues {
+            transitions: VecDeque::new(),
+            writers: VecDeque::new(),
+            new_reads: 0,
+            readers: VecDeque::new(),
+            has_stopped: false,
+        };
+        Shared { machine: Mutex::new(machine), measure, queues: Mutex::new(queues), notify }
+    }
+
+    pub(crate) fn notify(&self) {
+        // If the channel is full, the replica has been notified already.
+        let _ = self.notify.try_send(());
+    }
+
+    /// Queues a transition. `on_outcome` is dropped if the replica stops without an outcome.
+    pub(crate) fn submit(&self, transition: T, bytes: usize, on_outcome: OnOutcome<S>) {
+        let id = transition.get_id();
+        let mut queues = self.queues.lock();
+        if !queues.has_stopped {
+            queues.writers.push_back((id, on_outcome));
+            queues.transitions.push_back(Measured { transition, bytes });
+        }
+        drop(queues);
+        self.notify();
+    }
+
+    /// Queues a read. The channel is closed if the replica stops without an outcome.
+    pub(crate) fn read(&self) -> Receiver<ReadState> {
+        let (reader, state) = bounded(1);
+        let mut queues = self.queues.lock();
+        if !queues.has_stopped {
+            queues.readers.push_back(reader);
+            queues.new_reads += 1;
+        }
+        drop(queues);
+        self.notify();
+        state
+    }
+
+    /// Ends all calls that are waiting, because the replica has stopped.
+    pub(crate) fn release_callers(&self) {
+        let mut queues = self.queues.lock();
+        queues.has_stopped = true;
+        queues.writers.clear();
+        queues.readers.clear();
+    }
+
+    fn take_writer(&self, id: &T::TransitionID) -> Option<OnOutcome<S>> {
+        let mut queues = self.queues.lock();
+        let position = queues.writers.iter().position(|(waits_for, _)| waits_for == id)?;
+        queues.writers.remove(position).map(|(_, on_outcome)| on_outcome)
+    }
+}
+
+/// The state machine as the replica sees it. It passes every call on to that of the user, and adds
+/// the transitions and reads of the callers.
+pub(crate) struct Hosted<S, T: StateMachineTransition> {
+    pub(crate) shared: Arc<Shared<S, T>>,
+    /// We need an ID for the reads of our callers that cannot clash with one of the user's, and the
+    /// ID of the no-op is the only such ID that we know. One is enough, because reads end in order.
+    pub(crate) noop: T,
+}
+
+impl<S, T, D> StateMachine<T, D> for Hosted<S, T>
+where
+    S: StateMachine<T, D>,
+    T: StateMachineTransition,
+    D: Clone,
+{
+    fn register_transition_state(&mut self, id: T::TransitionID, state: TransitionState) {
+        let outcome = match &state {
+            TransitionState::Queued | TransitionState::Committed => {
+                return self.shared.machine.lock().register_transition_state(id, state);
+            }
+            TransitionState::Applied => Ok(()),
+            TransitionState::Abandoned(reason) => Err(reason.clone()),
+        };
+        let writer = self.shared.take_writer(&id);
+        let mut machine = self.shared.machine.lock();
+        machine.register_transition_state(id, state);
+        if let Some(on_outcome) = writer {
+            on_outcome(outcome.map(|()| &*machine));
+        }
+    }
+
+    fn apply_transition(&mut self, transition: T) {
+        self.shared.machine.lock().apply_transition(transition);
+    }
+
+    fn apply_borrowed(&mut self, transition: &T) {
+        self.shared.machine.lock().apply_borrowed(transition);
+    }
+
+    /// What we return becomes one entry, and an entry cannot be split later. So we return no more
+    /// than fits into a message, and leave the rest for the next iteration.
+    fn get_pending_transitions(&mut self) -> Vec<T> {
+        let mut own = Vec::new();
+        for transition in self.shared.machine.lock().get_pending_transitions() {
+            // These have no caller to refuse them to. If one is unreadable, the storage says so.
+            let bytes = (self.shared.measure)(&transition).unwrap_or(0);
+            own.push(Measured { transition, bytes });
+        }
+        let mut queues = self.shared.queues.lock();
+        queues.transitions.extend(own);
+        let mut batch = Vec::new();
+        let mut batch_bytes = 0;
+        while let Some(next) = queues.transitions.pop_front() {
+            batch_bytes += next.bytes;
+            if batch_bytes > BATCH_BYTES && !batch.is_empty() {
+                queues.transitions.push_front(next);
+                self.shared.notify();
+                break;
+            }
+            batch.push(next.transition);
+        }
+        batch
+    }
+
+    fn get_applied_index(&mut self) -> usize {
+        self.shared.machine.lock().get_applied_index()
+    }
+
+    fn register_applied_index(&mut self, last_index: usize, last_term: usize) {
+        self.shared.machine.lock().register_applied_index(last_index, last_term);
+    }
+
+    fn get_snapshot(&mut self) -> Option<Snapshot<D>> {
+        self.shared.machine.lock().get_snapshot()
+    }
+
+    fn create_snapshot(&mut self, last_index: usize, last_term: usize) -> Snapshot<D> {
+        self.shared.machine.lock().create_snapshot(last_index, last_term)
+    }
+
+    fn get_finished_snapshot(&mut self) -> Option<Snapshot<D>> {
+        // The replica asks this in every iteration. If we waited for a reader here, then one slow
+        // reader would hold up the heartbeats even though there is nothing to apply.
+        self.shared.machine.try_lock()?.get_finished_snapshot()
+    }
+
+    fn set_snapshot(&mut self, snapshot: Snapshot<D>) {
+        self.shared.machine.lock().set_snapshot(snapshot);
+    }
+
+    fn get_pending_reads(&mut self) -> Vec<T::TransitionID> {
+        let mut reads = self.shared.machine.lock().get_pending_reads();
+        let new_reads = take(&mut self.shared.queues.lock().new_reads);
+        for _ in 0..new_reads {
+            reads.push(self.noop.get_id());
+        }
+        reads
+    }
+
+    fn register_read_state(&mut self, id: T::TransitionID, state: ReadState) {
+        if id != self.noop.get_id() {
+            self.shared.machine.lock().register_read_state(id, state);
+        } else if let Some(reader) = self.shared.queues.lock().readers.pop_front() {
+            let _ = reader.send(state);
+        }
+    }
+}

@@ -1,0 +1,56 @@
+//! A [`StateMachine`] for a plain value.
+
+use crate::Command;
+use little_raft::{Snapshot, StateMachine, TransitionState};
+use std::fmt::Debug;
+use std::ops::Deref;
+
+/// A value that commands change. [`Plain`] turns it into a [`StateMachine`] whose snapshots are
+/// clones of the value. The front page has an example.
+pub trait State: Clone + Send + 'static {
+    /// What changes the value.
+    type Command: Clone + Debug + Send + Sync + 'static;
+
+    /// What [`Handle::submit`](crate::Handle::submit) returns to the caller.
+    type Outcome: Send + 'static;
+
+    /// Applies a committed command. This must be deterministic. It must not panic either, because
+    /// the command is in the log, so it would panic again at every replica and after every restart.
+    /// To refuse a command, return an error as its outcome.
+    fn apply(&mut self, command: Self::Command) -> Self::Outcome;
+}
+
+/// The state machine of a [`State`]. It dereferences to the state.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Plain<S>(pub S);
+
+impl<S: State> StateMachine<Command<S::Command, S::Outcome>, S> for Plain<S> {
+    fn register_transition_state(&mut self, _id: u64, _state: TransitionState) {}
+
+    fn apply_transition(&mut self, transition: Command<S::Command, S::Outcome>) {
+        let Plain(state) = self;
+        transition.apply(|command| state.apply(command));
+    }
+
+    fn get_pending_transitions(&mut self) -> Vec<Command<S::Command, S::Outcome>> {
+        Vec::new()
+    }
+
+    fn create_snapshot(&mut self, last_index: usize, last_term: usize) -> Snapshot<S> {
+        let data = S::clone(self);
+        Snapshot { last_included_index: last_index, last_included_term: last_term, data }
+    }
+
+    fn set_snapshot(&mut self, snapshot: Snapshot<S>) {
+        *self = Plain(snapshot.data);
+    }
+}
+
+impl<S> Deref for Plain<S> {
+    type Target = S;
+
+    fn deref(&self) -> &S {
+        let Plain(state) = self;
+        state
+    }
+}

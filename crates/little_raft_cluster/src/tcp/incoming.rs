@@ -1,0 +1,241 @@
+//! The port of a replica: a thread that accepts connections, and one that reads each of them.
+
+use super::peers::Peers;
+use super::{ALIVE, Handshake, MAGIC, STREAMING, TIMEOUT};
+use crate::encoding::MAX_MESSAGE_BYTES;
+use crate::{Identity, Remote};
+use little_raft::{Hint, Message, ReplicaID};
+use parking_lot::Mutex;
+use serde::{Serialize, de::DeserializeOwned};
+use std::io::{self, BufRead, BufReader, ErrorKind, Write};
+use std::net::{Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+/// Further connections are closed at once, so that threads and file descriptors do not run out.
+const MAX_CONNECTIONS: usize = 128;
+/// Ample for the addresses of a few hundred replicas.
+const MAX_HANDSHAKE_BYTES: usize = 64 << 10;
+/// A misconfigured peer retries several times a second. We warn about that no more often than this.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+const ALIVE_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a message that arrives slowly is reported. Election timeouts are much longer.
+const STREAMING_INTERVAL: Duration = Duration::from_millis(10);
+
+/// An open port. Dropping it closes the port and its connections.
+pub(super) struct Listener {
+    address: SocketAddr,
+    is_closing: Arc<AtomicBool>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Listener {
+    pub(super) fn start<T, D>(
+        socket: TcpListener, address: SocketAddr, peers: Arc<Peers<T, D>>, remote: Remote<T, D>,
+    ) -> Listener
+    where
+        T: Serialize + DeserializeOwned + Send + Sync + 'static,
+        D: Serialize + DeserializeOwned + Send + 'static,
+    {
+        let is_closing = Arc::new(AtomicBool::new(false));
+        let should_close = is_closing.clone();
+        let port = Arc::new(Port { peers, remote, latest_warning: Mutex::new(None) });
+        let thread = thread::spawn(move || {
+            let mut streams: Vec<Weak<TcpStream>> = Vec::new();
+            while !should_close.load(Ordering::Acquire) {
+                let Ok((stream, peer)) = socket.accept() else {
+                    // Probably there are no file descriptors left, which takes time to change.
+                    thread::sleep(STREAMING_INTERVAL);
+                    continue;
+                };
+                streams.retain(|stream| stream.strong_count() > 0);
+                if streams.len() < MAX_CONNECTIONS {
+                    let stream = Arc::new(stream);
+                    streams.push(Arc::downgrade(&stream));
+                    let port = port.clone();
+                    let _ = thread::Builder::new().spawn(move || port.serve(&stream, peer));
+                }
+            }
+            // The port first: a peer that notices the end of its connection must be refused.
+            drop(socket);
+            for stream in streams.iter().filter_map(Weak::upgrade) {
+                let _ = stream.shutdown(Shutdown::Both);
+            }
+        });
+        Listener { address, is_closing, thread: Some(thread) }
+    }
+}
+
+impl Drop for Listener {
+    fn drop(&mut self) {
+        self.is_closing.store(true, Ordering::Release);
+        // Only a connection ends `accept`.
+        let mut address = self.address;
+        if address.ip().is_unspecified() && address.is_ipv4() {
+            address.set_ip(Ipv4Addr::LOCALHOST.into());
+        } else if address.ip().is_unspecified() {
+            address.set_ip(Ipv6Addr::LOCALHOST.into());
+        }
+        let woken = TcpStream::connect_timeout(&address, TIMEOUT);
+        if woken.is_ok()
+            && let Some(thread) = self.thread.take()
+        {
+            let _ = thread.join();
+        }
+    }
+}
+
+/// What all incoming connections share.
+struct Port<T, D> {
+    peers: Arc<Peers<T, D>>,
+    remote: Remote<T, D>,
+    latest_warning: Mutex<Option<Warning>>,
+}
+
+struct Warning {
+    text: String,
+    logged_at: Instant,
+}
+
+impl<T, D> Port<T, D>
+where
+    T: Serialize + DeserializeOwned + Send + Sync + 'static,
+    D: Serialize + DeserializeOwned + Send + 'static,
+{
+    /// Delivers the messages of a connection until it ends.
+    fn serve(&self, stream: &TcpStream, sender: SocketAddr) {
+        if let Err(error) = self.receive_all(stream, sender)
+            && error.kind() == ErrorKind::InvalidData
+        {
+            let id = self.peers.identity.replica;
+            self.warn(format!("replica {id} closed a connection from {}: {error}", sender.ip()));
+        }
+    }
+
+    fn receive_all(&self, stream: &TcpStream, sender: SocketAddr) -> io::Result<()> {
+        stream.set_nodelay(true)?;
+        stream.set_read_timeout(Some(ALIVE_INTERVAL))?;
+        stream.set_write_timeout(Some(TIMEOUT))?;
+        let mut connection = Connection {
+            reader: BufReader::with_capacity(64 << 10, stream),
+            remote: &self.remote,
+            from: None,
+            reported_at: Instant::now(),
+        };
+        let handshake = connection.handshake(self.peers.identity)?;
+        let from = handshake.from;
+        self.peers.learn(handshake, sender.ip());
+        loop {
+            let message: Message<T, D> = connection.read_frame(MAX_MESSAGE_BYTES)?;
+            if message.from_id != from {
+                return Err(invalid(format!("replica {from} sends as {}", message.from_id)));
+            }
+            self.remote.deliver(message);
+        }
+    }
+
+    fn warn(&self, text: String) {
+        let mut latest = self.latest_warning.lock();
+        let is_repeated =
+            |latest: &Warning| latest.text == text && latest.logged_at.elapsed() < WARNING_INTERVAL;
+        if !latest.as_ref().is_some_and(is_repeated) {
+            log::warn!("{text}");
+            *latest = Some(Warning { text, logged_at: Instant::now() });
+        }
+    }
+}
+
+struct Connection<'a, T, D> {
+    reader: BufReader<&'a TcpStream>,
+    remote: &'a Remote<T, D>,
+    /// The sender, after the handshake.
+    from: Option<ReplicaID>,
+    /// When the sender got its latest report, or when the connection was accepted.
+    reported_at: Instant,
+}
+
+impl<T, D> Connection<'_, T, D> {
+    fn handshake(&mut self, own: Identity) -> io::Result<Handshake> {
+        if self.read_array()? != MAGIC {
+            return Err(invalid("it does not speak this version of our protocol".into()));
+        }
+        let handshake: Handshake = self.read_frame(MAX_HANDSHAKE_BYTES)?;
+        let Handshake { from, to, .. } = handshake;
+        let sender = Identity { cluster: handshake.cluster.into(), replica: from };
+        if sender.cluster != own.cluster {
+            return Err(invalid(format!(
+                "it is {sender}, but this is cluster {}: check its addresses, and whether one of \
+                 the two has a data directory that is left over from another cluster",
+                own.cluster
+            )));
+        }
+        if to != own.replica {
+            return Err(invalid(format!("replica {from} wants replica {to}: check its addresses")));
+        }
+        self.from = Some(from);
+        self.report(ALIVE)?;
+        Ok(handshake)
+    }
+
+    fn read_frame<V: DeserializeOwned>(&mut self, max_bytes: usize) -> io::Result<V> {
+        let length = u32::from_le_bytes(self.read_array()?) as usize;
+        if length > max_bytes {
+            return Err(invalid(format!("it announces a message of {length} bytes")));
+        }
+        postcard::from_bytes(&self.read(length)?).map_err(|error| {
+            invalid(format!("a message cannot be decoded ({error}): is it the same program?"))
+        })
+    }
+
+    fn read_array<const LENGTH: usize>(&mut self) -> io::Result<[u8; LENGTH]> {
+        let mut array = [0; LENGTH];
+        array.copy_from_slice(&self.read(LENGTH)?);
+        Ok(array)
+    }
+
+    /// Reads `length` bytes. We only allocate for those that really arrive.
+    fn read(&mut self, length: usize) -> io::Result<Vec<u8>> {
+        let mut bytes = Vec::new();
+        while bytes.len() < length {
+            let available = match self.reader.fill_buf() {
+                Ok([]) => return Err(ErrorKind::UnexpectedEof.into()),
+                Ok(available) => available,
+                Err(error) if is_timeout(&error) => &[],
+                Err(error) => return Err(error),
+            };
+            let count = available.len().min(length - bytes.len());
+            bytes.extend_from_slice(&available[..count]);
+            self.reader.consume(count);
+            self.report_if_due(count > 0 && bytes.len() < length)?;
+        }
+        Ok(bytes)
+    }
+
+    fn report_if_due(&mut self, is_streaming: bool) -> io::Result<()> {
+        let silence = self.reported_at.elapsed();
+        match self.from {
+            None if silence > TIMEOUT => Err(invalid("its handshake takes too long".into())),
+            Some(from) if is_streaming && silence >= STREAMING_INTERVAL => {
+                self.remote.hint(Hint::Streaming(from));
+                self.report(STREAMING)
+            }
+            Some(_) if silence >= ALIVE_INTERVAL => self.report(ALIVE),
+            _ => Ok(()),
+        }
+    }
+
+    fn report(&mut self, report: u8) -> io::Result<()> {
+        self.reported_at = Instant::now();
+        self.reader.get_mut().write_all(&[report])
+    }
+}
+
+fn is_timeout(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut | ErrorKind::Interrupted)
+}
+
+fn invalid(reason: String) -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, reason)
+}

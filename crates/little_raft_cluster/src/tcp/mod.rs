@@ -1,0 +1,143 @@
+//! A network between processes.
+//!
+//! Each replica opens one connection to each peer, and sends only its own messages through it. The
+//! connection begins with [`MAGIC`], followed by frames: a length (`u32`, little-endian) and that
+//! many bytes of postcard. The first frame is the [`Handshake`], and each later one is a message.
+//!
+//! Only single bytes come back. The receiver sends [`ALIVE`] after the handshake and then once a
+//! second, so that the sender notices a machine that has vanished. While a message is arriving
+//! slowly it sends [`STREAMING`], so that the leader knows why its heartbeats go unanswered.
+
+mod incoming;
+mod outgoing;
+mod peers;
+
+use crate::{Endpoint, Identity};
+use incoming::Listener;
+use little_raft::{Message, ReplicaID};
+use peers::Peers;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use std::collections::BTreeMap;
+use std::net::{SocketAddr, TcpListener, ToSocketAddrs};
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fmt, io};
+
+/// Names the protocol and its version.
+const MAGIC: [u8; 8] = *b"LRAFT/2\n";
+const ALIVE: u8 = 1;
+const STREAMING: u8 = 2;
+/// We give up on a connection whose handshake takes longer than this, or whose other end is silent
+/// for longer, which is to say that it has missed five [`ALIVE`] reports in a row.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Serialize, Deserialize)]
+struct Handshake {
+    cluster: u64,
+    from: ReplicaID,
+    to: ReplicaID,
+    /// All addresses that the sender knows, including the one at which it listens itself.
+    addresses: BTreeMap<ReplicaID, String>,
+}
+
+/// One replica's connections to its peers over TCP.
+///
+/// ```
+/// use little_raft_cluster::{ClusterID, Identity, TcpNetwork};
+///
+/// let identity = Identity { cluster: ClusterID::random(), replica: 1 };
+/// let (network, endpoint) = TcpNetwork::<String>::bind(identity, "127.0.0.1:0")?;
+/// network.set_peer(2, "127.0.0.1:7002");
+/// // Now pass `endpoint` to `Handle::start`.
+/// # Ok::<(), std::io::Error>(())
+/// ```
+///
+/// It connects and reconnects in the background, and resolves names again at each attempt. Replicas
+/// tell each other the addresses that they know, so a new member only needs to know where the
+/// others are. A connection that comes from another cluster, is meant for another replica or sends
+/// nonsense is closed with a warning. The replica gets all three kinds of
+/// [`Hint`](little_raft::Hint).
+///
+/// A backlog of entries travels in messages of about 1 MiB. A snapshot is always one message, and
+/// may take 1 GiB at most. **Nothing is encrypted or authenticated,** so whoever can reach the port
+/// and knows the cluster ID can act as a replica.
+pub struct TcpNetwork<T, D = Vec<u8>> {
+    address: SocketAddr,
+    peers: Arc<Peers<T, D>>,
+}
+
+/// What lives as long as the endpoint. Dropping it closes the port and all connections.
+struct Connections<T, D> {
+    peers: Arc<Peers<T, D>>,
+    _listener: Listener,
+}
+
+impl<T, D> TcpNetwork<T, D>
+where
+    T: Serialize + DeserializeOwned + Send + Sync + 'static,
+    D: Serialize + DeserializeOwned + Send + 'static,
+{
+    /// Listens at an address as this replica. Returns the network, which you tell where the peers
+    /// are, and the endpoint for the replica. The port stays open until the endpoint is dropped.
+    ///
+    /// # Errors
+    /// If the address cannot be bound.
+    pub fn bind(
+        identity: Identity, address: impl ToSocketAddrs,
+    ) -> io::Result<(Self, Endpoint<T, D>)> {
+        let socket = TcpListener::bind(address).map_err(|error| {
+            let text =
+                format!("replica {} cannot listen at its address: {error}", identity.replica);
+            io::Error::new(error.kind(), text)
+        })?;
+        let address = socket.local_addr()?;
+        let peers = Arc::new(Peers::new(identity, address));
+        let endpoint = Endpoint::new(identity.replica, |remote| {
+            peers.attach(remote.clone());
+            let _listener = Listener::start(socket, address, peers.clone(), remote);
+            let connections = Connections { peers: peers.clone(), _listener };
+            move |message| connections.send(message)
+        });
+        Ok((TcpNetwork { address, peers }, endpoint.serializing()))
+    }
+
+    /// The address at which this replica listens.
+    pub fn local_addr(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// Sets where a replica is, as `host:port`, and connects to it. For this replica's own ID, it
+    /// sets the address that the others are told, so all can go through the same list.
+    pub fn set_peer(&self, id: ReplicaID, address: impl Into<String>) {
+        self.peers.configure(id, address.into());
+    }
+
+    /// Forgets the address of a peer, and closes the connection to it.
+    pub fn remove_peer(&self, id: ReplicaID) {
+        self.peers.forget(id);
+    }
+}
+
+impl<T, D> Connections<T, D>
+where
+    T: Serialize + Send + Sync + 'static,
+    D: Serialize + Send + 'static,
+{
+    fn send(&self, message: Message<T, D>) {
+        self.peers.send(message);
+    }
+}
+
+impl<T, D> Drop for Connections<T, D> {
+    fn drop(&mut self) {
+        self.peers.close();
+    }
+}
+
+impl<T, D> fmt::Debug for TcpNetwork<T, D> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut fields = f.debug_struct("TcpNetwork");
+        fields.field("identity", &self.peers.identity).field("address", &self.address);
+        fields.finish_non_exhaustive()
+    }
+}

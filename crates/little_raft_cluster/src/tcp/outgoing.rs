@@ -1,0 +1,188 @@
+//! The connection to one peer: a thread that writes, and one that hears what comes back.
+
+use super::peers::Peers;
+use super::{ALIVE, MAGIC, STREAMING, TIMEOUT};
+use crate::Remote;
+use crate::encoding::{BATCH_BYTES, MAX_MESSAGE_BYTES, encoded_size};
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded, select};
+use little_raft::{Hint, Message, ReplicaID};
+use little_raft_protocol::split_message;
+use serde::Serialize;
+use std::io::{self, ErrorKind, Read, Write};
+use std::net::{Shutdown, TcpStream, ToSocketAddrs};
+use std::sync::Arc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+/// We drop messages while this many are waiting, and Raft sends their content again. The leader has
+/// no more entries than this in flight, so it only happens if the peer has stopped reading.
+const MAX_QUEUED: usize = 4096;
+/// The first retry comes quickly, because a refused connection is how we learn that a leader is down.
+const MIN_BACKOFF: Duration = Duration::from_millis(2);
+/// Shorter than an election timeout, so that a peer that comes back hears its leader in time.
+const MAX_BACKOFF: Duration = Duration::from_millis(200);
+
+/// The way to one peer. Dropping it ends its threads.
+pub(super) struct Link<T, D> {
+    queue: Sender<Message<T, D>>,
+}
+
+struct Writer<T, D> {
+    to: ReplicaID,
+    peers: Arc<Peers<T, D>>,
+    queue: Receiver<Message<T, D>>,
+    remote: Remote<T, D>,
+}
+
+impl<T: Serialize + Send + Sync + 'static, D: Serialize + Send + 'static> Link<T, D> {
+    pub(super) fn start(to: ReplicaID, peers: Arc<Peers<T, D>>, remote: Remote<T, D>) -> Self {
+        let (sender, queue) = bounded(MAX_QUEUED);
+        thread::spawn(move || Writer { to, peers, queue, remote }.run());
+        Link { queue: sender }
+    }
+}
+
+impl<T, D> Link<T, D> {
+    pub(super) fn send(&self, message: Message<T, D>) {
+        let _ = self.queue.try_send(message);
+    }
+}
+
+impl<T: Serialize + Send + Sync, D: Serialize + Send> Writer<T, D> {
+    fn run(&self) {
+        let from = self.peers.identity.replica;
+        let to = self.to;
+        let mut backoff = MIN_BACKOFF;
+        let mut has_warned = false;
+        loop {
+            match self.connect() {
+                Ok(stream) => {
+                    backoff = MIN_BACKOFF;
+                    has_warned = false;
+                    self.remote.hint(Hint::Reconnected(to));
+                    self.serve(&stream);
+                }
+                Err(error) => {
+                    if error.kind() == ErrorKind::ConnectionRefused {
+                        self.remote.hint(Hint::Down(to));
+                    }
+                    backoff = MAX_BACKOFF.min(2 * backoff);
+                    // A quick restart is not worth a warning, and an outage is worth only one.
+                    let is_lasting = backoff == MAX_BACKOFF || error.kind() == ErrorKind::TimedOut;
+                    if is_lasting && !has_warned {
+                        has_warned = true;
+                        let addresses = self.peers.addresses_of(to).join(" or ");
+                        log::warn!("replica {from} cannot reach {to} at {addresses}: {error}");
+                    }
+                }
+            }
+            if self.discard_for(backoff) == RecvTimeoutError::Disconnected {
+                return;
+            }
+        }
+    }
+
+    /// Drops the messages of this time: they would be stale when there is a connection again.
+    fn discard_for(&self, time: Duration) -> RecvTimeoutError {
+        let deadline = Instant::now() + time;
+        while Instant::now() < deadline {
+            if let Err(end) = self.queue.recv_deadline(deadline) {
+                return end;
+            }
+        }
+        RecvTimeoutError::Timeout
+    }
+
+    /// Opens a connection that the peer has accepted, at the first of its addresses that works.
+    fn connect(&self) -> io::Result<TcpStream> {
+        let mut connected = Err(io::Error::other("it has no address"));
+        for address in self.peers.addresses_of(self.to) {
+            connected = connected.or_else(|_| self.connect_to(&address));
+        }
+        connected
+    }
+
+    fn connect_to(&self, address: &str) -> io::Result<TcpStream> {
+        let mut connected = Err(io::Error::other("the name has no IP address"));
+        for address in address.to_socket_addrs()? {
+            connected = connected.or_else(|_| TcpStream::connect_timeout(&address, TIMEOUT));
+        }
+        let mut stream = connected?;
+        stream.set_nodelay(true)?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
+        stream.write_all(&[&MAGIC[..], &encode(&self.peers.handshake(self.to))?].concat())?;
+        if read_report(&stream) != Some(ALIVE) {
+            let error =
+                "what listens there is not that replica of this cluster, or does not respond";
+            return Err(io::Error::other(error));
+        }
+        Ok(stream)
+    }
+
+    /// Writes messages until the connection fails, or the link is dropped.
+    fn serve(&self, stream: &TcpStream) {
+        let (is_open, closed) = bounded::<()>(0);
+        thread::scope(|scope| {
+            scope.spawn(|| {
+                self.listen(stream);
+                // This also ends a write that is blocked.
+                let _ = stream.shutdown(Shutdown::Both);
+                drop(is_open);
+            });
+            loop {
+                let next = select! {
+                    recv(self.queue) -> message => message.ok(),
+                    recv(closed) -> _ => None,
+                };
+                let Some(message) = next else { break };
+                if self.write(stream, message).is_err() {
+                    break;
+                }
+            }
+            let _ = stream.shutdown(Shutdown::Both);
+        });
+    }
+
+    fn write(&self, mut stream: &TcpStream, message: Message<T, D>) -> io::Result<()> {
+        for part in split_message(message, BATCH_BYTES, encoded_size) {
+            match encode(&part) {
+                Ok(frame) => stream.write_all(&frame)?,
+                Err(error) => log::error!("dropped a message to replica {}: {error}", self.to),
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes in the peer's reports, until it closes the connection, falls silent or sends nonsense.
+    fn listen(&self, stream: &TcpStream) {
+        loop {
+            match read_report(stream) {
+                Some(ALIVE) => {}
+                Some(STREAMING) => self.remote.hint(Hint::Streaming(self.to)),
+                _ => return,
+            }
+        }
+    }
+}
+
+/// The next byte from the peer. `None` if the connection has ended, or is silent.
+fn read_report(mut stream: &TcpStream) -> Option<u8> {
+    let mut report = [0];
+    stream.read_exact(&mut report).ok()?;
+    Some(report[0])
+}
+
+/// A value with its length in front.
+fn encode(message: &impl Serialize) -> io::Result<Vec<u8>> {
+    let mut frame = postcard::to_extend(message, vec![0; 4]).map_err(io::Error::other)?;
+    let length = frame.len() - 4;
+    if length > MAX_MESSAGE_BYTES {
+        let error = format!(
+            "it has {length} bytes, but a snapshot may take 1 GiB at most, and so may the \
+             transitions that are proposed together"
+        );
+        return Err(io::Error::other(error));
+    }
+    frame[..4].copy_from_slice(&(length as u32).to_le_bytes());
+    Ok(frame)
+}

@@ -1,0 +1,171 @@
+//! Nothing fails silently, and no caller can stop a replica.
+
+use crate::{Add, Replica, Sum, alone, keep_warnings, wait_until, warnings_with};
+use little_raft::{LogUpdate, Storage};
+use little_raft_cluster::{ChannelNetwork, Command, Config, Error, Handle};
+use little_raft_cluster::{MemoryStorage, Plain, State, TestCluster};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Barrier;
+use std::time::Duration;
+use std::{io, thread};
+
+#[test]
+fn a_panic_in_a_closure_reaches_its_caller_and_the_replica_carries_on() {
+    let replica = alone(MemoryStorage::default()).unwrap();
+    let look_up = |sum: &Plain<Sum>| BTreeMap::<i64, ()>::new()[&sum.value];
+    let calls: [&dyn Fn(); 5] = [
+        &|| _ = replica.read(look_up),
+        &|| replica.read_stale(look_up),
+        &|| _ = replica.submit_then(0, look_up),
+        &|| _ = replica.enqueue(|sum| look_up(sum)),
+        &|| _ = replica.wait_for(|_| panic!("on purpose")),
+    ];
+    for (count, call) in (1..).zip(calls) {
+        assert!(catch_unwind(AssertUnwindSafe(call)).is_err());
+        assert_eq!(replica.submit(1), Ok(count));
+    }
+}
+
+/// A storage that fails as soon as an update meets a condition.
+struct FailsAt(fn(&LogUpdate<Add, Sum>) -> bool, MemoryStorage<Add, Sum>);
+
+impl Storage<Add, Sum> for FailsAt {
+    fn load(&mut self) -> io::Result<Option<LogUpdate<Add, Sum>>> {
+        let FailsAt(_, storage) = self;
+        storage.load()
+    }
+
+    fn persist(&mut self, update: LogUpdate<Add, Sum>) -> io::Result<()> {
+        let FailsAt(fails, storage) = self;
+        if fails(&update) {
+            return Err(io::Error::new(io::ErrorKind::StorageFull, "this test's disk is full"));
+        }
+        storage.persist(update)
+    }
+}
+
+#[test]
+fn a_replica_that_stops_logs_why_and_can_be_waited_for() {
+    keep_warnings();
+    let replica = alone(FailsAt(|update| update.first == 2, MemoryStorage::default())).unwrap();
+    replica.wait_for(|status| status.applied == 1).unwrap();
+    thread::scope(|scope| {
+        let waiter = scope.spawn(|| replica.wait_until_stopped());
+        assert_eq!(replica.submit(1), Err(Error::Stopped));
+        assert_eq!(waiter.join().unwrap().unwrap_err().kind(), io::ErrorKind::StorageFull);
+    });
+    assert_eq!(warnings_with("replica 1 stopped: this test's disk is full"), 1);
+}
+
+#[test]
+fn a_snapshot_is_sent_again_as_soon_as_its_receiver_is_back() {
+    // Without a hint, the leader would wait for 100 heartbeats, which is longer than a call does.
+    let config = Config {
+        heartbeat_timeout: Duration::from_millis(400),
+        election_timeout_range: (Duration::from_secs(1), Duration::from_secs(2)),
+        ..Config::new([1], 2)
+    };
+    let network = ChannelNetwork::default();
+    let start = |id, fails| -> Replica {
+        let storage = FailsAt(fails, MemoryStorage::default());
+        let endpoint = network.endpoint(id);
+        Handle::start(config.clone(), endpoint, storage, Plain::default(), Add::default()).unwrap()
+    };
+    let leader = start(1, |_| false);
+    wait_until("a long log", || leader.submit(1).is_ok_and(|sum| sum >= 10));
+    let learner = start(2, |update| update.snapshot.is_some());
+    leader.change_members([1], [2]).unwrap();
+    learner.wait_until_stopped().unwrap_err();
+    start(2, |_| false).wait_for(|status| status.applied > 0).unwrap();
+}
+
+static ENTERED: Barrier = Barrier::new(2);
+static RELEASED: Barrier = Barrier::new(2);
+
+/// Stays in `apply` until the test lets it go.
+#[derive(Clone, Default)]
+struct Stuck;
+
+impl State for Stuck {
+    type Command = bool;
+    type Outcome = ();
+
+    fn apply(&mut self, gets_stuck: bool) {
+        if gets_stuck {
+            ENTERED.wait();
+            RELEASED.wait();
+        }
+    }
+}
+
+#[test]
+fn every_call_times_out_while_the_state_machine_is_busy() {
+    let config = Config { call_timeout: Duration::from_millis(50), ..Config::new([1], 0) };
+    let endpoint = ChannelNetwork::default().endpoint(1);
+    let storage = MemoryStorage::default();
+    let replica =
+        Handle::start(config, endpoint, storage, Plain(Stuck), Command::default()).unwrap();
+    wait_until("a leader", || replica.submit(false).is_ok());
+    assert_eq!(replica.submit(true), Err(Error::Timeout));
+    ENTERED.wait();
+    // A call that ignored its timeout would never return, so we make them in another thread.
+    thread::scope(|scope| {
+        let calls = scope.spawn(|| {
+            [
+                replica.submit(false),
+                replica.read(|_| ()),
+                replica.enqueue(|_| ()),
+                replica.add_voter(2),
+                replica.change_members([1], []),
+                replica.transfer_leadership(2),
+                replica.wait_for(|_| false).map(drop),
+            ]
+        });
+        let has_ended =
+            catch_unwind(AssertUnwindSafe(|| wait_until("timeouts", || calls.is_finished())));
+        RELEASED.wait();
+        assert!(has_ended.is_ok());
+        assert_eq!(calls.join().unwrap(), [Err(Error::Timeout); 7]);
+    });
+}
+
+/// Postcard can write a `serde_json::Value`, but cannot read it.
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Documents(Vec<serde_json::Value>);
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+enum Change {
+    Text(String),
+    Value(serde_json::Value),
+    Nothing,
+}
+
+impl State for Documents {
+    type Command = Change;
+    type Outcome = ();
+
+    fn apply(&mut self, change: Change) {
+        let Documents(documents) = self;
+        match change {
+            Change::Text(text) => documents.push(text.into()),
+            Change::Value(value) => documents.push(value),
+            Change::Nothing => {}
+        }
+    }
+}
+
+#[test]
+#[should_panic = "a snapshot cannot be read back"]
+fn a_test_cluster_catches_a_state_that_cannot_be_read_back_even_after_one_command() {
+    let cluster = TestCluster::of(Documents::default(), 1);
+    cluster.submit(Change::Text("a letter".into())).unwrap();
+}
+
+#[test]
+fn a_command_that_cannot_be_read_back_is_refused_and_the_replica_carries_on() {
+    let cluster = TestCluster::of(Documents::default(), 3);
+    assert_eq!(cluster.submit(Change::Value(7.into())), Err(Error::Unreadable));
+    assert_eq!(cluster.submit(Change::Nothing), Ok(()));
+}

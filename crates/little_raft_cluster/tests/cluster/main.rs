@@ -1,0 +1,78 @@
+//! Handles, test clusters and networks, with real threads and sockets.
+
+mod failures;
+mod handle;
+mod tcp;
+
+use little_raft::Storage;
+use little_raft_cluster::{ChannelNetwork, Command, Config, Handle, Plain, State};
+use log::{LevelFilter, Log, Metadata, Record};
+use serde::{Deserialize, Serialize};
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+use std::{io, thread};
+
+/// No condition takes this long, however busy the machine is.
+const DEADLINE: Duration = Duration::from_secs(60);
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Sum {
+    value: i64,
+}
+
+impl State for Sum {
+    type Command = i64;
+    type Outcome = i64;
+
+    fn apply(&mut self, amount: i64) -> i64 {
+        assert_ne!(amount, 13, "this state machine panics at 13");
+        self.value += amount;
+        self.value
+    }
+}
+
+type Add = Command<i64, i64>;
+type Replica = Handle<Plain<Sum>, Add, Sum>;
+
+/// The only replica of a cluster, once it leads.
+fn alone(storage: impl Storage<Add, Sum> + 'static) -> io::Result<Replica> {
+    let endpoint = ChannelNetwork::default().endpoint(1);
+    let replica =
+        Handle::start(Config::new([1], 0), endpoint, storage, Plain::default(), Add::default())?;
+    replica.wait_for(|status| status.leader == Some(1)).unwrap();
+    Ok(replica)
+}
+
+fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+    let began = Instant::now();
+    while !condition() {
+        assert!(began.elapsed() < DEADLINE, "waited {DEADLINE:?} for {what}");
+        thread::sleep(Duration::from_millis(1));
+    }
+}
+
+/// The warnings and errors of all tests in this process.
+struct Warnings(Mutex<Vec<String>>);
+
+static WARNINGS: Warnings = Warnings(Mutex::new(Vec::new()));
+
+impl Log for Warnings {
+    fn enabled(&self, _: &Metadata<'_>) -> bool {
+        true
+    }
+
+    fn log(&self, record: &Record<'_>) {
+        self.0.lock().unwrap().push(record.args().to_string());
+    }
+
+    fn flush(&self) {}
+}
+
+fn keep_warnings() {
+    let _ = log::set_logger(&WARNINGS);
+    log::set_max_level(LevelFilter::Warn);
+}
+
+fn warnings_with(text: &str) -> usize {
+    WARNINGS.0.lock().unwrap().iter().filter(|warning| warning.contains(text)).count()
+}

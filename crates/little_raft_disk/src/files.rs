@@ -1,0 +1,136 @@
+//! Files and directories, and the errors that name them.
+
+use std::fs::{self, File, TryLockError};
+use std::io::{self, ErrorKind};
+use std::path::{Path, absolute};
+
+/// Creates a directory, so that it still exists after a power loss.
+pub(crate) fn create_dir(dir: &Path) -> io::Result<()> {
+    let dir = absolute(dir)?;
+    let mut missing = Vec::new();
+    for dir in dir.ancestors() {
+        if dir.exists() {
+            break;
+        }
+        missing.push(dir);
+    }
+    fs::create_dir_all(&dir).map_err(|error| explain(error, "create", &dir))?;
+    for dir in missing {
+        if let Some(parent) = dir.parent() {
+            sync_dir(parent)?;
+        }
+    }
+    Ok(())
+}
+
+/// Makes the names of the files in a directory durable.
+///
+/// # Errors
+/// If the directory cannot be opened or fsynced.
+pub fn sync_dir(dir: &Path) -> io::Result<()> {
+    if cfg!(windows) {
+        // Windows does not open directories, and needs no fsync for them.
+        return Ok(());
+    }
+    // The directory of a relative path may be empty.
+    let dir = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
+    let result = File::open(dir).and_then(|dir| dir.sync_all());
+    result.map_err(|error| explain(error, "fsync", dir))
+}
+
+/// Keeps other replicas away from a directory.
+#[derive(Debug)]
+pub(crate) struct Lock(File);
+
+impl Drop for Lock {
+    fn drop(&mut self) {
+        // Closing the file is not enough: a child process that is just being started has it open as
+        // well.
+        let _ = self.0.unlock();
+    }
+}
+
+pub(crate) fn lock_dir(dir: &Path) -> io::Result<Lock> {
+    let path = dir.join("lock");
+    // Windows refuses to lock a file that is only open for appending.
+    let lock = File::options().create(true).write(true).truncate(false).open(&path);
+    let lock = lock.map_err(|error| explain(error, "open", &path))?;
+    let result = lock.try_lock();
+    locked(dir, lock, result)
+}
+
+/// Keeps replicas away from a directory that is only read. One without a lock file has none.
+pub(crate) fn lock_for_reading(dir: &Path) -> io::Result<Option<Lock>> {
+    let Ok(lock) = File::open(dir.join("lock")) else { return Ok(None) };
+    let result = lock.try_lock_shared();
+    locked(dir, lock, result).map(Some)
+}
+
+fn locked(dir: &Path, lock: File, result: Result<(), TryLockError>) -> io::Result<Lock> {
+    match result {
+        Ok(()) => Ok(Lock(lock)),
+        Err(TryLockError::WouldBlock) => {
+            let dir = dir.display();
+            let message = format!(
+                "{dir} is in use by another replica: stop that one, or choose another directory"
+            );
+            Err(io::Error::new(ErrorKind::ResourceBusy, message))
+        }
+        Err(TryLockError::Error(error)) => Err(explain(error, "lock", dir)),
+    }
+}
+
+/// The files of a directory that are named by a number and this extension, in the order of the
+/// numbers.
+pub(crate) fn numbered_files(dir: &Path, extension: &str) -> io::Result<Vec<u64>> {
+    let mut numbers = Vec::new();
+    for file in fs::read_dir(dir).map_err(|error| explain(error, "read", dir))? {
+        let name = file?.file_name();
+        let name = name.to_string_lossy();
+        if let Some((number, found)) = name.split_once('.')
+            && found == extension
+            && let Ok(number) = number.parse()
+        {
+            numbers.push(number);
+        }
+    }
+    numbers.sort_unstable();
+    Ok(numbers)
+}
+
+/// Says what could not be done, and what to do.
+pub(crate) fn explain(error: io::Error, action: &str, path: &Path) -> io::Error {
+    let advice = match error.kind() {
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
+            "free some space and start the replica again"
+        }
+        ErrorKind::PermissionDenied => "allow this user to read and write it",
+        ErrorKind::NotFound => "if it is lost, replace this replica",
+        _ => "check the disk and start the replica again",
+    };
+    let path = path.display();
+    let message = format!("cannot {action} {path}: {error}: {advice}");
+    io::Error::new(error.kind(), message)
+}
+
+/// The error for a file that has lost something.
+pub(crate) fn corrupt(path: &Path, offset: usize) -> io::Error {
+    let path = path.display();
+    let message = format!("{path} is corrupt at byte {offset}: replace this replica");
+    io::Error::new(ErrorKind::InvalidData, message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::lock_dir;
+
+    #[test]
+    fn a_dropped_lock_is_free_even_if_a_child_process_has_its_file() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let lock = lock_dir(dir.path()).expect("locked");
+        let _file_of_child = lock.0.try_clone().expect("cloned");
+        assert!(lock_dir(dir.path()).is_err());
+        drop(lock);
+        lock_dir(dir.path()).expect("locked again");
+    }
+}

@@ -1,0 +1,101 @@
+//! The file `identity`, which says what a directory is and whose it is:
+//!
+//! ```text
+//! little_raft_disk 1
+//! cluster 5f0c6a1e9b3d7742
+//! replica 3
+//! checksum 1b7d2c90
+//! ```
+//!
+//! The first line has the magic word and the format version of the whole directory. The checksum is
+//! the CRC-32 of the lines before it. The file is written once, and never changes.
+
+use crate::files::{explain, sync_dir};
+use little_raft_protocol::Identity;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Write};
+use std::path::Path;
+
+const MAGIC: &str = "little_raft_disk";
+/// Raise this whenever the layout of any file in the directory changes.
+const FORMAT_VERSION: &str = "1";
+const NAME: &str = "identity";
+/// The name under which the file is written, so that a crash never leaves half of it.
+const TEMPORARY_NAME: &str = "identity.new";
+
+fn content(identity: Identity) -> String {
+    let Identity { cluster, replica } = identity;
+    let lines = format!("{MAGIC} {FORMAT_VERSION}\ncluster {cluster}\nreplica {replica}\n");
+    format!("{lines}checksum {:08x}\n", crc32fast::hash(lines.as_bytes()))
+}
+
+/// Fails if a replica has ever used this directory, or if it holds files of something else.
+pub(crate) fn check_unused(dir: &Path) -> io::Result<()> {
+    // An interrupted `create` leaves the first two, and a new file system has the third.
+    let harmless = ["lock", TEMPORARY_NAME, "lost+found"];
+    for file in fs::read_dir(dir).map_err(|error| explain(error, "read", dir))? {
+        let name = file?.file_name();
+        if !harmless.iter().any(|harmless| name == *harmless) {
+            let message = format!(
+                "cannot create a replica in {}, because it is not empty: open it instead, or choose \
+                 another directory",
+                dir.display()
+            );
+            return Err(io::Error::new(ErrorKind::AlreadyExists, message));
+        }
+    }
+    Ok(())
+}
+
+pub(crate) fn write_identity(dir: &Path, identity: Identity) -> io::Result<()> {
+    let temporary = dir.join(TEMPORARY_NAME);
+    let write = || {
+        let mut file = File::create(&temporary)?;
+        file.write_all(content(identity).as_bytes())?;
+        file.sync_all()?;
+        drop(file);
+        fs::rename(&temporary, dir.join(NAME))
+    };
+    write().map_err(|error| explain(error, "write", &temporary))?;
+    sync_dir(dir)
+}
+
+/// The replica for which a data directory was created. This works while the replica runs, too.
+///
+/// # Errors
+/// [`ErrorKind::NotFound`] if no replica was created there, and [`ErrorKind::InvalidData`] if the
+/// directory has another format version, or its identity is corrupt.
+pub fn read_identity(dir: impl AsRef<Path>) -> io::Result<Identity> {
+    let dir = dir.as_ref();
+    let path = dir.join(NAME);
+    let bytes = fs::read(&path).map_err(|error| match error.kind() {
+        ErrorKind::NotFound => not_created(dir),
+        _ => explain(error, "read", &path),
+    })?;
+    let text = String::from_utf8_lossy(&bytes);
+    let words: Vec<&str> = text.split_ascii_whitespace().collect();
+    let path = path.display();
+    let message = match (&words[..], parse(&words)) {
+        (_, Some(identity)) if content(identity) == text => return Ok(identity),
+        ([MAGIC, version, ..], _) if *version != FORMAT_VERSION => format!(
+            "{path} has format version {version}, but this program only reads version \
+             {FORMAT_VERSION}: run the release that wrote it"
+        ),
+        _ => format!("{path} is corrupt, or belongs to another program: replace this replica"),
+    };
+    Err(io::Error::new(ErrorKind::InvalidData, message))
+}
+
+fn parse(words: &[&str]) -> Option<Identity> {
+    let [_, _, "cluster", cluster, "replica", replica, ..] = words else { return None };
+    Some(Identity { cluster: cluster.parse().ok()?, replica: replica.parse().ok()? })
+}
+
+fn not_created(dir: &Path) -> io::Error {
+    let message = format!(
+        "there is no replica in {}. If there used to be one, check that its volume is mounted. If \
+         its data is lost, create a replica with a new ID, and add that to the cluster",
+        dir.display()
+    );
+    io::Error::new(ErrorKind::NotFound, message)
+}

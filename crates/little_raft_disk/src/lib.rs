@@ -1,0 +1,363 @@
+//! A write-ahead log for [`little_raft`]: each `persist` appends one record to a file, with one
+//! fsync.
+//!
+//! A directory is created once, for one replica of one cluster, and opened at every start after
+//! that. These are separate calls on purpose. A replica that finds its volume unmounted must not
+//! take that for a first start, because it would forget votes and entries that it has acknowledged.
+//!
+//! ```
+//! use little_raft_disk::{ClusterID, DiskStorage, Identity};
+//! # let parent = tempfile::tempdir()?;
+//! # let dir = parent.path().join("data");
+//!
+//! // When you set up the replica:
+//! let cluster = ClusterID::random();
+//! little_raft_disk::create(&dir, cluster, 1)?;
+//!
+//! // At every start. Pass the result to `Replica::with_storage`.
+//! let identity = Identity { cluster, replica: 1 };
+//! let storage: DiskStorage<String> = DiskStorage::open(&dir, identity)?;
+//! # Ok::<(), std::io::Error>(())
+//! ```
+//!
+//! # Files
+//!
+//! `identity` has the format version, the cluster and the replica. Records are numbered.
+//! `N.segment` has record N and those after it. When a segment is full, the
+//! next one is begun, in a file whose entries are all compacted, if there is one: writing over a
+//! file is faster than extending it. `N.snapshot` is the snapshot that came with record N. Only
+//! the latest one is kept.
+//!
+//! A torn write at the end of the log is discarded with a warning: a crash has interrupted it, so
+//! it was never acknowledged. A corrupt record is an error. A log that has lost its latest records
+//! looks like a shorter log, so that loss is not detected. The README has the details.
+
+mod files;
+mod identity;
+mod record;
+mod segment;
+
+pub use files::sync_dir;
+pub use identity::read_identity;
+pub use little_raft_protocol::{ClusterID, Identity};
+
+use files::{Lock, corrupt, create_dir, explain, lock_dir, lock_for_reading, numbered_files};
+use identity::{check_unused, write_identity};
+use little_raft::{Entry, Index, LogUpdate, ReplicaID, Snapshot, Storage};
+use record::{CorruptAt, read_record, write_record};
+use segment::{Access, Segment};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use std::collections::{BTreeMap, VecDeque};
+use std::fs::{self, File};
+use std::io::{self, BufWriter, ErrorKind};
+use std::marker::PhantomData;
+use std::mem::{replace, take};
+use std::path::{Path, PathBuf};
+
+/// A segment is full at this many bytes. The value is a compromise: we free space a whole segment at
+/// a time, but each new segment costs an fsync of the directory.
+const SEGMENT_SIZE: u64 = 64 << 20;
+
+/// Creates the data directory of a new replica, along with any missing parents.
+///
+/// Call this once in the life of a replica. If its data is ever lost, do not create it again under
+/// the same ID: add a replica with a new one to the cluster instead.
+///
+/// # Errors
+/// [`ErrorKind::AlreadyExists`] if the directory exists and is not empty, or any error of the disk.
+pub fn create(dir: impl AsRef<Path>, cluster: ClusterID, replica: ReplicaID) -> io::Result<()> {
+    let dir = dir.as_ref();
+    create_dir(dir)?;
+    // The first check keeps our lock file out of other people's directories. The second one
+    // settles a race between two processes.
+    check_unused(dir)?;
+    let _lock = lock_dir(dir)?;
+    check_unused(dir)?;
+    write_identity(dir, Identity { cluster, replica })
+}
+
+/// The storage of one replica.
+#[derive(Debug)]
+pub struct DiskStorage<T, D = Vec<u8>> {
+    dir: PathBuf,
+    /// Held while the directory is in use.
+    _lock: Option<Lock>,
+    segment_size: u64,
+    /// The segments from the oldest to the one that is written.
+    segments: VecDeque<Segment>,
+    /// The number of the next record.
+    next_record: u64,
+    /// The record that brought the latest snapshot.
+    snapshot: Option<u64>,
+    /// Entries up to this index are not needed any more.
+    base: Index,
+    /// Whether everything was loaded, and no write has failed since.
+    is_ready: bool,
+    data: PhantomData<fn() -> (T, D)>,
+}
+
+/// The content of a record.
+#[derive(Serialize, Deserialize)]
+struct Payload<T, D> {
+    /// The record that brought the latest snapshot. It is in a file of its own, not in the update.
+    snapshot: Option<u64>,
+    update: LogUpdate<T, D>,
+}
+
+impl<T, D> DiskStorage<T, D> {
+    /// Opens the data directory that [`create`] has made for this replica.
+    ///
+    /// # Errors
+    /// * [`ErrorKind::NotFound`] if no replica was created there.
+    /// * [`ErrorKind::InvalidInput`] if it belongs to another replica or another cluster.
+    /// * [`ErrorKind::InvalidData`] if it has another format version.
+    /// * [`ErrorKind::ResourceBusy`] if another process has it open.
+    pub fn open(dir: impl AsRef<Path>, identity: Identity) -> io::Result<DiskStorage<T, D>> {
+        let dir = dir.as_ref();
+        let owner = read_identity(dir)?;
+        if owner != identity {
+            let dir = dir.display();
+            let message = format!("{dir} belongs to {owner}, not to {identity}: check the path");
+            return Err(io::Error::new(ErrorKind::InvalidInput, message));
+        }
+        let lock = lock_dir(dir)?;
+        Ok(DiskStorage::new(dir.to_path_buf(), Some(lock)))
+    }
+
+    /// Uses segments of this many bytes instead of 64 MiB. Small ones are useful in tests.
+    pub fn with_segment_size(mut self, bytes: u64) -> DiskStorage<T, D> {
+        self.segment_size = bytes;
+        self
+    }
+
+    fn new(dir: PathBuf, lock: Option<Lock>) -> DiskStorage<T, D> {
+        DiskStorage {
+            _lock: lock,
+            dir,
+            segment_size: SEGMENT_SIZE,
+            segments: VecDeque::new(),
+            next_record: 1,
+            snapshot: None,
+            base: 0,
+            is_ready: false,
+            data: PhantomData,
+        }
+    }
+
+    /// Opens the next segment and reads its records.
+    fn read_segment(&mut self, number: u64, access: Access) -> io::Result<(Segment, Vec<Vec<u8>>)> {
+        if let Some(previous) = self.segments.back()
+            && number != self.next_record
+        {
+            return Err(corrupt(&previous.path, previous.end as usize));
+        }
+        let mut segment = Segment::open(&self.dir, number, access)?;
+        let records = segment.read()?;
+        self.next_record = number + records.len() as u64;
+        Ok((segment, records))
+    }
+
+    /// Prepares the files for the next record, whatever a crash has left.
+    fn resume(&mut self) -> io::Result<()> {
+        if let Some(segment) = self.segments.back_mut() {
+            segment.resume().map_err(|error| explain(error, "write", &segment.path))?;
+        }
+        sync_dir(&self.dir)?;
+        self.delete_old_snapshots()
+    }
+
+    /// Begins the next segment, in a file that is not needed any more, if there is one.
+    fn begin_segment(&mut self) -> io::Result<()> {
+        let mut unused: Option<Segment> = None;
+        // The segment that was written last stays in any case: it has the latest term and vote.
+        while self.segments.len() > 1 && self.segments[0].max_index <= self.base {
+            if let Some(older) = unused.take() {
+                older.delete(&self.dir)?;
+            }
+            unused = self.segments.pop_front();
+        }
+        let segment = match unused {
+            Some(unused) => unused.reuse(&self.dir, self.next_record)?,
+            None => Segment::open(&self.dir, self.next_record, Access::Create)?,
+        };
+        self.segments.push_back(segment);
+        sync_dir(&self.dir)
+    }
+
+    fn snapshot_path(&self, number: u64) -> PathBuf {
+        self.dir.join(format!("{number:012}.snapshot"))
+    }
+
+    /// Writes the snapshot of the next record. It counts only when that record is complete.
+    fn write_snapshot(&mut self, content: &[u8]) -> io::Result<()> {
+        let path = self.snapshot_path(self.next_record);
+        let write = || {
+            let mut file = BufWriter::new(File::create(&path)?);
+            write_record(&mut file, self.next_record, content)?;
+            file.into_inner()?.sync_all()
+        };
+        write().map_err(|error| explain(error, "write", &path))?;
+        self.snapshot = Some(self.next_record);
+        sync_dir(&self.dir)
+    }
+
+    fn read_snapshot(&self, number: u64) -> io::Result<Vec<u8>> {
+        let path = self.snapshot_path(number);
+        let bytes = fs::read(&path).map_err(|error| explain(error, "read", &path))?;
+        match read_record(&bytes, 0, number) {
+            Ok(Some(record)) => Ok(record.content),
+            Ok(None) => Err(corrupt(&path, 0)),
+            Err(CorruptAt(offset)) => Err(corrupt(&path, offset)),
+        }
+    }
+
+    /// Deletes all snapshots but the latest one.
+    fn delete_old_snapshots(&self) -> io::Result<()> {
+        for number in numbered_files(&self.dir, "snapshot")? {
+            if Some(number) != self.snapshot {
+                let path = self.snapshot_path(number);
+                fs::remove_file(&path).map_err(|error| explain(error, "delete", &path))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl<T, D> Storage<T, D> for DiskStorage<T, D>
+where
+    T: Serialize + DeserializeOwned,
+    D: Serialize + DeserializeOwned,
+{
+    fn load(&mut self) -> io::Result<Option<LogUpdate<T, D>>> {
+        let loaded = self.read_all(Access::Write)?;
+        self.resume()?;
+        self.is_ready = true;
+        Ok(loaded)
+    }
+
+    fn persist(&mut self, mut update: LogUpdate<T, D>) -> io::Result<()> {
+        // If we return early, we no longer know what is in the files, so the flag stays cleared.
+        let was_ready = replace(&mut self.is_ready, false);
+        if !was_ready {
+            let dir = self.dir.display();
+            let message = format!("{dir} was not loaded, or a write has failed: open it again");
+            return Err(io::Error::other(message));
+        }
+        let snapshot = update.snapshot.take();
+        if let Some(snapshot) = &snapshot {
+            self.write_snapshot(&encode_readable(snapshot, "the snapshot")?)?;
+        }
+        let last = last_index(&update);
+        let base = update.base.index;
+        let record = encode_readable(&Payload { snapshot: self.snapshot, update }, "a transition")?;
+        if self.segments.back().is_none_or(|segment| segment.end >= self.segment_size) {
+            self.begin_segment()?;
+        }
+        let Some(segment) = self.segments.back_mut() else {
+            return Err(io::Error::other("there is no segment to write to"));
+        };
+        segment.append(self.next_record, &record, self.segment_size / 64)?;
+        segment.max_index = segment.max_index.max(last);
+        self.next_record += 1;
+        self.base = base;
+        if snapshot.is_some() {
+            self.delete_old_snapshots()?;
+        }
+        self.is_ready = true;
+        Ok(())
+    }
+}
+
+impl<T: DeserializeOwned, D: DeserializeOwned> DiskStorage<T, D> {
+    /// What [`load`](Storage::load) would return for a directory, without changing anything.
+    ///
+    /// # Errors
+    /// If the directory is in use, cannot be read, or is corrupt.
+    pub fn read(dir: impl AsRef<Path>) -> io::Result<Option<LogUpdate<T, D>>> {
+        let dir = dir.as_ref();
+        read_identity(dir)?;
+        let lock = lock_for_reading(dir)?;
+        DiskStorage::new(dir.to_path_buf(), lock).read_all(Access::Read)
+    }
+
+    fn read_all(&mut self, access: Access) -> io::Result<Option<LogUpdate<T, D>>> {
+        let mut latest: Option<Payload<T, D>> = None;
+        let mut entries = BTreeMap::new();
+        let mut last = 0;
+        self.segments.clear();
+        for number in numbered_files(&self.dir, "segment")? {
+            let (mut segment, records) = self.read_segment(number, access)?;
+            for record in records {
+                let mut payload: Payload<T, D> = decode(&record, &segment.path)?;
+                last = last_index(&payload.update);
+                segment.max_index = segment.max_index.max(last);
+                entries.split_off(&payload.update.first);
+                entries.extend((payload.update.first..).zip(take(&mut payload.update.entries)));
+                latest = Some(payload);
+            }
+            self.segments.push_back(segment);
+        }
+        latest.map(|payload| self.complete(payload, entries, last)).transpose()
+    }
+
+    /// Adds the entries up to the last one and the snapshot to the latest record.
+    fn complete(
+        &mut self, payload: Payload<T, D>, mut entries: BTreeMap<Index, Entry<T>>, last: Index,
+    ) -> io::Result<LogUpdate<T, D>> {
+        let mut state = payload.update;
+        state.first = state.base.index + 1;
+        for index in state.first..=last {
+            let Some(entry) = entries.remove(&index) else {
+                let dir = self.dir.display();
+                let message = format!("{dir} has lost entry {index}: replace this replica");
+                return Err(io::Error::new(ErrorKind::InvalidData, message));
+            };
+            state.entries.push(entry);
+        }
+        if let Some(number) = payload.snapshot {
+            let snapshot: Snapshot<D> =
+                decode(&self.read_snapshot(number)?, &self.snapshot_path(number))?;
+            state.snapshot = Some(snapshot);
+        }
+        self.snapshot = payload.snapshot;
+        self.base = state.base.index;
+        Ok(state)
+    }
+}
+
+/// The index of the last entry after an update.
+fn last_index<T, D>(update: &LogUpdate<T, D>) -> Index {
+    update.first + update.entries.len() - 1
+}
+
+/// Encodes a value, and proves that we will be able to decode it again.
+///
+/// Postcard stores no field names or type tags, so it can write types that it cannot read. If we
+/// found that out at the next start, the log behind a snapshot would be gone already.
+fn encode_readable<V: Serialize + DeserializeOwned>(value: &V, what: &str) -> io::Result<Vec<u8>> {
+    if let Ok(bytes) = postcard::to_stdvec(value)
+        && let Ok((_, [])) = postcard::take_from_bytes::<V>(&bytes)
+    {
+        return Ok(bytes);
+    }
+    let message = format!(
+        "{what} was not written, because it could not be read back. Nothing is lost. Its type must \
+         not contain `serde_json::Value` (keep JSON as text), or use `#[serde(...)]` with `tag`, \
+         `untagged`, `flatten` or `skip_serializing_if`"
+    );
+    Err(io::Error::new(ErrorKind::InvalidInput, message))
+}
+
+fn decode<V: DeserializeOwned>(bytes: &[u8], path: &Path) -> io::Result<V> {
+    match postcard::take_from_bytes(bytes) {
+        Ok((value, [])) => Ok(value),
+        _ => {
+            let path = path.display();
+            let message = format!(
+                "{path} has transitions or snapshots of another type: \
+                 use the program that has written it"
+            );
+            Err(io::Error::new(ErrorKind::InvalidData, message))
+        }
+    }
+}

@@ -1,0 +1,129 @@
+//! One file of the log: records, one after the other. Its name is the number of its first record.
+
+use crate::files::{corrupt, explain, sync_dir};
+use crate::record::{CorruptAt, SECTOR, latest_record, read_record, record_length, write_record};
+use little_raft::Index;
+use std::fs::{self, File};
+use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::path::{Path, PathBuf};
+
+/// A file grows by writes of this size. Linux keeps what one write brings in one block of its
+/// cache, and each later fsync has to look through the whole block.
+static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Access {
+    Read,
+    Write,
+    Create,
+}
+
+#[derive(Debug)]
+pub(crate) struct Segment {
+    pub(crate) path: PathBuf,
+    file: File,
+    /// The number of the first record in it.
+    pub(crate) first_record: u64,
+    /// The highest log index of an entry in it.
+    pub(crate) max_index: Index,
+    /// The offset of the last record.
+    last_record_at: u64,
+    /// The offset at which the next record goes.
+    pub(crate) end: u64,
+    /// The length of the file.
+    length: u64,
+}
+
+impl Segment {
+    pub(crate) fn path(dir: &Path, first_record: u64) -> PathBuf {
+        dir.join(format!("{first_record:012}.segment"))
+    }
+
+    /// Opens a file. [`read`](Self::read) reads its records.
+    pub(crate) fn open(dir: &Path, first_record: u64, access: Access) -> io::Result<Segment> {
+        let path = Segment::path(dir, first_record);
+        let mut options = File::options();
+        let options =
+            options.create_new(access == Access::Create).read(true).write(access != Access::Read);
+        let file = options.open(&path).map_err(|error| explain(error, "open", &path))?;
+        let length = file.metadata()?.len();
+        Ok(Segment { path, file, first_record, max_index: 0, last_record_at: 0, end: 0, length })
+    }
+
+    /// Renames the file of old records, so that the next records are written over them.
+    pub(crate) fn reuse(self, dir: &Path, first_record: u64) -> io::Result<Segment> {
+        let path = Segment::path(dir, first_record);
+        fs::rename(&self.path, &path).map_err(|error| explain(error, "create", &path))?;
+        Segment::open(dir, first_record, Access::Write)
+    }
+
+    /// Appends a record and makes it durable. If the file is full, it becomes longer by `growth`
+    /// bytes more than necessary, because an fsync is slower when the length of the file changes.
+    pub(crate) fn append(&mut self, number: u64, content: &[u8], growth: u64) -> io::Result<()> {
+        let mut bytes = Vec::with_capacity(record_length(content));
+        write_record(&mut bytes, number, content)?;
+        let end = self.end + bytes.len() as u64;
+        let zeros = if end > self.length { growth } else { 0 };
+        self.write(self.end, &bytes, zeros).map_err(|error| explain(error, "write", &self.path))?;
+        self.length = self.length.max(end + zeros);
+        self.last_record_at = self.end;
+        self.end = end;
+        Ok(())
+    }
+
+    /// Reads all records. Only the last one may be torn.
+    pub(crate) fn read(&mut self) -> io::Result<Vec<Vec<u8>>> {
+        let bytes = fs::read(&self.path).map_err(|error| explain(error, "read", &self.path))?;
+        let mut records = Vec::new();
+        let mut number = self.first_record;
+        let mut end = 0;
+        loop {
+            let record = read_record(&bytes, end, number);
+            let record = record.map_err(|CorruptAt(offset)| corrupt(&self.path, offset))?;
+            let Some(record) = record else { break };
+            records.push(record.content);
+            self.last_record_at = end as u64;
+            end = record.end;
+            number += 1;
+        }
+        let latest = latest_record(&bytes, end);
+        if latest > number {
+            return Err(corrupt(&self.path, end));
+        }
+        if latest == number || bytes.len() % SECTOR != 0 {
+            let path = self.path.display();
+            log::warn!("{path} has a torn write at byte {end}, which is discarded");
+        }
+        self.end = end as u64;
+        Ok(records)
+    }
+
+    /// Prepares a segment that was read for the next record.
+    pub(crate) fn resume(&mut self) -> io::Result<()> {
+        // Parts of a torn write must not be mistaken for parts of the next one.
+        self.file.set_len(self.end)?;
+        self.length = self.end;
+        // Write the last record again. It may only be in the memory of the system: after a failed
+        // fsync, another one does not write what has not been changed since.
+        let mut record = vec![0; (self.end - self.last_record_at) as usize];
+        self.file.seek(SeekFrom::Start(self.last_record_at))?;
+        self.file.read_exact(&mut record)?;
+        self.write(self.last_record_at, &record, 0)?;
+        self.file.sync_all()
+    }
+
+    /// Writes bytes, and so many zeros after them, and makes both durable.
+    fn write(&mut self, offset: u64, bytes: &[u8], zeros: u64) -> io::Result<()> {
+        self.file.seek(SeekFrom::Start(offset))?;
+        self.file.write_all(bytes)?;
+        for written in (0..zeros as usize).step_by(ZEROS.len()) {
+            self.file.write_all(&ZEROS[..ZEROS.len().min(zeros as usize - written)])?;
+        }
+        self.file.sync_data()
+    }
+
+    pub(crate) fn delete(self, dir: &Path) -> io::Result<()> {
+        fs::remove_file(&self.path).map_err(|error| explain(error, "delete", &self.path))?;
+        sync_dir(dir)
+    }
+}

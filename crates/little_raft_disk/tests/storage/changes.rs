@@ -1,0 +1,77 @@
+//! A series with all kinds of updates.
+
+use little_raft::{Entry, LogId, LogUpdate, Membership, Snapshot, Term};
+use little_raft_protocol::append;
+use little_raft_sim::conformance::Write;
+use std::sync::Arc;
+
+pub(crate) type Update = LogUpdate<Write>;
+
+pub(crate) fn entry(term: Term, length: usize) -> Entry<Write> {
+    let number = term as u64;
+    let content = vec![number as u8 | 1; length];
+    Entry { term, transitions: Arc::new(vec![Write { number, content }]), membership: None }
+}
+
+/// The next update after what was persisted. It has a new term and no entries.
+pub(crate) fn next_vote(persisted: &Option<Update>) -> Update {
+    let Some(persisted) = persisted else {
+        return LogUpdate {
+            term: 1,
+            voted_for: None,
+            base: LogId::default(),
+            membership: Arc::default(),
+            first: 1,
+            entries: Vec::new(),
+            snapshot: None,
+        };
+    };
+    LogUpdate {
+        term: persisted.term + 1,
+        voted_for: Some(persisted.term % 3),
+        base: persisted.base,
+        membership: persisted.membership.clone(),
+        first: persisted.first + persisted.entries.len(),
+        entries: Vec::new(),
+        snapshot: None,
+    }
+}
+
+/// The next update after what was persisted. It is always the same after the same writes, because
+/// the term counts them.
+pub(crate) fn next_update(persisted: &Option<Update>) -> Update {
+    let mut update = next_vote(persisted);
+    let term = update.term;
+    if term.is_multiple_of(6) {
+        take_snapshot(&mut update);
+    }
+    if term.is_multiple_of(5) && update.first > update.base.index + 1 {
+        update.first -= 1;
+    }
+    for number in 1..=term % 4 {
+        update.entries.push(entry(term, term * number * 37 % 300));
+    }
+    update
+}
+
+/// Replaces the whole log by a snapshot.
+fn take_snapshot(update: &mut Update) {
+    update.base = LogId { term: update.term, index: update.first - 1 };
+    let voters = [1, 2, update.term].into();
+    update.membership = Arc::new(Membership { voters, ..Membership::default() });
+    update.snapshot = Some(Snapshot {
+        last_included_index: update.base.index,
+        last_included_term: update.base.term,
+        data: vec![update.term as u8; update.term * 41 % 600],
+    });
+}
+
+/// What is persisted after a number of updates.
+pub(crate) fn persisted_after(count: usize) -> Option<Update> {
+    let mut persisted = None;
+    for _ in 0..count {
+        let update = next_update(&persisted);
+        append(&mut persisted, update);
+    }
+    persisted
+}

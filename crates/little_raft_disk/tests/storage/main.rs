@@ -1,0 +1,108 @@
+//! What the storage does after crashes, with corrupt files, on a full disk and with two processes.
+
+mod changes;
+mod corruption;
+mod crashes;
+mod files;
+mod identity;
+mod processes;
+
+use little_raft::{Entry, LogId, LogUpdate, Snapshot, Storage};
+use little_raft_disk::DiskStorage;
+use little_raft_sim::conformance::{Fixture, Write, check};
+use serde::{Deserialize, Serialize};
+use std::io;
+use std::sync::Arc;
+use tempfile::TempDir;
+
+struct Dir(TempDir);
+
+impl Fixture for Dir {
+    type Storage = DiskStorage<Write>;
+
+    fn open(&mut self) -> io::Result<DiskStorage<Write>> {
+        Ok(DiskStorage::open(self.0.path(), files::identity())?.with_segment_size(10_000))
+    }
+}
+
+#[test]
+fn the_storage_conforms() {
+    check(|| Dir(files::new_dir()));
+}
+
+#[test]
+fn persist_needs_a_loaded_storage() {
+    let dir = files::new_dir();
+    let mut storage = files::open(dir.path());
+    let error = storage.persist(changes::next_update(&None)).expect_err("not loaded");
+    assert!(error.to_string().contains("was not loaded"), "{error}");
+}
+
+#[test]
+fn nothing_is_persisted_after_a_failed_write() {
+    let dir = files::new_dir();
+    let mut storage = files::open(dir.path());
+    storage.load().expect("loaded");
+    // The first segment cannot be created, because there is a directory with its name.
+    let obstacle = dir.path().join("000000000001.segment");
+    std::fs::create_dir(&obstacle).expect("created");
+    let error = storage.persist(changes::next_update(&None)).expect_err("no file");
+    assert!(error.to_string().contains("000000000001.segment"), "{error}");
+    std::fs::remove_dir(&obstacle).expect("removed");
+    let error = storage.persist(changes::next_update(&None)).expect_err("a write has failed");
+    assert!(error.to_string().contains("a write has failed"), "{error}");
+}
+
+/// A type that `postcard` can write, but not read.
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(tag = "kind")]
+enum Tagged {
+    Add { amount: u32 },
+}
+
+#[test]
+fn transitions_that_cannot_be_read_back_are_refused() {
+    let dir = files::new_dir();
+    let mut storage: DiskStorage<Tagged> =
+        DiskStorage::open(dir.path(), files::identity()).expect("opened");
+    storage.load().expect("loaded");
+    let transitions = Arc::new(vec![Tagged::Add { amount: 1 }]);
+    let error = storage.persist(LogUpdate {
+        term: 1,
+        voted_for: None,
+        base: LogId::default(),
+        membership: Arc::default(),
+        first: 1,
+        entries: vec![Entry { term: 1, transitions, membership: None }],
+        snapshot: None,
+    });
+    let error = error.expect_err("they could never be loaded");
+    assert!(error.to_string().contains("not be read back"), "{error}");
+}
+
+#[test]
+fn a_snapshot_that_cannot_be_read_back_is_refused_and_the_log_stays() {
+    let dir = files::new_dir();
+    let open = || DiskStorage::<Write, serde_json::Value>::open(&dir, files::identity()).unwrap();
+    let log = LogUpdate {
+        term: 1,
+        voted_for: None,
+        base: LogId::default(),
+        membership: Arc::default(),
+        first: 1,
+        entries: vec![changes::entry(1, 10)],
+        snapshot: None,
+    };
+    let mut storage = open();
+    storage.load().expect("loaded");
+    storage.persist(log.clone()).expect("persisted");
+
+    let data = serde_json::json!({ "seats": 3 });
+    let snapshot = Snapshot { last_included_index: 1, last_included_term: 1, data };
+    let base = snapshot.last();
+    let snapshot = Some(snapshot);
+    let compaction = LogUpdate { base, first: 2, entries: Vec::new(), snapshot, ..log.clone() };
+    assert_eq!(storage.persist(compaction).unwrap_err().kind(), io::ErrorKind::InvalidInput);
+    drop(storage);
+    assert_eq!(open().load().expect("loaded"), Some(log));
+}

@@ -1,0 +1,65 @@
+//! Arguments that are nested so deeply that reading them would fill the stack, and end the process.
+//!
+//! The client of this library never sends such arguments, but another program could, and the depth
+//! limit of `rmp_serde` does not count enums.
+
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use std::any::Any;
+use std::cell::Cell;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+thread_local! {
+    /// Whether this thread is within [`with_new_arguments`].
+    static IS_LIMITED: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Runs code of the user that reads arguments which come from a client, and catches its panics. The
+/// limit applies only in here: what is in the log has passed it already.
+pub(crate) fn with_new_arguments<R>(read: impl FnOnce() -> R) -> Result<R, Box<dyn Any + Send>> {
+    IS_LIMITED.set(true);
+    let result = catch_unwind(AssertUnwindSafe(read));
+    IS_LIMITED.set(false);
+    result
+}
+
+/// Fails if MessagePack is nested too deeply. Read without its type, an enum is one or two maps,
+/// which `rmp_serde` does count. Hence `2 * levels`.
+pub(crate) fn check_depth(bytes: &[u8], levels: usize) -> Result<(), rmp_serde::decode::Error> {
+    if !IS_LIMITED.get() {
+        return Ok(());
+    }
+    let mut from = rmp_serde::Deserializer::from_read_ref(bytes);
+    from.set_max_depth(2 * levels);
+    IgnoredAny::deserialize(&mut from).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::codec::values::{Format, unpack};
+    use serde::Serialize;
+
+    #[derive(Serialize, Deserialize)]
+    enum Filter {
+        All,
+        Not(Box<Filter>),
+    }
+
+    #[test]
+    #[allow(clippy::disallowed_types)] // The test needs a large stack.
+    fn new_arguments_have_a_limit_and_those_in_the_log_have_none() {
+        let run = || {
+            for (levels, is_allowed) in [(100, true), (30_000, false)] {
+                let filter = (0..levels).fold(Filter::All, |inner, _| Filter::Not(Box::new(inner)));
+                let named =
+                    [vec![Format::MessagePack as u8], rmp_serde::to_vec(&filter).unwrap()].concat();
+                let can_read = || unpack::<Filter>(&named).is_ok();
+                assert_eq!(with_new_arguments(can_read).unwrap(), is_allowed);
+                assert!(can_read());
+            }
+        };
+        // This thread has enough stack for all of them.
+        std::thread::Builder::new().stack_size(256 << 20).spawn(run).unwrap().join().unwrap();
+    }
+}

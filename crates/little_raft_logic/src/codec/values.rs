@@ -1,0 +1,377 @@
+//! The values of users as bytes: arguments, results, and the state.
+//!
+//! They are written with the names of their fields and variants, so that a new version of a program
+//! can read what an old one has written. Each is read again on trial by the one who writes it,
+//! because serde cannot promise that a type can read what it has written.
+
+use crate::codec::nesting::check_depth;
+use crate::codec::structure::{Between, Field, Structure, structure_of, structure_with_fields};
+use rmp_serde::config::BytesMode;
+use ron::extensions::Extensions;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::borrow::Cow;
+use std::fmt;
+use std::io::{self, BufReader, BufWriter, Read, Write};
+
+/// Arguments and results may be nested this deep. A type that contains itself could otherwise fill
+/// the stack.
+pub(crate) const MAX_DEPTH: usize = 128;
+/// The same for states, which the runtime only handles on threads with a large stack.
+const MAX_STATE_DEPTH: usize = 50_000;
+
+/// Most arguments and results have fewer bytes.
+const USUAL_SIZE: usize = 64;
+
+/// Why a reply has no result at all.
+const FORGOTTEN: &str = "it got lost on its way, and the nodes have forgotten it since, because \
+                         newer results needed the memory. With a greater --memory-budget, they \
+                         keep more";
+
+/// How a value is written. This is the first byte of arguments and results.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Format {
+    /// Structs are written as maps, with the names of their fields.
+    MessagePack = 1,
+    /// It is slow, but keeps `Some(None)` and `None` apart.
+    Ron = 2,
+    /// None of them can hold the result of a call. The reason follows.
+    Failed = 3,
+}
+
+/// The ways to write arguments and results, in the order in which they are tried. The first one
+/// writes bytes in one piece, which is fast. Some types cannot read that.
+const ATTEMPTS: [(Format, BytesMode); 3] = [
+    (Format::MessagePack, BytesMode::ForceIterables),
+    (Format::MessagePack, BytesMode::Normal),
+    (Format::Ron, BytesMode::Normal),
+];
+
+fn message(error: impl ToString) -> String {
+    error.to_string()
+}
+
+fn write_message_pack<V: Serialize + ?Sized>(
+    value: &V, mode: BytesMode, to: &mut impl Write,
+) -> Result<(), String> {
+    // Serde reads enums with a `tag` as human-readable, so write everything so.
+    let to = rmp_serde::Serializer::new(to).with_struct_map().with_human_readable();
+    value.serialize(&mut to.with_bytes(mode)).map_err(message)
+}
+
+/// Writes arguments or a result, so that the receiver reads the same value. `read_back` reads them
+/// as the receiver will, and returns the digest of what it has read.
+///
+/// # Errors
+/// If this is impossible. The text says why.
+pub fn pack<V: Serialize + ?Sized>(
+    value: &V, read_back: impl Fn(&[u8]) -> Result<u64, String>,
+) -> Result<Vec<u8>, String> {
+    pack_with_structure(value, structure_of(value, Between::RoundTrip, MAX_DEPTH)?, read_back)
+}
+
+fn pack_with_structure<V: Serialize + ?Sized>(
+    value: &V, original: Structure, read_back: impl Fn(&[u8]) -> Result<u64, String>,
+) -> Result<Vec<u8>, String> {
+    let mut first_error = None;
+    for (format, mode) in ATTEMPTS {
+        let written = write_value(value, format, mode);
+        match written.and_then(|bytes| Ok((read_back(&bytes)?, bytes))) {
+            Ok((copy, bytes)) if copy == original.digest => return Ok(bytes),
+            Ok(_) => first_error = first_error.or(Some("it would arrive changed".to_string())),
+            Err(error) => first_error = first_error.or(Some(error)),
+        }
+    }
+    Err(first_error.unwrap_or_default())
+}
+
+/// Writes arguments whose types at the receiver are not known.
+pub fn pack_untyped<V: Serialize + ?Sized>(value: &V) -> Result<Vec<u8>, String> {
+    let original = structure_of(value, Between::RoundTrip, MAX_DEPTH)?;
+    if original.has_nested_none {
+        return write_value(value, Format::Ron, BytesMode::Normal);
+    }
+    pack_with_structure(value, original, |_| Ok(original.digest))
+}
+
+/// `()`: the arguments of a method that has none, or the result of a change of the cluster.
+pub(crate) fn packed_unit() -> Vec<u8> {
+    or_failed(pack_untyped(&()))
+}
+
+fn write_value<V: Serialize + ?Sized>(
+    value: &V, format: Format, mode: BytesMode,
+) -> Result<Vec<u8>, String> {
+    let mut bytes = Vec::with_capacity(USUAL_SIZE);
+    bytes.push(format as u8);
+    match format {
+        Format::Ron => ron::Options::default().to_io_writer(&mut bytes, value).map_err(message)?,
+        _ => write_message_pack(value, mode, &mut bytes)?,
+    }
+    Ok(bytes)
+}
+
+/// Reads RON. If that fails, a field may have become an `Option` since it was written.
+fn read_ron<'a, V: Deserialize<'a>>(format: ron::Options, text: &'a [u8]) -> Result<V, String> {
+    let with_options = format.clone().with_default_extension(Extensions::IMPLICIT_SOME);
+    format.from_bytes(text).or_else(|_| with_options.from_bytes(text)).map_err(message)
+}
+
+/// If a value could not be written, whoever reads it learns why.
+pub(crate) fn or_failed(packed: Result<Vec<u8>, String>) -> Vec<u8> {
+    packed.unwrap_or_else(|error| [&[Format::Failed as u8], error.as_bytes()].concat())
+}
+
+/// A result, or one that says that it has `limit` bytes or more.
+pub(crate) fn within_limit(result: &[u8], limit: usize) -> Cow<'_, [u8]> {
+    if result.len() < limit {
+        return result.into();
+    }
+    let megabytes = limit.div_ceil(1 << 20);
+    or_failed(Err(format!("it has {megabytes} MB or more: return it in parts"))).into()
+}
+
+/// Reads arguments or a result.
+///
+/// # Errors
+/// If they are not of this type. The text says why.
+pub fn unpack<'a, V: Deserialize<'a>>(bytes: &'a [u8]) -> Result<V, String> {
+    match bytes.split_first() {
+        Some((&format, bytes)) if format == Format::MessagePack as u8 => {
+            check_depth(bytes, MAX_DEPTH).map_err(message)?;
+            let mut from = rmp_serde::Deserializer::from_read_ref(bytes).with_human_readable();
+            from.set_max_depth(MAX_DEPTH);
+            V::deserialize(&mut from).map_err(message)
+        }
+        Some((&format, bytes)) if format == Format::Ron as u8 => {
+            read_ron(ron::Options::default(), bytes)
+        }
+        Some((&format, error)) if format == Format::Failed as u8 => {
+            Err(String::from_utf8_lossy(error).into_owned())
+        }
+        None => Err(FORGOTTEN.to_string()),
+        _ => Err("it has an unknown format".to_string()),
+    }
+}
+
+/// Arguments or a result as text, for people.
+pub(crate) fn display_value(bytes: &[u8]) -> String {
+    let Ok(value) = unpack::<ron::Value>(bytes) else { return "…".to_string() };
+    let text = ron::to_string(&value).unwrap_or_default();
+    // The caller writes `method(…)` around arguments, so they need no brackets of their own.
+    match value {
+        ron::Value::Unit => String::new(),
+        ron::Value::Seq(_) => {
+            let inside = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
+            inside.unwrap_or(&text).to_string()
+        }
+        _ => text,
+    }
+}
+
+/// Reads arguments or a result on trial, and returns a digest of them.
+pub fn read_back<'a, V: Serialize + Deserialize<'a>>(bytes: &'a [u8]) -> Result<u64, String> {
+    Ok(structure_of(&unpack::<V>(bytes)?, Between::RoundTrip, MAX_DEPTH)?.digest)
+}
+
+/// The structural hash of arguments or a result, on which all versions of a program agree. It is 0
+/// for what cannot be serialized.
+pub fn value_digest<V: Serialize + ?Sized>(value: &V) -> u64 {
+    structure_of(value, Between::Versions, MAX_DEPTH).map_or(0, |structure| structure.digest)
+}
+
+/// Whether an argument survives a serialization round trip. `read_back` reads it as its receiver
+/// will.
+pub fn try_argument<V: Serialize + ?Sized>(
+    value: &V, read_back: impl Fn(&[u8]) -> Result<u64, String>,
+) -> Result<(), String> {
+    pack(value, read_back).map(drop)
+}
+
+/// Bytes that are written in one piece.
+pub fn as_bytes(bytes: &[u8]) -> &serde_bytes::Bytes {
+    serde_bytes::Bytes::new(bytes)
+}
+
+/// A state in MessagePack begins with this byte. RON never does.
+const MESSAGE_PACK_STATE: u8 = 0xc1;
+
+/// Follows a state, so that one can see later whether it is still the same.
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+struct Footer {
+    digest: u64,
+    /// The names of all structs and variants, with their fields.
+    fields: Vec<(String, String)>,
+}
+
+impl Footer {
+    fn new(structure: Structure, fields: Vec<Field>) -> Footer {
+        let owned = |(name, field): Field| (name.to_string(), field.to_string());
+        Footer { digest: structure.digest, fields: fields.into_iter().map(owned).collect() }
+    }
+}
+
+/// Writes a state. `as_ron` is for states that cannot be loaded from MessagePack.
+pub(crate) fn write_state<S: Serialize + DeserializeOwned>(
+    state: &S, as_ron: bool, to: &mut dyn Write,
+) -> io::Result<()> {
+    let (structure, fields) =
+        structure_with_fields(state, MAX_STATE_DEPTH, usize::MAX).map_err(unserializable)?;
+    let footer = Footer::new(structure, fields);
+    // Most writes and reads are small.
+    let mut to = BufWriter::with_capacity(1 << 16, to);
+    if as_ron || (structure.has_nested_none && !survives_message_pack(state, &footer)) {
+        ron_options().to_io_writer(&mut to, state).map_err(io::Error::other)?;
+        // RON takes this for a comment.
+        let footer = ron::to_string(&footer).map_err(io::Error::other)?;
+        writeln!(to, "{RON_FOOTER_PREFIX}{footer}")?;
+        return to.flush();
+    }
+    write_message_pack_state(state, &footer, &mut to)?;
+    to.flush()
+}
+
+/// The error of a state that no format can hold, for example because it is nested too deeply.
+pub(crate) fn unserializable(reason: String) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidInput, reason)
+}
+
+fn write_message_pack_state<S: Serialize>(
+    state: &S, footer: &Footer, to: &mut impl Write,
+) -> io::Result<()> {
+    to.write_all(&[MESSAGE_PACK_STATE])?;
+    write_message_pack(state, BytesMode::Normal, to).map_err(io::Error::other)?;
+    to.write_all(&postcard::to_stdvec(footer).map_err(io::Error::other)?)
+}
+
+/// Types that are made for JSON keep `Some(None)` and `None` apart by themselves, and cannot be
+/// read from RON.
+fn survives_message_pack<S: Serialize + DeserializeOwned>(state: &S, footer: &Footer) -> bool {
+    let mut serialized = Vec::new();
+    write_message_pack_state(state, footer, &mut serialized).is_ok()
+        && read_state::<S>(&mut serialized.as_slice(), true).is_ok()
+}
+
+/// In RON, the footer is the last line, after this.
+const RON_FOOTER_PREFIX: &str = "\n// ";
+
+/// Removes the footer of a state in RON.
+pub(crate) fn without_footer(text: &mut Vec<u8>) {
+    let footer = RON_FOOTER_PREFIX.as_bytes();
+    if let Some(end) = text.windows(footer.len()).rposition(|part| part == footer) {
+        text.truncate(end);
+    }
+}
+
+/// A number that is the same for equal states.
+///
+/// # Errors
+/// If this state cannot be serialized.
+pub(crate) fn state_digest<S: Serialize>(state: &S, between: Between) -> Result<u64, String> {
+    Ok(structure_of(state, between, MAX_STATE_DEPTH)?.digest)
+}
+
+fn ron_options() -> ron::Options {
+    ron::Options::default().without_recursion_limit()
+}
+
+/// The error of a state that can be loaded, but is not the same then.
+#[derive(Debug)]
+pub struct Changed {
+    /// A field that was serialized, and that this program lacks.
+    lost_field: Option<String>,
+}
+
+impl fmt::Display for Changed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.lost_field {
+            Some(field) => write!(f, "it comes back changed, without the field {field}"),
+            None => f.write_str("it comes back changed"),
+        }
+    }
+}
+
+impl std::error::Error for Changed {}
+
+/// Loads a state.
+///
+/// # Errors
+/// If it cannot be loaded, or if `must_be_same` and it comes back changed.
+pub(crate) fn read_state<S: Serialize + DeserializeOwned>(
+    from: &mut dyn Read, must_be_same: bool,
+) -> io::Result<S> {
+    let mut from = BufReader::with_capacity(1 << 16, from);
+    let mut first = [0];
+    from.read_exact(&mut first)?;
+    let invalid = |error: String| io::Error::new(io::ErrorKind::InvalidData, error);
+    let (state, footer) = if first == [MESSAGE_PACK_STATE] {
+        let mut reader = rmp_serde::Deserializer::new(&mut from).with_human_readable();
+        // The writer has limited the depth.
+        reader.set_max_depth(usize::MAX);
+        let state = S::deserialize(&mut reader).map_err(|error| invalid(error.to_string()))?;
+        let mut footer = Vec::new();
+        from.read_to_end(&mut footer)?;
+        (state, postcard::from_bytes::<Footer>(&footer).ok())
+    } else {
+        let mut text = String::from_utf8_lossy(&first).into_owned();
+        from.read_to_string(&mut text)?;
+        let state = read_ron(ron_options(), text.as_bytes()).map_err(invalid)?;
+        let footer =
+            text.rsplit_once(RON_FOOTER_PREFIX).and_then(|(_, footer)| ron::from_str(footer).ok());
+        (state, footer)
+    };
+    // The RON that `simulation::text` shows has no footer.
+    let Some(footer) = footer else { return Ok(state) };
+    let mut lost = lost_fields(&state, &footer).map_err(invalid)?;
+    if must_be_same && state_digest(&state, Between::RoundTrip).map_err(invalid)? != footer.digest {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, Changed { lost_field: lost.pop() }));
+    }
+    for field in lost {
+        warn!(
+            "the snapshot has a field {field} that this version of the program lacks, so this node \
+             loses its content. If a newer version has written it, stop the node, and start the \
+             newer version"
+        );
+    }
+    Ok(state)
+}
+
+/// The fields that another version of the program has written, and this one lacks.
+fn lost_fields<S: Serialize>(state: &S, written: &Footer) -> Result<Vec<String>, String> {
+    let mut lost: Vec<_> = written.fields.iter().collect();
+    // Usually the first entries of each list show that nothing is lost.
+    for entries in [100, usize::MAX] {
+        let (_, fields) = structure_with_fields(state, MAX_STATE_DEPTH, entries)?;
+        for (name, field) in &fields {
+            // The struct may have been renamed: its old name is gone, and a new one has this field.
+            let is_new = written.fields.iter().all(|(old, _)| old != name);
+            let has_gone = |old: &str| fields.iter().all(|(present, _)| *present != old);
+            let is_same = |old: &str| old == *name || (is_new && has_gone(old));
+            lost.retain(|(old, old_field)| !(old_field == field && is_same(old)));
+        }
+        if lost.is_empty() {
+            break;
+        }
+    }
+    Ok(lost.into_iter().map(|(name, field)| format!("`{field}` in `{name}`")).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_caller_learns_that_a_result_was_forgotten() {
+        assert!(unpack::<String>(&[]).is_err_and(|reason| reason.contains("forgotten")));
+    }
+
+    #[test]
+    fn the_caller_learns_that_a_result_is_too_large() {
+        let large = vec![0; 2 << 20];
+        let result = within_limit(&large, large.len());
+        assert_eq!(
+            unpack::<String>(&result),
+            Err("it has 2 MB or more: return it in parts".into())
+        );
+    }
+}

@@ -1,0 +1,356 @@
+//! Does the server's tasks with the replicated state. The runtime gives it a thread of its own, so
+//! that the user's methods may take as long as they like.
+
+use crate::budget::REQUEST_OVERHEAD;
+use crate::codec::values::within_limit;
+use crate::config::Timeouts;
+use crate::error::Error;
+use crate::fsm::machine::{Machine, check_host_failure};
+use crate::fsm::program::Program;
+use crate::fsm::shadow::{MAX_SHADOW_STATE, Stopwatch};
+use crate::fsm::shared::Shared;
+use crate::fsm::state::Capture;
+use crate::fsm::tasks::{PendingQuery, Report, Task};
+use crate::proto::frame::{Code, ConnectionID, HEADER, Kind, MAX_FRAME, Origin, write_frame};
+use crate::proto::log::{Batch, SnapshotFile};
+use crate::proto::message::Query;
+use crate::time::Interval;
+use little_raft::{Index, LogId};
+use std::any::Any;
+use std::collections::BTreeMap;
+use std::io::{self, Read};
+use std::mem::{replace, take};
+use std::ops::ControlFlow;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
+use std::time::Duration;
+
+/// Replies are reported when they have this many bytes, or when there is nothing else to do.
+const REPLY_BATCH: usize = 64 << 10;
+/// The same in the middle of an entry, whose results may be larger than the memory.
+const ENTRY_REPLIES: usize = 1 << 20;
+
+/// Looks at the user's state after each change, until it returns `Break`.
+pub type Watch = Box<dyn FnMut(&dyn Any) -> ControlFlow<()>>;
+
+/// Takes the reports of an applier. It may block, to slow the applier down.
+pub type Reporter = Box<dyn FnMut(Report)>;
+
+/// The replicated state of a service, and the requests that wait for it.
+pub struct Applier {
+    machine: Machine,
+    /// The last entry of the latest checkpoint.
+    checkpointed: LogId,
+    checkpoints: Interval,
+    /// If there is one, a shadow state checks that methods are deterministic.
+    stopwatch: Option<Stopwatch>,
+    watches: Vec<Watch>,
+    /// Blocking queries, and queries of clients that have not read their earlier replies.
+    parked: Vec<PendingQuery>,
+    /// Something has changed since these were last run.
+    has_news: bool,
+    reruns: Interval,
+    replies: Replies,
+    /// The latest [`Report::Timer`].
+    timer: Option<u64>,
+    timeouts: Timeouts,
+    shared: Shared,
+}
+
+/// Replies that were not reported yet.
+struct Replies {
+    frames: BTreeMap<ConnectionID, Vec<u8>>,
+    bytes: usize,
+    report: Reporter,
+}
+
+impl Replies {
+    fn add(&mut self, origin: Origin, index: Index, reply: &[u8]) {
+        let Some((code, result)) = reply.split_first() else { return };
+        let result = within_limit(result, MAX_FRAME - HEADER - size_of::<u64>());
+        let frames = self.frames.entry(origin.connection).or_default();
+        write_frame(frames, Kind::Result, origin.tag, |to| {
+            to.extend((index as u64).to_le_bytes());
+            to.push(*code);
+            to.extend_from_slice(&result);
+        });
+        self.bytes += reply.len();
+    }
+
+    fn flush_above(&mut self, bytes: usize) {
+        if self.bytes > bytes {
+            self.bytes = 0;
+            (self.report)(Report::Replies(take(&mut self.frames)));
+        }
+    }
+}
+
+impl Applier {
+    /// Begins with the state of a new cluster, or with the durable one in `dir`. With a stopwatch,
+    /// there is a shadow state.
+    ///
+    /// # Errors
+    /// If a durable state cannot be opened.
+    pub fn open(
+        program: &Program, dir: &Path, shared: Shared, timeouts: Timeouts,
+        stopwatch: Option<Stopwatch>, report: Reporter,
+    ) -> Result<Applier, Error> {
+        let mut applier = Applier {
+            machine: Machine::open(program, dir)?,
+            checkpointed: LogId::default(),
+            checkpoints: Interval::default(),
+            stopwatch,
+            watches: Vec::new(),
+            parked: Vec::new(),
+            has_news: false,
+            reruns: Interval::default(),
+            replies: Replies { frames: BTreeMap::new(), bytes: 0, report },
+            timer: None,
+            timeouts,
+            shared,
+        };
+        applier.adopt_machine(0);
+        Ok(applier)
+    }
+
+    /// The machine is a new one, from a snapshot of this size.
+    fn adopt_machine(&mut self, size: u64) {
+        self.checkpointed = self.last();
+        self.machine.limits = self.shared.limits.clone();
+        self.machine.activity = self.shared.activity.clone();
+        if let Some(stopwatch) = self.stopwatch
+            && size < MAX_SHADOW_STATE
+        {
+            self.machine.add_shadow(stopwatch);
+        }
+        self.publish();
+    }
+
+    fn checkpoint(&mut self) -> Result<(), Error> {
+        if replace(&mut self.checkpointed, self.machine.last()) != self.machine.last() {
+            self.machine.checkpoint()?;
+        }
+        Ok(())
+    }
+
+    fn apply(&mut self, id: LogId, batch: &Batch, origins: Vec<Origin>) -> Result<(), Error> {
+        let mut origins = origins.into_iter();
+        let mut count = 0;
+        self.machine.apply(id, batch, |reply| {
+            count += 1;
+            if let Some(origin) = origins.next() {
+                self.replies.add(origin, id.index, &reply);
+            }
+            self.replies.flush_above(ENTRY_REPLIES);
+        })?;
+        self.shared.metrics.commands.increment(count);
+        if let Some((report, digest_bytes)) = self.machine.take_digests() {
+            (self.replies.report)(Report::Digests { report, digest_bytes });
+        }
+        self.shared.progress.add_bytes(batch.commands.len());
+        self.publish();
+        check_host_failure("Node::watch", id.index)
+    }
+
+    /// Answers a query, or parks it.
+    fn answer(&mut self, now: Duration, query: PendingQuery) -> Result<(), Error> {
+        let index = self.machine.last().index;
+        if self.shared.limits.backlogged.contains(query.origin.connection) {
+            self.park(query, &[Code::Retry as u8]);
+            return Ok(());
+        }
+        let Ok(call) = postcard::from_bytes::<Query<'_>>(&query.body) else { return Ok(()) };
+        let time = query.time.saturating_add(now.saturating_sub(query.since).as_micros() as u64);
+        self.shared.activity.begin(call.method, index, Some(query.origin));
+        let reply = self.machine.query(&call, time);
+        check_host_failure(call.method, index)?;
+        if reply[..] == [Code::NotYet as u8] {
+            let text = "too many queries wait at the node: make fewer, or raise --memory-budget";
+            self.park(query, &Code::Refused.with(text));
+            return Ok(());
+        }
+        self.shared.metrics.queries.increment(1);
+        self.replies.add(query.origin, index, &reply);
+        self.replies.flush_above(REPLY_BATCH);
+        Ok(())
+    }
+
+    /// Keeps a query for later. If there is no capacity for it, it gets this reply instead.
+    fn park(&mut self, mut query: PendingQuery, refusal: &[u8]) {
+        let share = &self.shared.budget.parked;
+        if query.parked.is_none() && !share.has_capacity() {
+            return self.replies.add(query.origin, self.machine.last().index, refusal);
+        }
+        query.parked.get_or_insert_with(|| share.reserve(query.body.len() + REQUEST_OVERHEAD));
+        self.parked.push(query);
+    }
+
+    /// Tells everyone who wants to know what an entry or a snapshot has changed.
+    fn publish(&mut self) {
+        let last = self.last();
+        let key_bytes = self.machine.key_bytes();
+        self.shared.metrics.key_bytes.set(key_bytes as f64);
+        self.shared.limits.set_key_bytes(key_bytes);
+        if let Some(enabled) = self.machine.take_enabled() {
+            (self.replies.report)(Report::Enabled(enabled));
+        }
+
+        if self.machine.take_has_changed() {
+            self.has_news = true;
+            self.call_watches();
+        }
+        self.shared.progress.set_applied(last.index, self.machine.agreed_index(last.index));
+    }
+
+    fn call_watches(&mut self) {
+        if self.shared.progress.is_current() && !self.watches.is_empty() {
+            self.shared.activity.begin("Node::watch", self.machine.last().index, None);
+            let state = self.machine.state();
+            self.watches.retain_mut(|watch| wants_more(watch, state));
+        }
+    }
+}
+
+/// In all of these, `now` is the monotonic time of the server.
+impl Applier {
+    /// Does a task.
+    ///
+    /// # Errors
+    /// If the node must stop: its program cannot apply an entry, or has diverged.
+    pub fn perform(&mut self, now: Duration, task: Task) -> Result<(), Error> {
+        match task {
+            Task::Apply { id, batch, origins, reservations: _held } => {
+                self.apply(id, &batch, origins)?;
+            }
+            // With `since` as the present time, the first run sees exactly the cluster time of its
+            // ReadIndex, which a quorum has been told. Only reruns add the time that has passed.
+            Task::Query { query, reservation: _held } => self.answer(query.since, query)?,
+            Task::Checkpoint => {
+                self.checkpoint()?;
+                (self.replies.report)(Report::Checkpoint(self.checkpointed));
+            }
+            Task::Read(read) => {
+                self.shared.activity.begin("Node::read", self.machine.last().index, None);
+                (read.look)(Ok(self.machine.state()));
+                check_host_failure("Node::read", self.machine.last().index)?;
+            }
+            Task::Resume { connection, is_open } => {
+                self.parked.retain(|query| is_open || query.origin.connection != connection);
+                self.has_news = true;
+            }
+            Task::RetryQueries => {
+                for query in take(&mut self.parked) {
+                    self.replies.add(query.origin, self.machine.last().index, &[Code::Retry as u8]);
+                }
+            }
+            Task::Barrier { term } => {
+                (self.replies.report)(Report::Barrier { term, time: self.machine.time() });
+            }
+            Task::MarkCurrent => {
+                self.shared.progress.mark_current();
+                self.call_watches();
+            }
+        }
+        if self.replies.bytes > REPLY_BATCH {
+            self.flush(now)?;
+        }
+        Ok(())
+    }
+
+    /// Runs blocking queries, and reports all replies. Call it after a series of tasks, and at
+    /// least each [`Timeouts::query_again`].
+    ///
+    /// # Errors
+    /// If the machine has failed.
+    pub fn flush(&mut self, now: Duration) -> Result<(), Error> {
+        let is_due = self.reruns.is_due(now, self.timeouts.query_again);
+        if take(&mut self.has_news) || is_due {
+            for query in take(&mut self.parked) {
+                if now.saturating_sub(query.since) > self.timeouts.blocking_query {
+                    self.replies.add(
+                        query.origin,
+                        self.machine.last().index,
+                        &[Code::NotYet as u8],
+                    );
+                } else {
+                    self.answer(now, query)?;
+                }
+            }
+        }
+        self.replies.flush_above(0);
+        let method = self.machine.next_timer().map(|(time, _)| time);
+        // Keys expire only when an entry is applied, and until then the leader refuses new ones.
+        let key = self.machine.next_key_expiry().filter(|_| self.shared.limits.keys_are_full());
+        let timer = method.into_iter().chain(key).min();
+        if replace(&mut self.timer, timer) != timer {
+            (self.replies.report)(Report::Timer(timer));
+        }
+        check_host_failure("Service::next_timer", self.machine.last().index)?;
+        // A restart replays only what has come since.
+        if self.checkpoints.is_due(now, self.timeouts.checkpoint) {
+            self.checkpoint()?;
+        }
+        self.shared.activity.end();
+        Ok(())
+    }
+
+    /// Replaces the state by that of a snapshot that ends with `last`. `from` is read to its end
+    /// first. A durable state goes into `dir`, which must be empty, and is durable afterwards.
+    ///
+    /// # Errors
+    /// If it cannot be read. The state is unchanged then.
+    pub fn restore(
+        &mut self, last: LogId, file: &SnapshotFile, dir: &Path, from: &mut dyn Read,
+    ) -> Result<(), Error> {
+        self.shared.activity.end();
+        let mut from = self.shared.progress.count(from);
+        let machine = Machine::load(&self.machine.program, Some(last), dir, &mut from);
+        // A file shows at its end that it is corrupt, which explains any other error.
+        io::copy(&mut from, &mut io::sink())?;
+        drop(from);
+        let mut machine = machine?;
+        machine.checkpoint()?;
+        self.machine = machine;
+        self.adopt_machine(file.size);
+        Ok(())
+    }
+
+    /// Captures the state, and returns the last entry that it contains.
+    ///
+    /// # Errors
+    /// If the checkpoint of a durable state fails.
+    pub fn capture(&mut self, as_ron: bool) -> Result<(LogId, Capture), Error> {
+        self.checkpoint()?;
+        self.shared.activity.begin("State::capture", self.last().index, None);
+        Ok((self.last(), self.machine.capture(as_ron)))
+    }
+
+    /// The last entry that the state contains.
+    pub fn last(&self) -> LogId {
+        self.machine.last()
+    }
+
+    /// The user's state.
+    pub fn state(&self) -> &dyn Any {
+        self.machine.state()
+    }
+
+    /// Shows the state to a function as soon as it is current, and after each change.
+    pub fn watch(&mut self, mut watch: Watch) {
+        self.shared.activity.begin("Node::watch", self.machine.last().index, None);
+        if !self.shared.progress.is_current() || wants_more(&mut watch, self.machine.state()) {
+            self.watches.push(watch);
+        }
+    }
+}
+
+/// Shows the state to a function. Returns whether it wants to see the next one as well.
+fn wants_more(watch: &mut Watch, state: &dyn Any) -> bool {
+    match catch_unwind(AssertUnwindSafe(|| watch(state))) {
+        Ok(next) => next.is_continue(),
+        Err(_) => {
+            error!("a function that watches the state panicked; it is not called again");
+            false
+        }
+    }
+}

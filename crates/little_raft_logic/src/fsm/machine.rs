@@ -1,0 +1,523 @@
+//! The replicated state: the user's, and the sessions, idempotency keys and capabilities around it.
+
+use crate::codec::encoding::encode;
+use crate::codec::nesting::with_new_arguments;
+use crate::codec::structure::mix_bytes;
+use crate::codec::values::packed_unit;
+use crate::error::{Error, ErrorKind};
+use crate::fsm::activity::Activity;
+use crate::fsm::context::{at, at_term, at_version, take_failure, with_digest};
+
+use crate::fsm::program::{AnyState, Program};
+use crate::fsm::results::{Difference, Results};
+use crate::fsm::service::{NoResult, version_capability};
+use crate::fsm::shadow::{Returned, Shadow, Stopwatch};
+use crate::fsm::shared::Limits;
+use crate::fsm::state::Capture;
+use crate::fsm::system::System;
+use crate::fsm::timers::{call_due, stays_due};
+use crate::proto::frame::Code;
+use crate::proto::log::{Agreed, Batch, Command, IdempotencyKey, SessionCall};
+use crate::proto::message::{DigestReport, Query};
+use crate::time::{Warning, microseconds, system_time};
+use bytes::Bytes;
+use little_raft::{Index, LogId, Term};
+use serde::Serialize;
+use std::any::Any;
+use std::collections::BTreeSet;
+use std::io::{self, Read};
+use std::mem::{replace, take};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
+use std::time::Duration;
+
+/// The replicated state of a cluster.
+pub struct Machine {
+    pub(crate) program: Program,
+    state: Box<dyn AnyState>,
+    system: System,
+    /// The cluster version.
+    version: u32,
+    shadow: Option<Shadow>,
+    /// Digests of what the latest calls have returned. The results for clients are in the sessions.
+    results: Results,
+    /// The answer to the latest `Command::Compare`, until it is taken.
+    digests: Option<(DigestReport, Vec<u8>)>,
+    /// Capabilities were enabled since they were last taken.
+    has_enabled: bool,
+    /// A method was called that may have changed the state, since this was last taken.
+    has_changed: bool,
+    stays_due_warning: Warning,
+    keys_are_full_warning: Warning,
+    pub(crate) limits: Limits,
+    pub(crate) activity: Activity,
+    /// The operator trusts this state, whatever other nodes have returned.
+    pub(crate) is_trusted: bool,
+}
+
+impl Machine {
+    /// A new state, or a durable one as of its latest checkpoint.
+    pub fn open(program: &Program, dir: &Path) -> Result<Machine, Error> {
+        let failed = |error| store_failed("open", &error);
+        let state = (program.open)(dir).map_err(failed)?;
+        let (system, results) = System::from_records(state.records().map_err(failed)?)?;
+        let mut machine = Machine::with(program, state, system, results)?;
+        if program.is_durable {
+            machine.system.track_changes();
+            // It has them all already.
+            machine.system.take_changes(&machine.results);
+        }
+        Ok(machine)
+    }
+
+    fn with(
+        program: &Program, state: Box<dyn AnyState>, system: System, results: Results,
+    ) -> Result<Machine, Error> {
+        Ok(Machine {
+            program: program.clone(),
+            state,
+            version: usable_version(program, &system.header.enabled)?,
+            system,
+            shadow: None,
+            results,
+            digests: None,
+            has_enabled: true,
+            has_changed: true,
+            stays_due_warning: Warning::default(),
+            keys_are_full_warning: Warning::default(),
+            limits: Limits::default(),
+            activity: Activity::default(),
+            is_trusted: false,
+        })
+    }
+
+    /// Looks for mistakes in the methods from now on.
+    pub(crate) fn add_shadow(&mut self, stopwatch: Stopwatch) {
+        self.shadow = Shadow::new(&*self.state, stopwatch);
+    }
+
+    /// The capabilities that are enabled, if they have changed since the last call.
+    pub(crate) fn take_enabled(&mut self) -> Option<BTreeSet<String>> {
+        take(&mut self.has_enabled).then(|| self.system.header.enabled.clone())
+    }
+
+    /// Whether the state may have changed since the last call.
+    pub(crate) fn take_has_changed(&mut self) -> bool {
+        take(&mut self.has_changed)
+    }
+
+    /// What this node says about the latest results, if an entry has asked for it since it was last
+    /// taken.
+    pub(crate) fn take_digests(&mut self) -> Option<(DigestReport, Vec<u8>)> {
+        self.digests.take()
+    }
+
+    /// The index up to which a quorum has had the same results, if `applied` is the last one.
+    pub(crate) fn agreed_index(&self, applied: Index) -> Index {
+        self.results.agreed_index(applied)
+    }
+
+    /// The cluster time, for rate-limited warnings.
+    fn clock(&self) -> Duration {
+        Duration::from_micros(self.system.header.now)
+    }
+
+    /// Applies the entry at this log index. Calls `reply` with the result of each of its commands,
+    /// in their order.
+    ///
+    /// # Errors
+    /// If this program does not have a method that the cluster has already called, cannot read its
+    /// arguments, or diverges from the other nodes. The node must stop then.
+    pub fn apply(
+        &mut self, id: LogId, batch: &Batch, mut reply: impl FnMut(Bytes),
+    ) -> Result<(), Error> {
+        let index = id.index;
+        self.system.header.last = id;
+        // A new leader may not know yet how far the time was.
+        self.system.header.now = self.system.header.now.max(batch.time);
+        self.system.keys.forget_old(self.system.header.now);
+        self.call_timers(index)?;
+        check_host_failure("Service::next_timer", index)?;
+        let mut comparison = None;
+        for command in batch.commands() {
+            let (command, previous) = Command::read(command).map_err(|error| {
+                incompatible(format!(
+                    "the log has an entry that this program cannot read ({error}): run a newer \
+                     version of it on this node"
+                ))
+            })?;
+            if let Command::Compare { since, agreed } = command {
+                comparison = Some((since, agreed));
+            }
+            reply(self.apply_command(index, command, previous)?);
+        }
+        // Only now, because the calls after that command have the same log index.
+        if let Some((since, agreed)) = comparison
+            && !self.is_trusted
+        {
+            self.compare(agreed)?;
+            self.digests = Some(self.results.report(since, index));
+        }
+        Ok(())
+    }
+
+    fn compare(&mut self, agreed: Option<Agreed<'_>>) -> Result<(), Error> {
+        let Some(Difference { index, method }) =
+            agreed.and_then(|agreed| self.results.compare(&agreed).err())
+        else {
+            return Ok(());
+        };
+        let method =
+            method.and_then(|method| self.program.commands.get(method)).unwrap_or(&"a method");
+        Err(Error::new(
+            ErrorKind::Diverged,
+            format!(
+                "`{method}` has returned a different result on this node than on a quorum, at log \
+                 index {index}. If its program is a new version, start the previous one again. \
+                 Otherwise `{method}` is not deterministic, or the state is corrupt: see \
+                 \"Diverged\" in the runbook"
+            ),
+        ))
+    }
+
+    fn apply_command(
+        &mut self, index: Index, command: Command<'_>, previous: Option<u64>,
+    ) -> Result<Bytes, Error> {
+        match command {
+            Command::Open => return Ok(done(&self.system.sessions.open(self.system.header.now))),
+            Command::Call(call) => {
+                return self.call_once(&call, previous, |machine| {
+                    machine.call(index, call.method, call.arguments)
+                });
+            }
+            Command::KeyedCall { key, call } => {
+                return self.call_once(&call, previous, |machine| {
+                    machine.call_with_key(index, &key, &call)
+                });
+            }
+            Command::Refuse { call, reason } => {
+                return self.call_once(&call, previous, |_| Ok(Code::Refused.with(reason)));
+            }
+            Command::Compare { .. } => return Ok(done(&())),
+            Command::Enable { capabilities } => {
+                self.system.header.enabled.extend(capabilities.into_iter().map(str::to_string));
+                let version = usable_version(&self.program, &self.system.header.enabled)?;
+                if replace(&mut self.version, version) != version {
+                    info!("the cluster version is {version} since log index {index}");
+                }
+            }
+        }
+        self.has_enabled = true;
+        Ok(done(&()))
+    }
+
+    /// Does a call, unless it was done already, or the call before it was not done yet.
+    fn call_once(
+        &mut self, call: &SessionCall<'_>, previous: Option<u64>,
+        run: impl FnOnce(&mut Self) -> Result<Bytes, Error>,
+    ) -> Result<Bytes, Error> {
+        if let Some(reply) = self.system.sessions.deduplicate(call, self.system.header.now) {
+            return Ok(reply);
+        }
+        // The previous call got lost, so the client sends both again.
+        if self.must_wait(call.session, previous) {
+            return Ok(Bytes::from_static(&[Code::Retry as u8]));
+        }
+        let reply = run(self)?;
+        self.system.sessions.remember(call.session, call.number, reply.clone());
+        if let Some(limit) = self.limits.max_result_bytes {
+            self.system.sessions.limit_results(limit);
+        }
+        Ok(reply)
+    }
+
+    /// Whether the previous call of a session must still be done. Call 0 is always over.
+    fn must_wait(&self, session: u64, previous: Option<u64>) -> bool {
+        previous.is_some_and(|previous| !self.system.sessions.is_over(session, previous))
+    }
+
+    /// Calls the methods whose time has come.
+    fn call_timers(&mut self, index: Index) -> Result<(), Error> {
+        let due = |machine: &Self| {
+            let (at, method) = machine.next_timer()?;
+            (at <= machine.system.header.now).then_some(method)
+        };
+        let call =
+            |machine: &mut Self, method| machine.call(index, method, &packed_unit()).map(drop);
+        if let Some(method) = call_due(self, due, call)? {
+            self.stays_due_warning.remind(self.clock(), &stays_due(method));
+        }
+        Ok(())
+    }
+
+    /// The next time at which the cluster calls a method by itself, in microseconds since 1970, and
+    /// its name. A timer counts when the log says that all nodes have it.
+    pub(crate) fn next_timer(&self) -> Option<(u64, &'static str)> {
+        let enabled = &self.system.header.enabled;
+        let is_enabled = |method: &str| enabled.contains(method);
+        let ask = || catch_unwind(AssertUnwindSafe(|| self.state.next_timer(&is_enabled)));
+        let next = self.context().run(ask);
+        // A panic happens on all nodes alike.
+        let (time, method) = next.unwrap_or_default()?;
+        Some((microseconds(time), method))
+    }
+
+    /// Does a call, unless it is known what the first one with its key has returned.
+    fn call_with_key(
+        &mut self, index: Index, key: &IdempotencyKey<'_>, call: &SessionCall<'_>,
+    ) -> Result<Bytes, Error> {
+        if let Some(reply) = self.system.keys.deduplicate(call.method, key) {
+            if key.must_be_known {
+                self.keys_are_full_warning.warn(
+                    self.clock(),
+                    "calls with new keys are refused, because the results of earlier ones take all \
+                     the memory that --idempotency-cache allows",
+                );
+            }
+            return Ok(reply);
+        }
+        let reply = self.call(index, call.method, call.arguments)?;
+        self.system.keys.remember(call.method, key, &reply, self.system.header.now);
+        Ok(reply)
+    }
+
+    fn call(&mut self, index: Index, method: &str, arguments: &[u8]) -> Result<Bytes, Error> {
+        if !self.system.header.enabled.contains(method) {
+            return Ok(Code::Refused.with(&not_yet_callable(method)));
+        }
+        self.has_changed = true;
+        self.activity.begin_write(method, index);
+        let context = self.context();
+        let run = |state: &mut dyn AnyState| {
+            let mut reply = vec![Code::Done as u8];
+            let apply = || state.apply(method, arguments, &mut reply);
+            // A panic happens on every node alike, so the states stay the same. What the method has
+            // changed before stays changed.
+            let apply = || catch_unwind(AssertUnwindSafe(apply));
+            let (called, digest) = with_digest(|| context.run(apply));
+            match called {
+                Ok(called) => {
+                    let digest = Some(digest.unwrap_or_else(|| mix_bytes(&reply)));
+                    Returned { called, reply, digest }
+                }
+                Err(_) => {
+                    Returned { called: Ok(()), reply: vec![Code::Panicked as u8], digest: None }
+                }
+            }
+        };
+        let returned = run(&mut *self.state);
+        check_host_failure(method, index)?;
+        if returned.reply == [Code::Panicked as u8] {
+            error!("`{method}` has panicked, see above; what it had changed before stays changed");
+        }
+        if let Some(mut shadow) = self.shadow.take() {
+            let on_copy = run(&mut *shadow.copy);
+            check_host_failure(method, index)?;
+            let next = shadow.compare(&*self.state, method, arguments, &returned, &on_copy);
+            self.shadow = next.map_err(|text| Error::new(ErrorKind::Diverged, text))?;
+        }
+        let position =
+            self.program.commands.iter().position(|name| *name == method).unwrap_or(usize::MAX);
+        self.results.add(index, position, returned.digest.unwrap_or_default());
+        self.limits.result_sizes.record(method, returned.reply.len());
+        match returned.called {
+            Ok(()) => Ok(returned.reply.into()),
+            // The leader has read them before the call entered the log. So this program has other
+            // types.
+            Err(NoResult::Arguments(error)) => Err(incompatible(format!(
+                "the log has a call of `{method}` whose arguments this program cannot read: \
+                 {error}. Nothing is lost: run the version of the program that made the call on \
+                 this node"
+            ))),
+            Err(NoResult::NotYet) => Ok(Code::Refused.with(&format!("`{method}` must not wait"))),
+            Err(NoResult::Method) => Err(incompatible(format!(
+                "the cluster uses the method `{method}`, which this program does not have: run a \
+                 newer version of it on this node"
+            ))),
+        }
+    }
+
+    fn context(&self) -> Context {
+        Context { time: self.system.header.now, term: self.last().term, version: self.version }
+    }
+
+    /// The last entry that the state contains.
+    pub fn last(&self) -> LogId {
+        self.system.header.last
+    }
+
+    /// The time of the latest entry.
+    pub fn time(&self) -> u64 {
+        self.system.header.now
+    }
+
+    /// The memory that the keys of calls take, and what is remembered for them, in bytes.
+    pub fn key_bytes(&self) -> u64 {
+        self.system.keys.bytes()
+    }
+
+    /// When the next key is forgotten, in microseconds since 1970.
+    pub fn next_key_expiry(&self) -> Option<u64> {
+        self.system.keys.next_expiry()
+    }
+
+    /// The user's state.
+    pub fn state(&self) -> &dyn Any {
+        &*self.state
+    }
+
+    /// Answers a query with the present state. `now` is the time of the cluster.
+    pub fn query(&self, query: &Query<'_>, now: u64) -> Bytes {
+        let Query { method, arguments, .. } = query;
+        let mut result = vec![Code::Done as u8];
+        let query = || self.state.query(method, arguments, &mut result);
+        // A query must not see an earlier time than a call that was applied before it.
+        let context = Context { time: now.max(self.system.header.now), ..self.context() };
+        let called = context.run(|| with_new_arguments(query));
+        let Ok(called) = called else { return Code::Refused.with(&format!("`{method}` panicked")) };
+        match called {
+            Ok(()) => result.into(),
+            Err(NoResult::Arguments(error)) => Code::Refused.with(&other_arguments(method, &error)),
+            Err(NoResult::NotYet) => Bytes::from_static(&[Code::NotYet as u8]),
+            Err(NoResult::Method) => Code::Refused
+                .with(&format!("the node runs a version of the program without `{method}`")),
+        }
+    }
+
+    /// Makes a durable state durable as it is now.
+    pub(crate) fn checkpoint(&mut self) -> Result<(), Error> {
+        if !self.program.is_durable {
+            return Ok(());
+        }
+        self.activity.begin("Durable::checkpoint", self.last().index, None);
+        let (changed, removed) = self.system.take_changes(&self.results);
+        let written = self.state.checkpoint(&changed, &removed);
+        written.map_err(|error| store_failed("checkpoint", &error))
+    }
+
+    /// Loads the state of a backup, with which another cluster begins.
+    pub fn restore(program: &Program, dir: &Path, from: &mut dyn Read) -> Result<Machine, Error> {
+        let mut machine = Machine::load(program, None, dir, from)?;
+        // Its nodes may have another program.
+        machine.system.header.enabled.clear();
+        machine.state.restored();
+        machine.checkpoint()?;
+        Ok(machine)
+    }
+
+    /// Captures everything, to be written by another thread. A durable state must have just had a
+    /// checkpoint.
+    pub fn capture(&self, as_ron: bool) -> Capture {
+        let system = self.system.clone();
+        let state = self.state.capture(as_ron);
+        Box::new(move |to| {
+            system.write(to)?;
+            let written = catch_unwind(AssertUnwindSafe(|| state(to)));
+            written.unwrap_or_else(|_| {
+                Err(io::Error::other("the state panicked while it was written"))
+            })
+        })
+    }
+
+    /// Loads what [`capture`](Self::capture) has written. `last` is where the snapshot ends in the
+    /// log of this cluster. A durable state needs an empty directory, and then a checkpoint.
+    pub fn load(
+        program: &Program, last: Option<LogId>, dir: &Path, from: &mut dyn Read,
+    ) -> Result<Machine, Error> {
+        let mut system = System::read(from).map_err(|error| incompatible(error.to_string()))?;
+        system.header.last = last.unwrap_or(system.header.last);
+        let results = Results::starting_at(system.header.last.index);
+        let state = (program.load)(dir, from).map_err(|error| match program.is_durable {
+            true => store_failed("import", &error),
+            false => incompatible(format!("this program cannot read the state: {error}")),
+        })?;
+        if program.is_durable {
+            system.track_changes();
+        }
+        Machine::with(program, state, system, results)
+    }
+
+    /// The cluster time and the last entry of what [`capture`](Self::capture) has written.
+    pub fn peek(from: &mut dyn Read) -> io::Result<(u64, LogId)> {
+        let header = System::read(from)?.header;
+        Ok((header.now, header.last))
+    }
+}
+
+/// Checks that [`Machine::load`] could load a snapshot. `try_state` does that for the user's part.
+pub(super) fn try_load(
+    try_state: fn(&mut dyn Read) -> io::Result<()>, from: &mut dyn Read,
+) -> io::Result<()> {
+    System::read(from)?;
+    catch_unwind(AssertUnwindSafe(|| try_state(from)))
+        .unwrap_or_else(|_| Err(io::Error::other("the state panicked while it was loaded")))
+}
+
+/// What a method may ask for.
+#[derive(Clone, Copy)]
+struct Context {
+    time: u64,
+    term: Term,
+    version: u32,
+}
+
+impl Context {
+    fn run<R>(self, method: impl FnOnce() -> R) -> R {
+        at(system_time(self.time), || at_term(self.term, || at_version(self.version, method)))
+    }
+}
+
+/// Fails if code of the user has said that this machine has failed.
+pub fn check_host_failure(method: &str, index: Index) -> Result<(), Error> {
+    let Some(error) = take_failure() else { return Ok(()) };
+    let text = format!(
+        "this machine has failed in `{method}` at log index {index}: {error}. No result was \
+         recorded. Repair that, and start the node again"
+    );
+    Err(Error::new(ErrorKind::MachineFailed, text))
+}
+
+/// The cluster version.
+///
+/// # Errors
+/// If this program does not have it.
+fn usable_version(program: &Program, enabled: &BTreeSet<String>) -> Result<u32, Error> {
+    let is_enabled = |version: &u32| enabled.contains(&version_capability(*version));
+    let version = (2..).take_while(is_enabled).last().unwrap_or(1);
+    if version > program.version {
+        return Err(incompatible(format!(
+            "the cluster version is {version}, and this program has only version {}: run a \
+             newer version of it on this node",
+            program.version
+        )));
+    }
+    Ok(version)
+}
+
+fn incompatible(text: String) -> Error {
+    Error::new(ErrorKind::IncompatibleProgram, text)
+}
+
+fn store_failed(method: &str, error: &io::Error) -> Error {
+    let text = format!(
+        "this machine has failed in `Durable::{method}`: {error}. Nothing is lost. Repair that, \
+         and start the node again. If the store is corrupt, replace the replica"
+    );
+    Error::new(ErrorKind::MachineFailed, text)
+}
+
+fn done(value: &impl Serialize) -> Bytes {
+    let mut result = vec![Code::Done as u8];
+    encode(value, &mut result);
+    result.into()
+}
+
+/// Why a method was not called: the arguments are not those that it takes.
+pub(crate) fn other_arguments(method: &str, error: &str) -> String {
+    format!("the nodes cannot read the arguments of `{method}`: {error}")
+}
+
+/// Why a method was not called: not all nodes have it.
+pub(crate) fn not_yet_callable(method: &str) -> String {
+    format!("`{method}` cannot be called yet: a node runs a version of the program without it")
+}

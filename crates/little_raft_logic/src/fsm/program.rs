@@ -1,0 +1,104 @@
+//! The user's service with its type erased.
+//!
+//! Nothing in a node depends on the type of the state, except for the calls of its methods. If the
+//! applier and the runtime were generic all the same, every user would compile both again for each
+//! replicated struct. So this file is the only one that is instantiated per type, at the price of a
+//! virtual call for each command.
+
+use crate::fsm::machine::try_load;
+use crate::fsm::service::{NoResult, Service, capabilities};
+use crate::fsm::state::{Capture, Records};
+use std::any::Any;
+use std::collections::BTreeSet;
+use std::io::{self, Read};
+use std::path::Path;
+use std::time::SystemTime;
+
+/// What a node knows about the user's program, and how it gets hold of a state.
+#[derive(Clone, Debug)]
+pub struct Program {
+    /// See [`Service::COMMANDS`].
+    pub commands: &'static [&'static str],
+    /// Whether the state keeps its own data on disk.
+    pub is_durable: bool,
+    /// Checks that a snapshot can be loaded, and comes back unchanged.
+    pub try_load: fn(&mut dyn Read) -> io::Result<()>,
+    pub(crate) version: u32,
+    pub(crate) capabilities: BTreeSet<String>,
+    pub(crate) check: fn(method: &str, arguments: &[u8]) -> Result<(), NoResult>,
+    pub(crate) open: fn(&Path) -> io::Result<Box<dyn AnyState>>,
+    pub(crate) load: fn(&Path, &mut dyn Read) -> io::Result<Box<dyn AnyState>>,
+}
+
+impl Program {
+    /// The program that replicates this service.
+    pub fn of<S: Service>() -> Program {
+        Program {
+            commands: S::COMMANDS,
+            is_durable: S::KIND.is_durable,
+            try_load: |from| try_load(S::KIND.try_load, from),
+            version: S::VERSION,
+            capabilities: capabilities(S::COMMANDS, S::VERSION),
+            check: S::check,
+            open: |dir| Ok(Box::new((S::KIND.open)(dir)?)),
+            load: |dir, from| Ok(Box::new((S::KIND.load)(dir, from)?)),
+        }
+    }
+}
+
+/// The methods of [`Service`], [`State`](super::state::State) and
+/// [`Durable`](super::state::Durable), for a state of any type.
+pub(crate) trait AnyState: Any + Send {
+    fn apply(
+        &mut self, method: &str, arguments: &[u8], reply: &mut Vec<u8>,
+    ) -> Result<(), NoResult>;
+    fn query(&self, method: &str, arguments: &[u8], reply: &mut Vec<u8>) -> Result<(), NoResult>;
+    fn next_timer(&self, is_enabled: &dyn Fn(&str) -> bool) -> Option<(SystemTime, &'static str)>;
+    fn records(&self) -> io::Result<Records>;
+    fn checkpoint(&mut self, changed: &Records, removed: &[Vec<u8>]) -> io::Result<()>;
+    fn capture(&self, as_ron: bool) -> Capture;
+    fn restored(&mut self);
+    /// A copy that was serialized and loaded, if that is possible.
+    fn reloaded(&self) -> Option<Box<dyn AnyState>>;
+    fn digest(&self) -> Option<u64>;
+}
+
+impl<S: Service> AnyState for S {
+    fn apply(
+        &mut self, method: &str, arguments: &[u8], reply: &mut Vec<u8>,
+    ) -> Result<(), NoResult> {
+        Service::apply(self, method, arguments, reply)
+    }
+
+    fn query(&self, method: &str, arguments: &[u8], reply: &mut Vec<u8>) -> Result<(), NoResult> {
+        Service::query(self, method, arguments, reply)
+    }
+
+    fn next_timer(&self, is_enabled: &dyn Fn(&str) -> bool) -> Option<(SystemTime, &'static str)> {
+        Service::next_timer(self, is_enabled)
+    }
+
+    fn records(&self) -> io::Result<Records> {
+        (S::KIND.records)(self)
+    }
+
+    fn checkpoint(&mut self, changed: &Records, removed: &[Vec<u8>]) -> io::Result<()> {
+        (S::KIND.checkpoint)(self, changed, removed)
+    }
+
+    fn capture(&self, as_ron: bool) -> Capture {
+        (S::KIND.capture)(self, as_ron)
+    }
+
+    fn restored(&mut self) {
+        (S::KIND.restored)(self);
+    }
+
+    fn reloaded(&self) -> Option<Box<dyn AnyState>> {
+        Some(Box::new((S::KIND.reloaded)(self)?.ok()?))
+    }
+
+    fn digest(&self) -> Option<u64> {
+        (S::KIND.digest)(self)
+    }
+}

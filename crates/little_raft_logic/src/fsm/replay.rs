@@ -1,0 +1,39 @@
+//! Makes a state from one data directory alone, for a new cluster.
+
+use crate::error::{Error, ErrorKind};
+use crate::fsm::machine::Machine;
+use crate::fsm::program::Program;
+use crate::proto::log::NodeUpdate;
+use little_raft::{Index, LogId};
+use std::io::Read;
+use std::path::Path;
+
+/// The state with all entries of a log before the index `before`, committed or not. What other
+/// nodes had returned for them does not count.
+///
+/// It begins with the state in `dir`, or with the log's `snapshot` if that is newer. A durable
+/// state goes into `new_dir` then.
+pub fn replay(
+    program: &Program, log: &NodeUpdate, before: Index, dir: &Path, new_dir: &Path,
+    snapshot: &mut dyn Read,
+) -> Result<Machine, Error> {
+    let mut machine = Machine::open(program, dir)?;
+    let snapshot_last = log.snapshot.as_ref().map(|snapshot| snapshot.last()).unwrap_or_default();
+    if machine.last().index < snapshot_last.index {
+        machine = Machine::load(program, Some(snapshot_last), new_dir, snapshot)?;
+    }
+    let first = machine.last().index + 1;
+    if before < first {
+        let text = format!("the state has all entries before index {first}: name a later one");
+        return Err(Error::new(ErrorKind::InvalidConfig, text));
+    }
+    machine.is_trusted = true;
+    for (index, entry) in (log.first..before).zip(&log.entries) {
+        if index >= first {
+            let batch = entry.transitions.first().cloned().unwrap_or_default();
+            machine.apply(LogId { term: entry.term, index }, &batch, drop)?;
+        }
+    }
+    machine.checkpoint()?;
+    Ok(machine)
+}

@@ -1,0 +1,276 @@
+//! Exactly once: the replicated state remembers the results of each client's latest calls.
+
+use crate::codec::encoding::encoded;
+use crate::proto::frame::Code;
+use crate::proto::log::SessionCall;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A session that has not been used for this long is forgotten, in microseconds.
+const LIFETIME: u64 = 24 * 3600 * 1_000_000;
+/// With more sessions than this, the one that was not used for the longest time is forgotten.
+const MAX_SESSIONS: usize = 100_000;
+/// A session keeps so many results at most.
+const MAX_RESULTS: usize = 30_000;
+/// Results of up to so many bytes are kept as long as their session.
+const SMALL_RESULT: usize = 256;
+/// What stays of a result that was forgotten: the call was done.
+const FORGOTTEN: Bytes = Bytes::from_static(&[Code::Done as u8]);
+
+/// The sessions of all clients.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Sessions {
+    sessions: BTreeMap<u64, Session>,
+    /// Each session once, the least recently used first.
+    by_use: BTreeSet<LastUse>,
+    pub(super) latest: u64,
+    /// After so many more bytes of large results, old ones are forgotten.
+    #[serde(skip)]
+    bytes_until_eviction: usize,
+    /// For a durable state: the sessions that have changed since its latest checkpoint.
+    #[serde(skip)]
+    changed: Option<BTreeSet<u64>>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+struct LastUse {
+    at: u64,
+    session: u64,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+struct Session {
+    used_at: u64,
+    /// The client has the results of all calls before this number.
+    answered: u64,
+    /// The results of later calls, by number. Each is a reply without its tag.
+    results: BTreeMap<u64, Bytes>,
+}
+
+impl Sessions {
+    /// Opens a session. Forgets old ones, the same on every node, because the time comes from the
+    /// log.
+    pub(crate) fn open(&mut self, now: u64) -> u64 {
+        while let Some(&oldest) = self.by_use.first()
+            && (oldest.at.saturating_add(LIFETIME) <= now || self.sessions.len() >= MAX_SESSIONS)
+        {
+            self.by_use.remove(&oldest);
+            self.sessions.remove(&oldest.session);
+            self.note_change(oldest.session);
+        }
+        // Numbers are not used again, not even by a cluster that begins anew or from a backup: a
+        // client of the old cluster may still ask for its session.
+        self.latest = now.max(self.latest.wrapping_add(1));
+        self.sessions.insert(self.latest, Session { used_at: now, ..Session::default() });
+        self.by_use.insert(LastUse { at: now, session: self.latest });
+        self.note_change(self.latest);
+        self.latest
+    }
+
+    fn note_change(&mut self, session: u64) {
+        if let Some(changed) = &mut self.changed {
+            changed.insert(session);
+        }
+    }
+
+    pub(super) fn track_changes(&mut self) {
+        self.changed = Some(self.sessions.keys().copied().collect());
+    }
+
+    /// The ID of each session that has changed, and its record unless it is gone.
+    pub(super) fn take_changes(&mut self) -> impl Iterator<Item = (Vec<u8>, Option<Vec<u8>>)> {
+        let ids = self.changed.replace(BTreeSet::new()).unwrap_or_default();
+        ids.into_iter().map(|id| (encoded(&id), self.sessions.get(&id).map(encoded)))
+    }
+
+    pub(super) fn insert_record(&mut self, id: &[u8], record: &[u8]) -> postcard::Result<()> {
+        let id = postcard::from_bytes(id)?;
+        let session: Session = postcard::from_bytes(record)?;
+        self.by_use.insert(LastUse { at: session.used_at, session: id });
+        self.sessions.insert(id, session);
+        Ok(())
+    }
+
+    /// The reply to a call that must not be done: it was done already, or nobody knows whether it
+    /// was. Without a reply, the call is to be done now.
+    pub(crate) fn deduplicate(&mut self, call: &SessionCall<'_>, now: u64) -> Option<Bytes> {
+        self.note_change(call.session);
+        let Some(session) = self.sessions.get_mut(&call.session) else {
+            return Some(Bytes::from_static(&[Code::Expired as u8]));
+        };
+        // The calls of one entry have the same time, so this is rare under load.
+        if session.used_at != now {
+            self.by_use.remove(&LastUse { at: session.used_at, session: call.session });
+            self.by_use.insert(LastUse { at: now, session: call.session });
+            session.used_at = now;
+        }
+        if call.answered > session.answered {
+            session.answered = call.answered;
+            while let Some(oldest) = session.results.first_entry()
+                && *oldest.key() < call.answered
+            {
+                oldest.remove();
+            }
+        }
+        if call.number < session.answered {
+            return Some(Code::Refused.with("the result has been received already"));
+        }
+        // The client must take its earlier results first.
+        let is_full = session.results.len() >= MAX_RESULTS && call.number > session.answered;
+        let retry = is_full.then(|| Bytes::from_static(&[Code::Retry as u8]));
+        session.results.get(&call.number).cloned().or(retry)
+    }
+
+    /// Whether a call was done, or the client does not want it any more.
+    pub(crate) fn is_over(&self, id: u64, number: u64) -> bool {
+        let is_over =
+            |session: &Session| number < session.answered || session.results.contains_key(&number);
+        self.sessions.get(&id).is_some_and(is_over)
+    }
+
+    /// Remembers the result of a call.
+    pub(crate) fn remember(&mut self, id: u64, number: u64, result: Bytes) {
+        if is_large(&result) {
+            self.bytes_until_eviction = self.bytes_until_eviction.saturating_sub(result.len());
+        }
+        if let Some(session) = self.sessions.get_mut(&id) {
+            session.results.insert(number, result);
+        }
+    }
+
+    /// Forgets old large results, each time that new ones have half of `limit` bytes. From the most
+    /// recently used session on, each keeps about `limit` bytes of its latest ones, until about 1.5
+    /// times `limit` are kept in all. So one client cannot push out the results of the others.
+    ///
+    /// Nodes may differ in this, because a call whose result is forgotten is not done again either.
+    pub(crate) fn limit_results(&mut self, limit: usize) {
+        if self.bytes_until_eviction > 0 {
+            return;
+        }
+        self.bytes_until_eviction = limit / 2;
+        let mut left_for_all = limit + limit / 2;
+        for last_use in self.by_use.iter().rev() {
+            let Some(session) = self.sessions.get_mut(&last_use.session) else { continue };
+            let (kept, has_forgotten) = session.keep_results(limit.min(left_for_all));
+            if has_forgotten && let Some(changed) = &mut self.changed {
+                changed.insert(last_use.session);
+            }
+            left_for_all = left_for_all.saturating_sub(kept.min(limit));
+        }
+    }
+}
+
+impl Session {
+    /// Keeps the latest large results until they have at least so many bytes, and forgets the
+    /// others. Returns the bytes that stay, and whether there were others.
+    fn keep_results(&mut self, bytes: usize) -> (usize, bool) {
+        let mut kept = 0;
+        let mut has_forgotten = false;
+        for result in self.results.values_mut().rev().filter(|result| is_large(result)) {
+            if kept < bytes {
+                kept += result.len();
+            } else {
+                *result = FORGOTTEN;
+                has_forgotten = true;
+            }
+        }
+        (kept, has_forgotten)
+    }
+}
+
+/// Whether a reply has a result that may be forgotten.
+fn is_large(reply: &[u8]) -> bool {
+    reply.len() > SMALL_RESULT && matches!(Code::read(reply), Some((Code::Done, _)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::time::{Duration, Instant};
+
+    const RESULT: Bytes = Bytes::from_static(&[Code::Done as u8; 1000]);
+    const LIMIT: usize = 2000;
+
+    /// Opens a session at this time, and makes calls with these results.
+    fn use_session(sessions: &mut Sessions, now: u64, results: &[Bytes]) -> u64 {
+        let id = sessions.open(now);
+        for (number, result) in (1..).zip(results) {
+            sessions.remember(id, number, result.clone());
+            sessions.limit_results(LIMIT);
+        }
+        id
+    }
+
+    #[test]
+    fn a_client_that_takes_no_results_gets_no_more() {
+        let mut sessions = Sessions::default();
+        let session = use_session(&mut sessions, 1, &vec![FORGOTTEN; MAX_RESULTS]);
+        let number = MAX_RESULTS as u64 + 1;
+        let call = SessionCall { session, number, answered: 0, method: "", arguments: &[] };
+        assert_eq!(sessions.deduplicate(&call, 1).as_deref(), Some(&[Code::Retry as u8][..]));
+        assert_eq!(sessions.deduplicate(&SessionCall { answered: 2, ..call }, 1), None);
+    }
+
+    fn sizes(sessions: &Sessions, id: u64) -> Vec<usize> {
+        sessions.sessions[&id].results.values().map(Bytes::len).collect()
+    }
+
+    /// Uses a session at this time. Returns whether the cluster still knows it.
+    fn touch(sessions: &mut Sessions, session: u64, now: u64) -> bool {
+        let call = SessionCall { session, number: 1, answered: 1, method: "", arguments: &[] };
+        sessions.deduplicate(&call, now).is_none()
+    }
+
+    #[test]
+    fn a_session_expires_a_day_after_its_last_use() {
+        let mut sessions = Sessions::default();
+        let used = sessions.open(1);
+        let unused = sessions.open(2);
+        assert!(touch(&mut sessions, used, 3));
+        sessions.open(LIFETIME + 2);
+        assert!(touch(&mut sessions, used, LIFETIME + 2));
+        assert!(!touch(&mut sessions, unused, LIFETIME + 2));
+    }
+
+    #[test]
+    #[allow(clippy::disallowed_types)] // The deadline ends the test if eviction is quadratic.
+    fn opening_a_session_evicts_the_least_recently_used_without_a_scan() {
+        // This takes a second or two. With a scan for each new session, it takes many minutes.
+        let deadline = Instant::now() + Duration::from_secs(60);
+        let mut sessions = Sessions::default();
+        let used = sessions.open(1);
+        let unused = sessions.open(2);
+        let end = 2 * MAX_SESSIONS as u64;
+        for now in 3..end {
+            assert!(touch(&mut sessions, used, now));
+            sessions.open(now);
+            assert!(Instant::now() < deadline, "only {now} sessions were opened");
+        }
+        assert_eq!(sessions.sessions.len(), MAX_SESSIONS);
+        assert_eq!(sessions.by_use.len(), MAX_SESSIONS);
+        assert!(!touch(&mut sessions, unused, end));
+    }
+
+    #[test]
+    fn a_client_with_many_large_results_loses_only_its_own_oldest() {
+        let mut sessions = Sessions::default();
+        let quiet = use_session(&mut sessions, 1, &[RESULT]);
+        let busy = use_session(&mut sessions, 2, &[RESULT; 4]);
+        assert_eq!(sizes(&sessions, quiet), [1000]);
+        assert_eq!(sizes(&sessions, busy), [1, 1, 1000, 1000]);
+        let huge = use_session(&mut sessions, 3, &[vec![Code::Done as u8; 10 * LIMIT].into()]);
+        assert_eq!(sizes(&sessions, huge), [10 * LIMIT]);
+        assert_eq!(sizes(&sessions, busy), [1, 1, 1, 1000]);
+    }
+
+    #[test]
+    fn of_many_clients_the_oldest_lose_their_large_results() {
+        let mut sessions = Sessions::default();
+        let refusal = Code::Refused.with(&"no".repeat(500));
+        let first = use_session(&mut sessions, 1, &[RESULT, RESULT.slice(..256), refusal]);
+        let later = [2, 3, 4, 5, 6, 7].map(|now| use_session(&mut sessions, now, &[RESULT]));
+        assert_eq!(sizes(&sessions, first), [1, 256, 1001]);
+        assert_eq!(later.map(|id| sizes(&sessions, id)[0]), [1, 1, 1, 1000, 1000, 1000]);
+    }
+}

@@ -1,0 +1,226 @@
+//! The two kinds of state: one in memory, which the node snapshots, and one that keeps its own
+//! data.
+
+use crate::codec::structure::Between;
+use crate::codec::values::{read_state, state_digest, unserializable, write_state};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::io::{self, Read, Write};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
+
+/// A state in memory that can be serialized and loaded. Every type that implements `Clone`,
+/// `Default` and serde's `Serialize` and `Deserialize` does this already.
+///
+/// Implement it yourself for a format of your own. For a state in a database, see [`Durable`].
+pub trait State: Send + 'static {
+    /// The state of a new cluster.
+    fn create() -> Self
+    where
+        Self: Sized;
+
+    /// A new cluster begins with this state, which comes from a backup. This must be deterministic.
+    fn restored(&mut self) {}
+
+    /// Captures the present state. The returned function writes it; it runs in a thread of its own,
+    /// while the state goes on changing.
+    fn capture(&self) -> Capture;
+
+    /// Captures the state as RON. A node needs that if [`try_load`](Self::try_load) refuses the
+    /// MessagePack. Types with one format do nothing.
+    fn capture_as_ron(&self) -> Capture {
+        self.capture()
+    }
+
+    /// Loads a state that [`capture`](Self::capture) has written.
+    ///
+    /// # Errors
+    /// If it cannot be read.
+    fn load(from: &mut dyn Read) -> io::Result<Self>
+    where
+        Self: Sized;
+
+    /// Looks whether a state that was written can be loaded. Only then does a node rely on it, and
+    /// compact its log. By default, this loads the state, beside the one that is in use, and drops
+    /// it again.
+    ///
+    /// # Errors
+    /// If it cannot be loaded, or comes back changed.
+    fn try_load(from: &mut dyn Read) -> io::Result<()>
+    where
+        Self: Sized,
+    {
+        Self::load(from).map(drop)
+    }
+
+    /// A copy that was serialized and loaded. In debug builds, it is the shadow state: it repeats
+    /// each call, and the node stops if it diverges. Types whose data lives elsewhere have none.
+    fn reloaded(&self) -> Option<io::Result<Self>>
+    where
+        Self: Sized,
+    {
+        None
+    }
+
+    /// A number that is the same for equal states, and almost never for others. Without it,
+    /// `little_raft_check::check` compares the bytes that [`capture`](Self::capture) writes.
+    fn digest(&self) -> Option<u64> {
+        None
+    }
+}
+
+/// Writes a captured state.
+pub type Capture = Box<dyn FnOnce(&mut dyn Write) -> io::Result<()> + Send>;
+
+impl<S: Clone + Default + Serialize + DeserializeOwned + Send + 'static> State for S {
+    fn create() -> S {
+        S::default()
+    }
+
+    fn capture(&self) -> Capture {
+        let state = self.clone();
+        Box::new(move |to| write_state(&state, false, to))
+    }
+
+    fn capture_as_ron(&self) -> Capture {
+        // To clone a state that is nested far too deeply would fill the stack.
+        if let Ok(Err(error)) =
+            catch_unwind(AssertUnwindSafe(|| state_digest(self, Between::SameProgram)))
+        {
+            return Box::new(|_| Err(unserializable(error)));
+        }
+        let state = self.clone();
+        Box::new(move |to| write_state(&state, true, to))
+    }
+
+    fn load(from: &mut dyn Read) -> io::Result<S> {
+        read_state(from, false)
+    }
+
+    fn try_load(from: &mut dyn Read) -> io::Result<()> {
+        read_state::<S>(from, true).map(drop)
+    }
+
+    fn reloaded(&self) -> Option<io::Result<S>> {
+        let mut serialized = Vec::new();
+        let written = write_state(self, false, &mut serialized);
+        Some(written.and_then(|()| read_state(&mut serialized.as_slice(), false)))
+    }
+
+    fn digest(&self) -> Option<u64> {
+        state_digest(self, Between::SameProgram).ok()
+    }
+}
+
+/// The result of a store, with any error.
+pub type StoreResult<T> = Result<T, Box<dyn Error + Send + Sync>>;
+
+/// The node's own records: sessions, idempotency keys, and how far the state is. Keys and values
+/// are opaque bytes.
+pub type Records = BTreeMap<Vec<u8>, Vec<u8>>;
+
+/// Writes a view of a [`Durable`] state. It runs in a thread of its own.
+pub type Export = Box<dyn FnOnce(&mut dyn Write) -> StoreResult<()> + Send>;
+
+/// A state that keeps its own data in a directory, and may be larger than the memory. Its methods
+/// need `#[replicated(durable)]`. The guide (`guide::on_disk`) has two examples.
+///
+/// The contract: **only a checkpoint makes changes durable.** After a crash, and after the state
+/// was dropped, [`open`](Self::open) returns it exactly as of the last one. The node replays its
+/// log from there. With most stores, keep one transaction open from each checkpoint to the next.
+///
+/// Any error stops this node, and loses nothing. In methods, use [`OrStop`](crate::fsm::context::OrStop) for
+/// that.
+#[allow(clippy::missing_errors_doc)]
+pub trait Durable: Sized + Send + 'static {
+    /// Opens the state in a directory that is its own. If that is empty, the state is new.
+    fn open(dir: &Path) -> StoreResult<Self>;
+
+    /// All records of the node, as the checkpoints have left them.
+    fn records(&self) -> StoreResult<Records>;
+
+    /// Inserts or replaces the node's `changed` records, and deletes the `removed` ones. Makes that
+    /// durable together with all that methods have changed, atomically. Calls wait meanwhile. The
+    /// node does this once a second while there are writes.
+    fn checkpoint(&mut self, changed: &Records, removed: &[Vec<u8>]) -> StoreResult<()>;
+
+    /// Takes a consistent view of the state, right after a checkpoint, for a peer or a backup. The
+    /// returned function streams it without the node's records, while the state goes on changing.
+    fn export(&self) -> StoreResult<Export>;
+
+    /// Reads what [`export`](Self::export) has written into a new state. A checkpoint follows.
+    fn import(&mut self, from: &mut dyn Read) -> StoreResult<()>;
+
+    /// See [`State::restored`].
+    fn restored(&mut self) {}
+}
+
+/// What a node can do with a state of either kind. One in memory ignores its directory.
+#[doc(hidden)]
+#[allow(missing_docs, clippy::type_complexity)] // See the two traits.
+pub struct Kind<S> {
+    pub is_durable: bool,
+    pub open: fn(&Path) -> io::Result<S>,
+    pub records: fn(&S) -> io::Result<Records>,
+    pub checkpoint: fn(&mut S, &Records, &[Vec<u8>]) -> io::Result<()>,
+    /// The flag asks for RON.
+    pub capture: fn(&S, bool) -> Capture,
+    pub load: fn(&Path, &mut dyn Read) -> io::Result<S>,
+    pub try_load: fn(&mut dyn Read) -> io::Result<()>,
+    pub restored: fn(&mut S),
+    pub reloaded: fn(&S) -> Option<io::Result<S>>,
+    pub digest: fn(&S) -> Option<u64>,
+}
+
+/// A [`State`], or a [`Durable`] one with `#[replicated(durable)]`.
+#[diagnostic::on_unimplemented(
+    note = "derive `Clone`, `Default`, `Serialize` and `Deserialize`, or implement `Durable` and \
+            write `#[replicated(durable)]`"
+)]
+pub trait Storable: Sized + Send + 'static {
+    #[doc(hidden)]
+    const KIND: Kind<Self>;
+}
+
+impl<S: State> Storable for S {
+    const KIND: Kind<S> = Kind {
+        is_durable: false,
+        open: |_| Ok(S::create()),
+        records: |_| Ok(Records::new()),
+        checkpoint: |_, _, _| Ok(()),
+        capture: |state, as_ron| if as_ron { state.capture_as_ron() } else { state.capture() },
+        load: |_, from| S::load(from),
+        try_load: S::try_load,
+        restored: S::restored,
+        reloaded: S::reloaded,
+        digest: S::digest,
+    };
+}
+
+impl<S: Durable> Kind<S> {
+    /// For `#[replicated(durable)]`.
+    pub const DURABLE: Kind<S> = Kind {
+        is_durable: true,
+        open: |dir| S::open(dir).map_err(io::Error::other),
+        records: |state| state.records().map_err(io::Error::other),
+        checkpoint: |state, changed, removed| {
+            state.checkpoint(changed, removed).map_err(io::Error::other)
+        },
+        capture: |state, _| {
+            let export = state.export();
+            Box::new(|to| export.and_then(|export| export(to)).map_err(io::Error::other))
+        },
+        load: |dir, from| {
+            let mut state = S::open(dir).map_err(io::Error::other)?;
+            state.import(from).map_err(io::Error::other)?;
+            Ok(state)
+        },
+        // Loading it on trial would take too long. The checksum of the file is still verified.
+        try_load: |_| Ok(()),
+        restored: S::restored,
+        reloaded: |_| None,
+        digest: |_| None,
+    };
+}

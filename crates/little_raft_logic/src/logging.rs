@@ -1,0 +1,39 @@
+//! Log lines name their cluster and node, because a process may run several. Each thread of a node
+//! has its label, so the logic need not carry it around.
+
+use std::cell::RefCell;
+
+thread_local! {
+    static LABEL: RefCell<String> = const { RefCell::new(String::new()) };
+}
+
+/// What the log lines of this thread begin with.
+pub fn label() -> String {
+    LABEL.with_borrow(String::clone)
+}
+
+/// Runs a function whose log lines begin with this.
+pub fn with_label<R>(label: String, run: impl FnOnce() -> R) -> R {
+    let previous = LABEL.replace(label);
+    let result = run();
+    LABEL.set(previous);
+    result
+}
+
+/// Like `log::info`, with the label of this thread in front.
+#[macro_export]
+macro_rules! info {
+    ($($text:tt)*) => { ::log::info!("{}{}", $crate::logging::label(), format_args!($($text)*)) };
+}
+
+/// Like `log::warn`, with the label of this thread in front.
+#[macro_export]
+macro_rules! warn {
+    ($($text:tt)*) => { ::log::warn!("{}{}", $crate::logging::label(), format_args!($($text)*)) };
+}
+
+/// Like `log::error`, with the label of this thread in front.
+#[macro_export]
+macro_rules! error {
+    ($($text:tt)*) => { ::log::error!("{}{}", $crate::logging::label(), format_args!($($text)*)) };
+}

@@ -1,0 +1,131 @@
+//! Metrics for monitoring. `docs/monitoring.md` explains them.
+
+use crate::budget::Budget;
+use crate::config::{Config, NodeID};
+use crate::proto::status::{CallSite, MemberState, NodeStatus};
+use metrics::{Counter, Gauge, Histogram, Label, counter, gauge, histogram};
+use std::time::Duration;
+
+/// The metrics of one node. Without a recorder in the program, they cost nothing.
+#[derive(Clone, Debug)]
+pub struct Metrics {
+    labels: Vec<Label>,
+    budget: Budget,
+    /// For each share of the budget.
+    used: [Gauge; 6],
+    is_leader: Gauge,
+    is_healthy: Gauge,
+    term: Gauge,
+    committed: Gauge,
+    applied: Gauge,
+    unreachable: Gauge,
+    connections: Gauge,
+    snapshot_failed: Gauge,
+    loaded: Gauge,
+    pub(crate) clock_skew: Gauge,
+    pub(crate) key_bytes: Gauge,
+    pub(crate) snapshot_bytes: Gauge,
+    pub(crate) commands: Counter,
+    pub(crate) queries: Counter,
+    /// How long each write of the WAL takes.
+    pub fsync_seconds: Histogram,
+    pub(crate) commit_seconds: Histogram,
+}
+
+fn gauge_with(name: &'static str, labels: &[Label], more: &[(&'static str, &str)]) -> Gauge {
+    let more = more.iter().map(|(key, value)| Label::new(*key, value.to_string()));
+    gauge!(name, labels.iter().cloned().chain(more).collect::<Vec<_>>())
+}
+
+impl Metrics {
+    /// Registers the metrics of a node.
+    pub(crate) fn new(config: &Config, budget: Budget) -> Metrics {
+        let labels = vec![
+            Label::new("cluster", config.cluster.clone()),
+            Label::new("node", config.node.to_string()),
+        ];
+        let gauge = |name| gauge_with(name, &labels, &[]);
+        // So that they can be seen before anything has happened.
+        gauge("little_raft_stopped_member").set(0);
+        gauge("little_raft_stuck_call_index").set(0);
+        gauge("little_raft_crashed_call_index").set(0);
+        let used = budget.shares().map(|(name, share)| {
+            let name = [("share", name)];
+            gauge_with("little_raft_budget_limit_bytes", &labels, &name).set(share.limit as f64);
+            gauge_with("little_raft_budget_used_bytes", &labels, &name)
+        });
+        Metrics {
+            budget,
+            used,
+            is_leader: gauge("little_raft_is_leader"),
+            is_healthy: gauge("little_raft_is_healthy"),
+            term: gauge("little_raft_term"),
+            committed: gauge("little_raft_commit_index"),
+            applied: gauge("little_raft_applied_index"),
+            unreachable: gauge("little_raft_unreachable_members"),
+            connections: gauge("little_raft_connections"),
+            snapshot_failed: gauge("little_raft_snapshot_failed"),
+            loaded: gauge("little_raft_loaded_percent"),
+            clock_skew: gauge("little_raft_clock_skew_seconds"),
+            key_bytes: gauge("little_raft_idempotency_cache_bytes"),
+            snapshot_bytes: gauge("little_raft_snapshot_bytes"),
+            commands: counter!("little_raft_commands_applied_total", labels.clone()),
+            queries: counter!("little_raft_reads_total", labels.clone()),
+            fsync_seconds: histogram!("little_raft_wal_fsync_duration_seconds", labels.clone()),
+            commit_seconds: histogram!("little_raft_commit_duration_seconds", labels.clone()),
+            labels,
+        }
+    }
+
+    /// Only a node with a certificate has this one.
+    pub fn set_certificate_left(&self, left: Duration) {
+        let gauge = gauge_with("little_raft_certificate_seconds_left", &self.labels, &[]);
+        gauge.set(left.as_secs() as f64);
+    }
+
+    /// Another node has stopped because of an error, or runs again after it.
+    pub(crate) fn set_stopped(&self, id: NodeID, error: &str, is_stopped: bool) {
+        let member = id.to_string();
+        let more = [("member", member.as_str()), ("error", error)];
+        gauge_with("little_raft_stopped_member", &self.labels, &more).set(u8::from(is_stopped));
+    }
+
+    /// Updates the metrics that describe the status of the node.
+    pub(crate) fn set_status(&self, before: &NodeStatus, status: &NodeStatus, connections: usize) {
+        let is_unreachable = |state| matches!(state, MemberState::Unreachable { .. });
+        let members = status.members.values();
+        let unreachable = members.filter(|member| is_unreachable(member.state)).count();
+        let own_state = status.members.get(&status.id).map(|member| member.state);
+        let loaded = match own_state {
+            Some(MemberState::LoadingState { percent }) => percent,
+            _ => 100,
+        };
+        self.loaded.set(loaded);
+        self.is_leader.set(u8::from(status.leader == Some(status.id)));
+        self.is_healthy.set(u8::from(status.health().is_ok()));
+        self.term.set(status.term as f64);
+        self.committed.set(status.committed as f64);
+        self.applied.set(status.applied as f64);
+        self.unreachable.set(unreachable as f64);
+        self.connections.set(connections as f64);
+        self.snapshot_failed.set(u8::from(status.snapshot_error.is_some()));
+        for (gauge, (_, share)) in self.used.iter().zip(self.budget.shares()) {
+            gauge.set(share.used() as f64);
+        }
+        self.set_call("little_raft_stuck_call_index", &before.stuck_in, &status.stuck_in);
+        self.set_call("little_raft_crashed_call_index", &before.crashed_in, &status.crashed_in);
+    }
+
+    fn set_call(&self, name: &'static str, before: &Option<CallSite>, now: &Option<CallSite>) {
+        let gauge = |call: &CallSite| gauge_with(name, &self.labels, &[("method", &call.method)]);
+        if before == now {
+            return;
+        }
+        if let Some(call) = before {
+            gauge(call).set(0);
+        }
+        if let Some(call) = now {
+            gauge(call).set(call.index as f64);
+        }
+    }
+}

@@ -1,0 +1,244 @@
+//! Frames: the unit of everything that nodes and clients send.
+//!
+//! ```text
+//! length: u32 | kind: u8 | tag: u64 | body
+//! ```
+//!
+//! Numbers are little-endian, and bodies are postcard. The length counts what follows it. The tag
+//! of a request is its ID, which the reply repeats.
+
+use crate::codec::encoding::encode;
+use bytes::Bytes;
+use little_raft::Index;
+use serde::{Deserialize, Serialize};
+
+/// No frame is longer.
+pub(crate) const MAX_FRAME: usize = 256 << 20;
+/// The arguments of a call have at most so many bytes. Heartbeats would wait behind larger ones.
+pub(crate) const MAX_ARGUMENTS: usize = 4 << 20;
+/// The input of any connection may have so many bytes. No handshake is larger.
+pub const FREE_INPUT: usize = 64 << 10;
+/// The length, the kind and the tag.
+pub(crate) const HEADER: usize = 4 + 1 + 8;
+
+/// Identifies a connection within its node. It is never used again.
+pub type ConnectionID = u64;
+
+/// Where a reply goes: a connection, and the tag that it must carry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Origin {
+    pub(crate) connection: ConnectionID,
+    pub(crate) tag: u64,
+}
+
+/// What the body of a frame is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// A `Handshake`: the first frame in each direction, and again when its content changes.
+    Handshake = 1,
+    /// A Raft message. The tag is the term if it is an Append, and otherwise 0.
+    Raft = 2,
+    /// A `Command`, and the number of the client's call that must be applied before it.
+    Command = 3,
+    /// A `PeerMessage`.
+    Peer = 4,
+    /// An `AdminRequest`.
+    Admin = 5,
+    /// A `Fetch`. The reply is a chunk of the file.
+    Fetch = 6,
+    /// A [`Code`], and what it announces.
+    Reply = 7,
+    /// Asks for the `NodeStatus`.
+    Status = 8,
+    /// Asks for a backup. The reply is the name of a file to fetch, and its size.
+    Backup = 9,
+    /// A `Query`.
+    Query = 10,
+    /// The reply to a command or a query from the state: its log index as `u64`, and then a
+    /// `Reply`.
+    Result = 11,
+    /// A follower asks the leader for a `ReadPoint`.
+    ReadIndex = 12,
+}
+
+/// The first byte of a reply. Unless it says otherwise, a reason follows as text.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Code {
+    /// It was done. The result follows.
+    Done = 1,
+    /// It may have been done. Send it again: the session deduplicates it.
+    Retry = 2,
+    /// It was not done, and will not be.
+    Refused = 3,
+    /// The cluster has forgotten the session.
+    Expired = 4,
+    /// A membership change has begun, and is not complete. Ask again.
+    InProgress = 5,
+    /// A blocking query has no result yet. Ask again.
+    NotYet = 6,
+    /// The method has panicked. It may have changed something before.
+    Panicked = 7,
+    /// It was not done, and the same request can never succeed.
+    Invalid = 8,
+    /// A membership change cannot take its next step yet. Ask again.
+    Blocked = 9,
+    /// This node knows no leader, and has done nothing. Ask again.
+    NoLeader = 10,
+    /// A membership change needs nodes that are down. They may be just starting.
+    Unavailable = 11,
+}
+
+/// A frame, as it lies in a buffer.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Frame<'a> {
+    pub(crate) kind: Kind,
+    pub(crate) tag: u64,
+    pub(crate) body: &'a [u8],
+}
+
+/// The beginning of a frame whose body need not have arrived.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Header {
+    pub(crate) kind: Option<Kind>,
+    pub(crate) tag: u64,
+    pub(crate) body_length: usize,
+}
+
+/// Bytes that violate the protocol. The text says what was received.
+#[derive(Debug)]
+pub(crate) struct Malformed(pub(crate) String);
+
+impl Kind {
+    fn of(byte: u8) -> Option<Kind> {
+        use Kind::*;
+        let kinds = [
+            Handshake, Raft, Command, Peer, Admin, Fetch, Reply, Status, Backup, Query, Result,
+            ReadIndex,
+        ];
+        kinds.get(usize::from(byte).checked_sub(1)?).copied()
+    }
+}
+
+impl Code {
+    /// The code of a reply, and what follows it.
+    pub fn read(body: &[u8]) -> Option<(Code, &[u8])> {
+        use Code::*;
+        let (byte, rest) = body.split_first()?;
+        let codes = [
+            Done,
+            Retry,
+            Refused,
+            Expired,
+            InProgress,
+            NotYet,
+            Panicked,
+            Invalid,
+            Blocked,
+            NoLeader,
+            Unavailable,
+        ];
+        Some((*codes.get(usize::from(*byte).checked_sub(1)?)?, rest))
+    }
+
+    /// The body of a reply with this code.
+    pub(crate) fn with(self, reason: &str) -> Bytes {
+        [&[self as u8], reason.as_bytes()].concat().into()
+    }
+}
+
+impl Header {
+    /// The header at the beginning of a buffer, if it has arrived.
+    pub(crate) fn read(buffer: &[u8]) -> Option<Header> {
+        let header = buffer.get(..HEADER)?;
+        let length = u32::from_le_bytes(*header.first_chunk()?) as usize;
+        Some(Header {
+            kind: Kind::of(header[4]),
+            tag: u64::from_le_bytes(*header.last_chunk()?),
+            body_length: length.checked_sub(HEADER - 4)?,
+        })
+    }
+}
+
+impl<'a> Frame<'a> {
+    /// The first frame in a buffer. Nothing if it is not complete yet.
+    pub(crate) fn read(buffer: &'a [u8]) -> Result<Option<Frame<'a>>, Malformed> {
+        let Some(length) = buffer.first_chunk::<4>() else { return Ok(None) };
+        let length = u32::from_le_bytes(*length) as usize;
+        if !(HEADER - 4..=MAX_FRAME).contains(&length) {
+            let methods = [&b"GET "[..], b"POST", b"HEAD", b"PUT "];
+            if methods.iter().any(|method| buffer.starts_with(method)) {
+                return Err(Malformed("an HTTP request".into()));
+            }
+            return Err(Malformed(format!("a frame of {length} bytes")));
+        }
+        let Some(header) = Header::read(buffer) else { return Ok(None) };
+        let Some(kind) = header.kind else {
+            return Err(Malformed(format!("a frame of the unknown kind {}", buffer[4])));
+        };
+        let body = buffer.get(HEADER..HEADER + header.body_length);
+        Ok(body.map(|body| Frame { kind, tag: header.tag, body }))
+    }
+
+    /// How many bytes it takes in a buffer.
+    pub(crate) fn length(&self) -> usize {
+        HEADER + self.body.len()
+    }
+
+    /// If this is a reply: the log index of its state or 0, its code, and what follows that.
+    pub(crate) fn reply(&self) -> Option<(Index, Code, &'a [u8])> {
+        let (index, reply) = match self.kind {
+            Kind::Reply => (&[0; 8], self.body),
+            Kind::Result => self.body.split_first_chunk()?,
+            _ => return None,
+        };
+        let (code, rest) = Code::read(reply)?;
+        Some((u64::from_le_bytes(*index) as Index, code, rest))
+    }
+
+    /// The value in the body.
+    pub(crate) fn decode<V: Deserialize<'a>>(&self) -> Result<V, Malformed> {
+        postcard::from_bytes(self.body)
+            .map_err(|error| Malformed(format!("a {:?} that cannot be read: {error}", self.kind)))
+    }
+}
+
+/// Checks the length of the arguments of a call.
+pub fn check_length(length: usize) -> Result<(), String> {
+    if length <= MAX_ARGUMENTS {
+        return Ok(());
+    }
+    let megabytes = length.div_ceil(1 << 20);
+    let most = MAX_ARGUMENTS >> 20;
+    Err(format!("the arguments have {megabytes} MB, and {most} MB are allowed: use several calls"))
+}
+
+/// Whether a connection begins with TLS. No handshake is so long that its length looks like this.
+pub fn is_tls(input: &[u8]) -> bool {
+    matches!(input, [21 | 22, 3, 1..=4, ..])
+}
+
+/// Appends a frame whose body is written by a function.
+pub(crate) fn write_frame(to: &mut Vec<u8>, kind: Kind, tag: u64, body: impl FnOnce(&mut Vec<u8>)) {
+    let start = to.len();
+    to.reserve(128);
+    to.extend([0; 4]);
+    to.push(kind as u8);
+    to.extend(tag.to_le_bytes());
+    body(to);
+    let length = (to.len() - start - 4) as u32;
+    to[start..start + 4].copy_from_slice(&length.to_le_bytes());
+}
+
+/// Appends a frame that holds a value.
+pub(crate) fn write_value(to: &mut Vec<u8>, kind: Kind, tag: u64, value: &impl Serialize) {
+    write_frame(to, kind, tag, |to| encode(value, to));
+}
+
+/// Appends bytes to a buffer. If that is empty, they are not copied.
+pub fn append(to: &mut Vec<u8>, bytes: Vec<u8>) {
+    if to.is_empty() {
+        *to = bytes;
+    } else {
+        to.extend(bytes);
+    }
+}

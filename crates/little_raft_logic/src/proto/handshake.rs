@@ -1,0 +1,155 @@
+//! The handshake, and the identity of a replica, which is also what its data directory stores.
+
+use crate::config::NodeID;
+use crate::proto::frame::{Frame, Kind, Malformed, write_value};
+use crate::proto::log::{ClusterID, Endpoint, Roster, SnapshotFile};
+use little_raft::{ReplicaID, Term};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The protocol version. It is the first value of a handshake in every version, and peers whose
+/// versions differ refuse each other.
+pub(crate) const VERSION: u16 = 4;
+
+/// What the sender says about itself.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Handshake {
+    /// From a client. A node always answers it, so it is also a ping.
+    Client { secret: String },
+    /// From a node to a client.
+    Server(ServerInfo),
+    /// From a node to another one.
+    Peer(Box<PeerInfo>),
+}
+
+/// What a client needs to find the leader.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ServerInfo {
+    pub(crate) cluster_name: String,
+    pub(crate) cluster: Option<ClusterID>,
+    pub(crate) node: NodeID,
+    pub(crate) leader: Option<NodeID>,
+    pub(crate) addresses: BTreeMap<NodeID, String>,
+}
+
+/// What a node tells its peers.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PeerInfo {
+    pub(crate) identity: Identity,
+    /// While it is empty, and may found a cluster: what that would begin with.
+    pub(crate) bootstrap: Option<BootstrapConfig>,
+    /// The members, as far as its log knows them.
+    pub(crate) members: BTreeMap<ReplicaID, Endpoint>,
+    /// The roster with which the cluster was founded, as long as those are the members.
+    pub(crate) founders: Option<Roster>,
+    pub(crate) is_leader: bool,
+    /// The methods and the cluster versions that its program has.
+    pub(crate) capabilities: BTreeSet<String>,
+    /// While it loads its state: how much it has, from 0 to 99.
+    pub(crate) loading: Option<u8>,
+    /// Its state has caught up since its start.
+    pub(crate) is_current: bool,
+    /// A call of its state does not return.
+    pub(crate) is_stuck: bool,
+    /// It asks to be made a voter with this address.
+    pub(crate) join_address: Option<String>,
+}
+
+/// What the nodes of a new cluster must agree on.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct BootstrapConfig {
+    pub(crate) nodes: BTreeSet<NodeID>,
+    /// The ID of the backup that they restore.
+    pub(crate) backup: Option<u64>,
+}
+
+/// Who a replica is, and whom it has met.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Identity {
+    /// The name of its cluster.
+    pub cluster_name: String,
+    /// Nothing while the replica belongs to no cluster.
+    pub(crate) cluster: Option<ClusterID>,
+    /// The node that runs it.
+    pub node: NodeID,
+    pub(crate) replica: ReplicaID,
+    /// Its latest incarnations. The last one is that of the running process.
+    pub(crate) history: Vec<Incarnation>,
+    /// The latest incarnation of each peer from which it has taken messages.
+    pub(crate) peers: BTreeMap<ReplicaID, Incarnation>,
+}
+
+/// One start of a replica.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Incarnation {
+    /// Grows with each start.
+    pub(crate) counter: u64,
+    /// A random number. A directory that was rolled back repeats a counter, but not this.
+    pub(crate) token: u64,
+}
+
+/// What a data directory stores beside the log and the snapshots.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Metadata {
+    /// Who this replica is.
+    pub identity: Identity,
+    /// The backup with which the directory was created.
+    pub restored: Option<Restored>,
+    /// The proof that the directory was rolled back. With it, the node does not start.
+    pub stale: Option<String>,
+    /// The replica has been a voter. If it is removed, it does not join again by itself.
+    pub(crate) has_joined: bool,
+}
+
+/// A backup, as the first snapshot of a new cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Restored {
+    /// The ID of the backup.
+    pub backup: u64,
+    /// The snapshot.
+    pub file: SnapshotFile,
+    /// The term of the last entry in it.
+    pub term: Term,
+}
+
+impl Metadata {
+    /// Whether the owner of `witness` can prove that this is of an older copy of a data directory.
+    pub fn is_stale_to(&self, witness: &Metadata) -> bool {
+        self.identity.is_stale_to(&witness.identity)
+    }
+}
+
+impl Identity {
+    /// The incarnation of the running process.
+    pub(crate) fn incarnation(&self) -> Incarnation {
+        self.history.last().copied().unwrap_or_default()
+    }
+
+    /// Whether `observer` has met an incarnation of this replica that its history lacks. That
+    /// proves that it runs from an older copy of its data directory.
+    pub(crate) fn is_stale_to(&self, observer: &Identity) -> bool {
+        let Some(met) = observer.peers.get(&self.replica) else { return false };
+        let is_too_old = self.history.first().is_some_and(|first| met.counter < first.counter);
+        self.cluster == observer.cluster && !is_too_old && !self.history.contains(met)
+    }
+}
+
+impl Handshake {
+    /// Reads a handshake. The version comes first, because it decides what the rest means.
+    pub(crate) fn read(frame: Frame<'_>) -> Result<Handshake, Malformed> {
+        let version: u16 = frame.decode()?;
+        if version != VERSION {
+            return Err(Malformed(format!(
+                "a handshake of protocol version {version}, but this program speaks version \
+                 {VERSION}: use the same version of little_raft_node everywhere"
+            )));
+        }
+        let (_, handshake): (u16, Handshake) = frame.decode()?;
+        Ok(handshake)
+    }
+
+    /// Appends it as a frame.
+    pub(crate) fn write(&self, to: &mut Vec<u8>) {
+        write_value(to, Kind::Handshake, 0, &(VERSION, self));
+    }
+}

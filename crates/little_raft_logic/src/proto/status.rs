@@ -1,0 +1,254 @@
+//! The status of a node, of its cluster and of the members.
+
+use crate::config::NodeID;
+use little_raft::ReplicaID;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::Duration;
+
+/// No column of the status table is padded further.
+const MAX_COLUMN: usize = 100;
+
+/// The status of a node and of its cluster, as the node sees it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeStatus {
+    /// The node.
+    pub id: NodeID,
+    /// The node that leads, if there is one.
+    pub leader: Option<NodeID>,
+    /// The current term.
+    pub term: usize,
+    /// The nodes of the cluster.
+    pub members: BTreeMap<NodeID, Member>,
+    /// The commit index.
+    pub committed: usize,
+    /// The log index up to which this node has applied all entries to its state.
+    pub applied: usize,
+    /// Whether the state is no older than any that this node has shown before its restart. Until
+    /// then, `Node::read` and `Node::watch` wait.
+    pub is_current: bool,
+    /// Why this node takes no part in a cluster, and what to do: it is empty, was removed, or has
+    /// founded a cluster by mistake.
+    pub notice: Option<String>,
+    /// Why this node could write no snapshot that can be loaded again. Meanwhile its log grows.
+    pub snapshot_error: Option<String>,
+    /// The call that has run for longer than `NodeBuilder::stuck_after`.
+    pub stuck_in: Option<CallSite>,
+    /// The call in which the previous process of this node has ended, until the state is past it.
+    pub crashed_in: Option<CallSite>,
+    /// Other nodes that have stopped because of an error, and what it was.
+    pub stopped: BTreeMap<NodeID, String>,
+    /// At the leader: nodes whose program lacks a method or a cluster version, and which. That
+    /// is enabled when all nodes have it.
+    pub old_programs: BTreeMap<NodeID, String>,
+}
+
+/// A call of a method on one node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CallSite {
+    /// The name of the method. Other code of the program is `Node::read`, `Node::watch`,
+    /// `State::capture` or `Durable::checkpoint`.
+    pub method: String,
+    /// The log index of the call. For one that only reads, that of the state.
+    pub index: usize,
+    /// The call is in the log, so each node makes it, and again after a restart.
+    pub is_write: bool,
+}
+
+impl fmt::Display for CallSite {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let kind = if self.is_write { "" } else { " (not a write)" };
+        write!(f, "`{}` at log index {}{kind}", self.method, self.index)
+    }
+}
+
+/// A node of the cluster, as another one sees it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Member {
+    /// The ID of its data directory.
+    pub replica: ReplicaID,
+    /// Where it is reached.
+    pub address: String,
+    /// Whether its vote counts. A new node does not vote before it has the data, and a learner
+    /// never.
+    pub is_voter: bool,
+    /// What it does at the moment.
+    pub state: MemberState,
+    /// At the leader: the index up to which its log is durable.
+    pub durable_index: Option<usize>,
+}
+
+/// What a member of the cluster does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MemberState {
+    /// It leads.
+    Leader,
+    /// It follows the leader. Only the leader knows how closely.
+    Follower,
+    /// It is catching up with the leader, and has this much of the data.
+    CatchingUp {
+        /// From 0 to 99.
+        percent: u8,
+        /// The leader's log has reached its bound (`NodeBuilder::max_log`) during the
+        /// transfer of a snapshot. If that lasts, the member never catches up.
+        is_outpaced: bool,
+    },
+    /// It does not answer, or cannot be reached.
+    Unreachable {
+        /// The time since it last answered, or since it was first dialed.
+        duration: Duration,
+    },
+    /// It loads its state after a start, and has this much of it. Until it has all, it answers no
+    /// calls, even if it [leads](NodeStatus::leader).
+    LoadingState {
+        /// From 0 to 99.
+        percent: u8,
+    },
+}
+
+impl fmt::Display for MemberState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            MemberState::Leader => f.write_str("leader"),
+            MemberState::Follower => f.write_str("follower"),
+            MemberState::CatchingUp { percent, is_outpaced: false } => {
+                write!(f, "catches up: {percent} %")
+            }
+            MemberState::CatchingUp { percent, is_outpaced: true } => {
+                write!(f, "catches up: {percent} %, but writes outpace it: raise --max-log")
+            }
+            MemberState::LoadingState { percent } => write!(f, "loads its state: {percent} %"),
+            MemberState::Unreachable { duration } => {
+                write!(f, "not reachable for {}", in_words(*duration))
+            }
+        }
+    }
+}
+
+/// A duration in a unit that suits it.
+fn in_words(time: Duration) -> String {
+    match time.as_secs() {
+        seconds @ 0..120 => format!("{seconds} s"),
+        seconds @ 120..7200 => format!("{} min", seconds / 60),
+        seconds @ 7200..172_800 => format!("{} h", seconds / 3600),
+        seconds => format!("{} days", seconds / 86_400),
+    }
+}
+
+impl NodeStatus {
+    /// Whether this node can serve calls, for a readiness probe. For a liveness probe, use only
+    /// [`stuck_in`](Self::stuck_in): a restart helps with nothing else.
+    ///
+    /// # Errors
+    /// Why it cannot. The text completes "node 1 ...".
+    pub fn health(&self) -> Result<(), String> {
+        if let Some(call) = &self.stuck_in {
+            return Err(format!("is stuck in {call}"));
+        }
+        if let Some(notice) = &self.notice {
+            return Err(notice.clone());
+        }
+        if !self.is_current {
+            return Err("has not caught up since its start".into());
+        }
+        if self.leader.is_none() {
+            return Err("knows no leader".into());
+        }
+        Ok(())
+    }
+
+    /// The nodes that vote.
+    pub fn voters(&self) -> Vec<NodeID> {
+        let voters = self.members.iter().filter(|(_, member)| member.is_voter);
+        voters.map(|(id, _)| *id).collect()
+    }
+}
+
+/// The status of a cluster, as each node that has answered sees it. As text, it is a table.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterStatus {
+    /// The nodes that have answered.
+    pub nodes: BTreeMap<NodeID, NodeStatus>,
+    /// The addresses at which no node has answered, and why.
+    pub failed: BTreeMap<String, String>,
+}
+
+impl ClusterStatus {
+    /// The node whose view of the cluster counts: the latest leader, or the node with the latest
+    /// term if none leads. Nothing if no node has answered.
+    pub fn best(&self) -> Option<&NodeStatus> {
+        let leads = |status: &NodeStatus| status.leader == Some(status.id);
+        self.nodes.values().max_by_key(|status| (leads(status), status.term, status.committed))
+    }
+
+    /// The node that leads, if there is one.
+    pub fn leader(&self) -> Option<NodeID> {
+        self.best().filter(|status| status.leader == Some(status.id)).map(|status| status.id)
+    }
+
+    /// Whether a node leads, and all members answer and have their data. Then one of them may be
+    /// restarted.
+    pub fn is_ready(&self) -> bool {
+        let Some(leader) = self.leader().and_then(|id| self.nodes.get(&id)) else { return false };
+        leader.members.iter().all(|(id, member)| {
+            let follows = self.nodes.get(id).is_some_and(|node| node.leader == leader.leader);
+            let is_healthy = self.nodes.get(id).is_some_and(|node| node.health().is_ok());
+            follows
+                && is_healthy
+                && matches!(member.state, MemberState::Leader | MemberState::Follower)
+        })
+    }
+}
+
+impl fmt::Display for ClusterStatus {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Some(best) = self.best() else {
+            writeln!(f, "no node has answered")?;
+            for (address, error) in &self.failed {
+                writeln!(f, "{address}: {error}")?;
+            }
+            return Ok(());
+        };
+        let length = best.members.values().map(|member| member.address.len()).max();
+        let width = length.unwrap_or_default().clamp("address".len(), MAX_COLUMN);
+        writeln!(f, "node  {:width$}  votes  applied  state", "address")?;
+        for (id, member) in &best.members {
+            let votes = if member.is_voter { "yes" } else { "no" };
+            let applied = match self.nodes.get(id) {
+                Some(status) => status.applied.to_string(),
+                None => "?".into(),
+            };
+            let Member { address, state, .. } = member;
+            writeln!(f, "{id:<4}  {address:width$}  {votes:5}  {applied:>7}  {state}")?;
+        }
+        for (id, status) in &self.nodes {
+            if let Some(notice) = &status.notice {
+                writeln!(f, "node {id} {notice}")?;
+            } else if !best.members.contains_key(id) {
+                writeln!(f, "node {id} answers, but is not a member: it was removed, so stop it")?;
+            }
+        }
+        for (id, status) in &self.nodes {
+            if let Some(call) = &status.stuck_in {
+                writeln!(f, "node {id} is stuck in {call}")?;
+            }
+            if let Some(call) = &status.crashed_in {
+                writeln!(f, "node {id} has ended in {call} before its restart")?;
+            }
+            if let Some(error) = &status.snapshot_error {
+                writeln!(f, "log compaction is suspended at node {id}: {error}")?;
+            }
+        }
+        for (id, error) in &best.stopped {
+            writeln!(f, "node {id} has stopped: {error}")?;
+        }
+        for (id, error) in &best.old_programs {
+            writeln!(f, "node {id} {error}")?;
+        }
+        if self.leader().is_none() && !best.members.is_empty() {
+            writeln!(f, "no node leads: a quorum of the voters must be reachable")?;
+        }
+        Ok(())
+    }
+}

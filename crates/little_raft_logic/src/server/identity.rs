@@ -1,0 +1,235 @@
+//! The identity of this replica, its incarnations, and the founding of a cluster.
+//!
+//! Invariant: peers are told only what is durable. So a replica never forgets a cluster that it has
+//! joined, or an incarnation from which it has taken messages.
+
+use super::io::{Action, Outbox};
+use crate::config::Config;
+use crate::error::{Error, ErrorKind};
+use crate::proto::handshake::{BootstrapConfig, Identity, Incarnation, Metadata, Restored};
+use crate::proto::log::{
+    Batch, ClusterID, FOUNDING, NodeSnapshot, NodeUpdate, Roster, SnapshotHeader,
+};
+use crate::proto::status::CallSite;
+use crate::time::Now;
+use little_raft::{Entry, LogId, Membership, ReplicaID, Term};
+use rand::{Rng, RngExt};
+use std::mem::take;
+use std::sync::Arc;
+
+/// So many incarnations are kept. A peer that remembers an older one proves nothing.
+const MAX_HISTORY: usize = 64;
+
+/// What a data directory holds at a start.
+#[derive(Clone, Debug, Default)]
+pub struct Stored {
+    /// Nothing if the directory is new.
+    pub metadata: Option<Metadata>,
+    /// The content of the WAL.
+    pub log: Option<NodeUpdate>,
+    /// The latest [`Action::RecordCommit`] that has survived.
+    pub commit: LogId,
+    /// The last entry that a durable state contains.
+    pub checkpoint: LogId,
+    /// The call in which the previous process has ended.
+    pub crashed_in: Option<CallSite>,
+}
+
+impl Stored {
+    /// Whether no node has ever started with this.
+    pub fn is_new(&self) -> bool {
+        self.metadata.is_none() && self.log.as_ref().is_none_or(|log| log.term == 0)
+    }
+
+    /// Begins the next incarnation. If the directory is new, this creates a replica, and returns
+    /// the first update of its WAL. Persist that, and then the metadata, before the server starts.
+    /// So metadata without a WAL always means that the WAL was lost.
+    ///
+    /// # Errors
+    /// If the directory belongs to another node, or a part of it is missing.
+    pub fn next_incarnation(
+        &mut self, config: &Config, restored: Option<Restored>, random: &mut impl Rng,
+    ) -> Result<Option<NodeUpdate>, Error> {
+        let mut first_update = None;
+        if self.is_new() {
+            let identity = Identity {
+                cluster_name: config.cluster.clone(),
+                node: config.node,
+                replica: random.random::<u32>() as ReplicaID,
+                ..Identity::default()
+            };
+            self.metadata = Some(Metadata { identity, restored, stale: None, has_joined: false });
+            first_update = Some(empty_update());
+            self.log.clone_from(&first_update);
+        }
+        let dir = config.data_dir.display();
+        let (Some(metadata), Some(_)) = (&mut self.metadata, &self.log) else {
+            let missing = if self.log.is_none() { "log" } else { "file `node`" };
+            let text = format!(
+                "the {missing} is missing in {dir}: put it back. {}",
+                replacement_advice(config)
+            );
+            return Err(Error::new(ErrorKind::Corrupt, text));
+        };
+        check_usable(metadata, config)?;
+        let history = &mut metadata.identity.history;
+        let counter = history.last().map_or(1, |latest| latest.counter.saturating_add(1));
+        history.push(Incarnation { counter, token: random.random() });
+        history.drain(..history.len().saturating_sub(MAX_HISTORY));
+        Ok(first_update)
+    }
+}
+
+/// Checks that this node may start with a data directory.
+pub fn check_usable(metadata: &Metadata, config: &Config) -> Result<(), Error> {
+    let Identity { node, cluster_name, .. } = &metadata.identity;
+    if *node != config.node || *cluster_name != config.cluster {
+        let text = format!(
+            "{} belongs to node {node} of the cluster {cluster_name:?}, not to node {} of {:?}",
+            config.data_dir.display(),
+            config.node,
+            config.cluster
+        );
+        return Err(Error::new(ErrorKind::InvalidConfig, text));
+    }
+    match &metadata.stale {
+        Some(proof) => Err(Error::new(ErrorKind::StaleData, proof)),
+        None => Ok(()),
+    }
+}
+
+/// What to do with a data directory that is lost.
+pub(super) fn replacement_advice(config: &Config) -> String {
+    let node = config.node;
+    format!("To replace it, start node {node} with an empty data directory, and `add` it again")
+}
+
+fn empty_update() -> NodeUpdate {
+    NodeUpdate {
+        term: 0,
+        voted_for: None,
+        base: LogId::default(),
+        membership: Arc::default(),
+        first: 1,
+        entries: Vec::new(),
+        snapshot: None,
+    }
+}
+
+/// The metadata of this replica, as it is on the disk and as it will be.
+#[derive(Debug)]
+pub(super) struct MetadataKeeper {
+    durable: Metadata,
+    next: Metadata,
+    is_dirty: bool,
+    in_flight: Option<Metadata>,
+}
+
+impl MetadataKeeper {
+    pub(super) fn new(metadata: Metadata) -> MetadataKeeper {
+        MetadataKeeper {
+            durable: metadata.clone(),
+            next: metadata,
+            is_dirty: false,
+            in_flight: None,
+        }
+    }
+
+    pub(super) fn identity(&self) -> &Identity {
+        &self.durable.identity
+    }
+
+    /// Whether this replica belongs to no cluster, and is not about to.
+    pub(super) fn is_empty(&self) -> bool {
+        self.next.identity.cluster.is_none()
+    }
+
+    /// What this node would found a cluster with.
+    pub(super) fn bootstrap_config(&self, config: &Config) -> Option<BootstrapConfig> {
+        if config.joins || self.identity().cluster.is_some() {
+            return None;
+        }
+        let backup = self.durable.restored.as_ref().map(|restored| restored.backup);
+        Some(BootstrapConfig { nodes: config.seeds.keys().copied().collect(), backup })
+    }
+
+    /// The first update of each replica with which a cluster is founded.
+    pub(super) fn founding_update(&self, now: Now, roster: Roster) -> NodeUpdate {
+        let voters = roster.replicas.keys().copied().collect();
+        let membership = Arc::new(Membership { voters, ..Membership::default() });
+        let roster = Arc::new(roster);
+        let term = FOUNDING.term;
+        let Some(Restored { file, term: backup_term, .. }) = self.durable.restored.clone() else {
+            let transitions = Arc::new(vec![Batch { roster: Some(roster), ..Batch::default() }]);
+            let entries = vec![Entry { term, transitions, membership: Some(membership) }];
+            return NodeUpdate { term, entries, ..empty_update() };
+        };
+        let snapshot = Some(NodeSnapshot {
+            last_included_index: FOUNDING.index,
+            last_included_term: term,
+            data: SnapshotHeader { file: Some(file), roster },
+        });
+        let first = FOUNDING.index + 1;
+        // Terms are fencing tokens, so this cluster must begin above every term of earlier clusters
+        // with this backup. The Unix time in seconds is such a bound.
+        let seconds = Term::try_from(now.wall / 1_000_000).unwrap_or_default();
+        let term = backup_term.saturating_add(1).max(seconds);
+        NodeUpdate { term, base: FOUNDING, membership, first, snapshot, ..empty_update() }
+    }
+
+    /// This replica belongs to this cluster, for good.
+    pub(super) fn join(&mut self, cluster: ClusterID) {
+        self.is_dirty |= self.next.identity.cluster.replace(cluster) != Some(cluster);
+    }
+
+    /// Whether this replica asks the leader to make it a voter.
+    pub(super) fn asks_to_join(&self, config: &Config) -> bool {
+        config.auto_joins && !self.next.has_joined
+    }
+
+    pub(super) fn set_joined(&mut self) {
+        self.is_dirty |= !self.next.has_joined;
+        self.next.has_joined = true;
+    }
+
+    /// Remembers the present incarnation of a peer. Returns whether that is durable.
+    pub(super) fn remember(&mut self, peer: &Identity) -> bool {
+        let incarnation = peer.incarnation();
+        let previous = self.next.identity.peers.insert(peer.replica, incarnation);
+        self.is_dirty |= previous != Some(incarnation);
+        self.identity().peers.get(&peer.replica) == Some(&incarnation)
+    }
+
+    /// Whether a peer runs from an older copy of its data directory.
+    pub(super) fn finds_stale(&self, peer: &Identity) -> bool {
+        peer.is_stale_to(&self.next.identity)
+    }
+
+    /// Persists the proof that this directory is stale: at a later start, the witness may be down.
+    /// Returns the error with which the node must stop.
+    pub(super) fn mark_stale(&mut self, proof: &str, config: &Config, io: &mut Outbox) -> Error {
+        let text = format!(
+            "{} is an older copy of the data directory of node {}: {proof}. It may have forgotten \
+             votes and writes, so it must not be used. {}",
+            config.data_dir.display(),
+            config.node,
+            replacement_advice(config)
+        );
+        self.next.stale = Some(text.clone());
+        io.push(Action::PersistMetadata(self.next.clone()));
+        Error::new(ErrorKind::StaleData, text)
+    }
+
+    pub(super) fn persist(&mut self, io: &mut Outbox) {
+        if self.in_flight.is_none() && take(&mut self.is_dirty) {
+            self.in_flight = Some(self.next.clone());
+            io.push(Action::PersistMetadata(self.next.clone()));
+        }
+    }
+
+    pub(super) fn persisted(&mut self) {
+        if let Some(metadata) = self.in_flight.take() {
+            self.durable = metadata;
+        }
+    }
+}

@@ -1,0 +1,211 @@
+//! Reads, from their arrival until the applier gets them (ReadIndex, thesis §6.4).
+//!
+//! Invariant: the applier gets a linearizable read only after all entries that were committed when
+//! it arrived, and after a quorum has confirmed that the leader who said so still led then. It gets
+//! no read before the state is current.
+
+use super::backups::Backups;
+use super::io::{Action, Outbox};
+use crate::budget::Reservation;
+use crate::codec::encoding::encoded;
+use crate::error::{Error, ErrorKind};
+use crate::fsm::tasks::{InProcessRead, PendingQuery, Task};
+use crate::proto::frame::{Code, ConnectionID, Frame, Kind, Origin, write_value};
+use crate::proto::log::NodeRaft;
+use crate::proto::message::ReadPoint;
+use little_raft::{Index, ReadState, Role};
+use little_raft_protocol::ReadIndex;
+use std::collections::BTreeMap;
+use std::mem::take;
+use std::time::Duration;
+
+/// The tag of a request for a [`ReadPoint`] is this bit, and a counter.
+pub(super) const READ_TAG: u64 = 1 << 62;
+
+/// Something that needs the state to be new enough.
+#[derive(Debug)]
+pub(super) enum Read {
+    Query(PendingQuery, Reservation),
+    InProcess(InProcessRead),
+    Backup(Origin),
+    /// A follower asks for a [`ReadPoint`].
+    Follower(Origin),
+}
+
+#[derive(Debug)]
+struct Pending {
+    read: Read,
+    arrived_at: Duration,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Reads {
+    /// Linearizable reads for which no ReadIndex has begun.
+    new: Vec<Pending>,
+    /// At the leader: those that wait for a quorum, and their cluster time.
+    unconfirmed: BTreeMap<ReadIndex, (u64, Vec<Pending>)>,
+    /// At a follower: those that wait for the leader's reply. One request is in flight at a time.
+    asked: Vec<Pending>,
+    requests: u64,
+    /// Those that wait until this index is applied.
+    behind: BTreeMap<Index, Vec<Pending>>,
+}
+
+impl Pending {
+    /// A query is run at this cluster time.
+    fn set_time(&mut self, now: Duration, time: u64) {
+        if let Read::Query(query, _) = &mut self.read {
+            query.time = time;
+            query.since = now;
+        }
+    }
+
+    fn give_up(self, io: &mut Outbox) {
+        match self.read {
+            Read::Query(PendingQuery { origin, .. }, _)
+            | Read::Backup(origin)
+            | Read::Follower(origin) => io.retry([origin]),
+            Read::InProcess(read) => {
+                let text = "the state of this node has not caught up as far as the read needs: try \
+                            again when it is loaded, and a node leads";
+                (read.look)(Err(Error::new(ErrorKind::NotCurrent, text)));
+            }
+        }
+    }
+}
+
+impl Reads {
+    /// Delays a read until the state has all that is committed now.
+    pub(super) fn add_linearizable(&mut self, now: Duration, read: Read) {
+        self.new.push(Pending { read, arrived_at: now });
+    }
+
+    /// Delays a read until the state has the log up to an index.
+    pub(super) fn add_at(&mut self, now: Duration, point: ReadPoint, read: Read) {
+        let mut pending = Pending { read, arrived_at: now };
+        pending.set_time(now, point.time);
+        self.behind.entry(point.index).or_default().push(pending);
+    }
+
+    pub(super) fn has_new(&self) -> bool {
+        !self.new.is_empty()
+    }
+
+    /// At the leader: begins one ReadIndex for all new reads. Its messages tell a quorum the
+    /// cluster time, so no later leader begins before it.
+    pub(super) fn begin(&mut self, time: u64, raft: &mut NodeRaft) {
+        let (latest, reads) = self.unconfirmed.entry(raft.read_index()).or_default();
+        *latest = time;
+        reads.append(&mut self.new);
+    }
+
+    /// At a follower: asks the leader for all new reads.
+    pub(super) fn ask(&mut self, leader: ConnectionID, io: &mut Outbox) {
+        if self.asked.is_empty() && self.has_new() {
+            self.asked = take(&mut self.new);
+            self.requests += 1;
+            io.write(leader, |to| write_value(to, Kind::ReadIndex, READ_TAG | self.requests, &()));
+        }
+    }
+
+    pub(super) fn handle_reply(&mut self, now: Duration, reply: Frame<'_>, io: &mut Outbox) {
+        if reply.tag != READ_TAG | self.requests {
+            return;
+        }
+        let point = match reply.reply() {
+            Some((_, Code::Done, point)) => postcard::from_bytes(point).ok(),
+            _ => None,
+        };
+        let asked = take(&mut self.asked);
+        match point {
+            Some(point) => self.confirm(now, point, asked),
+            None => self.begin_again(asked, io),
+        }
+    }
+
+    fn confirm(&mut self, now: Duration, point: ReadPoint, mut reads: Vec<Pending>) {
+        for pending in &mut reads {
+            pending.set_time(now, point.time);
+        }
+        self.behind.entry(point.index).or_default().append(&mut reads);
+    }
+
+    /// Hands over the reads that are confirmed, and for which the applier has got all entries.
+    pub(super) fn poll(
+        &mut self, now: Duration, raft: &NodeRaft, is_current: bool, backups: &mut Backups,
+        io: &mut Outbox,
+    ) {
+        while let Role::Leader { since, .. } = raft.role
+            && let Some(first) = self.unconfirmed.first_entry()
+            && raft.read_state(*first.key()) == Some(ReadState::Ready)
+        {
+            let index = first.key().commit.max(since);
+            let (time, reads) = first.remove();
+            let point = ReadPoint { index, time };
+            let mut own = Vec::with_capacity(reads.len());
+            for pending in reads {
+                match pending.read {
+                    Read::Follower(origin) => io.reply(origin, Code::Done, encoded(&point)),
+                    _ => own.push(pending),
+                }
+            }
+            self.confirm(now, point, own);
+        }
+        while let Some(first) = self.behind.first_entry()
+            && *first.key() <= raft.applied
+            && is_current
+        {
+            for Pending { read, .. } in first.remove() {
+                let action = match read {
+                    Read::Query(query, reservation) => {
+                        Action::Apply(Task::Query { query, reservation })
+                    }
+                    Read::InProcess(read) => Action::Apply(Task::Read(read)),
+                    Read::Backup(origin) => {
+                        backups.begin(origin, io);
+                        continue;
+                    }
+                    Read::Follower(_) => continue,
+                };
+                io.push(action);
+            }
+        }
+    }
+
+    /// The way to the leader has changed. What it has not confirmed begins again.
+    pub(super) fn abandon(&mut self, io: &mut Outbox) {
+        let mut reads = take(&mut self.new);
+        reads.append(&mut self.asked);
+        reads.extend(take(&mut self.unconfirmed).into_values().flat_map(|(_, reads)| reads));
+        self.begin_again(reads, io);
+    }
+
+    /// Clients ask again by themselves. Reads of this process have no client.
+    fn begin_again(&mut self, reads: Vec<Pending>, io: &mut Outbox) {
+        for pending in reads {
+            match pending.read {
+                Read::InProcess(_) => self.new.push(pending),
+                _ => pending.give_up(io),
+            }
+        }
+    }
+
+    /// Gives up the reads for which this state stays too old, and those of this process for which
+    /// there is no leader. For the others, a slow leader is better than none.
+    pub(super) fn tick(&mut self, now: Duration, timeout: Duration, io: &mut Outbox) {
+        let is_late = |pending: &mut Pending| now - pending.arrived_at > timeout;
+        let is_own = |pending: &mut Pending| matches!(pending.read, Read::InProcess(_));
+        let unconfirmed = self.unconfirmed.values_mut().map(|(_, reads)| reads);
+        let mut late = Vec::new();
+        for reads in [&mut self.new, &mut self.asked].into_iter().chain(unconfirmed) {
+            late.extend(reads.extract_if(.., |pending| is_late(pending) && is_own(pending)));
+        }
+        for reads in self.behind.values_mut() {
+            late.extend(reads.extract_if(.., is_late));
+        }
+        for pending in late {
+            pending.give_up(io);
+        }
+        self.behind.retain(|_, reads| !reads.is_empty());
+    }
+}

@@ -1,0 +1,97 @@
+//! The writes to the WAL. One is in flight at a time, and all that arrives meanwhile shares the
+//! next one (group commit).
+//!
+//! Invariant: no message of `Ready::after_persist` leaves before its update is durable.
+
+use super::io::{Action, Outbox};
+use crate::config::Timeouts;
+use crate::proto::log::{NodeRaft, RaftMessage};
+use crate::time::Interval;
+use little_raft::Index;
+use std::time::Duration;
+
+#[derive(Debug)]
+pub(super) struct Wal {
+    in_flight: Option<Write>,
+    /// When this node last had everything durable that is committed.
+    kept_up_at: Duration,
+    /// The commit position that was last recorded.
+    recorded: Index,
+    records: Interval,
+    timeouts: Timeouts,
+}
+
+/// An update that is being persisted.
+#[derive(Debug)]
+pub(super) struct Write {
+    began: Duration,
+    /// The messages that wait for it.
+    pub(super) messages: Vec<RaftMessage>,
+    /// The last index of its snapshot, if it has one.
+    pub(super) snapshot: Option<Index>,
+}
+
+impl Wal {
+    pub(super) fn new(timeouts: Timeouts) -> Wal {
+        let records = Interval::default();
+        Wal { in_flight: None, kept_up_at: Duration::ZERO, recorded: 0, records, timeouts }
+    }
+
+    /// Whether new commands are proposed now, instead of waiting for the write in flight.
+    pub(super) fn admits_entries(&self, now: Duration) -> bool {
+        self.in_flight.as_ref().is_none_or(|write| now - write.began > self.timeouts.slow_fsync)
+    }
+
+    /// Whether the disk trails those of a quorum for so long that this node should fall silent, and
+    /// let another one lead.
+    pub(super) fn is_lagging(&self, now: Duration) -> bool {
+        self.in_flight.is_some() && now - self.kept_up_at > self.timeouts.max_disk_lag
+    }
+
+    /// Ends an iteration of the core, and begins the next write. Returns the messages to send now.
+    pub(super) fn poll(
+        &mut self, now: Duration, raft: &mut NodeRaft, io: &mut Outbox,
+    ) -> Vec<RaftMessage> {
+        if raft.commit <= raft.log.durable {
+            self.kept_up_at = now;
+        }
+        if self.is_lagging(now) {
+            return Vec::new();
+        }
+        // Only a message with a later time than a ReadIndex can confirm it.
+        let mut ready = raft.ready(now.max(raft.now + Duration::from_nanos(1)));
+        if let Some(update) = ready.update {
+            let snapshot = update.snapshot.as_ref().map(|new| new.last_included_index);
+            self.in_flight = Some(Write { began: now, messages: ready.after_persist, snapshot });
+            io.push(Action::PersistLog(update));
+        } else {
+            ready.before_persist.append(&mut ready.after_persist);
+        }
+        ready.before_persist
+    }
+
+    /// The write in flight is durable.
+    pub(super) fn persisted(&mut self, now: Duration, raft: &mut NodeRaft) -> Option<Write> {
+        let write = self.in_flight.take()?;
+        raft.persisted();
+        // An election waits for two fsyncs, the candidate's and then the voters' (§5.6). So nodes
+        // with slow disks wait longer, and the range widens, so that candidates stay apart. A
+        // leader must still notice soon that it is partitioned.
+        let Timeouts { min_election, max_election, max_fsync, .. } = self.timeouts;
+        let leads = raft.leader == Some(raft.id);
+        let fsync = if leads { Duration::ZERO } else { max_fsync.min(now - write.began) };
+        raft.set_election_timeout(min_election + 2 * fsync..=max_election + 6 * fsync);
+        Some(write)
+    }
+
+    /// Records how far the log is applied, which is committed and durable here.
+    pub(super) fn record_commit(&mut self, now: Duration, raft: &NodeRaft, io: &mut Outbox) {
+        if raft.applied > self.recorded
+            && let Some(position) = raft.log.id(raft.applied)
+            && self.records.is_due(now, self.timeouts.record_commit)
+        {
+            self.recorded = position.index;
+            io.push(Action::RecordCommit(position));
+        }
+    }
+}

@@ -1,0 +1,92 @@
+//! What a simulator needs in order to take the place of the threads, the disks and the network.
+
+pub use crate::budget::Reservation;
+pub use crate::config::{Config, Timeouts};
+pub use crate::fsm::applier::{Applier, Reporter, Watch};
+pub use crate::fsm::program::Program;
+pub use crate::fsm::shadow::Stopwatch;
+pub use crate::fsm::shared::Shared;
+pub use crate::fsm::tasks::{InProcessRead, PendingQuery, Report, Task};
+pub use crate::fsm::timers::try_timers;
+pub use crate::proto::frame::{Code, Origin};
+pub use crate::proto::handshake::{Metadata, Restored};
+pub use crate::proto::log::{
+    Agreed, Batch, Command, FOUNDING, IdempotencyKey, NodeRaft, NodeSnapshot, NodeUpdate,
+    SessionCall, SnapshotFile, SnapshotHeader,
+};
+pub use crate::proto::message::{AdminRequest, DigestReport};
+pub use crate::server::identity::Stored;
+pub use crate::server::io::{Action, Event};
+pub use crate::server::{Received, Server};
+pub use crate::session::{BackupDownload, Key, Outcome, Request, Response, Session};
+pub use crate::time::{Now, system_time};
+
+use crate::codec::structure::{Between, structure_of};
+use crate::codec::values::{
+    MAX_DEPTH, or_failed, pack, pack_untyped, read_back, unpack, without_footer,
+};
+use crate::error::Error;
+use crate::fsm::machine::Machine;
+use crate::fsm::replay::replay;
+use crate::fsm::state::Capture;
+use little_raft::{Index, Term};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::io::Read;
+use std::path::Path;
+
+/// Arguments as a client sends them.
+pub fn arguments<A: Serialize + Deserialize<'static>>(arguments: &A) -> Vec<u8> {
+    // What is read on trial may borrow from the bytes, so they stay in memory. They are few.
+    or_failed(pack(arguments, |bytes| read_back::<A>(bytes.to_vec().leak())))
+}
+
+/// Arguments as a client sends them that does not know the types of the method.
+pub fn untyped_arguments(arguments: &impl Serialize) -> Vec<u8> {
+    or_failed(pack_untyped(arguments))
+}
+
+/// Reads the result of a call as a client does.
+///
+/// # Errors
+/// If it cannot be read. The text says why.
+pub fn read<R: DeserializeOwned>(result: &[u8]) -> Result<R, String> {
+    unpack(result)
+}
+
+/// The structural hash of a result, as a client reads it. Nothing if it cannot be read.
+pub fn result_digest<R: Serialize + DeserializeOwned>(result: &[u8]) -> Option<u64> {
+    let result: R = unpack(result).ok()?;
+    let structure = structure_of(&result, Between::SameProgram, MAX_DEPTH).ok()?;
+    Some(structure.digest)
+}
+
+/// A state that was captured as RON, to show it. Empty if it cannot be serialized.
+pub fn text(capture: Capture) -> Vec<u8> {
+    let mut text = Vec::new();
+    let _ = capture(&mut text);
+    without_footer(&mut text);
+    text
+}
+
+/// Captures the first snapshot of a cluster that is restored from this state. Also returns the term
+/// of the state.
+///
+/// # Errors
+/// If the state cannot be loaded.
+pub fn restore(
+    program: &Program, dir: &Path, from: &mut dyn Read,
+) -> Result<(Capture, Term), Error> {
+    let machine = Machine::restore(program, dir, from)?;
+    Ok((machine.capture(false), machine.last().term))
+}
+
+/// Captures the state that `recover` makes of a log and its snapshot.
+///
+/// # Errors
+/// If the snapshot cannot be loaded, or an entry cannot be applied.
+pub fn recover(
+    program: &Program, log: &NodeUpdate, dir: &Path, new_dir: &Path, snapshot: &mut dyn Read,
+) -> Result<Capture, Error> {
+    Ok(replay(program, log, Index::MAX, dir, new_dir, snapshot)?.capture(false))
+}

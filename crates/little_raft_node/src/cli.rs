@@ -1,0 +1,410 @@
+//! A ready `main` for the program of a node, with commands to administer a cluster.
+
+use crate::client::Client;
+use little_raft_logic::config::NodeID;
+use little_raft_logic::fsm::service::Service;
+
+use crate::net::tls::Tls;
+use crate::runtime::builder::{NodeBuilder, ordinal};
+use crate::runtime::node::Node;
+use crate::runtime::offline::{Inspection, inspect, recover};
+use crate::runtime::signals::{request_shutdown, shutdown_signal};
+use clap::{Args, Parser, Subcommand};
+use crossbeam_channel::{Receiver, bounded, never, select};
+use signal_hook::consts::TERM_SIGNALS;
+use std::error::Error;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+use std::{env, fmt, thread};
+
+/// How often the command `wait` asks the nodes.
+const ASK_AGAIN: Duration = Duration::from_millis(100);
+/// What runs beside a node may need this long to end.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
+/// So long, the process waits for a method or a snapshot of a node that has stopped.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(3);
+
+type AnyError = Box<dyn Error + Send + Sync>;
+
+/// Runs one node of a replicated service until Ctrl-C or SIGTERM, or a command.
+///
+/// RUST_LOG=debug, or warn, changes what is logged.
+#[derive(Debug, Parser)]
+struct Arguments {
+    #[command(subcommand)]
+    command: Option<Command>,
+    /// All nodes, as 1=10.0.0.1:7000,2=…, or as a pattern such as queue-{}.queue:7000 in which {}
+    /// is the ID. A command needs only one address
+    #[arg(long, env = "RAFT_NODES", global = true, value_delimiter = ',')]
+    nodes: Vec<String>,
+    /// With a pattern: the nodes 0 to COUNT - 1 found the cluster. Never change it
+    #[arg(long, env = "RAFT_FOUNDERS", global = true, value_name = "COUNT", default_value_t = 3)]
+    founders: usize,
+    /// Nodes of clusters with different names do not talk to each other
+    #[arg(long, env = "RAFT_CLUSTER", global = true, value_name = "NAME")]
+    cluster: Option<String>,
+    /// Encrypts all connections. PEM files: the certificate of the CA, the own one that it
+    /// has signed, and its private key
+    #[arg(long, env = "RAFT_TLS", global = true, value_name = "CA,CERT,KEY")]
+    tls: Option<String>,
+    #[command(flatten, next_help_heading = "Options of a node")]
+    node: NodeOptions,
+}
+
+#[derive(Debug, Args)]
+struct NodeOptions {
+    /// Which node this is. Without this: the number at the end of the host name
+    #[arg(long, env = "RAFT_ID")]
+    id: Option<NodeID>,
+    /// Where it keeps its data. An empty directory is a new replica
+    #[arg(long, env = "RAFT_DATA", value_name = "DIRECTORY")]
+    data: Option<PathBuf>,
+    /// Where it listens, if not at its address in --nodes
+    #[arg(long, env = "RAFT_LISTEN", value_name = "ADDRESS")]
+    listen: Option<String>,
+    /// Never founds a cluster, but waits to be added to one
+    #[arg(long, env = "RAFT_JOIN")]
+    join: bool,
+    /// Adds itself to a running cluster, also in the place of a lost replica. Needs --cluster
+    #[arg(long, env = "RAFT_AUTO_JOIN")]
+    auto_join: bool,
+    /// Begins a new cluster with a backup. Each of its founders needs this file
+    #[arg(long, env = "RAFT_RESTORE", value_name = "FILE")]
+    restore: Option<PathBuf>,
+    /// Memory for requests, replies and entries that are not applied [default: 128]
+    #[arg(long, env = "RAFT_MEMORY_BUDGET", value_name = "MB", value_parser = parse_megabytes)]
+    memory_budget: Option<usize>,
+    /// Memory for the log [default: 48, or three times the size of a state in memory]
+    #[arg(long, env = "RAFT_MAX_LOG", value_name = "MB", value_parser = parse_megabytes)]
+    max_log: Option<usize>,
+    /// Memory for the results of calls with an idempotency key [default: 64]
+    #[arg(long, env = "RAFT_IDEMPOTENCY_CACHE", value_name = "MB", value_parser = parse_megabytes)]
+    idempotency_cache: Option<usize>,
+    /// A call that runs for longer counts as stuck [default: 5]
+    #[arg(long, env = "RAFT_STUCK_AFTER", value_name = "SECONDS")]
+    stuck_after: Option<u64>,
+    /// In a debug build: no shadow state repeats each call to test determinism
+    #[arg(long, env = "RAFT_NO_DETERMINISM_CHECK")]
+    no_determinism_check: bool,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Shows the state of each node
+    Status,
+    /// Waits until all nodes are healthy and have their data
+    Wait {
+        /// Fails after this time
+        seconds: u64,
+    },
+    /// Fails unless the first node in --nodes can serve calls: a readiness probe
+    Health {
+        /// Fails only if it is stuck in a call, or does not answer: a liveness probe
+        #[arg(long)]
+        live: bool,
+    },
+    /// Adds a voter, replaces a lost one with this ID, or changes its address
+    Add {
+        #[arg(value_name = "ID=ADDRESS", value_parser = parse_node)]
+        node: (NodeID, String),
+    },
+    /// Adds a node that never votes, as a copy to read from
+    AddLearner {
+        #[arg(value_name = "ID=ADDRESS", value_parser = parse_node)]
+        node: (NodeID, String),
+    },
+    /// Removes nodes for good, one after the other
+    Remove {
+        #[arg(value_name = "ID", required = true)]
+        ids: Vec<NodeID>,
+    },
+    /// Transfers the leadership to a node
+    MakeLeader { id: NodeID },
+    /// Writes the state of the cluster to a file on this machine
+    Backup { file: PathBuf },
+    /// Verifies a backup, or the data directory of a node that does not run. Changes nothing
+    Inspect { path: PathBuf },
+    /// Writes a backup with all that one data directory has, when no quorum will come back
+    Recover {
+        /// The data directory of a node that does not run. It is not changed
+        directory: PathBuf,
+        /// The backup. Begin a new cluster with --restore
+        file: PathBuf,
+        /// Leaves out the entry with this log index, and all later ones
+        #[arg(long, value_name = "INDEX")]
+        before: Option<usize>,
+    },
+}
+
+/// Does what the command line and the environment say: runs a node until the process is told to
+/// stop, or a command. `--help` lists the options and the commands. Unless the program has a
+/// logger, this installs `env_logger`.
+///
+/// ```no_run
+/// # use little_raft_node::{Service, serve};
+/// # fn example<Queue: Service>() -> Result<(), Box<dyn std::error::Error>> {
+/// serve::<Queue>()
+/// # }
+/// ```
+///
+/// # Errors
+/// If the command line is wrong, if the node cannot start or continue, or if the command fails.
+pub fn serve<S: Service>() -> Result<(), Box<dyn Error>> {
+    serve_with::<S>(&env::args().skip(1).collect::<Vec<_>>())
+}
+
+/// Does what these arguments say. For programs with arguments of their own.
+///
+/// # Errors
+/// Those of [`serve`].
+pub fn serve_with<S: Service>(arguments: &[String]) -> Result<(), Box<dyn Error>> {
+    run::<S>(arguments, None).map_err(|error| Plain(error).into())
+}
+
+/// Does what these arguments say. If they start a node, the function gets its handle, and runs
+/// beside it in a thread of its own, such as a web server. When the function returns, the node
+/// stops. When the node stops, the function has ten seconds to notice [`shutdown_signal`] and
+/// return.
+///
+/// # Errors
+/// Those of [`serve`], and that of the function.
+pub fn serve_while<S: Service>(
+    arguments: &[String], beside: impl FnOnce(Node<S>) -> Result<(), AnyError> + Send + 'static,
+) -> Result<(), Box<dyn Error>> {
+    run::<S>(arguments, Some(Box::new(beside))).map_err(|error| Plain(error).into())
+}
+
+type Beside<S> = Box<dyn FnOnce(Node<S>) -> Result<(), AnyError> + Send>;
+
+/// An error that `main` shows as text.
+struct Plain(AnyError);
+
+impl fmt::Display for Plain {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Plain(error) = self;
+        fmt::Display::fmt(error, f)
+    }
+}
+
+impl fmt::Debug for Plain {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+impl Error for Plain {}
+
+fn run<S: Service>(arguments: &[String], beside: Option<Beside<S>>) -> Result<(), AnyError> {
+    let program = env::args_os().take(1);
+    let arguments = match Arguments::try_parse_from(program.chain(arguments.iter().map(Into::into)))
+    {
+        Ok(arguments) => arguments,
+        Err(help) if !help.use_stderr() => return Ok(help.print()?),
+        Err(error) => {
+            return Err(error.to_string().trim_start_matches("error: ").trim_end().into());
+        }
+    };
+    let filter = env_logger::Env::default().default_filter_or("info");
+    let _ = env_logger::Builder::from_env(filter).format_target(false).try_init();
+    match &arguments.command {
+        Some(command) => println!("{}", administer::<S>(command, &arguments)?),
+        None => run_node(configure::<S>(arguments)?, beside)?,
+    }
+    Ok(())
+}
+
+impl Arguments {
+    fn pattern(&self) -> Option<&str> {
+        self.nodes.first().map(String::as_str).filter(|first| first.contains("{}"))
+    }
+
+    fn tls(&self) -> Result<Option<Tls>, AnyError> {
+        let Some(files) = &self.tls else { return Ok(None) };
+        let [ca, certificate, key] = files.split(',').collect::<Vec<_>>()[..] else {
+            return Err("--tls needs three files, such as ca.pem,node.pem,node.key".into());
+        };
+        Ok(Some(Tls::open(ca, certificate, key)?))
+    }
+
+    fn client(&self) -> Result<Client, AnyError> {
+        let mut addresses = Vec::new();
+        if let Some(pattern) = self.pattern() {
+            addresses.extend((0..self.founders).map(|id| pattern.replace("{}", &id.to_string())));
+        } else {
+            // A list with IDs, as nodes are started with, is fine as well.
+            let address = |node: &String| node.rsplit('=').next().unwrap_or_default().to_string();
+            addresses.extend(self.nodes.iter().map(address));
+        }
+        if addresses.is_empty() {
+            return Err("--nodes is missing: name at least one node, such as 10.0.0.1:7000".into());
+        }
+        Ok(Client::connect_to(self.cluster.clone(), self.tls()?, String::new(), addresses))
+    }
+}
+
+fn configure<S: Service>(arguments: Arguments) -> Result<NodeBuilder<S>, AnyError> {
+    let options = &arguments.node;
+    let mut builder = Node::<S>::open(options.data.clone().ok_or("--data is missing; see --help")?);
+    if arguments.nodes.is_empty() {
+        return Err("--nodes is missing; see --help".into());
+    }
+    let id = match options.id {
+        Some(id) => id,
+        None => ordinal().map_err(|error| format!("--id is missing, and {error}"))?,
+    };
+    builder = match arguments.pattern() {
+        Some(pattern) => builder.member_of_set(id, pattern, arguments.founders),
+        None => {
+            let nodes = arguments.nodes.iter().map(|node| parse_node(node));
+            builder.member(id, nodes.collect::<Result<Vec<_>, _>>()?)
+        }
+    };
+    if let Some(bytes) = options.max_log {
+        builder = builder.max_log(bytes);
+    }
+    builder.setup.host.tls = arguments.tls()?;
+    builder.setup.host.listen.clone_from(&options.listen);
+    builder.setup.backup.clone_from(&options.restore);
+    builder.setup.has_shadow &= !options.no_determinism_check;
+    let config = &mut builder.setup.config;
+    config.joins |= options.join;
+    config.auto_joins = options.auto_join;
+    config.memory_budget = options.memory_budget.unwrap_or(config.memory_budget);
+    config.idempotency_cache = options.idempotency_cache.unwrap_or(config.idempotency_cache);
+    config.timeouts.stuck = options.stuck_after.map_or(config.timeouts.stuck, Duration::from_secs);
+    if let Some(cluster) = arguments.cluster {
+        config.cluster = cluster;
+    }
+    Ok(builder)
+}
+
+/// Runs a function in a thread. The channel gets its result, or is closed if it panics.
+fn in_thread<R: Send + 'static>(run: impl FnOnce() -> R + Send + 'static) -> Receiver<R> {
+    let (sender, receiver) = bounded(1);
+    thread::spawn(move || sender.send(run()).is_ok());
+    receiver
+}
+
+fn run_node<S: Service>(
+    builder: NodeBuilder<S>, beside: Option<Beside<S>>,
+) -> Result<(), AnyError> {
+    // A large state takes long to load. Until then, there is no leadership to transfer.
+    let is_starting = Arc::new(AtomicBool::new(true));
+    for signal in TERM_SIGNALS {
+        signal_hook::flag::register_conditional_shutdown(*signal, 0, is_starting.clone())?;
+    }
+    let signal = shutdown_signal();
+    let node = builder.start()?;
+    is_starting.store(false, Ordering::Relaxed);
+
+    let is_told = in_thread(|| signal.wait());
+    let stopped = node.stopped();
+    let has_stopped = in_thread(|| stopped.wait());
+    let has_beside = beside.is_some();
+    let handle = node.clone();
+    let beside = beside.map_or_else(never, |beside| in_thread(|| beside(handle)));
+    let panicked = |_| Err("what runs beside the node has panicked".into());
+    let mut outcome = select! {
+        recv(beside) -> outcome => Some(outcome.unwrap_or_else(panicked)),
+        recv(is_told) -> _ => None,
+        recv(has_stopped) -> _ => None,
+    };
+    request_shutdown();
+    if outcome.is_none() && has_beside {
+        outcome = beside.recv_timeout(SHUTDOWN_TIMEOUT).ok();
+    }
+    let threads = node.shutdown();
+    let result = node.stopped().wait();
+    // A method that hangs must not keep the process.
+    let _ = in_thread(|| threads.wait()).recv_timeout(JOIN_TIMEOUT);
+    result?;
+    outcome.unwrap_or(Ok(()))
+}
+
+/// Does a command. Returns what to print.
+fn administer<S: Service>(command: &Command, arguments: &Arguments) -> Result<String, AnyError> {
+    Ok(match command {
+        Command::Status => {
+            let status = arguments.client()?.status().wait()?;
+            let text = status.to_string().trim_end().to_string();
+            if status.best().is_none() {
+                return Err(text.into());
+            }
+            text
+        }
+        Command::Wait { seconds } => wait_until_ready(&arguments.client()?, *seconds)?,
+        Command::Health { live } => {
+            let status = arguments.client()?.first_status()?;
+            match status.health() {
+                Ok(()) => format!("node {} is healthy", status.id),
+                Err(why) if *live && status.stuck_in.is_none() => {
+                    format!("node {} {why}", status.id)
+                }
+                Err(why) => return Err(format!("node {} {why}", status.id).into()),
+            }
+        }
+        Command::Add { node: (id, address) } => {
+            arguments.client()?.add_node(*id, address).wait()?;
+            format!("node {id} has the data, and votes")
+        }
+        Command::AddLearner { node: (id, address) } => {
+            arguments.client()?.add_learner(*id, address).wait()?;
+            format!("node {id} has the data, and does not vote")
+        }
+        Command::Remove { ids } => {
+            let client = arguments.client()?;
+            for id in ids {
+                client.remove_node(*id).wait().map_err(|error| format!("node {id}: {error}"))?;
+            }
+            let lines: Vec<_> = ids.iter().map(|id| format!("node {id} is not a member")).collect();
+            lines.join("\n")
+        }
+        Command::MakeLeader { id } => {
+            arguments.client()?.make_leader(*id).wait()?;
+            format!("node {id} leads")
+        }
+        Command::Backup { file } => {
+            arguments.client()?.backup(file).wait()?;
+            format!("wrote the backup {}", file.display())
+        }
+        Command::Inspect { path } => match inspect::<S>(path)? {
+            Inspection::DataDir(summary) if summary.defect.is_some() => {
+                return Err(summary.to_string().into());
+            }
+            sound => sound.to_string(),
+        },
+        Command::Recover { directory, file, before } => {
+            let summary = recover::<S>(directory, file, *before)?;
+            format!("wrote the backup {} from {summary}", file.display())
+        }
+    })
+}
+
+fn wait_until_ready(client: &Client, seconds: u64) -> Result<String, AnyError> {
+    let began = Instant::now();
+    loop {
+        let status = client.status().wait()?;
+        if status.is_ready() {
+            return Ok("all nodes run and have their data".into());
+        }
+        if began.elapsed() >= Duration::from_secs(seconds) {
+            return Err(format!("not all nodes are ready after {seconds} s:\n{status}").into());
+        }
+        thread::sleep(ASK_AGAIN);
+    }
+}
+
+/// Reads a number of megabytes. Returns bytes.
+fn parse_megabytes(text: &str) -> Result<usize, String> {
+    let megabytes = text.parse::<usize>().ok().filter(|megabytes| *megabytes > 0);
+    let bytes = megabytes.and_then(|megabytes| megabytes.checked_mul(1 << 20));
+    bytes.ok_or_else(|| "it is not a number of megabytes, such as 64".into())
+}
+
+/// Reads `ID=ADDRESS`.
+fn parse_node(text: &str) -> Result<(NodeID, String), String> {
+    let node = text.split_once('=').and_then(|(id, at)| Some((id.parse().ok()?, at.to_string())));
+    node.ok_or_else(|| format!("{text:?} is not ID=ADDRESS, such as 1=10.0.0.1:7000"))
+}

@@ -1,0 +1,348 @@
+//! The client: finds the leader, and sends each call until there is an answer.
+
+mod call;
+mod direct;
+mod driver;
+mod slot;
+mod thread;
+
+use crate::net::tls::Tls;
+pub use call::Call;
+use driver::{Cluster, Driver, Handle};
+use little_raft_logic::codec::values::{pack, pack_untyped, value_digest};
+use little_raft_logic::config::NodeID;
+use little_raft_logic::error::CallError;
+use little_raft_logic::proto::frame::check_length;
+use little_raft_logic::proto::log::check_key;
+use little_raft_logic::proto::message::{AdminRequest, Consistency};
+use little_raft_logic::proto::status::ClusterStatus;
+#[cfg(feature = "cli")]
+use little_raft_logic::proto::status::NodeStatus;
+use little_raft_logic::session::{Key, Request, Response};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use slot::Slot;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+use thread::shared_thread;
+
+/// How long a call waits for its result, unless [`Client::with_timeout`] says otherwise.
+const TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a change of the members may take.
+const LONG_TIMEOUT: Duration = Duration::from_secs(600);
+/// The tag of calls that the thread of all clients does not see.
+const NO_TAG: u64 = 0;
+
+/// Calls methods of a replicated state by name. `#[replicated]` writes a client with typed methods
+/// around this.
+///
+/// Clones share one connection. A client can be used by many threads, and have any number of calls
+/// in flight. A process that was forked needs clients of its own.
+///
+/// Calls that change the state are done in the order in which they were made, also if no thread
+/// waits for one before it makes the next, and if the leader changes meanwhile. Clones have this
+/// order together, two clients that were connected separately have not. A call that has ended as
+/// [`Unknown`](CallError::Unknown) has lost its place: if it is done, that may be after later ones.
+/// So has one that is waited for again after [`NotDone`](CallError::NotDone).
+#[derive(Clone, Debug)]
+pub struct Client {
+    handle: Arc<Handle>,
+    /// The connection for reads that need no leader. It is opened by the first one.
+    nearby: Arc<Handle>,
+    consistency: Consistency,
+    /// How long calls wait, if not for the usual time.
+    timeout: Option<Duration>,
+    key: Option<Key>,
+}
+
+/// A client with typed methods, as `#[replicated]` writes it.
+pub trait Connect: Sized {
+    /// Puts typed methods around a client.
+    fn with(client: Client) -> Self;
+
+    /// The client without typed methods.
+    fn client(&self) -> &Client;
+
+    /// The same client, whose calls wait for this long. See [`Client::with_timeout`].
+    fn with_timeout(&self, timeout: Duration) -> Self {
+        Self::with(self.client().with_timeout(timeout))
+    }
+
+    /// The same client, whose methods with `&self` are called there. See
+    /// [`Client::with_consistency`].
+    fn with_consistency(&self, consistency: Consistency) -> Self {
+        Self::with(self.client().with_consistency(consistency))
+    }
+
+    /// The same client, for calls that happen once even if another client makes them again. See
+    /// [`Client::with_key`].
+    fn with_key(&self, key: impl Into<String>, ttl: Duration) -> Self {
+        Self::with(self.client().with_key(key, ttl))
+    }
+}
+
+impl Connect for Client {
+    fn with(client: Client) -> Client {
+        client
+    }
+
+    fn client(&self) -> &Client {
+        self
+    }
+}
+
+impl Client {
+    /// A client of the cluster to which these nodes belong. One address is enough; with more, the
+    /// client works as long as one of them answers. It connects in the background.
+    pub fn connect(addresses: impl IntoIterator<Item = impl Into<String>>) -> Client {
+        Client::connect_to(None, None, String::new(), addresses)
+    }
+
+    /// Like [`connect`](Self::connect), but with encrypted connections. For typed methods, use
+    /// [`Connect::with`].
+    ///
+    /// ```no_run
+    /// # use little_raft_node::{Client, Connect, Tls, replicated};
+    /// # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+    /// # struct Queue;
+    /// # #[replicated]
+    /// # impl Queue {}
+    /// let tls = Tls::open("ca.pem", "client.pem", "client.key")?;
+    /// let queue = QueueClient::with(Client::connect_encrypted(tls, ["10.0.0.1:7000"]));
+    /// # std::io::Result::Ok(())
+    /// ```
+    #[cfg(feature = "tls")]
+    pub fn connect_encrypted(
+        tls: Tls, addresses: impl IntoIterator<Item = impl Into<String>>,
+    ) -> Client {
+        Client::connect_to(None, Some(tls), String::new(), addresses)
+    }
+
+    /// A client of the cluster with this name.
+    pub(crate) fn connect_to(
+        cluster: Option<String>, tls: Option<Tls>, secret: String,
+        addresses: impl IntoIterator<Item = impl Into<String>>,
+    ) -> Client {
+        let addresses = addresses.into_iter().map(Into::into).collect();
+        Client::new(&Cluster { name: cluster, addresses, tls, secret })
+    }
+
+    fn new(cluster: &Cluster) -> Client {
+        let open = |seeks_leader| {
+            let mut session = cluster.session();
+            session.seeks_leader = seeks_leader;
+            let driver = Driver::new(cluster.clone(), session, shared_thread());
+            Arc::new(Handle { driver: Arc::new(driver) })
+        };
+        let consistency = Consistency::default();
+        Client { handle: open(true), nearby: open(false), consistency, timeout: None, key: None }
+    }
+
+    /// Another client that was given the same addresses.
+    pub(crate) fn reconnect(&self) -> Client {
+        Client::new(&self.handle.driver.cluster)
+    }
+
+    /// The same client, whose methods that only read have this consistency. Without this, it is
+    /// [`Consistency::Leader`]. All others go to the first address of this client, or to the next
+    /// one while that cannot help. So give each client of a program another first address.
+    pub fn with_consistency(&self, consistency: Consistency) -> Client {
+        Client { consistency, ..self.clone() }
+    }
+
+    /// The same client, whose calls wait for this long, or up to a tenth of a second longer.
+    /// Without this, they wait for 10 seconds, and changes of the members for 10 minutes. This has
+    /// no effect on [`status`](Self::status) and [`backup`](Self::backup).
+    pub fn with_timeout(&self, timeout: Duration) -> Client {
+        Client { timeout: Some(timeout), ..self.clone() }
+    }
+
+    /// The same client, whose calls carry a key that you choose, such as the number of an order.
+    /// When a call of the same method had this key already, the method is not called: this call
+    /// returns what the first one has returned, also if another client has made it. So a browser
+    /// that asks another server after a crash books once.
+    ///
+    /// ```no_run
+    /// # use little_raft_node::{CallError, Connect, replicated};
+    /// # use std::time::Duration;
+    /// # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+    /// # struct Bookings;
+    /// # #[replicated]
+    /// # impl Bookings { pub fn hold(&mut self, seat: u32) -> bool { seat > 0 } }
+    /// # fn example(bookings: &BookingsClient, order: &str, seat: u32) -> Result<bool, CallError> {
+    /// const HOUR: Duration = Duration::from_secs(3600);
+    /// bookings.with_key(order, HOUR).hold(seat).wait()
+    /// # }
+    /// ```
+    ///
+    /// The cluster keeps the result in memory for the time `ttl`, which may be up to 30 days, and
+    /// a key has 1 to 256 bytes. The call ends as [`Invalid`](CallError::Invalid) if that is not
+    /// so, or if the first call with the key had other arguments. It ends as
+    /// [`NotDone`](CallError::NotDone) if the cluster remembers too much already (see
+    /// [`idempotency_cache`](crate::NodeBuilder::idempotency_cache)). A call that was not done does
+    /// not use up its key. Calls that only read ignore it.
+    pub fn with_key(&self, key: impl Into<String>, ttl: Duration) -> Client {
+        Client { key: Some(Key { text: key.into(), ttl, arguments: 0 }), ..self.clone() }
+    }
+
+    /// Calls a method that changes the state.
+    pub fn command<R: DeserializeOwned>(
+        &self, method: &str, arguments: &impl Serialize,
+    ) -> Call<R> {
+        self.call_method(method, true, arguments, pack_untyped(arguments))
+    }
+
+    /// Calls a method that reads the state. It is linearizable, unless the client has another
+    /// [consistency](Self::with_consistency).
+    pub fn query<R: DeserializeOwned>(&self, method: &str, arguments: &impl Serialize) -> Call<R> {
+        self.call_method(method, false, arguments, pack_untyped(arguments))
+    }
+
+    /// Calls a method whose arguments have these types. `read_back` reads them as a node does, and
+    /// `errors` tries each of them by itself. For the code that `#[replicated]` writes.
+    #[doc(hidden)]
+    pub fn call_typed<R: DeserializeOwned, const ARGUMENTS: usize>(
+        &self, method: &str, changes_state: bool, arguments: &impl Serialize,
+        read_back: impl Fn(&[u8]) -> Result<u64, String>,
+        errors: impl FnOnce() -> [(&'static str, Result<(), String>); ARGUMENTS],
+    ) -> Call<R> {
+        let packed = pack(arguments, read_back).map_err(|error| {
+            let mut errors = errors().into_iter();
+            let found = errors.find_map(|(name, result)| Some((name, result.err()?)));
+            match found {
+                Some((name, error)) => format!("`{name}` cannot be serialized: {error}"),
+                None => format!("the arguments cannot be serialized: {error}"),
+            }
+        });
+        self.call_method(method, changes_state, arguments, packed)
+    }
+
+    fn call_method<R: DeserializeOwned>(
+        &self, method: &str, changes_state: bool, arguments: &impl Serialize,
+        packed: Result<Vec<u8>, String>,
+    ) -> Call<R> {
+        let key = if changes_state { self.key.clone() } else { None };
+        let checked_key = key.as_ref().map_or(Ok(()), |key| check_key(&key.text, key.ttl));
+        let packed = checked_key.and(packed);
+        let packed = packed.and_then(|packed| check_length(packed.len()).map(|()| packed));
+        let packed = match packed {
+            Ok(packed) => packed,
+            Err(error) => {
+                let slot = Arc::new(Slot::default());
+                slot.end(Err(CallError::Invalid(format!("in the call of `{method}`, {error}"))));
+                return Call::new(slot, NO_TAG, self.handle.clone());
+            }
+        };
+        let method = method.to_string();
+        let key = key.map(|key| Key { arguments: value_digest(arguments), ..key });
+        if changes_state {
+            self.call(Request::Command { method, arguments: packed, key }, TIMEOUT)
+        } else {
+            let consistency = self.consistency;
+            self.call(Request::Query { method, arguments: packed, consistency }, TIMEOUT)
+        }
+    }
+
+    /// Makes the node at this address a voter. It may be new, a learner, a member that has moved,
+    /// or an empty replacement for a lost member with the same ID. Start a new node with
+    /// [`join`](crate::NodeBuilder::join). It catches up as a learner, and the call ends when it
+    /// votes. Until then, the client logs what it waits for.
+    pub fn add_node(&self, id: NodeID, address: impl Into<String>) -> Call<()> {
+        let address = address.into();
+        self.call(
+            Request::Admin(AdminRequest::Add { node: id, address, votes: true }),
+            LONG_TIMEOUT,
+        )
+    }
+
+    /// Like [`add_node`](Self::add_node), but the node never votes: it is a copy to read from, and
+    /// the cluster does not need it. If the node votes, its vote is taken away.
+    pub fn add_learner(&self, id: NodeID, address: impl Into<String>) -> Call<()> {
+        let address = address.into();
+        self.call(
+            Request::Admin(AdminRequest::Add { node: id, address, votes: false }),
+            LONG_TIMEOUT,
+        )
+    }
+
+    /// Removes a node from the cluster for good. The call ends when the cluster has forgotten it.
+    /// If the rest would have no quorum, it ends as `NotDone` within a second or two.
+    pub fn remove_node(&self, id: NodeID) -> Call<()> {
+        self.call(Request::Admin(AdminRequest::Remove { node: id }), LONG_TIMEOUT)
+    }
+
+    /// Makes a node the leader.
+    pub fn make_leader(&self, id: NodeID) -> Call<()> {
+        self.call(Request::Admin(AdminRequest::Transfer { to: id }), TIMEOUT)
+    }
+
+    /// The status of the cluster, as each node that can be reached sees it. This works without a
+    /// leader, too.
+    pub fn status(&self) -> Call<ClusterStatus> {
+        let driver = self.handle.driver.clone();
+        self.work(move |cluster| {
+            let (status, _) = cluster.status();
+            // The nodes whose addresses the client has may be gone the next time.
+            if cluster.secret.is_empty()
+                && let Some(best) = status.best()
+            {
+                let members = best.members.iter().map(|(id, member)| (*id, member.address.clone()));
+                driver.lock().session.learn(members.collect(), best.leader == Some(best.id));
+            }
+            Ok(status)
+        })
+    }
+
+    /// The status of the node at the first address. This blocks.
+    #[cfg(feature = "cli")]
+    pub(crate) fn first_status(&self) -> std::io::Result<NodeStatus> {
+        let cluster = &self.handle.driver.cluster;
+        cluster.node_status(cluster.addresses.first().map_or("", String::as_str))
+    }
+
+    /// Writes a backup of the state to a file on this machine. It has all changes that were
+    /// complete before. If no node leads, it may lack some, and the log has a warning. If the node
+    /// has not even caught up with its own log, this fails: use [`recover`](crate::recover). A new
+    /// cluster can begin with it, see [`restore`](crate::NodeBuilder::restore).
+    pub fn backup(&self, path: impl Into<PathBuf>) -> Call<()> {
+        let path = path.into();
+        self.work(move |cluster| {
+            let (status, reached_at) = cluster.status();
+            let Some(best) = status.best() else { return Err(status.to_string()) };
+            if !best.members.contains_key(&best.id) {
+                return Err(format!("node {} has no data yet", best.id));
+            }
+            if status.leader().is_none() {
+                warn!("no node leads, so the backup may lack the latest changes");
+            }
+            cluster.fetch_backup(&reached_at[&best.id], &path).map_err(|error| error.to_string())
+        })
+    }
+
+    /// Does something in a thread of its own.
+    fn work<R: Serialize + DeserializeOwned>(
+        &self, work: impl FnOnce(&Cluster) -> Result<R, String> + Send + 'static,
+    ) -> Call<R> {
+        let slot = Arc::new(Slot::default());
+        let call = Call::new(slot.clone(), NO_TAG, self.handle.clone());
+        let cluster = self.handle.driver.cluster();
+        std::thread::spawn(move || {
+            let result = work(&cluster).and_then(|result| pack_untyped(&result));
+            slot.end(
+                result.map(|result| Response { result, index: 0 }).map_err(CallError::NotDone),
+            );
+        });
+        call
+    }
+
+    fn call<R: DeserializeOwned>(&self, request: Request, usual_timeout: Duration) -> Call<R> {
+        let timeout = self.timeout.unwrap_or(usual_timeout);
+        let slot = Arc::new(Slot::default());
+        let is_read = matches!(request, Request::Query { .. });
+        let needs_leader = !is_read || self.consistency == Consistency::Leader;
+        let handle = if needs_leader { &self.handle } else { &self.nearby };
+        let tag = handle.driver.begin(slot.clone(), request, timeout);
+        Call::new(slot, tag, handle.clone())
+    }
+}

@@ -1,0 +1,169 @@
+//! Any struct with methods, replicated on several servers.
+//!
+//! This program is a queue of jobs, with its servers and its client:
+//!
+//! ```no_run
+//! use little_raft_node::{replicated, serve};
+//! use serde::{Deserialize, Serialize};
+//! use std::{collections::VecDeque, env, error::Error};
+//!
+//! #[derive(Clone, Default, Serialize, Deserialize)]
+//! struct Queue {
+//!     jobs: VecDeque<String>,
+//! }
+//!
+//! #[replicated]
+//! impl Queue {
+//!     pub fn push(&mut self, job: &str) -> usize {
+//!         self.jobs.push_back(job.to_string());
+//!         self.jobs.len()
+//!     }
+//!
+//!     pub fn take(&mut self) -> Option<String> {
+//!         self.jobs.pop_front()
+//!     }
+//! }
+//!
+//! fn main() -> Result<(), Box<dyn Error>> {
+//!     let queue = QueueClient::connect(["127.0.0.1:7001", "127.0.0.1:7002", "127.0.0.1:7003"]);
+//!     let arguments: Vec<String> = env::args().collect();
+//!     match arguments.get(1).map(String::as_str) {
+//!         Some("push") => println!("{} jobs are waiting", queue.push(&arguments[2]).wait()?),
+//!         Some("take") => println!("took {:?}", queue.take().wait()?),
+//!         _ => serve::<Queue>()?,
+//!     }
+//!     Ok(())
+//! }
+//! ```
+//!
+//! `#[replicated]` writes `QueueClient`, which has the same methods. They can be called from
+//! anywhere, and return a [`Call`]: call [`wait`](Call::wait) on it, or `.await` it. Calls are
+//! linearizable, and a write is fsynced on a quorum before it returns: see the
+//! [guarantees](guide::guarantees). Writes must be deterministic.
+//!
+//! Start a node on each server with [`serve`], which reads the command line, or with [`Node::open`]
+//! in a program of your own. The [`guide`] has the rest.
+
+// The log macros that put the cluster and the node in front of each line.
+#[macro_use]
+extern crate little_raft_logic;
+
+// `docs/node.md` in the repository explains these modules, and which may import which.
+#[cfg(feature = "cli")]
+mod cli;
+mod client;
+mod net;
+mod runtime;
+mod storage;
+
+#[cfg(feature = "cli")]
+pub use cli::{serve, serve_while, serve_with};
+pub use client::{Call, Client, Connect};
+pub use little_raft::ReplicaID;
+pub use little_raft_logic::config::NodeID;
+pub use little_raft_logic::error::{CallError, Error, ErrorKind};
+pub use little_raft_logic::fsm::context::{OrStop, at, at_term, at_version, now, term, version};
+pub use little_raft_logic::fsm::service::{Methods, NoResult, Service, answer, decode};
+pub use little_raft_logic::fsm::state::{
+    Capture, Durable, Export, Records, State, Storable, StoreResult,
+};
+pub use little_raft_logic::fsm::timers::run_timers;
+pub use little_raft_logic::proto::frame::ConnectionID;
+pub use little_raft_logic::proto::message::Consistency;
+pub use little_raft_logic::proto::status::{
+    CallSite, ClusterStatus, Member, MemberState, NodeStatus,
+};
+pub use little_raft_macros::replicated;
+#[cfg(feature = "tls")]
+pub use net::tls::Tls;
+pub use net::transport::{Arrivals, MemoryNetwork, Transport};
+pub use runtime::builder::{NodeBuilder, ordinal};
+pub use runtime::node::{Leadership, Node};
+pub use runtime::offline::{DataDirSummary, Inspection, inspect, recover};
+pub use runtime::pending::Pending;
+pub use runtime::signals::{StopSignal, shutdown_signal};
+// For `little_raft_check`, which copies the store of a durable state to simulate a crash.
+#[doc(hidden)]
+pub use storage::state_dir::copy_dir;
+
+/// For the code that `#[replicated]` writes.
+#[doc(hidden)]
+pub mod macros {
+    pub use little_raft_logic::codec::values::{as_bytes, read_back, try_argument};
+    pub use little_raft_logic::fsm::service::answer_bytes;
+    pub use little_raft_logic::fsm::state::Kind;
+    pub use serde_bytes::Bytes;
+    use std::time::SystemTime;
+
+    /// When to call a method.
+    pub fn timer(
+        time: Option<impl Into<SystemTime>>, method: &'static str,
+    ) -> Option<(SystemTime, &'static str)> {
+        Some((time?.into(), method))
+    }
+}
+
+/// The guide.
+///
+/// | | |
+/// |---|---|
+/// | Tutorial | [`testing`](guide::testing) |
+/// | Write it | [`asynchronous`](guide::asynchronous), [`reads`](guide::reads), [`leader`](guide::leader), [`timers`](guide::timers), [`on_disk`](guide::on_disk) |
+/// | Run it | [`operations`](guide::operations), [`upgrading`](guide::upgrading), [`security`](guide::security), [`runbook`](guide::runbook) |
+/// | Reference | [`guarantees`](guide::guarantees), [`types`](guide::types), [`limits`](guide::limits), [`command_line`](guide::command_line), [`monitoring`](guide::monitoring) |
+pub mod guide {
+    #[doc = include_str!("../docs/testing.md")]
+    pub mod testing {}
+
+    #[doc = include_str!("../docs/async.md")]
+    pub mod asynchronous {}
+
+    #[doc = include_str!("../docs/reads.md")]
+    pub mod reads {}
+
+    #[doc = include_str!("../docs/leader.md")]
+    pub mod leader {}
+
+    #[doc = include_str!("../docs/timers.md")]
+    pub mod timers {}
+
+    #[doc = include_str!("../docs/on-disk.md")]
+    #[doc = concat!(
+        "## With redb\n```no_run\n",
+        include_str!("../docs/on-disk/with_redb.rs"),
+        "```"
+    )]
+    #[doc = concat!(
+        "## With SQLite\n```no_run\n",
+        include_str!("../docs/on-disk/with_sqlite.rs"),
+        "```"
+    )]
+    pub mod on_disk {}
+
+    #[doc = include_str!("../docs/operations.md")]
+    pub mod operations {}
+
+    #[doc = include_str!("../docs/upgrading.md")]
+    pub mod upgrading {}
+
+    #[doc = include_str!("../docs/security.md")]
+    pub mod security {}
+
+    #[doc = include_str!("../docs/runbook.md")]
+    pub mod runbook {}
+
+    #[doc = include_str!("../docs/guarantees.md")]
+    pub mod guarantees {}
+
+    #[doc = include_str!("../docs/types.md")]
+    pub mod types {}
+
+    #[doc = include_str!("../docs/limits.md")]
+    pub mod limits {}
+
+    #[doc = include_str!("../docs/command-line.md")]
+    pub mod command_line {}
+
+    #[doc = include_str!("../docs/monitoring.md")]
+    pub mod monitoring {}
+}

@@ -1,0 +1,501 @@
+//! All connections of a node, served by one thread: frames go in and out, nothing ever blocks.
+
+use crate::net::connection::{Connection, READ_AT_ONCE, Stream};
+use crate::net::tls::{Tls, TlsSession};
+use crate::net::transport::{AcceptedIDs, Arrival, Transport};
+use foldhash::{HashMap, HashSet};
+use little_raft_logic::config::{NodeID, Timeouts};
+use little_raft_logic::proto::frame::{ConnectionID, FREE_INPUT, append};
+use little_raft_logic::time::Warning;
+use mio::event::Event;
+use mio::net::{TcpListener, TcpStream};
+use mio::{Events, Interest, Poll, Token, Waker};
+use std::io::{self, ErrorKind};
+use std::mem::{replace, take};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// The token of a connection is its ID, which is never one of these.
+const LISTENER: Token = Token(0);
+const WAKER: Token = Token(usize::MAX);
+
+/// The disk needs this many files beside the connections.
+const OTHER_FILES: u64 = 64;
+
+/// How many connections the system allows. Raises the limit of this process as far as it may.
+fn max_connections() -> usize {
+    let mut limit = 10_000;
+    #[cfg(unix)]
+    {
+        use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+        let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+        let raised = Rlimit { current: maximum, maximum };
+        let allowed = if setrlimit(Resource::Nofile, raised).is_ok() { maximum } else { current };
+        limit = allowed.unwrap_or(limit).saturating_sub(OTHER_FILES).min(100_000);
+    }
+    limit as usize
+}
+
+/// Closes an idle connection when the other machine is gone.
+fn probe_when_idle(_stream: &TcpStream) {
+    #[cfg(target_os = "linux")]
+    {
+        use rustix::net::sockopt;
+        let _ = sockopt::set_socket_keepalive(_stream, true);
+        let _ = sockopt::set_tcp_keepidle(_stream, Timeouts::DEFAULT.frame);
+        let _ = sockopt::set_tcp_keepintvl(_stream, Timeouts::DEFAULT.keepalive);
+    }
+}
+
+/// What has happened to a connection.
+#[derive(Debug)]
+pub(crate) enum Change {
+    /// So many bytes wait to be sent.
+    Unsent(usize),
+    Closed(io::Error),
+}
+
+/// The connections of a node.
+pub(crate) struct Network {
+    poll: Poll,
+    events: Events,
+    listener: TcpListener,
+    connections: HashMap<ConnectionID, Connection>,
+    pub(crate) accepted_ids: AcceptedIDs,
+    changes: Vec<(ConnectionID, Change)>,
+    /// With more connections than this, those that have been idle for the longest time are closed.
+    max_connections: usize,
+    /// Connections from which more can be read.
+    readable: HashSet<ConnectionID>,
+    /// The same, but their input is at its limit.
+    held: HashSet<ConnectionID>,
+    /// Connections with output that was not sent yet.
+    to_flush: HashSet<ConnectionID>,
+    began: Instant,
+    last_check: Instant,
+    tls: Option<Tls>,
+    /// Connections that could not be accepted or encrypted.
+    refused: Warning,
+    /// Connections that were closed because there were too many.
+    too_many: Warning,
+    /// Connects this node to the others, if they do not use TCP.
+    pub(crate) transport: Option<Box<dyn Transport>>,
+}
+
+impl Network {
+    /// Listens at an address.
+    pub(crate) fn listen(address: SocketAddr, tls: Option<Tls>) -> io::Result<Network> {
+        let poll = Poll::new()?;
+        let mut listener = TcpListener::bind(address)?;
+        poll.registry().register(&mut listener, LISTENER, Interest::READABLE)?;
+        Ok(Network {
+            poll,
+            events: Events::with_capacity(1024),
+            listener,
+            connections: HashMap::default(),
+            accepted_ids: AcceptedIDs::default(),
+            changes: Vec::new(),
+            began: Instant::now(),
+            max_connections: max_connections(),
+            readable: HashSet::default(),
+            held: HashSet::default(),
+
+            to_flush: HashSet::default(),
+            last_check: Instant::now(),
+            tls,
+            refused: Warning::default(),
+            too_many: Warning::default(),
+            transport: None,
+        })
+    }
+
+    /// Other threads end [`wait`](Self::wait) with this.
+    pub(crate) fn waker(&self) -> io::Result<Arc<Waker>> {
+        Ok(Arc::new(Waker::new(self.poll.registry(), WAKER)?))
+    }
+
+    pub(crate) fn local_address(&self) -> io::Result<SocketAddr> {
+        self.listener.local_addr()
+    }
+
+    /// Begins a connection to a node. Returns true if the caller must open a TCP stream for it.
+    pub(crate) fn dial(&mut self, id: ConnectionID, node: NodeID, address: &str) -> bool {
+        let mut stream = Stream::Dialing;
+        if let Some(transport) = &mut self.transport {
+            transport.connect(id, node, address);
+            stream = Stream::Transport(address.into());
+        }
+        self.connections.insert(id, Connection::new(stream, None));
+        self.transport.is_none()
+    }
+
+    /// The attempt to open a TCP stream has ended.
+    pub(crate) fn dialed(&mut self, id: ConnectionID, stream: io::Result<std::net::TcpStream>) {
+        let Some(Connection { output, .. }) = self.connections.remove(&id) else { return };
+        let result = stream.and_then(|stream| {
+            stream.set_nonblocking(true)?;
+            let session = self.tls.as_ref().map(Tls::connect).transpose()?;
+            self.register(id, TcpStream::from_std(stream), session)?.is_node = true;
+            Ok(())
+        });
+        match result {
+            Ok(()) => self.send(id, output),
+            Err(error) => self.changes.push((id, Change::Closed(error))),
+        }
+    }
+
+    fn register(
+        &mut self, id: ConnectionID, mut stream: TcpStream, session: Option<TlsSession>,
+    ) -> io::Result<&mut Connection> {
+        stream.set_nodelay(true)?;
+        probe_when_idle(&stream);
+        let interest = Interest::READABLE | Interest::WRITABLE;
+        self.poll.registry().register(&mut stream, Token(id as usize), interest)?;
+        Ok(self.connections.entry(id).or_insert(Connection::new(Stream::Tcp(stream), session)))
+    }
+
+    /// Takes in what the transport reports.
+    pub(crate) fn arrive(&mut self, id: ConnectionID, arrival: Arrival) {
+        match (arrival, self.connections.get_mut(&id)) {
+            (Arrival::Accepted { remote }, _) => {
+                let connection = Connection::new(Stream::Transport(remote), None);
+                self.connections.entry(id).or_insert(connection).is_new = true;
+            }
+            (Arrival::Bytes(bytes), Some(connection)) => append(&mut connection.input, bytes),
+            (Arrival::Unsent(bytes), Some(_)) => self.changes.push((id, Change::Unsent(bytes))),
+            (Arrival::Closed(error), Some(_)) => self.lose(id, error),
+            (_, None) => {}
+        }
+    }
+
+    /// Once for each connection that was accepted: where it comes from, and whether that may be a
+    /// node. With TLS, that needs the certificate of one, which is known when bytes have arrived.
+    pub(crate) fn introduce(&mut self, id: ConnectionID) -> Option<(String, bool)> {
+        let connection = self.connections.get_mut(&id).filter(|connection| connection.is_new)?;
+        connection.is_new = false;
+        Some((connection.describe(), connection.session.as_ref().is_none_or(|tls| tls.is_node())))
+    }
+
+    pub(crate) fn is_transported(&self, id: ConnectionID) -> bool {
+        self.connections.get(&id).is_some_and(|it| matches!(it.stream, Stream::Transport(_)))
+    }
+
+    /// The other side has sent its handshake. The connections of members are never evicted.
+    pub(crate) fn set_known(&mut self, id: ConnectionID, is_member: bool) {
+        let Some(connection) = self.connections.get_mut(&id) else { return };
+        connection.is_node |= is_member;
+        if !replace(&mut connection.is_known, true) {
+            connection.heard_at = Instant::now();
+        }
+    }
+
+    pub(crate) fn take_changes(&mut self) -> Vec<(ConnectionID, Change)> {
+        take(&mut self.changes)
+    }
+
+    /// Queues bytes for the next [`flush`](Self::flush).
+    pub(crate) fn send(&mut self, id: ConnectionID, bytes: Vec<u8>) {
+        let Some(connection) = self.connections.get_mut(&id) else { return };
+        if let (Stream::Transport(_), Some(transport)) = (&connection.stream, &mut self.transport) {
+            return transport.send(id, bytes);
+        }
+        append(&mut connection.output, bytes);
+        self.to_flush.insert(id);
+    }
+
+    /// Closes a connection, after one attempt to send what is left.
+    pub(crate) fn close(&mut self, id: ConnectionID) {
+        let Some(mut connection) = self.connections.remove(&id) else { return };
+        let _ = connection.send();
+        match (&mut connection.stream, &mut self.transport) {
+            (Stream::Tcp(stream), _) => drop(self.poll.registry().deregister(stream)),
+            (_, Some(transport)) => transport.close(id),
+            _ => {}
+        }
+        self.readable.remove(&id);
+        self.held.remove(&id);
+        self.to_flush.remove(&id);
+    }
+
+    /// Closes a connection without being asked to.
+    fn lose(&mut self, id: ConnectionID, reason: io::Error) {
+        self.close(id);
+        self.changes.push((id, Change::Closed(reason)));
+    }
+
+    /// Waits until there is something to do, but no longer than this. Returns the connections from
+    /// which something has arrived.
+    pub(crate) fn wait(&mut self, timeout: Duration) -> io::Result<Vec<ConnectionID>> {
+        let timeout = if self.readable.is_empty() && self.changes.is_empty() {
+            timeout
+        } else {
+            Duration::ZERO
+        };
+        #[cfg(unix)]
+        let timeout = self.lend_thread(timeout);
+        if let Err(error) = self.poll.poll(&mut self.events, Some(timeout))
+            && error.kind() != ErrorKind::Interrupted
+        {
+            return Err(error);
+        }
+        let events = replace(&mut self.events, Events::with_capacity(0));
+        for event in &events {
+            self.handle_event(event);
+        }
+        self.events = events;
+        if self.last_check.elapsed() > Timeouts::DEFAULT.frame / 10 {
+            self.close_silent();
+            self.connections.values_mut().for_each(Connection::free_memory);
+        }
+        let mut arrived = Vec::new();
+        for id in take(&mut self.readable) {
+            if self.read(id) {
+                arrived.push(id);
+            }
+        }
+        Ok(arrived)
+    }
+
+    /// Lets the transport wait instead of this node, if it wants to. Returns how long there is
+    /// still to wait.
+    #[cfg(unix)]
+    fn lend_thread(&mut self, timeout: Duration) -> Duration {
+        let Some(transport) = &mut self.transport else { return timeout };
+        let has_waited = transport.wait(std::os::fd::AsFd::as_fd(self.poll.registry()), timeout);
+        if has_waited { Duration::ZERO } else { timeout }
+    }
+
+    fn handle_event(&mut self, event: &Event) {
+        match event.token() {
+            LISTENER => self.accept(),
+            WAKER => {}
+            Token(id) => {
+                let id = id as u64;
+                if event.is_readable() || event.is_read_closed() || event.is_error() {
+                    self.readable.insert(id);
+                }
+                let Some(connection) = self.connections.get_mut(&id) else { return };
+                connection.is_closing |= event.is_read_closed();
+                // An encrypted connection has output of its own.
+                let has_output = connection.unsent() > 0 || connection.session.is_some();
+                if event.is_writable() && has_output {
+                    self.to_flush.insert(id);
+                }
+            }
+        }
+    }
+
+    fn accept(&mut self) {
+        loop {
+            match self.listener.accept() {
+                Ok((stream, _)) => {
+                    if self.connections.len() >= self.max_connections {
+                        self.close_idlest();
+                    }
+                    let session = self.tls.as_ref().map(Tls::accept).transpose();
+                    let id = self.accepted_ids.next();
+                    let result = session.and_then(|session| self.register(id, stream, session));
+                    let result = result.map(|connection| connection.is_new = true);
+                    if let Err(error) = result {
+                        self.refused.warn(
+                            self.began.elapsed(),
+                            &format!("cannot serve a connection: {error}"),
+                        );
+                    }
+                }
+                Err(error) if error.kind() == ErrorKind::WouldBlock => return,
+                Err(error) => {
+                    return self.refused.warn(
+                        self.began.elapsed(),
+                        &format!("cannot accept a connection: {error}"),
+                    );
+                }
+            }
+        }
+    }
+
+    /// Evicts a connection for a new one. Those of nodes stay.
+    fn close_idlest(&mut self) {
+        let clients = self.connections.iter().filter(|(_, connection)| !connection.is_node);
+        let idlest = clients.min_by_key(|(_, connection)| connection.heard_at);
+        if let Some(id) = idlest.map(|(id, _)| *id) {
+            let limit = self.max_connections;
+            self.too_many.warn(
+                self.began.elapsed(),
+                &format!(
+                    "closed an idle connection, because {limit} are open: raise the limit, see \
+                 `ulimit -n`"
+                ),
+            );
+            self.lose(id, ErrorKind::ConnectionAborted.into());
+        }
+    }
+
+    /// Closes connections that do not say who they are, that stop in the middle of a frame, or that
+    /// do not read.
+    fn close_silent(&mut self) {
+        self.last_check = Instant::now();
+        let is_overdue = |since: Instant| since.elapsed() > Timeouts::DEFAULT.frame;
+        let mut silent = Vec::new();
+        for (id, connection) in &self.connections {
+            let is_tcp = matches!(connection.stream, Stream::Tcp(_));
+            let is_within_frame = !connection.input.is_empty() || connection.to_skip > 0;
+            let is_awaited =
+                !connection.is_known || (is_within_frame && connection.input_limit > 0);
+            // Perhaps the rest has arrived, but was not read yet.
+            let is_silent =
+                is_awaited && !self.readable.contains(id) && is_overdue(connection.heard_at);
+            if is_tcp && (is_silent || connection.stalled_at.is_some_and(is_overdue)) {
+                silent.push(*id);
+            }
+        }
+        for id in silent {
+            self.lose(id, ErrorKind::TimedOut.into());
+        }
+    }
+
+    /// Reads what has arrived. Returns whether there is anything new.
+    fn read(&mut self, id: ConnectionID) -> bool {
+        let Some(connection) = self.connections.get_mut(&id) else { return false };
+        let limit = connection.input_limit.saturating_sub(connection.input.len()).min(READ_AT_ONCE);
+        if limit == 0 {
+            self.held.insert(id);
+            return false;
+        }
+        let before = connection.input.len();
+        let result = connection.read(limit);
+        if connection.session.is_some() {
+            // The other side may wait for an answer about the encryption.
+            self.to_flush.insert(id);
+        }
+        if let Err(error) = &result
+            && error.kind() == ErrorKind::InvalidData
+        {
+            let from = connection.describe();
+            self.refused
+                .warn(self.began.elapsed(), &format!("closed a connection from {from}: {error}"));
+        }
+        let has_news = connection.input.len() > before;
+        if has_news && connection.is_known {
+            connection.heard_at = Instant::now();
+        }
+        match result {
+            // There may be more.
+            Ok(read) if read == limit => {
+                self.readable.insert(id);
+            }
+            Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+            // What has arrived before the end is still looked at.
+            Ok(_) | Err(_) if has_news => {
+                self.readable.insert(id);
+            }
+            Ok(_) => self.lose(id, io::Error::other("it has closed the connection")),
+            Err(error) => self.lose(id, error),
+        }
+        has_news
+    }
+
+    /// What has arrived, for the server. Give the buffer back with
+    /// [`put_back`](Self::put_back).
+    pub(crate) fn take_input(&mut self, id: ConnectionID) -> Vec<u8> {
+        let Some(connection) = self.connections.get_mut(&id) else { return Vec::new() };
+        let skipped = connection.to_skip.min(connection.input.len());
+        connection.input.drain(..skipped);
+        connection.to_skip -= skipped;
+        take(&mut connection.input)
+    }
+
+    /// Gives back the buffer of [`take_input`](Self::take_input), of which this much has been used.
+    /// If that is more than it has, the rest is thrown away when it arrives. From now on, it may
+    /// grow up to `limit`.
+    pub(crate) fn put_back(
+        &mut self, id: ConnectionID, mut input: Vec<u8>, used: usize, limit: usize,
+    ) {
+        let Some(connection) = self.connections.get_mut(&id) else { return };
+        connection.to_skip += used.saturating_sub(input.len());
+        input.drain(..used.min(input.len()));
+        if !connection.is_node && limit > FREE_INPUT {
+            input.reserve_exact(limit.saturating_sub(input.len()));
+        } else if !connection.is_node && input.capacity() > 2 * FREE_INPUT {
+            // To shrink it in place would leave a hole that is just too small for the next upload.
+            input = input.to_vec();
+        }
+        if replace(&mut connection.input_limit, limit) == 0 {
+            connection.heard_at = Instant::now();
+        }
+        if input.len() < limit && self.held.remove(&id) {
+            self.readable.insert(id);
+        }
+        connection.input = input;
+    }
+
+    /// Sends all output, as far as the connections take it.
+    pub(crate) fn flush(&mut self) {
+        let mut ids: Vec<ConnectionID> = self.to_flush.drain().collect();
+        // Nodes come first. They can persist while hundreds of clients get their replies.
+        ids.sort_by_cached_key(|id| self.connections.get(id).is_none_or(|other| !other.is_node));
+        for id in ids {
+            let Some(connection) = self.connections.get_mut(&id) else { continue };
+            if let Err(error) = connection.send() {
+                self.lose(id, error);
+                continue;
+            }
+            let unsent = connection.unsent();
+            if replace(&mut connection.reported_unsent, unsent) != unsent {
+                self.changes.push((id, Change::Unsent(unsent)));
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    use std::io::Write;
+
+    const FIRST: ConnectionID = 2;
+
+    /// Moves the time at which something last arrived into the past.
+    fn pause(network: &mut Network, id: ConnectionID) {
+        let connection = network.connections.get_mut(&id).expect("an open connection");
+        connection.heard_at =
+            Instant::now().checked_sub(2 * Timeouts::DEFAULT.frame).expect("a time before");
+    }
+
+    #[test]
+    fn the_end_of_a_connection_is_noticed_if_it_arrives_with_the_last_bytes() -> io::Result<()> {
+        let mut network = Network::listen(([127, 0, 0, 1], 0).into(), None)?;
+        std::net::TcpStream::connect(network.local_address()?)?.write_all(b"last")?;
+        while network.wait(Timeouts::DEFAULT.frame)?.is_empty() {}
+        network.set_known(FIRST, false);
+        assert_eq!(network.take_input(FIRST), b"last");
+        network.wait(Timeouts::DEFAULT.frame)?;
+        assert!(!network.connections.contains_key(&FIRST));
+        Ok(())
+    }
+
+    #[test]
+    fn a_connection_may_pause_between_frames_but_not_within_one() -> io::Result<()> {
+        let mut network = Network::listen(([127, 0, 0, 1], 0).into(), None)?;
+        let mut client = std::net::TcpStream::connect(network.local_address()?)?;
+        while network.connections.is_empty() {
+            network.wait(Timeouts::DEFAULT.frame)?;
+        }
+        network.set_known(FIRST, false);
+        pause(&mut network, FIRST);
+        network.close_silent();
+        assert!(network.connections.contains_key(&FIRST), "it was idle");
+
+        client.write_all(b"the beginning of a frame")?;
+        while network.wait(Timeouts::DEFAULT.frame)?.is_empty() {}
+        network.close_silent();
+        assert!(network.connections.contains_key(&FIRST), "the rest may be on its way");
+
+        pause(&mut network, FIRST);
+        network.close_silent();
+        assert!(!network.connections.contains_key(&FIRST), "the rest does not arrive");
+        Ok(())
+    }
+}

@@ -1,0 +1,344 @@
+//! Encrypted connections, with certificates on both sides.
+
+use little_raft_logic::time::Warning;
+use rustls::client::danger::ServerCertVerifier;
+use rustls::client::{WebPkiServerVerifier, verify_server_name};
+use rustls::pki_types::pem::{self, PemObject};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
+use rustls::{
+    AlertDescription, CertificateError, ClientConfig, ClientConnection, Connection, Error,
+    RootCertStore, ServerConfig, ServerConnection,
+};
+use std::fs;
+use std::io::{self, ErrorKind, Read, Write};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+/// The certificates of nodes are valid for this name, and those of clients are not. So a client
+/// cannot pretend to be a node, and a node may change its address.
+const NODE_NAME: &str = "little-raft-node";
+
+/// The end of the year 9999, since the beginning of 1970. No certificate is valid for longer.
+const CERTAINLY_EXPIRED: Duration = Duration::from_secs(253_402_300_800);
+
+/// The certificate of a node or of a client, for connections that are encrypted by TLS.
+///
+/// Each side shows its certificate to the other, and accepts those that the same CA has
+/// signed. See the [guide](crate::guide::security) for how to make them.
+///
+/// When the files change, new connections use the new ones.
+#[derive(Clone, Debug)]
+pub struct Tls {
+    files: Arc<Files>,
+    loaded: Arc<Mutex<Loaded>>,
+}
+
+/// Where the certificates are.
+#[derive(Debug)]
+struct Files {
+    ca: PathBuf,
+    certificate: PathBuf,
+    key: PathBuf,
+}
+
+/// What was read from the files.
+#[derive(Debug)]
+struct Loaded {
+    /// When the files were last changed.
+    changed_at: [Option<SystemTime>; 3],
+    /// The certificate is that of a node.
+    is_node: bool,
+    expires_at: Option<UnixTime>,
+    server: Arc<ServerConfig>,
+    client: Arc<ClientConfig>,
+    /// Newer files that cannot be used.
+    refused: Warning,
+}
+
+impl Tls {
+    /// Reads PEM files: the certificate of the CA, the own certificate that it has signed, and the
+    /// private key of that.
+    ///
+    /// # Errors
+    /// If a file cannot be read, or if the others would not accept the certificate.
+    pub fn open(
+        ca: impl AsRef<Path>, certificate: impl AsRef<Path>, key: impl AsRef<Path>,
+    ) -> io::Result<Tls> {
+        let files = Files {
+            ca: ca.as_ref().to_path_buf(),
+            certificate: certificate.as_ref().to_path_buf(),
+            key: key.as_ref().to_path_buf(),
+        };
+        let loaded = files.load()?;
+        Ok(Tls { files: Arc::new(files), loaded: Arc::new(Mutex::new(loaded)) })
+    }
+
+    /// What new connections use. Reads the files again if they have changed.
+    fn present(&self) -> MutexGuard<'_, Loaded> {
+        let mut loaded = self.loaded.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
+        if loaded.changed_at != self.files.changed_at() {
+            let error = match self.files.load() {
+                Ok(new) if loaded.is_node && !new.is_node => self.files.needs_node(),
+                Ok(new) => {
+                    *loaded = new;
+                    return loaded;
+                }
+                Err(error) => error,
+            };
+            let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+            loaded.refused.warn(now, &format!("still using the old certificate: {error}"));
+        }
+        loaded
+    }
+
+    /// Checks that a node can use this.
+    pub(crate) fn check_node(&self) -> io::Result<()> {
+        if self.present().is_node { Ok(()) } else { Err(self.files.needs_node()) }
+    }
+
+    /// When other nodes will not accept the certificate any more.
+    pub(crate) fn expires_at(&self) -> Option<SystemTime> {
+        let expires_at = self.present().expires_at?;
+        Some(UNIX_EPOCH + Duration::from_secs(expires_at.as_secs()))
+    }
+
+    /// The side that has accepted a connection.
+    pub(crate) fn accept(&self) -> io::Result<TlsSession> {
+        let session =
+            ServerConnection::new(self.present().server.clone()).map_err(io::Error::other)?;
+        Ok(TlsSession(session.into()))
+    }
+
+    /// The side that has opened a connection to a node.
+    pub(crate) fn connect(&self) -> io::Result<TlsSession> {
+        let session = ClientConnection::new(self.present().client.clone(), node_name());
+        Ok(TlsSession(session.map_err(io::Error::other)?.into()))
+    }
+}
+
+impl Files {
+    /// The error for a node that was given the certificate of a client.
+    fn needs_node(&self) -> io::Error {
+        let error = format!("a node needs one that is valid for the name {NODE_NAME}");
+        invalid(&self.certificate, &error)
+    }
+
+    fn changed_at(&self) -> [Option<SystemTime>; 3] {
+        let changed_at = |path| fs::metadata(path).and_then(|metadata| metadata.modified()).ok();
+        [&self.ca, &self.certificate, &self.key].map(changed_at)
+    }
+
+    fn load(&self) -> io::Result<Loaded> {
+        // If a file changes after this, it is read again.
+        let changed_at = self.changed_at();
+        let Files { ca, certificate, key } = self;
+        let mut roots = RootCertStore::empty();
+        for root in read_certificates(ca)? {
+            roots.add(root).map_err(|error| invalid(ca, &error.to_string()))?;
+        }
+        let roots = Arc::new(roots);
+        let chain = read_certificates(certificate)?;
+        let private_key = PrivateKeyDer::from_pem_file(key)
+            .map_err(|error| unreadable(key, &error, "private key"))?;
+
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+        let verifier =
+            WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone()).build();
+        let verifier = verifier.map_err(|error| invalid(ca, &error.to_string()))?;
+        let now = UnixTime::now();
+        verifier
+            .verify_client_cert(&chain[0], &chain[1..], now)
+            .map_err(|error| invalid(certificate, &reason(&error)))?;
+        let expires_at =
+            expires_at(|time| verifier.verify_client_cert(&chain[0], &chain[1..], time).err());
+        let is_node = is_node(&chain[0]);
+        if is_node {
+            let verifier =
+                WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone());
+            let verifier = verifier.build().map_err(|error| invalid(ca, &error.to_string()))?;
+            verifier
+                .verify_server_cert(&chain[0], &chain[1..], &node_name(), &[], now)
+                .map_err(|error| invalid(certificate, &reason(&error)))?;
+        }
+
+        let keys_differ = |error: Error| {
+            let error = format!("it does not belong to {}: {error}", certificate.display());
+            invalid(key, &error)
+        };
+        let server = ServerConfig::builder_with_provider(provider.clone())
+            .with_safe_default_protocol_versions()
+            .map_err(io::Error::other)?
+            .with_client_cert_verifier(verifier)
+            .with_single_cert(chain.clone(), private_key.clone_key())
+            .map_err(keys_differ)?;
+        let client = ClientConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()
+            .map_err(io::Error::other)?
+            .with_root_certificates(roots)
+            .with_client_auth_cert(chain, private_key)
+            .map_err(keys_differ)?;
+        Ok(Loaded {
+            changed_at,
+            is_node,
+            expires_at,
+            server: Arc::new(server),
+            client: Arc::new(client),
+            refused: Warning::default(),
+        })
+    }
+}
+
+/// One side of an encrypted connection, without the socket.
+#[derive(Debug)]
+pub(crate) struct TlsSession(Connection);
+
+impl TlsSession {
+    pub(crate) fn read(
+        &mut self, socket: &mut (impl Read + Write), to: &mut [u8],
+    ) -> io::Result<usize> {
+        loop {
+            match self.0.reader().read(to) {
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+                Err(error)
+                    if error.kind() == ErrorKind::UnexpectedEof && self.0.is_handshaking() =>
+                {
+                    let error = "it has closed the connection instead of agreeing on encryption: \
+                                   does it use TLS?";
+                    return Err(io::Error::new(ErrorKind::InvalidData, error));
+                }
+                result => return result,
+            }
+            self.0.read_tls(socket)?;
+            let result = self.0.process_new_packets();
+            // The other side learns what was wrong.
+            match self.flush(socket) {
+                Err(error) if error.kind() != ErrorKind::WouldBlock && result.is_ok() => {
+                    return Err(error);
+                }
+                _ => {}
+            }
+            result.map_err(|error| io::Error::new(ErrorKind::InvalidData, reason(&error)))?;
+        }
+    }
+
+    pub(crate) fn write(
+        &mut self, socket: &mut (impl Read + Write), bytes: &[u8],
+    ) -> io::Result<usize> {
+        self.flush(socket)?;
+        let written = self.0.writer().write(bytes)?;
+        match self.flush(socket) {
+            // Before both sides have agreed on the encryption, only little can wait here.
+            Ok(()) if written == 0 => Err(ErrorKind::WouldBlock.into()),
+            Err(error) if error.kind() != ErrorKind::WouldBlock => Err(error),
+            _ => Ok(written),
+        }
+    }
+
+    /// Sends what is encrypted already.
+    pub(crate) fn flush(&mut self, socket: &mut impl Write) -> io::Result<()> {
+        while self.0.wants_write() {
+            self.0.write_tls(socket)?;
+        }
+        Ok(())
+    }
+
+    /// Whether the certificate of the other side is that of a node.
+    pub(crate) fn is_node(&self) -> bool {
+        let certificates = self.0.peer_certificates().unwrap_or_default();
+        certificates.first().is_some_and(is_node)
+    }
+}
+
+fn node_name() -> ServerName<'static> {
+    ServerName::try_from(NODE_NAME).expect("it is a name")
+}
+
+fn is_node(certificate: &CertificateDer<'_>) -> bool {
+    let certificate = ParsedCertificate::try_from(certificate);
+    certificate.is_ok_and(|certificate| verify_server_name(&certificate, &node_name()).is_ok())
+}
+
+/// The latest time at which a check does not say that something has expired.
+fn expires_at(check: impl Fn(UnixTime) -> Option<Error>) -> Option<UnixTime> {
+    let mut time = UnixTime::since_unix_epoch(CERTAINLY_EXPIRED);
+    let mut expires_at = None;
+    // Those that have signed the certificate may expire before it.
+    while let Some(Error::InvalidCertificate(error)) = check(time)
+        && let CertificateError::ExpiredContext { not_after, .. } = error
+        && not_after < time
+    {
+        time = not_after;
+        expires_at = Some(not_after);
+    }
+    expires_at
+}
+
+fn read_certificates(path: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
+    let explain = |error| unreadable(path, &error, "certificate");
+    let certificates = CertificateDer::pem_file_iter(path).map_err(explain)?;
+    let certificates = certificates.collect::<Result<Vec<_>, _>>().map_err(explain)?;
+    if certificates.is_empty() {
+        return Err(explain(pem::Error::NoItemsFound));
+    }
+    Ok(certificates)
+}
+
+fn unreadable(path: &Path, error: &pem::Error, expected: &str) -> io::Error {
+    let path = path.display();
+    match error {
+        pem::Error::Io(error) => {
+            io::Error::new(error.kind(), format!("cannot read {path}: {error}"))
+        }
+        error => {
+            let error = format!("{path} has no {expected} in PEM format: {error}");
+            io::Error::new(ErrorKind::InvalidData, error)
+        }
+    }
+}
+
+fn invalid(path: &Path, error: &str) -> io::Error {
+    let error = format!("{} cannot be used: {error}", path.display());
+    io::Error::new(ErrorKind::InvalidData, error)
+}
+
+/// Says in plain words why a connection was given up.
+fn reason(error: &Error) -> String {
+    match error {
+        Error::InvalidCertificate(error) => {
+            let error = match error {
+                CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
+                    "it has expired"
+                }
+                CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
+                    "it is not valid yet; do the clocks agree?"
+                }
+                // The latter if the other CA has the same name.
+                CertificateError::UnknownIssuer | CertificateError::BadSignature => {
+                    "another CA has signed it"
+                }
+                CertificateError::NotValidForName
+                | CertificateError::NotValidForNameContext { .. } => {
+                    "it is that of a client, not of a node"
+                }
+                error => return format!("the certificate is not accepted: {error}"),
+            };
+            format!("the certificate is not accepted: {error}")
+        }
+        Error::AlertReceived(alert) => {
+            let error = match alert {
+                AlertDescription::CertificateExpired => "it has expired",
+                AlertDescription::UnknownCA | AlertDescription::DecryptError => {
+                    "another CA has signed it"
+                }
+                AlertDescription::CertificateRequired => "there is none",
+                alert => return format!("the other side has ended the connection: {alert:?}"),
+            };
+            format!("the other side does not accept the certificate of this one: {error}")
+        }
+        Error::NoCertificatesPresented => "the other side has no certificate".into(),
+        Error::InvalidMessage(_) => "the other side does not use TLS".into(),
+        error => error.to_string(),
+    }
+}

@@ -1,0 +1,171 @@
+//! The apply thread, which owns the replicated state, and the threads that write captures of it.
+
+use crate::storage::files::spawn;
+use crate::storage::snapshots::Snapshots;
+use crate::storage::state_dir::StateDirs;
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
+use little_raft::LogId;
+use little_raft_logic::config::Timeouts;
+use little_raft_logic::error::{Error, ErrorKind};
+use little_raft_logic::fsm::applier::Applier;
+use little_raft_logic::fsm::machine::check_host_failure;
+use little_raft_logic::fsm::state::Capture;
+use little_raft_logic::fsm::tasks::Task;
+use little_raft_logic::proto::log::SnapshotFile;
+use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::JoinHandle;
+use std::time::Instant;
+
+type Function = Box<dyn FnOnce(&mut Applier) -> Result<(), Error> + Send>;
+
+pub(super) enum Job {
+    Task(Task),
+    Restore { last: LogId, file: SnapshotFile },
+    Run(Function),
+}
+
+/// The way to the apply thread.
+#[derive(Clone, Debug)]
+pub(super) struct ApplyQueue {
+    jobs: Sender<Job>,
+    is_stopping: Arc<AtomicBool>,
+    /// The latest capture could only be loaded as RON, or must be checked before it is cloned.
+    needs_ron: Arc<AtomicBool>,
+}
+
+impl ApplyQueue {
+    /// Starts the thread, and waits until it has opened the state. Also returns the last entry in
+    /// that. `began` is the zero of the server's monotonic clock.
+    pub(super) fn start(
+        open: impl FnOnce(&Path) -> Result<Applier, Error> + Send + 'static, dirs: StateDirs,
+        snapshots: Snapshots, began: Instant, timeouts: Timeouts,
+        fail: impl FnOnce(Error) + Send + 'static,
+    ) -> Result<(ApplyQueue, JoinHandle<()>, LogId), Error> {
+        let (sender, jobs) = unbounded();
+        let is_stopping = Arc::new(AtomicBool::new(false));
+        let queue = ApplyQueue {
+            jobs: sender,
+            is_stopping: is_stopping.clone(),
+            needs_ron: Arc::default(),
+        };
+        let thread = ApplyThread { jobs, is_stopping, dirs, snapshots, began, timeouts };
+        let (opened_sender, opened) = unbounded();
+        let thread = spawn("apply", move || match without_panic(|| thread.open(open)) {
+            Ok(mut fsm) => {
+                let _ = opened_sender.send(Ok(fsm.last()));
+                without_panic(|| thread.run(&mut fsm)).unwrap_or_else(fail);
+            }
+            Err(error) => drop(opened_sender.send(Err(error))),
+        })?;
+        let last = opened.recv().map_err(io::Error::other)??;
+        Ok((queue, thread, last))
+    }
+
+    pub(super) fn send(&self, job: Job) {
+        let _ = self.jobs.send(job);
+    }
+
+    /// Runs a function on the apply thread, after all jobs so far. Its error stops the node. The
+    /// channel gets its result, or is closed if there is none.
+    pub(super) fn run<R: Send + 'static>(
+        &self, run: impl FnOnce(&mut Applier) -> Result<R, Error> + Send + 'static,
+    ) -> Receiver<R> {
+        let (sender, receiver) = unbounded();
+        self.send(Job::Run(Box::new(move |fsm| run(fsm).map(|result| drop(sender.send(result))))));
+        receiver
+    }
+
+    /// Ends the thread after the present job. Later ones are dropped: their entries are in the log.
+    pub(super) fn stop(&self) {
+        self.is_stopping.store(true, Ordering::Relaxed);
+        self.run(|_| Ok(()));
+    }
+
+    /// Captures the state, and writes it on this thread. If that fails, it is captured again as
+    /// text.
+    pub(super) fn write_state<R>(
+        &self, write: impl Fn(LogId, Capture) -> io::Result<R>,
+    ) -> io::Result<R> {
+        let attempt = |as_ron| {
+            let captured = self.run(move |fsm| fsm.capture(as_ron)).recv();
+            let (last, capture) = captured.map_err(|_| io::Error::other("the node has stopped"))?;
+            write(last, capture)
+        };
+        if !self.needs_ron.load(Ordering::Relaxed)
+            && let Ok(written) = attempt(false)
+        {
+            return Ok(written);
+        }
+        let result = attempt(true);
+        // If text does not help either, perhaps the disk was full. But a state that is nested too
+        // deeply must not be cloned any more, and only a capture as RON checks that first.
+        if result.as_ref().err().is_none_or(|error| error.kind() == io::ErrorKind::InvalidInput) {
+            self.needs_ron.store(true, Ordering::Relaxed);
+        }
+        result
+    }
+}
+
+struct ApplyThread {
+    jobs: Receiver<Job>,
+    is_stopping: Arc<AtomicBool>,
+    dirs: StateDirs,
+    snapshots: Snapshots,
+    began: Instant,
+    timeouts: Timeouts,
+}
+
+fn without_panic<R>(run: impl FnOnce() -> Result<R, Error>) -> Result<R, Error> {
+    catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|_| {
+        check_host_failure("State", 0)?;
+        let text = "a method of `State` or `Durable` has panicked";
+        Err(Error::new(ErrorKind::Panicked, text))
+    })
+}
+
+impl ApplyThread {
+    fn open(&self, open: impl FnOnce(&Path) -> Result<Applier, Error>) -> Result<Applier, Error> {
+        let dir = self.dirs.open()?;
+        let fsm = open(&dir)?;
+        self.dirs.keep_only(&dir)?;
+        Ok(fsm)
+    }
+
+    fn run(self, fsm: &mut Applier) -> Result<(), Error> {
+        loop {
+            let mut next = match self.jobs.recv_timeout(self.timeouts.query_again) {
+                Ok(job) => Some(job),
+                Err(RecvTimeoutError::Timeout) => None,
+                Err(RecvTimeoutError::Disconnected) => return Ok(()),
+            };
+            let mut now = self.began.elapsed();
+            // After this time, replies and timers have their turn, even if more jobs wait.
+            let end = now + self.timeouts.tick / 2;
+            while let Some(job) = next {
+                if self.is_stopping.load(Ordering::Relaxed) {
+                    return fsm.flush(now);
+                }
+                match job {
+                    Job::Task(task) => fsm.perform(now, task)?,
+                    Job::Restore { last, file } => self.restore(fsm, last, &file)?,
+                    Job::Run(run) => run(fsm)?,
+                }
+                now = self.began.elapsed();
+                next = if now < end { self.jobs.try_recv().ok() } else { None };
+            }
+            fsm.flush(now)?;
+        }
+    }
+
+    fn restore(&self, fsm: &mut Applier, last: LogId, file: &SnapshotFile) -> Result<(), Error> {
+        let dir = self.dirs.create()?;
+        let restored = fsm.restore(last, file, &dir, &mut self.snapshots.read(file)?);
+        restored
+            .map_err(|it| Error::new(it.kind(), format!("the state cannot be loaded: {it}")))?;
+        Ok(self.dirs.keep_only(&dir)?)
+    }
+}

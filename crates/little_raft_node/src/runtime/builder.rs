@@ -1,0 +1,507 @@
+//! Starts a node with its configuration and its data directory.
+
+use super::apply_thread::ApplyQueue;
+use super::event_loop::{Disk, EventLoop, Host, Input, Inputs, Published, StatusObserver};
+use super::node::{Inner, Node};
+use super::observed::Observed;
+use super::offline::with_large_stack;
+use crate::client::Client;
+use crate::net::network::Network;
+use crate::net::tls::Tls;
+use crate::net::transport::{Arrivals, Transport};
+use little_raft_logic::config::{Config, NodeID};
+use little_raft_logic::error::{Error, ErrorKind};
+use little_raft_logic::fsm::applier::Applier;
+use little_raft_logic::fsm::machine::Machine;
+use little_raft_logic::fsm::service::Service;
+use little_raft_logic::fsm::shadow::Stopwatch;
+use little_raft_logic::fsm::shared::Shared;
+use little_raft_logic::logging::with_label;
+
+use crate::storage::backup::Backup;
+use crate::storage::data_dir::{
+    Wal, call_recorder, open_wal, read_call, read_commit, read_metadata, write_metadata,
+};
+use crate::storage::files::{explained, spawn};
+use crate::storage::snapshots::Snapshots;
+use crate::storage::state_dir::StateDirs;
+use crossbeam_channel::unbounded;
+use little_raft::Storage;
+use little_raft_logic::fsm::program::Program;
+use little_raft_logic::proto::handshake::Restored;
+use little_raft_logic::proto::log::FOUNDING;
+use little_raft_logic::proto::status::NodeStatus;
+use little_raft_logic::server::Server;
+use little_raft_logic::server::identity::{Stored, check_usable};
+use little_raft_logic::server::io::Event;
+use little_raft_logic::time::Warning;
+use std::marker::PhantomData;
+use std::net::{SocketAddr, TcpListener, ToSocketAddrs};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, LazyLock};
+use std::time::{Duration, Instant, SystemTime};
+use std::{fs, io, thread};
+
+/// A node that is not started yet.
+#[derive(Debug)]
+pub struct NodeBuilder<S> {
+    pub(crate) setup: Setup,
+    service: PhantomData<fn() -> S>,
+}
+
+/// All that the builder has collected. Starting a node takes a lot of code, and none of it depends
+/// on the type of the state, so we keep it out of the generic builder.
+#[derive(Debug)]
+pub(crate) struct Setup {
+    program: Program,
+    pub(crate) config: Config,
+    pub(crate) host: Host,
+    pub(crate) has_shadow: bool,
+    transport: Option<Box<dyn Transport>>,
+    observer: Option<StatusObserver>,
+    /// The state of the new cluster.
+    pub(crate) backup: Option<PathBuf>,
+}
+
+impl<S: Service> Node<S> {
+    /// A node with this data directory. An empty one, or one that does not exist, is a new replica.
+    pub fn open(data_dir: impl Into<PathBuf>) -> NodeBuilder<S> {
+        let setup = Setup {
+            program: Program::of::<S>(),
+            config: Config { data_dir: data_dir.into(), ..Config::default() },
+            host: Host { listen: None, tls: None, clock: SystemTime::now, before_fsync: || {} },
+            has_shadow: cfg!(debug_assertions),
+            transport: None,
+            observer: None,
+            backup: None,
+        };
+        NodeBuilder { setup, service: PhantomData }
+    }
+}
+
+impl<S: Service> NodeBuilder<S> {
+    /// This node has this ID, and these are the nodes of the cluster, with their addresses.
+    ///
+    /// A cluster is founded when all nodes of the list run, are empty, and have the same IDs in
+    /// their lists. After that, the log says who the members are and where, and the list is only a
+    /// fallback for addresses that fail.
+    pub fn member(
+        mut self, id: NodeID, nodes: impl IntoIterator<Item = (NodeID, impl Into<String>)>,
+    ) -> Self {
+        self.setup.config.node = id;
+        self.setup.config.seeds =
+            nodes.into_iter().map(|(id, address)| (id, address.into())).collect();
+        self
+    }
+
+    /// For replicas that all have the same configuration, such as those of a StatefulSet. The
+    /// address of each is `pattern` with its ID in the place of `{}`. The nodes 0 to `founders - 1`
+    /// found the cluster, and all others [`join`](Self::join) it. [`ordinal`] gives the ID.
+    pub fn member_of_set(mut self, id: NodeID, pattern: &str, founders: usize) -> Self {
+        self.setup.config.joins |= id >= founders;
+        let ids = (0..founders).chain([id]);
+        self.member(id, ids.map(|id| (id, pattern.replace("{}", &id.to_string()))))
+    }
+
+    /// An empty node that finds a cluster of its [name](Self::cluster) asks the leader to make it a
+    /// voter, so nobody has to add it. If a member has its ID and its address, it replaces that
+    /// one, whose disk must be lost. A node that has voted and was removed does not ask again.
+    pub fn auto_join(mut self) -> Self {
+        self.setup.config.auto_joins = true;
+        self
+    }
+
+    /// The name of the cluster, also in metrics and log lines. Nodes of clusters with different
+    /// names do not talk to each other.
+    pub fn cluster(mut self, name: impl Into<String>) -> Self {
+        self.setup.config.cluster = name.into();
+        self
+    }
+
+    /// Listens at this address, if it is not the one at which the others reach this node.
+    pub fn listen(mut self, address: impl Into<String>) -> Self {
+        self.setup.host.listen = Some(address.into());
+        self
+    }
+
+    /// The node is new in a cluster that exists already. It waits until it is added.
+    pub fn join(mut self) -> Self {
+        self.setup.config.joins = true;
+        self
+    }
+
+    /// Begins a new cluster with the state of a backup. Start each of its nodes with the same file
+    /// and an empty data directory. The addresses and ids need not be those of the old cluster.
+    ///
+    /// When the node is restarted later, this changes nothing.
+    pub fn restore(mut self, backup: impl Into<PathBuf>) -> Self {
+        self.setup.backup = Some(backup.into());
+        self
+    }
+
+    /// Encrypts all connections, and accepts only those with a certificate of the same CA.
+    #[cfg(feature = "tls")]
+    pub fn tls(mut self, tls: Tls) -> Self {
+        self.setup.host.tls = Some(tls);
+        self
+    }
+
+    /// Connects this node to the others by this instead of TCP. Clients still use TCP.
+    pub fn transport(mut self, transport: impl Transport) -> Self {
+        self.setup.transport = Some(Box::new(transport));
+        self
+    }
+
+    /// Calls a function with each new [status](Node::status): at once if the leader changes. It
+    /// runs on the event loop, so it must not block. It is dropped when the node stops.
+    pub fn on_status(mut self, observe: impl FnMut(&NodeStatus) + Send + 'static) -> Self {
+        self.setup.observer = Some(StatusObserver(Box::new(observe)));
+        self
+    }
+
+    /// Accepts only the clients of [`Node::client`]. They stay connected to this node, which
+    /// forwards their calls to the leader. This is for programs with an interface of their own, and
+    /// with a [`transport`](Self::transport) whose addresses clients cannot use. Let such a node
+    /// [`listen`](Self::listen) at `127.0.0.1:0`.
+    pub fn only_own_clients(mut self) -> Self {
+        self.setup.config.client_secret = Some(format!("{:032x}", rand::random::<u128>()));
+        self
+    }
+
+    /// Sets the time between two heartbeats of the leader, and the shortest and the longest time
+    /// without one after which a node starts an election. The defaults are 50 ms, and 300 to 600
+    /// ms.
+    pub fn timeouts(mut self, heartbeat: Duration, election: (Duration, Duration)) -> Self {
+        self.setup.config.timeouts.heartbeat = heartbeat;
+        (self.setup.config.timeouts.min_election, self.setup.config.timeouts.max_election) =
+            election;
+        self
+    }
+
+    /// Uses this clock instead of that of the machine, to test what happens when it is wrong.
+    pub fn clock(mut self, clock: fn() -> SystemTime) -> Self {
+        self.setup.host.clock = clock;
+        self
+    }
+
+    /// Calls this function before each write of the WAL, to test what happens when the disk is slow
+    /// or hangs.
+    pub fn before_fsync(mut self, wait: fn()) -> Self {
+        self.setup.host.before_fsync = wait;
+        self
+    }
+
+    /// The bytes for requests, replies, and entries that are not applied. When they are used up,
+    /// writes wait. The default is 128 MB. See the [guide](crate::guide::limits).
+    pub fn memory_budget(mut self, bytes: usize) -> Self {
+        self.setup.config.memory_budget = bytes;
+        self
+    }
+
+    /// The bytes of commands that the log keeps in memory. A follower that misses more than a third
+    /// of them may need a snapshot. The default is 48 MB, or for a state in memory three times its
+    /// size if that is more. See the [guide](crate::guide::limits).
+    pub fn max_log(mut self, bytes: usize) -> Self {
+        // The log spans two snapshot intervals, each of up to 1.5 times `snapshot_growth`.
+        self.setup.config.snapshot_growth = bytes as u64 / 3;
+        self.setup.config.is_log_bounded = true;
+        self
+    }
+
+    /// A call that runs for longer is [stuck](NodeStatus::stuck_in): the node is not healthy, and
+    /// transfers its leadership. If it only reads, its client gets an error. The default is 5 s.
+    pub fn stuck_after(mut self, limit: Duration) -> Self {
+        self.setup.config.timeouts.stuck = limit;
+        self
+    }
+
+    /// While the results that are remembered for calls [with a key](crate::Connect::with_key) take
+    /// more memory than this, in bytes, calls with new keys are refused. No key is forgotten before
+    /// its time. The default is 64 MB. Give all nodes the same, because that of the leader counts.
+    pub fn idempotency_cache(mut self, bytes: usize) -> Self {
+        self.setup.config.idempotency_cache = bytes;
+        self
+    }
+
+    /// In debug builds, a shadow state repeats each call. If it diverges, the node stops, and names
+    /// the method that is not deterministic. This switches it off, for example if a method must not
+    /// run twice.
+    pub fn without_determinism_check(mut self) -> Self {
+        self.setup.has_shadow = false;
+        self
+    }
+
+    /// Creates the data directory, and [restores](Self::restore) the backup if there is one. The
+    /// node does not start. Later, it does not need the backup any more.
+    ///
+    /// # Errors
+    /// Those of [`start`](Self::start) that concern files.
+    pub fn init(self) -> Result<(), Error> {
+        self.setup.validate()?;
+        self.setup.open_data_dir().map(drop)
+    }
+
+    /// Starts the node, and waits until its latest snapshot is loaded. Meanwhile, the node already
+    /// takes part in the cluster, and its [status](crate::MemberState::LoadingState) says how far
+    /// it is.
+    ///
+    /// # Errors
+    /// If the configuration is invalid, if the data directory belongs to another node or is
+    /// corrupt, if its state cannot be loaded, or if the address is in use. Also if the name in
+    /// that address does not lead to this machine within two minutes.
+    pub fn start(self) -> Result<Node<S>, Error> {
+        let inner = with_label(self.setup.config.label(), || self.setup.start_threads())?;
+        Ok(Node { inner, service: PhantomData })
+    }
+}
+
+impl Setup {
+    fn start_threads(self) -> Result<Arc<Inner>, Error> {
+        self.validate()?;
+        let listen = self.host.listen.as_deref().unwrap_or(self.config.address());
+        let cannot_listen = |error| explained(&error, format!("cannot listen at {listen}"));
+        let socket = resolve(listen, &self.config).map_err(cannot_listen)?;
+        // A new data directory would belong to this node ID, even if that is the mistake.
+        if read_metadata(&self.config.data_dir)?.is_none() {
+            TcpListener::bind(socket).map_err(cannot_listen)?;
+        }
+        let (mut stored, wal, snapshots) = self.open_data_dir()?;
+        let mut network = Network::listen(socket, self.host.tls.clone()).map_err(cannot_listen)?;
+        let Setup { program, config, host, has_shadow, transport, observer, .. } = self;
+        let address = network.local_address()?.to_string();
+        let (sender, receiver) = unbounded();
+        let inputs = Inputs { sender, waker: network.waker()? };
+        if let Some(mut transport) = transport {
+            let inputs = inputs.clone();
+            let take = Arc::new(move |id, arrival| inputs.send(Input::Transport(id, arrival)));
+            transport.start(Arrivals { ids: network.accepted_ids.clone(), take });
+            network.transport = Some(transport);
+        }
+        let mut shared = Shared::new(&config, program.commands);
+        shared.activity.journal = Some(Arc::new(call_recorder(&config.data_dir)?));
+        let snapshot = stored.log.as_ref().and_then(|log| log.snapshot.as_ref());
+        let must_load = snapshot.map_or(0, |snapshot| snapshot.last_included_index);
+        let began = Instant::now();
+
+        let counters = shared.clone();
+        let reports = inputs.clone();
+        let failures = inputs.clone();
+        let timeouts = config.timeouts;
+        let applied = program.clone();
+        let open = move |dir: &Path| {
+            let report = Box::new(move |report| reports.report(report));
+            let stopwatch = has_shadow.then_some(STOPWATCH);
+            Applier::open(&applied, dir, counters, timeouts, stopwatch, report)
+        };
+        let fail = move |error| failures.event(Event::Failed(error));
+        let dirs = StateDirs::new(&config.data_dir, program.is_durable);
+        let (apply, apply_thread, checkpoint) =
+            ApplyQueue::start(open, dirs, snapshots.clone(), began, timeouts, fail)?;
+        stored.checkpoint = checkpoint;
+        let try_load = program.try_load;
+        let server =
+            match Server::new(config.clone(), program, stored, shared.clone(), rand::random()) {
+                Ok(server) => server,
+                Err(error) => {
+                    // The state must be closed before anybody opens it again.
+                    apply.stop();
+                    let _ = apply_thread.join();
+                    return Err(error);
+                }
+            };
+
+        let published = Arc::new(Observed::default());
+        published.update(|it: &mut Published| it.status = server.status().clone());
+        let event_loop = EventLoop {
+            server,
+            config: config.clone(),
+            host: host.clone(),
+            began,
+            network,
+            apply: apply.clone(),
+            inputs: inputs.clone(),
+            receiver,
+            published: published.clone(),
+            observer,
+            metrics: shared.metrics.clone(),
+            disk: Disk::start(wal, &snapshots)?,
+        };
+        spawn("node", || event_loop.run(apply_thread))?;
+        let client = own_client(&config, &address, host.tls);
+        info!("listening at {address}");
+        let inner = Inner { address, client, inputs, published, apply, try_load };
+        let node = Node::<()> { inner: Arc::new(inner), service: PhantomData };
+
+        while node.is_running() {
+            if shared.progress.applied() >= must_load {
+                return Ok(node.inner);
+            }
+            thread::sleep(timeouts.min_backoff);
+        }
+        node.stop()?;
+        Err(Error::new(ErrorKind::Stopped, "the node has stopped before its state was loaded"))
+    }
+
+    fn validate(&self) -> Result<(), Error> {
+        self.config.validate()?;
+        if let Some(tls) = &self.host.tls {
+            tls.check_node()?;
+        }
+        // A node that joins by itself has the same arguments as the founders.
+        if self.backup.is_some() && self.config.joins && !self.config.auto_joins {
+            let text =
+                "a node that joins a cluster gets its data from there: do not restore a backup";
+            return Err(Error::new(ErrorKind::InvalidConfig, text));
+        }
+        Ok(())
+    }
+
+    /// Opens the data directory, and makes the next incarnation durable.
+    fn open_data_dir(&self) -> Result<(Stored, Wal, Snapshots), Error> {
+        let config = &self.config;
+        let dir = &config.data_dir;
+        let backup = if config.joins { None } else { self.backup.as_ref() };
+        // A file that cannot be restored must leave no data directory behind.
+        if let Some(backup) = backup
+            && !dir.exists()
+        {
+            Backup::read_id(backup)?;
+        }
+        fs::create_dir_all(dir)
+            .map_err(|error| explained(&error, format!("cannot create {}", dir.display())))?;
+        // A directory of another format or node must stay as it is.
+        if let Some(metadata) = read_metadata(dir)? {
+            check_usable(&metadata, config)?;
+        }
+        // This fails if the node runs already, so it comes before all that changes existing files.
+        let mut wal = open_wal(config)?;
+        let snapshots = Snapshots::open(dir.join("snapshots"), self.program.try_load)?;
+        let mut stored = Stored {
+            metadata: read_metadata(dir)?,
+            log: wal.load()?,
+            commit: read_commit(dir)?,
+            crashed_in: read_call(dir)?,
+            ..Stored::default()
+        };
+        // The exports of a durable state are of no use after a restart.
+        if let Some(latest) = stored.log.as_ref().and_then(|log| log.snapshot.as_ref())
+            && self.program.is_durable
+        {
+            snapshots.delete_after(latest.last_included_index);
+        }
+        let mut restored = None;
+        if let Some(backup) = backup {
+            if stored.is_new() {
+                restored = Some(restore(self.program.clone(), backup, dir, &snapshots)?);
+            } else {
+                check_restored(&stored, backup, dir)?;
+            }
+        }
+        if let Some(first_update) = stored.next_incarnation(config, restored, &mut rand::rng())? {
+            wal.persist(first_update)?;
+        }
+        if let Some(metadata) = &stored.metadata {
+            write_metadata(dir, metadata)?;
+        }
+        Ok((stored, wal, snapshots))
+    }
+}
+
+const STOPWATCH: Stopwatch = || {
+    static BEGAN: LazyLock<Instant> = LazyLock::new(Instant::now);
+    BEGAN.elapsed()
+};
+
+/// The number at the end of this machine's host name, such as 2 for `queue-2.example.com`. The
+/// environment variable `HOSTNAME` comes first.
+///
+/// # Errors
+/// [`ErrorKind::InvalidConfig`] if it does not end with a number.
+pub fn ordinal() -> Result<NodeID, Error> {
+    let name = std::env::var("HOSTNAME").ok();
+    #[cfg(unix)]
+    let name = name.or_else(|| Some(rustix::system::uname().nodename().to_str().ok()?.into()));
+    let name = name.unwrap_or_default();
+    let host = name.split('.').next().unwrap_or_default();
+    let number = host.rsplit_once('-').and_then(|(_, number)| number.parse().ok());
+    let text = format!("the host name {name:?} does not end with a number, as \"queue-2\" does");
+    number.ok_or_else(|| Error::new(ErrorKind::InvalidConfig, text))
+}
+
+/// Waits until the name in an address leads to this machine. The DNS may learn of a new container
+/// later than it starts.
+fn resolve(address: &str, config: &Config) -> io::Result<SocketAddr> {
+    if let Ok(socket) = address.parse() {
+        return Ok(socket);
+    }
+    let began = Instant::now();
+    let mut warning = Warning::default();
+    loop {
+        let is_own = |socket: &SocketAddr| TcpListener::bind((socket.ip(), 0)).is_ok();
+        let error = match address.to_socket_addrs().map(|mut sockets| sockets.find(is_own)) {
+            Ok(Some(socket)) => return Ok(socket),
+            Ok(None) => io::Error::other("the name leads to another machine"),
+            Err(error) => error,
+        };
+        if error.kind() == io::ErrorKind::InvalidInput || began.elapsed() > config.timeouts.resolve
+        {
+            return Err(error);
+        }
+        warning.remind(began.elapsed(), &format!("waiting for the DNS to know {address}: {error}"));
+        thread::sleep(config.timeouts.max_backoff);
+    }
+}
+
+/// A client that asks this node first.
+fn own_client(config: &Config, address: &str, tls: Option<Tls>) -> Client {
+    let mut addresses = vec![address.to_string()];
+    // The other nodes do not accept the secret.
+    if config.client_secret.is_none() {
+        addresses.extend(config.seeds.values().cloned());
+    }
+    let secret = config.client_secret.clone().unwrap_or_default();
+    Client::connect_to(Some(config.cluster.clone()), tls, secret, addresses)
+}
+
+/// Makes the first snapshot of a new cluster from a backup.
+fn restore(
+    program: Program, path: &Path, dir: &Path, snapshots: &Snapshots,
+) -> Result<Restored, Error> {
+    let backup = Backup::open(path)?;
+    info!("the cluster begins with the backup {}", path.display());
+    let snapshots = snapshots.clone();
+    // A durable state needs a store for this. An interrupted attempt may have left one.
+    let scratch_root = dir.join("restoring");
+    let _ = fs::remove_dir_all(&scratch_root);
+    let dirs = StateDirs::new(&scratch_root, program.is_durable);
+    let restored = with_large_stack(move || {
+        let scratch = dirs.create()?;
+        let machine =
+            backup.read(|from| Machine::restore(&program, &scratch, from)).map_err(|error| {
+                Error::new(
+                    error.kind(),
+                    format!("cannot restore {}: {error}", backup.path.display()),
+                )
+            })?;
+        let write = |as_ron| snapshots.write(FOUNDING, machine.capture(as_ron));
+        // Some states can be loaded only from text.
+        let file = write(false).or_else(|_| write(true))?;
+        Ok(Restored { backup: backup.number, file, term: machine.last().term })
+    });
+    let _ = fs::remove_dir_all(scratch_root);
+    restored
+}
+
+/// Checks that a data directory was restored from this backup, unless its file is gone.
+fn check_restored(stored: &Stored, backup: &Path, dir: &Path) -> Result<(), Error> {
+    let restored = stored.metadata.as_ref().and_then(|metadata| metadata.restored.as_ref());
+    if Backup::read_id(backup).is_ok_and(|id| restored.is_none_or(|it| it.backup != id)) {
+        let dir = dir.display();
+        let backup = backup.display();
+        let text = format!(
+            "{dir} has other data than the backup {backup}: restore it into an empty directory"
+        );
+        return Err(Error::new(ErrorKind::InvalidConfig, text));
+    }
+    Ok(())
+}

@@ -1,0 +1,386 @@
+//! The event loop: it feeds the [`Server`], and executes its actions without ever blocking.
+
+use super::apply_thread::{ApplyQueue, Job};
+use super::observed::Observed;
+use super::worker::Worker;
+use crate::net::connection::connect;
+use crate::net::network::{Change, Network};
+use crate::net::tls::Tls;
+use crate::net::transport::Arrival;
+use crate::storage::data_dir::{Wal, write_commit, write_metadata};
+use crate::storage::snapshots::Snapshots;
+use crossbeam_channel::{Receiver, Sender, unbounded};
+use little_raft::Storage;
+use little_raft_logic::config::{Config, Timeouts};
+use little_raft_logic::error::{Error, ErrorKind};
+use little_raft_logic::fsm::tasks::Report;
+use little_raft_logic::metrics::Metrics;
+use little_raft_logic::proto::frame::ConnectionID;
+use little_raft_logic::proto::log::NodeUpdate;
+use little_raft_logic::proto::status::NodeStatus;
+use little_raft_logic::server::Server;
+use little_raft_logic::server::io::{Action, Event};
+use little_raft_logic::time::{Interval, Now, Warning, microseconds};
+
+use mio::Waker;
+use std::net::TcpStream;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant, SystemTime};
+use std::{fmt, io, thread};
+
+/// After replies with this many bytes, the apply thread waits until the loop has taken them.
+const LARGE_REPLIES: usize = 1 << 20;
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// What the handles of a node see.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Published {
+    pub(super) status: NodeStatus,
+    /// Why the node has stopped, when it has.
+    pub(super) result: Option<Result<(), Error>>,
+    pub(super) threads_have_ended: bool,
+}
+
+/// What other threads send to the loop.
+#[derive(Debug)]
+pub(super) enum Input {
+    Event(Event),
+    /// Nothing is ever sent through this. Its receiver waits until the loop has got here.
+    Sync(Sender<()>),
+    Dialed(ConnectionID, io::Result<TcpStream>),
+    Transport(ConnectionID, Arrival),
+    /// The node must stop at once.
+    Halt,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Inputs {
+    pub(super) sender: Sender<Input>,
+    pub(super) waker: Arc<Waker>,
+}
+
+impl Inputs {
+    pub(super) fn send(&self, input: Input) {
+        let _ = self.sender.send(input);
+        let _ = self.waker.wake();
+    }
+
+    pub(super) fn event(&self, event: Event) {
+        self.send(Input::Event(event));
+    }
+
+    /// For the apply thread. After large replies, it must know which clients do not read.
+    pub(super) fn report(&self, report: Report) {
+        let is_large = matches!(&report, Report::Replies(replies)
+            if replies.values().map(Vec::len).sum::<usize>() > LARGE_REPLIES);
+        self.event(Event::Report(report));
+        if is_large {
+            let (sender, is_taken) = unbounded();
+            self.send(Input::Sync(sender));
+            let _ = is_taken.recv();
+        }
+    }
+}
+
+/// What a node needs from its machine beside the [`Config`].
+#[derive(Clone, Debug)]
+pub(crate) struct Host {
+    /// Where the node listens, if that is not where others reach it.
+    pub(crate) listen: Option<String>,
+    pub(crate) tls: Option<Tls>,
+    pub(super) clock: fn() -> SystemTime,
+    /// Tests make the disk slow with this.
+    pub(super) before_fsync: fn(),
+}
+
+/// A function of the program that sees each new status.
+pub(super) struct StatusObserver(pub(super) Box<dyn FnMut(&NodeStatus) + Send>);
+
+impl fmt::Debug for StatusObserver {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("StatusObserver")
+    }
+}
+
+/// The threads that use the disk.
+#[derive(Debug)]
+pub(super) struct Disk {
+    /// Writes the WAL and the metadata.
+    wal: Worker<Wal>,
+    /// Does what is short: reads chunks, records the commit position, deletes files.
+    files: Worker<Snapshots>,
+    /// Writes and checks snapshots and backups.
+    captures: Worker<Snapshots>,
+    /// Stores and checks snapshots from peers.
+    downloads: Worker<Snapshots>,
+}
+
+impl Disk {
+    pub(super) fn start(wal: Wal, snapshots: &Snapshots) -> io::Result<Disk> {
+        Ok(Disk {
+            wal: Worker::start("wal", wal)?,
+            files: Worker::start("files", snapshots.clone())?,
+            captures: Worker::start("captures", snapshots.clone())?,
+            downloads: Worker::start("downloads", snapshots.clone())?,
+        })
+    }
+}
+
+pub(super) struct EventLoop {
+    pub(super) server: Server,
+    pub(super) config: Config,
+    pub(super) host: Host,
+    pub(super) began: Instant,
+    pub(super) network: Network,
+    pub(super) apply: ApplyQueue,
+    pub(super) inputs: Inputs,
+    pub(super) receiver: Receiver<Input>,
+    pub(super) published: Arc<Observed<Published>>,
+    pub(super) observer: Option<StatusObserver>,
+    pub(super) metrics: Metrics,
+    pub(super) disk: Disk,
+}
+
+impl EventLoop {
+    /// Runs the node until it stops, and waits for its other threads.
+    pub(super) fn run(mut self, apply_thread: JoinHandle<()>) {
+        let panicked =
+            |_| Err(Error::new(ErrorKind::Panicked, "the node has panicked: report this"));
+        let result = catch_unwind(AssertUnwindSafe(|| self.serve())).unwrap_or_else(panicked);
+        if let Err(error) = &result {
+            error!("the node has stopped: {error}");
+            self.linger();
+        }
+        let EventLoop { server, network, receiver, observer, apply, published, disk, .. } = self;
+        apply.stop();
+        drop((network, observer));
+        published.update(|published| {
+            published.status.leader = None;
+            published.result = Some(result);
+        });
+        // Reads that have not reached the state end here.
+        drop((server, receiver));
+        let _ = apply_thread.join();
+        drop(disk);
+        published.update(|published| published.threads_have_ended = true);
+    }
+
+    fn now(&self) -> Now {
+        Now { monotonic: self.began.elapsed(), wall: microseconds((self.host.clock)()) }
+    }
+
+    fn serve(&mut self) -> Result<(), Error> {
+        let mut certificate = Certificate::default();
+        loop {
+            let timeout = self.server.deadline().saturating_sub(self.began.elapsed());
+            let readable = self.network.wait(timeout)?;
+            let now = self.now();
+            self.handle_changes(now);
+            for connection in readable {
+                self.receive(now, connection);
+            }
+            // Not more than there are now: the other threads may be faster than this one.
+            for _ in 0..self.receiver.len() {
+                match self.receiver.try_recv() {
+                    Ok(Input::Event(event)) => self.server.handle(now, event),
+                    Ok(Input::Dialed(connection, stream)) => {
+                        self.network.dialed(connection, stream)
+                    }
+                    Ok(Input::Transport(connection, arrival)) => {
+                        self.network.arrive(connection, arrival);
+                        self.receive(now, connection);
+                    }
+                    Ok(Input::Halt) => return Ok(()),
+                    Ok(Input::Sync(sender)) => drop(sender),
+                    Err(_) => break,
+                }
+            }
+            self.handle_changes(now);
+            certificate.check(now.monotonic, self.host.tls.as_ref(), &self.metrics);
+            for action in self.server.poll(self.now()) {
+                if let Some(result) = self.execute(action) {
+                    self.network.flush();
+                    return result;
+                }
+            }
+            self.network.flush();
+        }
+    }
+
+    fn handle_changes(&mut self, now: Now) {
+        for (connection, change) in self.network.take_changes() {
+            self.server.handle(now, event_of(connection, change));
+        }
+    }
+
+    fn receive(&mut self, now: Now, connection: ConnectionID) {
+        if let Some((remote, is_trusted)) = self.network.introduce(connection) {
+            // With a secret, peers use the transport.
+            let may_be_peer = is_trusted
+                && (self.config.client_secret.is_none() || self.network.is_transported(connection));
+            self.server.handle(now, Event::Accepted { connection, remote, may_be_peer });
+        }
+        let input = self.network.take_input(connection);
+        let received = self.server.receive(now, connection, &input);
+        if received.is_known {
+            self.network.set_known(connection, received.is_member);
+        }
+        self.network.put_back(connection, input, received.used, received.limit);
+    }
+
+    /// Returns the result of the node if it stops.
+    fn execute(&mut self, action: Action) -> Option<Result<(), Error>> {
+        match action {
+            Action::Send { connection, bytes } => self.network.send(connection, bytes),
+            Action::Close(connection) => self.network.close(connection),
+            Action::Resume(connection) => self.receive(self.now(), connection),
+            Action::Dial { connection, node, address } => {
+                if self.network.dial(connection, node, &address) {
+                    self.dial(connection, address);
+                }
+            }
+            Action::PersistLog(update) => self.persist(update),
+            Action::Apply(task) => self.apply.send(Job::Task(task)),
+            Action::Restore { last, file } => self.apply.send(Job::Restore { last, file }),
+            Action::Publish(status) => {
+                self.published.update(|published| published.status = status.clone());
+                if let Some(StatusObserver(observe)) = &mut self.observer {
+                    observe(&status);
+                }
+            }
+            Action::Stop(result) => return Some(result),
+            action => self.use_disk(action),
+        }
+        None
+    }
+
+    /// Connects in a thread, because names and hosts may take long to answer.
+    fn dial(&mut self, connection: ConnectionID, address: String) {
+        let inputs = self.inputs.clone();
+        let dial = move || inputs.send(Input::Dialed(connection, connect(&address)));
+        if let Err(error) = thread::Builder::new().name("dial".into()).spawn(dial) {
+            self.network.dialed(connection, Err(error));
+        }
+    }
+
+    fn persist(&self, update: NodeUpdate) {
+        let inputs = self.inputs.clone();
+        let before_fsync = self.host.before_fsync;
+        let fsync_seconds = self.metrics.fsync_seconds.clone();
+        self.disk.wal.run(move |wal| {
+            let began = Instant::now();
+            let result = catch_unwind(AssertUnwindSafe(|| {
+                before_fsync();
+                wal.persist(update)
+            }));
+            fsync_seconds.record(began.elapsed());
+            let result = result.unwrap_or_else(|_| Err(io::Error::other("the WAL has panicked")));
+            inputs.event(or_failed(result, Event::LogPersisted));
+        });
+    }
+
+    fn use_disk(&self, action: Action) {
+        let Disk { wal, files, captures, downloads } = &self.disk;
+        let inputs = self.inputs.clone();
+        let apply = self.apply.clone();
+        let dir = self.config.data_dir.clone();
+        match action {
+            Action::PersistMetadata(metadata) => wal.run(move |_| {
+                inputs.event(or_failed(write_metadata(&dir, &metadata), Event::MetadataPersisted));
+            }),
+            // If this fails, a restart replays less by itself.
+            Action::RecordCommit(position) => {
+                files.run(move |_| drop(write_commit(&dir, position)))
+            }
+            Action::WriteSnapshot => captures.run(move |snapshots| {
+                let write = |last, capture| Ok((last, snapshots.write(last, capture)?));
+                let result = apply.write_state(write).map_err(|error| error.to_string());
+                inputs.event(Event::SnapshotWritten(result));
+            }),
+            Action::VerifySnapshot(file) => captures.run(move |snapshots| {
+                if snapshots.is_corrupt(&file) {
+                    inputs.event(Event::SnapshotCorrupt(file.name));
+                }
+            }),
+            Action::WriteBackup { origin, name } => captures.run(move |snapshots| {
+                let result = apply.write_state(|_, state| snapshots.write_backup(&name, state));
+                let result = result.map_err(|error| error.to_string());
+                inputs.event(Event::BackupWritten { origin, result });
+            }),
+            Action::ReadChunk { origin, name, offset } => files.run(move |snapshots| {
+                inputs
+                    .event(Event::ChunkRead { origin, chunk: snapshots.read_chunk(&name, offset) });
+            }),
+            Action::StoreChunk { file, chunk } => downloads.run(move |snapshots| {
+                let result = snapshots.store_chunk(&file, &chunk);
+                inputs.event(Event::ChunkStored(result.map_err(|error| error.to_string())));
+            }),
+            Action::DeleteFile(name) => files.run(move |snapshots| snapshots.delete(&name)),
+            Action::DeleteSnapshotsBefore(index) => files.run(move |it| it.delete_before(index)),
+            _ => {}
+        }
+    }
+
+    /// Stays for a moment, so that the peers learn why this node stops. Closing a connection with
+    /// unread input could take back what was sent.
+    fn linger(&mut self) {
+        let Timeouts { tick, .. } = self.config.timeouts;
+        let end = Instant::now() + 5 * tick;
+        while Instant::now() < end {
+            self.network.flush();
+            self.network.take_changes();
+            for connection in self.network.wait(tick).unwrap_or_default() {
+                self.network.take_input(connection);
+            }
+        }
+    }
+}
+
+fn or_failed(result: io::Result<()>, event: Event) -> Event {
+    result.map_or_else(|error| Event::Failed(error.into()), |()| event)
+}
+
+fn event_of(connection: ConnectionID, change: Change) -> Event {
+    match change {
+        Change::Unsent(bytes) => Event::Unsent { connection, bytes },
+        Change::Closed(error) => {
+            let is_refused = error.kind() == io::ErrorKind::ConnectionRefused;
+            Event::Closed { connection, reason: error.to_string(), is_refused }
+        }
+    }
+}
+
+/// Warns that the certificate of this node expires: each day of the last 30, then each minute.
+#[derive(Default)]
+struct Certificate {
+    checks: Interval,
+    expires_soon: Interval,
+    has_expired: Warning,
+}
+
+impl Certificate {
+    fn check(&mut self, now: Duration, tls: Option<&Tls>, metrics: &Metrics) {
+        if !self.checks.is_due(now, Duration::from_secs(5)) {
+            return;
+        }
+        let Some(expires_at) = tls.and_then(Tls::expires_at) else { return };
+        let left = expires_at.duration_since(SystemTime::now()).unwrap_or_default();
+        metrics.set_certificate_left(left);
+        if left.is_zero() {
+            let text = "the certificate of this node has expired, so it cannot open or accept \
+                        connections: replace the file. This needs no restart";
+            self.has_expired.remind(now, text);
+        } else if left < 30 * DAY && self.expires_soon.is_due(now, DAY) {
+            let days = match left.as_secs() / DAY.as_secs() {
+                0 => "a day".to_string(),
+                full => format!("{} days", full + 1),
+            };
+            warn!(
+                "the certificate of this node expires in less than {days}: replace the file. This \
+                 needs no restart"
+            );
+        }
+    }
+}

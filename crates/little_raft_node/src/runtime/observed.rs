@@ -1,0 +1,68 @@
+//! Values that change, and those who wait for them to.
+
+use super::pending::{Pending, Promise, pending};
+use little_raft_logic::error::Error;
+use std::fmt;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// Looks at the value. Returns whether its wait is over.
+type Waiter<V> = Box<dyn FnMut(&V) -> bool + Send>;
+
+#[derive(Default)]
+pub(super) struct Observed<V> {
+    inner: Mutex<Inner<V>>,
+}
+
+#[derive(Default)]
+struct Inner<V> {
+    value: V,
+    waiters: Vec<Waiter<V>>,
+}
+
+impl<V: Clone> Observed<V> {
+    fn lock(&self) -> MutexGuard<'_, Inner<V>> {
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn get(&self) -> V {
+        self.lock().value.clone()
+    }
+
+    pub(super) fn update(&self, change: impl FnOnce(&mut V)) {
+        let Inner { value, waiters } = &mut *self.lock();
+        change(value);
+        waiters.retain_mut(|is_over| !is_over(value));
+    }
+
+    /// Ends when a function returns a result for the value, now or after a change.
+    pub(super) fn when<R: Send + 'static>(
+        &self, outcome: impl Fn(&V) -> Option<Result<R, Error>> + Send + 'static,
+    ) -> Pending<R> {
+        let (promise, pending) = pending();
+        let mut promise = Some(promise);
+        self.lock().waiters.push(Box::new(move |value| keep(&mut promise, || outcome(value))));
+        // This also forgets those that nobody waits for any more.
+        self.update(|_| {});
+        pending
+    }
+}
+
+/// Keeps a promise if there is an outcome. Returns whether it is kept, or not wanted any more.
+pub(super) fn keep<R>(
+    promise: &mut Option<Promise<R>>, outcome: impl FnOnce() -> Option<Result<R, Error>>,
+) -> bool {
+    if promise.as_ref().is_none_or(Promise::is_closed) {
+        return true;
+    }
+    let Some(outcome) = outcome() else { return false };
+    if let Some(promise) = promise.take() {
+        let _ = promise.send(outcome);
+    }
+    true
+}
+
+impl<V: fmt::Debug + Clone> fmt::Debug for Observed<V> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.get().fmt(f)
+    }
+}

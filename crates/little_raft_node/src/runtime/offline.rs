@@ -1,0 +1,232 @@
+//! What can be done with the files of a node that does not run. None of it changes them.
+
+use crate::storage::backup::{Backup, write_backup};
+use crate::storage::data_dir::{Wal, read_call, read_commit, read_metadata};
+use crate::storage::files::spawn;
+use crate::storage::snapshots::open_verified;
+use crate::storage::state_dir::{StateDirs, copy_dir};
+use little_raft::LogId;
+use little_raft_logic::config::NodeID;
+use little_raft_logic::error::{Error, ErrorKind};
+use little_raft_logic::fsm::machine::Machine;
+use little_raft_logic::fsm::program::Program;
+use little_raft_logic::fsm::replay::replay;
+use little_raft_logic::fsm::service::Service;
+use little_raft_logic::proto::handshake::Metadata;
+use little_raft_logic::proto::log::NodeUpdate;
+use little_raft_logic::proto::status::CallSite;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+use std::{fmt, fs};
+
+/// What a sound data directory or backup holds. As text, it is a report.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Inspection {
+    /// A data directory.
+    DataDir(DataDirSummary),
+    /// A backup.
+    Backup {
+        /// The time of its latest entry, in seconds since 1970.
+        time: u64,
+        /// The term of that entry.
+        term: usize,
+    },
+}
+
+/// What a data directory holds.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DataDirSummary {
+    /// The name of its cluster.
+    pub cluster: String,
+    /// Its node.
+    pub node: NodeID,
+    /// The log index of its snapshot, or 0.
+    pub snapshot_index: usize,
+    /// Entries up to this index are known to be committed. Later ones may be, or not.
+    pub commit_index: usize,
+    /// The index of its last entry.
+    pub last_index: usize,
+    /// The term of that entry. Of two directories, the one with the greater term has more, and
+    /// with equal terms the one with the greater index (§5.4.1).
+    pub last_term: usize,
+    /// The call in which its latest process has ended.
+    pub crashed_in: Option<CallSite>,
+    /// Why no node starts with it, although it can be recovered.
+    pub defect: Option<String>,
+}
+
+/// Checks all checksums of a data directory or a backup, and that this program can load a state
+/// in memory from it. The store of a durable state is not opened, because that may change it.
+///
+/// # Errors
+/// [`ErrorKind::Corrupt`] if it is corrupt or of another kind, and [`ErrorKind::Io`] if it cannot
+/// be read or its node runs.
+pub fn inspect<S: Service>(path: impl AsRef<Path>) -> Result<Inspection, Error> {
+    inspect_with(Program::of::<S>(), path.as_ref().to_path_buf())
+}
+
+fn inspect_with(program: Program, path: PathBuf) -> Result<Inspection, Error> {
+    with_large_stack(move || {
+        if !path.is_dir() {
+            let backup = Backup::open(&path)?;
+            backup.read(|from| try_load(&program, from))?;
+            let (time, last) = backup.read(Machine::peek)?;
+            return Ok(Inspection::Backup { time: time / 1_000_000, term: last.term });
+        }
+        let (summary, log) = read_data_dir(&path)?;
+        if let Some(mut snapshot) = open_snapshot(&path, &log)? {
+            try_load(&program, &mut snapshot)?;
+        }
+        Ok(Inspection::DataDir(summary))
+    })
+}
+
+/// Writes a backup with everything that one data directory has, for a cluster that has lost its
+/// quorum for good. [Restore](crate::NodeBuilder::restore) it as a new cluster.
+///
+/// All entries of the log are applied, also those that may not have been committed, and whatever
+/// other nodes had returned for them. With `before`, that log index and all later ones are left
+/// out. If it is committed, it must be that of the write in which the latest process has ended. The
+/// summary's `last_index` is the last one in the backup.
+///
+/// # Errors
+/// Those of [`inspect`], if this program cannot apply an entry, and if the file cannot be written.
+pub fn recover<S: Service>(
+    data_dir: impl AsRef<Path>, backup: impl AsRef<Path>, before: Option<usize>,
+) -> Result<DataDirSummary, Error> {
+    let dir = data_dir.as_ref().to_path_buf();
+    recover_with(Program::of::<S>(), dir, backup.as_ref().to_path_buf(), before)
+}
+
+fn recover_with(
+    program: Program, dir: PathBuf, backup: PathBuf, before: Option<usize>,
+) -> Result<DataDirSummary, Error> {
+    with_large_stack(move || {
+        let (summary, log) = read_data_dir(&dir)?;
+        if summary.last_index == 0 {
+            let text = format!("{} has an empty log: take another node's", dir.display());
+            return Err(Error::new(ErrorKind::InvalidConfig, text));
+        }
+        let deadly =
+            summary.crashed_in.as_ref().filter(|call| call.is_write).map(|call| call.index);
+        if let Some(index) = before.filter(|it| *it <= summary.commit_index && Some(*it) != deadly)
+        {
+            let text = format!(
+                "entry {index} is committed, and the latest process has not ended in a write \
+                 there. To leave it out would lose acknowledged writes: see `inspect`"
+            );
+            return Err(Error::new(ErrorKind::InvalidConfig, text));
+        }
+        // A durable state is changed in a copy beside the backup.
+        let scratch = backup.with_extension(format!("{:08x}", rand::random::<u32>()));
+        let last = write_recovered(&program, &dir, &log, before, &scratch, &backup);
+        let _ = fs::remove_dir_all(scratch);
+        let LogId { term: last_term, index: last_index } = last?;
+        Ok(DataDirSummary { last_index, last_term, ..summary })
+    })
+}
+
+/// Returns the last entry in the backup.
+fn write_recovered(
+    program: &Program, dir: &Path, log: &NodeUpdate, before: Option<usize>, scratch: &Path,
+    backup: &Path,
+) -> Result<LogId, Error> {
+    let dirs = StateDirs::new(scratch, program.is_durable);
+    let copy = dirs.create()?;
+    if let Some(state) = StateDirs::new(dir, program.is_durable).current()? {
+        copy_dir(&state, &copy)?;
+    }
+    let mut snapshot = open_snapshot(dir, log)?.unwrap_or_else(|| Box::new(io::empty()));
+    let before = before.unwrap_or(usize::MAX);
+    let machine = replay(program, log, before, &copy, &dirs.create()?, &mut snapshot)?;
+    let write = |as_ron| write_backup(backup, machine.capture(as_ron), program.try_load);
+    // Some states can be loaded only from text.
+    write(false).or_else(|_| write(true))?;
+    Ok(machine.last())
+}
+
+fn try_load(program: &Program, from: &mut dyn Read) -> Result<(), Error> {
+    if !program.is_durable {
+        Machine::load(program, None, Path::new(""), from)?;
+    }
+    Ok(())
+}
+
+pub(super) fn with_large_stack<R: Send + 'static>(
+    run: impl FnOnce() -> Result<R, Error> + Send + 'static,
+) -> Result<R, Error> {
+    let panicked = |_| Error::new(ErrorKind::Panicked, "the state panicked while it was loaded");
+    spawn("load", run)?.join().map_err(panicked)?
+}
+
+fn read_data_dir(dir: &Path) -> Result<(DataDirSummary, NodeUpdate), Error> {
+    let corrupt = |what| Error::new(ErrorKind::Corrupt, format!("{} {what}", dir.display()));
+    let metadata = read_metadata(dir)?.ok_or_else(|| corrupt("is not a data directory"))?;
+    let Metadata { identity, stale, .. } = metadata;
+    let log = Wal::read(dir.join("log"))?.ok_or_else(|| corrupt("has lost its log"))?;
+    let index = log.base.index + log.entries.len();
+    let last = log.entries.last().map_or(log.base, |entry| LogId { term: entry.term, index });
+    let snapshot_index = log.snapshot.as_ref().map_or(0, |it| it.last_included_index);
+    let commit = read_commit(dir)?.index;
+    let is_cut = commit > last.index;
+    let cut = is_cut.then(|| format!("its log was cut short: it had entry {commit}"));
+    let summary = DataDirSummary {
+        cluster: identity.cluster_name,
+        node: identity.node,
+        snapshot_index,
+        commit_index: commit.max(snapshot_index).min(last.index),
+        last_index: last.index,
+        last_term: last.term,
+        crashed_in: read_call(dir)?,
+        defect: cut.or(stale),
+    };
+    Ok((summary, log))
+}
+
+/// The file of a log's snapshot, after its checksum was verified.
+fn open_snapshot(dir: &Path, log: &NodeUpdate) -> io::Result<Option<Box<dyn Read>>> {
+    let Some(file) = log.snapshot.as_ref().and_then(|snapshot| snapshot.data.file.as_ref()) else {
+        return Ok(None);
+    };
+    let open = || open_verified(dir.join("snapshots").join(&file.name), file);
+    io::copy(&mut open()?, &mut io::sink())?;
+    Ok(Some(Box::new(open()?)))
+}
+
+impl fmt::Display for Inspection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Inspection::DataDir(summary) => summary.fmt(f),
+            Inspection::Backup { time, term } => {
+                write!(f, "a sound backup of term {term}, as of Unix time {time}")
+            }
+        }
+    }
+}
+
+impl fmt::Display for DataDirSummary {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let DataDirSummary { cluster, node, commit_index, last_index, last_term, .. } = self;
+        write!(f, "node {node} of the cluster {cluster:?}: ")?;
+        write!(f, "the last entry has term {last_term} and index {last_index}")?;
+        if self.snapshot_index > 0 {
+            write!(f, "\nthe snapshot has the log up to index {}", self.snapshot_index)?;
+        }
+        if commit_index < last_index {
+            let first = commit_index + 1;
+            write!(f, "\nthe entries {first} to {last_index} may not have been committed")?;
+        }
+        if commit_index > last_index {
+            let first = last_index + 1;
+            write!(f, "\nit lacks the committed entries {first} to {commit_index}")?;
+        }
+        if let Some(call) = &self.crashed_in {
+            write!(f, "\nits latest process has ended in {call}")?;
+        }
+        if let Some(defect) = &self.defect {
+            write!(f, "\nno node starts with it: {defect}")?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,198 @@
+//! A node inside a program: its handle, its leadership, and reads at each node.
+
+use crate::support::{Cluster, Tickets, keep_warnings, wait_for, warning_with};
+use little_raft_node::{
+    Connect, Consistency, ErrorKind, MemoryNetwork, Node, NodeID, OrStop, replicated, term,
+};
+use metrics_exporter_prometheus::PrometheusBuilder;
+use pollster::block_on;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, mpsc};
+use std::thread;
+use std::time::Duration;
+use test_support::free_address;
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Probe;
+
+#[replicated]
+impl Probe {
+    pub fn claim(&mut self) -> usize {
+        term()
+    }
+
+    /// Tells the nodes of a process apart.
+    pub fn thread(&self) -> String {
+        format!("{:?}", thread::current().id())
+    }
+
+    pub fn fail(&mut self) {
+        // A method cannot hide that its machine has failed.
+        let _ = std::panic::catch_unwind(|| Err::<(), _>("the disk is gone").or_stop());
+    }
+}
+
+fn start_probes(cluster: &Cluster, network: &MemoryNetwork) -> BTreeMap<NodeID, Node<Probe>> {
+    let start = |id: &NodeID| {
+        let node = Node::open(cluster.directory(*id)).member(*id, cluster.addresses.clone());
+        (*id, node.transport(network.transport(*id)).start().unwrap())
+    };
+    cluster.addresses.keys().map(start).collect()
+}
+
+#[test]
+fn a_program_learns_when_its_node_leads_and_methods_know_the_term() {
+    let cluster = Cluster::prepare(3, None);
+    let network = MemoryNetwork::default();
+    let nodes = start_probes(&cluster, &network);
+    nodes[&1].client().client().make_leader(1).wait().unwrap();
+    let first = block_on(nodes[&1].elected()).unwrap();
+    assert!(nodes[&1].client().claim().wait().unwrap() >= first);
+    let deposed = nodes[&1].deposed(first);
+    network.isolate(1);
+    let mut seen = nodes[&2].leadership();
+    while seen.leader.is_none_or(|leader| leader == 1) {
+        seen = nodes[&2].next_leadership(seen).wait().unwrap();
+    }
+    assert!(seen.term > first);
+    assert!(nodes[&2].client().claim().wait().unwrap() >= seen.term);
+    block_on(deposed).unwrap();
+    let never = nodes[&1].elected();
+    nodes[&1].stop().unwrap();
+    assert_eq!(never.wait().unwrap_err().kind(), ErrorKind::Stopped);
+}
+
+#[test]
+fn terms_do_not_go_back_when_a_cluster_is_restored() {
+    let directory = tempfile::tempdir().unwrap();
+    let backup = directory.path().join("backup");
+    let open =
+        |name| Node::<Probe>::open(directory.path().join(name)).member(1, [(1, free_address())]);
+    open("old").start().unwrap().backup(&backup).unwrap();
+    let old = wait_for("the directory is free", || open("old").start().ok());
+    let latest = old.client().claim().wait().unwrap();
+    let new = open("new").restore(&backup).start().unwrap();
+    assert!(new.client().claim().wait().unwrap() > latest);
+}
+
+#[test]
+fn linearizable_reads_are_done_at_the_node_that_is_asked() {
+    let cluster = Cluster::prepare(3, None);
+    let nodes = start_probes(&cluster, &MemoryNetwork::default());
+    nodes[&1].client().claim().wait().unwrap();
+    for node in nodes.values() {
+        let own =
+            wait_for("it serves", || node.read_with(Consistency::Local, Probe::thread).wait().ok());
+        // A node that cannot help at a moment passes the call on.
+        let client = node.client().with_consistency(Consistency::Local);
+        let at_home = (0..20).filter(|_| client.thread().wait().unwrap() == own).count();
+        assert!(at_home > 10, "{at_home} of 20");
+    }
+    wait_for("one leader answers all", || {
+        let threads: BTreeSet<_> =
+            nodes.values().map(|it| it.client().thread().wait().unwrap()).collect();
+        (threads.len() == 1).then_some(())
+    });
+}
+
+#[test]
+fn a_node_that_is_partitioned_answers_only_stale_reads() {
+    let network = MemoryNetwork::default();
+    let cluster = Cluster::new(3, Some(network.clone()));
+    let tickets = cluster.nodes[&1].client();
+    let follower = &cluster.nodes[&3];
+    let latest = |consistency| follower.read_with(consistency, |tickets| tickets.latest);
+    tickets.client().make_leader(1).wait().unwrap();
+    for number in 1..=20 {
+        assert_eq!(tickets.draw("a").wait(), Ok(number));
+        assert_eq!(latest(Consistency::Local).wait(), Ok(number));
+    }
+    assert_eq!(latest(Consistency::Leader).wait().unwrap_err().kind(), ErrorKind::NotCurrent);
+
+    network.isolate(3);
+    let write = tickets.draw("b");
+
+    assert_eq!(write.wait(), Ok(21));
+    let own_write = Consistency::AtLeast(write.index().unwrap());
+    for read in [latest(own_write), latest(Consistency::Local)] {
+        assert_eq!(read.wait().unwrap_err().kind(), ErrorKind::NotCurrent);
+    }
+    assert_eq!(latest(Consistency::Stale).wait(), Ok(20));
+    assert_eq!(follower.client().with_consistency(Consistency::Stale).count().wait(), Ok(20));
+    // This client goes on to a node that has the write.
+    assert_eq!(follower.client().with_consistency(own_write).count().wait(), Ok(21));
+    let arrival = follower.read_when(|tickets| tickets.owners.get(&21).cloned());
+    network.heal();
+    assert_eq!(block_on(arrival), Ok("b".into()));
+    assert_eq!(latest(own_write).wait(), Ok(21));
+}
+
+#[test]
+fn all_clones_of_a_handle_learn_why_the_node_has_stopped() {
+    let directory = tempfile::tempdir().unwrap();
+    let open = || Node::<Probe>::open(directory.path()).member(1, [(1, free_address())]);
+    let node = open().start().unwrap();
+    let clone = node.clone();
+    drop(node);
+    let stopped = clone.stopped();
+    let unanswered = clone.read_when(|_| None::<()>);
+    let _call = clone.client().fail();
+    let error = block_on(stopped).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::MachineFailed);
+    assert!(error.to_string().contains("`fail` at log index"), "{error}");
+    assert!(error.to_string().contains("the disk is gone (at "), "{error}");
+    assert_eq!(block_on(clone.shutdown()), Err(error));
+    assert_eq!(unanswered.wait().unwrap_err().kind(), ErrorKind::Stopped);
+    assert_eq!(clone.read(|_| ()).unwrap_err().kind(), ErrorKind::Stopped);
+    open().init().expect("the directory is free");
+}
+
+#[test]
+fn a_read_that_nobody_waits_for_is_forgotten() {
+    let cluster = Cluster::new(1, None);
+    let token = Arc::new(());
+    let held = token.clone();
+    drop(cluster.nodes[&1].read_when(move |_| (Arc::strong_count(&held) == 0).then_some(())));
+    cluster.client().draw("a").wait().unwrap();
+    wait_for("its function is dropped", || (Arc::strong_count(&token) == 1).then_some(()));
+}
+
+#[test]
+fn a_node_is_healthy_again_when_a_stuck_call_returns() {
+    let directory = tempfile::tempdir().unwrap();
+    let node = Node::<Probe>::open(directory.path()).member(1, [(1, free_address())]);
+    let node = node.stuck_after(Duration::from_millis(100)).start().unwrap();
+    let (go_on, gate) = mpsc::channel::<()>();
+    let read = node.read_with(Consistency::Stale, move |_| gate.recv().unwrap_or_default());
+    let call = wait_for("it is named", || node.status().stuck_in);
+    assert_eq!(call.method, "Node::read");
+    assert!(node.status().health().is_err());
+    assert_eq!(node.read(|_| ()).unwrap_err().kind(), ErrorKind::NotCurrent);
+    drop(go_on);
+    read.wait().unwrap();
+    wait_for("it is healthy", || node.status().health().ok());
+}
+
+#[test]
+fn two_clusters_in_one_process_have_their_own_metrics_and_log_lines() {
+    keep_warnings();
+    let recorder = PrometheusBuilder::new().build_recorder();
+    let directory = tempfile::tempdir().unwrap();
+    let start = |name: &str, count: usize| {
+        let node = Node::<Tickets>::open(directory.path().join(name)).cluster(name);
+        let node = node.member(1, (1..=count).map(|id| (id, free_address())));
+        metrics::with_local_recorder(&recorder, || node.start().unwrap())
+    };
+    let leads = start("alone", 1);
+    let _waits = start("waiting", 3);
+    leads.watch(|_| panic!("on purpose"));
+    wait_for("both metrics", || {
+        let text = recorder.handle().render();
+        let has = |line| text.contains(&format!("little_raft_is_leader{line}"));
+        (has(r#"{cluster="alone",node="1"} 1"#) && has(r#"{cluster="waiting",node="1"} 0"#))
+            .then_some(())
+    });
+    wait_for("a line of one", || warning_with("[alone 1] a function that watches"));
+    wait_for("a line of the other", || warning_with("[waiting 1] this node is empty"));
+}

@@ -1,0 +1,25 @@
+//! Nodes and clients with real threads, disks and sockets. One program, so that it is linked once.
+
+#![allow(missing_docs, unreachable_pub)]
+
+mod cluster;
+mod disks;
+mod divergence;
+mod embedding;
+#[cfg(unix)]
+mod forking;
+mod keys;
+mod loading;
+mod machine;
+mod monitoring;
+mod on_disk;
+mod operations;
+mod replicas;
+mod shadow;
+mod snapshots;
+mod states;
+mod support;
+mod time;
+mod types;
+#[cfg(unix)]
+mod upgrade;

@@ -1,0 +1,165 @@
+//! The processes of a cluster.
+
+use crate::network::Proxy;
+use little_raft_node::{Client, NodeID};
+use rustix::process::{Pid, Signal, kill_process};
+use std::collections::BTreeMap;
+use std::env;
+use std::fs::{self, File};
+use std::path::PathBuf;
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::thread;
+use std::time::{Duration, Instant};
+
+pub struct Nodes {
+    directory: tempfile::TempDir,
+    pub nodes: BTreeMap<NodeID, NodeProcess>,
+    latest_id: NodeID,
+}
+
+pub struct NodeProcess {
+    pub proxy: Proxy,
+    pub process: Child,
+    joins: bool,
+}
+
+impl Nodes {
+    pub fn start() -> Nodes {
+        let directory = tempfile::tempdir().unwrap();
+        let mut nodes = Nodes { directory, nodes: BTreeMap::new(), latest_id: 3 };
+        let proxies: BTreeMap<NodeID, Proxy> = (1..=3).map(|id| (id, Proxy::new())).collect();
+        let addresses = proxies.iter().map(|(id, proxy)| (*id, proxy.address.clone())).collect();
+        for (id, proxy) in proxies {
+            let process = nodes.run(id, &proxy, &addresses, false);
+            nodes.nodes.insert(id, NodeProcess { proxy, process, joins: false });
+        }
+        nodes
+    }
+
+    pub fn addresses(&self) -> BTreeMap<NodeID, String> {
+        self.nodes.iter().map(|(id, node)| (*id, node.proxy.address.clone())).collect()
+    }
+
+    pub fn ids(&self) -> Vec<NodeID> {
+        self.nodes.keys().copied().collect()
+    }
+
+    fn data(&self, id: NodeID) -> PathBuf {
+        self.directory.path().join(id.to_string())
+    }
+
+    /// What a node has logged.
+    pub fn log(&self, id: NodeID) -> String {
+        fs::read_to_string(self.directory.path().join(format!("{id}.log"))).unwrap()
+    }
+
+    fn run(
+        &self, id: NodeID, proxy: &Proxy, addresses: &BTreeMap<NodeID, String>, joins: bool,
+    ) -> Child {
+        let mut nodes = Vec::new();
+        for (id, address) in addresses {
+            nodes.push(format!("{id}={address}"));
+        }
+        let nodes = nodes.join(",");
+        let data = self.data(id);
+        let join = if joins { " --join" } else { "" };
+        let arguments = format!(
+            "--id {id} --data {} --nodes {nodes} --listen {}{join}",
+            data.display(),
+            proxy.listen
+        );
+        let log = self.directory.path().join(format!("{id}.log"));
+        let log = File::options().create(true).append(true).open(log).unwrap();
+        Command::new(env::current_exe().unwrap())
+            .args(["--exact", "node", "--ignored", "--nocapture"])
+            .env("NODE_ARGUMENTS", arguments)
+            .stdout(Stdio::null())
+            .stderr(log)
+            .spawn()
+            .unwrap()
+    }
+
+    /// Starts a node again that has ended.
+    pub fn restart(&mut self, id: NodeID) {
+        let node = &self.nodes[&id];
+        let process = self.run(id, &node.proxy, &self.addresses(), node.joins);
+        self.nodes.get_mut(&id).unwrap().process = process;
+    }
+
+    /// `kill -9`, and a new start.
+    pub fn crash(&mut self, ids: &[NodeID]) {
+        for id in ids {
+            let process = &mut self.nodes.get_mut(id).unwrap().process;
+            process.kill().unwrap();
+            process.wait().unwrap();
+        }
+        thread::sleep(Duration::from_millis(rand::random_range(0..700)));
+        for id in ids {
+            self.restart(*id);
+        }
+    }
+
+    pub fn signal(&self, id: NodeID, signal: Signal) {
+        kill_process(Pid::from_child(&self.nodes[&id].process), signal).unwrap();
+    }
+
+    /// Waits until a process has ended by itself.
+    pub fn wait_for_end(&mut self, id: NodeID) -> ExitStatus {
+        let deadline = Instant::now() + Duration::from_secs(60);
+        let process = &mut self.nodes.get_mut(&id).unwrap().process;
+        loop {
+            if let Some(status) = process.try_wait().unwrap() {
+                return status;
+            }
+            assert!(Instant::now() < deadline, "node {id} still runs");
+            thread::sleep(Duration::from_millis(5));
+        }
+    }
+
+    /// A node loses its disk. It comes back with the same arguments, and is added again.
+    pub fn wipe_and_add(&mut self, id: NodeID) {
+        self.wipe(id);
+        self.restart(id);
+        self.client().add_node(id, &self.nodes[&id].proxy.address).wait().unwrap();
+    }
+
+    fn wipe(&mut self, id: NodeID) {
+        let process = &mut self.nodes.get_mut(&id).unwrap().process;
+        process.kill().unwrap();
+        process.wait().unwrap();
+        fs::remove_dir_all(self.data(id)).unwrap();
+    }
+
+    fn client(&self) -> Client {
+        Client::connect(self.addresses().into_values()).with_timeout(Duration::from_secs(60))
+    }
+
+    /// A node loses its disk. One with another ID and address takes its place.
+    pub fn wipe_and_replace(&mut self, id: NodeID) {
+        self.wipe(id);
+        let client = self.client();
+        client.remove_node(id).wait().unwrap();
+        self.nodes.remove(&id);
+        self.latest_id += 1;
+        let new = self.latest_id;
+        let proxy = Proxy::new();
+        let address = proxy.address.clone();
+        let process = self.run(new, &proxy, &BTreeMap::from([(new, address.clone())]), true);
+        self.nodes.insert(new, NodeProcess { proxy, process, joins: true });
+        client.add_node(new, address).wait().unwrap();
+    }
+}
+
+impl Drop for Nodes {
+    fn drop(&mut self) {
+        for node in self.nodes.values_mut() {
+            let _ = node.process.kill();
+            let _ = node.process.wait();
+        }
+        if thread::panicking() {
+            for id in 1..=self.latest_id {
+                println!("node {id}:\n{}", self.log(id));
+            }
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! The service on which we test the node itself. It is a ledger with a timer, a blocking query and
+//! two versions, so that a run exercises all that a node does for a service.
+//!
+//! The simulator lives in `little_raft_check`. A seed repeats a run exactly:
+//!
+//! ```
+//! use little_raft_check::simulator::{Cluster, Scenario};
+//! use node_sim::Ledger;
+//!
+//! let seed = 7;
+//! Cluster::new(&mut Ledger, Scenario::draw(seed), seed).run().unwrap();
+//! ```
+
+use little_raft_check::simulator::{Binary, Call, Random, Scenario, Workload};
+use little_raft_logic::simulation::untyped_arguments;
+use rand::RngExt;
+
+macro_rules! ledger {
+    ($module:ident, $version:literal, $fee:expr) => {
+        #[allow(unreachable_pub)] // Only public methods can be called over the network.
+        mod $module {
+            use little_raft_node::{now, replicated};
+            use serde::{Deserialize, Serialize};
+            use std::task::Poll;
+            use std::time::{Duration, SystemTime};
+
+            #[derive(Clone, Default, Serialize, Deserialize)]
+            pub struct Ledger {
+                balance: u64,
+                audit_at: Option<SystemTime>,
+            }
+
+            #[replicated(version = $version)]
+            impl Ledger {
+                pub fn deposit(&mut self, amount: u64, _memo: String) -> u64 {
+                    self.balance = self.balance.wrapping_mul(31).wrapping_add(amount + $fee);
+                    self.audit_at.get_or_insert(now() + Duration::from_millis(amount));
+                    self.balance
+                }
+
+                fn next_audit(&self) -> Option<SystemTime> {
+                    self.audit_at
+                }
+
+                #[call_at(next_audit)]
+                fn audit(&mut self) {
+                    self.balance ^= 1;
+                    self.audit_at = None;
+                }
+
+                pub fn balance(&self) -> u64 {
+                    self.balance
+                }
+
+                pub fn even_balance(&self) -> Poll<u64> {
+                    if self.balance & 1 == 0 { Poll::Ready(self.balance) } else { Poll::Pending }
+                }
+            }
+        }
+    };
+}
+
+ledger!(old, 1, 0);
+ledger!(new, 2, u64::from(little_raft_node::version() >= 2));
+
+/// Deposits into an account, and reads it.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Ledger;
+
+impl Workload for Ledger {
+    fn binaries(&self, scenario: &Scenario) -> Vec<Binary> {
+        if scenario.is_durable {
+            return vec![Binary::durable::<old::Ledger>(), Binary::durable::<new::Ledger>()];
+        }
+        vec![Binary::of::<old::Ledger>(), Binary::of::<new::Ledger>()]
+    }
+
+    fn next_call(&mut self, random: &mut Random) -> Option<Call> {
+        let query = |method| Call {
+            method,
+            text: format!("{method}()"),
+            arguments: untyped_arguments(&()),
+            is_command: false,
+        };
+        Some(match random.random_range(0..10) {
+            0..6 => {
+                let length = if random.random_ratio(1, 30) { 5_000 } else { 5 };
+                let values = (random.random_range(1..2_000_u64), "x".repeat(length));
+                let arguments = untyped_arguments(&values);
+                Call {
+                    method: "deposit",
+                    text: format!("deposit({}, ..)", values.0),
+                    arguments,
+                    is_command: true,
+                }
+            }
+            6..9 => query("balance"),
+            _ => query("even_balance"),
+        })
+    }
+}

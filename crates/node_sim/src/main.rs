@@ -1,0 +1,70 @@
+//! Runs seeds of the simulator of nodes.
+//!
+//! ```text
+//! cargo run --release -p node_sim -- --from 0 --to 1000
+//! cargo run --release -p node_sim -- --seed 17
+//! ```
+
+use clap::Parser;
+use little_raft_check::simulator::{Cluster, Coverage, Scenario};
+use node_sim::Ledger;
+use std::panic::catch_unwind;
+use std::process::ExitCode;
+use std::time::Instant;
+
+/// Runs real servers and clients in simulated clusters with faults, and checks the invariants.
+#[derive(Debug, Parser)]
+struct Arguments {
+    /// The first seed.
+    #[arg(long, default_value_t = 0)]
+    from: u64,
+    /// The seed after the last one.
+    #[arg(long, default_value_t = 1000)]
+    to: u64,
+    /// Ends after so many seconds, or after so many violations.
+    #[arg(long, default_value_t = u64::MAX)]
+    seconds: u64,
+    #[arg(long, default_value_t = 10)]
+    violations: u64,
+    /// Runs only this seed, and shows what happens.
+    #[arg(long)]
+    seed: Option<u64>,
+}
+
+fn run(seed: u64, arguments: &Arguments) -> (Coverage, Result<(), String>) {
+    let scenario = Scenario::draw(seed);
+    let mut ledger = Ledger;
+    let mut cluster = Cluster::new(&mut ledger, scenario.clone(), seed);
+    let result = cluster.run().map_err(|violation| format!("violates {violation}"));
+    if arguments.seed.is_some() {
+        println!("{scenario:?}\n{}\n{cluster:#?}", cluster.trace().join("\n"));
+    }
+    (cluster.coverage().clone(), result)
+}
+
+fn main() -> ExitCode {
+    let arguments = Arguments::parse();
+    let seeds = arguments.seed.map_or(arguments.from..arguments.to, |seed| seed..seed + 1);
+    let began = Instant::now();
+    let mut total = Coverage::default();
+    let mut runs = 0;
+    let mut violations = 0;
+    for seed in seeds {
+        let outcome = catch_unwind(|| run(seed, &arguments));
+        let (coverage, result) = outcome.unwrap_or((Coverage::default(), Err("panics".into())));
+        total.add(&coverage);
+        runs += 1;
+        if let Err(error) = result {
+            println!("seed {seed} {error}");
+            violations += 1;
+        }
+        if violations >= arguments.violations || began.elapsed().as_secs() >= arguments.seconds {
+            break;
+        }
+    }
+    let speed = total.simulated.div_duration_f64(began.elapsed());
+    println!(
+        "{total:?}\n{runs} seeds, {violations} violations, {speed:.0} simulated seconds a second"
+    );
+    if violations == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}

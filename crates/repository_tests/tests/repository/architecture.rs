@@ -1,0 +1,112 @@
+//! The layers of `docs/node.md`: which module may import which.
+//!
+//! The most important boundary, the one between the logic and all that does I/O, runs between two
+//! packages, and the compiler enforces it. These tests cover the layers within each package.
+
+use crate::{files, root};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+
+/// The layers of each package, from the top. A module may import from its own layer and from those
+/// below.
+const PACKAGES: [(&str, &[&[&str]]); 2] = [
+    ("little_raft_node", &[&["lib"], &["cli"], &["runtime"], &["client"], &["net", "storage"]]),
+    (
+        "little_raft_logic",
+        &[
+            &["lib", "simulation"],
+            &["server"],
+            &["fsm"],
+            &["session"],
+            &["metrics"],
+            &["proto", "codec", "budget"],
+            &["config", "error", "time", "logging"],
+        ],
+    ),
+];
+
+/// For each file of a package, the files that it imports from. A file is named by its path in
+/// `src`, without the extension.
+fn imports(package: &str) -> BTreeMap<String, BTreeSet<String>> {
+    let src = root().join("crates").join(package).join("src");
+    let mut sources = BTreeMap::new();
+    for path in files(&src, ".rs") {
+        let name = path.strip_prefix(&src).unwrap().with_extension("");
+        let name = name.to_str().unwrap().replace('\\', "/");
+        sources.insert(name, fs::read_to_string(path).unwrap());
+    }
+    let names = sources.keys().cloned().collect();
+    sources.iter().map(|(file, text)| (file.clone(), imports_of(file, text, &names))).collect()
+}
+
+fn imports_of(file: &str, text: &str, all_files: &BTreeSet<String>) -> BTreeSet<String> {
+    let without_tests = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
+    let code = without_tests.lines().filter(|line| !line.trim_start().starts_with("//"));
+    let is_separator = |letter: char| !letter.is_alphanumeric() && !"_:".contains(letter);
+    let dir = module_of(file);
+    let mut imports = BTreeSet::new();
+    for path in code.flat_map(|line| line.split(is_separator)) {
+        let segments: Vec<&str> = path.split("::").collect();
+        let (module, item) = match segments[..] {
+            ["crate", module] => (module, ""),
+            ["crate", module, item, ..] => (module, item),
+            ["super", item, ..] if file.contains('/') && !file.ends_with("/mod") => (dir, item),
+            ["super", module, ..] => (module, ""),
+            [item, _, ..] if file.ends_with("/mod") => (dir, item),
+            _ => continue,
+        };
+        let candidates = [format!("{module}/{item}"), format!("{module}/mod"), module.into()];
+        let found = candidates.into_iter().find(|candidate| all_files.contains(candidate));
+        imports.insert(found.unwrap_or_else(|| "lib".into()));
+    }
+    imports.remove(file);
+    imports
+}
+
+fn module_of(file: &str) -> &str {
+    file.split('/').next().unwrap()
+}
+
+#[test]
+fn no_module_imports_from_a_layer_above_it() {
+    for (package, layers) in PACKAGES {
+        let layer_of = |file: &str| {
+            let layer = layers.iter().position(|layer| layer.contains(&module_of(file)));
+            layer.unwrap_or_else(|| panic!("add `{file}` to PACKAGES and to docs/node.md"))
+        };
+        for (file, imports) in imports(package) {
+            for import in imports {
+                let is_above = layer_of(&import) < layer_of(&file);
+                assert!(!is_above, "{file} imports {import}, which is in a layer above it");
+            }
+        }
+    }
+}
+
+#[test]
+fn no_files_import_each_other_in_a_cycle() {
+    for (package, _) in PACKAGES {
+        let imports = imports(package);
+        for file in imports.keys() {
+            let mut seen = BTreeSet::new();
+            let mut chains = vec![vec![file]];
+            while let Some(chain) = chains.pop() {
+                for import in &imports[*chain.last().unwrap()] {
+                    assert!(import != file, "a cycle of imports: {chain:?}");
+                    if seen.insert(import) {
+                        chains.push([&chain[..], &[import]].concat());
+                    }
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn the_scan_finds_imports_and_skips_comments_and_tests() {
+    let all_files = ["net/mod", "net/tls", "net/tcp", "time", "cli"].map(String::from).into();
+    let text = "use super::tls::Tls;\n// crate::cli\nfn f() { crate::time::now(); }\n\
+                #[cfg(test)]\nmod tests {\nuse crate::cli; }";
+    let expected = ["net/tls", "time"].map(String::from).into();
+    assert_eq!(imports_of("net/tcp", text, &all_files), expected);
+}

@@ -1,0 +1,113 @@
+//! The documents agree with the repository: their examples, links, options and names of tests.
+
+use crate::{files, read, root};
+use std::fs;
+use std::path::Path;
+
+/// The rest of a text, from `beginning` on.
+fn text_from<'a>(text: &'a str, beginning: &str) -> &'a str {
+    let start = text.find(beginning).unwrap_or_else(|| panic!("there is no {beginning:?}"));
+    &text[start..]
+}
+
+#[test]
+fn the_readme_shows_what_is_in_the_files() {
+    let readme = read("README.md");
+    let copies = [
+        ("counter", "use crossbeam_channel", "little_raft/src/lib.rs"),
+        ("queue", "use little_raft_node", "crates/little_raft_node/src/lib.rs"),
+    ];
+    for (example, beginning, front_page) in copies {
+        let program = read(&format!("examples/{example}/src/main.rs"));
+        let program = text_from(&program, beginning);
+        assert!(readme.contains(program), "copy the example `{example}` into README.md");
+        let page = read(front_page).replace("//! ", "").replace("//!", "");
+        assert!(page.contains(program), "copy the example `{example}` into {front_page}");
+    }
+
+    let rule = text_from(&readme, "This is one of its rules:");
+    let rule = rule.split("```").nth(1).unwrap().trim_start_matches("rust\n");
+    let mut is_in_source = false;
+    for file in fs::read_dir(root().join("little_raft/src")).unwrap() {
+        let source = fs::read_to_string(file.unwrap().path()).unwrap();
+        let lines = source.lines().map(|line| line.strip_prefix("    ").unwrap_or(line));
+        is_in_source |= lines.collect::<Vec<_>>().join("\n").contains(rule.trim_end());
+    }
+    assert!(is_in_source, "README.md shows a rule that is not in little_raft/src:\n{rule}");
+}
+
+fn has_anchor(page: &Path, anchor: &str) -> bool {
+    let text = fs::read_to_string(page).unwrap();
+    text.lines().filter(|line| line.starts_with('#')).any(|line| {
+        let mut title = line.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
+        title.retain(|letter| letter.is_alphanumeric() || "-_".contains(letter));
+        title == anchor
+    })
+}
+
+#[test]
+fn links_lead_somewhere() {
+    let mut broken = Vec::new();
+    for page in files(&root(), ".md") {
+        let text = fs::read_to_string(&page).unwrap();
+        let links = text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
+        for link in links.filter(|link| !link.contains(':')) {
+            let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
+            let target = if file.is_empty() { page.clone() } else { page.with_file_name(file) };
+            if !target.exists() || !(anchor.is_empty() || has_anchor(&target, anchor)) {
+                broken.push(format!("{}: {link}", page.display()));
+            }
+        }
+    }
+    assert!(broken.is_empty(), "{broken:#?}");
+}
+
+#[test]
+fn each_guarantee_names_a_test_or_an_invariant_that_exists() {
+    let sources = ["little_raft_node/tests", "little_raft_check", "node_sim"];
+    let sources = sources.iter().flat_map(|dir| files(&root().join("crates").join(dir), ".rs"));
+    let code: String = sources.map(|file| fs::read_to_string(file).unwrap()).collect();
+    let page = read("crates/little_raft_node/docs/guarantees.md");
+    let tables = page.split("\n\n").filter(|table| table.contains("| Checked by |"));
+    let rows: Vec<&str> = tables.flat_map(|table| table.lines().skip(2)).collect();
+    assert!(rows.len() > 20);
+    for row in rows {
+        for name in row.rsplit('|').nth(1).unwrap().trim().split(", ") {
+            let definition = match name.strip_prefix('`') {
+                Some(test) => format!("fn {}()", test.trim_end_matches('`')),
+                None => name.to_string(),
+            };
+            assert!(code.contains(&definition), "{name} does not exist");
+        }
+    }
+}
+
+#[test]
+fn the_page_about_the_command_line_has_each_option() {
+    let source = read("crates/little_raft_node/src/cli.rs");
+    let page = read("crates/little_raft_node/docs/command-line.md");
+    let variables = source.split("env = \"RAFT_").skip(1);
+    let variables = variables.filter_map(|rest| rest.split('"').next());
+    let options: Vec<_> = variables.map(|name| name.to_lowercase().replace('_', "-")).collect();
+    let rows = page.split("\n| `--").skip(1);
+    let documented: Vec<_> = rows.filter_map(|row| row.split('`').next()).collect();
+    assert_eq!(documented, options);
+}
+
+#[test]
+fn the_index_of_the_examples_has_them_all() {
+    let index = read("examples/README.md");
+    for entry in fs::read_dir(root().join("examples")).unwrap().map(Result::unwrap) {
+        let name = entry.file_name().into_string().unwrap();
+        let is_listed = index.contains(&format!("]({name}/"));
+        assert!(is_listed || name == "README.md", "add `{name}` to examples/README.md");
+    }
+}
+
+#[test]
+fn the_glue_of_the_example_jobs_has_no_more_lines_than_its_readme_says() {
+    let glue = read("examples/jobs/src/main.rs");
+    let code =
+        glue.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with("//"));
+    assert!(code.count() <= 40);
+}

@@ -1,0 +1,38 @@
+//! Helpers that the tests of several packages share.
+
+use std::io::{self, Write};
+use std::net::TcpStream;
+use std::sync::atomic::{AtomicU16, Ordering};
+use std::{env, thread};
+
+/// A loopback address on which no program listens. Each call returns another one.
+///
+/// The port is below those that systems give to outgoing connections. So it is still free when a
+/// node that was stopped starts again.
+pub fn free_address() -> String {
+    static NEXT: AtomicU16 = AtomicU16::new(0);
+    // Processes that run at the same time should not choose the same ports.
+    let first = (std::process::id() % 200) as u16 * 90;
+    loop {
+        let port = 10_000 + (first + NEXT.fetch_add(1, Ordering::Relaxed)) % 20_000;
+        let address = format!("127.0.0.1:{port}");
+        // This test opens no listener. A process that another thread starts at this moment would
+        // keep the listener open for a short time, and the port would be in use.
+        if TcpStream::connect(&address).is_err() {
+            return address;
+        }
+    }
+}
+
+/// Call this before a test returns early because a tool is missing on this machine.
+///
+/// # Panics
+/// With `CI=true`, because there a test that did not run must not count as passed.
+#[track_caller]
+pub fn skip(reason: &str) {
+    let is_ci = env::var("CI").is_ok_and(|value| value == "true");
+    assert!(!is_ci, "this test cannot run, because {reason}");
+    // Unlike `eprintln`, this gets past the test harness, which hides the output of passed tests.
+    let test = thread::current();
+    let _ = writeln!(io::stderr(), "SKIPPED {}: {reason}", test.name().unwrap_or("a test"));
+}

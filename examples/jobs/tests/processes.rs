@@ -1,0 +1,171 @@
+//! The scheduler as real processes, which are killed, added and mixed up.
+
+use std::collections::BTreeMap;
+use std::io::{BufRead, BufReader, Write};
+use std::path::PathBuf;
+use std::process::{Child, ChildStdout, Command, Output, Stdio};
+use std::time::{Duration, Instant};
+use std::{fs, thread};
+use tempfile::TempDir;
+use test_support::free_address;
+
+const PROGRAM: &str = env!("CARGO_BIN_EXE_jobs");
+
+fn jobs(arguments: &[&str]) -> Output {
+    Command::new(PROGRAM).args(arguments).output().unwrap()
+}
+
+fn new_cluster_id() -> String {
+    String::from_utf8(jobs(&["new-cluster"]).stdout).unwrap().trim().to_string()
+}
+
+fn wait_for<V>(what: &str, mut check: impl FnMut() -> Option<V>) -> V {
+    let deadline = Instant::now() + Duration::from_secs(60);
+    loop {
+        if let Some(value) = check() {
+            return value;
+        }
+        assert!(Instant::now() < deadline, "waited a minute for {what}");
+        thread::sleep(Duration::from_millis(10));
+    }
+}
+
+struct Process {
+    child: Child,
+    answers: BufReader<ChildStdout>,
+}
+
+impl Process {
+    fn ask(&mut self, request: &str) -> String {
+        writeln!(self.child.stdin.as_mut().unwrap(), "{request}").unwrap();
+        let mut answer = String::new();
+        self.answers.read_line(&mut answer).unwrap();
+        answer.trim_end().to_string()
+    }
+}
+
+/// Dropping a process is a `kill -9`.
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+struct Cluster {
+    running: BTreeMap<usize, Process>,
+    dir: TempDir,
+    id: String,
+    addresses: [String; 4],
+}
+
+impl Cluster {
+    fn found() -> Cluster {
+        let mut cluster = Cluster {
+            running: BTreeMap::new(),
+            dir: tempfile::tempdir().unwrap(),
+            id: new_cluster_id(),
+            addresses: [(); 4].map(|()| free_address()),
+        };
+        for id in 1..=3 {
+            cluster.create(id);
+            cluster.start(id);
+        }
+        cluster
+    }
+
+    fn data(&self, id: usize) -> String {
+        self.dir.path().join(id.to_string()).display().to_string()
+    }
+
+    fn log(&self, id: usize) -> PathBuf {
+        self.dir.path().join(format!("{id}.log"))
+    }
+
+    fn create(&self, id: usize) {
+        assert!(jobs(&["create", &self.data(id), &self.id, &id.to_string()]).status.success());
+    }
+
+    /// The founders are never told the address of replica 4.
+    fn start(&mut self, id: usize) {
+        let mut command = Command::new(PROGRAM);
+        command.args(["run", &self.data(id)]).args(&self.addresses[..id.max(3)]);
+        command.stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut child = command.stderr(fs::File::create(self.log(id)).unwrap()).spawn().unwrap();
+        let answers = BufReader::new(child.stdout.take().unwrap());
+        self.running.insert(id, Process { child, answers });
+    }
+
+    /// Returns the answer of the leader, and which replica that is.
+    fn ask(&mut self, request: &str) -> (String, usize) {
+        wait_for(request, || {
+            let mut answers = self.running.iter_mut().map(|(id, it)| (it.ask(request), *id));
+            answers.find(|(answer, _)| !answer.starts_with("error: "))
+        })
+    }
+}
+
+#[test]
+fn the_jobs_survive_kills() {
+    let mut cluster = Cluster::found();
+    for round in 1..=4 {
+        let (answer, leader) = cluster.ask(&format!("add before-{round}"));
+        assert_eq!(answer, format!("{} waiting", 2 * round - 1));
+        cluster.running.remove(&leader);
+        let (answer, _) = cluster.ask(&format!("add after-{round}"));
+        assert_eq!(answer, format!("{} waiting", 2 * round));
+        cluster.start(leader);
+    }
+    let (claimed, _) = cluster.ask("claim ann");
+    assert_eq!(claimed, "do after-1");
+    cluster.running.clear();
+    (1..=3).for_each(|id| cluster.start(id));
+    let (list, _) = cluster.ask("list");
+    assert!(list.starts_with("jobs: after-1 (ann), after-2 (waiting)"), "{list}");
+}
+
+#[test]
+fn a_new_member_gets_a_snapshot_and_is_found_by_a_replica_that_was_never_told_its_address() {
+    let mut cluster = Cluster::found();
+    for number in 0..250 {
+        cluster.ask(&format!("add job-{number}"));
+    }
+    cluster.create(4);
+    cluster.start(4);
+    cluster.ask("add-voter 4");
+    let files = fs::read_dir(cluster.data(4)).unwrap().map(|file| file.unwrap().path());
+    assert!(files.into_iter().any(|file| file.extension().is_some_and(|it| it == "snapshot")));
+
+    // Three of four make a quorum, so each of these needs the new one.
+    cluster.running.retain(|id, _| *id == 4);
+    cluster.start(1);
+    cluster.start(2);
+    let (answer, _) = cluster.ask("add one-more");
+    assert_eq!(answer, "251 waiting");
+}
+
+#[test]
+fn a_replica_whose_directory_is_missing_does_not_start() {
+    let dir = tempfile::tempdir().unwrap();
+    let output = jobs(&["run", dir.path().to_str().unwrap(), &free_address()]);
+    assert!(!output.status.success());
+    assert!(String::from_utf8_lossy(&output.stderr).contains("there is no replica in"));
+}
+
+#[test]
+fn a_directory_that_is_left_over_from_an_earlier_cluster_is_kept_out() {
+    let mut cluster = Cluster::found();
+    cluster.ask("add old");
+    cluster.running.clear();
+    cluster.id = new_cluster_id();
+    for id in [1, 2] {
+        fs::remove_dir_all(cluster.data(id)).unwrap();
+        cluster.create(id);
+    }
+    (1..=3).for_each(|id| cluster.start(id));
+    let is_refused = |log: String| log.contains("left over from another cluster").then_some(());
+    wait_for("a warning", || is_refused(fs::read_to_string(cluster.log(3)).unwrap()));
+    cluster.ask("add new");
+    let (list, _) = cluster.ask("list");
+    assert_eq!(list, "jobs: new (waiting)");
+}

@@ -1,7 +1,0 @@
-//! Serialization: postcard for the library's own values, MessagePack or RON for the user's, and a
-//! structural hash to compare them.
-
-pub(crate) mod encoding;
-pub(crate) mod nesting;
-pub(crate) mod structure;
-pub(crate) mod values;
