@@ -64,7 +64,9 @@ impl<T: Clone, D> Log<T, D> {
     /// Adds an entry at the end.
     pub fn append(&mut self, entry: Entry<T>) {
         if let Some(membership) = &entry.membership {
-            self.memberships.insert(self.last().index + 1, membership.clone());
+            // We make a copy of our own. Replicas in one process share their entries, and each
+            // status clones this `Arc`, so their cores would fight over its reference count.
+            self.memberships.insert(self.last().index + 1, Arc::new(Membership::clone(membership)));
         }
         self.entries.push_back(entry);
     }

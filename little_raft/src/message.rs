@@ -4,8 +4,7 @@
 #![allow(missing_docs)] // The variants explain their fields.
 
 use crate::{ReplicaID, Snapshot};
-use std::collections::{BTreeMap, BTreeSet};
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, collections::BTreeSet, sync::Arc, time::Duration};
 
 /// The number of an election and of the time after it (§5.1). It only grows; 0 stands for "before
 /// the first election".

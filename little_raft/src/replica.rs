@@ -5,9 +5,8 @@ use crate::TransitionState::{self, Abandoned, Applied, Committed, Queued};
 use crate::raft::{Log, Raft, ReadIndex};
 use crate::{Cluster, LogId, Role, StateMachine, StateMachineTransition, Storage};
 use crossbeam_channel::{Receiver, Select, TryRecvError, bounded, never};
-use std::io::{Error, Result};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::{collections::BTreeMap, mem::take, ops::RangeBounds, time::Duration, time::Instant};
+use std::{io::Error, io::Result, sync::Arc, sync::Mutex, sync::MutexGuard};
 
 /// Identifies a replica in its cluster.
 pub type ReplicaID = usize;

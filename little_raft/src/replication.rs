@@ -1,9 +1,8 @@
 //! How a leader replicates its log (§5.3), what it may commit (§5.4), and how it knows that it
 //! still leads.
 
-use crate::raft::{Log, Raft, ReadIndex};
-use crate::{Body, Entry, Index, LogId, Membership, Message, Progress};
-use crate::{ReadState, ReplicaID, Role, Snapshot};
+use crate::{Body, Entry, Index, LogId, Membership, Message, Progress, ReadState, ReplicaID};
+use crate::{Role, Snapshot, raft::Log, raft::Raft, raft::ReadIndex};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 /// How long a new commit index waits for new entries to carry it, before a heartbeat does. So a

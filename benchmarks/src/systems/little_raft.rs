@@ -1,16 +1,18 @@
 //! Little Raft from this repository.
 //!
 //! With several threads, this uses `Replica::start`. With one thread, it uses the sans-I/O
-//! protocol, `Raft`, in a loop like that in its documentation. Both take snapshots, so that memory
-//! stays bounded. Replica 0 is the first to stand for election. The others wait for two seconds
-//! without a leader.
+//! protocol, `Protocol`, in a loop like that in its documentation. Both take snapshots, so that memory
+//! stays bounded. Replica 0 is the first to stand for election. The others have such long
+//! election timeouts that they practically never get in its way.
 
 use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
 
-use little_raft::{Cluster, Message, Replica, Snapshot, StateMachine, StateMachineTransition, TransitionState};
-use little_raft_protocol::{Protocol};
+use little_raft::{
+    Cluster, Message, Replica, Snapshot, StateMachine, StateMachineTransition, TransitionState,
+};
+use little_raft_protocol::Protocol;
 
 use super::{System, with_command};
 use crate::blocking::{self, Machine, Network, Parts, Transition};
@@ -20,18 +22,16 @@ use crate::node::{self, Node};
 use crate::scenario::{Placement, Setup};
 
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(50);
-/// How many commands are applied between two snapshots, with threads.
-const SNAPSHOT_DELTA: usize = 100_000;
-/// The same in one thread, where all replicas share the caches of one core. The log stays in them,
-/// and snapshots still cost nearly nothing. The other sans-I/O protocols compact as often.
-const SNAPSHOT_DELTA_IN_CACHE: usize = 16 * 1024;
+/// How many commands are applied between two snapshots. The other protocols compact as often. The
+/// log then stays in the caches of the CPU, and snapshots still cost nearly nothing.
+const SNAPSHOT_DELTA: usize = 16 * 1024;
 /// The time between two ticks.
 const TICK: Duration = Duration::from_millis(10);
 
 pub fn system() -> System {
     System {
         name: "little-raft",
-        about: "this repository's library: `Replica` in threads, `Raft` in one thread",
+        about: "this repository's library: `Replica` in threads, `Protocol` in one thread",
         package: "little_raft",
         supports: |_| true,
         measure: |setup| with_command!(setup.scenario.payload, measure(setup)),
@@ -42,7 +42,7 @@ pub fn system() -> System {
 pub fn pure_in_threads() -> System {
     System {
         name: "little-raft-pure",
-        about: "the same protocol, `Raft`, in threads with the loop of the other sans-I/O \
+        about: "the same protocol, `Protocol`, in threads with the loop of the other sans-I/O \
                 protocols",
         package: "little_raft",
         supports: |scenario| scenario.placement != Placement::AllInOne,
@@ -60,11 +60,7 @@ fn measure<C: Command>(setup: &Setup) -> Result<Measurement, String> {
 }
 
 fn measure_pure<C: Command>(setup: &Setup) -> Result<Measurement, String> {
-    let delta = match setup.scenario.placement {
-        Placement::AllInOne => SNAPSHOT_DELTA_IN_CACHE,
-        Placement::WithLeader | Placement::OnItsOwn => SNAPSHOT_DELTA,
-    };
-    node::measure(setup, [0, 1, 2].map(|id| Pure::<C>::new(id, delta)))
+    node::measure(setup, [0, 1, 2].map(|id| Pure::<C>::new(id)))
 }
 
 fn start<C: Command>(parts: Parts<C, Message<Transition<C>, State>>) {
@@ -82,7 +78,7 @@ fn start<C: Command>(parts: Parts<C, Message<Transition<C>, State>>) {
 }
 
 fn election_timeout_range(id: usize) -> (Duration, Duration) {
-    let (least, greatest) = if id == 0 { (150, 200) } else { (2_000, 3_000) };
+    let (least, greatest) = if id == 0 { (150, 200) } else { (2_000_000, 3_000_000) };
     (Duration::from_millis(least), Duration::from_millis(greatest))
 }
 
@@ -142,13 +138,12 @@ struct Pure<C> {
     raft: Protocol<Transition<C>, State>,
     now: Duration,
     has_input: bool,
-    snapshot_delta: usize,
     /// How many commands have been applied since the last snapshot.
     applied_since_snapshot: usize,
 }
 
 impl<C: Command> Pure<C> {
-    fn new(id: usize, snapshot_delta: usize) -> Self {
+    fn new(id: usize) -> Self {
         let (least, greatest) = election_timeout_range(id);
         let voters = (0..node::REPLICAS).collect();
         let noop = Transition::noop();
@@ -156,7 +151,6 @@ impl<C: Command> Pure<C> {
             raft: Protocol::new(id, voters, noop, HEARTBEAT_TIMEOUT, least..=greatest, id as u64),
             now: Duration::ZERO,
             has_input: false,
-            snapshot_delta,
             applied_since_snapshot: 0,
         }
     }
@@ -173,7 +167,7 @@ impl<C: Command> Pure<C> {
             }
             self.applied_since_snapshot += entry.transitions.len();
             let last = self.raft.entry_applied();
-            if self.applied_since_snapshot >= self.snapshot_delta {
+            if self.applied_since_snapshot >= SNAPSHOT_DELTA {
                 self.applied_since_snapshot = 0;
                 self.raft.compact(Snapshot {
                     last_included_index: last.index,

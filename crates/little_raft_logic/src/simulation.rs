@@ -46,6 +46,13 @@ pub fn untyped_arguments(arguments: &impl Serialize) -> Vec<u8> {
     or_failed(pack_untyped(arguments))
 }
 
+/// The content of a log entry that has one command, at this cluster time.
+pub fn batch_of(time: u64, command: &Command<'_>) -> Batch {
+    let mut commands = Vec::new();
+    Batch::push(&mut commands, &command.to_bytes(None));
+    Batch { time, commands: commands.into(), roster: None }
+}
+
 /// Reads the result of a call as a client does.
 ///
 /// # Errors

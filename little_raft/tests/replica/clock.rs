@@ -1,12 +1,11 @@
-//! The clock of the machine may be set back. The crate `timer`, which wakes the replica, then stops
-//! for as long.
+//! The wall clock may be set back or ahead. The crate `timer` follows it, but the replica must not.
 
 #![cfg(all(target_os = "linux", target_env = "gnu"))]
 
 use crate::support::*;
 use std::process::Command;
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{SystemTime, UNIX_EPOCH};
 use std::{env, fs, thread};
 
 /// A library in which the time of day stands still.
@@ -24,18 +23,47 @@ int clock_gettime(clockid_t clock, struct timespec *now) {
 }
 ";
 
+/// A library whose wall clock jumps a year ahead soon after the start. In place of the nanoseconds,
+/// it returns how often the clock has been read.
+const JUMPING_CLOCK: &str = r"
+#define _GNU_SOURCE
+#include <sys/syscall.h>
+#include <time.h>
+#include <unistd.h>
+
+static _Atomic long readings;
+
+int clock_gettime(clockid_t clock, struct timespec *now) {
+    int result = syscall(SYS_clock_gettime, clock, now);
+    if (clock != CLOCK_REALTIME) return result;
+    now->tv_nsec = ++readings % 1000000000;
+    if (readings > 3) now->tv_sec += 365 * 24 * 3600;
+    return result;
+}
+";
+
 #[test]
 fn a_replica_does_not_depend_on_the_time_of_day() {
-    let directory = env::temp_dir().join(format!("little_raft_clock_{}", std::process::id()));
+    run_with(STOPPED_CLOCK, "run_while_the_clock_stands_still");
+}
+
+#[test]
+fn a_step_of_the_wall_clock_causes_no_work() {
+    run_with(JUMPING_CLOCK, "run_while_the_clock_jumps");
+}
+
+/// Runs one of the ignored tests below in a process that has this clock.
+fn run_with(clock: &str, test: &str) {
+    let directory = env::temp_dir().join(format!("little_raft_{test}_{}", std::process::id()));
     fs::create_dir_all(&directory).unwrap();
     let source = directory.join("clock.c");
     let library = directory.join("clock.so");
-    fs::write(&source, STOPPED_CLOCK).unwrap();
+    fs::write(&source, clock).unwrap();
     let mut compiler = Command::new("cc");
     compiler.args(["-shared", "-fPIC", "-o"]).arg(&library).arg(&source);
     assert!(compiler.status().expect("Rust needs cc as well").success());
     let output = Command::new(env::current_exe().unwrap())
-        .args(["--exact", "clock::run_while_the_clock_stands_still", "--ignored", "--nocapture"])
+        .args(["--exact", &format!("clock::{test}"), "--ignored", "--nocapture"])
         .env("LD_PRELOAD", &library)
         .output()
         .unwrap();
@@ -46,7 +74,7 @@ fn a_replica_does_not_depend_on_the_time_of_day() {
 }
 
 #[test]
-#[ignore = "is started by the test above"]
+#[ignore = "runs in a process of its own"]
 fn run_while_the_clock_stands_still() {
     let before = SystemTime::now();
     thread::sleep(HEARTBEAT);
@@ -57,4 +85,16 @@ fn run_while_the_clock_stands_still() {
     replica.write(7);
     replica.wait_until("the number", |user| user.written == [NOOP, 7]);
     replica.wait_until("a status", User::leads);
+}
+
+#[test]
+#[ignore = "runs in a process of its own"]
+fn run_while_the_clock_jumps() {
+    let replica = Running::leader();
+    replica.wait_until("some time", |user| user.count("register_status") >= 400);
+    let iterations = replica.user().count("register_status");
+    // A timer that made up for the missed year would read the clock without pause.
+    let readings = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().subsec_nanos() as usize;
+    assert!(readings > 3, "the clock has jumped");
+    assert!(readings < 20 * iterations, "{readings} readings in {iterations} iterations");
 }

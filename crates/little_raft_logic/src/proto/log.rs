@@ -204,14 +204,14 @@ impl<'a> Command<'a> {
     }
 
     /// What [`read`](Self::read) reads. No call has the number 0, so that stands for none.
-    pub fn to_bytes(&self, previous: Option<u64>) -> Vec<u8> {
+    pub(crate) fn to_bytes(&self, previous: Option<u64>) -> Vec<u8> {
         encoded(&(self, previous.unwrap_or(0)))
     }
 }
 
 impl Batch {
     /// Appends a command to those of a batch.
-    pub fn push(commands: &mut Vec<u8>, command: &[u8]) {
+    pub(crate) fn push(commands: &mut Vec<u8>, command: &[u8]) {
         commands.extend((command.len() as u32).to_le_bytes());
         commands.extend(command);
     }

@@ -7,7 +7,8 @@ use little_raft_logic::error::Error;
 use little_raft_logic::fsm::machine::Machine;
 use little_raft_logic::fsm::program::Program;
 use little_raft_logic::proto::frame::Code;
-use little_raft_logic::proto::log::{Batch, Command, IdempotencyKey, SessionCall};
+use little_raft_logic::proto::log::{Command, IdempotencyKey, SessionCall};
+use little_raft_logic::simulation::batch_of;
 use little_raft_node::{at_version, replicated, version};
 use serde::{Deserialize, Serialize};
 use std::path::Path;
@@ -54,9 +55,7 @@ impl NewBookings {
 }
 
 fn apply(node: &mut Machine, time: u64, command: &Command<'_>) -> Result<Bytes, Error> {
-    let mut commands = Vec::new();
-    Batch::push(&mut commands, &command.to_bytes(None));
-    let batch = Batch { time, commands: commands.into(), roster: None };
+    let batch = batch_of(time, command);
     let mut result = Bytes::new();
     node.apply(LogId::default(), &batch, |reply| result = reply)?;
     Ok(result)
