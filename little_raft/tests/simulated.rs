@@ -6,7 +6,7 @@
 //! cargo run --release -p little_raft_sim -- --seed 38 --trace         what happens with one seed
 //! ```
 
-use little_raft_sim::{Registers, Simulation};
+use little_raft_sim::Registers;
 
 /// The tests of `little_raft_sim` run the first seeds.
 const FIRST: u64 = 1_000_000;
@@ -14,7 +14,7 @@ const FIRST: u64 = 1_000_000;
 #[test]
 fn no_seed_violates_an_invariant() {
     for seed in FIRST..FIRST + 400 {
-        let mut simulation = Simulation::new(Registers::default(), seed);
-        simulation.run().unwrap_or_else(|violation| panic!("seed {seed} violates {violation}"));
+        Registers::simulate(seed)
+            .unwrap_or_else(|violation| panic!("seed {seed} violates {violation}"));
     }
 }

@@ -8,7 +8,7 @@ use parking_lot::{Condvar, Mutex};
 use serde::{Serialize, de::DeserializeOwned};
 use std::collections::VecDeque;
 use std::fmt;
-use std::mem::take;
+use std::mem::{replace, take};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -101,6 +101,16 @@ impl<T, D> Endpoint<T, D> {
     {
         self.measure = measure;
         self
+    }
+
+    /// Passes each message through a function before it is sent.
+    pub(crate) fn map_messages(&mut self, map: fn(Message<T, D>) -> Message<T, D>)
+    where
+        T: 'static,
+        D: 'static,
+    {
+        let mut send = replace(&mut self.send, Box::new(drop));
+        self.send = Box::new(move |message| send(map(message)));
     }
 
     /// The id of its replica.

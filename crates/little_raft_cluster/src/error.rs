@@ -23,6 +23,8 @@ pub enum Error {
     /// The command was applied, but the state machine did not do that with
     /// [`Command::apply`](crate::Command::apply), so there is no outcome to return.
     NoOutcome,
+    /// The replica that was to become a voter was removed before it had caught up.
+    Removed,
     /// The other replica did not take over the leadership within an election timeout.
     TransferFailed,
     /// A new leader has replaced the transition's entry before it was committed.
@@ -75,6 +77,7 @@ impl fmt::Display for Error {
                 "the command was applied, but has no outcome: call `Command::apply` in \
                  `apply_transition`"
             }
+            Error::Removed => "the new replica was removed before it could become a voter",
             Error::TransferFailed => {
                 "the other replica did not take over the leadership: check that it is running"
             }

@@ -1,5 +1,6 @@
 //! A replica in a thread, and the calls that wait for it.
 
+use crate::founders::check_founders;
 use crate::hosted::{Hosted, Shared};
 use crate::{Command, Endpoint, Error, Remote, TcpNetwork};
 use crossbeam_channel::{Receiver, RecvTimeoutError, bounded};
@@ -33,8 +34,12 @@ use std::{io, thread};
 /// ```
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// The voters with which the cluster was founded; the same at all of them, and at each start.
-    /// A replica that is not among them waits until the leader adds it. Default: none.
+    /// The voters with which the cluster was founded. A replica that is not among them waits until
+    /// the leader adds it. Default: none.
+    ///
+    /// They must be the same at all replicas and at every start, even after the members have
+    /// changed. Otherwise two groups may each elect a leader, and their logs can get mixed.
+    /// [`Handle::open`] checks this, but [`Handle::start`] cannot.
     pub founders: BTreeSet<ReplicaID>,
     /// The time between two heartbeats. Default: 100 ms.
     pub heartbeat_timeout: Duration,
@@ -114,7 +119,8 @@ where
     /// include the founders. It learns the addresses of later members by itself.
     ///
     /// # Errors
-    /// Those of [`DiskStorage::open`], [`TcpNetwork::bind`] and [`start`](Self::start).
+    /// Those of [`DiskStorage::open`], [`TcpNetwork::bind`] and [`start`](Self::start). Also if the
+    /// founders are not those of the first start.
     pub fn open(
         config: Config, dir: impl AsRef<Path>,
         addresses: impl IntoIterator<Item = (ReplicaID, impl Into<String>)>, machine: S,
@@ -132,7 +138,9 @@ where
             let error = format!("{dir} belongs to {identity}, which is not among the addresses");
             return Err(io::Error::new(io::ErrorKind::InvalidInput, error));
         };
-        let (network, endpoint) = TcpNetwork::bind(identity, own_address)?;
+        check_founders(dir.as_ref(), &config.founders)?;
+        let founders = config.founders.clone();
+        let (network, endpoint) = TcpNetwork::bind_with(identity, founders, own_address)?;
         for (id, address) in addresses {
             network.set_peer(id, address);
         }
@@ -157,7 +165,7 @@ where
             id,
             config.founders.iter().copied().filter(|founder| *founder != id).collect(),
             Arc::new(std::sync::Mutex::new(endpoint)),
-            Arc::new(std::sync::Mutex::new(Hosted { shared: shared.clone(), noop: noop.clone() })),
+            Arc::new(std::sync::Mutex::new(Hosted::new(shared.clone(), noop.clone()))),
             noop,
             config.heartbeat_timeout,
             config.election_timeout_range,
@@ -226,23 +234,20 @@ where
     }
 
     /// A linearizable read (thesis §6.4): `read` sees every transition that was applied anywhere
-    /// before this call. The replica cannot apply anything while `read` runs, so keep it short.
+    /// before this call. While `read` runs, a write has to wait for it, and then the heartbeats wait
+    /// too. So keep it much shorter than an election timeout.
     ///
     /// # Errors
     /// [`Error::NotLeader`] names the leader. A read is always safe to repeat.
     pub fn read<R>(&self, read: impl FnOnce(&S) -> R) -> Result<R, Error> {
         let deadline = self.config.deadline();
         match receive(&self.shared.read(), deadline)? {
-            ReadState::Ready => Ok(read(&*self.lock_machine(deadline)?)),
+            ReadState::Ready => {
+                let machine = self.lock_machine(deadline)?;
+                Ok(self.shared.holding(|| read(&machine)))
+            }
             ReadState::Abandoned => Err(self.not_leader()),
         }
-    }
-
-    /// Reads the local state, which may be behind that of the cluster. This works at followers, and
-    /// after the replica has stopped. It has no timeout, but it only waits for the one method of
-    /// your state machine that may be running at the moment.
-    pub fn read_stale<R>(&self, read: impl FnOnce(&S) -> R) -> R {
-        read(&self.shared.machine.lock())
     }
 
     /// For a state machine with pending transitions or reads of its own: lets `queue` add some, and
@@ -251,7 +256,9 @@ where
     /// # Errors
     /// [`Error::Timeout`] if the state machine stays busy, in which case `queue` has not run.
     pub fn enqueue(&self, queue: impl FnOnce(&mut S)) -> Result<(), Error> {
-        queue(&mut *self.lock_machine(self.config.deadline())?);
+        let mut machine = self.lock_machine(self.config.deadline())?;
+        self.shared.holding(|| queue(&mut machine));
+        drop(machine);
         self.shared.notify();
         Ok(())
     }
@@ -262,7 +269,8 @@ where
     ///
     /// # Errors
     /// Those of [`change_members`](Self::change_members). After [`Error::Timeout`] the replica may
-    /// still be catching up as a learner. The call is always safe to repeat.
+    /// still be catching up as a learner, and [`Error::Removed`] means that somebody removed it
+    /// meanwhile. The call is always safe to repeat.
     pub fn add_voter(&self, id: ReplicaID) -> Result<(), Error> {
         let deadline = self.config.deadline();
         self.edit_members(deadline, |members| {
@@ -272,10 +280,15 @@ where
         })?;
         let goal = self.remote.wait_for(deadline, |_| true)?.commit;
         self.remote.wait_for(deadline, |status| !is_behind(status, id, goal))?;
+        let mut is_member = true;
         self.edit_members(deadline, |members| {
-            members.learners.remove(&id);
-            members.voters.insert(id);
-        })
+            // Another caller may have removed it while we were waiting.
+            is_member = members.members().contains(&id);
+            if members.learners.remove(&id) {
+                members.voters.insert(id);
+            }
+        })?;
+        if is_member { Ok(()) } else { Err(Error::Removed) }
     }
 
     /// Removes a voter or a learner. Stop it afterwards, and never use its ID again.
@@ -402,6 +415,22 @@ impl<S, T: StateMachineTransition, D> Handle<S, T, D> {
         self.id
     }
 
+    /// Reads the local state, which may be behind that of the cluster. This works at followers, and
+    /// after the replica has stopped. It has no timeout, but it only waits for the one method of
+    /// your state machine that may be running at the moment.
+    ///
+    /// # Panics
+    /// If it is called from a closure that is already looking at this replica's state, because it
+    /// would wait for itself.
+    pub fn read_stale<R>(&self, read: impl FnOnce(&S) -> R) -> R {
+        assert!(
+            !self.shared.is_held_by_this_thread(),
+            "`read_stale` would wait for its own caller"
+        );
+        let machine = self.shared.machine.lock();
+        self.shared.holding(|| read(&machine))
+    }
+
     /// The replica's latest status. `None` once it has stopped.
     pub fn status(&self) -> Option<Status> {
         self.remote.status()
@@ -452,10 +481,11 @@ fn receive<R>(outcome: &Receiver<R>, deadline: Instant) -> Result<R, Error> {
     })
 }
 
-/// Whether we lead, and this peer still lacks entries up to `goal`.
+/// Whether we lead, and this peer is a learner that still lacks entries up to `goal`.
 fn is_behind(status: &Status, id: ReplicaID, goal: Index) -> bool {
     let Role::Leader { peers, .. } = &status.role else { return false };
-    peers.get(&id).is_some_and(|peer| peer.matched < goal)
+    let is_learner = status.membership.learners.contains(&id);
+    is_learner && peers.get(&id).is_some_and(|peer| peer.matched < goal)
 }
 
 /// Logs the panic that has stopped a replica, and turns it into an error.

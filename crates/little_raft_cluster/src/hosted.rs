@@ -13,7 +13,9 @@ use little_raft::{TransitionAbandonedReason, TransitionState};
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::mem::take;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
+use std::thread::{self, ThreadId};
 
 /// Gets the state right after a transition was applied, or why that will not happen here.
 pub(crate) type OnOutcome<S> = Box<dyn FnOnce(Result<&S, TransitionAbandonedReason>) + Send>;
@@ -22,6 +24,8 @@ pub(crate) type OnOutcome<S> = Box<dyn FnOnce(Result<&S, TransitionAbandonedReas
 pub(crate) struct Shared<S, T: StateMachineTransition> {
     pub(crate) machine: Mutex<S>,
     pub(crate) measure: Measure<T>,
+    /// The thread that is running a closure of a caller while it has `machine` locked.
+    holder: Mutex<Option<ThreadId>>,
     queues: Mutex<Queues<S, T>>,
     notify: Sender<()>,
 }
@@ -52,7 +56,25 @@ impl<S, T: StateMachineTransition> Shared<S, T> {
             readers: VecDeque::new(),
             has_stopped: false,
         };
-        Shared { machine: Mutex::new(machine), measure, queues: Mutex::new(queues), notify }
+        Shared {
+            machine: Mutex::new(machine),
+            measure,
+            holder: Mutex::new(None),
+            queues: Mutex::new(queues),
+            notify,
+        }
+    }
+
+    /// Runs a closure of a caller. This thread must have `machine` locked.
+    pub(crate) fn holding<R>(&self, run: impl FnOnce() -> R) -> R {
+        *self.holder.lock() = Some(thread::current().id());
+        let result = catch_unwind(AssertUnwindSafe(run));
+        *self.holder.lock() = None;
+        result.unwrap_or_else(|panic| resume_unwind(panic))
+    }
+
+    pub(crate) fn is_held_by_this_thread(&self) -> bool {
+        *self.holder.lock() == Some(thread::current().id())
     }
 
     pub(crate) fn notify(&self) {
@@ -103,10 +125,27 @@ impl<S, T: StateMachineTransition> Shared<S, T> {
 /// The state machine as the replica sees it. It passes every call on to that of the user, and adds
 /// the transitions and reads of the callers.
 pub(crate) struct Hosted<S, T: StateMachineTransition> {
-    pub(crate) shared: Arc<Shared<S, T>>,
+    shared: Arc<Shared<S, T>>,
     /// We need an ID for the reads of our callers that cannot clash with one of the user's, and the
     /// ID of the no-op is the only such ID that we know. One is enough, because reads end in order.
-    pub(crate) noop: T,
+    noop: T,
+    /// Whether we still have to ask the user's state machine for its pending transitions and reads,
+    /// because a reader had it locked when we wanted to.
+    has_skipped_poll: bool,
+}
+
+impl<S, T: StateMachineTransition> Hosted<S, T> {
+    pub(crate) fn new(shared: Arc<Shared<S, T>>, noop: T) -> Self {
+        Hosted { shared, noop, has_skipped_poll: false }
+    }
+
+    /// Asks the user's state machine for what it has queued, unless a reader has it locked. If we
+    /// waited for the lock, one slow read would hold up the heartbeats although nothing is written.
+    fn poll<V>(&mut self, take_pending: impl FnOnce(&mut S) -> Vec<V>) -> Vec<V> {
+        let pending = self.shared.machine.try_lock().map(|mut machine| take_pending(&mut machine));
+        self.has_skipped_poll |= pending.is_none();
+        pending.unwrap_or_default()
+    }
 }
 
 impl<S, T, D> StateMachine<T, D> for Hosted<S, T>
@@ -127,7 +166,7 @@ where
         let mut machine = self.shared.machine.lock();
         machine.register_transition_state(id, state);
         if let Some(on_outcome) = writer {
-            on_outcome(outcome.map(|()| &*machine));
+            self.shared.holding(|| on_outcome(outcome.map(|()| &*machine)));
         }
     }
 
@@ -143,7 +182,7 @@ where
     /// than fits into a message, and leave the rest for the next iteration.
     fn get_pending_transitions(&mut self) -> Vec<T> {
         let mut own = Vec::new();
-        for transition in self.shared.machine.lock().get_pending_transitions() {
+        for transition in self.poll(S::get_pending_transitions) {
             // These have no caller to refuse them to. If one is unreadable, the storage says so.
             let bytes = (self.shared.measure)(&transition).unwrap_or(0);
             own.push(Measured { transition, bytes });
@@ -181,9 +220,12 @@ where
     }
 
     fn get_finished_snapshot(&mut self) -> Option<Snapshot<D>> {
-        // The replica asks this in every iteration. If we waited for a reader here, then one slow
-        // reader would hold up the heartbeats even though there is nothing to apply.
-        self.shared.machine.try_lock()?.get_finished_snapshot()
+        // The replica asks this in every iteration, so this is where we catch up on a skipped poll.
+        let mut machine = self.shared.machine.try_lock()?;
+        if take(&mut self.has_skipped_poll) {
+            self.shared.notify();
+        }
+        machine.get_finished_snapshot()
     }
 
     fn set_snapshot(&mut self, snapshot: Snapshot<D>) {
@@ -191,7 +233,7 @@ where
     }
 
     fn get_pending_reads(&mut self) -> Vec<T::TransitionID> {
-        let mut reads = self.shared.machine.lock().get_pending_reads();
+        let mut reads = self.poll(S::get_pending_reads);
         let new_reads = take(&mut self.shared.queues.lock().new_reads);
         for _ in 0..new_reads {
             reads.push(self.noop.get_id());

@@ -5,6 +5,7 @@ mod command;
 mod encoding;
 mod endpoint;
 mod error;
+mod founders;
 mod handle;
 mod hosted;
 mod memory;

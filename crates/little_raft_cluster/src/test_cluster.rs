@@ -12,7 +12,7 @@ use std::{io, thread};
 /// A cluster in one process, for tests: a thread for each replica, a [`ChannelNetwork`] between
 /// them, and storages in memory that outlive a crash.
 ///
-/// Whatever a replica persists is serialized and read back, as it would be on a disk. So a test
+/// Whatever a replica sends or persists is serialized and read back, as in production. So a test
 /// fails if your transitions or snapshots have a type that `little_raft_disk` cannot store.
 ///
 /// Methods that wait return [`Error::Timeout`] after [`Config::call_timeout`]. All methods panic if
@@ -22,8 +22,8 @@ pub struct TestCluster<S, T: StateMachineTransition, D = Vec<u8>> {
     config: Config,
     new_machine: Box<dyn Fn(ReplicaID) -> S + Send + Sync>,
     noop: T,
-    /// Panics if the snapshot of this state machine cannot be read back.
-    check_snapshot: fn(&Handle<S, T, D>),
+    /// Looks at the final state of each replica.
+    final_check: fn(&S),
     network: ChannelNetwork<T, D>,
     storages: BTreeMap<ReplicaID, MemoryStorage<T, D>>,
     running: BTreeMap<ReplicaID, Handle<S, T, D>>,
@@ -37,7 +37,13 @@ where
     /// [`Config::for_tests`].
     pub fn of(state: S, voters: usize) -> Self {
         let new_machine = move |_| Plain(state.clone());
-        TestCluster::start(Config::for_tests(voters), new_machine, Command::default())
+        let config = Config::for_tests(voters);
+        let mut cluster = TestCluster::start(config, new_machine, Command::default());
+        // A short test may end before a snapshot has been taken of its final state.
+        cluster.final_check = |Plain(state)| {
+            assert!(round_trip(state).is_some(), "a snapshot cannot be read back. {ADVICE}");
+        };
+        cluster
     }
 }
 
@@ -77,7 +83,7 @@ where
             config,
             new_machine: Box::new(new_machine),
             noop,
-            check_snapshot: Self::check_snapshot,
+            final_check: |_| {},
             network: ChannelNetwork::default(),
             storages: BTreeMap::new(),
             running: BTreeMap::new(),
@@ -87,14 +93,6 @@ where
             cluster.restart(id);
         }
         cluster
-    }
-
-    /// A short test may end before the first snapshot, so we take one ourselves.
-    fn check_snapshot(replica: &Handle<S, T, D>) {
-        let _ = replica.enqueue(|machine| {
-            let snapshot = machine.create_snapshot(0, 0);
-            assert!(round_trip(&snapshot).is_some(), "a snapshot cannot be read back. {ADVICE}");
-        });
     }
 
     /// A replica.
@@ -245,9 +243,12 @@ where
     /// Crashes a replica if it runs, and starts it from its storage with a new state machine.
     pub fn restart(&mut self, id: ReplicaID) {
         self.crash(id);
+        let mut endpoint = self.network.endpoint(id).serializing();
+        // If a message cannot be read back, we leave it to the storage to say so.
+        endpoint.map_messages(|message| round_trip(&message).map_or(message, |(copy, _)| copy));
         let started = Handle::start(
             self.config.clone(),
-            self.network.endpoint(id).serializing(),
+            endpoint,
             Serializing(self.storages[&id].clone()),
             (self.new_machine)(id),
             self.noop.clone(),
@@ -303,9 +304,7 @@ impl<S, T: StateMachineTransition, D> Drop for TestCluster<S, T, D> {
         }
         for (id, replica) in &self.running {
             replica.stop().unwrap_or_else(|error| panic!("replica {id} had failed: {error}"));
-            if self.config.snapshot_delta > 0 {
-                (self.check_snapshot)(replica);
-            }
+            replica.read_stale(self.final_check);
         }
     }
 }

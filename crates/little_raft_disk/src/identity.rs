@@ -47,6 +47,21 @@ pub(crate) fn check_unused(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Fails unless the directory at this path belongs to this replica.
+///
+/// Besides `open`, everything that creates or deletes files calls this first. Somebody may have
+/// moved the directory of a running replica away and put another one in its place, and we would
+/// otherwise write our snapshots into that one and delete its own.
+pub(crate) fn check_owner(dir: &Path, identity: Identity) -> io::Result<()> {
+    let owner = read_identity(dir)?;
+    if owner == identity {
+        return Ok(());
+    }
+    let message =
+        format!("{} belongs to {owner}, not to {identity}: check the path", dir.display());
+    Err(io::Error::new(ErrorKind::InvalidInput, message))
+}
+
 pub(crate) fn write_identity(dir: &Path, identity: Identity) -> io::Result<()> {
     let temporary = dir.join(TEMPORARY_NAME);
     let write = || {

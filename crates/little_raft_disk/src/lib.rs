@@ -42,7 +42,7 @@ pub use identity::read_identity;
 pub use little_raft_protocol::{ClusterID, Identity};
 
 use files::{Lock, corrupt, create_dir, explain, lock_dir, lock_for_reading, numbered_files};
-use identity::{check_unused, write_identity};
+use identity::{check_owner, check_unused, write_identity};
 use little_raft::{Entry, Index, LogUpdate, ReplicaID, Snapshot, Storage};
 use record::{CorruptAt, read_record, write_record};
 use segment::{Access, Segment};
@@ -52,7 +52,7 @@ use std::fs::{self, File};
 use std::io::{self, BufWriter, ErrorKind};
 use std::marker::PhantomData;
 use std::mem::{replace, take};
-use std::path::{Path, PathBuf};
+use std::path::{Path, PathBuf, absolute};
 
 /// A segment is full at this many bytes. The value is a compromise: we free space a whole segment at
 /// a time, but each new segment costs an fsync of the directory.
@@ -80,6 +80,7 @@ pub fn create(dir: impl AsRef<Path>, cluster: ClusterID, replica: ReplicaID) -> 
 #[derive(Debug)]
 pub struct DiskStorage<T, D = Vec<u8>> {
     dir: PathBuf,
+    identity: Identity,
     /// Held while the directory is in use.
     _lock: Option<Lock>,
     segment_size: u64,
@@ -114,14 +115,9 @@ impl<T, D> DiskStorage<T, D> {
     /// * [`ErrorKind::ResourceBusy`] if another process has it open.
     pub fn open(dir: impl AsRef<Path>, identity: Identity) -> io::Result<DiskStorage<T, D>> {
         let dir = dir.as_ref();
-        let owner = read_identity(dir)?;
-        if owner != identity {
-            let dir = dir.display();
-            let message = format!("{dir} belongs to {owner}, not to {identity}: check the path");
-            return Err(io::Error::new(ErrorKind::InvalidInput, message));
-        }
+        check_owner(dir, identity)?;
         let lock = lock_dir(dir)?;
-        Ok(DiskStorage::new(dir.to_path_buf(), Some(lock)))
+        Ok(DiskStorage::new(absolute(dir)?, identity, Some(lock)))
     }
 
     /// Uses segments of this many bytes instead of 64 MiB. Small ones are useful in tests.
@@ -130,10 +126,11 @@ impl<T, D> DiskStorage<T, D> {
         self
     }
 
-    fn new(dir: PathBuf, lock: Option<Lock>) -> DiskStorage<T, D> {
+    fn new(dir: PathBuf, identity: Identity, lock: Option<Lock>) -> DiskStorage<T, D> {
         DiskStorage {
             _lock: lock,
             dir,
+            identity,
             segment_size: SEGMENT_SIZE,
             segments: VecDeque::new(),
             next_record: 1,
@@ -168,6 +165,7 @@ impl<T, D> DiskStorage<T, D> {
 
     /// Begins the next segment, in a file that is not needed any more, if there is one.
     fn begin_segment(&mut self) -> io::Result<()> {
+        check_owner(&self.dir, self.identity)?;
         let mut unused: Option<Segment> = None;
         // The segment that was written last stays in any case: it has the latest term and vote.
         while self.segments.len() > 1 && self.segments[0].max_index <= self.base {
@@ -190,6 +188,7 @@ impl<T, D> DiskStorage<T, D> {
 
     /// Writes the snapshot of the next record. It counts only when that record is complete.
     fn write_snapshot(&mut self, content: &[u8]) -> io::Result<()> {
+        check_owner(&self.dir, self.identity)?;
         let path = self.snapshot_path(self.next_record);
         let write = || {
             let mut file = BufWriter::new(File::create(&path)?);
@@ -275,9 +274,9 @@ impl<T: DeserializeOwned, D: DeserializeOwned> DiskStorage<T, D> {
     /// If the directory is in use, cannot be read, or is corrupt.
     pub fn read(dir: impl AsRef<Path>) -> io::Result<Option<LogUpdate<T, D>>> {
         let dir = dir.as_ref();
-        read_identity(dir)?;
+        let identity = read_identity(dir)?;
         let lock = lock_for_reading(dir)?;
-        DiskStorage::new(dir.to_path_buf(), lock).read_all(Access::Read)
+        DiskStorage::new(dir.to_path_buf(), identity, lock).read_all(Access::Read)
     }
 
     fn read_all(&mut self, access: Access) -> io::Result<Option<LogUpdate<T, D>>> {
@@ -296,6 +295,15 @@ impl<T: DeserializeOwned, D: DeserializeOwned> DiskStorage<T, D> {
                 latest = Some(payload);
             }
             self.segments.push_back(segment);
+        }
+        // A snapshot is written just before its record, so a crash can leave it one record ahead of
+        // the log. If it is further ahead, the records in between are lost.
+        if let Some(&number) = numbered_files(&self.dir, "snapshot")?.last()
+            && number > self.next_record
+        {
+            let dir = self.dir.display();
+            let message = format!("{dir} has lost the end of its log: replace this replica");
+            return Err(io::Error::new(ErrorKind::InvalidData, message));
         }
         latest.map(|payload| self.complete(payload, entries, last)).transpose()
     }

@@ -3,7 +3,7 @@
 use crate::durable::Map;
 use crate::linearizability::{Call, Model, Verdict, check};
 use crate::subject::{ProposalOutcome, Subject};
-use crate::{Faults, MemoryStorage, Random};
+use crate::{Faults, MemoryStorage, Random, Simulation, Violation};
 use little_raft::{ReplicaID, Snapshot, StateMachine, StateMachineTransition, TransitionState};
 use rand::RngExt;
 use std::collections::{BTreeMap, BTreeSet};
@@ -241,6 +241,17 @@ impl Registers {
         let operation = Access::Seen(open.write.number);
         let call = Call { operation, invoked: open.invoked, returned: None };
         self.histories[usize::from(open.write.key)].push(call);
+    }
+}
+
+impl Registers {
+    /// Runs one seed with these registers. This also makes sure that the simulator is compiled for
+    /// them in this crate, which is optimized, rather than in each test that uses them.
+    ///
+    /// # Errors
+    /// The first invariant that is violated.
+    pub fn simulate(seed: u64) -> Result<(), Violation> {
+        Simulation::new(Registers::default(), seed).run()
     }
 }
 

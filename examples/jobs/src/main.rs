@@ -39,8 +39,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// Runs a replica until it fails, and answers the requests on its standard input. The replicas 1 to
-/// 3 are the founders, and there is a snapshot after every 100 changes.
+/// Runs a replica, and answers the requests on its standard input. When that ends, it keeps running
+/// until it fails. The replicas 1 to 3 are the founders, and take a snapshot after every 100 changes.
 fn run(dir: &str, peers: &[String]) -> std::io::Result<()> {
     let raft = Handle::open(Config::new(1..=3, 100), dir, (1..).zip(peers), Scheduler::default())?;
     for request in requests() {

@@ -7,6 +7,7 @@ use crate::{Identity, Remote};
 use little_raft::{Hint, Message, ReplicaID};
 use parking_lot::Mutex;
 use serde::{Serialize, de::DeserializeOwned};
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufRead, BufReader, ErrorKind, Write};
 use std::net::{Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -41,7 +42,7 @@ impl Listener {
     {
         let is_closing = Arc::new(AtomicBool::new(false));
         let should_close = is_closing.clone();
-        let port = Arc::new(Port { peers, remote, latest_warning: Mutex::new(None) });
+        let port = Arc::new(Port { peers, remote, warnings: Mutex::default() });
         let thread = thread::spawn(move || {
             let mut streams: Vec<Weak<TcpStream>> = Vec::new();
             while !should_close.load(Ordering::Acquire) {
@@ -91,12 +92,8 @@ impl Drop for Listener {
 struct Port<T, D> {
     peers: Arc<Peers<T, D>>,
     remote: Remote<T, D>,
-    latest_warning: Mutex<Option<Warning>>,
-}
-
-struct Warning {
-    text: String,
-    logged_at: Instant,
+    /// The recent warnings, and when each was logged.
+    warnings: Mutex<BTreeMap<String, Instant>>,
 }
 
 impl<T, D> Port<T, D>
@@ -124,7 +121,7 @@ where
             from: None,
             reported_at: Instant::now(),
         };
-        let handshake = connection.handshake(self.peers.identity)?;
+        let handshake = connection.handshake(self.peers.identity, &self.peers.founders)?;
         let from = handshake.from;
         self.peers.learn(handshake, sender.ip());
         loop {
@@ -137,12 +134,11 @@ where
     }
 
     fn warn(&self, text: String) {
-        let mut latest = self.latest_warning.lock();
-        let is_repeated =
-            |latest: &Warning| latest.text == text && latest.logged_at.elapsed() < WARNING_INTERVAL;
-        if !latest.as_ref().is_some_and(is_repeated) {
+        let mut warnings = self.warnings.lock();
+        warnings.retain(|_, logged_at| logged_at.elapsed() < WARNING_INTERVAL);
+        if warnings.len() < MAX_CONNECTIONS && !warnings.contains_key(&text) {
             log::warn!("{text}");
-            *latest = Some(Warning { text, logged_at: Instant::now() });
+            warnings.insert(text, Instant::now());
         }
     }
 }
@@ -157,7 +153,9 @@ struct Connection<'a, T, D> {
 }
 
 impl<T, D> Connection<'_, T, D> {
-    fn handshake(&mut self, own: Identity) -> io::Result<Handshake> {
+    fn handshake(
+        &mut self, own: Identity, founders: &BTreeSet<ReplicaID>,
+    ) -> io::Result<Handshake> {
         if self.read_array()? != MAGIC {
             return Err(invalid("it does not speak this version of our protocol".into()));
         }
@@ -169,6 +167,13 @@ impl<T, D> Connection<'_, T, D> {
                 "it is {sender}, but this is cluster {}: check its addresses, and whether one of \
                  the two has a data directory that is left over from another cluster",
                 own.cluster
+            )));
+        }
+        let theirs = &handshake.founders;
+        if !theirs.is_empty() && !founders.is_empty() && theirs != founders {
+            return Err(invalid(format!(
+                "replica {from} was started with the founders {theirs:?}, but this one with \
+                 {founders:?}: replace the one that is wrong"
             )));
         }
         if to != own.replica {

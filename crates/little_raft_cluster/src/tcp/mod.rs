@@ -17,7 +17,7 @@ use incoming::Listener;
 use little_raft::{Message, ReplicaID};
 use peers::Peers;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{SocketAddr, TcpListener, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,6 +34,8 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Serialize, Deserialize)]
 struct Handshake {
     cluster: u64,
+    /// Empty if the sender does not know them.
+    founders: BTreeSet<ReplicaID>,
     from: ReplicaID,
     to: ReplicaID,
     /// All addresses that the sender knows, including the one at which it listens itself.
@@ -60,7 +62,8 @@ struct Handshake {
 ///
 /// A backlog of entries travels in messages of about 1 MiB. A snapshot is always one message, and
 /// may take 1 GiB at most. **Nothing is encrypted or authenticated,** so whoever can reach the port
-/// and knows the cluster ID can act as a replica.
+/// and knows the cluster ID can act as a replica. Nor is there a limit on how deeply a value is
+/// nested, so if your transitions are of a recursive type, limit their depth before you propose them.
 pub struct TcpNetwork<T, D = Vec<u8>> {
     address: SocketAddr,
     peers: Arc<Peers<T, D>>,
@@ -85,13 +88,20 @@ where
     pub fn bind(
         identity: Identity, address: impl ToSocketAddrs,
     ) -> io::Result<(Self, Endpoint<T, D>)> {
+        TcpNetwork::bind_with(identity, BTreeSet::new(), address)
+    }
+
+    /// Like [`bind`](Self::bind), but also refuses peers that name other founders than these.
+    pub(crate) fn bind_with(
+        identity: Identity, founders: BTreeSet<ReplicaID>, address: impl ToSocketAddrs,
+    ) -> io::Result<(Self, Endpoint<T, D>)> {
         let socket = TcpListener::bind(address).map_err(|error| {
             let text =
                 format!("replica {} cannot listen at its address: {error}", identity.replica);
             io::Error::new(error.kind(), text)
         })?;
         let address = socket.local_addr()?;
-        let peers = Arc::new(Peers::new(identity, address));
+        let peers = Arc::new(Peers::new(identity, founders, address));
         let endpoint = Endpoint::new(identity.replica, |remote| {
             peers.attach(remote.clone());
             let _listener = Listener::start(socket, address, peers.clone(), remote);

@@ -11,7 +11,7 @@ use crate::{Identity, Remote};
 use little_raft::{Message, ReplicaID};
 use parking_lot::Mutex;
 use serde::Serialize;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
@@ -21,6 +21,7 @@ const MAX_LEARNED: usize = 256;
 
 pub(super) struct Peers<T, D> {
     pub(super) identity: Identity,
+    pub(super) founders: BTreeSet<ReplicaID>,
     table: Mutex<Table<T, D>>,
 }
 
@@ -47,10 +48,12 @@ impl<T, D> Default for Peer<T, D> {
 }
 
 impl<T, D> Peers<T, D> {
-    pub(super) fn new(identity: Identity, address: SocketAddr) -> Self {
+    pub(super) fn new(
+        identity: Identity, founders: BTreeSet<ReplicaID>, address: SocketAddr,
+    ) -> Self {
         let own = Peer { learned: Some(address.to_string()), ..Peer::default() };
         let replicas = BTreeMap::from([(identity.replica, own)]);
-        Peers { identity, table: Mutex::new(Table { replicas, remote: None }) }
+        Peers { identity, founders, table: Mutex::new(Table { replicas, remote: None }) }
     }
 
     pub(super) fn attach(&self, remote: Remote<T, D>) {
@@ -86,7 +89,8 @@ impl<T, D> Peers<T, D> {
             }
         }
         let cluster = self.identity.cluster.into();
-        Handshake { cluster, from: self.identity.replica, to, addresses }
+        let founders = self.founders.clone();
+        Handshake { cluster, founders, from: self.identity.replica, to, addresses }
     }
 }
 
@@ -102,8 +106,11 @@ impl<T: Serialize + Send + Sync + 'static, D: Serialize + Send + 'static> Peers<
     }
 
     /// Takes note of the addresses in a handshake that has come from this IP address.
-    pub(super) fn learn(&self, handshake: Handshake, sender_ip: IpAddr) {
-        let replicas = &mut self.table.lock().replicas;
+    ///
+    /// We connect to each new replica right away, which passes on all that we know. So two replicas
+    /// that only know the same third one soon know each other.
+    pub(super) fn learn(self: &Arc<Self>, handshake: Handshake, sender_ip: IpAddr) {
+        let Table { replicas, remote } = &mut *self.table.lock();
         for (id, address) in handshake.addresses {
             let has_room = replicas.len() < MAX_LEARNED || replicas.contains_key(&id);
             if id == self.identity.replica || !has_room {
@@ -116,16 +123,16 @@ impl<T: Serialize + Send + Sync + 'static, D: Serialize + Send + 'static> Peers<
                 // Hearsay may be out of date, so it never replaces what we have heard before.
                 peer.learned.get_or_insert(address);
             }
+            if peer.link.is_none() {
+                peer.link = remote.clone().map(|remote| Link::start(id, self.clone(), remote));
+            }
         }
     }
 
-    pub(super) fn send(self: &Arc<Self>, message: Message<T, D>) {
+    pub(super) fn send(&self, message: Message<T, D>) {
         let id = message.to_id;
-        let Table { replicas, remote } = &mut *self.table.lock();
-        let peer = replicas.entry(id).or_default();
-        if peer.link.is_none() && peer.learned.is_some() {
-            peer.link = remote.clone().map(|remote| Link::start(id, self.clone(), remote));
-        }
+        let mut table = self.table.lock();
+        let peer = table.replicas.entry(id).or_default();
         if let Some(link) = &peer.link {
             link.send(message);
         } else if !peer.was_reported_missing {

@@ -1,7 +1,7 @@
 //! Nothing fails silently, and no caller can stop a replica.
 
 use crate::{Add, Replica, Sum, alone, keep_warnings, wait_until, warnings_with};
-use little_raft::{LogUpdate, Storage};
+use little_raft::{LogUpdate, RejectionReason, Storage};
 use little_raft_cluster::{ChannelNetwork, Command, Config, Error, Handle};
 use little_raft_cluster::{MemoryStorage, Plain, State, TestCluster};
 use serde::{Deserialize, Serialize};
@@ -15,7 +15,8 @@ use std::{io, thread};
 fn a_panic_in_a_closure_reaches_its_caller_and_the_replica_carries_on() {
     let replica = alone(MemoryStorage::default()).unwrap();
     let look_up = |sum: &Plain<Sum>| BTreeMap::<i64, ()>::new()[&sum.value];
-    let calls: [&dyn Fn(); 5] = [
+    let calls: [&dyn Fn(); 6] = [
+        &|| _ = replica.read(|_| replica.read_stale(|_| ())),
         &|| _ = replica.read(look_up),
         &|| replica.read_stale(look_up),
         &|| _ = replica.submit_then(0, look_up),
@@ -168,4 +169,20 @@ fn a_command_that_cannot_be_read_back_is_refused_and_the_replica_carries_on() {
     let cluster = TestCluster::of(Documents::default(), 3);
     assert_eq!(cluster.submit(Change::Value(7.into())), Err(Error::Unreadable));
     assert_eq!(cluster.submit(Change::Nothing), Ok(()));
+}
+
+#[test]
+fn a_slow_read_does_not_hold_up_the_loop_even_if_another_read_arrives() {
+    let config = Config { call_timeout: Duration::from_millis(20), ..Config::for_tests(1) };
+    let endpoint = ChannelNetwork::default().endpoint(1);
+    let storage = MemoryStorage::default();
+    let replica: Replica =
+        Handle::start(config, endpoint, storage, Plain::default(), Add::default()).unwrap();
+    wait_until("a leader", || replica.read(|_| ()).is_ok());
+    replica.read_stale(|_| {
+        assert_eq!(replica.read(|_| ()), Err(Error::Timeout));
+        // Only the replica's loop can answer this.
+        let rejected = Err(Error::Rejected(RejectionReason::InvalidTransferee));
+        wait_until("an answer", || replica.transfer_leadership(9) == rejected);
+    });
 }

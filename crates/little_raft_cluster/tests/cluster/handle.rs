@@ -104,6 +104,19 @@ fn a_new_member_gets_no_vote_before_it_has_caught_up() {
 }
 
 #[test]
+fn a_learner_that_is_removed_while_it_catches_up_is_not_promoted() {
+    let (cluster, leader) = steady();
+    let leader = cluster.replica(leader);
+    thread::scope(|scope| {
+        let adding = scope.spawn(|| leader.add_voter(9));
+        leader.wait_for(|status| status.membership.learners.contains(&9)).unwrap();
+        leader.remove_member(9).unwrap();
+        assert_eq!(adding.join().unwrap(), Err(Error::Removed));
+    });
+    assert_eq!(leader.status().unwrap().membership.members(), [1, 2, 3].into());
+}
+
+#[test]
 fn a_transfer_to_a_voter_that_is_down_says_what_is_going_on() {
     let (mut cluster, leader) = steady();
     let down = leader % 3 + 1;

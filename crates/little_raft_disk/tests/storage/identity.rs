@@ -1,6 +1,8 @@
 //! A directory knows whose it is, and is never created by accident.
 
-use crate::files::{create, empty_dir, identity, new_dir};
+use crate::changes::next_vote;
+use crate::files::{create, empty_dir, identity, load, new_dir, open, read_files};
+use little_raft::{Snapshot, Storage};
 use little_raft_disk::{ClusterID, DiskStorage, Identity, read_identity};
 use std::fs;
 use std::io::ErrorKind;
@@ -61,4 +63,37 @@ fn one_wrong_bit_or_another_format_version_is_an_error() {
     fs::write(&path, text.replace("little_raft_disk 1", "little_raft_disk 2")).unwrap();
     let error = read_identity(&dir).unwrap_err().to_string();
     assert!(error.contains("has format version 2"), "{error}");
+}
+
+fn with_snapshot() -> crate::changes::Update {
+    let snapshot = Snapshot { last_included_index: 0, last_included_term: 0, data: vec![1] };
+    little_raft::LogUpdate { snapshot: Some(snapshot), ..next_vote(&None) }
+}
+
+#[test]
+#[cfg(unix)] // Windows does not let anybody move a directory with open files.
+fn a_replica_leaves_a_directory_alone_that_has_taken_the_place_of_its_own() {
+    let parent = empty_dir();
+    let dir = parent.path().join("data");
+    create(&dir).unwrap();
+    let mut storage = open(&dir);
+    storage.load().unwrap();
+    storage.persist(next_vote(&None)).unwrap();
+    fs::rename(&dir, parent.path().join("old")).unwrap();
+    little_raft_disk::create(&dir, ClusterID::random(), 1).unwrap();
+    assert_eq!(storage.persist(with_snapshot()).unwrap_err().kind(), ErrorKind::InvalidInput);
+    assert!(read_files(&dir).is_empty());
+}
+
+#[test]
+fn a_snapshot_without_its_log_is_not_a_first_start() {
+    let dir = new_dir();
+    let mut storage = open(dir.path());
+    storage.load().unwrap();
+    storage.persist(next_vote(&None)).unwrap();
+    storage.persist(with_snapshot()).unwrap();
+    drop(storage);
+    fs::remove_file(dir.path().join("000000000001.segment")).unwrap();
+    assert_eq!(load(dir.path()).unwrap_err().kind(), ErrorKind::InvalidData);
+    assert_eq!(read_files(dir.path()).len(), 1, "the snapshot is still there");
 }

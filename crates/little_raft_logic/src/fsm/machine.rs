@@ -444,15 +444,6 @@ impl Machine {
     }
 }
 
-/// Checks that [`Machine::load`] could load a snapshot. `try_state` does that for the user's part.
-pub(super) fn try_load(
-    try_state: fn(&mut dyn Read) -> io::Result<()>, from: &mut dyn Read,
-) -> io::Result<()> {
-    System::read(from)?;
-    catch_unwind(AssertUnwindSafe(|| try_state(from)))
-        .unwrap_or_else(|_| Err(io::Error::other("the state panicked while it was loaded")))
-}
-
 /// What a method may ask for.
 #[derive(Clone, Copy)]
 struct Context {

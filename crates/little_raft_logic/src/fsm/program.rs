@@ -5,12 +5,13 @@
 //! replicated struct. So this file is the only one that is instantiated per type, at the price of a
 //! virtual call for each command.
 
-use crate::fsm::machine::try_load;
 use crate::fsm::service::{NoResult, Service, capabilities};
 use crate::fsm::state::{Capture, Records};
+use crate::fsm::system::System;
 use std::any::Any;
 use std::collections::BTreeSet;
 use std::io::{self, Read};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::time::SystemTime;
 
@@ -44,6 +45,13 @@ impl Program {
             load: |dir, from| Ok(Box::new((S::KIND.load)(dir, from)?)),
         }
     }
+}
+
+/// Checks that a snapshot can be loaded. `try_state` does that for the user's part.
+fn try_load(try_state: fn(&mut dyn Read) -> io::Result<()>, from: &mut dyn Read) -> io::Result<()> {
+    System::read(from)?;
+    catch_unwind(AssertUnwindSafe(|| try_state(from)))
+        .unwrap_or_else(|_| Err(io::Error::other("the state panicked while it was loaded")))
 }
 
 /// The methods of [`Service`], [`State`](super::state::State) and

@@ -202,7 +202,7 @@ fn a_removal_that_would_cost_the_quorum_is_refused_and_never_happens() {
 
 #[test]
 fn the_runbook_has_each_kind_of_error_and_each_of_its_commands_is_run() {
-    let source = fs::read_to_string("src/error.rs").unwrap();
+    let source = fs::read_to_string("../little_raft_logic/src/error.rs").unwrap();
     let (_, kinds) = source.split_once("pub enum ErrorKind {").unwrap();
     let lines = kinds.lines().take_while(|line| *line != "}").map(str::trim);
     for kind in lines.filter_map(|line| line.strip_suffix(',')).filter(|it| !it.starts_with('/')) {

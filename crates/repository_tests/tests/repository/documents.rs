@@ -26,7 +26,7 @@ fn the_readme_shows_what_is_in_the_files() {
     }
 
     let rule = text_from(&readme, "This is one of its rules:");
-    let rule = rule.split("```").nth(1).unwrap().trim_start_matches("rust\n");
+    let rule = rule.split("```").nth(1).unwrap().trim_start_matches("rust,ignore\n");
     let mut is_in_source = false;
     for file in fs::read_dir(root().join("little_raft/src")).unwrap() {
         let source = fs::read_to_string(file.unwrap().path()).unwrap();

@@ -1,0 +1,43 @@
+//! Remembers in a data directory with which founders its replica was first started.
+//!
+//! A replica that is started with the wrong founders may elect itself and commit entries that the
+//! real cluster knows nothing about. If it is then started with the right ones, nothing in Raft can
+//! tell its entries from those of the cluster, because both have the same terms and indices.
+
+use little_raft::ReplicaID;
+use little_raft_disk::sync_dir;
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Write};
+use std::path::Path;
+
+/// Records the founders at the first start, and compares them at every later one. The caller must
+/// have locked the directory.
+pub(crate) fn check_founders(dir: &Path, founders: &BTreeSet<ReplicaID>) -> io::Result<()> {
+    let path = dir.join("founders");
+    let given = Vec::from_iter(founders.iter().map(ReplicaID::to_string)).join(", ");
+    let result = match fs::read_to_string(&path) {
+        Ok(recorded) if recorded == given => Ok(()),
+        Ok(recorded) => {
+            let error = format!(
+                "the replica was first started with the founders [{recorded}], not [{given}]. The \
+                 founders never change, even if the members do. If the first start was the mistake, \
+                 replace this replica"
+            );
+            Err(io::Error::new(ErrorKind::InvalidInput, error))
+        }
+        Err(error) if error.kind() == ErrorKind::NotFound => write_atomically(dir, &path, &given),
+        Err(error) => Err(error),
+    };
+    result.map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
+}
+
+fn write_atomically(dir: &Path, path: &Path, text: &str) -> io::Result<()> {
+    let temporary = path.with_extension("new");
+    let mut file = File::create(&temporary)?;
+    file.write_all(text.as_bytes())?;
+    file.sync_all()?;
+    drop(file);
+    fs::rename(temporary, path)?;
+    sync_dir(dir)
+}
