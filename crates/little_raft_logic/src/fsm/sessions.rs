@@ -187,7 +187,7 @@ fn is_large(reply: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::time::{Duration, Instant};
+    use std::time::Duration;
 
     const RESULT: Bytes = Bytes::from_static(&[Code::Done as u8; 1000]);
     const LIMIT: usize = 2000;
@@ -237,7 +237,7 @@ mod tests {
     #[allow(clippy::disallowed_types)] // The deadline ends the test if eviction is quadratic.
     fn opening_a_session_evicts_the_least_recently_used_without_a_scan() {
         // This takes a second or two. With a scan for each new session, it takes many minutes.
-        let deadline = Instant::now() + Duration::from_secs(60);
+        let deadline = std::time::Instant::now() + Duration::from_secs(60);
         let mut sessions = Sessions::default();
         let used = sessions.open(1);
         let unused = sessions.open(2);
@@ -245,7 +245,7 @@ mod tests {
         for now in 3..end {
             assert!(touch(&mut sessions, used, now));
             sessions.open(now);
-            assert!(Instant::now() < deadline, "only {now} sessions were opened");
+            assert!(std::time::Instant::now() < deadline, "only {now} sessions were opened");
         }
         assert_eq!(sessions.sessions.len(), MAX_SESSIONS);
         assert_eq!(sessions.by_use.len(), MAX_SESSIONS);
