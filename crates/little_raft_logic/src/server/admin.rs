@@ -3,10 +3,13 @@
 //! The server keeps nothing about a request. The request says what must hold at the end, whichever
 //! node leads takes the next step that is missing, and the client asks again.
 
+use super::Server;
 use super::peers::{Peers, Probe};
 use super::rosters::Rosters;
 use super::upgrade::Upgrade;
+use crate::codec::values::packed_unit;
 use crate::config::NodeID;
+use crate::proto::frame::{Code, Frame, Origin};
 use crate::proto::log::{Endpoint, NodeRaft};
 use crate::proto::message::AdminRequest;
 use little_raft::{Membership, RejectionReason, ReplicaID, Request, Role};
@@ -265,4 +268,27 @@ pub(super) fn transfer_leadership(raft: &mut NodeRaft, peers: &Peers) -> bool {
     // This is rejected while a transfer is in progress.
     let _ = raft.request(Request::TransferLeadership(next));
     true
+}
+
+impl Server {
+    pub(super) fn admin(&mut self) -> Admin<'_> {
+        let Server { raft, rosters, peers, upgrade, .. } = self;
+        Admin { now: self.now.monotonic, raft, rosters, peers, upgrade }
+    }
+
+    pub(super) fn handle_admin(
+        &mut self, origin: Origin, frame: Frame<'_>, request: &AdminRequest,
+    ) {
+        if !self.leads() {
+            return self.forwarder.forward(origin, frame, Vec::new(), &mut self.io);
+        }
+        match self.admin().step(request) {
+            Ok(()) => self.io.reply(origin, Code::Done, packed_unit()),
+            Err(Incomplete::InProgress(reason)) => self.io.reply(origin, Code::InProgress, reason),
+            Err(Incomplete::Blocked(reason)) => self.io.reply(origin, Code::Blocked, reason),
+            Err(Incomplete::Unavailable(why)) => self.io.reply(origin, Code::Unavailable, why),
+            Err(Incomplete::Refused(reason)) => self.io.reply(origin, Code::Refused, reason),
+        }
+        self.publish();
+    }
 }

@@ -3,10 +3,13 @@
 //! A cluster is founded once: by the node with the lowest ID, when *all* nodes of its list are
 //! empty and have the same list. Any other replica waits until a roster lists its replica ID.
 
+use super::io::Action;
 use super::peers::{Peers, Probe};
+use super::{Phase, Server};
 use crate::config::Config;
 use crate::proto::handshake::{BootstrapConfig, Identity, PeerInfo};
 use crate::proto::log::{ClusterID, Endpoint, Roster};
+use rand::RngExt;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -127,4 +130,39 @@ pub(super) fn conflict(config: &Config, peers: &Peers) -> Option<String> {
         config.node,
         config.data_dir.display()
     ))
+}
+
+impl Server {
+    pub(super) fn bootstrap(&mut self) {
+        if self.is_member()
+            && let Some(conflict) = conflict(&self.config, &self.peers)
+        {
+            error!("this node {conflict}");
+            self.phase = Phase::Fenced(conflict);
+            self.handle_leader_change();
+        }
+        let Phase::Empty(_) = self.phase else { return };
+        // The list of nodes, and the backup, on which all founders must agree.
+        let bootstrap = self.metadata.bootstrap_config(&self.config);
+        let own = self.metadata.identity();
+        match next_step(
+            self.now.monotonic,
+            &self.config,
+            own,
+            bootstrap.as_ref(),
+            &self.peers,
+            self.random.random(),
+        ) {
+            Bootstrap::Create(roster) => {
+                let update = self.metadata.founding_update(self.now, roster);
+                self.io.push(Action::PersistLog(update.clone()));
+                self.phase = Phase::Founding(update);
+            }
+            Bootstrap::Join(cluster) => {
+                self.metadata.join(cluster);
+                self.phase = Phase::Member;
+            }
+            Bootstrap::Wait(reason) => self.phase = Phase::Empty(reason),
+        }
+    }
 }

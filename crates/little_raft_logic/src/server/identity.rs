@@ -3,9 +3,12 @@
 //! Invariant: peers are told only what is durable. So a replica never forgets a cluster that it has
 //! joined, or an incarnation from which it has taken messages.
 
+use super::Server;
 use super::io::{Action, Outbox};
 use crate::config::Config;
 use crate::error::{Error, ErrorKind};
+use crate::proto::frame::ConnectionID;
+use crate::proto::handshake::PeerInfo;
 use crate::proto::handshake::{BootstrapConfig, Identity, Incarnation, Metadata, Restored};
 use crate::proto::log::{
     Batch, ClusterID, FOUNDING, NodeSnapshot, NodeUpdate, Roster, SnapshotHeader,
@@ -231,5 +234,38 @@ impl MetadataKeeper {
         if let Some(metadata) = self.in_flight.take() {
             self.durable = metadata;
         }
+    }
+}
+
+impl Server {
+    pub(super) fn handle_peer_info(
+        &mut self, connection: ConnectionID, is_dialed: bool, peer: PeerInfo,
+    ) {
+        let own = self.metadata.identity();
+        let other = &peer.identity;
+        // Anybody may dial this node. So only those that it has dialed can prove anything.
+        if is_dialed && own.is_stale_to(other) {
+            return self
+                .stop_as_stale(&format!("node {} has met a later incarnation of it", other.node));
+        }
+        if is_dialed && other.replica == own.replica && other.incarnation() != own.incarnation() {
+            let text = format!(
+                "node {} runs twice: another process with a copy of {} answers at its address in \
+                 the cluster. Only that one is heard. To move the node, stop that one first",
+                own.node,
+                self.config.data_dir.display()
+            );
+            return self.stop(Err(Error::new(ErrorKind::StaleData, text)));
+        }
+        if is_dialed {
+            self.publisher.clear_stopped(peer.identity.node, &self.shared.metrics);
+        }
+        self.peers.handle_handshake(self.now.monotonic, connection, peer, &mut self.io);
+        self.bootstrap();
+    }
+
+    pub(super) fn stop_as_stale(&mut self, proof: &str) {
+        let error = self.metadata.mark_stale(proof, &self.config, &mut self.io);
+        self.stop(Err(error));
     }
 }

@@ -2,14 +2,7 @@
 //!
 //! Give a [`Server`] the bytes and the [`Event`]s that have arrived, then call
 //! [`poll`](Server::poll), and execute the [`Action`]s that it returns. Each component has a file,
-//! owns its fields, and describes its rules there. This file routes frames and events to them,
-//! and has the rules that concern several.
-//!
-//! | Where | A command | A query |
-//! |---|---|---|
-//! | a follower | `forwarder` | `forwarder` for `Consistency::Leader`, otherwise `reads` |
-//! | the leader | `proposals` | `reads` |
-//! | when a quorum has answered | `Task::Apply` | `Task::Query` |
+//! owns its fields, and describes its rules there. This file only routes frames and events to them.
 
 mod admin;
 mod admission;
@@ -17,10 +10,12 @@ mod backups;
 mod bootstrap;
 mod clock;
 mod compaction;
+mod consensus;
 mod divergence;
 mod download;
 mod export;
 mod forwarder;
+mod frames;
 pub mod identity;
 pub mod io;
 mod peers;
@@ -28,46 +23,40 @@ mod proposals;
 mod reads;
 mod recovery;
 mod replication;
+mod requests;
 mod rosters;
 mod status;
 mod upgrade;
 mod wal;
 mod watchdog;
 
-use crate::budget::REQUEST_OVERHEAD;
+pub use frames::Received;
+
 use crate::codec::encoding::encoded;
-use crate::codec::values::packed_unit;
 use crate::config::Config;
 use crate::error::{Error, ErrorKind};
 use crate::fsm::program::Program;
 use crate::fsm::shared::Shared;
-use crate::fsm::tasks::{InProcessRead, PendingQuery, Report, Task};
-use crate::proto::frame::{
-    Code, ConnectionID, FREE_INPUT, Frame, HEADER, Header, Kind, Malformed, Origin, check_length,
-    is_tls, write_frame, write_value,
-};
-use crate::proto::handshake::{Handshake, PeerInfo, ServerInfo, VERSION};
-use crate::proto::log::{
-    Command, NodeRaft, NodeSnapshot, NodeUpdate, RaftMessage, SnapshotFile, SnapshotHeader,
-    check_key,
-};
-use crate::proto::message::{AdminRequest, Consistency, Fetch, PeerMessage, Query, ReadPoint};
+use crate::fsm::tasks::{Report, Task};
+use crate::proto::frame::{Code, ConnectionID, Frame, Kind, Origin, write_frame};
+use crate::proto::log::{NodeRaft, NodeSnapshot, NodeUpdate, SnapshotFile, SnapshotHeader};
+use crate::proto::message::{Consistency, Fetch, PeerMessage};
 use crate::proto::status::NodeStatus;
 use crate::time::{Interval, Now, Warning};
-use admin::{Admin, Incomplete, successor, transfer_leadership};
-use admission::{Admission, Need, Paused};
+use admin::transfer_leadership;
+use admission::{Admission, Need};
 use backups::Backups;
-use bootstrap::Bootstrap;
-use bytes::Bytes;
 use clock::Clock;
 use compaction::{Compaction, latest_file};
+use consensus::load_raft;
 use divergence::Divergence;
 use download::{Download, FETCH_TAG};
 use export::Export;
 use forwarder::Forwarder;
+use frames::{Unhandled, malformed};
 use identity::{MetadataKeeper, Stored};
 use io::{Action, Event, Outbox, Party};
-use little_raft::{Body, Hint, Index, LogId, Membership, ReplicaID, Term};
+use little_raft::{Hint, Index, LogId, Membership, ReplicaID, Term};
 use peers::Peers;
 use proposals::Proposals;
 use rand::rngs::Xoshiro256PlusPlus;
@@ -75,20 +64,14 @@ use rand::{RngExt, SeedableRng};
 use reads::{READ_TAG, Read, Reads};
 use recovery::Recovery;
 use rosters::Rosters;
-use status::{Members, Publisher};
-use std::borrow::Cow;
+use status::Publisher;
 use std::cmp::max_by_key;
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use upgrade::Upgrade;
 use wal::Wal;
 use watchdog::Watchdog;
 
-/// At most this many entries are in flight to a follower.
-const MAX_INFLIGHT: usize = 64;
-/// The name of the method, the key and the numbers of a call have at most so many bytes together.
-const MAX_CALL_HEADER: usize = 1 << 10;
 /// No snapshot or backup has a longer name.
 const MAX_FILE_NAME: usize = 100;
 
@@ -166,64 +149,6 @@ struct Schedule {
     joiners: Warning,
     malformed: Warning,
     notices: Warning,
-}
-
-/// What [`Server::receive`] has done with the bytes of a connection.
-#[derive(Clone, Copy, Debug)]
-pub struct Received {
-    /// So many are used. If that is more than there were, skip the rest when it arrives.
-    pub used: usize,
-    /// Read more only while the rest has fewer bytes than this. With 0, wait for
-    /// [`Action::Resume`].
-    pub limit: usize,
-    /// The other side has sent its handshake.
-    pub is_known: bool,
-    /// It is a replica of this cluster.
-    pub is_member: bool,
-}
-
-/// Why a frame was not handled.
-enum Unhandled {
-    Paused,
-    Malformed(Malformed),
-}
-
-impl From<Paused> for Unhandled {
-    fn from(_: Paused) -> Unhandled {
-        Unhandled::Paused
-    }
-}
-
-impl From<Malformed> for Unhandled {
-    fn from(malformed: Malformed) -> Unhandled {
-        Unhandled::Malformed(malformed)
-    }
-}
-
-fn malformed<V>(what: impl Into<String>) -> Result<V, Unhandled> {
-    Err(Malformed(what.into()).into())
-}
-
-/// The core, as it was when the node stopped. `commit` counts as applied: the caller replays it.
-fn load_raft(
-    config: &Config, replica: ReplicaID, log: Option<NodeUpdate>, commit: LogId, seed: u64,
-) -> Result<NodeRaft, Error> {
-    let timeouts = &config.timeouts;
-    let election = timeouts.min_election..=timeouts.max_election;
-    let noop = Default::default();
-    let mut raft =
-        NodeRaft::new(replica, BTreeSet::new(), noop, timeouts.heartbeat, election, seed);
-    raft.set_limits(MAX_INFLIGHT, MAX_INFLIGHT);
-    if raft.load(log, commit.index).is_err() || !raft.log.contains_or_compacted(commit) {
-        let text = format!(
-            "the log in {} is inconsistent, or lacks entry {}, which this node has applied. {}",
-            config.data_dir.display(),
-            commit.index,
-            identity::replacement_advice(config)
-        );
-        return Err(Error::new(ErrorKind::Corrupt, text));
-    }
-    Ok(raft)
 }
 
 impl Server {
@@ -457,89 +382,6 @@ impl Server {
         }
     }
 
-    /// Handles the frames at the beginning of what has arrived through a connection. Call it again
-    /// with the rest when more has arrived.
-    pub fn receive(&mut self, now: Now, connection: ConnectionID, input: &[u8]) -> Received {
-        self.now = now;
-        let mut used = 0;
-        let result = self.handle_frames(connection, input, &mut used);
-        let result = result.and_then(|()| self.handle_partial_frame(connection, input, &mut used));
-        let party = self.io.party(connection);
-        if party == Party::Peer {
-            self.peers.heard(now.monotonic, connection);
-        }
-        if let Err(Unhandled::Malformed(Malformed(what))) = &result {
-            let remote = self.io.get(connection).map_or("", |open| &open.remote);
-            let text = format!("closed a connection with {remote} that sent {what}");
-            self.schedule.malformed.warn(now.monotonic, &text);
-            self.io.close(connection);
-            self.peers.handle_closed(now.monotonic, connection, &format!("it sent {what}"));
-        }
-        let is_member = party == Party::Peer && self.peers.is_route(connection);
-        // Members are always read. Of others, nothing more is after a paused or malformed frame.
-        let limit = if is_member { usize::MAX } else { result.unwrap_or(0) };
-        Received { used, limit, is_known: party != Party::Unknown, is_member }
-    }
-
-    fn handle_frames(
-        &mut self, connection: ConnectionID, input: &[u8], used: &mut usize,
-    ) -> Result<(), Unhandled> {
-        if !self.io.is_open(connection) {
-            *used = input.len();
-        } else if self.io.party(connection) == Party::Unknown && is_tls(input) {
-            return malformed("TLS, but this node was started without certificates");
-        }
-        while let Some(frame) = Frame::read(&input[*used..])? {
-            if !matches!(self.phase, Phase::Stopped) {
-                self.handle_frame(connection, frame)?;
-            }
-            *used += frame.length();
-            if frame.length() > self.config.large_request {
-                self.admission.end_upload(connection);
-            }
-        }
-        Ok(())
-    }
-
-    /// Looks at a frame that is still arriving. Returns how many bytes the input may have.
-    fn handle_partial_frame(
-        &mut self, connection: ConnectionID, input: &[u8], used: &mut usize,
-    ) -> Result<usize, Unhandled> {
-        let now = self.now.monotonic;
-        let Some(Header { kind, tag, body_length }) = Header::read(&input[*used..]) else {
-            return Ok(FREE_INPUT);
-        };
-        let length = HEADER + body_length;
-        if self.io.party(connection) == Party::Client {
-            if let Err(error) = check_length(body_length.saturating_sub(MAX_CALL_HEADER)) {
-                self.io.reply(Origin { connection, tag }, Code::Invalid, error);
-                *used += length;
-            } else if length > self.config.large_request {
-                self.admission.admit_upload(
-                    now,
-                    connection,
-                    length,
-                    input.len() - *used,
-                    &self.io,
-                )?;
-                return Ok(length);
-            }
-        } else if length > FREE_INPUT && !self.peers.is_route(connection) {
-            return malformed(format!("a frame of {length} bytes, although it is no member"));
-        }
-        // A long Append is a sign of life, in both directions. Its tag is its term, which is so
-        // known before the body has arrived.
-        if kind == Some(Kind::Raft)
-            && tag == self.raft.term as u64
-            && let Some(leader) = self.peers.sender(connection)
-            && self.schedule.receiving.is_due(now, self.config.timeouts.heartbeat)
-        {
-            self.raft.hint(now, Hint::Streaming(leader));
-            self.peers.send(leader, &PeerMessage::Receiving, &mut self.io);
-        }
-        Ok(FREE_INPUT)
-    }
-
     fn handle_frame(
         &mut self, connection: ConnectionID, frame: Frame<'_>,
     ) -> Result<(), Unhandled> {
@@ -601,54 +443,6 @@ impl Server {
         Ok(())
     }
 
-    fn handle_handshake(&mut self, id: ConnectionID, frame: Frame<'_>) -> Result<(), Unhandled> {
-        let is_dialed = self.peers.is_dialed(id);
-        let handshake = Handshake::read(frame).inspect_err(|_| {
-            // So the other side can say why the connection is closed.
-            self.io.write(id, |to| write_value(to, Kind::Handshake, 0, &VERSION));
-        })?;
-        let may_be_peer = self.io.get(id).is_some_and(|connection| connection.may_be_peer);
-        match (handshake, self.io.party(id)) {
-            (Handshake::Client { secret }, Party::Unknown | Party::Client) if !is_dialed => {
-                if self.config.client_secret.as_ref().is_some_and(|own| *own != secret) {
-                    return malformed("a handshake without the secret of this process");
-                }
-                self.io.set_party(id, Party::Client);
-                self.publisher.send_handshake(id, &mut self.io);
-            }
-            (Handshake::Peer(peer), Party::Unknown | Party::Peer) if may_be_peer => {
-                self.io.set_party(id, Party::Peer);
-                self.handle_peer_info(id, is_dialed, *peer);
-            }
-            _ => return malformed("the handshake of a node, but it is accepted only as a client"),
-        }
-        Ok(())
-    }
-
-    fn handle_peer_info(&mut self, connection: ConnectionID, is_dialed: bool, peer: PeerInfo) {
-        let own = self.metadata.identity();
-        let other = &peer.identity;
-        // Anybody may dial this node. So only those that it has dialed can prove anything.
-        if is_dialed && own.is_stale_to(other) {
-            return self
-                .stop_as_stale(&format!("node {} has met a later incarnation of it", other.node));
-        }
-        if is_dialed && other.replica == own.replica && other.incarnation() != own.incarnation() {
-            let text = format!(
-                "node {} runs twice: another process with a copy of {} answers at its address in \
-                 the cluster. Only that one is heard. To move the node, stop that one first",
-                own.node,
-                self.config.data_dir.display()
-            );
-            return self.stop(Err(Error::new(ErrorKind::StaleData, text)));
-        }
-        if is_dialed {
-            self.publisher.clear_stopped(peer.identity.node, &self.shared.metrics);
-        }
-        self.peers.handle_handshake(self.now.monotonic, connection, peer, &mut self.io);
-        self.bootstrap();
-    }
-
     fn handle_peer_message(&mut self, connection: ConnectionID, message: PeerMessage) {
         let now = self.now.monotonic;
         match (message, self.peers.sender(connection)) {
@@ -674,73 +468,6 @@ impl Server {
         }
     }
 
-    fn handle_raft(
-        &mut self, connection: ConnectionID, mut message: RaftMessage,
-    ) -> Result<(), Unhandled> {
-        let from = message.from_id;
-        let is_for_us =
-            self.peers.sender(connection) == Some(from) && message.to_id == self.raft.id;
-        if !is_for_us || !self.is_member() {
-            return Ok(());
-        }
-        if let Some(index) = replication::conflict(&self.raft, &message) {
-            let text = format!(
-                "the leader's log conflicts with committed entry {index} in {}, so acknowledged \
-                 writes are only here. Was the data directory of another node rolled back? Keep \
-                 this one. To go on without those writes, start node {} with an empty data \
-                 directory, and `add` it again",
-                self.config.data_dir.display(),
-                self.config.node
-            );
-            self.stop(Err(Error::new(ErrorKind::LogConflict, text)));
-            return Ok(());
-        }
-        if let Some(acknowledged) = replication::lost_entries(&self.raft, &message) {
-            self.peers.send(from, &PeerMessage::LostEntries { acknowledged }, &mut self.io);
-            return Ok(());
-        }
-        if let Body::InstallSnapshot { snapshot, .. } = &message.body
-            && message.term >= self.raft.term
-            && !self.raft.log.contains_or_compacted(snapshot.last())
-        {
-            let file = file_of(snapshot)?;
-            self.download.begin(message, file, &mut self.io);
-            return Ok(());
-        }
-        let share = &self.shared.budget.replication;
-        if !self.leads() && share.used() + replication::unpersisted(&self.raft) > share.limit {
-            replication::drop_entries(&self.raft, &mut message);
-        }
-        self.step(message);
-        Ok(())
-    }
-
-    fn step(&mut self, message: RaftMessage) {
-        self.recovery.observe(&message);
-        self.raft.step(self.now.monotonic, message);
-        self.rosters.scan(&self.raft);
-        self.handle_leader_change();
-    }
-
-    fn route(&mut self, messages: Vec<RaftMessage>) {
-        for message in messages {
-            if let Body::InstallSnapshot { .. } = message.body {
-                self.compaction.begin_transfer(self.now.monotonic, message.to_id);
-                if self.upgrade.program.is_durable {
-                    self.export.request(message);
-                    continue;
-                }
-            }
-            self.send_to_peer(message);
-        }
-    }
-
-    fn send_to_peer(&mut self, message: RaftMessage) {
-        if let Some(connection) = self.peers.connection_to(message.to_id) {
-            replication::send(message, &self.clock.message(self.now), connection, &mut self.io);
-        }
-    }
-
     fn send_export(&mut self) {
         let now = self.now.monotonic;
         let Server { raft, export, config: Config { timeouts, .. }, .. } = self;
@@ -750,129 +477,6 @@ impl Server {
         for message in export.take_messages(now, agreed, is_disputed, raft, timeouts) {
             self.send_to_peer(message);
         }
-    }
-
-    /// Acts on a change of the leader or the term.
-    fn handle_leader_change(&mut self) {
-        let (previous, _) = self.schedule.leadership;
-        let leadership = (self.leader(), self.raft.term);
-        let through = self.leader().and_then(|leader| self.peers.connection_to(leader));
-        let is_new = self.schedule.leadership != leadership;
-        if is_new || self.forwarder.leader() != through {
-            self.forwarder.set_leader(through, &mut self.io);
-            self.reads.abandon(&mut self.io);
-        }
-        if is_new {
-            self.schedule.leadership = leadership;
-            self.schedule.tick_at = Duration::ZERO;
-            if previous == Some(self.raft.id) {
-                self.proposals.abandon(&mut self.io);
-                self.upgrade.abandon();
-                self.io.push(Action::Apply(Task::RetryQueries));
-            }
-        }
-    }
-
-    fn handle_command(
-        &mut self, origin: Origin, party: Party, frame: Frame<'_>,
-    ) -> Result<(), Unhandled> {
-        let (command, previous) = match Command::read(frame.body) {
-            Ok(read @ (Command::Open | Command::Call(_) | Command::KeyedCall { .. }, _)) => read,
-            _ => return malformed("a command that only the leader may write"),
-        };
-        let call = command.call();
-        let result_bytes =
-            call.map_or(0, |call| self.shared.limits.result_sizes.expected(call.method));
-        if party == Party::Client {
-            self.admission.admit(origin.connection, Need::Command { result_bytes }, &self.io)?;
-        }
-        // Peers are always read, so what they forward beyond their share is refused.
-        let is_excess = party == Party::Peer && !self.shared.budget.replication.has_capacity();
-        let mut checked = check_length(frame.body.len().saturating_sub(MAX_CALL_HEADER));
-        if let Command::KeyedCall { key, .. } = &command {
-            checked = checked.and(check_key(key.text, Duration::from_micros(key.ttl)));
-        }
-        if let Err(error) = checked {
-            self.io.reply(origin, Code::Invalid, error);
-        } else if !self.leads() {
-            let mut reservations = Vec::new();
-            let bytes = frame.body.len();
-            proposals::reserve(&self.shared.budget, party, bytes, result_bytes, &mut reservations);
-            self.forwarder.forward(origin, frame, reservations, &mut self.io);
-        } else if !self.upgrade.has_enabled_capabilities() || is_excess {
-            self.io.retry([origin]);
-        } else {
-            let refusal = call.and_then(|call| self.upgrade.program.refusal(call, previous));
-            let bytes = match (refusal, command) {
-                (Some(refusal), _) => Cow::Owned(refusal),
-                (None, Command::KeyedCall { mut key, call }) => {
-                    key.must_be_known = self.shared.limits.keys_are_full();
-                    Cow::Owned(Command::KeyedCall { key, call }.to_bytes(previous))
-                }
-                (None, _) => Cow::Borrowed(frame.body),
-            };
-            if !self.proposals.has_capacity_for(bytes.len()) {
-                self.propose();
-            }
-            self.proposals.add(origin, party, &bytes, result_bytes);
-        }
-        Ok(())
-    }
-
-    fn handle_query(
-        &mut self, origin: Origin, party: Party, frame: Frame<'_>,
-    ) -> Result<(), Unhandled> {
-        if party == Party::Client {
-            self.admission.admit(origin.connection, Need::Query, &self.io)?;
-        }
-        let Ok(Query { consistency, .. }) = frame.decode() else {
-            self.io.reply(origin, Code::Invalid, "the query cannot be read");
-            return Ok(());
-        };
-        // One that waits for an index must not take the capacity of those that can run.
-        let waits = matches!(consistency, Consistency::AtLeast(index) if index > self.raft.applied);
-        let budget = &self.shared.budget;
-        let share = if waits { &budget.parked } else { &budget.queries };
-        let needs_leader = matches!(consistency, Consistency::Leader | Consistency::Local);
-        let cannot_serve_reads = !self.is_member()
-            || self.watchdog.stuck_in().is_some()
-            || (needs_leader && self.leader().is_none());
-        if let Err(error) = check_length(frame.body.len().saturating_sub(MAX_CALL_HEADER)) {
-            self.io.reply(origin, Code::Invalid, error);
-        } else if !self.leads() && (consistency == Consistency::Leader || cannot_serve_reads) {
-            self.forwarder.forward(origin, frame, Vec::new(), &mut self.io);
-        } else if (waits || party == Party::Peer) && !share.has_capacity() {
-            self.io.retry([origin]);
-        } else {
-            let reservation = share.reserve(frame.body.len() + REQUEST_OVERHEAD);
-            let body = Bytes::copy_from_slice(frame.body);
-            let query = PendingQuery { origin, body, time: 0, since: Duration::ZERO, parked: None };
-            self.add_read(consistency, Read::Query(query, reservation));
-        }
-        Ok(())
-    }
-
-    fn handle_local_read(&mut self, consistency: Consistency, read: InProcessRead) {
-        let refusal = match self.watchdog.stuck_in() {
-            Some(call) => format!("this node is stuck in {call}"),
-            None if consistency == Consistency::Leader && !self.leads() => {
-                "this node does not lead: read with `Consistency::Local`".into()
-            }
-            None => return self.add_read(consistency, Read::InProcess(read)),
-        };
-        (read.look)(Err(Error::new(ErrorKind::NotCurrent, refusal)));
-    }
-
-    fn add_read(&mut self, consistency: Consistency, read: Read) {
-        let now = self.now.monotonic;
-        let index = match consistency {
-            Consistency::Leader | Consistency::Local => {
-                return self.reads.add_linearizable(now, read);
-            }
-            Consistency::Stale => 0,
-            Consistency::AtLeast(index) => index,
-        };
-        self.reads.add_at(now, ReadPoint { index, time: self.clock.latest() }, read);
     }
 
     fn handle_backup(&mut self, origin: Origin) {
@@ -886,25 +490,6 @@ impl Server {
         // At the leader, it has all that was committed before.
         let consistency = if self.leads() { Consistency::Leader } else { Consistency::Stale };
         self.add_read(consistency, Read::Backup(origin));
-    }
-
-    fn admin(&mut self) -> Admin<'_> {
-        let Server { raft, rosters, peers, upgrade, .. } = self;
-        Admin { now: self.now.monotonic, raft, rosters, peers, upgrade }
-    }
-
-    fn handle_admin(&mut self, origin: Origin, frame: Frame<'_>, request: &AdminRequest) {
-        if !self.leads() {
-            return self.forwarder.forward(origin, frame, Vec::new(), &mut self.io);
-        }
-        match self.admin().step(request) {
-            Ok(()) => self.io.reply(origin, Code::Done, packed_unit()),
-            Err(Incomplete::InProgress(reason)) => self.io.reply(origin, Code::InProgress, reason),
-            Err(Incomplete::Blocked(reason)) => self.io.reply(origin, Code::Blocked, reason),
-            Err(Incomplete::Unavailable(why)) => self.io.reply(origin, Code::Unavailable, why),
-            Err(Incomplete::Refused(reason)) => self.io.reply(origin, Code::Refused, reason),
-        }
-        self.publish();
     }
 
     fn handle_fetch(&mut self, origin: Origin, fetch: &Fetch<'_>) {
@@ -960,65 +545,6 @@ impl Server {
         self.io.take_actions()
     }
 
-    /// One iteration of the core: proposes, sends, persists and applies.
-    fn replicate(&mut self) {
-        let now = self.now.monotonic;
-        // New reads wait for the WAL write in flight too, for `slow_fsync` at most.
-        if self.wal.admits_entries(now) {
-            self.schedule.is_busy = self.proposals.is_growing();
-            if !self.schedule.is_busy {
-                self.propose();
-            }
-            if self.leads() && self.reads.has_new() {
-                let time = self.clock.advance(self.now, &self.raft);
-                self.reads.begin(time, &mut self.raft);
-            }
-        }
-        if self.raft.take_restore().is_some() {
-            self.restore();
-        }
-        let messages = self.wal.poll(now, &mut self.raft, &mut self.io);
-        self.route(messages);
-        self.rosters.scan(&self.raft);
-        self.handle_leader_change();
-        let is_loading = self.recovery.loading_percent(&self.raft).is_some();
-        // `raft.applied` is what the applier has been given, and `progress.applied()` what it has
-        // done.
-        while self.raft.next_to_apply().is_some() {
-            let id = self.raft.entry_applied();
-            self.apply(id.index, is_loading);
-        }
-        self.recovery.poll(&self.raft, &mut self.io);
-        if self.leads() {
-            self.upgrade.poll(&self.raft, &mut self.io);
-        }
-        // A read sees the members as they are when it is confirmed.
-        if !Arc::ptr_eq(&self.schedule.membership, self.raft.log.membership()) {
-            self.schedule.membership = self.raft.log.membership().clone();
-            self.publish();
-        }
-        if let Some(leader) = self.forwarder.leader() {
-            self.reads.ask(leader, &mut self.io);
-        }
-        // Another node may lead before the state is loaded. Then the clients ask there.
-        if !is_loading {
-            self.reads.poll(
-                now,
-                &self.raft,
-                self.recovery.is_marked_current(),
-                &mut self.backups,
-                &mut self.io,
-            );
-        }
-    }
-
-    fn propose(&mut self) {
-        if self.proposals.has_next() {
-            let time = self.clock.advance(self.now, &self.raft);
-            self.proposals.propose(self.now.monotonic, time, &mut self.raft, &mut self.io);
-        }
-    }
-
     /// Has the applier load the latest snapshot. One that is newer than the state has a file.
     fn restore(&mut self) {
         let Some(file) = latest_file(&self.raft).cloned() else { return };
@@ -1027,17 +553,6 @@ impl Server {
         self.recovery.begin_loading(&self.raft);
         self.compaction.reset(size, &self.config, &mut self.random);
         self.io.push(Action::Restore { last: self.raft.log.snapshot_last(), file });
-    }
-
-    fn apply(&mut self, index: usize, is_replay: bool) {
-        let Some(entry) = self.raft.log.entry(index) else { return };
-        let id = LogId { term: entry.term, index };
-        // An entry has one batch, or changes the membership.
-        let batch = entry.transitions.first().cloned().unwrap_or_default();
-        self.compaction.count(batch.commands.len());
-        self.divergence.count(batch.commands.len());
-        let metrics = &self.shared.metrics;
-        self.proposals.apply(self.now.monotonic, id, batch, is_replay, metrics, &mut self.io);
     }
 
     /// What is done periodically, and at once when the leader changes.
@@ -1095,80 +610,6 @@ impl Server {
         }
     }
 
-    /// What only the leader does periodically.
-    fn lead(&mut self) {
-        let now = self.now.monotonic;
-        let Server { raft, peers, rosters, proposals, config: Config { timeouts, .. }, .. } = self;
-        self.upgrade.enable(now, raft, peers, rosters, timeouts, proposals);
-        let confirmed = self.shared.progress.agreed();
-        if self.upgrade.is_past_barrier(raft)
-            && self.divergence.tick(now, raft, confirmed, timeouts, proposals)
-        {
-            error!("this node leads, but has diverged from a quorum: it transfers the leadership");
-            transfer_leadership(raft, peers);
-        }
-        let skew = self.clock.check_skew(self.now, raft, rosters, timeouts.max_clock_skew);
-        self.shared.metrics.clock_skew.set(skew.as_secs_f64());
-        // The next leader goes on from the cluster time in the latest heartbeat.
-        let time = self.clock.advance(self.now, raft);
-        if self.schedule.timer.is_some_and(|timer| timer <= time)
-            && self.schedule.timer_entries.is_due(now, timeouts.propose_again)
-        {
-            proposals.force();
-        }
-        // A leader answers nothing while it is stuck, or before its state is loaded.
-        let is_loading = now - self.schedule.loaded_at > timeouts.max_loading;
-        if (is_loading || self.watchdog.stuck_in().is_some())
-            && let Some(next) = successor(raft, peers).and_then(|next| peers.info(next))
-            && next.loading.is_none()
-        {
-            transfer_leadership(raft, peers);
-        }
-        // Most obstacles end by themselves within a moment.
-        match self.admin().admit_joiners() {
-            None => self.schedule.unobstructed_at = now,
-            Some(obstacle)
-                if now - self.schedule.unobstructed_at > self.config.timeouts.request =>
-            {
-                self.schedule.joiners.remind(now, &obstacle);
-            }
-            Some(_) => {}
-        }
-    }
-
-    fn bootstrap(&mut self) {
-        if self.is_member()
-            && let Some(conflict) = bootstrap::conflict(&self.config, &self.peers)
-        {
-            error!("this node {conflict}");
-            self.phase = Phase::Fenced(conflict);
-            self.handle_leader_change();
-        }
-        let Phase::Empty(_) = self.phase else { return };
-        // The list of nodes, and the backup, on which all founders must agree.
-        let bootstrap = self.metadata.bootstrap_config(&self.config);
-        let own = self.metadata.identity();
-        match bootstrap::next_step(
-            self.now.monotonic,
-            &self.config,
-            own,
-            bootstrap.as_ref(),
-            &self.peers,
-            self.random.random(),
-        ) {
-            Bootstrap::Create(roster) => {
-                let update = self.metadata.founding_update(self.now, roster);
-                self.io.push(Action::PersistLog(update.clone()));
-                self.phase = Phase::Founding(update);
-            }
-            Bootstrap::Join(cluster) => {
-                self.metadata.join(cluster);
-                self.phase = Phase::Member;
-            }
-            Bootstrap::Wait(reason) => self.phase = Phase::Empty(reason),
-        }
-    }
-
     fn compact(&mut self) {
         if let Some(snapshot) = self.compaction.take_confirmed(self.shared.progress.agreed()) {
             self.shared.metrics.snapshot_bytes.set(snapshot.data.size() as f64);
@@ -1180,79 +621,6 @@ impl Server {
         if needs_entry && self.leads() {
             self.proposals.force();
         }
-    }
-
-    /// Tells peers, clients and the program what has changed.
-    fn publish(&mut self) {
-        let own = PeerInfo {
-            identity: self.metadata.identity().clone(),
-            bootstrap: self.metadata.bootstrap_config(&self.config),
-            members: self.rosters.members(&self.raft),
-            founders: self.rosters.founders(&self.raft).cloned(),
-            is_leader: self.leads(),
-            capabilities: self.upgrade.program.capabilities.clone(),
-            loading: self.recovery.loading_percent(&self.raft),
-            is_current: self.shared.is_current(),
-            is_stuck: self.watchdog.stuck_in().is_some(),
-            join_address: self
-                .metadata
-                .asks_to_join(&self.config)
-                .then(|| self.config.address().into()),
-        };
-        self.peers.announce(own, &mut self.io);
-        let status = self.current_status();
-        let mut info = ServerInfo {
-            cluster_name: self.config.cluster.clone(),
-            cluster: self.metadata.identity().cluster,
-            node: self.config.node,
-            leader: None,
-            addresses: BTreeMap::new(),
-        };
-        // Clients that only this node accepts must not look for the leader.
-        if self.config.client_secret.is_none() {
-            info.leader = status.leader;
-            info.addresses.extend(status.members.iter().map(|(id, it)| (*id, it.address.clone())));
-        }
-
-        self.publisher.publish(status, info, &self.shared.metrics, &mut self.io);
-    }
-
-    fn current_status(&self) -> NodeStatus {
-        let Server { raft, rosters, peers, compaction, export, .. } = self;
-        let leader = self.leader().and_then(|leader| match rosters.get(leader) {
-            Some(member) => Some(member.node),
-            None => peers.info(leader).map(|peer| peer.identity.node),
-        });
-        let notice = match &self.phase {
-            Phase::Empty(notice) | Phase::Fenced(notice) => Some(notice.clone()),
-            // Only the leader certainly knows the present members.
-            _ if leader.is_none() && raft.term > 0 && peers.knows_leader_without(raft.id) => {
-                Some("was removed from the cluster: stop it".into())
-            }
-            _ => None,
-        };
-        NodeStatus {
-            id: self.config.node,
-            leader,
-            term: raft.term,
-            members: Members { now: self.now.monotonic, raft, rosters, peers, compaction, export }
-                .describe(),
-            committed: raft.commit,
-            applied: self.shared.progress.applied(),
-            is_current: self.shared.is_current() && self.is_member(),
-            notice,
-            // If the nodes disagree about results, no snapshot counts either.
-            snapshot_error: compaction.error().or(self.divergence.disagreement()).cloned(),
-            stuck_in: self.watchdog.stuck_in().cloned(),
-            crashed_in: self.watchdog.crashed_in().cloned(),
-            stopped: self.publisher.stopped().clone(),
-            old_programs: self.upgrade.old_programs().clone(),
-        }
-    }
-
-    fn stop_as_stale(&mut self, proof: &str) {
-        let error = self.metadata.mark_stale(proof, &self.config, &mut self.io);
-        self.stop(Err(error));
     }
 
     fn stop(&mut self, result: Result<(), Error>) {

@@ -5,9 +5,11 @@ use super::export::Export;
 use super::io::{Action, Outbox};
 use super::peers::Peers;
 use super::rosters::Rosters;
+use super::{Phase, Server};
 use crate::config::NodeID;
 use crate::metrics::Metrics;
 use crate::proto::frame::ConnectionID;
+use crate::proto::handshake::PeerInfo;
 use crate::proto::handshake::{Handshake, ServerInfo};
 use crate::proto::log::NodeRaft;
 use crate::proto::status::{Member, MemberState, NodeStatus};
@@ -149,5 +151,75 @@ impl Members<'_> {
         };
         let percent = (part.saturating_mul(100) / whole.max(1)).min(99) as u8;
         MemberState::CatchingUp { percent, is_outpaced: transfer.is_outpaced }
+    }
+}
+
+impl Server {
+    /// Tells peers, clients and the program what has changed.
+    pub(super) fn publish(&mut self) {
+        let own = PeerInfo {
+            identity: self.metadata.identity().clone(),
+            bootstrap: self.metadata.bootstrap_config(&self.config),
+            members: self.rosters.members(&self.raft),
+            founders: self.rosters.founders(&self.raft).cloned(),
+            is_leader: self.leads(),
+            capabilities: self.upgrade.program.capabilities.clone(),
+            loading: self.recovery.loading_percent(&self.raft),
+            is_current: self.shared.is_current(),
+            is_stuck: self.watchdog.stuck_in().is_some(),
+            join_address: self
+                .metadata
+                .asks_to_join(&self.config)
+                .then(|| self.config.address().into()),
+        };
+        self.peers.announce(own, &mut self.io);
+        let status = self.current_status();
+        let mut info = ServerInfo {
+            cluster_name: self.config.cluster.clone(),
+            cluster: self.metadata.identity().cluster,
+            node: self.config.node,
+            leader: None,
+            addresses: BTreeMap::new(),
+        };
+        // Clients that only this node accepts must not look for the leader.
+        if self.config.client_secret.is_none() {
+            info.leader = status.leader;
+            info.addresses.extend(status.members.iter().map(|(id, it)| (*id, it.address.clone())));
+        }
+
+        self.publisher.publish(status, info, &self.shared.metrics, &mut self.io);
+    }
+
+    fn current_status(&self) -> NodeStatus {
+        let Server { raft, rosters, peers, compaction, export, .. } = self;
+        let leader = self.leader().and_then(|leader| match rosters.get(leader) {
+            Some(member) => Some(member.node),
+            None => peers.info(leader).map(|peer| peer.identity.node),
+        });
+        let notice = match &self.phase {
+            Phase::Empty(notice) | Phase::Fenced(notice) => Some(notice.clone()),
+            // Only the leader certainly knows the present members.
+            _ if leader.is_none() && raft.term > 0 && peers.knows_leader_without(raft.id) => {
+                Some("was removed from the cluster: stop it".into())
+            }
+            _ => None,
+        };
+        NodeStatus {
+            id: self.config.node,
+            leader,
+            term: raft.term,
+            members: Members { now: self.now.monotonic, raft, rosters, peers, compaction, export }
+                .describe(),
+            committed: raft.commit,
+            applied: self.shared.progress.applied(),
+            is_current: self.shared.is_current() && self.is_member(),
+            notice,
+            // If the nodes disagree about results, no snapshot counts either.
+            snapshot_error: compaction.error().or(self.divergence.disagreement()).cloned(),
+            stuck_in: self.watchdog.stuck_in().cloned(),
+            crashed_in: self.watchdog.crashed_in().cloned(),
+            stopped: self.publisher.stopped().clone(),
+            old_programs: self.upgrade.old_programs().clone(),
+        }
     }
 }

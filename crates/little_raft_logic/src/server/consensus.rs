@@ -1,0 +1,242 @@
+//! Drives the Raft core: feeds it messages and proposals, and passes on what comes out of it.
+
+use super::admin::{successor, transfer_leadership};
+use super::frames::Unhandled;
+use super::io::Action;
+use super::{Server, file_of, identity, replication};
+use crate::config::Config;
+use crate::error::{Error, ErrorKind};
+use crate::fsm::tasks::Task;
+use crate::proto::frame::ConnectionID;
+use crate::proto::log::{NodeRaft, NodeUpdate, RaftMessage};
+use crate::proto::message::PeerMessage;
+use little_raft::{Body, LogId, ReplicaID};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// At most this many entries are in flight to a follower.
+const MAX_INFLIGHT: usize = 64;
+
+/// The core, as it was when the node stopped. `commit` counts as applied: the caller replays it.
+pub(super) fn load_raft(
+    config: &Config, replica: ReplicaID, log: Option<NodeUpdate>, commit: LogId, seed: u64,
+) -> Result<NodeRaft, Error> {
+    let timeouts = &config.timeouts;
+    let election = timeouts.min_election..=timeouts.max_election;
+    let noop = Default::default();
+    let mut raft =
+        NodeRaft::new(replica, BTreeSet::new(), noop, timeouts.heartbeat, election, seed);
+    raft.set_limits(MAX_INFLIGHT, MAX_INFLIGHT);
+    if raft.load(log, commit.index).is_err() || !raft.log.contains_or_compacted(commit) {
+        let text = format!(
+            "the log in {} is inconsistent, or lacks entry {}, which this node has applied. {}",
+            config.data_dir.display(),
+            commit.index,
+            identity::replacement_advice(config)
+        );
+        return Err(Error::new(ErrorKind::Corrupt, text));
+    }
+    Ok(raft)
+}
+
+impl Server {
+    pub(super) fn handle_raft(
+        &mut self, connection: ConnectionID, mut message: RaftMessage,
+    ) -> Result<(), Unhandled> {
+        let from = message.from_id;
+        let is_for_us =
+            self.peers.sender(connection) == Some(from) && message.to_id == self.raft.id;
+        if !is_for_us || !self.is_member() {
+            return Ok(());
+        }
+        if let Some(index) = replication::conflict(&self.raft, &message) {
+            let text = format!(
+                "the leader's log conflicts with committed entry {index} in {}, so acknowledged \
+                 writes are only here. Was the data directory of another node rolled back? Keep \
+                 this one. To go on without those writes, start node {} with an empty data \
+                 directory, and `add` it again",
+                self.config.data_dir.display(),
+                self.config.node
+            );
+            self.stop(Err(Error::new(ErrorKind::LogConflict, text)));
+            return Ok(());
+        }
+        if let Some(acknowledged) = replication::lost_entries(&self.raft, &message) {
+            self.peers.send(from, &PeerMessage::LostEntries { acknowledged }, &mut self.io);
+            return Ok(());
+        }
+        if let Body::InstallSnapshot { snapshot, .. } = &message.body
+            && message.term >= self.raft.term
+            && !self.raft.log.contains_or_compacted(snapshot.last())
+        {
+            let file = file_of(snapshot)?;
+            self.download.begin(message, file, &mut self.io);
+            return Ok(());
+        }
+        let share = &self.shared.budget.replication;
+        if !self.leads() && share.used() + replication::unpersisted(&self.raft) > share.limit {
+            replication::drop_entries(&self.raft, &mut message);
+        }
+        self.step(message);
+        Ok(())
+    }
+
+    pub(super) fn step(&mut self, message: RaftMessage) {
+        self.recovery.observe(&message);
+        self.raft.step(self.now.monotonic, message);
+        self.rosters.scan(&self.raft);
+        self.handle_leader_change();
+    }
+
+    pub(super) fn route(&mut self, messages: Vec<RaftMessage>) {
+        for message in messages {
+            if let Body::InstallSnapshot { .. } = message.body {
+                self.compaction.begin_transfer(self.now.monotonic, message.to_id);
+                if self.upgrade.program.is_durable {
+                    self.export.request(message);
+                    continue;
+                }
+            }
+            self.send_to_peer(message);
+        }
+    }
+
+    pub(super) fn send_to_peer(&mut self, message: RaftMessage) {
+        if let Some(connection) = self.peers.connection_to(message.to_id) {
+            replication::send(message, &self.clock.message(self.now), connection, &mut self.io);
+        }
+    }
+
+    /// Acts on a change of the leader or the term.
+    pub(super) fn handle_leader_change(&mut self) {
+        let (previous, _) = self.schedule.leadership;
+        let leadership = (self.leader(), self.raft.term);
+        let through = self.leader().and_then(|leader| self.peers.connection_to(leader));
+        let is_new = self.schedule.leadership != leadership;
+        if is_new || self.forwarder.leader() != through {
+            self.forwarder.set_leader(through, &mut self.io);
+            self.reads.abandon(&mut self.io);
+        }
+        if is_new {
+            self.schedule.leadership = leadership;
+            self.schedule.tick_at = Duration::ZERO;
+            if previous == Some(self.raft.id) {
+                self.proposals.abandon(&mut self.io);
+                self.upgrade.abandon();
+                self.io.push(Action::Apply(Task::RetryQueries));
+            }
+        }
+    }
+
+    /// One iteration of the core: proposes, sends, persists and applies.
+    pub(super) fn replicate(&mut self) {
+        let now = self.now.monotonic;
+        // New reads wait for the WAL write in flight too, for `slow_fsync` at most.
+        if self.wal.admits_entries(now) {
+            self.schedule.is_busy = self.proposals.is_growing();
+            if !self.schedule.is_busy {
+                self.propose();
+            }
+            if self.leads() && self.reads.has_new() {
+                let time = self.clock.advance(self.now, &self.raft);
+                self.reads.begin(time, &mut self.raft);
+            }
+        }
+        if self.raft.take_restore().is_some() {
+            self.restore();
+        }
+        let messages = self.wal.poll(now, &mut self.raft, &mut self.io);
+        self.route(messages);
+        self.rosters.scan(&self.raft);
+        self.handle_leader_change();
+        let is_loading = self.recovery.loading_percent(&self.raft).is_some();
+        // `raft.applied` is what the applier has been given, and `progress.applied()` what it has
+        // done.
+        while self.raft.next_to_apply().is_some() {
+            let id = self.raft.entry_applied();
+            self.apply(id.index, is_loading);
+        }
+        self.recovery.poll(&self.raft, &mut self.io);
+        if self.leads() {
+            self.upgrade.poll(&self.raft, &mut self.io);
+        }
+        // A read sees the members as they are when it is confirmed.
+        if !Arc::ptr_eq(&self.schedule.membership, self.raft.log.membership()) {
+            self.schedule.membership = self.raft.log.membership().clone();
+            self.publish();
+        }
+        if let Some(leader) = self.forwarder.leader() {
+            self.reads.ask(leader, &mut self.io);
+        }
+        // Another node may lead before the state is loaded. Then the clients ask there.
+        if !is_loading {
+            self.reads.poll(
+                now,
+                &self.raft,
+                self.recovery.is_marked_current(),
+                &mut self.backups,
+                &mut self.io,
+            );
+        }
+    }
+
+    pub(super) fn propose(&mut self) {
+        if self.proposals.has_next() {
+            let time = self.clock.advance(self.now, &self.raft);
+            self.proposals.propose(self.now.monotonic, time, &mut self.raft, &mut self.io);
+        }
+    }
+
+    pub(super) fn apply(&mut self, index: usize, is_replay: bool) {
+        let Some(entry) = self.raft.log.entry(index) else { return };
+        let id = LogId { term: entry.term, index };
+        // An entry has one batch, or changes the membership.
+        let batch = entry.transitions.first().cloned().unwrap_or_default();
+        self.compaction.count(batch.commands.len());
+        self.divergence.count(batch.commands.len());
+        let metrics = &self.shared.metrics;
+        self.proposals.apply(self.now.monotonic, id, batch, is_replay, metrics, &mut self.io);
+    }
+
+    /// What only the leader does periodically.
+    pub(super) fn lead(&mut self) {
+        let now = self.now.monotonic;
+        let Server { raft, peers, rosters, proposals, config: Config { timeouts, .. }, .. } = self;
+        self.upgrade.enable(now, raft, peers, rosters, timeouts, proposals);
+        let confirmed = self.shared.progress.agreed();
+        if self.upgrade.is_past_barrier(raft)
+            && self.divergence.tick(now, raft, confirmed, timeouts, proposals)
+        {
+            error!("this node leads, but has diverged from a quorum: it transfers the leadership");
+            transfer_leadership(raft, peers);
+        }
+        let skew = self.clock.check_skew(self.now, raft, rosters, timeouts.max_clock_skew);
+        self.shared.metrics.clock_skew.set(skew.as_secs_f64());
+        // The next leader goes on from the cluster time in the latest heartbeat.
+        let time = self.clock.advance(self.now, raft);
+        if self.schedule.timer.is_some_and(|timer| timer <= time)
+            && self.schedule.timer_entries.is_due(now, timeouts.propose_again)
+        {
+            proposals.force();
+        }
+        // A leader answers nothing while it is stuck, or before its state is loaded.
+        let is_loading = now - self.schedule.loaded_at > timeouts.max_loading;
+        if (is_loading || self.watchdog.stuck_in().is_some())
+            && let Some(next) = successor(raft, peers).and_then(|next| peers.info(next))
+            && next.loading.is_none()
+        {
+            transfer_leadership(raft, peers);
+        }
+        // Most obstacles end by themselves within a moment.
+        match self.admin().admit_joiners() {
+            None => self.schedule.unobstructed_at = now,
+            Some(obstacle)
+                if now - self.schedule.unobstructed_at > self.config.timeouts.request =>
+            {
+                self.schedule.joiners.remind(now, &obstacle);
+            }
+            Some(_) => {}
+        }
+    }
+}

@@ -1,0 +1,166 @@
+//! Cuts the bytes of a connection into frames, and decides who may send what.
+//!
+//! Anybody can connect to a node and claim to be anything, so we only trust a connection as far as
+//! we have to. Until its handshake arrives, it may send nothing else. A client is read only while
+//! there is memory for its requests. A node that is no member may send small frames, and gets no
+//! service. Only members are always read, because heartbeats must never wait behind backpressure.
+
+use super::Server;
+use super::admission::Paused;
+use super::io::Party;
+use super::requests::MAX_CALL_HEADER;
+use crate::proto::frame::{
+    Code, ConnectionID, FREE_INPUT, Frame, HEADER, Header, Kind, Malformed, Origin, check_length,
+    is_tls, write_value,
+};
+use crate::proto::handshake::{Handshake, VERSION};
+use crate::proto::message::PeerMessage;
+use crate::time::Now;
+use little_raft::Hint;
+
+/// What [`Server::receive`] has done with the bytes of a connection.
+#[derive(Clone, Copy, Debug)]
+pub struct Received {
+    /// So many are used. If that is more than there were, skip the rest when it arrives.
+    pub used: usize,
+    /// Read more only while the rest has fewer bytes than this. With 0, wait for
+    /// [`Action::Resume`].
+    pub limit: usize,
+    /// The other side has sent its handshake.
+    pub is_known: bool,
+    /// It is a replica of this cluster.
+    pub is_member: bool,
+}
+
+/// Why a frame was not handled.
+pub(super) enum Unhandled {
+    Paused,
+    Malformed(Malformed),
+}
+
+impl From<Paused> for Unhandled {
+    fn from(_: Paused) -> Unhandled {
+        Unhandled::Paused
+    }
+}
+
+impl From<Malformed> for Unhandled {
+    fn from(malformed: Malformed) -> Unhandled {
+        Unhandled::Malformed(malformed)
+    }
+}
+
+pub(super) fn malformed<V>(what: impl Into<String>) -> Result<V, Unhandled> {
+    Err(Malformed(what.into()).into())
+}
+
+impl Server {
+    /// Handles the frames at the beginning of what has arrived through a connection. Call it again
+    /// with the rest when more has arrived.
+    pub fn receive(&mut self, now: Now, connection: ConnectionID, input: &[u8]) -> Received {
+        self.now = now;
+        let mut used = 0;
+        let result = self.handle_frames(connection, input, &mut used);
+        let result = result.and_then(|()| self.handle_partial_frame(connection, input, &mut used));
+        let party = self.io.party(connection);
+        if party == Party::Peer {
+            self.peers.heard(now.monotonic, connection);
+        }
+        if let Err(Unhandled::Malformed(Malformed(what))) = &result {
+            let remote = self.io.get(connection).map_or("", |open| &open.remote);
+            let text = format!("closed a connection with {remote} that sent {what}");
+            self.schedule.malformed.warn(now.monotonic, &text);
+            self.io.close(connection);
+            self.peers.handle_closed(now.monotonic, connection, &format!("it sent {what}"));
+        }
+        let is_member = party == Party::Peer && self.peers.is_route(connection);
+        // Members are always read. Of others, nothing more is after a paused or malformed frame.
+        let limit = if is_member { usize::MAX } else { result.unwrap_or(0) };
+        Received { used, limit, is_known: party != Party::Unknown, is_member }
+    }
+
+    fn handle_frames(
+        &mut self, connection: ConnectionID, input: &[u8], used: &mut usize,
+    ) -> Result<(), Unhandled> {
+        if !self.io.is_open(connection) {
+            *used = input.len();
+        } else if self.io.party(connection) == Party::Unknown && is_tls(input) {
+            return malformed("TLS, but this node was started without certificates");
+        }
+        while let Some(frame) = Frame::read(&input[*used..])? {
+            if !matches!(self.phase, super::Phase::Stopped) {
+                self.handle_frame(connection, frame)?;
+            }
+            *used += frame.length();
+            if frame.length() > self.config.large_request {
+                self.admission.end_upload(connection);
+            }
+        }
+        Ok(())
+    }
+
+    /// Looks at a frame that is still arriving. Returns how many bytes the input may have.
+    fn handle_partial_frame(
+        &mut self, connection: ConnectionID, input: &[u8], used: &mut usize,
+    ) -> Result<usize, Unhandled> {
+        let now = self.now.monotonic;
+        let Some(Header { kind, tag, body_length }) = Header::read(&input[*used..]) else {
+            return Ok(FREE_INPUT);
+        };
+        let length = HEADER + body_length;
+        if self.io.party(connection) == Party::Client {
+            if let Err(error) = check_length(body_length.saturating_sub(MAX_CALL_HEADER)) {
+                self.io.reply(Origin { connection, tag }, Code::Invalid, error);
+                *used += length;
+            } else if length > self.config.large_request {
+                self.admission.admit_upload(
+                    now,
+                    connection,
+                    length,
+                    input.len() - *used,
+                    &self.io,
+                )?;
+                return Ok(length);
+            }
+        } else if length > FREE_INPUT && !self.peers.is_route(connection) {
+            return malformed(format!("a frame of {length} bytes, although it is no member"));
+        }
+        // A long Append is a sign of life, in both directions. Its tag is its term, which is so
+        // known before the body has arrived.
+        if kind == Some(Kind::Raft)
+            && tag == self.raft.term as u64
+            && let Some(leader) = self.peers.sender(connection)
+            && self.schedule.receiving.is_due(now, self.config.timeouts.heartbeat)
+        {
+            self.raft.hint(now, Hint::Streaming(leader));
+            self.peers.send(leader, &PeerMessage::Receiving, &mut self.io);
+        }
+        Ok(FREE_INPUT)
+    }
+
+    pub(super) fn handle_handshake(
+        &mut self, id: ConnectionID, frame: Frame<'_>,
+    ) -> Result<(), Unhandled> {
+        let is_dialed = self.peers.is_dialed(id);
+        let handshake = Handshake::read(frame).inspect_err(|_| {
+            // So the other side can say why the connection is closed.
+            self.io.write(id, |to| write_value(to, Kind::Handshake, 0, &VERSION));
+        })?;
+        let may_be_peer = self.io.get(id).is_some_and(|connection| connection.may_be_peer);
+        match (handshake, self.io.party(id)) {
+            (Handshake::Client { secret }, Party::Unknown | Party::Client) if !is_dialed => {
+                if self.config.client_secret.as_ref().is_some_and(|own| *own != secret) {
+                    return malformed("a handshake without the secret of this process");
+                }
+                self.io.set_party(id, Party::Client);
+                self.publisher.send_handshake(id, &mut self.io);
+            }
+            (Handshake::Peer(peer), Party::Unknown | Party::Peer) if may_be_peer => {
+                self.io.set_party(id, Party::Peer);
+                self.handle_peer_info(id, is_dialed, *peer);
+            }
+            _ => return malformed("the handshake of a node, but it is accepted only as a client"),
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,130 @@
+//! Decides where a command or a query goes: to the leader, into the log, or to the applier.
+//!
+//! | Where | A command | A query |
+//! |---|---|---|
+//! | a follower | `forwarder` | `forwarder` for `Consistency::Leader`, otherwise `reads` |
+//! | the leader | `proposals` | `reads` |
+//! | once a quorum has answered | `Task::Apply` | `Task::Query` |
+
+use super::admission::Need;
+use super::frames::{Unhandled, malformed};
+use super::io::Party;
+use super::reads::Read;
+use super::{Server, proposals};
+use crate::budget::REQUEST_OVERHEAD;
+use crate::error::{Error, ErrorKind};
+use crate::fsm::tasks::{InProcessRead, PendingQuery};
+use crate::proto::frame::{Code, Frame, Origin, check_length};
+use crate::proto::log::{Command, check_key};
+use crate::proto::message::{Consistency, Query, ReadPoint};
+use bytes::Bytes;
+use std::borrow::Cow;
+use std::time::Duration;
+
+/// What we allow a call on top of its arguments: the name of its method, its idempotency key (up to
+/// 256 bytes) and a few numbers.
+pub(super) const MAX_CALL_HEADER: usize = 1 << 10;
+
+impl Server {
+    pub(super) fn handle_command(
+        &mut self, origin: Origin, party: Party, frame: Frame<'_>,
+    ) -> Result<(), Unhandled> {
+        let (command, previous) = match Command::read(frame.body) {
+            Ok(read @ (Command::Open | Command::Call(_) | Command::KeyedCall { .. }, _)) => read,
+            _ => return malformed("a command that only the leader may write"),
+        };
+        let call = command.call();
+        let result_bytes =
+            call.map_or(0, |call| self.shared.limits.result_sizes.expected(call.method));
+        if party == Party::Client {
+            self.admission.admit(origin.connection, Need::Command { result_bytes }, &self.io)?;
+        }
+        // Peers are always read, so what they forward beyond their share is refused.
+        let is_excess = party == Party::Peer && !self.shared.budget.replication.has_capacity();
+        let mut checked = check_length(frame.body.len().saturating_sub(MAX_CALL_HEADER));
+        if let Command::KeyedCall { key, .. } = &command {
+            checked = checked.and(check_key(key.text, Duration::from_micros(key.ttl)));
+        }
+        if let Err(error) = checked {
+            self.io.reply(origin, Code::Invalid, error);
+        } else if !self.leads() {
+            let mut reservations = Vec::new();
+            let bytes = frame.body.len();
+            proposals::reserve(&self.shared.budget, party, bytes, result_bytes, &mut reservations);
+            self.forwarder.forward(origin, frame, reservations, &mut self.io);
+        } else if !self.upgrade.has_enabled_capabilities() || is_excess {
+            self.io.retry([origin]);
+        } else {
+            let refusal = call.and_then(|call| self.upgrade.program.refusal(call, previous));
+            let bytes = match (refusal, command) {
+                (Some(refusal), _) => Cow::Owned(refusal),
+                (None, Command::KeyedCall { mut key, call }) => {
+                    key.must_be_known = self.shared.limits.keys_are_full();
+                    Cow::Owned(Command::KeyedCall { key, call }.to_bytes(previous))
+                }
+                (None, _) => Cow::Borrowed(frame.body),
+            };
+            if !self.proposals.has_capacity_for(bytes.len()) {
+                self.propose();
+            }
+            self.proposals.add(origin, party, &bytes, result_bytes);
+        }
+        Ok(())
+    }
+
+    pub(super) fn handle_query(
+        &mut self, origin: Origin, party: Party, frame: Frame<'_>,
+    ) -> Result<(), Unhandled> {
+        if party == Party::Client {
+            self.admission.admit(origin.connection, Need::Query, &self.io)?;
+        }
+        let Ok(Query { consistency, .. }) = frame.decode() else {
+            self.io.reply(origin, Code::Invalid, "the query cannot be read");
+            return Ok(());
+        };
+        // One that waits for an index must not take the capacity of those that can run.
+        let waits = matches!(consistency, Consistency::AtLeast(index) if index > self.raft.applied);
+        let budget = &self.shared.budget;
+        let share = if waits { &budget.parked } else { &budget.queries };
+        let needs_leader = matches!(consistency, Consistency::Leader | Consistency::Local);
+        let cannot_serve_reads = !self.is_member()
+            || self.watchdog.stuck_in().is_some()
+            || (needs_leader && self.leader().is_none());
+        if let Err(error) = check_length(frame.body.len().saturating_sub(MAX_CALL_HEADER)) {
+            self.io.reply(origin, Code::Invalid, error);
+        } else if !self.leads() && (consistency == Consistency::Leader || cannot_serve_reads) {
+            self.forwarder.forward(origin, frame, Vec::new(), &mut self.io);
+        } else if (waits || party == Party::Peer) && !share.has_capacity() {
+            self.io.retry([origin]);
+        } else {
+            let reservation = share.reserve(frame.body.len() + REQUEST_OVERHEAD);
+            let body = Bytes::copy_from_slice(frame.body);
+            let query = PendingQuery { origin, body, time: 0, since: Duration::ZERO, parked: None };
+            self.add_read(consistency, Read::Query(query, reservation));
+        }
+        Ok(())
+    }
+
+    pub(super) fn handle_local_read(&mut self, consistency: Consistency, read: InProcessRead) {
+        let refusal = match self.watchdog.stuck_in() {
+            Some(call) => format!("this node is stuck in {call}"),
+            None if consistency == Consistency::Leader && !self.leads() => {
+                "this node does not lead: read with `Consistency::Local`".into()
+            }
+            None => return self.add_read(consistency, Read::InProcess(read)),
+        };
+        (read.look)(Err(Error::new(ErrorKind::NotCurrent, refusal)));
+    }
+
+    pub(super) fn add_read(&mut self, consistency: Consistency, read: Read) {
+        let now = self.now.monotonic;
+        let index = match consistency {
+            Consistency::Leader | Consistency::Local => {
+                return self.reads.add_linearizable(now, read);
+            }
+            Consistency::Stale => 0,
+            Consistency::AtLeast(index) => index,
+        };
+        self.reads.add_at(now, ReadPoint { index, time: self.clock.latest() }, read);
+    }
+}
