@@ -5,9 +5,9 @@
 //! tell its entries from those of the cluster, because both have the same terms and indices.
 
 use little_raft::ReplicaID;
-use little_raft_disk::sync_dir;
+use little_raft_disk::write_atomically;
 use std::collections::BTreeSet;
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, ErrorKind, Write};
 use std::path::Path;
 
@@ -26,18 +26,10 @@ pub(crate) fn check_founders(dir: &Path, founders: &BTreeSet<ReplicaID>) -> io::
             );
             Err(io::Error::new(ErrorKind::InvalidInput, error))
         }
-        Err(error) if error.kind() == ErrorKind::NotFound => write_atomically(dir, &path, &given),
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            write_atomically(&path, |file, _| file.write_all(given.as_bytes()))
+        }
         Err(error) => Err(error),
     };
     result.map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
-}
-
-fn write_atomically(dir: &Path, path: &Path, text: &str) -> io::Result<()> {
-    let temporary = path.with_extension("new");
-    let mut file = File::create(&temporary)?;
-    file.write_all(text.as_bytes())?;
-    file.sync_all()?;
-    drop(file);
-    fs::rename(temporary, path)?;
-    sync_dir(dir)
 }

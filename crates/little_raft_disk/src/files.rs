@@ -38,6 +38,33 @@ pub fn sync_dir(dir: &Path) -> io::Result<()> {
     result.map_err(|error| explain(error, "fsync", dir))
 }
 
+/// Creates or replaces a file, in such a way that a crash leaves either the old content or all of
+/// the new one.
+///
+/// `write` gets an empty temporary file and its path, which is `path` with `.new` appended. The file
+/// is then fsynced and renamed to `path`.
+///
+/// # Errors
+/// Those of `write`, in which case the old file stays, and any error of the disk.
+pub fn write_atomically(
+    path: &Path, write: impl FnOnce(&mut File, &Path) -> io::Result<()>,
+) -> io::Result<()> {
+    let temporary = path.with_added_extension("new");
+    let replace = || {
+        let mut file = File::create(&temporary)?;
+        write(&mut file, &temporary)?;
+        file.sync_all()?;
+        drop(file);
+        fs::rename(&temporary, path)
+    };
+    if let Err(error) = replace() {
+        let _ = fs::remove_file(&temporary);
+        return Err(error);
+    }
+    // Without this, a power loss could undo the rename.
+    sync_dir(path.parent().unwrap_or(path))
+}
+
 /// Keeps other replicas away from a directory.
 #[derive(Debug)]
 pub(crate) struct Lock(File);
@@ -122,7 +149,23 @@ pub(crate) fn corrupt(path: &Path, offset: usize) -> io::Error {
 
 #[cfg(test)]
 mod tests {
-    use super::lock_dir;
+    use super::{lock_dir, write_atomically};
+    use std::fs;
+    use std::io::{ErrorKind, Write};
+
+    #[test]
+    fn a_write_that_fails_halfway_leaves_the_old_file_and_nothing_else() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = dir.path().join("notes.txt");
+        write_atomically(&path, |file, _| file.write_all(b"old")).expect("written");
+        let result = write_atomically(&path, |file, _| {
+            file.write_all(b"half")?;
+            Err(ErrorKind::StorageFull.into())
+        });
+        assert_eq!(result.map_err(|error| error.kind()), Err(ErrorKind::StorageFull));
+        assert_eq!(fs::read(&path).expect("read"), b"old");
+        assert_eq!(fs::read_dir(dir.path()).expect("listed").count(), 1);
+    }
 
     #[test]
     fn a_dropped_lock_is_free_even_if_a_child_process_has_its_file() {

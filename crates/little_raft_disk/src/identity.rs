@@ -10,9 +10,9 @@
 //! The first line has the magic word and the format version of the whole directory. The checksum is
 //! the CRC-32 of the lines before it. The file is written once, and never changes.
 
-use crate::files::{explain, sync_dir};
+use crate::files::{explain, write_atomically};
 use little_raft_protocol::Identity;
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, ErrorKind, Write};
 use std::path::Path;
 
@@ -20,7 +20,7 @@ const MAGIC: &str = "little_raft_disk";
 /// Raise this whenever the layout of any file in the directory changes.
 const FORMAT_VERSION: &str = "1";
 const NAME: &str = "identity";
-/// The name under which the file is written, so that a crash never leaves half of it.
+/// The name that the file has while [`write_atomically`] is writing it.
 const TEMPORARY_NAME: &str = "identity.new";
 
 fn content(identity: Identity) -> String {
@@ -63,16 +63,9 @@ pub(crate) fn check_owner(dir: &Path, identity: Identity) -> io::Result<()> {
 }
 
 pub(crate) fn write_identity(dir: &Path, identity: Identity) -> io::Result<()> {
-    let temporary = dir.join(TEMPORARY_NAME);
-    let write = || {
-        let mut file = File::create(&temporary)?;
-        file.write_all(content(identity).as_bytes())?;
-        file.sync_all()?;
-        drop(file);
-        fs::rename(&temporary, dir.join(NAME))
-    };
-    write().map_err(|error| explain(error, "write", &temporary))?;
-    sync_dir(dir)
+    let path = dir.join(NAME);
+    write_atomically(&path, |file, _| file.write_all(content(identity).as_bytes()))
+        .map_err(|error| explain(error, "write", &path))
 }
 
 /// The replica for which a data directory was created. This works while the replica runs, too.

@@ -37,7 +37,7 @@ mod identity;
 mod record;
 mod segment;
 
-pub use files::sync_dir;
+pub use files::{sync_dir, write_atomically};
 pub use identity::read_identity;
 pub use little_raft_protocol::{ClusterID, Identity};
 

@@ -1,10 +1,10 @@
 //! Files that are written as a whole or not at all, with checksums.
 
-use little_raft_disk::sync_dir;
+use little_raft_disk::write_atomically;
 use little_raft_logic::logging::{label, with_label};
 use std::fs::{self, File};
 use std::io::{self, BufWriter, ErrorKind, Read, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::thread::{self, JoinHandle};
 
 /// The format version of data directories, with their logs and snapshots, and of backups. Any other
@@ -23,33 +23,23 @@ pub(crate) fn write_checked_file(
     path: &Path, write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
     check: impl FnOnce(&Path) -> io::Result<()>,
 ) -> io::Result<()> {
-    let mut name = path.as_os_str().to_os_string();
-    name.push(".new");
-    let new = PathBuf::from(name);
-    let write = || {
-        let file = IncrementalSync { file: File::create(&new)?, unsynced: 0 };
-        let mut file = BufWriter::with_capacity(1 << 20, file);
+    let result = write_atomically(path, |file, temporary| {
+        let mut file = BufWriter::with_capacity(1 << 20, IncrementalSync { file, unsynced: 0 });
         write(&mut file)?;
-        file.into_inner().map_err(io::IntoInnerError::into_error)?.file.sync_all()?;
-        check(&new)?;
-        fs::rename(&new, path)?;
-        // Otherwise the name of the file could be lost with the power.
-        sync_dir(path.parent().unwrap_or(path))
-    };
-    write().map_err(|error| {
-        let _ = fs::remove_file(&new);
-        explained(&error, format!("cannot write {}", path.display()))
-    })
+        file.flush()?;
+        check(temporary)
+    });
+    result.map_err(|error| explained(&error, format!("cannot write {}", path.display())))
 }
 
 /// Syncs a file while it grows. If the system had to sync all of a large file at once, the log
 /// would have to wait for that.
-struct IncrementalSync {
-    file: File,
+struct IncrementalSync<'a> {
+    file: &'a mut File,
     unsynced: usize,
 }
 
-impl Write for IncrementalSync {
+impl Write for IncrementalSync<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.file.write(bytes)?;
         self.unsynced += written;
