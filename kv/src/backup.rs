@@ -7,7 +7,7 @@ use crate::proto::kv::Import;
 use crate::proto::kv::command::Action;
 use crate::store::{DurableStore, DurableStoreClient, Retention};
 use aws_lc_rs::digest;
-use little_raft_node::{Connect, Inspection, MemoryNetwork, Node};
+use little_raft_node::{Arrivals, Connect, ConnectionID, Inspection, Node, NodeID, Transport};
 use prost::Message;
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -122,6 +122,16 @@ pub struct BackupBuilder {
     _dir: TempDir,
 }
 
+/// The transport of a node that is alone in its cluster, and so never dials anybody.
+struct NoPeers;
+
+impl Transport for NoPeers {
+    fn start(&mut self, _: Arrivals) {}
+    fn connect(&mut self, _: ConnectionID, _: NodeID, _: &str) {}
+    fn send(&mut self, _: ConnectionID, _: Vec<u8>) {}
+    fn close(&mut self, _: ConnectionID) {}
+}
+
 impl BackupBuilder {
     /// Begins a backup of this revision. The file appears in [`finish`](Self::finish).
     ///
@@ -132,7 +142,7 @@ impl BackupBuilder {
         let dir = TempDir::with_prefix_in("kv-import-", parent.unwrap_or(Path::new(".")))?;
         let node = Node::<DurableStore>::open(dir.path())
             .member(1, [(1, "import:1")])
-            .transport(MemoryNetwork::default().transport(1))
+            .transport(NoPeers)
             .listen("127.0.0.1:0")
             .only_own_clients()
             .start()?;

@@ -4,7 +4,8 @@
 mod with_redb;
 
 use little_raft_logic::simulation::{Command, SessionCall, arguments};
-use little_raft_node::{Client, Connect, Consistency, replicated, serve_with};
+use little_raft_cli::serve_with;
+use little_raft_node::{Client, Connect, Consistency, replicated};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::io::{Read, Write};

@@ -3,7 +3,8 @@
 use crate::load::{Load, Result, Run, TIMEOUT, VALUE, retry};
 use crate::process::Process;
 use crate::{Fault, System};
-use little_raft_node::{Call, CallError, Client, Connect, Tls, replicated, serve_with};
+use little_raft_cli::serve_with;
+use little_raft_node::{Call, CallError, Client, Connect, Tls, replicated};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::collections::VecDeque;

@@ -12,6 +12,7 @@ mod cluster;
 mod corpus;
 mod coverage;
 mod generator;
+mod memory_network;
 mod methods;
 mod panics;
 mod reference;
@@ -20,6 +21,8 @@ mod report;
 #[doc(hidden)]
 pub mod simulator;
 mod upgrade;
+
+pub use memory_network::MemoryNetwork;
 
 use crate::simulator::Violation;
 use crate::simulator::{BEGIN, Cluster, SAME_RESULTS, Scenario};

@@ -3,7 +3,8 @@
 //! This program is a queue of jobs, with its servers and its client:
 //!
 //! ```no_run
-//! use little_raft_node::{replicated, serve};
+//! use little_raft_cli::serve;
+//! use little_raft_node::replicated;
 //! use serde::{Deserialize, Serialize};
 //! use std::{collections::VecDeque, env, error::Error};
 //!
@@ -41,23 +42,19 @@
 //! linearizable, and a write is fsynced on a quorum before it returns: see the
 //! [guarantees](guide::guarantees). Writes must be deterministic.
 //!
-//! Start a node on each server with [`serve`], which reads the command line, or with [`Node::open`]
-//! in a program of your own. The [`guide`] has the rest.
+//! Start a node on each server with `serve` from the package `little_raft_cli`, which reads the
+//! command line, or with [`Node::open`] in a program of your own. The [`guide`] has the rest.
 
 // The log macros that put the cluster and the node in front of each line.
 #[macro_use]
 extern crate little_raft_logic;
 
 // `docs/node.md` in the repository explains these modules, and which may import which.
-#[cfg(feature = "cli")]
-mod cli;
 mod client;
 mod net;
 mod runtime;
 mod storage;
 
-#[cfg(feature = "cli")]
-pub use cli::{serve, serve_while, serve_with};
 pub use client::{Call, Client, Connect};
 pub use little_raft::ReplicaID;
 pub use little_raft_logic::config::NodeID;
@@ -74,14 +71,13 @@ pub use little_raft_logic::proto::status::{
     CallSite, ClusterStatus, Member, MemberState, NodeStatus,
 };
 pub use little_raft_macros::replicated;
-#[cfg(feature = "tls")]
+#[cfg_attr(not(feature = "tls"), doc(hidden))]
 pub use net::tls::Tls;
-pub use net::transport::{Arrivals, MemoryNetwork, Transport};
-pub use runtime::builder::{NodeBuilder, ordinal};
+pub use net::transport::{Arrivals, Transport};
+pub use runtime::builder::NodeBuilder;
 pub use runtime::node::{Leadership, Node};
 pub use runtime::offline::{DataDirSummary, Inspection, inspect, recover};
 pub use runtime::pending::Pending;
-pub use runtime::signals::{StopSignal, shutdown_signal};
 // For `little_raft_check`, which copies the store of a durable state to simulate a crash.
 #[doc(hidden)]
 pub use storage::state_dir::copy_dir;

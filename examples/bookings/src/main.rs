@@ -1,7 +1,7 @@
 //! A server of the cluster. See README.md.
 
 use bookings::{Bookings, outbox, web};
-use little_raft_node::serve_while;
+use little_raft_cli::serve_while;
 use std::error::Error;
 use std::{env, thread};
 use tokio::runtime::Runtime;

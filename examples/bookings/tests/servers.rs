@@ -7,7 +7,7 @@ mod version_1;
 
 use bookings::{Booking, Confirmation, Event};
 use chrono::{TimeDelta, Utc};
-use little_raft_node::serve_while;
+use little_raft_cli::serve_while;
 use rust_decimal::dec;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};

@@ -57,7 +57,7 @@ fn choose_node(config: &mut Config, name: Option<String>) -> Result<String, Fail
     let ordinal = match (&config.replicas, name) {
         (None, Some(name)) => return Ok(name),
         (None, None) => return Err(Failure::usage("say with --name which node this is")),
-        (Some(_), None) => little_raft_node::ordinal()
+        (Some(_), None) => little_raft_cli::ordinal()
             .map_err(|error| Failure::usage(format!("{error}; name the node with --name")))?,
         (Some(_), Some(name)) => {
             let number = name.strip_prefix(&format!("{}-", config.cluster));

@@ -16,7 +16,6 @@ use little_raft_logic::proto::frame::check_length;
 use little_raft_logic::proto::log::check_key;
 use little_raft_logic::proto::message::{AdminRequest, Consistency};
 use little_raft_logic::proto::status::ClusterStatus;
-#[cfg(feature = "cli")]
 use little_raft_logic::proto::status::NodeStatus;
 use little_raft_logic::session::{Key, Request, Response};
 use serde::Serialize;
@@ -96,7 +95,7 @@ impl Client {
     /// A client of the cluster to which these nodes belong. One address is enough; with more, the
     /// client works as long as one of them answers. It connects in the background.
     pub fn connect(addresses: impl IntoIterator<Item = impl Into<String>>) -> Client {
-        Client::connect_to(None, None, String::new(), addresses)
+        Client::connect_to(None, None, addresses)
     }
 
     /// Like [`connect`](Self::connect), but with encrypted connections. For typed methods, use
@@ -116,11 +115,19 @@ impl Client {
     pub fn connect_encrypted(
         tls: Tls, addresses: impl IntoIterator<Item = impl Into<String>>,
     ) -> Client {
-        Client::connect_to(None, Some(tls), String::new(), addresses)
+        Client::connect_to(None, Some(tls), addresses)
     }
 
-    /// A client of the cluster with this name.
-    pub(crate) fn connect_to(
+    /// A client that only talks to the cluster with this name. For `little_raft_cli`.
+    #[doc(hidden)]
+    pub fn connect_to(
+        cluster: Option<String>, tls: Option<Tls>,
+        addresses: impl IntoIterator<Item = impl Into<String>>,
+    ) -> Client {
+        Client::connect_with_secret(cluster, tls, String::new(), addresses)
+    }
+
+    pub(crate) fn connect_with_secret(
         cluster: Option<String>, tls: Option<Tls>, secret: String,
         addresses: impl IntoIterator<Item = impl Into<String>>,
     ) -> Client {
@@ -294,9 +301,9 @@ impl Client {
         })
     }
 
-    /// The status of the node at the first address. This blocks.
-    #[cfg(feature = "cli")]
-    pub(crate) fn first_status(&self) -> std::io::Result<NodeStatus> {
+    /// The status of the node at the first address, for a probe of `little_raft_cli`. This blocks.
+    #[doc(hidden)]
+    pub fn first_status(&self) -> std::io::Result<NodeStatus> {
         let cluster = &self.handle.driver.cluster;
         cluster.node_status(cluster.addresses.first().map_or("", String::as_str))
     }

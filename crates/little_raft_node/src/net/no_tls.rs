@@ -1,19 +1,19 @@
 //! What stands in for `tls` in programs that are built without it: a type without values.
 
 use std::io::{self, Read, Write};
-#[cfg(feature = "cli")]
 use std::path::Path;
 use std::time::SystemTime;
 
+/// Exported so that `little_raft_cli` compiles with or without the feature `tls`.
 #[derive(Clone, Debug)]
-pub(crate) enum Tls {}
+pub enum Tls {}
 
 #[derive(Debug)]
 pub(crate) enum TlsSession {}
 
 impl Tls {
-    #[cfg(feature = "cli")]
-    pub(crate) fn open(
+    /// Always fails, and says how to switch TLS on.
+    pub fn open(
         _ca: impl AsRef<Path>, _certificate: impl AsRef<Path>, _key: impl AsRef<Path>,
     ) -> io::Result<Tls> {
         let error = "this program was built without TLS: add `features = [\"tls\"]` to \

@@ -2,9 +2,8 @@
 
 use little_raft_logic::config::NodeID;
 use little_raft_logic::proto::frame::ConnectionID;
-use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::{fmt, io};
 #[cfg(unix)]
 use std::{os::fd::BorrowedFd, time::Duration};
@@ -91,145 +90,6 @@ impl Arrivals {
     /// a leader that is known to be down is replaced without an election timeout.
     pub fn closed(&self, connection: ConnectionID, reason: io::Error) {
         (self.take)(connection, Arrival::Closed(reason));
-    }
-}
-
-/// A network in the memory of one process, for tests: its links can be cut.
-#[derive(Clone, Debug, Default)]
-pub struct MemoryNetwork {
-    links: Arc<Mutex<Links>>,
-}
-
-#[derive(Debug, Default)]
-struct Links {
-    /// The latest transport of each node, by its number.
-    listeners: BTreeMap<NodeID, usize>,
-    transports: Vec<(NodeID, Option<Arrivals>)>,
-    /// The other end of each connection. Nothing if something got lost on the way there.
-    ends: BTreeMap<End, Option<End>>,
-    /// Pairs of nodes. What the first one sends to the second one gets lost.
-    cut: BTreeSet<(NodeID, NodeID)>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct End {
-    transport: usize,
-    connection: ConnectionID,
-}
-
-struct MemoryTransport {
-    network: MemoryNetwork,
-    number: usize,
-}
-
-impl MemoryNetwork {
-    /// The transport of a node.
-    pub fn transport(&self, node: NodeID) -> impl Transport + use<> {
-        let transports = &mut self.lock().transports;
-        transports.push((node, None));
-        MemoryTransport { network: self.clone(), number: transports.len() - 1 }
-    }
-
-    /// From now on, what one node sends to the other gets lost.
-    pub fn cut(&self, from: NodeID, to: NodeID) {
-        self.lock().cut.insert((from, to));
-    }
-
-    /// From now on, nothing passes between this node and the others.
-    pub fn isolate(&self, node: NodeID) {
-        let Links { listeners, cut, .. } = &mut *self.lock();
-        cut.extend(listeners.keys().flat_map(|other| [(node, *other), (*other, node)]));
-    }
-
-    /// From now on, everything arrives. Connections that have lost bytes end.
-    pub fn heal(&self) {
-        let mut links = self.lock();
-        links.cut.clear();
-        for (end, other) in links.ends.clone() {
-            if other.is_none_or(|other| links.ends.get(&other) != Some(&Some(end))) {
-                links.reset(end, io::ErrorKind::ConnectionReset);
-            }
-        }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Links> {
-        self.links.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
-    }
-}
-
-impl Links {
-    fn is_cut(&self, from: usize, to: usize) -> bool {
-        self.cut.contains(&(self.transports[from].0, self.transports[to].0))
-    }
-
-    fn arrivals(&self, transport: usize) -> Option<&Arrivals> {
-        self.transports[transport].1.as_ref()
-    }
-
-    fn reset(&mut self, end: End, reason: io::ErrorKind) {
-        self.ends.remove(&end);
-        if let Some(arrivals) = self.arrivals(end.transport) {
-            arrivals.closed(end.connection, reason.into());
-        }
-    }
-
-    fn close(&mut self, end: End) {
-        if let Some(Some(other)) = self.ends.remove(&end)
-            && !self.is_cut(end.transport, other.transport)
-        {
-            self.reset(other, io::ErrorKind::ConnectionReset);
-        }
-    }
-}
-
-impl Transport for MemoryTransport {
-    fn start(&mut self, arrivals: Arrivals) {
-        let Links { listeners, transports, .. } = &mut *self.network.lock();
-        transports[self.number].1 = Some(arrivals);
-        listeners.insert(transports[self.number].0, self.number);
-    }
-
-    fn connect(&mut self, connection: ConnectionID, node: NodeID, _address: &str) {
-        let mut links = self.network.lock();
-        let end = End { transport: self.number, connection };
-        let listener = links.listeners.get(&node).copied();
-        if listener.is_some_and(|to| links.is_cut(self.number, to) || links.is_cut(to, self.number))
-        {
-            links.ends.insert(end, None);
-        } else if let Some(transport) = listener
-            && let Some(arrivals) = links.arrivals(transport)
-        {
-            let other = End { transport, connection: arrivals.accept("the memory network") };
-            links.ends.extend([(end, Some(other)), (other, Some(end))]);
-        } else {
-            links.reset(end, io::ErrorKind::ConnectionRefused);
-        }
-    }
-
-    fn send(&mut self, connection: ConnectionID, bytes: Vec<u8>) {
-        let mut links = self.network.lock();
-        let end = End { transport: self.number, connection };
-        let Some(&Some(other)) = links.ends.get(&end) else { return };
-        if links.is_cut(end.transport, other.transport) {
-            links.ends.insert(end, None);
-        } else if let Some(arrivals) = links.arrivals(other.transport) {
-            arrivals.receive(other.connection, bytes);
-        }
-    }
-
-    fn close(&mut self, connection: ConnectionID) {
-        self.network.lock().close(End { transport: self.number, connection });
-    }
-}
-
-impl Drop for MemoryTransport {
-    fn drop(&mut self) {
-        let mut links = self.network.lock();
-        links.transports[self.number].1 = None;
-        let own = links.ends.keys().filter(|end| end.transport == self.number);
-        for end in own.copied().collect::<Vec<_>>() {
-            links.close(end);
-        }
     }
 }
 

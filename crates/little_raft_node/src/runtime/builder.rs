@@ -45,22 +45,22 @@ use std::{fs, io, thread};
 /// A node that is not started yet.
 #[derive(Debug)]
 pub struct NodeBuilder<S> {
-    pub(crate) setup: Setup,
+    setup: Setup,
     service: PhantomData<fn() -> S>,
 }
 
 /// All that the builder has collected. Starting a node takes a lot of code, and none of it depends
 /// on the type of the state, so we keep it out of the generic builder.
 #[derive(Debug)]
-pub(crate) struct Setup {
+struct Setup {
     program: Program,
-    pub(crate) config: Config,
-    pub(crate) host: Host,
-    pub(crate) has_shadow: bool,
+    config: Config,
+    host: Host,
+    has_shadow: bool,
     transport: Option<Box<dyn Transport>>,
     observer: Option<StatusObserver>,
     /// The state of the new cluster.
-    pub(crate) backup: Option<PathBuf>,
+    backup: Option<PathBuf>,
 }
 
 impl<S: Service> Node<S> {
@@ -92,15 +92,6 @@ impl<S: Service> NodeBuilder<S> {
         self.setup.config.seeds =
             nodes.into_iter().map(|(id, address)| (id, address.into())).collect();
         self
-    }
-
-    /// For replicas that all have the same configuration, such as those of a StatefulSet. The
-    /// address of each is `pattern` with its ID in the place of `{}`. The nodes 0 to `founders - 1`
-    /// found the cluster, and all others [`join`](Self::join) it. [`ordinal`] gives the ID.
-    pub fn member_of_set(mut self, id: NodeID, pattern: &str, founders: usize) -> Self {
-        self.setup.config.joins |= id >= founders;
-        let ids = (0..founders).chain([id]);
-        self.member(id, ids.map(|id| (id, pattern.replace("{}", &id.to_string()))))
     }
 
     /// An empty node that finds a cluster of its [name](Self::cluster) asks the leader to make it a
@@ -140,7 +131,7 @@ impl<S: Service> NodeBuilder<S> {
     }
 
     /// Encrypts all connections, and accepts only those with a certificate of the same CA.
-    #[cfg(feature = "tls")]
+    #[cfg_attr(not(feature = "tls"), doc(hidden))]
     pub fn tls(mut self, tls: Tls) -> Self {
         self.setup.host.tls = Some(tls);
         self
@@ -412,22 +403,6 @@ const STOPWATCH: Stopwatch = || {
     BEGAN.elapsed()
 };
 
-/// The number at the end of this machine's host name, such as 2 for `queue-2.example.com`. The
-/// environment variable `HOSTNAME` comes first.
-///
-/// # Errors
-/// [`ErrorKind::InvalidConfig`] if it does not end with a number.
-pub fn ordinal() -> Result<NodeID, Error> {
-    let name = std::env::var("HOSTNAME").ok();
-    #[cfg(unix)]
-    let name = name.or_else(|| Some(rustix::system::uname().nodename().to_str().ok()?.into()));
-    let name = name.unwrap_or_default();
-    let host = name.split('.').next().unwrap_or_default();
-    let number = host.rsplit_once('-').and_then(|(_, number)| number.parse().ok());
-    let text = format!("the host name {name:?} does not end with a number, as \"queue-2\" does");
-    number.ok_or_else(|| Error::new(ErrorKind::InvalidConfig, text))
-}
-
 /// Waits until the name in an address leads to this machine. The DNS may learn of a new container
 /// later than it starts.
 fn resolve(address: &str, config: &Config) -> io::Result<SocketAddr> {
@@ -460,7 +435,7 @@ fn own_client(config: &Config, address: &str, tls: Option<Tls>) -> Client {
         addresses.extend(config.seeds.values().cloned());
     }
     let secret = config.client_secret.clone().unwrap_or_default();
-    Client::connect_to(Some(config.cluster.clone()), tls, secret, addresses)
+    Client::connect_with_secret(Some(config.cluster.clone()), tls, secret, addresses)
 }
 
 /// Makes the first snapshot of a new cluster from a backup.

@@ -7,5 +7,4 @@ pub(crate) mod node;
 mod observed;
 pub(crate) mod offline;
 pub(crate) mod pending;
-pub(crate) mod signals;
 mod worker;

@@ -1,8 +1,9 @@
 //! Whole clusters in one process: calls, crashes, members, upgrades.
 
 use crate::support::{Cluster, Tickets, TicketsClient, error_of, wait_for};
+use little_raft_check::MemoryNetwork;
 use little_raft_node::{
-    Arrivals, CallError, Connect, ConnectionID, MemoryNetwork, Node, NodeID, Transport, replicated,
+    Arrivals, CallError, Connect, ConnectionID, Node, NodeID, Transport, replicated,
 };
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

@@ -1,9 +1,8 @@
 //! A node inside a program: its handle, its leadership, and reads at each node.
 
 use crate::support::{Cluster, Tickets, keep_warnings, wait_for, warning_with};
-use little_raft_node::{
-    Connect, Consistency, ErrorKind, MemoryNetwork, Node, NodeID, OrStop, replicated, term,
-};
+use little_raft_check::MemoryNetwork;
+use little_raft_node::{Connect, Consistency, ErrorKind, Node, NodeID, OrStop, replicated, term};
 use metrics_exporter_prometheus::PrometheusBuilder;
 use pollster::block_on;
 use serde::{Deserialize, Serialize};

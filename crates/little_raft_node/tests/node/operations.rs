@@ -1,11 +1,12 @@
 //! What people do with a running cluster: watch it, back it up, restore it, change its members.
 
 use crate::support::{Cluster, Tickets, TicketsClient, keep_warnings, wait_for, warning_with};
+use little_raft_check::MemoryNetwork;
+use little_raft_cli::serve_with;
 use little_raft_logic::simulation::{Code, Command, IdempotencyKey, SessionCall, arguments};
 use little_raft_node::{
     Arrivals, Call, CallError, Capture, Client, Connect, ConnectionID, Consistency, ErrorKind,
-    MemberState, MemoryNetwork, Node, NodeID, State, Transport, inspect, now, replicated,
-    serve_with,
+    MemberState, Node, NodeID, State, Transport, inspect, now, replicated,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

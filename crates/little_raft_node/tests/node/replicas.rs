@@ -3,7 +3,8 @@
 use crate::support::{
     Cluster, Tickets, TicketsClient, error_of, keep_warnings, wait_for, warning_with,
 };
-use little_raft_node::{CallError, Connect, ErrorKind, MemberState, MemoryNetwork, Node, NodeID};
+use little_raft_check::MemoryNetwork;
+use little_raft_node::{CallError, Connect, ErrorKind, MemberState, Node, NodeID};
 use std::collections::BTreeMap;
 use std::fs;
 use std::ops::ControlFlow;

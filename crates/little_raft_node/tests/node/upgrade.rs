@@ -3,7 +3,8 @@
 #[path = "support/seats.rs"]
 mod seats;
 
-use little_raft_node::{Call, CallError, Client, Connect, NodeID, replicated, serve_with};
+use little_raft_cli::serve_with;
+use little_raft_node::{Call, CallError, Client, Connect, NodeID, replicated};
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 use seats::{three, three_by_mistake, two};
 use serde::de::DeserializeOwned;

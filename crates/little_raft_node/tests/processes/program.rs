@@ -1,6 +1,7 @@
 //! A program with the usual mistakes, and a shell in which it is `./queue`.
 
-use little_raft_node::{Connect, NodeID, OrStop, replicated, serve_with};
+use little_raft_cli::serve_with;
+use little_raft_node::{Connect, NodeID, OrStop, replicated};
 use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

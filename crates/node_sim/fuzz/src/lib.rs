@@ -4,11 +4,12 @@
 //! [`Edit`]s, which it applies to valid data. That also makes a seed corpus unnecessary.
 
 use little_raft::Storage;
+use little_raft_check::MemoryNetwork;
 use little_raft_check::simulator::{Cluster, Scenario};
 use little_raft_disk::DiskStorage;
 use little_raft_logic::simulation::{self, Batch, NodeUpdate, SnapshotHeader};
 use little_raft_node::copy_dir;
-use little_raft_node::{Error, ErrorKind, MemoryNetwork, Node, NodeBuilder, Service};
+use little_raft_node::{Error, ErrorKind, Node, NodeBuilder, Service};
 use little_raft_node::{inspect, recover, replicated};
 use node_sim::Ledger;
 use serde::{Deserialize, Serialize};

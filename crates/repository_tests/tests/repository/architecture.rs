@@ -10,7 +10,7 @@ use std::fs;
 /// The layers of each package, from the top. A module may import from its own layer and from those
 /// below.
 const PACKAGES: [(&str, &[&[&str]]); 2] = [
-    ("little_raft_node", &[&["lib"], &["cli"], &["runtime"], &["client"], &["net", "storage"]]),
+    ("little_raft_node", &[&["lib"], &["runtime"], &["client"], &["net", "storage"]]),
     (
         "little_raft_logic",
         &[

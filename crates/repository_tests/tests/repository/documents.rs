@@ -15,7 +15,7 @@ fn the_readme_shows_what_is_in_the_files() {
     let readme = read("README.md");
     let copies = [
         ("counter", "use crossbeam_channel", "little_raft/src/lib.rs"),
-        ("queue", "use little_raft_node", "crates/little_raft_node/src/lib.rs"),
+        ("queue", "use little_raft_cli", "crates/little_raft_node/src/lib.rs"),
     ];
     for (example, beginning, front_page) in copies {
         let program = read(&format!("examples/{example}/src/main.rs"));
@@ -84,7 +84,7 @@ fn each_guarantee_names_a_test_or_an_invariant_that_exists() {
 
 #[test]
 fn the_page_about_the_command_line_has_each_option() {
-    let source = read("crates/little_raft_node/src/cli.rs");
+    let source = read("crates/little_raft_cli/src/cli.rs");
     let page = read("crates/little_raft_node/docs/command-line.md");
     let variables = source.split("env = \"RAFT_").skip(1);
     let variables = variables.filter_map(|rest| rest.split('"').next());

@@ -2,7 +2,8 @@
 
 #![allow(dead_code)] // No test needs all of it.
 
-use little_raft_node::{Error, MemoryNetwork, Node, NodeBuilder, NodeID, Service, replicated};
+use little_raft_check::MemoryNetwork;
+use little_raft_node::{Error, Node, NodeBuilder, NodeID, Service, replicated};
 use log::{LevelFilter, Log, Metadata, Record};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

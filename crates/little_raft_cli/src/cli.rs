@@ -1,16 +1,11 @@
 //! A ready `main` for the program of a node, with commands to administer a cluster.
 
-use crate::client::Client;
-use little_raft_logic::config::NodeID;
-use little_raft_logic::fsm::service::Service;
-
-use crate::net::tls::Tls;
-use crate::runtime::builder::{NodeBuilder, ordinal};
-use crate::runtime::node::Node;
-use crate::runtime::offline::{Inspection, inspect, recover};
-use crate::runtime::signals::{request_shutdown, shutdown_signal};
+use crate::ordinal::ordinal;
+use crate::signals::{request_shutdown, shutdown_signal};
 use clap::{Args, Parser, Subcommand};
 use crossbeam_channel::{Receiver, bounded, never, select};
+use little_raft_node::{Client, Inspection, Node, NodeBuilder, NodeID, Service, Tls};
+use little_raft_node::{inspect, recover};
 use signal_hook::consts::TERM_SIGNALS;
 use std::error::Error;
 use std::path::PathBuf;
@@ -143,7 +138,8 @@ enum Command {
 /// logger, this installs `env_logger`.
 ///
 /// ```no_run
-/// # use little_raft_node::{Service, serve};
+/// # use little_raft_cli::serve;
+/// # use little_raft_node::Service;
 /// # fn example<Queue: Service>() -> Result<(), Box<dyn std::error::Error>> {
 /// serve::<Queue>()
 /// # }
@@ -240,7 +236,7 @@ impl Arguments {
         if addresses.is_empty() {
             return Err("--nodes is missing: name at least one node, such as 10.0.0.1:7000".into());
         }
-        Ok(Client::connect_to(self.cluster.clone(), self.tls()?, String::new(), addresses))
+        Ok(Client::connect_to(self.cluster.clone(), self.tls()?, addresses))
     }
 }
 
@@ -255,7 +251,10 @@ fn configure<S: Service>(arguments: Arguments) -> Result<NodeBuilder<S>, AnyErro
         None => ordinal().map_err(|error| format!("--id is missing, and {error}"))?,
     };
     builder = match arguments.pattern() {
-        Some(pattern) => builder.member_of_set(id, pattern, arguments.founders),
+        Some(pattern) => {
+            let ids = (0..arguments.founders).chain([id]);
+            builder.member(id, ids.map(|id| (id, pattern.replace("{}", &id.to_string()))))
+        }
         None => {
             let nodes = arguments.nodes.iter().map(|node| parse_node(node));
             builder.member(id, nodes.collect::<Result<Vec<_>, _>>()?)
@@ -264,18 +263,35 @@ fn configure<S: Service>(arguments: Arguments) -> Result<NodeBuilder<S>, AnyErro
     if let Some(bytes) = options.max_log {
         builder = builder.max_log(bytes);
     }
-    builder.setup.host.tls = arguments.tls()?;
-    builder.setup.host.listen.clone_from(&options.listen);
-    builder.setup.backup.clone_from(&options.restore);
-    builder.setup.has_shadow &= !options.no_determinism_check;
-    let config = &mut builder.setup.config;
-    config.joins |= options.join;
-    config.auto_joins = options.auto_join;
-    config.memory_budget = options.memory_budget.unwrap_or(config.memory_budget);
-    config.idempotency_cache = options.idempotency_cache.unwrap_or(config.idempotency_cache);
-    config.timeouts.stuck = options.stuck_after.map_or(config.timeouts.stuck, Duration::from_secs);
+    if let Some(tls) = arguments.tls()? {
+        builder = builder.tls(tls);
+    }
+    if let Some(address) = &options.listen {
+        builder = builder.listen(address);
+    }
+    if let Some(backup) = &options.restore {
+        builder = builder.restore(backup);
+    }
+    if options.no_determinism_check {
+        builder = builder.without_determinism_check();
+    }
+    if options.join || (arguments.pattern().is_some() && id >= arguments.founders) {
+        builder = builder.join();
+    }
+    if options.auto_join {
+        builder = builder.auto_join();
+    }
+    if let Some(bytes) = options.memory_budget {
+        builder = builder.memory_budget(bytes);
+    }
+    if let Some(bytes) = options.idempotency_cache {
+        builder = builder.idempotency_cache(bytes);
+    }
+    if let Some(seconds) = options.stuck_after {
+        builder = builder.stuck_after(Duration::from_secs(seconds));
+    }
     if let Some(cluster) = arguments.cluster {
-        config.cluster = cluster;
+        builder = builder.cluster(cluster);
     }
     Ok(builder)
 }

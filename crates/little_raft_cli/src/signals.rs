@@ -1,0 +1,97 @@
+//! How a program learns that its process is to stop.
+
+use signal_hook::consts::TERM_SIGNALS;
+use std::pin::Pin;
+use std::sync::{Mutex, MutexGuard, Once, PoisonError};
+use std::task::{Context, Poll};
+use std::{io, thread};
+
+/// One sender for each [`StopSignal`]. Nothing is ever sent: dropping the senders wakes all of
+/// them, and `None` means that this has happened.
+type Waiters = Option<Vec<oneshot::Sender<()>>>;
+
+fn waiters() -> MutexGuard<'static, Waiters> {
+    static WAITERS: Mutex<Waiters> = Mutex::new(Some(Vec::new()));
+    WAITERS.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// What [`shutdown_signal`] returns. Call [`wait`](Self::wait) in a thread, or `.await` it.
+#[derive(Debug)]
+#[must_use = "`wait` for it, or `.await` it"]
+pub struct StopSignal {
+    receiver: oneshot::AsyncReceiver<()>,
+}
+
+/// Resolves when this process is told to stop, with Ctrl-C or SIGTERM. From the first call on,
+/// these signals no longer end the process by themselves.
+///
+/// ```ignore
+/// axum::serve(listener, pages).with_graceful_shutdown(shutdown_signal()).await?;
+/// node.shutdown().await?;
+/// ```
+///
+/// In [`serve_while`](crate::serve_while), it also resolves when the node has failed. There, the
+/// node keeps running until the function has returned, but no longer than ten seconds.
+pub fn shutdown_signal() -> StopSignal {
+    static LISTENER: Once = Once::new();
+    LISTENER.call_once(|| {
+        if let Err(error) = listen() {
+            log::warn!("cannot listen for signals, so they end this process at once: {error}");
+        }
+    });
+    let (sender, receiver) = oneshot::async_channel();
+    if let Some(waiters) = &mut *waiters() {
+        // A web server may ask once per request, so forget those who have stopped waiting.
+        waiters.retain(|waiter| !waiter.is_closed());
+        waiters.push(sender);
+    }
+    StopSignal { receiver }
+}
+
+#[cfg(unix)]
+fn listen() -> io::Result<()> {
+    let mut signals = signal_hook::iterator::Signals::new(TERM_SIGNALS)?;
+    let forward = move || signals.forever().for_each(|_| request_shutdown());
+    thread::Builder::new().name("signals".into()).spawn(forward).map(drop)
+}
+
+/// On Windows, `signal_hook` can only set a flag, so we poll it faster than a person would notice.
+#[cfg(not(unix))]
+fn listen() -> io::Result<()> {
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    let is_signalled = Arc::new(AtomicBool::new(false));
+    for signal in TERM_SIGNALS {
+        signal_hook::flag::register(*signal, is_signalled.clone())?;
+    }
+    let forward = move || {
+        while !is_signalled.load(Ordering::Relaxed) {
+            thread::sleep(std::time::Duration::from_millis(20));
+        }
+        request_shutdown();
+    };
+    thread::Builder::new().name("signals".into()).spawn(forward).map(drop)
+}
+
+/// Resolves every [`StopSignal`], now and in the future.
+pub(crate) fn request_shutdown() {
+    // Dropping a sender runs a waker, which must not happen under the lock.
+    let waiters = waiters().take();
+    drop(waiters);
+}
+
+impl StopSignal {
+    /// Blocks this thread until the process is told to stop.
+    pub fn wait(self) {
+        pollster::block_on(self);
+    }
+}
+
+impl Future for StopSignal {
+    type Output = ();
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
+        Pin::new(&mut self.receiver).poll(context).map(drop)
+    }
+}
