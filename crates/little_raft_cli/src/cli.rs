@@ -80,9 +80,6 @@ struct NodeOptions {
     /// A call that runs for longer counts as stuck [default: 5]
     #[arg(long, env = "RAFT_STUCK_AFTER", value_name = "SECONDS")]
     stuck_after: Option<u64>,
-    /// In a debug build: no shadow state repeats each call to test determinism
-    #[arg(long, env = "RAFT_NO_DETERMINISM_CHECK")]
-    no_determinism_check: bool,
 }
 
 #[derive(Debug, Subcommand)]
@@ -271,9 +268,6 @@ fn configure<S: Service>(arguments: Arguments) -> Result<NodeBuilder<S>, AnyErro
     }
     if let Some(backup) = &options.restore {
         builder = builder.restore(backup);
-    }
-    if options.no_determinism_check {
-        builder = builder.without_determinism_check();
     }
     if options.join || (arguments.pattern().is_some() && id >= arguments.founders) {
         builder = builder.join();

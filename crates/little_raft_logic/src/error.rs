@@ -24,7 +24,7 @@ pub enum ErrorKind {
     StaleData,
     /// The leader's log conflicts with a committed entry: other nodes have lost data.
     LogConflict,
-    /// A method has returned a different result here than on a quorum, or than on the shadow state.
+    /// A method has returned a different result here than on a quorum.
     Diverged,
     /// This program cannot read the log or a snapshot.
     IncompatibleProgram,

@@ -4,7 +4,6 @@ pub use crate::budget::Reservation;
 pub use crate::config::{Config, Timeouts};
 pub use crate::fsm::applier::{Applier, Reporter, Watch};
 pub use crate::fsm::program::Program;
-pub use crate::fsm::shadow::Stopwatch;
 pub use crate::fsm::shared::Shared;
 pub use crate::fsm::tasks::{InProcessRead, PendingQuery, Report, Task};
 pub use crate::fsm::timers::try_timers;

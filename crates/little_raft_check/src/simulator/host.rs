@@ -279,7 +279,6 @@ impl Host {
             Path::new(CURRENT),
             shared.clone(),
             self.config.timeouts,
-            None,
             report,
         )?;
         let stored = Stored { checkpoint: fsm.last(), ..stored.clone() };
@@ -490,7 +489,7 @@ impl Host {
                 Action::Restore { last, file } => match self.disk.read(&file) {
                     Some(mut bytes) => {
                         outputs.push(Output::SnapshotLoaded);
-                        process.fsm.restore(last, &file, Path::new("new"), &mut bytes)
+                        process.fsm.restore(last, Path::new("new"), &mut bytes)
                     }
                     None => Err(io::Error::from(io::ErrorKind::InvalidData).into()),
                 },

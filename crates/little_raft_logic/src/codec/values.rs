@@ -154,21 +154,6 @@ pub fn unpack<'a, V: Deserialize<'a>>(bytes: &'a [u8]) -> Result<V, String> {
     }
 }
 
-/// Arguments or a result as text, for people.
-pub(crate) fn display_value(bytes: &[u8]) -> String {
-    let Ok(value) = unpack::<ron::Value>(bytes) else { return "…".to_string() };
-    let text = ron::to_string(&value).unwrap_or_default();
-    // The caller writes `method(…)` around arguments, so they need no brackets of their own.
-    match value {
-        ron::Value::Unit => String::new(),
-        ron::Value::Seq(_) => {
-            let inside = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
-            inside.unwrap_or(&text).to_string()
-        }
-        _ => text,
-    }
-}
-
 /// Reads arguments or a result on trial, and returns a digest of them.
 pub fn read_back<'a, V: Serialize + Deserialize<'a>>(bytes: &'a [u8]) -> Result<u64, String> {
     Ok(structure_of(&unpack::<V>(bytes)?, Between::RoundTrip, MAX_DEPTH)?.digest)

@@ -7,12 +7,11 @@ use crate::config::Timeouts;
 use crate::error::Error;
 use crate::fsm::machine::{Machine, check_host_failure};
 use crate::fsm::program::Program;
-use crate::fsm::shadow::{MAX_SHADOW_STATE, Stopwatch};
 use crate::fsm::shared::Shared;
 use crate::fsm::state::Capture;
 use crate::fsm::tasks::{PendingQuery, Report, Task};
 use crate::proto::frame::{Code, ConnectionID, HEADER, Kind, MAX_FRAME, Origin, write_frame};
-use crate::proto::log::{Batch, SnapshotFile};
+use crate::proto::log::Batch;
 use crate::proto::message::Query;
 use crate::time::Interval;
 use little_raft::{Index, LogId};
@@ -42,8 +41,6 @@ pub struct Applier {
     /// The last entry of the latest checkpoint.
     checkpointed: LogId,
     checkpoints: Interval,
-    /// If there is one, a shadow state checks that methods are deterministic.
-    stopwatch: Option<Stopwatch>,
     watches: Vec<Watch>,
     /// Blocking queries, and queries of clients that have not read their earlier replies.
     parked: Vec<PendingQuery>,
@@ -86,20 +83,17 @@ impl Replies {
 }
 
 impl Applier {
-    /// Begins with the state of a new cluster, or with the durable one in `dir`. With a stopwatch,
-    /// there is a shadow state.
+    /// Begins with the state of a new cluster, or with the durable one in `dir`.
     ///
     /// # Errors
     /// If a durable state cannot be opened.
     pub fn open(
-        program: &Program, dir: &Path, shared: Shared, timeouts: Timeouts,
-        stopwatch: Option<Stopwatch>, report: Reporter,
+        program: &Program, dir: &Path, shared: Shared, timeouts: Timeouts, report: Reporter,
     ) -> Result<Applier, Error> {
         let mut applier = Applier {
             machine: Machine::open(program, dir)?,
             checkpointed: LogId::default(),
             checkpoints: Interval::default(),
-            stopwatch,
             watches: Vec::new(),
             parked: Vec::new(),
             has_news: false,
@@ -109,20 +103,15 @@ impl Applier {
             timeouts,
             shared,
         };
-        applier.adopt_machine(0);
+        applier.adopt_machine();
         Ok(applier)
     }
 
-    /// The machine is a new one, from a snapshot of this size.
-    fn adopt_machine(&mut self, size: u64) {
+    /// Connects a machine that was just opened or loaded to the rest of the node.
+    fn adopt_machine(&mut self) {
         self.checkpointed = self.last();
         self.machine.limits = self.shared.limits.clone();
         self.machine.activity = self.shared.activity.clone();
-        if let Some(stopwatch) = self.stopwatch
-            && size < MAX_SHADOW_STATE
-        {
-            self.machine.add_shadow(stopwatch);
-        }
         self.publish();
     }
 
@@ -299,9 +288,7 @@ impl Applier {
     ///
     /// # Errors
     /// If it cannot be read. The state is unchanged then.
-    pub fn restore(
-        &mut self, last: LogId, file: &SnapshotFile, dir: &Path, from: &mut dyn Read,
-    ) -> Result<(), Error> {
+    pub fn restore(&mut self, last: LogId, dir: &Path, from: &mut dyn Read) -> Result<(), Error> {
         self.shared.activity.end();
         let mut from = self.shared.progress.count(from);
         let machine = Machine::load(&self.machine.program, Some(last), dir, &mut from);
@@ -311,7 +298,7 @@ impl Applier {
         let mut machine = machine?;
         machine.checkpoint()?;
         self.machine = machine;
-        self.adopt_machine(file.size);
+        self.adopt_machine();
         Ok(())
     }
 

@@ -11,7 +11,6 @@ use crate::fsm::context::{at, at_term, at_version, take_failure, with_digest};
 use crate::fsm::program::{AnyState, Program};
 use crate::fsm::results::{Difference, Results};
 use crate::fsm::service::{NoResult, version_capability};
-use crate::fsm::shadow::{Returned, Shadow, Stopwatch};
 use crate::fsm::shared::Limits;
 use crate::fsm::state::Capture;
 use crate::fsm::system::System;
@@ -38,7 +37,6 @@ pub struct Machine {
     system: System,
     /// The cluster version.
     version: u32,
-    shadow: Option<Shadow>,
     /// Digests of what the latest calls have returned. The results for clients are in the sessions.
     results: Results,
     /// The answer to the latest `Command::Compare`, until it is taken.
@@ -78,7 +76,6 @@ impl Machine {
             state,
             version: usable_version(program, &system.header.enabled)?,
             system,
-            shadow: None,
             results,
             digests: None,
             has_enabled: true,
@@ -89,11 +86,6 @@ impl Machine {
             activity: Activity::default(),
             is_trusted: false,
         })
-    }
-
-    /// Looks for mistakes in the methods from now on.
-    pub(crate) fn add_shadow(&mut self, stopwatch: Stopwatch) {
-        self.shadow = Shadow::new(&*self.state, stopwatch);
     }
 
     /// The capabilities that are enabled, if they have changed since the last call.
@@ -288,40 +280,26 @@ impl Machine {
         self.has_changed = true;
         self.activity.begin_write(method, index);
         let context = self.context();
-        let run = |state: &mut dyn AnyState| {
-            let mut reply = vec![Code::Done as u8];
-            let apply = || state.apply(method, arguments, &mut reply);
-            // A panic happens on every node alike, so the states stay the same. What the method has
-            // changed before stays changed.
-            let apply = || catch_unwind(AssertUnwindSafe(apply));
-            let (called, digest) = with_digest(|| context.run(apply));
-            match called {
-                Ok(called) => {
-                    let digest = Some(digest.unwrap_or_else(|| mix_bytes(&reply)));
-                    Returned { called, reply, digest }
-                }
-                Err(_) => {
-                    Returned { called: Ok(()), reply: vec![Code::Panicked as u8], digest: None }
-                }
-            }
-        };
-        let returned = run(&mut *self.state);
+        let mut reply = vec![Code::Done as u8];
+        let apply = || self.state.apply(method, arguments, &mut reply);
+        // A panic happens on every node alike, so the states stay the same. What the method changed
+        // before it panicked stays changed.
+        let apply = || catch_unwind(AssertUnwindSafe(apply));
+        let (called, digest) = with_digest(|| context.run(apply));
         check_host_failure(method, index)?;
-        if returned.reply == [Code::Panicked as u8] {
+        let digest = if called.is_ok() {
+            digest.unwrap_or_else(|| mix_bytes(&reply))
+        } else {
             error!("`{method}` has panicked, see above; what it had changed before stays changed");
-        }
-        if let Some(mut shadow) = self.shadow.take() {
-            let on_copy = run(&mut *shadow.copy);
-            check_host_failure(method, index)?;
-            let next = shadow.compare(&*self.state, method, arguments, &returned, &on_copy);
-            self.shadow = next.map_err(|text| Error::new(ErrorKind::Diverged, text))?;
-        }
+            reply = vec![Code::Panicked as u8];
+            0
+        };
         let position =
             self.program.commands.iter().position(|name| *name == method).unwrap_or(usize::MAX);
-        self.results.add(index, position, returned.digest.unwrap_or_default());
-        self.limits.result_sizes.record(method, returned.reply.len());
-        match returned.called {
-            Ok(()) => Ok(returned.reply.into()),
+        self.results.add(index, position, digest);
+        self.limits.result_sizes.record(method, reply.len());
+        match called.unwrap_or(Ok(())) {
+            Ok(()) => Ok(reply.into()),
             // The leader has read them before the call entered the log. So this program has other
             // types.
             Err(NoResult::Arguments(error)) => Err(incompatible(format!(

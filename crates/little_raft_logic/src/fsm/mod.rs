@@ -11,7 +11,6 @@ pub mod replay;
 mod results;
 pub mod service;
 mod sessions;
-pub mod shadow;
 pub mod shared;
 pub mod state;
 mod system;

@@ -66,9 +66,6 @@ pub(crate) trait AnyState: Any + Send {
     fn checkpoint(&mut self, changed: &Records, removed: &[Vec<u8>]) -> io::Result<()>;
     fn capture(&self, as_ron: bool) -> Capture;
     fn restored(&mut self);
-    /// A copy that was serialized and loaded, if that is possible.
-    fn reloaded(&self) -> Option<Box<dyn AnyState>>;
-    fn digest(&self) -> Option<u64>;
 }
 
 impl<S: Service> AnyState for S {
@@ -100,13 +97,5 @@ impl<S: Service> AnyState for S {
 
     fn restored(&mut self) {
         (S::KIND.restored)(self);
-    }
-
-    fn reloaded(&self) -> Option<Box<dyn AnyState>> {
-        Some(Box::new((S::KIND.reloaded)(self)?.ok()?))
-    }
-
-    fn digest(&self) -> Option<u64> {
-        (S::KIND.digest)(self)
     }
 }

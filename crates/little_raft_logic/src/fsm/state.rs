@@ -55,15 +55,6 @@ pub trait State: Send + 'static {
         Self::load(from).map(drop)
     }
 
-    /// A copy that was serialized and loaded. In debug builds, it is the shadow state: it repeats
-    /// each call, and the node stops if it diverges. Types whose data lives elsewhere have none.
-    fn reloaded(&self) -> Option<io::Result<Self>>
-    where
-        Self: Sized,
-    {
-        None
-    }
-
     /// A number that is the same for equal states, and almost never for others. Without it,
     /// `little_raft_check::check` compares the bytes that [`capture`](Self::capture) writes.
     fn digest(&self) -> Option<u64> {
@@ -101,12 +92,6 @@ impl<S: Clone + Default + Serialize + DeserializeOwned + Send + 'static> State f
 
     fn try_load(from: &mut dyn Read) -> io::Result<()> {
         read_state::<S>(from, true).map(drop)
-    }
-
-    fn reloaded(&self) -> Option<io::Result<S>> {
-        let mut serialized = Vec::new();
-        let written = write_state(self, false, &mut serialized);
-        Some(written.and_then(|()| read_state(&mut serialized.as_slice(), false)))
     }
 
     fn digest(&self) -> Option<u64> {
@@ -170,7 +155,6 @@ pub struct Kind<S> {
     pub load: fn(&Path, &mut dyn Read) -> io::Result<S>,
     pub try_load: fn(&mut dyn Read) -> io::Result<()>,
     pub restored: fn(&mut S),
-    pub reloaded: fn(&S) -> Option<io::Result<S>>,
     pub digest: fn(&S) -> Option<u64>,
 }
 
@@ -194,7 +178,6 @@ impl<S: State> Storable for S {
         load: |_, from| S::load(from),
         try_load: S::try_load,
         restored: S::restored,
-        reloaded: S::reloaded,
         digest: S::digest,
     };
 }
@@ -220,7 +203,6 @@ impl<S: Durable> Kind<S> {
         // Loading it on trial would take too long. The checksum of the file is still verified.
         try_load: |_| Ok(()),
         restored: S::restored,
-        reloaded: |_| None,
         digest: |_| None,
     };
 }

@@ -163,7 +163,7 @@ impl ApplyThread {
 
     fn restore(&self, fsm: &mut Applier, last: LogId, file: &SnapshotFile) -> Result<(), Error> {
         let dir = self.dirs.create()?;
-        let restored = fsm.restore(last, file, &dir, &mut self.snapshots.read(file)?);
+        let restored = fsm.restore(last, &dir, &mut self.snapshots.read(file)?);
         restored
             .map_err(|it| Error::new(it.kind(), format!("the state cannot be loaded: {it}")))?;
         Ok(self.dirs.keep_only(&dir)?)

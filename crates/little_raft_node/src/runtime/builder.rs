@@ -14,7 +14,6 @@ use little_raft_logic::error::{Error, ErrorKind};
 use little_raft_logic::fsm::applier::Applier;
 use little_raft_logic::fsm::machine::Machine;
 use little_raft_logic::fsm::service::Service;
-use little_raft_logic::fsm::shadow::Stopwatch;
 use little_raft_logic::fsm::shared::Shared;
 use little_raft_logic::logging::with_label;
 
@@ -38,7 +37,7 @@ use little_raft_logic::time::Warning;
 use std::marker::PhantomData;
 use std::net::{SocketAddr, TcpListener, ToSocketAddrs};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 use std::{fs, io, thread};
 
@@ -56,7 +55,6 @@ struct Setup {
     program: Program,
     config: Config,
     host: Host,
-    has_shadow: bool,
     transport: Option<Box<dyn Transport>>,
     observer: Option<StatusObserver>,
     /// The state of the new cluster.
@@ -70,7 +68,6 @@ impl<S: Service> Node<S> {
             program: Program::of::<S>(),
             config: Config { data_dir: data_dir.into(), ..Config::default() },
             host: Host { listen: None, tls: None, clock: SystemTime::now, before_fsync: || {} },
-            has_shadow: cfg!(debug_assertions),
             transport: None,
             observer: None,
             backup: None,
@@ -214,14 +211,6 @@ impl<S: Service> NodeBuilder<S> {
         self
     }
 
-    /// In debug builds, a shadow state repeats each call. If it diverges, the node stops, and names
-    /// the method that is not deterministic. This switches it off, for example if a method must not
-    /// run twice.
-    pub fn without_determinism_check(mut self) -> Self {
-        self.setup.has_shadow = false;
-        self
-    }
-
     /// Creates the data directory, and [restores](Self::restore) the backup if there is one. The
     /// node does not start. Later, it does not need the backup any more.
     ///
@@ -258,7 +247,7 @@ impl Setup {
         }
         let (mut stored, wal, snapshots) = self.open_data_dir()?;
         let mut network = Network::listen(socket, self.host.tls.clone()).map_err(cannot_listen)?;
-        let Setup { program, config, host, has_shadow, transport, observer, .. } = self;
+        let Setup { program, config, host, transport, observer, .. } = self;
         let address = network.local_address()?.to_string();
         let (sender, receiver) = unbounded();
         let inputs = Inputs { sender, waker: network.waker()? };
@@ -281,8 +270,7 @@ impl Setup {
         let applied = program.clone();
         let open = move |dir: &Path| {
             let report = Box::new(move |report| reports.report(report));
-            let stopwatch = has_shadow.then_some(STOPWATCH);
-            Applier::open(&applied, dir, counters, timeouts, stopwatch, report)
+            Applier::open(&applied, dir, counters, timeouts, report)
         };
         let fail = move |error| failures.event(Event::Failed(error));
         let dirs = StateDirs::new(&config.data_dir, program.is_durable);
@@ -397,11 +385,6 @@ impl Setup {
         Ok((stored, wal, snapshots))
     }
 }
-
-const STOPWATCH: Stopwatch = || {
-    static BEGAN: LazyLock<Instant> = LazyLock::new(Instant::now);
-    BEGAN.elapsed()
-};
 
 /// Waits until the name in an address leads to this machine. The DNS may learn of a new container
 /// later than it starts.

@@ -15,7 +15,6 @@ mod monitoring;
 mod on_disk;
 mod operations;
 mod replicas;
-mod shadow;
 mod snapshots;
 mod states;
 mod support;

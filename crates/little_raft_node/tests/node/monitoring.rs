@@ -32,7 +32,7 @@ fn calls_wait_at_the_client_while_the_state_is_busy() {
     let prometheus = recorder.handle();
     let directory = tempfile::tempdir().unwrap();
     let node = Node::<Slow>::open(directory.path()).member(7, [(7, free_address())]);
-    let node = node.memory_budget(800_000).without_determinism_check();
+    let node = node.memory_budget(800_000);
     let node = metrics::with_local_recorder(&recorder, || node.start().unwrap());
     let slow = SlowClient::with(node.client().client().with_timeout(Duration::from_secs(60)));
     let client = thread::spawn(move || {
@@ -76,7 +76,7 @@ fn the_status_needs_no_capacity_for_calls() {
     *BUSY.lock().unwrap() = Some((begun, ends));
     let directory = tempfile::tempdir().unwrap();
     let node = Node::<Busy>::open(directory.path()).member(1, [(1, free_address())]);
-    let node = node.memory_budget(1).without_determinism_check().start().unwrap();
+    let node = node.memory_budget(1).start().unwrap();
     let call = node.client().work();
     has_begun.recv().unwrap();
     let client = node.client();

@@ -107,7 +107,7 @@ fn a_call_whose_time_has_run_out_is_not_done_later_unless_its_caller_knows() {
 fn queries_that_wait_do_not_fill_the_memory() {
     let directory = tempfile::tempdir().unwrap();
     let node = Node::<Page>::open(directory.path()).member(1, [(1, free_address())]);
-    let node = node.memory_budget(128 << 20).without_determinism_check().start().unwrap();
+    let node = node.memory_budget(128 << 20).start().unwrap();
     let page = node.client().with_timeout(Duration::from_secs(60));
     page.set("").wait().unwrap();
     let text = "x".repeat(3 << 20);
@@ -1088,7 +1088,7 @@ fn take_parcels_without_reading(asked: NodeID) {
     let cluster = Cluster::prepare(2, None);
     let nodes = [1, 2].map(|id| {
         let node = Node::<Depot>::open(cluster.directory(id)).member(id, cluster.addresses.clone());
-        node.memory_budget(128 * PARCEL).without_determinism_check().start().unwrap()
+        node.memory_budget(128 * PARCEL).start().unwrap()
     });
     let depot = nodes[0].client().with_timeout(Duration::from_secs(60));
     depot.knock().wait().unwrap();
@@ -1401,7 +1401,7 @@ fn a_slow_node_gets_a_snapshot_although_newer_ones_are_written() {
 fn a_node_can_be_added_while_the_log_grows_fast() {
     let cluster = Cluster::prepare(2, None);
     let open = |id: NodeID| {
-        let node = Node::<Depot>::open(cluster.directory(id)).without_determinism_check();
+        let node = Node::<Depot>::open(cluster.directory(id));
         node.member(id, [(id, cluster.addresses[&id].clone())])
     };
     let first = open(1).start().unwrap();
@@ -1426,7 +1426,7 @@ fn a_node_can_be_added_while_the_log_grows_fast() {
 fn a_log_that_grows_fast_is_compacted_soon() {
     let directory = tempfile::tempdir().unwrap();
     let node = Node::<Depot>::open(directory.path()).member(1, [(1, free_address())]);
-    let node = node.without_determinism_check().start().unwrap();
+    let node = node.start().unwrap();
     let depot = node.client().with_timeout(Duration::from_secs(60));
     let parcel = vec![7; PARCEL];
     let mut written = BTreeSet::new();

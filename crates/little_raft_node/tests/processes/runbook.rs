@@ -23,8 +23,6 @@ impl Cluster {
         let mut shell = Shell::new();
         shell.set("nodes", nodes.join(","));
         shell.set("address3", &addresses[2]);
-        // The shadow state of a debug build would repeat the mistakes of the program.
-        shell.set("RAFT_NO_DETERMINISM_CHECK", true);
         shell.set("RAFT_STUCK_AFTER", 2);
         let cluster = Cluster { shell, queue: client(addresses.clone()), addresses };
         cluster.start(&[1, 2, 3]);
