@@ -9,10 +9,10 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::error::Error;
 use std::io::{self, Write, stdin, stdout};
+use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::task::Poll;
 use std::thread;
-use test_support::free_address;
 
 /// What the guests have said, in the order in which all of them hear it.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -76,7 +76,7 @@ fn seat(own: &str, addresses: &BTreeSet<String>, directory: &Path) -> io::Result
 /// Seats all guests in this process. Each names a place, and hears those of all.
 fn agree(count: u8, options: &[String]) -> Result<(), Box<dyn Error>> {
     let directory = tempfile::tempdir()?;
-    let addresses: BTreeSet<String> = (0..count).map(|_| free_address()).collect();
+    let addresses = free_addresses(count)?;
     let mut guests = Vec::new();
     for address in &addresses {
         let own_directory = directory.path().join(guests.len().to_string());
@@ -103,6 +103,13 @@ fn agree(count: u8, options: &[String]) -> Result<(), Box<dyn Error>> {
         guest.halt()?;
     }
     Ok(())
+}
+
+/// Asks the system for unused ports. We hold on to each until we have them all, so that they differ.
+fn free_addresses(count: u8) -> io::Result<BTreeSet<String>> {
+    let listeners: io::Result<Vec<_>> =
+        (0..count).map(|_| TcpListener::bind("127.0.0.1:0")).collect();
+    listeners?.iter().map(|listener| Ok(listener.local_addr()?.to_string())).collect()
 }
 
 /// Tells the others each line that is typed, and prints what all say.
