@@ -4,7 +4,7 @@ mod scheduler;
 
 use little_raft::{Snapshot, StateMachine, TransitionState};
 use little_raft_cluster::{ClusterID, Command, Config, Handle, create};
-use scheduler::{Change, Outcome, Request, Scheduler, USAGE, requests, show};
+use scheduler::{Change, Outcome, Request, Scheduler, USAGE, on_each_request, show};
 
 // `Command` gives each change an ID, and takes its outcome back to whoever submitted it.
 impl StateMachine<Command<Change, Outcome>, Scheduler> for Scheduler {
@@ -39,16 +39,16 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// Runs a replica, and answers the requests on its standard input. When that ends, it keeps running
-/// until it fails. The replicas 1 to 3 are the founders, and take a snapshot after every 100 changes.
+/// Runs a replica until it fails, and answers the requests on the standard input meanwhile. The
+/// replicas 1 to 3 are the founders, and take a snapshot after every 100 changes.
 fn run(dir: &str, peers: &[String]) -> std::io::Result<()> {
     let raft = Handle::open(Config::new(1..=3, 100), dir, (1..).zip(peers), Scheduler::default())?;
-    for request in requests() {
-        match request {
-            Request::Change(change) => show(raft.submit(change)),
-            Request::List => show(raft.read(Scheduler::list)),
-            Request::AddVoter(id) => show(raft.add_voter(id).map(|()| "added")),
-        }
-    }
-    raft.wait_until_stopped()
+    let raft = std::sync::Arc::new(raft);
+    let replica = raft.clone();
+    on_each_request(move |request| match request {
+        Request::Change(change) => show(raft.submit(change)),
+        Request::List => show(raft.read(Scheduler::list)),
+        Request::AddVoter(id) => show(raft.add_voter(id).map(|()| "added")),
+    });
+    replica.wait_until_stopped()
 }

@@ -3,7 +3,8 @@
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt::{self, Display};
-use std::io;
+use std::io::{self, BufRead};
+use std::thread;
 
 pub(crate) const USAGE: &str =
     "usage: jobs new-cluster | jobs create DIR CLUSTER ID | jobs run DIR ADDRESS...";
@@ -89,17 +90,16 @@ pub(crate) enum Request {
     AddVoter(usize),
 }
 
-/// The requests that are typed, one on each line, until the input ends.
-pub(crate) fn requests() -> impl Iterator<Item = Request> {
-    let mut lines = io::BufRead::split(io::stdin().lock(), b'\n');
-    std::iter::from_fn(move || {
-        loop {
-            match parse(&String::from_utf8_lossy(&lines.next()?.ok()?)) {
-                Some(request) => return Some(request),
+/// Starts a thread that passes each request that is typed to `answer`, until the input ends.
+pub(crate) fn on_each_request(answer: impl Fn(Request) + Send + 'static) {
+    thread::spawn(move || {
+        for line in io::stdin().lock().split(b'\n').map_while(Result::ok) {
+            match parse(&String::from_utf8_lossy(&line)) {
+                Some(request) => answer(request),
                 None => println!("{HELP}"),
             }
         }
-    })
+    });
 }
 
 fn parse(line: &str) -> Option<Request> {

@@ -153,6 +153,20 @@ fn a_replica_whose_directory_is_missing_does_not_start() {
 }
 
 #[test]
+fn a_process_whose_replica_fails_exits_although_its_input_is_still_open() {
+    let mut cluster = Cluster::found();
+    let (_, leader) = cluster.ask("list");
+    let mut follower = cluster.running.remove(&(leader % 3 + 1)).unwrap();
+    // The storage misses this file when it writes its first snapshot.
+    fs::remove_file(PathBuf::from(cluster.data(leader % 3 + 1)).join("identity")).unwrap();
+    for number in 0..100 {
+        cluster.ask(&format!("add job-{number}"));
+    }
+    let status = wait_for("the process to exit", || follower.child.try_wait().unwrap());
+    assert!(!status.success());
+}
+
+#[test]
 fn a_directory_that_is_left_over_from_an_earlier_cluster_is_kept_out() {
     let mut cluster = Cluster::found();
     cluster.ask("add old");
