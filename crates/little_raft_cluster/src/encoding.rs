@@ -1,10 +1,8 @@
-//! How values are turned into bytes, and the limits on their size.
-//!
-//! We use postcard, as `little_raft_disk` does. It records no field names or type tags, so it can
-//! write some types that it cannot read again. We would much rather find that out while the caller
-//! is still waiting than at a follower, or after the next restart.
+//! The limits on what replicas send to each other. The format is that of
+//! [`little_raft_disk::encoding`].
 
 use crate::Error;
+use little_raft_disk::encoding::{self, MAX_DEPTH, round_trip};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -19,24 +17,26 @@ pub(crate) const MAX_MESSAGE_BYTES: usize = 1 << 30;
 /// This leaves room for the rest of the message around a transition.
 const MAX_TRANSITION_BYTES: usize = MAX_MESSAGE_BYTES - BATCH_BYTES;
 
-/// What to do about a type that does not survive [`round_trip`].
-pub(crate) const ADVICE: &str = "Its type must not contain `serde_json::Value` (keep JSON as text), \
-    or use `#[serde(...)]` with `tag`, `untagged`, `flatten` or `skip_serializing_if`";
+/// A transition travels inside an entry inside a message, and that must not exceed [`MAX_DEPTH`]
+/// either. Half of it leaves ample room, and is the limit that users know from `serde_json`.
+const MAX_TRANSITION_DEPTH: usize = MAX_DEPTH / 2;
+
+/// The stack of a thread that decodes messages or applies transitions. Without optimization, one
+/// level of a large enum can take tens of kilobytes. Only the part that is used takes memory.
+pub(crate) const STACK_BYTES: usize = MAX_DEPTH * (64 << 10);
 
 /// Returns the size of a transition in bytes, or why it must not enter the log.
 pub(crate) type Measure<T> = fn(&T) -> Result<usize, Error>;
 
-/// Encodes a value and decodes it again. Returns the copy and its size in bytes.
-pub(crate) fn round_trip<V: Serialize + DeserializeOwned>(value: &V) -> Option<(V, usize)> {
-    let bytes = postcard::to_stdvec(value).ok()?;
-    let (copy, rest) = postcard::take_from_bytes(&bytes).ok()?;
-    rest.is_empty().then_some((copy, bytes.len()))
-}
-
-/// The [`Measure`] of a transport that serializes its messages.
+/// The [`Measure`] of a transport that serializes its messages. We would much rather find a problem
+/// while the caller is still waiting than at a follower, or after the next restart.
 pub(crate) fn measure<T: Serialize + DeserializeOwned>(transition: &T) -> Result<usize, Error> {
-    let (_, size) = round_trip(transition).ok_or(Error::Unreadable)?;
-    if size > MAX_TRANSITION_BYTES { Err(Error::TooLarge) } else { Ok(size) }
+    match round_trip(transition, MAX_TRANSITION_DEPTH) {
+        Ok((bytes, _)) if bytes.len() > MAX_TRANSITION_BYTES => Err(Error::TooLarge),
+        Ok((bytes, _)) => Ok(bytes.len()),
+        Err(encoding::Error::TooDeep) => Err(Error::TooDeep),
+        Err(_) => Err(Error::Unreadable),
+    }
 }
 
 /// The size of a value in bytes, without encoding it. Zero if it cannot be encoded.

@@ -2,7 +2,7 @@
 
 use crate::Error;
 use crate::encoding::{Measure, measure};
-use crossbeam_channel::{Receiver, Sender, bounded};
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use little_raft::{Cluster, Hint, Message, RejectionReason, ReplicaID, Request, Status};
 use parking_lot::{Condvar, Mutex};
 use serde::{Serialize, de::DeserializeOwned};
@@ -10,6 +10,7 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::mem::{replace, take};
 use std::sync::Arc;
+use std::thread::{self, ThreadId};
 use std::time::Instant;
 
 /// A replica that has this many unread messages is stuck, so we drop further ones, which Raft
@@ -53,11 +54,18 @@ struct Shared<T, D> {
 struct Mailbox<T, D> {
     messages: Vec<Message<T, D>>,
     hints: Vec<Hint>,
-    requests: Vec<(Request, Sender<RequestResult>)>,
+    requests: Vec<PendingRequest>,
     leader: Option<ReplicaID>,
     status: Option<Arc<Status>>,
     should_halt: bool,
     is_dropped: bool,
+}
+
+struct PendingRequest {
+    request: Request,
+    requester: Sender<RequestResult>,
+    /// The thread that waits for the result. It has no other request meanwhile.
+    thread: ThreadId,
 }
 
 impl<T, D> Endpoint<T, D> {
@@ -162,9 +170,9 @@ impl<T, D> Cluster<T, D> for Endpoint<T, D> {
 
     fn get_pending_requests(&mut self) -> Vec<Request> {
         let mut requests = Vec::new();
-        for (request, requester) in take(&mut self.remote.shared.mailbox.lock().requests) {
-            requests.push(request);
-            self.requesters.push_back(requester);
+        for pending in take(&mut self.remote.shared.mailbox.lock().requests) {
+            requests.push(pending.request);
+            self.requesters.push_back(pending.requester);
         }
         requests
     }
@@ -219,10 +227,16 @@ impl<T, D> Remote<T, D> {
         self.shared.mailbox.lock().status.as_deref().cloned()
     }
 
-    /// Gives the replica a request. The channel is closed if the replica stops without a result.
-    pub(crate) fn request(&self, request: Request) -> Receiver<RequestResult> {
+    /// Gives the replica a request, and waits for the result.
+    pub(crate) fn request(
+        &self, request: Request, deadline: Instant,
+    ) -> Result<RequestResult, Error> {
         let (requester, result) = bounded(1);
-        self.post(|mailbox| mailbox.requests.push((request, requester)));
+        let thread = thread::current().id();
+        self.post(|mailbox| mailbox.requests.push(PendingRequest { request, requester, thread }));
+        let result = receive(&result, deadline);
+        // If the replica has not picked it up in time, it must not change the cluster much later.
+        self.shared.mailbox.lock().requests.retain(|pending| pending.thread != thread);
         result
     }
 
@@ -270,6 +284,14 @@ impl<T, D> Remote<T, D> {
         drop(mailbox);
         let _ = self.shared.notify.try_send(());
     }
+}
+
+/// Waits for the outcome of a call. The replica drops the sender if it stops without one.
+pub(crate) fn receive<R>(outcome: &Receiver<R>, deadline: Instant) -> Result<R, Error> {
+    outcome.recv_deadline(deadline).map_err(|error| match error {
+        RecvTimeoutError::Timeout => Error::Timeout,
+        RecvTimeoutError::Disconnected => Error::Stopped,
+    })
 }
 
 impl<T, D> Clone for Remote<T, D> {

@@ -1,7 +1,7 @@
 //! Why a call of a replica has no result.
 
-use crate::encoding::ADVICE;
 use little_raft::{RejectionReason, ReplicaID};
+use little_raft_disk::encoding;
 use std::fmt;
 
 /// Why a call has no result. [`is_definite`](Self::is_definite) says whether it may still take
@@ -20,6 +20,9 @@ pub enum Error {
     Unreadable,
     /// The transition was refused, because it does not fit into a message of 1 GiB.
     TooLarge,
+    /// The transition was refused, because it is nested more than 128 levels deep. Each struct,
+    /// tuple, enum, collection and `Some` counts as a level.
+    TooDeep,
     /// The command was applied, but the state machine did not do that with
     /// [`Command::apply`](crate::Command::apply), so there is no outcome to return.
     NoOutcome,
@@ -44,7 +47,8 @@ pub enum Error {
 impl Error {
     /// Whether the call has certainly had no effect and never will, so that it is safe to repeat.
     pub fn is_definite(&self) -> bool {
-        self.is_worth_retrying() || matches!(self, Error::Unreadable | Error::TooLarge)
+        self.is_worth_retrying()
+            || matches!(self, Error::Unreadable | Error::TooLarge | Error::TooDeep)
     }
 
     /// Whether the same call is safe to repeat, and may succeed later or at another replica.
@@ -67,10 +71,10 @@ impl fmt::Display for Error {
             }
             Error::NotMember => "this replica is not a member of the cluster: ask one that is",
             Error::Unreadable => {
-                return write!(
-                    f,
-                    "the transition was refused: it could not be read back. {ADVICE}"
-                );
+                return write!(f, "the transition was refused: {}", encoding::Error::Unreadable);
+            }
+            Error::TooDeep => {
+                return write!(f, "the transition was refused: {}", encoding::Error::TooDeep);
             }
             Error::TooLarge => "the transition was refused: it must be smaller than 1 GiB",
             Error::NoOutcome => {

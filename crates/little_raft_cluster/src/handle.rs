@@ -1,9 +1,11 @@
 //! A replica in a thread, and the calls that wait for it.
 
+use crate::encoding::STACK_BYTES;
+use crate::endpoint::receive;
 use crate::founders::check_founders;
 use crate::hosted::{Hosted, Shared};
 use crate::{Command, Endpoint, Error, Remote, TcpNetwork};
-use crossbeam_channel::{Receiver, RecvTimeoutError, bounded};
+use crossbeam_channel::bounded;
 use little_raft::{
     Index, Membership, ReadState, RejectionReason, Replica, ReplicaID, Request, Role,
 };
@@ -92,8 +94,8 @@ impl Config {
 /// A running replica. Any number of threads may call it at once. Dropping it stops the replica.
 ///
 /// Every call that returns an [`Error`] gives up after [`Config::call_timeout`], whatever the
-/// replica is busy with. If a closure that you pass in panics, the panic reaches you, and the
-/// replica carries on.
+/// replica is busy with, and is withdrawn if the replica has not picked it up by then. If a closure
+/// that you pass in panics, the panic reaches you, and the replica carries on.
 pub struct Handle<S, T: StateMachineTransition, D = Vec<u8>> {
     id: ReplicaID,
     config: Config,
@@ -177,7 +179,8 @@ where
         let ending = Arc::new(OnceLock::new());
         let callers = shared.clone();
         let report = ending.clone();
-        thread::Builder::new().name(format!("replica {id}")).spawn(move || {
+        let thread = thread::Builder::new().name(format!("replica {id}")).stack_size(STACK_BYTES);
+        thread.spawn(move || {
             // The closure owns the replica, so its port and its storage are closed afterwards.
             let run = move || replica.start(recv_msg, recv_transition);
             let result = catch_unwind(AssertUnwindSafe(run));
@@ -223,8 +226,8 @@ where
             let observed = state.map(|state| catch_unwind(AssertUnwindSafe(|| observe(state))));
             let _ = send_outcome.send(observed);
         };
-        self.shared.submit(transition, bytes, Box::new(on_outcome));
-        match receive(&outcome, deadline)? {
+        let ticket = self.shared.submit(transition, bytes, Box::new(on_outcome));
+        match receive(&outcome, deadline).inspect_err(|_| self.shared.withdraw(ticket))? {
             Ok(Ok(observed)) => Ok(observed),
             Ok(Err(panic)) => resume_unwind(panic),
             Err(TransitionAbandonedReason::NotLeader) => Err(self.not_leader()),
@@ -241,7 +244,9 @@ where
     /// [`Error::NotLeader`] names the leader. A read is always safe to repeat.
     pub fn read<R>(&self, read: impl FnOnce(&S) -> R) -> Result<R, Error> {
         let deadline = self.config.deadline();
-        match receive(&self.shared.read(), deadline)? {
+        let (reader, state) = bounded(1);
+        let ticket = self.shared.read(reader);
+        match receive(&state, deadline).inspect_err(|_| self.shared.withdraw(ticket))? {
             ReadState::Ready => {
                 let machine = self.lock_machine(deadline)?;
                 Ok(self.shared.holding(|| read(&machine)))
@@ -252,6 +257,9 @@ where
 
     /// For a state machine with pending transitions or reads of its own: lets `queue` add some, and
     /// notifies the replica. `queue` must not change the replicated state.
+    ///
+    /// A transition that [`propose`](Self::propose) would refuse is not proposed this way either.
+    /// The reason goes to the log, and the state machine is told `Abandoned(ConflictWithLeader)`.
     ///
     /// # Errors
     /// [`Error::Timeout`] if the state machine stays busy, in which case `queue` has not run.
@@ -364,7 +372,7 @@ where
     }
 
     fn request(&self, request: Request, deadline: Instant) -> Result<(), Error> {
-        receive(&self.remote.request(request), deadline)?.map_err(|reason| match reason {
+        self.remote.request(request, deadline)?.map_err(|reason| match reason {
             RejectionReason::NotLeader => self.not_leader(),
             reason => Error::Rejected(reason),
         })
@@ -472,13 +480,6 @@ impl<S, T: StateMachineTransition, D> Debug for Handle<S, T, D> {
         let mut fields = f.debug_struct("Handle");
         fields.field("id", &self.id).field("status", &self.status()).finish_non_exhaustive()
     }
-}
-
-fn receive<R>(outcome: &Receiver<R>, deadline: Instant) -> Result<R, Error> {
-    outcome.recv_deadline(deadline).map_err(|error| match error {
-        RecvTimeoutError::Timeout => Error::Timeout,
-        RecvTimeoutError::Disconnected => Error::Stopped,
-    })
 }
 
 /// Whether we lead, and this peer is a learner that still lacks entries up to `goal`.

@@ -7,11 +7,12 @@
 //! machine, and the [`Queues`], which are only ever locked for a moment.
 
 use crate::encoding::{BATCH_BYTES, Measure};
-use crossbeam_channel::{Receiver, Sender, bounded};
+use crossbeam_channel::Sender;
+use little_raft::TransitionAbandonedReason::ConflictWithLeader;
 use little_raft::{ReadState, Snapshot, StateMachine, StateMachineTransition};
 use little_raft::{TransitionAbandonedReason, TransitionState};
 use parking_lot::Mutex;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::mem::take;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
@@ -30,14 +31,21 @@ pub(crate) struct Shared<S, T: StateMachineTransition> {
     notify: Sender<()>,
 }
 
+/// Identifies a call in the queues, so that its caller can [withdraw](Shared::withdraw) it. Later
+/// calls have greater tickets.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Ticket(u64);
+
 struct Queues<S, T: StateMachineTransition> {
     /// The transitions that the replica has not picked up yet.
-    transitions: VecDeque<Measured<T>>,
+    transitions: BTreeMap<Ticket, Measured<T>>,
     /// In the order of their transitions, so the next outcome is nearly always that of the first.
-    writers: VecDeque<(T::TransitionID, OnOutcome<S>)>,
-    /// How many of the `readers` the replica has not picked up yet.
-    new_reads: usize,
+    writers: BTreeMap<Ticket, Writer<S, T>>,
+    /// The reads that the replica has not picked up yet.
+    new_readers: BTreeMap<Ticket, Sender<ReadState>>,
+    /// The reads that it has picked up, which it answers in this order.
     readers: VecDeque<Sender<ReadState>>,
+    tickets_issued: u64,
     has_stopped: bool,
 }
 
@@ -46,14 +54,27 @@ struct Measured<T> {
     bytes: usize,
 }
 
+struct Writer<S, T: StateMachineTransition> {
+    waits_for: T::TransitionID,
+    on_outcome: OnOutcome<S>,
+}
+
+impl<S, T: StateMachineTransition> Queues<S, T> {
+    fn next_ticket(&mut self) -> Ticket {
+        self.tickets_issued += 1;
+        Ticket(self.tickets_issued)
+    }
+}
+
 impl<S, T: StateMachineTransition> Shared<S, T> {
     /// `notify` is the sending end of the replica's `recv_transition`.
     pub(crate) fn new(machine: S, measure: Measure<T>, notify: Sender<()>) -> Self {
         let queues = Queues {
-            transitions: VecDeque::new(),
-            writers: VecDeque::new(),
-            new_reads: 0,
+            transitions: BTreeMap::new(),
+            writers: BTreeMap::new(),
+            new_readers: BTreeMap::new(),
             readers: VecDeque::new(),
+            tickets_issued: 0,
             has_stopped: false,
         };
         Shared {
@@ -83,28 +104,39 @@ impl<S, T: StateMachineTransition> Shared<S, T> {
     }
 
     /// Queues a transition. `on_outcome` is dropped if the replica stops without an outcome.
-    pub(crate) fn submit(&self, transition: T, bytes: usize, on_outcome: OnOutcome<S>) {
-        let id = transition.get_id();
+    pub(crate) fn submit(&self, transition: T, bytes: usize, on_outcome: OnOutcome<S>) -> Ticket {
+        let writer = Writer { waits_for: transition.get_id(), on_outcome };
         let mut queues = self.queues.lock();
+        let ticket = queues.next_ticket();
         if !queues.has_stopped {
-            queues.writers.push_back((id, on_outcome));
-            queues.transitions.push_back(Measured { transition, bytes });
+            queues.writers.insert(ticket, writer);
+            queues.transitions.insert(ticket, Measured { transition, bytes });
         }
         drop(queues);
         self.notify();
+        ticket
     }
 
-    /// Queues a read. The channel is closed if the replica stops without an outcome.
-    pub(crate) fn read(&self) -> Receiver<ReadState> {
-        let (reader, state) = bounded(1);
+    /// Queues a read. `reader` is dropped if the replica stops without an outcome.
+    pub(crate) fn read(&self, reader: Sender<ReadState>) -> Ticket {
         let mut queues = self.queues.lock();
+        let ticket = queues.next_ticket();
         if !queues.has_stopped {
-            queues.readers.push_back(reader);
-            queues.new_reads += 1;
+            queues.new_readers.insert(ticket, reader);
         }
         drop(queues);
         self.notify();
-        state
+        ticket
+    }
+
+    /// Removes what is still queued of a call that has timed out. Otherwise callers that keep
+    /// retrying at a stuck replica would fill its memory, and all their attempts would be applied
+    /// once it recovers.
+    pub(crate) fn withdraw(&self, ticket: Ticket) {
+        let mut queues = self.queues.lock();
+        queues.transitions.remove(&ticket);
+        queues.writers.remove(&ticket);
+        queues.new_readers.remove(&ticket);
     }
 
     /// Ends all calls that are waiting, because the replica has stopped.
@@ -112,13 +144,14 @@ impl<S, T: StateMachineTransition> Shared<S, T> {
         let mut queues = self.queues.lock();
         queues.has_stopped = true;
         queues.writers.clear();
+        queues.new_readers.clear();
         queues.readers.clear();
     }
 
     fn take_writer(&self, id: &T::TransitionID) -> Option<OnOutcome<S>> {
         let mut queues = self.queues.lock();
-        let position = queues.writers.iter().position(|(waits_for, _)| waits_for == id)?;
-        queues.writers.remove(position).map(|(_, on_outcome)| on_outcome)
+        let (&ticket, _) = queues.writers.iter().find(|(_, writer)| writer.waits_for == *id)?;
+        queues.writers.remove(&ticket).map(|writer| writer.on_outcome)
     }
 }
 
@@ -183,22 +216,31 @@ where
     fn get_pending_transitions(&mut self) -> Vec<T> {
         let mut own = Vec::new();
         for transition in self.poll(S::get_pending_transitions) {
-            // These have no caller to refuse them to. If one is unreadable, the storage says so.
-            let bytes = (self.shared.measure)(&transition).unwrap_or(0);
-            own.push(Measured { transition, bytes });
+            match (self.shared.measure)(&transition) {
+                Ok(bytes) => own.push(Measured { transition, bytes }),
+                Err(error) => {
+                    // The storage would stop the replica if we proposed it. There is no caller to
+                    // return the error to, and this is the only report that means "never".
+                    log::error!("dropped a transition of the state machine: {error}");
+                    let state = TransitionState::Abandoned(ConflictWithLeader);
+                    self.register_transition_state(transition.get_id(), state);
+                }
+            }
         }
         let mut queues = self.shared.queues.lock();
-        queues.transitions.extend(own);
+        for measured in own {
+            let ticket = queues.next_ticket();
+            queues.transitions.insert(ticket, measured);
+        }
         let mut batch = Vec::new();
         let mut batch_bytes = 0;
-        while let Some(next) = queues.transitions.pop_front() {
-            batch_bytes += next.bytes;
+        while let Some(next) = queues.transitions.first_entry() {
+            batch_bytes += next.get().bytes;
             if batch_bytes > BATCH_BYTES && !batch.is_empty() {
-                queues.transitions.push_front(next);
                 self.shared.notify();
                 break;
             }
-            batch.push(next.transition);
+            batch.push(next.remove().transition);
         }
         batch
     }
@@ -234,8 +276,9 @@ where
 
     fn get_pending_reads(&mut self) -> Vec<T::TransitionID> {
         let mut reads = self.poll(S::get_pending_reads);
-        let new_reads = take(&mut self.shared.queues.lock().new_reads);
-        for _ in 0..new_reads {
+        let mut queues = self.shared.queues.lock();
+        for reader in take(&mut queues.new_readers).into_values() {
+            queues.readers.push_back(reader);
             reads.push(self.noop.get_id());
         }
         reads

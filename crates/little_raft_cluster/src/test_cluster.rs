@@ -1,8 +1,8 @@
 //! A whole cluster in one process.
 
-use crate::encoding::{ADVICE, round_trip};
 use crate::{ChannelNetwork, Command, Config, Error, Handle, MemoryStorage, Plain, State};
 use little_raft::{LogUpdate, ReplicaID, StateMachine, StateMachineTransition, Storage};
+use little_raft_disk::encoding::{MAX_DEPTH, round_trip};
 use serde::{Serialize, de::DeserializeOwned};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Debug};
@@ -41,7 +41,9 @@ where
         let mut cluster = TestCluster::start(config, new_machine, Command::default());
         // A short test may end before a snapshot has been taken of its final state.
         cluster.final_check = |Plain(state)| {
-            assert!(round_trip(state).is_some(), "a snapshot cannot be read back. {ADVICE}");
+            if let Err(error) = round_trip(state, MAX_DEPTH) {
+                panic!("the state could not be stored in a snapshot: {error}");
+            }
         };
         cluster
     }
@@ -245,7 +247,9 @@ where
         self.crash(id);
         let mut endpoint = self.network.endpoint(id).serializing();
         // If a message cannot be read back, we leave it to the storage to say so.
-        endpoint.map_messages(|message| round_trip(&message).map_or(message, |(copy, _)| copy));
+        endpoint.map_messages(|message| {
+            round_trip(&message, MAX_DEPTH).map_or(message, |(_, copy)| copy)
+        });
         let started = Handle::start(
             self.config.clone(),
             endpoint,
@@ -324,10 +328,10 @@ where
 
     fn persist(&mut self, update: LogUpdate<T, D>) -> io::Result<()> {
         let Serializing(storage) = self;
-        let Some((copy, _)) = round_trip(&update) else {
-            let error = format!("a snapshot or a transition cannot be read back. {ADVICE}");
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, error));
-        };
+        let (_, copy) = round_trip(&update, MAX_DEPTH).map_err(|error| {
+            let error = format!("a snapshot or a transition could not be stored: {error}");
+            io::Error::new(io::ErrorKind::InvalidInput, error)
+        })?;
         storage.persist(copy)
     }
 }

@@ -32,6 +32,7 @@
 //! it was never acknowledged. A corrupt record is an error. A log that has lost its latest records
 //! looks like a shorter log, so that loss is not detected. The README has the details.
 
+pub mod encoding;
 mod files;
 mod identity;
 mod record;
@@ -41,6 +42,7 @@ pub use files::{sync_dir, write_atomically};
 pub use identity::read_identity;
 pub use little_raft_protocol::{ClusterID, Identity};
 
+use encoding::MAX_DEPTH;
 use files::{Lock, corrupt, create_dir, explain, lock_dir, lock_for_reading, numbered_files};
 use identity::{check_owner, check_unused, write_identity};
 use little_raft::{Entry, Index, LogUpdate, ReplicaID, Snapshot, Storage};
@@ -339,33 +341,20 @@ fn last_index<T, D>(update: &LogUpdate<T, D>) -> Index {
 }
 
 /// Encodes a value, and proves that we will be able to decode it again.
-///
-/// Postcard stores no field names or type tags, so it can write types that it cannot read. If we
-/// found that out at the next start, the log behind a snapshot would be gone already.
 fn encode_readable<V: Serialize + DeserializeOwned>(value: &V, what: &str) -> io::Result<Vec<u8>> {
-    if let Ok(bytes) = postcard::to_stdvec(value)
-        && let Ok((_, [])) = postcard::take_from_bytes::<V>(&bytes)
-    {
-        return Ok(bytes);
-    }
-    let message = format!(
-        "{what} was not written, because it could not be read back. Nothing is lost. Its type must \
-         not contain `serde_json::Value` (keep JSON as text), or use `#[serde(...)]` with `tag`, \
-         `untagged`, `flatten` or `skip_serializing_if`"
-    );
-    Err(io::Error::new(ErrorKind::InvalidInput, message))
+    let (bytes, _) = encoding::round_trip(value, MAX_DEPTH).map_err(|error| {
+        let message = format!("{what} was not written, and the log is intact: {error}");
+        io::Error::new(ErrorKind::InvalidInput, message)
+    })?;
+    Ok(bytes)
 }
 
 fn decode<V: DeserializeOwned>(bytes: &[u8], path: &Path) -> io::Result<V> {
-    match postcard::take_from_bytes(bytes) {
-        Ok((value, [])) => Ok(value),
-        _ => {
-            let path = path.display();
-            let message = format!(
-                "{path} has transitions or snapshots of another type: \
-                 use the program that has written it"
-            );
-            Err(io::Error::new(ErrorKind::InvalidData, message))
-        }
-    }
+    encoding::decode(bytes, MAX_DEPTH).map_err(|_| {
+        let path = path.display();
+        let message = format!(
+            "{path} has transitions or snapshots of another type: use the program that wrote it"
+        );
+        io::Error::new(ErrorKind::InvalidData, message)
+    })
 }

@@ -2,12 +2,12 @@
 
 use super::peers::Peers;
 use super::{ALIVE, Handshake, MAGIC, STREAMING, TIMEOUT};
-use crate::encoding::MAX_MESSAGE_BYTES;
+use crate::encoding::{MAX_MESSAGE_BYTES, STACK_BYTES};
 use crate::{Identity, Remote};
 use little_raft::{Hint, Message, ReplicaID};
-use parking_lot::Mutex;
+use little_raft_disk::encoding::{self, MAX_DEPTH};
 use serde::{Serialize, de::DeserializeOwned};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io::{self, BufRead, BufReader, ErrorKind, Write};
 use std::net::{Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,8 +19,6 @@ use std::time::{Duration, Instant};
 const MAX_CONNECTIONS: usize = 128;
 /// Ample for the addresses of a few hundred replicas.
 const MAX_HANDSHAKE_BYTES: usize = 64 << 10;
-/// A misconfigured peer retries several times a second. We warn about that no more often than this.
-const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 const ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a message that arrives slowly is reported. Election timeouts are much longer.
 const STREAMING_INTERVAL: Duration = Duration::from_millis(10);
@@ -42,7 +40,7 @@ impl Listener {
     {
         let is_closing = Arc::new(AtomicBool::new(false));
         let should_close = is_closing.clone();
-        let port = Arc::new(Port { peers, remote, warnings: Mutex::default() });
+        let port = Arc::new(Port { peers, remote });
         let thread = thread::spawn(move || {
             let mut streams: Vec<Weak<TcpStream>> = Vec::new();
             while !should_close.load(Ordering::Acquire) {
@@ -56,7 +54,8 @@ impl Listener {
                     let stream = Arc::new(stream);
                     streams.push(Arc::downgrade(&stream));
                     let port = port.clone();
-                    let _ = thread::Builder::new().spawn(move || port.serve(&stream, peer));
+                    let thread = thread::Builder::new().stack_size(STACK_BYTES);
+                    let _ = thread.spawn(move || port.serve(&stream, peer));
                 }
             }
             // The port first: a peer that notices the end of its connection must be refused.
@@ -92,8 +91,6 @@ impl Drop for Listener {
 struct Port<T, D> {
     peers: Arc<Peers<T, D>>,
     remote: Remote<T, D>,
-    /// The recent warnings, and when each was logged.
-    warnings: Mutex<BTreeMap<String, Instant>>,
 }
 
 impl<T, D> Port<T, D>
@@ -107,7 +104,8 @@ where
             && error.kind() == ErrorKind::InvalidData
         {
             let id = self.peers.identity.replica;
-            self.warn(format!("replica {id} closed a connection from {}: {error}", sender.ip()));
+            let text = format!("replica {id} closed a connection from {}: {error}", sender.ip());
+            self.peers.warnings.warn(text);
         }
     }
 
@@ -123,22 +121,13 @@ where
         };
         let handshake = connection.handshake(self.peers.identity, &self.peers.founders)?;
         let from = handshake.from;
-        self.peers.learn(handshake, sender.ip());
+        let _is_connected = self.peers.learn(handshake, sender.ip());
         loop {
             let message: Message<T, D> = connection.read_frame(MAX_MESSAGE_BYTES)?;
             if message.from_id != from {
                 return Err(invalid(format!("replica {from} sends as {}", message.from_id)));
             }
             self.remote.deliver(message);
-        }
-    }
-
-    fn warn(&self, text: String) {
-        let mut warnings = self.warnings.lock();
-        warnings.retain(|_, logged_at| logged_at.elapsed() < WARNING_INTERVAL);
-        if warnings.len() < MAX_CONNECTIONS && !warnings.contains_key(&text) {
-            log::warn!("{text}");
-            warnings.insert(text, Instant::now());
         }
     }
 }
@@ -189,8 +178,9 @@ impl<T, D> Connection<'_, T, D> {
         if length > max_bytes {
             return Err(invalid(format!("it announces a message of {length} bytes")));
         }
-        postcard::from_bytes(&self.read(length)?).map_err(|error| {
-            invalid(format!("a message cannot be decoded ({error}): is it the same program?"))
+        encoding::decode(&self.read(length)?, MAX_DEPTH).map_err(|error| match error {
+            encoding::Error::TooDeep => invalid(format!("a message was refused: {error}")),
+            _ => invalid("a message cannot be decoded: is it the same program?".into()),
         })
     }
 

@@ -11,6 +11,7 @@
 mod incoming;
 mod outgoing;
 mod peers;
+mod warnings;
 
 use crate::{Endpoint, Identity};
 use incoming::Listener;
@@ -56,14 +57,14 @@ struct Handshake {
 ///
 /// It connects and reconnects in the background, and resolves names again at each attempt. Replicas
 /// tell each other the addresses that they know, so a new member only needs to know where the
-/// others are. A connection that comes from another cluster, is meant for another replica or sends
-/// nonsense is closed with a warning. The replica gets all three kinds of
-/// [`Hint`](little_raft::Hint).
+/// others are. Such an address is forgotten once its replica has been removed and has stopped. The
+/// replica gets all three kinds of [`Hint`](little_raft::Hint).
 ///
-/// A backlog of entries travels in messages of about 1 MiB. A snapshot is always one message, and
-/// may take 1 GiB at most. **Nothing is encrypted or authenticated,** so whoever can reach the port
-/// and knows the cluster ID can act as a replica. Nor is there a limit on how deeply a value is
-/// nested, so if your transitions are of a recursive type, limit their depth before you propose them.
+/// A backlog of entries travels in messages of about 1 MiB. A snapshot is always one message. No
+/// message may take more than 1 GiB, or be nested more than 256 levels deep. A connection that
+/// breaks these limits, comes from another cluster, is meant for another replica or sends nonsense
+/// is closed with a warning. **Nothing is encrypted or authenticated,** so whoever can reach the
+/// port and knows the cluster ID can act as a replica.
 pub struct TcpNetwork<T, D = Vec<u8>> {
     address: SocketAddr,
     peers: Arc<Peers<T, D>>,
@@ -122,7 +123,8 @@ where
         self.peers.configure(id, address.into());
     }
 
-    /// Forgets the address of a peer, and closes the connection to it.
+    /// Forgets the address of a peer, and closes the connection to it. If that peer is still
+    /// running, we may learn its address again.
     pub fn remove_peer(&self, id: ReplicaID) {
         self.peers.forget(id);
     }

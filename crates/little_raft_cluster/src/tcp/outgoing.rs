@@ -6,6 +6,7 @@ use crate::Remote;
 use crate::encoding::{BATCH_BYTES, MAX_MESSAGE_BYTES, encoded_size};
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded, select};
 use little_raft::{Hint, Message, ReplicaID};
+use little_raft_disk::encoding;
 use little_raft_protocol::split_message;
 use serde::Serialize;
 use std::io::{self, ErrorKind, Read, Write};
@@ -69,6 +70,9 @@ impl<T: Serialize + Send + Sync, D: Serialize + Send> Writer<T, D> {
                     backoff = MAX_BACKOFF.min(2 * backoff);
                     // A quick restart is not worth a warning, and an outage is worth only one.
                     let is_lasting = backoff == MAX_BACKOFF || error.kind() == ErrorKind::TimedOut;
+                    if is_lasting && !self.may_be_member() && self.peers.forget_if_unused(to) {
+                        return log::info!("replica {from} forgets {to}, which has left");
+                    }
                     if is_lasting && !has_warned {
                         has_warned = true;
                         let addresses = self.peers.addresses_of(to).join(" or ");
@@ -80,6 +84,14 @@ impl<T: Serialize + Send + Sync, D: Serialize + Send> Writer<T, D> {
                 return;
             }
         }
+    }
+
+    /// Whether the peer is a member. A replica that is still loading its log, or is waiting to be
+    /// added, does not know the members yet, and has to assume so.
+    fn may_be_member(&self) -> bool {
+        let Some(status) = self.remote.status() else { return true };
+        let members = status.membership.members();
+        members.is_empty() || members.contains(&self.to)
     }
 
     /// Drops the messages of this time: they would be stale when there is a connection again.
@@ -174,7 +186,7 @@ fn read_report(mut stream: &TcpStream) -> Option<u8> {
 
 /// A value with its length in front.
 fn encode(message: &impl Serialize) -> io::Result<Vec<u8>> {
-    let mut frame = postcard::to_extend(message, vec![0; 4]).map_err(io::Error::other)?;
+    let mut frame = encoding::encode(message, vec![0; 4]).map_err(io::Error::other)?;
     let length = frame.len() - 4;
     if length > MAX_MESSAGE_BYTES {
         let error = format!(

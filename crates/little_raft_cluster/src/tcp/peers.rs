@@ -4,9 +4,14 @@
 //! with its old arguments would not know the members that were added since. It would look healthy,
 //! but its responses to such a leader would go nowhere, and the cluster would have one voter fewer
 //! than everybody thinks. So every handshake carries all the addresses that its sender knows.
+//!
+//! Left at that, the address of a removed replica would be dialled and passed around forever. So a
+//! link that cannot reach a non-member gives up, and the address is forgotten with it. If that
+//! replica turns out to be alive after all, it tells us where it is when it next connects.
 
 use super::Handshake;
 use super::outgoing::Link;
+use super::warnings::Warnings;
 use crate::{Identity, Remote};
 use little_raft::{Message, ReplicaID};
 use parking_lot::Mutex;
@@ -22,6 +27,7 @@ const MAX_LEARNED: usize = 256;
 pub(super) struct Peers<T, D> {
     pub(super) identity: Identity,
     pub(super) founders: BTreeSet<ReplicaID>,
+    pub(super) warnings: Warnings,
     table: Mutex<Table<T, D>>,
 }
 
@@ -38,12 +44,13 @@ struct Peer<T, D> {
     /// The address that the peer has told us or, failing that, another replica has.
     learned: Option<String>,
     link: Option<Link<T, D>>,
-    was_reported_missing: bool,
+    /// Each open connection from the peer to us holds a clone of this.
+    incoming: Arc<()>,
 }
 
 impl<T, D> Default for Peer<T, D> {
     fn default() -> Self {
-        Peer { configured: None, learned: None, link: None, was_reported_missing: false }
+        Peer { configured: None, learned: None, link: None, incoming: Arc::default() }
     }
 }
 
@@ -53,7 +60,8 @@ impl<T, D> Peers<T, D> {
     ) -> Self {
         let own = Peer { learned: Some(address.to_string()), ..Peer::default() };
         let replicas = BTreeMap::from([(identity.replica, own)]);
-        Peers { identity, founders, table: Mutex::new(Table { replicas, remote: None }) }
+        let table = Mutex::new(Table { replicas, remote: None });
+        Peers { identity, founders, warnings: Warnings::default(), table }
     }
 
     pub(super) fn attach(&self, remote: Remote<T, D>) {
@@ -70,6 +78,21 @@ impl<T, D> Peers<T, D> {
         if id != self.identity.replica {
             self.table.lock().replicas.remove(&id);
         }
+    }
+
+    /// Forgets a replica, unless the user has set its address or it is connected to us. In that case
+    /// it is alive and would not tell us its address again, and perhaps its name just does not
+    /// resolve yet. Returns whether the replica is forgotten.
+    pub(super) fn forget_if_unused(&self, id: ReplicaID) -> bool {
+        let mut table = self.table.lock();
+        let is_used = table
+            .replicas
+            .get(&id)
+            .is_some_and(|peer| peer.configured.is_some() || Arc::strong_count(&peer.incoming) > 1);
+        if !is_used {
+            table.replicas.remove(&id);
+        }
+        !is_used
     }
 
     /// The addresses at which to look for a replica, the most trusted first.
@@ -98,18 +121,17 @@ impl<T: Serialize + Send + Sync + 'static, D: Serialize + Send + 'static> Peers<
     pub(super) fn configure(self: &Arc<Self>, id: ReplicaID, address: String) {
         let Table { replicas, remote } = &mut *self.table.lock();
         let peer = replicas.entry(id).or_default();
-        peer.configured = Some(address);
-        if id != self.identity.replica {
-            // Connecting right away tells the peer where we are, even before we have a message.
-            peer.link = remote.clone().map(|remote| Link::start(id, self.clone(), remote));
+        if peer.configured.as_ref() != Some(&address) {
+            peer.configured = Some(address);
+            peer.link = self.start_link(id, remote);
         }
     }
 
-    /// Takes note of the addresses in a handshake that has come from this IP address.
-    ///
-    /// We connect to each new replica right away, which passes on all that we know. So two replicas
-    /// that only know the same third one soon know each other.
-    pub(super) fn learn(self: &Arc<Self>, handshake: Handshake, sender_ip: IpAddr) {
+    /// Takes note of the addresses in a handshake that has come from this IP address. The caller
+    /// keeps the result for as long as the connection is open.
+    pub(super) fn learn(
+        self: &Arc<Self>, handshake: Handshake, sender_ip: IpAddr,
+    ) -> Option<Arc<()>> {
         let Table { replicas, remote } = &mut *self.table.lock();
         for (id, address) in handshake.addresses {
             let has_room = replicas.len() < MAX_LEARNED || replicas.contains_key(&id);
@@ -124,25 +146,34 @@ impl<T: Serialize + Send + Sync + 'static, D: Serialize + Send + 'static> Peers<
                 peer.learned.get_or_insert(address);
             }
             if peer.link.is_none() {
-                peer.link = remote.clone().map(|remote| Link::start(id, self.clone(), remote));
+                peer.link = self.start_link(id, remote);
             }
         }
+        replicas.get(&handshake.from).map(|sender| sender.incoming.clone())
+    }
+
+    /// We connect to a replica as soon as we have its address, even without a message for it, because
+    /// the handshake passes on all that we know. So two replicas that only know the same third one
+    /// soon know each other.
+    fn start_link(
+        self: &Arc<Self>, id: ReplicaID, remote: &Option<Remote<T, D>>,
+    ) -> Option<Link<T, D>> {
+        if id == self.identity.replica {
+            return None;
+        }
+        Some(Link::start(id, self.clone(), remote.clone()?))
     }
 
     pub(super) fn send(&self, message: Message<T, D>) {
         let id = message.to_id;
-        let mut table = self.table.lock();
-        let peer = table.replicas.entry(id).or_default();
-        if let Some(link) = &peer.link {
-            link.send(message);
-        } else if !peer.was_reported_missing {
-            peer.was_reported_missing = true;
-            let own = self.identity.replica;
-            log::warn!(
-                "replica {own} has no address for replica {id}, and drops its messages to it: start \
-                 replica {id} with the address of this one, or call `TcpNetwork::set_peer`"
-            );
+        if let Some(Peer { link: Some(link), .. }) = self.table.lock().replicas.get(&id) {
+            return link.send(message);
         }
+        let own = self.identity.replica;
+        self.warnings.warn(format!(
+            "replica {own} has no address for replica {id}, and drops its messages to it: start \
+             replica {id} with the address of this one, or call `TcpNetwork::set_peer`"
+        ));
     }
 }
 

@@ -1,13 +1,15 @@
 //! Nothing fails silently, and no caller can stop a replica.
 
-use crate::{Add, Replica, Sum, alone, keep_warnings, wait_until, warnings_with};
-use little_raft::{LogUpdate, RejectionReason, Storage};
+use crate::{Add, Outbox, Replica, Sum, alone, keep_warnings, wait_until, warnings_with};
+use little_raft::{LogUpdate, RejectionReason, StateMachineTransition, Storage};
+use little_raft::{TransitionAbandonedReason, TransitionState};
 use little_raft_cluster::{ChannelNetwork, Command, Config, Error, Handle};
 use little_raft_cluster::{MemoryStorage, Plain, State, TestCluster};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Barrier;
+use std::sync::mpsc::channel;
 use std::time::Duration;
 use std::{io, thread};
 
@@ -29,28 +31,45 @@ fn a_panic_in_a_closure_reaches_its_caller_and_the_replica_carries_on() {
     }
 }
 
-/// A storage that fails as soon as an update meets a condition.
-struct FailsAt(fn(&LogUpdate<Add, Sum>) -> bool, MemoryStorage<Add, Sum>);
+type Update = LogUpdate<Add, Sum>;
 
-impl Storage<Add, Sum> for FailsAt {
-    fn load(&mut self) -> io::Result<Option<LogUpdate<Add, Sum>>> {
-        let FailsAt(_, storage) = self;
-        storage.load()
+/// A storage that calls a function before each write, which may block or fail.
+struct Hooked<F> {
+    before_write: F,
+    storage: MemoryStorage<Add, Sum>,
+}
+
+impl<F: FnMut(&Update) -> io::Result<()>> Hooked<F> {
+    fn new(before_write: F) -> Self {
+        Hooked { before_write, storage: MemoryStorage::default() }
+    }
+}
+
+impl<F: FnMut(&Update) -> io::Result<()> + Send> Storage<Add, Sum> for Hooked<F> {
+    fn load(&mut self) -> io::Result<Option<Update>> {
+        self.storage.load()
     }
 
-    fn persist(&mut self, update: LogUpdate<Add, Sum>) -> io::Result<()> {
-        let FailsAt(fails, storage) = self;
-        if fails(&update) {
+    fn persist(&mut self, update: Update) -> io::Result<()> {
+        (self.before_write)(&update)?;
+        self.storage.persist(update)
+    }
+}
+
+/// A storage that fails as soon as an update meets a condition.
+fn failing_at(fails: fn(&Update) -> bool) -> impl Storage<Add, Sum> {
+    Hooked::new(move |update| {
+        if fails(update) {
             return Err(io::Error::new(io::ErrorKind::StorageFull, "this test's disk is full"));
         }
-        storage.persist(update)
-    }
+        Ok(())
+    })
 }
 
 #[test]
 fn a_replica_that_stops_logs_why_and_can_be_waited_for() {
     keep_warnings();
-    let replica = alone(FailsAt(|update| update.first == 2, MemoryStorage::default())).unwrap();
+    let replica = alone(failing_at(|update| update.first == 2)).unwrap();
     replica.wait_for(|status| status.applied == 1).unwrap();
     thread::scope(|scope| {
         let waiter = scope.spawn(|| replica.wait_until_stopped());
@@ -70,7 +89,7 @@ fn a_snapshot_is_sent_again_as_soon_as_its_receiver_is_back() {
     };
     let network = ChannelNetwork::default();
     let start = |id, fails| -> Replica {
-        let storage = FailsAt(fails, MemoryStorage::default());
+        let storage = failing_at(fails);
         let endpoint = network.endpoint(id);
         Handle::start(config.clone(), endpoint, storage, Plain::default(), Add::default()).unwrap()
     };
@@ -158,7 +177,7 @@ impl State for Documents {
 }
 
 #[test]
-#[should_panic = "a snapshot cannot be read back"]
+#[should_panic = "could not be stored in a snapshot: it cannot be read back"]
 fn a_test_cluster_catches_a_state_that_cannot_be_read_back_even_after_one_command() {
     let cluster = TestCluster::of(Documents::default(), 1);
     cluster.submit(Change::Text("a letter".into())).unwrap();
@@ -169,6 +188,48 @@ fn a_command_that_cannot_be_read_back_is_refused_and_the_replica_carries_on() {
     let cluster = TestCluster::of(Documents::default(), 3);
     assert_eq!(cluster.submit(Change::Value(7.into())), Err(Error::Unreadable));
     assert_eq!(cluster.submit(Change::Nothing), Ok(()));
+}
+
+#[test]
+fn a_state_machine_that_queues_an_unreadable_transition_is_told_so_and_the_replica_carries_on() {
+    keep_warnings();
+    let config = Config::new([1], 0);
+    let cluster = TestCluster::start(config, |_| Outbox::default(), Command::default());
+    let leader = cluster.replica(cluster.wait_for_leader().unwrap());
+    let unreadable = Command::from(Change::Value(7.into()));
+    let id = unreadable.get_id();
+    leader.enqueue(|outbox| outbox.pending.push(unreadable)).unwrap();
+    let report = (id, TransitionState::Abandoned(TransitionAbandonedReason::ConflictWithLeader));
+    wait_until("a report", || leader.read_stale(|outbox| outbox.reports.contains(&report)));
+    assert_eq!(warnings_with("dropped a transition of the state machine"), 1);
+    assert_eq!(cluster.submit(Change::Nothing), Ok(()));
+}
+
+#[test]
+fn a_call_that_times_out_before_the_replica_has_picked_it_up_has_no_effect() {
+    let config = Config { call_timeout: Duration::from_millis(50), ..Config::new([1], 0) };
+    let endpoint = ChannelNetwork::default().endpoint(1);
+    let (enter, entered) = channel();
+    let (release, released) = channel::<()>();
+    // The replica stays in the write of its second entry until we drop `release`.
+    let storage = Hooked::new(move |update| {
+        if update.first == 2 {
+            let _ = enter.send(());
+            let _ = released.recv();
+        }
+        Ok(())
+    });
+    let replica: Replica =
+        Handle::start(config, endpoint, storage, Plain::default(), Add::default()).unwrap();
+    wait_until("a leader", || replica.read(|_| ()).is_ok());
+    wait_until("a slow write", || replica.submit(1).is_err() && entered.try_recv().is_ok());
+
+    let results = [replica.submit(100).map(drop), replica.change_members([1], [9])];
+    drop(release);
+    assert_eq!(results, [Err(Error::Timeout); 2]);
+    wait_until("a later command", || replica.submit(0).is_ok());
+    assert_eq!(replica.read_stale(|sum| sum.value), 1);
+    assert_eq!(replica.status().unwrap().membership.members(), [1].into());
 }
 
 #[test]

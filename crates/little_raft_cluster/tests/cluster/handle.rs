@@ -4,7 +4,7 @@ use crate::{Add, Sum, alone};
 use little_raft::{LogUpdate, RejectionReason, Snapshot, Storage};
 use little_raft::{StateMachine, StateMachineTransition, TransitionState};
 use little_raft_cluster::{ChannelNetwork, Command, Config, Error, Handle};
-use little_raft_cluster::{MemoryStorage, Plain, TestCluster};
+use little_raft_cluster::{MemoryStorage, Plain, State, TestCluster};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -114,6 +114,15 @@ fn a_learner_that_is_removed_while_it_catches_up_is_not_promoted() {
         assert_eq!(adding.join().unwrap(), Err(Error::Removed));
     });
     assert_eq!(leader.status().unwrap().membership.members(), [1, 2, 3].into());
+}
+
+#[test]
+fn adding_a_voter_again_does_not_wait_for_it_to_catch_up() {
+    let (mut cluster, leader) = steady();
+    let down = leader % 3 + 1;
+    cluster.crash(down);
+    cluster.submit(1).unwrap();
+    assert_eq!(cluster.replica(leader).add_voter(down), Ok(()));
 }
 
 #[test]
@@ -295,4 +304,34 @@ fn replicas_that_have_diverged_are_found() {
     }
     cluster.add_member(4).unwrap();
     let _ = cluster.wait_until_converged(|machine| machine.count);
+}
+
+/// A command whose amount does not survive serialization.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Skipped {
+    #[serde(skip)]
+    amount: i64,
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct SkippedSum {
+    value: i64,
+}
+
+impl State for SkippedSum {
+    type Command = Skipped;
+    type Outcome = ();
+
+    fn apply(&mut self, command: Skipped) {
+        self.value += command.amount;
+    }
+}
+
+#[test]
+#[should_panic = "differs from the leader"]
+fn followers_in_a_test_cluster_only_get_what_survives_serialization() {
+    let config = Config::new(1..=3, 0);
+    let cluster = TestCluster::start(config, |_| Plain(SkippedSum::default()), Command::default());
+    cluster.submit(Skipped { amount: 1 }).unwrap();
+    let _ = cluster.wait_until_converged(|sum| sum.value);
 }

@@ -1,16 +1,19 @@
 //! Handles, test clusters and networks, with real threads and sockets.
 
+mod addresses;
 mod failures;
 mod handle;
+mod nesting;
 mod tcp;
 
-use little_raft::Storage;
+use little_raft::{StateMachine, Storage, TransitionState};
 use little_raft_cluster::{ChannelNetwork, Command, Config, Handle, Plain, State};
 use log::{LevelFilter, Log, Metadata, Record};
 use serde::{Deserialize, Serialize};
+use std::fmt::Debug;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
-use std::{io, thread};
+use std::{io, mem, thread};
 
 /// No condition takes this long, however busy the machine is.
 const DEADLINE: Duration = Duration::from_secs(60);
@@ -28,6 +31,32 @@ impl State for Sum {
         assert_ne!(amount, 13, "this state machine panics at 13");
         self.value += amount;
         self.value
+    }
+}
+
+/// A state machine that queues transitions of its own, and notes what becomes of all transitions.
+struct Outbox<C> {
+    pending: Vec<Command<C>>,
+    reports: Vec<(u64, TransitionState)>,
+}
+
+impl<C> Default for Outbox<C> {
+    fn default() -> Self {
+        Outbox { pending: Vec::new(), reports: Vec::new() }
+    }
+}
+
+impl<C: Clone + Debug> StateMachine<Command<C>> for Outbox<C> {
+    fn register_transition_state(&mut self, id: u64, state: TransitionState) {
+        self.reports.push((id, state));
+    }
+
+    fn apply_transition(&mut self, command: Command<C>) {
+        command.apply(drop);
+    }
+
+    fn get_pending_transitions(&mut self) -> Vec<Command<C>> {
+        mem::take(&mut self.pending)
     }
 }
 

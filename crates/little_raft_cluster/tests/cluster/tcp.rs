@@ -1,10 +1,9 @@
 //! The network over TCP, with endpoints that the test drives, and with whole replicas.
 
-use crate::{Add, DEADLINE, Replica, keep_warnings, wait_until, warnings_with};
+use crate::{Add, DEADLINE, Outbox, Replica, keep_warnings, wait_until, warnings_with};
 use little_raft::{Body, Cluster, Entry, Hint, LogId, LogUpdate, Message, Storage};
 use little_raft_cluster::{ClusterID, Command, Config, Endpoint, Handle, Identity};
-use little_raft_cluster::{MemoryStorage, Plain, State, TcpNetwork};
-use serde::{Deserialize, Serialize};
+use little_raft_cluster::{MemoryStorage, Plain, TcpNetwork};
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -15,13 +14,13 @@ use test_support::free_address;
 
 const CLUSTER: u64 = 77;
 
-fn identity(replica: usize) -> Identity {
+pub(crate) fn identity(replica: usize) -> Identity {
     Identity { cluster: ClusterID::from(CLUSTER), replica }
 }
 
-type Bytes = Vec<u8>;
+pub(crate) type Bytes = Vec<u8>;
 
-fn message(from_id: usize, to_id: usize, length: usize) -> Message<Bytes> {
+pub(crate) fn message(from_id: usize, to_id: usize, length: usize) -> Message<Bytes> {
     let entry = Entry { term: 1, transitions: Arc::new(vec![vec![7; length]]), membership: None };
     let prev = LogId::default();
     let body = Body::Append { prev, entries: vec![entry], commit: 0, sent_at: Duration::ZERO };
@@ -29,7 +28,7 @@ fn message(from_id: usize, to_id: usize, length: usize) -> Message<Bytes> {
 }
 
 /// Sends short messages until one arrives. Those before the connection are dropped.
-fn wait_until_connected(from: &mut Endpoint<Bytes>, to: &mut Endpoint<Bytes>) {
+pub(crate) fn wait_until_connected(from: &mut Endpoint<Bytes>, to: &mut Endpoint<Bytes>) {
     wait_until("a message", || {
         from.send_message(to.id(), message(from.id(), to.id(), 1));
         !to.receive_messages().is_empty()
@@ -100,21 +99,28 @@ fn both_ends_hear_of_a_message_that_arrives_slowly() {
     assert_eq!(hints.first(), Some(&Hint::Streaming(1)));
 }
 
-fn handshake_of(cluster: u64, from: usize, to: usize) -> Vec<u8> {
-    let addresses = BTreeMap::<usize, String>::new();
-    [
-        b"LRAFT/2\n",
-        &frame(&postcard::to_stdvec(&(cluster, Vec::<usize>::new(), from, to, addresses)).unwrap())
-            [..],
-    ]
-    .concat()
+pub(crate) type Addresses = BTreeMap<usize, String>;
+
+/// The cluster, the founders, the sender, the receiver, and the addresses that the sender knows.
+pub(crate) type Handshake = (u64, Vec<usize>, usize, usize, Addresses);
+
+pub(crate) const MAGIC: &[u8] = b"LRAFT/2\n";
+pub(crate) const ALIVE: u8 = 1;
+
+fn handshake_of(cluster: u64, from: usize, to: usize, addresses: Addresses) -> Vec<u8> {
+    let handshake: Handshake = (cluster, Vec::new(), from, to, addresses);
+    [MAGIC, &frame(&postcard::to_stdvec(&handshake).unwrap())].concat()
 }
 
-fn handshake(from: usize, to: usize) -> Vec<u8> {
-    handshake_of(CLUSTER, from, to)
+pub(crate) fn handshake(from: usize, to: usize) -> Vec<u8> {
+    handshake_with(from, to, Addresses::new())
 }
 
-fn frame(bytes: &[u8]) -> Vec<u8> {
+pub(crate) fn handshake_with(from: usize, to: usize, addresses: Addresses) -> Vec<u8> {
+    handshake_of(CLUSTER, from, to, addresses)
+}
+
+pub(crate) fn frame(bytes: &[u8]) -> Vec<u8> {
     [&(bytes.len() as u32).to_le_bytes(), bytes].concat()
 }
 
@@ -124,7 +130,7 @@ fn a_connection_that_sends_nonsense_or_nothing_is_closed() {
     let encoded = |from_id| frame(&postcard::to_stdvec(&message(from_id, 2, 1)).unwrap());
     for (what, bytes) in [
         ("another protocol", b"GET / HTTP/1.1\r\n\r\n".to_vec()),
-        ("another cluster", [handshake_of(CLUSTER + 1, 1, 2), encoded(1)].concat()),
+        ("another cluster", [handshake_of(CLUSTER + 1, 1, 2, [].into()), encoded(1)].concat()),
         ("another receiver", [handshake(1, 3), encoded(1)].concat()),
         ("a length above the limit", [handshake(1, 2), vec![0xff; 4]].concat()),
         ("no message", [handshake(1, 2), frame(&[0xff; 20])].concat()),
@@ -151,7 +157,6 @@ fn a_peer_that_responds_with_nonsense_is_left() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let (network, _endpoint) = TcpNetwork::<Bytes>::bind(identity(1), "127.0.0.1:0").unwrap();
     network.set_peer(2, listener.local_addr().unwrap().to_string());
-    const ALIVE: u8 = 1;
     // Instead of the first report, and after it.
     for nonsense in [&b"S"[..], &[ALIVE, b'S']] {
         let (mut stream, _) = listener.accept().unwrap();
@@ -183,28 +188,16 @@ fn a_replica_joins_with_a_snapshot_and_takes_over() {
 }
 
 #[test]
-fn replicas_learn_addresses_from_each_other() {
-    let bind = |id| TcpNetwork::<Bytes>::bind(identity(id), "127.0.0.1:0").unwrap();
-    let (first_network, mut first) = bind(1);
-    let (second_network, mut second) = bind(2);
-    let (third_network, mut third) = bind(3);
-    // The two newer ones only know the first.
-    for network in [second_network, third_network] {
-        network.set_peer(1, first_network.local_addr().to_string());
-    }
-    wait_until_connected(&mut third, &mut second);
-    wait_until_connected(&mut second, &mut third);
-    wait_until_connected(&mut first, &mut second);
-}
-
-#[test]
-fn a_missing_address_is_reported_once() {
+fn a_peer_that_keeps_sending_the_same_nonsense_is_reported_once() {
     keep_warnings();
-    let (_, mut endpoint) = TcpNetwork::bind(identity(1), "127.0.0.1:0").unwrap();
+    let (network, _endpoint) = TcpNetwork::<Bytes>::bind(identity(1), "127.0.0.1:0").unwrap();
     for _ in 0..3 {
-        endpoint.send_message(4711, message(1, 4711, 1));
+        let mut stream = TcpStream::connect(network.local_addr()).unwrap();
+        stream.write_all(&handshake(2, 4712)).unwrap();
+        // The warning is logged before the connection is closed.
+        let _ = stream.read_to_end(&mut Vec::new());
     }
-    assert_eq!(warnings_with("has no address for replica 4711"), 1);
+    assert_eq!(warnings_with("replica 2 wants replica 4712"), 1);
 }
 
 const LARGE: usize = 400_000;
@@ -232,37 +225,24 @@ fn a_backlog_travels_in_messages_of_about_a_megabyte() {
     assert_eq!(parts, [(0, 2), (2, 2), (4, 1)]);
 }
 
-#[derive(Clone, Serialize, Deserialize)]
-struct Sink;
-
-impl State for Sink {
-    type Command = String;
-    type Outcome = ();
-
-    fn apply(&mut self, _: String) {}
-}
-
 #[test]
 fn large_commands_that_wait_together_do_not_become_one_entry() {
     let (_, endpoint) = TcpNetwork::bind(identity(1), "127.0.0.1:0").unwrap();
     let mut storage = MemoryStorage::default();
-    let config = Config { call_timeout: Duration::from_millis(10), ..Config::new([1], 0) };
+    let config = Config::new([1], 0);
+    let machine = Outbox::<String>::default();
     let replica =
-        Handle::start(config, endpoint, storage.clone(), Plain(Sink), Command::default()).unwrap();
+        Handle::start(config, endpoint, storage.clone(), machine, Command::default()).unwrap();
     wait_until("a leader", || replica.read(|_| ()).is_ok());
-    // While we hold the state machine, the replica gets stuck on the first ones that it picks up.
-    replica.read_stale(|_| {
-        for _ in 0..5 {
-            let _ = replica.submit("x".repeat(LARGE));
-        }
-    });
+    let commands = [(); 5].map(|()| Command::from("x".repeat(LARGE)));
+    replica.enqueue(|outbox| outbox.pending.extend(commands)).unwrap();
     let mut sizes = Vec::new();
     wait_until("all commands", || {
         let LogUpdate { entries, .. } = storage.load().unwrap().unwrap();
         sizes = entries[1..].iter().map(|entry| entry.transitions.len()).collect();
         sizes.iter().sum::<usize>() == 5
     });
-    assert!(sizes.iter().all(|size| *size <= 2), "{sizes:?}");
+    assert_eq!(sizes, [2, 2, 1]);
 }
 
 #[test]

@@ -3,6 +3,7 @@
 mod changes;
 mod corruption;
 mod crashes;
+mod encoding;
 mod files;
 mod identity;
 mod processes;
