@@ -41,28 +41,27 @@ pub fn sync_dir(dir: &Path) -> io::Result<()> {
 /// Creates or replaces a file, in such a way that a crash leaves either the old content or all of
 /// the new one.
 ///
-/// `write` gets an empty temporary file and its path, which is `path` with `.new` appended. The file
-/// is then fsynced and renamed to `path`.
+/// `write` gets an empty temporary file, which it can also read, and its path, which is `path` with
+/// `.new` appended. The file is then fsynced and renamed to `path`.
 ///
 /// # Errors
 /// Those of `write`, in which case the old file stays, and any error of the disk.
-pub fn write_atomically(
-    path: &Path, write: impl FnOnce(&mut File, &Path) -> io::Result<()>,
-) -> io::Result<()> {
+pub fn write_atomically<R>(
+    path: &Path, write: impl FnOnce(&mut File, &Path) -> io::Result<R>,
+) -> io::Result<R> {
     let temporary = path.with_added_extension("new");
     let replace = || {
-        let mut file = File::create(&temporary)?;
-        write(&mut file, &temporary)?;
+        let mut file =
+            File::options().read(true).write(true).create(true).truncate(true).open(&temporary)?;
+        let result = write(&mut file, &temporary)?;
         file.sync_all()?;
         drop(file);
-        fs::rename(&temporary, path)
+        fs::rename(&temporary, path).map(|()| result)
     };
-    if let Err(error) = replace() {
-        let _ = fs::remove_file(&temporary);
-        return Err(error);
-    }
+    let result = replace().inspect_err(|_| drop(fs::remove_file(&temporary)))?;
     // Without this, a power loss could undo the rename.
-    sync_dir(path.parent().unwrap_or(path))
+    sync_dir(path.parent().unwrap_or(path))?;
+    Ok(result)
 }
 
 /// Keeps other replicas away from a directory.

@@ -24,15 +24,9 @@ use crate::codec::structure::{Between, structure_of};
 use crate::codec::values::{
     MAX_DEPTH, or_failed, pack, pack_untyped, read_back, unpack, without_footer,
 };
-use crate::error::Error;
-use crate::fsm::machine::Machine;
-use crate::fsm::replay::replay;
 use crate::fsm::state::Capture;
-use little_raft::{Index, Term};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use std::io::Read;
-use std::path::Path;
 
 /// Arguments as a client sends them.
 pub fn arguments<A: Serialize + Deserialize<'static>>(arguments: &A) -> Vec<u8> {
@@ -73,26 +67,4 @@ pub fn text(capture: Capture) -> Vec<u8> {
     let _ = capture(&mut text);
     without_footer(&mut text);
     text
-}
-
-/// Captures the first snapshot of a cluster that is restored from this state. Also returns the term
-/// of the state.
-///
-/// # Errors
-/// If the state cannot be loaded.
-pub fn restore(
-    program: &Program, dir: &Path, from: &mut dyn Read,
-) -> Result<(Capture, Term), Error> {
-    let machine = Machine::restore(program, dir, from)?;
-    Ok((machine.capture(false), machine.last().term))
-}
-
-/// Captures the state that `recover` makes of a log and its snapshot.
-///
-/// # Errors
-/// If the snapshot cannot be loaded, or an entry cannot be applied.
-pub fn recover(
-    program: &Program, log: &NodeUpdate, dir: &Path, new_dir: &Path, snapshot: &mut dyn Read,
-) -> Result<Capture, Error> {
-    Ok(replay(program, log, Index::MAX, dir, new_dir, snapshot)?.capture(false))
 }

@@ -5,10 +5,15 @@ use super::operator::Role;
 use super::traced::{CHECKPOINT, CURRENT, Execution, LOADED, take_executions};
 use super::violation::{Violation, violation};
 use super::{Client, Cluster, address};
+use little_raft::Index;
+use little_raft_logic::fsm::machine::Machine;
+use little_raft_logic::fsm::replay::replay;
+use little_raft_logic::fsm::snapshot::Description;
 use little_raft_logic::simulation::{
-    BackupDownload, FOUNDING, Outcome, Restored, Session, recover, restore,
+    BackupDownload, FOUNDING, Outcome, Restored, Session, SnapshotFile,
 };
 use rand::RngExt;
+use std::io::Cursor;
 use std::mem::replace;
 use std::path::Path;
 use std::time::Duration;
@@ -25,7 +30,7 @@ pub(super) struct Backup {
 /// The first snapshot of a cluster that is restored.
 struct Snapshot {
     bytes: Vec<u8>,
-    term: usize,
+    description: Description,
     position: u64,
 }
 
@@ -107,20 +112,22 @@ impl Cluster<'_> {
         let log = disk.stored.log.as_ref()?;
         CHECKPOINT.set(disk.checkpoint.clone());
         let program = &self.operator.binary().program;
-        let capture =
-            recover(program, log, Path::new(CURRENT), Path::new("new"), &mut snapshot).ok()?;
-        let mut backup = Vec::new();
-        capture(&mut backup).ok()?;
-        Some(backup)
+        let (dir, new_dir) = (Path::new(CURRENT), Path::new("new"));
+        let machine = replay(program, log, Index::MAX, dir, new_dir, &mut snapshot).ok()?;
+        loop {
+            let mut backup = Cursor::new(Vec::new());
+            if machine.capture().write(&mut backup).ok()?.is_some() {
+                return Some(backup.into_inner());
+            }
+        }
     }
 
-    fn first_snapshot(&self, mut backup: &[u8]) -> Result<Snapshot, Violation> {
-        let mut bytes = Vec::new();
-        let restored = restore(&self.operator.binary().program, Path::new("new"), &mut backup);
-        let written = restored.and_then(|(capture, term)| Ok(capture(&mut bytes).map(|()| term)?));
-        CHECKPOINT.take();
-        let term = written.or_else(|error| violation("backups load", error.to_string()))?;
-        Ok(Snapshot { bytes, term, position: LOADED.get() })
+    fn first_snapshot(&self, backup: &[u8]) -> Result<Snapshot, Violation> {
+        let loaded =
+            Machine::load(&self.operator.binary().program, Path::new("new"), &mut &*backup);
+        let (_, description) =
+            loaded.or_else(|error| violation("backups load", error.to_string()))?;
+        Ok(Snapshot { bytes: backup.to_vec(), description, position: LOADED.get() })
     }
 
     /// Destroys the cluster, and restores a new one on other machines. The last commands in its
@@ -138,8 +145,10 @@ impl Cluster<'_> {
         for host in self.found() {
             let host = &mut self.hosts[host];
             let file =
-                host.disk.add_snapshot(FOUNDING, snapshot.bytes.clone(), self.random.random());
-            host.restored = Some(Restored { backup, file, term: snapshot.term });
+                snapshot.description.file(SnapshotFile::name(FOUNDING, self.random.random()));
+            host.disk.add_file(file.name.clone(), snapshot.bytes.clone());
+            let term = snapshot.description.header.last.term;
+            host.restored = Some(Restored { backup, file, term });
         }
     }
 }

@@ -7,17 +7,17 @@ use super::traced::{
     take_executions,
 };
 use little_raft::{Index, LogId};
+use little_raft_logic::fsm::snapshot::{Captured, describe};
 use little_raft_logic::simulation::{
-    Action, Applier, Config, Event, Now, Origin, Report, Restored, Server, Shared, SnapshotFile,
-    Stored, Task,
+    Action, Applier, Config, Event, Now, Report, Restored, Server, Shared, SnapshotFile, Stored,
+    Task,
 };
-use little_raft_node::{Capture, ConnectionID, Error};
+use little_raft_node::{ConnectionID, Error};
 use little_raft_protocol::append;
 use rand::RngExt;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
-use std::io;
+use std::io::{self, Cursor};
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::rc::Rc;
@@ -40,15 +40,16 @@ pub(super) struct Disk {
     pub(super) shown: u64,
 }
 
-fn checksum(bytes: &[u8]) -> u32 {
-    BuildHasherDefault::<DefaultHasher>::new().hash_one(bytes) as u32
+/// Whether these bytes are that file, undamaged.
+fn is_sound(mut bytes: &[u8], file: &SnapshotFile) -> bool {
+    describe(&mut bytes).and_then(|found| found.expect(file)).is_ok()
 }
 
 impl Disk {
     /// The content of a snapshot, unless it is missing or corrupt.
     pub(super) fn read(&self, file: &SnapshotFile) -> Option<&[u8]> {
         let bytes = self.files.get(&file.name)?;
-        (checksum(bytes) == file.checksum).then_some(bytes)
+        is_sound(bytes, file).then_some(bytes)
     }
 
     /// Keeps the checkpoint that a durable state has just written.
@@ -88,17 +89,8 @@ impl Disk {
         last < self.stored.commit.index
     }
 
-    pub(super) fn add_snapshot(
-        &mut self, last: LogId, bytes: Vec<u8>, number: u32,
-    ) -> SnapshotFile {
-        let name = SnapshotFile::name(last, number);
-        let file = SnapshotFile {
-            name: name.clone(),
-            size: bytes.len() as u64,
-            checksum: checksum(&bytes),
-        };
+    pub(super) fn add_file(&mut self, name: String, bytes: Vec<u8>) {
         self.files.insert(name, bytes.into());
-        file
     }
 
     fn write(&mut self, action: Action) -> Option<Event> {
@@ -126,7 +118,7 @@ impl Disk {
         let size = self.part.1.len() as u64;
         if size >= file.size {
             let (name, bytes) = std::mem::take(&mut self.part);
-            if checksum(&bytes) != file.checksum {
+            if !is_sound(&bytes, file) {
                 return Err(io::ErrorKind::InvalidData);
             }
             self.files.insert(name, bytes.into());
@@ -201,11 +193,9 @@ pub(super) struct Process {
     wal: Queue<Action>,
     files: Queue<Action>,
     apply: Queue<Action>,
-    captures: Queue<(LogId, Capture)>,
-    backups: Queue<(Origin, String, Capture)>,
+    /// Each with the action that asked for it.
+    captures: Queue<(Action, Captured)>,
     flushed_at: Duration,
-    /// The state cannot be loaded from the usual format.
-    needs_ron: bool,
     /// The apply thread has ended, or is in a call that never returns.
     has_halted: bool,
 }
@@ -303,9 +293,7 @@ impl Host {
             files: Queue { jobs: VecDeque::new() },
             apply: Queue { jobs: VecDeque::new() },
             captures: Queue { jobs: VecDeque::new() },
-            backups: Queue { jobs: VecDeque::new() },
             flushed_at: now,
-            needs_ron: false,
             has_halted: false,
         });
         Ok(())
@@ -359,7 +347,7 @@ impl Host {
                     process.wal.push(fsync_at, action)
                 }
                 Action::Apply(_)
-                | Action::Restore { .. }
+                | Action::Restore(_)
                 | Action::WriteSnapshot
                 | Action::WriteBackup { .. } => {
                     process.apply.push(now + up_to(self.max_apply, random), action);
@@ -378,7 +366,7 @@ impl Host {
         }
         let until_deadline = process.server.deadline().saturating_sub(monotonic);
         let deadline = now + until_deadline.div_f64(self.clock_rate);
-        let captures = process.captures.next().min(process.backups.next());
+        let captures = process.captures.next();
         let disk = process.wal.next().min(process.files.next()).min(captures);
         let apply = if process.has_halted { Duration::MAX } else { process.apply.next() };
         let next = deadline.min(apply).min(disk.max(self.disk_hangs_until));
@@ -408,32 +396,34 @@ impl Host {
                 events.extend(disk.write(write));
             }
         }
-        while let Some((last, capture)) = process.captures.pop(now) {
-            let mut bytes = Vec::new();
-            let written = has_space.map_err(io::Error::from).and_then(|()| capture(&mut bytes));
-            let result = written.and_then(|()| (self.binary.program.try_load)(&mut &bytes[..]));
-            let result = result.map(|()| (last, disk.add_snapshot(last, bytes, random.random())));
-            match &result {
-                Ok(_) => outputs.push(Output::SnapshotWritten),
-                Err(_) if has_space.is_err() => {}
-                Err(error) if process.needs_ron => {
-                    outputs.push(Output::SnapshotFailed(error.to_string()))
-                }
-                Err(_) => {
-                    process.needs_ron = true;
-                    process.apply.push(now, Action::WriteSnapshot);
-                    continue;
-                }
+        while let Some((action, captured)) = process.captures.pop(now) {
+            let mut file = Cursor::new(Vec::new());
+            let written = match has_space {
+                Ok(()) => captured.write(&mut file),
+                // A file that has room for a few bytes only.
+                Err(_) => captured.write(&mut Cursor::new([0; 32])),
+            };
+            let Some(written) = written.map_err(|error| error.to_string()).transpose() else {
+                process.apply.push(now, action);
+                continue;
+            };
+            if let Action::WriteBackup { origin, name } = action {
+                disk.files.extend(written.is_ok().then(|| (name, file.into_inner().into())));
+                events.push(Event::BackupWritten { origin, result: written.map(|it| it.size) });
+                continue;
             }
-            let result = result.map_err(|error| error.to_string());
+            let result = written.map(|it| {
+                (it.header.last, it.file(SnapshotFile::name(it.header.last, random.random())))
+            });
+            match &result {
+                Ok((_, written)) => {
+                    disk.add_file(written.name.clone(), file.into_inner());
+                    outputs.push(Output::SnapshotWritten);
+                }
+                Err(_) if has_space.is_err() => {}
+                Err(error) => outputs.push(Output::SnapshotFailed(error.clone())),
+            }
             events.push(Event::SnapshotWritten(result));
-        }
-        while let Some((origin, name, capture)) = process.backups.pop(now) {
-            let mut bytes = Vec::new();
-            let written = has_space.map_err(io::Error::from).and_then(|()| capture(&mut bytes));
-            let result = written.map(|()| bytes.len() as u64).map_err(|error| error.to_string());
-            disk.files.extend(result.is_ok().then(|| (name, bytes.into())));
-            events.push(Event::BackupWritten { origin, result });
         }
         while let Some(action) = process.files.pop(now) {
             match action {
@@ -486,21 +476,17 @@ impl Host {
                     }
                     process.fsm.perform(monotonic, task)
                 }
-                Action::Restore { last, file } => match self.disk.read(&file) {
+                Action::Restore(import) => match self.disk.read(&import.file) {
                     Some(mut bytes) => {
                         outputs.push(Output::SnapshotLoaded);
-                        process.fsm.restore(last, Path::new("new"), &mut bytes)
+                        process.fsm.import(&import, Path::new("new"), &mut bytes)
                     }
                     None => Err(io::Error::from(io::ErrorKind::InvalidData).into()),
                 },
                 action => {
                     let written_at = now + 10 * up_to(self.max_fsync, random);
-                    process.fsm.capture(process.needs_ron).map(|(last, capture)| match action {
-                        Action::WriteBackup { origin, name } => {
-                            process.backups.push(written_at, (origin, name, capture));
-                        }
-                        _ => process.captures.push(written_at, (last, capture)),
-                    })
+                    let captured = process.fsm.capture();
+                    captured.map(|captured| process.captures.push(written_at, (action, captured)))
                 }
             };
             self.disk.sync_state();

@@ -8,7 +8,7 @@ use crate::error::Error;
 use crate::fsm::machine::{Machine, check_host_failure};
 use crate::fsm::program::Program;
 use crate::fsm::shared::Shared;
-use crate::fsm::state::Capture;
+use crate::fsm::snapshot::{Captured, Import};
 use crate::fsm::tasks::{PendingQuery, Report, Task};
 use crate::proto::frame::{Code, ConnectionID, HEADER, Kind, MAX_FRAME, Origin, write_frame};
 use crate::proto::log::Batch;
@@ -17,7 +17,7 @@ use crate::time::Interval;
 use little_raft::{Index, LogId};
 use std::any::Any;
 use std::collections::BTreeMap;
-use std::io::{self, Read};
+use std::io::Read;
 use std::mem::{replace, take};
 use std::ops::ControlFlow;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -283,33 +283,30 @@ impl Applier {
         Ok(())
     }
 
-    /// Replaces the state by that of a snapshot that ends with `last`. `from` is read to its end
-    /// first. A durable state goes into `dir`, which must be empty, and is durable afterwards.
+    /// Replaces the state by that of a snapshot. A durable state goes into `dir`, which must be
+    /// empty, and is durable afterwards.
     ///
     /// # Errors
-    /// If it cannot be read. The state is unchanged then.
-    pub fn restore(&mut self, last: LogId, dir: &Path, from: &mut dyn Read) -> Result<(), Error> {
+    /// If the file cannot be loaded. The state is unchanged then.
+    pub fn import(
+        &mut self, import: &Import, dir: &Path, file: &mut dyn Read,
+    ) -> Result<(), Error> {
         self.shared.activity.end();
-        let mut from = self.shared.progress.count(from);
-        let machine = Machine::load(&self.machine.program, Some(last), dir, &mut from);
-        // A file shows at its end that it is corrupt, which explains any other error.
-        io::copy(&mut from, &mut io::sink())?;
-        drop(from);
-        let mut machine = machine?;
-        machine.checkpoint()?;
-        self.machine = machine;
+        let program = &self.machine.program;
+        self.machine =
+            Machine::import(program, import, dir, &mut self.shared.progress.count(file))?;
         self.adopt_machine();
         Ok(())
     }
 
-    /// Captures the state, and returns the last entry that it contains.
+    /// Captures the state, for another thread to write.
     ///
     /// # Errors
     /// If the checkpoint of a durable state fails.
-    pub fn capture(&mut self, as_ron: bool) -> Result<(LogId, Capture), Error> {
+    pub fn capture(&mut self) -> Result<Captured, Error> {
         self.checkpoint()?;
         self.shared.activity.begin("State::capture", self.last().index, None);
-        Ok((self.last(), self.machine.capture(as_ron)))
+        Ok(self.machine.capture())
     }
 
     /// The last entry that the state contains.

@@ -12,7 +12,7 @@ use crate::fsm::program::{AnyState, Program};
 use crate::fsm::results::{Difference, Results};
 use crate::fsm::service::{NoResult, version_capability};
 use crate::fsm::shared::Limits;
-use crate::fsm::state::Capture;
+use crate::fsm::snapshot::{self, Captured, Description, Import, StateHeader};
 use crate::fsm::system::System;
 use crate::fsm::timers::{call_due, stays_due};
 use crate::proto::frame::Code;
@@ -28,6 +28,8 @@ use std::io::{self, Read};
 use std::mem::{replace, take};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// The replicated state of a cluster.
@@ -35,8 +37,8 @@ pub struct Machine {
     pub(crate) program: Program,
     state: Box<dyn AnyState>,
     system: System,
-    /// The cluster version.
-    version: u32,
+    /// The state does not survive MessagePack. See [`Captured::write`].
+    needs_ron: Arc<AtomicBool>,
     /// Digests of what the latest calls have returned. The results for clients are in the sessions.
     results: Results,
     /// The answer to the latest `Command::Compare`, until it is taken.
@@ -69,12 +71,13 @@ impl Machine {
     }
 
     fn with(
-        program: &Program, state: Box<dyn AnyState>, system: System, results: Results,
+        program: &Program, state: Box<dyn AnyState>, mut system: System, results: Results,
     ) -> Result<Machine, Error> {
+        system.header.version = usable_version(program, &system.header)?;
         Ok(Machine {
             program: program.clone(),
             state,
-            version: usable_version(program, &system.header.enabled)?,
+            needs_ron: Arc::default(),
             system,
             results,
             digests: None,
@@ -111,7 +114,7 @@ impl Machine {
 
     /// The cluster time, for rate-limited warnings.
     fn clock(&self) -> Duration {
-        Duration::from_micros(self.system.header.now)
+        Duration::from_micros(self.system.header.time)
     }
 
     /// Applies the entry at this log index. Calls `reply` with the result of each of its commands,
@@ -125,9 +128,12 @@ impl Machine {
     ) -> Result<(), Error> {
         let index = id.index;
         self.system.header.last = id;
+        if let Some(roster) = &batch.roster {
+            self.system.header.cluster = roster.cluster;
+        }
         // A new leader may not know yet how far the time was.
-        self.system.header.now = self.system.header.now.max(batch.time);
-        self.system.keys.forget_old(self.system.header.now);
+        self.system.header.time = self.system.header.time.max(batch.time);
+        self.system.keys.forget_old(self.system.header.time);
         self.call_timers(index)?;
         check_host_failure("Service::next_timer", index)?;
         let mut comparison = None;
@@ -176,7 +182,7 @@ impl Machine {
         &mut self, index: Index, command: Command<'_>, previous: Option<u64>,
     ) -> Result<Bytes, Error> {
         match command {
-            Command::Open => return Ok(done(&self.system.sessions.open(self.system.header.now))),
+            Command::Open => return Ok(done(&self.system.sessions.open(self.system.header.time))),
             Command::Call(call) => {
                 return self.call_once(&call, previous, |machine| {
                     machine.call(index, call.method, call.arguments)
@@ -193,8 +199,8 @@ impl Machine {
             Command::Compare { .. } => return Ok(done(&())),
             Command::Enable { capabilities } => {
                 self.system.header.enabled.extend(capabilities.into_iter().map(str::to_string));
-                let version = usable_version(&self.program, &self.system.header.enabled)?;
-                if replace(&mut self.version, version) != version {
+                let version = usable_version(&self.program, &self.system.header)?;
+                if replace(&mut self.system.header.version, version) != version {
                     info!("the cluster version is {version} since log index {index}");
                 }
             }
@@ -208,7 +214,7 @@ impl Machine {
         &mut self, call: &SessionCall<'_>, previous: Option<u64>,
         run: impl FnOnce(&mut Self) -> Result<Bytes, Error>,
     ) -> Result<Bytes, Error> {
-        if let Some(reply) = self.system.sessions.deduplicate(call, self.system.header.now) {
+        if let Some(reply) = self.system.sessions.deduplicate(call, self.system.header.time) {
             return Ok(reply);
         }
         // The previous call got lost, so the client sends both again.
@@ -232,7 +238,7 @@ impl Machine {
     fn call_timers(&mut self, index: Index) -> Result<(), Error> {
         let due = |machine: &Self| {
             let (at, method) = machine.next_timer()?;
-            (at <= machine.system.header.now).then_some(method)
+            (at <= machine.system.header.time).then_some(method)
         };
         let call =
             |machine: &mut Self, method| machine.call(index, method, &packed_unit()).map(drop);
@@ -269,7 +275,7 @@ impl Machine {
             return Ok(reply);
         }
         let reply = self.call(index, call.method, call.arguments)?;
-        self.system.keys.remember(call.method, key, &reply, self.system.header.now);
+        self.system.keys.remember(call.method, key, &reply, self.system.header.time);
         Ok(reply)
     }
 
@@ -316,7 +322,8 @@ impl Machine {
     }
 
     fn context(&self) -> Context {
-        Context { time: self.system.header.now, term: self.last().term, version: self.version }
+        let StateHeader { time, last, version, .. } = self.system.header;
+        Context { time, term: last.term, version }
     }
 
     /// The last entry that the state contains.
@@ -326,7 +333,7 @@ impl Machine {
 
     /// The time of the latest entry.
     pub fn time(&self) -> u64 {
-        self.system.header.now
+        self.system.header.time
     }
 
     /// The memory that the keys of calls take, and what is remembered for them, in bytes.
@@ -350,7 +357,7 @@ impl Machine {
         let mut result = vec![Code::Done as u8];
         let query = || self.state.query(method, arguments, &mut result);
         // A query must not see an earlier time than a call that was applied before it.
-        let context = Context { time: now.max(self.system.header.now), ..self.context() };
+        let context = Context { time: now.max(self.system.header.time), ..self.context() };
         let called = context.run(|| with_new_arguments(query));
         let Ok(called) = called else { return Code::Refused.with(&format!("`{method}` panicked")) };
         match called {
@@ -373,52 +380,59 @@ impl Machine {
         written.map_err(|error| store_failed("checkpoint", &error))
     }
 
-    /// Loads the state of a backup, with which another cluster begins.
-    pub fn restore(program: &Program, dir: &Path, from: &mut dyn Read) -> Result<Machine, Error> {
-        let mut machine = Machine::load(program, None, dir, from)?;
-        // Its nodes may have another program.
-        machine.system.header.enabled.clear();
-        machine.state.restored();
-        machine.checkpoint()?;
-        Ok(machine)
-    }
-
     /// Captures everything, to be written by another thread. A durable state must have just had a
     /// checkpoint.
-    pub fn capture(&self, as_ron: bool) -> Capture {
-        let system = self.system.clone();
-        let state = self.state.capture(as_ron);
-        Box::new(move |to| {
-            system.write(to)?;
-            let written = catch_unwind(AssertUnwindSafe(|| state(to)));
-            written.unwrap_or_else(|_| {
-                Err(io::Error::other("the state panicked while it was written"))
-            })
-        })
+    pub fn capture(&self) -> Captured {
+        let is_ron = self.needs_ron.load(Ordering::Relaxed);
+        Captured {
+            system: self.system.clone(),
+            state: self.state.capture(is_ron),
+            program: self.program.clone(),
+            is_ron,
+            needs_ron: self.needs_ron.clone(),
+        }
     }
 
-    /// Loads what [`capture`](Self::capture) has written. `last` is where the snapshot ends in the
-    /// log of this cluster. A durable state needs an empty directory, and then a checkpoint.
+    /// Loads a snapshot or a backup as it is. A durable state needs an empty directory.
     pub fn load(
-        program: &Program, last: Option<LogId>, dir: &Path, from: &mut dyn Read,
-    ) -> Result<Machine, Error> {
-        let mut system = System::read(from).map_err(|error| incompatible(error.to_string()))?;
-        system.header.last = last.unwrap_or(system.header.last);
-        let results = Results::starting_at(system.header.last.index);
-        let state = (program.load)(dir, from).map_err(|error| match program.is_durable {
+        program: &Program, dir: &Path, file: &mut dyn Read,
+    ) -> Result<(Machine, Description), Error> {
+        let load = |system, from: &mut dyn Read| (system, (program.load)(dir, from));
+        let ((mut system, state), description): ((System, _), _) = snapshot::read(file, load)?;
+        let state = state.map_err(|error| match program.is_durable {
             true => store_failed("import", &error),
             false => incompatible(format!("this program cannot read the state: {error}")),
         })?;
         if program.is_durable {
             system.track_changes();
         }
-        Machine::with(program, state, system, results)
+        let results = Results::starting_at(system.header.last.index);
+        Ok((Machine::with(program, state, system, results)?, description))
     }
 
-    /// The cluster time and the last entry of what [`capture`](Self::capture) has written.
-    pub fn peek(from: &mut dyn Read) -> io::Result<(u64, LogId)> {
-        let header = System::read(from)?.header;
-        Ok((header.now, header.last))
+    /// Loads the snapshot with which a log begins. A durable state needs an empty directory, and
+    /// is durable there afterwards.
+    ///
+    /// A cluster that is restored begins with the very file of its backup, which is still labeled
+    /// with the old cluster and its log position. Each node adapts the state as it loads it, and
+    /// all arrive at the same one.
+    pub fn import(
+        program: &Program, import: &Import, dir: &Path, file: &mut dyn Read,
+    ) -> Result<Machine, Error> {
+        let (mut machine, description) = Machine::load(program, dir, file)?;
+        description.expect(&import.file)?;
+        let header = &mut machine.system.header;
+        if header.cluster != import.cluster {
+            header.cluster = import.cluster;
+            header.last = import.last;
+            // The new nodes may run another program, so their first leader decides anew which
+            // methods can be called. The version stays, because it says what the data means.
+            header.enabled.clear();
+            machine.results = Results::starting_at(import.last.index);
+            machine.state.restored();
+        }
+        machine.checkpoint()?;
+        Ok(machine)
     }
 }
 
@@ -446,13 +460,13 @@ pub fn check_host_failure(method: &str, index: Index) -> Result<(), Error> {
     Err(Error::new(ErrorKind::MachineFailed, text))
 }
 
-/// The cluster version.
+/// The cluster version: the one that the state has, or a later one that was enabled since.
 ///
 /// # Errors
 /// If this program does not have it.
-fn usable_version(program: &Program, enabled: &BTreeSet<String>) -> Result<u32, Error> {
-    let is_enabled = |version: &u32| enabled.contains(&version_capability(*version));
-    let version = (2..).take_while(is_enabled).last().unwrap_or(1);
+fn usable_version(program: &Program, header: &StateHeader) -> Result<u32, Error> {
+    let is_enabled = |version: &u32| header.enabled.contains(&version_capability(*version));
+    let version = (2..).take_while(is_enabled).last().unwrap_or(1).max(header.version);
     if version > program.version {
         return Err(incompatible(format!(
             "the cluster version is {version}, and this program has only version {}: run a \

@@ -12,6 +12,7 @@ mod results;
 pub mod service;
 mod sessions;
 pub mod shared;
+pub mod snapshot;
 pub mod state;
 mod system;
 pub mod tasks;

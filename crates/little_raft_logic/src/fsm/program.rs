@@ -7,7 +7,6 @@
 
 use crate::fsm::service::{NoResult, Service, capabilities};
 use crate::fsm::state::{Capture, Records};
-use crate::fsm::system::System;
 use std::any::Any;
 use std::collections::BTreeSet;
 use std::io::{self, Read};
@@ -22,8 +21,7 @@ pub struct Program {
     pub commands: &'static [&'static str],
     /// Whether the state keeps its own data on disk.
     pub is_durable: bool,
-    /// Checks that a snapshot can be loaded, and comes back unchanged.
-    pub try_load: fn(&mut dyn Read) -> io::Result<()>,
+    try_load: fn(&mut dyn Read) -> io::Result<()>,
     pub(crate) version: u32,
     pub(crate) capabilities: BTreeSet<String>,
     pub(crate) check: fn(method: &str, arguments: &[u8]) -> Result<(), NoResult>,
@@ -37,7 +35,7 @@ impl Program {
         Program {
             commands: S::COMMANDS,
             is_durable: S::KIND.is_durable,
-            try_load: |from| try_load(S::KIND.try_load, from),
+            try_load: S::KIND.try_load,
             version: S::VERSION,
             capabilities: capabilities(S::COMMANDS, S::VERSION),
             check: S::check,
@@ -45,13 +43,12 @@ impl Program {
             load: |dir, from| Ok(Box::new((S::KIND.load)(dir, from)?)),
         }
     }
-}
 
-/// Checks that a snapshot can be loaded. `try_state` does that for the user's part.
-fn try_load(try_state: fn(&mut dyn Read) -> io::Result<()>, from: &mut dyn Read) -> io::Result<()> {
-    System::read(from)?;
-    catch_unwind(AssertUnwindSafe(|| try_state(from)))
-        .unwrap_or_else(|_| Err(io::Error::other("the state panicked while it was loaded")))
+    /// Checks that the user's part of a snapshot can be loaded, and comes back unchanged.
+    pub(super) fn try_load(&self, from: &mut dyn Read) -> io::Result<()> {
+        catch_unwind(AssertUnwindSafe(|| (self.try_load)(from)))
+            .unwrap_or_else(|_| Err(io::Error::other("the state panicked while it was loaded")))
+    }
 }
 
 /// The methods of [`Service`], [`State`](super::state::State) and

@@ -3,6 +3,7 @@
 use crate::error::{Error, ErrorKind};
 use crate::fsm::machine::Machine;
 use crate::fsm::program::Program;
+use crate::fsm::snapshot::Import;
 use crate::proto::log::NodeUpdate;
 use little_raft::{Index, LogId};
 use std::io::Read;
@@ -18,9 +19,10 @@ pub fn replay(
     snapshot: &mut dyn Read,
 ) -> Result<Machine, Error> {
     let mut machine = Machine::open(program, dir)?;
-    let snapshot_last = log.snapshot.as_ref().map(|snapshot| snapshot.last()).unwrap_or_default();
-    if machine.last().index < snapshot_last.index {
-        machine = Machine::load(program, Some(snapshot_last), new_dir, snapshot)?;
+    if let Some(newer) = log.snapshot.as_ref().filter(|it| it.last().index > machine.last().index) {
+        let lost = || Error::new(ErrorKind::Corrupt, "the state is missing, or older than the log");
+        machine =
+            Machine::import(program, &Import::of(newer).ok_or_else(lost)?, new_dir, snapshot)?;
     }
     let first = machine.last().index + 1;
     if before < first {

@@ -7,11 +7,10 @@ use crate::codec::encoding::encoded;
 use crate::fsm::keys::Keys;
 use crate::fsm::results::Results;
 use crate::fsm::sessions::Sessions;
+use crate::fsm::snapshot::StateHeader;
 use crate::fsm::state::Records;
-use little_raft::LogId;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
-use std::io::{self, Read, Write};
+use std::io;
 
 /// The first byte of a record's key says what it is.
 const HEADER: u8 = b'h';
@@ -20,37 +19,12 @@ const KEY: u8 = b'k';
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct System {
-    pub(super) header: Header,
+    pub(super) header: StateHeader,
     pub(super) sessions: Sessions,
     pub(super) keys: Keys,
 }
 
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Header {
-    /// The last entry that the state contains.
-    pub(super) last: LogId,
-    /// Its cluster time.
-    pub(super) now: u64,
-    /// What the program of every member can do. Empty until the first leader has written it.
-    pub(super) enabled: BTreeSet<String>,
-}
-
 impl System {
-    /// Writes it at the beginning of a snapshot.
-    pub(super) fn write(&self, to: &mut dyn Write) -> io::Result<()> {
-        let bytes = encoded(self);
-        to.write_all(&(bytes.len() as u64).to_le_bytes())?;
-        to.write_all(&bytes)
-    }
-
-    pub(super) fn read(from: &mut dyn Read) -> io::Result<System> {
-        let mut length = [0; 8];
-        from.read_exact(&mut length)?;
-        let mut bytes = Vec::new();
-        from.take(u64::from_le_bytes(length)).read_to_end(&mut bytes)?;
-        postcard::from_bytes(&bytes).map_err(io::Error::other)
-    }
-
     /// From now on, changes are noted for [`take_changes`](Self::take_changes). All that is there
     /// counts as one.
     pub(super) fn track_changes(&mut self) {

@@ -27,7 +27,7 @@ pub type NodeSnapshot = Snapshot<SnapshotHeader>;
 pub(crate) type RaftMessage = Message<Batch, SnapshotHeader>;
 
 /// A random number that the founder of a cluster draws.
-pub(crate) type ClusterID = u64;
+pub type ClusterID = u64;
 
 /// The content of a log entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -78,7 +78,7 @@ pub struct SnapshotFile {
     pub name: String,
     /// Its size in bytes.
     pub size: u64,
-    /// The CRC-32 of its content.
+    /// The CRC-32 with which it ends.
     pub checksum: u32,
 }
 

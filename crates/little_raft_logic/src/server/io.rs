@@ -3,6 +3,7 @@
 use crate::budget::Budget;
 use crate::config::NodeID;
 use crate::error::Error;
+use crate::fsm::snapshot::Import;
 use crate::fsm::tasks::{InProcessRead, Report, Task};
 use crate::proto::frame::{Code, ConnectionID, Frame, Kind, Origin, append, write_frame};
 use crate::proto::handshake::Metadata;
@@ -75,7 +76,7 @@ pub enum Action {
     /// Give the applier a task.
     Apply(Task),
     /// Have the applier load a snapshot.
-    Restore { last: LogId, file: SnapshotFile },
+    Restore(Import),
     /// Have the applier capture its state, write that durably, and check that it can be loaded.
     WriteSnapshot,
     /// The same as a backup, in a file with this name.

@@ -37,6 +37,7 @@ use crate::config::Config;
 use crate::error::{Error, ErrorKind};
 use crate::fsm::program::Program;
 use crate::fsm::shared::Shared;
+use crate::fsm::snapshot::Import;
 use crate::fsm::tasks::{Report, Task};
 use crate::proto::frame::{Code, ConnectionID, Frame, Kind, Origin, write_frame};
 use crate::proto::log::{NodeRaft, NodeSnapshot, NodeUpdate, SnapshotFile, SnapshotHeader};
@@ -547,12 +548,12 @@ impl Server {
 
     /// Has the applier load the latest snapshot. One that is newer than the state has a file.
     fn restore(&mut self) {
-        let Some(file) = latest_file(&self.raft).cloned() else { return };
-        let size = file.size;
+        let Some(import) = self.raft.log.snapshot.as_ref().and_then(Import::of) else { return };
+        let size = import.file.size;
         self.shared.metrics.snapshot_bytes.set(size as f64);
         self.recovery.begin_loading(&self.raft);
         self.compaction.reset(size, &self.config, &mut self.random);
-        self.io.push(Action::Restore { last: self.raft.log.snapshot_last(), file });
+        self.io.push(Action::Restore(import));
     }
 
     /// What is done periodically, and at once when the leader changes.

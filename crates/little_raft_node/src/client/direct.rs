@@ -3,13 +3,14 @@
 use super::driver::{Cluster, Driver, Handle};
 use super::slot::Slot;
 use super::thread::shared_thread;
-use crate::storage::backup::Backup;
-use crate::storage::files::write_checked_file;
+use crate::storage::files::write_file;
 use little_raft_logic::config::NodeID;
 use little_raft_logic::error::CallError;
+use little_raft_logic::fsm::snapshot::describe;
 use little_raft_logic::proto::status::{ClusterStatus, NodeStatus};
 use little_raft_logic::session::{BackupDownload, Request, Session};
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::{Seek, Write};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -85,13 +86,13 @@ impl Cluster {
     /// Fetches a backup of the node at an address, and writes it to a file.
     pub(super) fn fetch_backup(&self, address: &str, path: &Path) -> io::Result<()> {
         let node = self.connect(address);
-        let fetch = |to: &mut dyn io::Write| {
+        write_file(path, |to| {
             let mut download = BackupDownload::default();
             while let Some(request) = download.request() {
                 to.write_all(&download.advance(ask(&node, request)?).map_err(io::Error::other)?)?;
             }
-            Ok(())
-        };
-        write_checked_file(path, fetch, |new| Backup::open(new).map(drop))
+            to.rewind()?;
+            describe(to).map(drop)
+        })
     }
 }

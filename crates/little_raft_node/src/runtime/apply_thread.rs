@@ -1,7 +1,7 @@
 //! The apply thread, which owns the replicated state, and the threads that write captures of it.
 
 use crate::storage::files::spawn;
-use crate::storage::snapshots::Snapshots;
+use crate::storage::snapshots::{self, Snapshots};
 use crate::storage::state_dir::StateDirs;
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
 use little_raft::LogId;
@@ -9,9 +9,8 @@ use little_raft_logic::config::Timeouts;
 use little_raft_logic::error::{Error, ErrorKind};
 use little_raft_logic::fsm::applier::Applier;
 use little_raft_logic::fsm::machine::check_host_failure;
-use little_raft_logic::fsm::state::Capture;
+use little_raft_logic::fsm::snapshot::{Captured, Import};
 use little_raft_logic::fsm::tasks::Task;
-use little_raft_logic::proto::log::SnapshotFile;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
@@ -24,7 +23,7 @@ type Function = Box<dyn FnOnce(&mut Applier) -> Result<(), Error> + Send>;
 
 pub(super) enum Job {
     Task(Task),
-    Restore { last: LogId, file: SnapshotFile },
+    Restore(Import),
     Run(Function),
 }
 
@@ -33,8 +32,6 @@ pub(super) enum Job {
 pub(super) struct ApplyQueue {
     jobs: Sender<Job>,
     is_stopping: Arc<AtomicBool>,
-    /// The latest capture could only be loaded as RON, or must be checked before it is cloned.
-    needs_ron: Arc<AtomicBool>,
 }
 
 impl ApplyQueue {
@@ -47,11 +44,7 @@ impl ApplyQueue {
     ) -> Result<(ApplyQueue, JoinHandle<()>, LogId), Error> {
         let (sender, jobs) = unbounded();
         let is_stopping = Arc::new(AtomicBool::new(false));
-        let queue = ApplyQueue {
-            jobs: sender,
-            is_stopping: is_stopping.clone(),
-            needs_ron: Arc::default(),
-        };
+        let queue = ApplyQueue { jobs: sender, is_stopping: is_stopping.clone() };
         let thread = ApplyThread { jobs, is_stopping, dirs, snapshots, began, timeouts };
         let (opened_sender, opened) = unbounded();
         let thread = spawn("apply", move || match without_panic(|| thread.open(open)) {
@@ -85,28 +78,9 @@ impl ApplyQueue {
         self.run(|_| Ok(()));
     }
 
-    /// Captures the state, and writes it on this thread. If that fails, it is captured again as
-    /// text.
-    pub(super) fn write_state<R>(
-        &self, write: impl Fn(LogId, Capture) -> io::Result<R>,
-    ) -> io::Result<R> {
-        let attempt = |as_ron| {
-            let captured = self.run(move |fsm| fsm.capture(as_ron)).recv();
-            let (last, capture) = captured.map_err(|_| io::Error::other("the node has stopped"))?;
-            write(last, capture)
-        };
-        if !self.needs_ron.load(Ordering::Relaxed)
-            && let Ok(written) = attempt(false)
-        {
-            return Ok(written);
-        }
-        let result = attempt(true);
-        // If text does not help either, perhaps the disk was full. But a state that is nested too
-        // deeply must not be cloned any more, and only a capture as RON checks that first.
-        if result.as_ref().err().is_none_or(|error| error.kind() == io::ErrorKind::InvalidInput) {
-            self.needs_ron.store(true, Ordering::Relaxed);
-        }
-        result
+    /// Captures the state after all jobs so far. This blocks.
+    pub(super) fn capture(&self) -> io::Result<Captured> {
+        self.run(Applier::capture).recv().map_err(|_| io::Error::other("the node has stopped"))
     }
 }
 
@@ -151,7 +125,7 @@ impl ApplyThread {
                 }
                 match job {
                     Job::Task(task) => fsm.perform(now, task)?,
-                    Job::Restore { last, file } => self.restore(fsm, last, &file)?,
+                    Job::Restore(import) => self.restore(fsm, &import)?,
                     Job::Run(run) => run(fsm)?,
                 }
                 now = self.began.elapsed();
@@ -161,11 +135,16 @@ impl ApplyThread {
         }
     }
 
-    fn restore(&self, fsm: &mut Applier, last: LogId, file: &SnapshotFile) -> Result<(), Error> {
+    fn restore(&self, fsm: &mut Applier, import: &Import) -> Result<(), Error> {
         let dir = self.dirs.create()?;
-        let restored = fsm.restore(last, &dir, &mut self.snapshots.read(file)?);
-        restored
-            .map_err(|it| Error::new(it.kind(), format!("the state cannot be loaded: {it}")))?;
+        let path = self.snapshots.path(&import.file.name);
+        fsm.import(import, &dir, &mut snapshots::open(&path)?).map_err(|error| {
+            let advice =
+                if error.kind() == ErrorKind::Corrupt { ": replace this node" } else { "" };
+            let text =
+                format!("the state cannot be loaded from {}: {error}{advice}", path.display());
+            Error::new(error.kind(), text)
+        })?;
         Ok(self.dirs.keep_only(&dir)?)
     }
 }

@@ -4,7 +4,7 @@ use super::apply_thread::ApplyQueue;
 use super::event_loop::{Disk, EventLoop, Host, Input, Inputs, Published, StatusObserver};
 use super::node::{Inner, Node};
 use super::observed::Observed;
-use super::offline::with_large_stack;
+use super::offline::{try_load, with_large_stack};
 use crate::client::Client;
 use crate::net::network::Network;
 use crate::net::tls::Tls;
@@ -12,23 +12,21 @@ use crate::net::transport::{Arrivals, Transport};
 use little_raft_logic::config::{Config, NodeID};
 use little_raft_logic::error::{Error, ErrorKind};
 use little_raft_logic::fsm::applier::Applier;
-use little_raft_logic::fsm::machine::Machine;
 use little_raft_logic::fsm::service::Service;
 use little_raft_logic::fsm::shared::Shared;
 use little_raft_logic::logging::with_label;
 
-use crate::storage::backup::Backup;
 use crate::storage::data_dir::{
     Wal, call_recorder, open_wal, read_call, read_commit, read_metadata, write_metadata,
 };
-use crate::storage::files::{explained, spawn};
-use crate::storage::snapshots::Snapshots;
+use crate::storage::files::{explained, spawn, write_file};
+use crate::storage::snapshots::{self, Snapshots, describe};
 use crate::storage::state_dir::StateDirs;
 use crossbeam_channel::unbounded;
 use little_raft::Storage;
 use little_raft_logic::fsm::program::Program;
 use little_raft_logic::proto::handshake::Restored;
-use little_raft_logic::proto::log::FOUNDING;
+use little_raft_logic::proto::log::{FOUNDING, SnapshotFile};
 use little_raft_logic::proto::status::NodeStatus;
 use little_raft_logic::server::Server;
 use little_raft_logic::server::identity::{Stored, check_usable};
@@ -277,7 +275,6 @@ impl Setup {
         let (apply, apply_thread, checkpoint) =
             ApplyQueue::start(open, dirs, snapshots.clone(), began, timeouts, fail)?;
         stored.checkpoint = checkpoint;
-        let try_load = program.try_load;
         let server =
             match Server::new(config.clone(), program, stored, shared.clone(), rand::random()) {
                 Ok(server) => server,
@@ -308,7 +305,7 @@ impl Setup {
         spawn("node", || event_loop.run(apply_thread))?;
         let client = own_client(&config, &address, host.tls);
         info!("listening at {address}");
-        let inner = Inner { address, client, inputs, published, apply, try_load };
+        let inner = Inner { address, client, inputs, published, apply };
         let node = Node::<()> { inner: Arc::new(inner), service: PhantomData };
 
         while node.is_running() {
@@ -344,7 +341,7 @@ impl Setup {
         if let Some(backup) = backup
             && !dir.exists()
         {
-            Backup::read_id(backup)?;
+            describe(backup)?;
         }
         fs::create_dir_all(dir)
             .map_err(|error| explained(&error, format!("cannot create {}", dir.display())))?;
@@ -354,7 +351,7 @@ impl Setup {
         }
         // This fails if the node runs already, so it comes before all that changes existing files.
         let mut wal = open_wal(config)?;
-        let snapshots = Snapshots::open(dir.join("snapshots"), self.program.try_load)?;
+        let snapshots = Snapshots::open(dir.join("snapshots"), self.program.clone())?;
         let mut stored = Stored {
             metadata: read_metadata(dir)?,
             log: wal.load()?,
@@ -371,7 +368,7 @@ impl Setup {
         let mut restored = None;
         if let Some(backup) = backup {
             if stored.is_new() {
-                restored = Some(restore(self.program.clone(), backup, dir, &snapshots)?);
+                restored = Some(restore(self.program.clone(), backup, &snapshots)?);
             } else {
                 check_restored(&stored, backup, dir)?;
             }
@@ -421,39 +418,24 @@ fn own_client(config: &Config, address: &str, tls: Option<Tls>) -> Client {
     Client::connect_with_secret(Some(config.cluster.clone()), tls, secret, addresses)
 }
 
-/// Makes the first snapshot of a new cluster from a backup.
-fn restore(
-    program: Program, path: &Path, dir: &Path, snapshots: &Snapshots,
-) -> Result<Restored, Error> {
-    let backup = Backup::open(path)?;
+/// Copies a backup into the data directory, as the first snapshot of a new cluster.
+fn restore(program: Program, path: &Path, snapshots: &Snapshots) -> Result<Restored, Error> {
+    let backup = describe(path)?;
+    let mut from = snapshots::open(path)?;
+    with_large_stack(move || try_load(&program, &mut from)).map_err(|error| {
+        Error::new(error.kind(), format!("cannot restore {}: {error}", path.display()))
+    })?;
     info!("the cluster begins with the backup {}", path.display());
-    let snapshots = snapshots.clone();
-    // A durable state needs a store for this. An interrupted attempt may have left one.
-    let scratch_root = dir.join("restoring");
-    let _ = fs::remove_dir_all(&scratch_root);
-    let dirs = StateDirs::new(&scratch_root, program.is_durable);
-    let restored = with_large_stack(move || {
-        let scratch = dirs.create()?;
-        let machine =
-            backup.read(|from| Machine::restore(&program, &scratch, from)).map_err(|error| {
-                Error::new(
-                    error.kind(),
-                    format!("cannot restore {}: {error}", backup.path.display()),
-                )
-            })?;
-        let write = |as_ron| snapshots.write(FOUNDING, machine.capture(as_ron));
-        // Some states can be loaded only from text.
-        let file = write(false).or_else(|_| write(true))?;
-        Ok(Restored { backup: backup.number, file, term: machine.last().term })
-    });
-    let _ = fs::remove_dir_all(scratch_root);
-    restored
+    let file = backup.file(SnapshotFile::name(FOUNDING, rand::random()));
+    write_file(&snapshots.path(&file.name), |to| io::copy(&mut snapshots::open(path)?, to))?;
+    Ok(Restored { backup: backup.checksum.into(), file, term: backup.header.last.term })
 }
 
 /// Checks that a data directory was restored from this backup, unless its file is gone.
 fn check_restored(stored: &Stored, backup: &Path, dir: &Path) -> Result<(), Error> {
     let restored = stored.metadata.as_ref().and_then(|metadata| metadata.restored.as_ref());
-    if Backup::read_id(backup).is_ok_and(|id| restored.is_none_or(|it| it.backup != id)) {
+    if describe(backup).is_ok_and(|found| restored.is_none_or(|it| found.expect(&it.file).is_err()))
+    {
         let dir = dir.display();
         let backup = backup.display();
         let text = format!(

@@ -8,7 +8,7 @@ use crate::net::network::{Change, Network};
 use crate::net::tls::Tls;
 use crate::net::transport::Arrival;
 use crate::storage::data_dir::{Wal, write_commit, write_metadata};
-use crate::storage::snapshots::Snapshots;
+use crate::storage::snapshots::{Snapshots, write_state};
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use little_raft::Storage;
 use little_raft_logic::config::{Config, Timeouts};
@@ -243,7 +243,7 @@ impl EventLoop {
             }
             Action::PersistLog(update) => self.persist(update),
             Action::Apply(task) => self.apply.send(Job::Task(task)),
-            Action::Restore { last, file } => self.apply.send(Job::Restore { last, file }),
+            Action::Restore(import) => self.apply.send(Job::Restore(import)),
             Action::Publish(status) => {
                 self.published.update(|published| published.status = status.clone());
                 if let Some(StatusObserver(observe)) = &mut self.observer {
@@ -295,8 +295,7 @@ impl EventLoop {
                 files.run(move |_| drop(write_commit(&dir, position)))
             }
             Action::WriteSnapshot => captures.run(move |snapshots| {
-                let write = |last, capture| Ok((last, snapshots.write(last, capture)?));
-                let result = apply.write_state(write).map_err(|error| error.to_string());
+                let result = snapshots.write(|| apply.capture()).map_err(|error| error.to_string());
                 inputs.event(Event::SnapshotWritten(result));
             }),
             Action::VerifySnapshot(file) => captures.run(move |snapshots| {
@@ -305,8 +304,8 @@ impl EventLoop {
                 }
             }),
             Action::WriteBackup { origin, name } => captures.run(move |snapshots| {
-                let result = apply.write_state(|_, state| snapshots.write_backup(&name, state));
-                let result = result.map_err(|error| error.to_string());
+                let result = write_state(&snapshots.path(&name), || apply.capture());
+                let result = result.map(|written| written.size).map_err(|error| error.to_string());
                 inputs.event(Event::BackupWritten { origin, result });
             }),
             Action::ReadChunk { origin, name, offset } => files.run(move |snapshots| {

@@ -6,7 +6,7 @@ use super::observed::{Observed, keep};
 use super::offline::with_large_stack;
 use super::pending::{Pending, pending, stopped};
 use crate::client::{Client, Connect};
-use crate::storage::backup::write_backup;
+use crate::storage::snapshots::write_state;
 use little_raft_logic::config::NodeID;
 use little_raft_logic::error::{Error, ErrorKind};
 use little_raft_logic::fsm::service::Service;
@@ -40,16 +40,13 @@ pub(super) struct Inner {
     pub(super) inputs: Inputs,
     pub(super) published: Arc<Observed<Published>>,
     pub(super) apply: ApplyQueue,
-    /// See [`Program::try_load`](little_raft_logic::fsm::program::Program::try_load).
-    pub(super) try_load: fn(&mut dyn io::Read) -> io::Result<()>,
 }
 
 impl Inner {
     fn backup(&self, path: PathBuf) -> io::Result<()> {
         let apply = self.apply.clone();
-        let try_load = self.try_load;
-        let write = move |_, state| write_backup(&path, state, try_load);
-        Ok(with_large_stack(move || Ok(apply.write_state(write)?))?)
+        with_large_stack(move || Ok(write_state(&path, || apply.capture())?))?;
+        Ok(())
     }
 }
 

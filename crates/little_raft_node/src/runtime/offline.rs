@@ -1,9 +1,8 @@
 //! What can be done with the files of a node that does not run. None of it changes them.
 
-use crate::storage::backup::{Backup, write_backup};
 use crate::storage::data_dir::{Wal, read_call, read_commit, read_metadata};
 use crate::storage::files::spawn;
-use crate::storage::snapshots::open_verified;
+use crate::storage::snapshots::{self, describe, write_state};
 use crate::storage::state_dir::{StateDirs, copy_dir};
 use little_raft::LogId;
 use little_raft_logic::config::NodeID;
@@ -12,6 +11,7 @@ use little_raft_logic::fsm::machine::Machine;
 use little_raft_logic::fsm::program::Program;
 use little_raft_logic::fsm::replay::replay;
 use little_raft_logic::fsm::service::Service;
+use little_raft_logic::fsm::snapshot::StateHeader;
 use little_raft_logic::proto::handshake::Metadata;
 use little_raft_logic::proto::log::NodeUpdate;
 use little_raft_logic::proto::status::CallSite;
@@ -69,9 +69,8 @@ pub fn inspect<S: Service>(path: impl AsRef<Path>) -> Result<Inspection, Error> 
 fn inspect_with(program: Program, path: PathBuf) -> Result<Inspection, Error> {
     with_large_stack(move || {
         if !path.is_dir() {
-            let backup = Backup::open(&path)?;
-            backup.read(|from| try_load(&program, from))?;
-            let (time, last) = backup.read(Machine::peek)?;
+            let StateHeader { time, last, .. } = describe(&path)?.header;
+            try_load(&program, &mut snapshots::open(&path)?)?;
             return Ok(Inspection::Backup { time: time / 1_000_000, term: last.term });
         }
         let (summary, log) = read_data_dir(&path)?;
@@ -140,15 +139,13 @@ fn write_recovered(
     let mut snapshot = open_snapshot(dir, log)?.unwrap_or_else(|| Box::new(io::empty()));
     let before = before.unwrap_or(usize::MAX);
     let machine = replay(program, log, before, &copy, &dirs.create()?, &mut snapshot)?;
-    let write = |as_ron| write_backup(backup, machine.capture(as_ron), program.try_load);
-    // Some states can be loaded only from text.
-    write(false).or_else(|_| write(true))?;
+    write_state(backup, || Ok(machine.capture()))?;
     Ok(machine.last())
 }
 
-fn try_load(program: &Program, from: &mut dyn Read) -> Result<(), Error> {
+pub(super) fn try_load(program: &Program, from: &mut dyn Read) -> Result<(), Error> {
     if !program.is_durable {
-        Machine::load(program, None, Path::new(""), from)?;
+        Machine::load(program, Path::new(""), from)?;
     }
     Ok(())
 }
@@ -189,9 +186,9 @@ fn open_snapshot(dir: &Path, log: &NodeUpdate) -> io::Result<Option<Box<dyn Read
     let Some(file) = log.snapshot.as_ref().and_then(|snapshot| snapshot.data.file.as_ref()) else {
         return Ok(None);
     };
-    let open = || open_verified(dir.join("snapshots").join(&file.name), file);
-    io::copy(&mut open()?, &mut io::sink())?;
-    Ok(Some(Box::new(open()?)))
+    let path = dir.join("snapshots").join(&file.name);
+    describe(&path)?.expect(file)?;
+    Ok(Some(Box::new(snapshots::open(&path)?)))
 }
 
 impl fmt::Display for Inspection {

@@ -12,7 +12,7 @@ use little_raft_logic::proto::status::CallSite;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::fs::File;
-use std::io;
+use std::io::{self, Write};
 use std::path::Path;
 
 pub(crate) type Wal = DiskStorage<Batch, SnapshotHeader>;

@@ -1,45 +1,52 @@
-//! Files that are written as a whole or not at all, with checksums.
+//! Files that are written as a whole or not at all.
 
 use little_raft_disk::write_atomically;
 use little_raft_logic::logging::{label, with_label};
 use std::fs::{self, File};
-use std::io::{self, BufWriter, ErrorKind, Read, Write};
+use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::path::Path;
 use std::thread::{self, JoinHandle};
 
-/// The format version of data directories, with their logs and snapshots, and of backups. Any other
-/// version is refused.
+/// The format version of data directories, with their logs. Any other version is refused.
 pub(crate) const FORMAT: u32 = 5;
 
-/// Writes a file that appears under its name when it is complete and durable.
-pub(crate) fn write_file(
-    path: &Path, write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
-) -> io::Result<()> {
-    write_checked_file(path, write, |_| Ok(()))
+/// Writes a file that appears under its name when it is complete and durable. If `write` fails,
+/// an older file with this name stays as it is.
+pub(crate) fn write_file<R>(
+    path: &Path, write: impl FnOnce(&mut NewFile<'_>) -> io::Result<R>,
+) -> io::Result<R> {
+    write_atomically(path, |file, _| write(&mut NewFile { file, unsynced: 0 }))
+        .map_err(|error| explained(&error, format!("cannot write {}", path.display())))
 }
 
-/// The same, but an older file with this name stays unless the new one passes a check.
-pub(crate) fn write_checked_file(
-    path: &Path, write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
-    check: impl FnOnce(&Path) -> io::Result<()>,
-) -> io::Result<()> {
-    let result = write_atomically(path, |file, temporary| {
-        let mut file = BufWriter::with_capacity(1 << 20, IncrementalSync { file, unsynced: 0 });
-        write(&mut file)?;
-        file.flush()?;
-        check(temporary)
-    });
-    result.map_err(|error| explained(&error, format!("cannot write {}", path.display())))
-}
-
-/// Syncs a file while it grows. If the system had to sync all of a large file at once, the log
-/// would have to wait for that.
-struct IncrementalSync<'a> {
+/// A file that is being written, and can be read back to check it. We sync it as it grows: if the
+/// system had to sync all of a large file at once, the WAL would have to wait for that.
+pub(crate) struct NewFile<'a> {
     file: &'a mut File,
     unsynced: usize,
 }
 
-impl Write for IncrementalSync<'_> {
+impl NewFile<'_> {
+    /// Starts over with an empty file.
+    pub(crate) fn clear(&mut self) -> io::Result<()> {
+        self.file.set_len(0)?;
+        self.file.rewind()
+    }
+}
+
+impl Read for NewFile<'_> {
+    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
+        self.file.read(to)
+    }
+}
+
+impl Seek for NewFile<'_> {
+    fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
+        self.file.seek(to)
+    }
+}
+
+impl Write for NewFile<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.file.write(bytes)?;
         self.unsynced += written;
@@ -63,44 +70,6 @@ pub(crate) fn spawn<R: Send + 'static>(
     let label = label();
     let builder = thread::Builder::new().name(name.to_string()).stack_size(256 << 20);
     builder.spawn(move || with_label(label, run))
-}
-
-/// Counts the bytes that are read or written through it, and computes their checksum.
-pub(crate) struct Checksummed<I> {
-    pub(crate) inner: I,
-    pub(crate) size: u64,
-    pub(crate) checksum: crc32fast::Hasher,
-}
-
-impl<I> Checksummed<I> {
-    pub(crate) fn new(inner: I) -> Checksummed<I> {
-        Checksummed { inner, size: 0, checksum: crc32fast::Hasher::new() }
-    }
-
-    fn count(&mut self, bytes: &[u8]) {
-        self.size += bytes.len() as u64;
-        self.checksum.update(bytes);
-    }
-}
-
-impl<I: Write> Write for Checksummed<I> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let written = self.inner.write(bytes)?;
-        self.count(&bytes[..written]);
-        Ok(written)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.inner.flush()
-    }
-}
-
-impl<I: Read> Read for Checksummed<I> {
-    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
-        let read = self.inner.read(to)?;
-        self.count(&to[..read]);
-        Ok(read)
-    }
 }
 
 /// Reads a file of the data directory. Nothing if there is none.

@@ -1,6 +1,5 @@
 //! The files of a node. The WAL itself is `little_raft_disk`.
 
-pub(crate) mod backup;
 pub(crate) mod data_dir;
 pub(crate) mod files;
 pub(crate) mod snapshots;

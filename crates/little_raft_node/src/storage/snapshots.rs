@@ -1,10 +1,11 @@
-//! The directory of a node's snapshots: they are written, checked, sent in chunks, and deleted.
+//! Snapshots and backups as files: they are written, verified, sent in chunks, and deleted. Their
+//! format is in `little_raft_logic::fsm::snapshot`.
 
-use crate::storage::backup::write_backup;
-use crate::storage::files::{Checksummed, explained, invalid, write_file};
+use crate::storage::files::{explained, write_file};
 use little_raft::{Index, LogId};
 use little_raft_disk::sync_dir;
-use little_raft_logic::codec::values::Changed;
+use little_raft_logic::fsm::program::Program;
+use little_raft_logic::fsm::snapshot::{self, Captured, Description, check_loadable};
 use little_raft_logic::proto::log::SnapshotFile;
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
@@ -13,98 +14,69 @@ use std::path::{Path, PathBuf};
 /// Snapshots and backups are sent in chunks of this size.
 const CHUNK: u64 = 1 << 20;
 
-/// Checks that a state can be loaded.
-pub(crate) type TryLoad = fn(&mut dyn Read) -> io::Result<()>;
+/// Opens a snapshot or a backup for reading.
+pub(crate) fn open(path: &Path) -> io::Result<BufReader<File>> {
+    let cannot_read = |error| explained(&error, format!("cannot read {}", path.display()));
+    Ok(BufReader::with_capacity(CHUNK as usize, File::open(path).map_err(cannot_read)?))
+}
 
+/// Verifies a snapshot or a backup, and says what it holds.
+pub(crate) fn describe(path: &Path) -> io::Result<Description> {
+    snapshot::describe(&mut open(path)?)
+        .map_err(|error| explained(&error, format!("cannot use {}", path.display())))
+}
+
+/// Writes a state to a file. An older file with this name stays unless the new one can be loaded.
+pub(crate) fn write_state(
+    path: &Path, mut capture: impl FnMut() -> io::Result<Captured>,
+) -> io::Result<Description> {
+    write_file(path, |file| {
+        loop {
+            match capture()?.write(file)? {
+                Some(description) => return Ok(description),
+                None => file.clear()?,
+            }
+        }
+    })
+}
+
+/// The directory `snapshots/` of a node.
 #[derive(Clone, Debug)]
 pub(crate) struct Snapshots {
     dir: PathBuf,
-    try_load: TryLoad,
-}
-
-/// Reads a snapshot, and fails at its end unless size and checksum are right.
-struct Verified {
-    from: Checksummed<BufReader<File>>,
-    file: SnapshotFile,
-    path: PathBuf,
-}
-
-impl Read for Verified {
-    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
-        let read = self.from.read(to)?;
-        let is_sound = || {
-            self.from.size == self.file.size
-                && self.from.checksum.clone().finalize() == self.file.checksum
-        };
-        if read == 0 && !to.is_empty() && !is_sound() {
-            let path = self.path.display();
-            return Err(invalid(format!("the snapshot {path} is corrupt: replace this node")));
-        }
-        Ok(read)
-    }
-}
-
-pub(crate) fn open_verified(path: PathBuf, file: &SnapshotFile) -> io::Result<impl Read + use<>> {
-    let cannot_read = |error| explained(&error, format!("cannot read {}", path.display()));
-    let from = Checksummed::new(BufReader::with_capacity(
-        1 << 20,
-        File::open(&path).map_err(cannot_read)?,
-    ));
-    Ok(Verified { from, file: file.clone(), path })
-}
-
-fn verify(path: &Path, file: &SnapshotFile) -> io::Result<()> {
-    io::copy(&mut open_verified(path.into(), file)?, &mut io::sink()).map(drop)
+    program: Program,
 }
 
 impl Snapshots {
-    pub(crate) fn open(dir: PathBuf, try_load: TryLoad) -> io::Result<Snapshots> {
+    pub(crate) fn open(dir: PathBuf, program: Program) -> io::Result<Snapshots> {
         fs::create_dir_all(&dir)?;
-        let snapshots = Snapshots { dir, try_load };
+        let snapshots = Snapshots { dir, program };
         // Unfinished files, and backups whose clients are gone.
         snapshots.delete_if(|name| name.ends_with(".new") || name.ends_with(".backup"));
         Ok(snapshots)
     }
 
-    /// Writes a captured state, and checks that it can be loaded.
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
+        self.dir.join(name)
+    }
+
+    /// Writes a snapshot, and returns the last entry that it contains.
     pub(crate) fn write(
-        &self, last: LogId, capture: impl FnOnce(&mut dyn Write) -> io::Result<()>,
-    ) -> io::Result<SnapshotFile> {
-        let name = SnapshotFile::name(last, rand::random());
-        let mut file = SnapshotFile { name, size: 0, checksum: 0 };
-        write_file(&self.dir.join(&file.name), |to| {
-            let mut to = Checksummed::new(to);
-            capture(&mut to)?;
-            file.size = to.size;
-            file.checksum = to.checksum.finalize();
-            Ok(())
-        })?;
-        let check = || {
-            let mut from = self.read(&file)?;
-            (self.try_load)(&mut from)?;
-            io::copy(&mut from, &mut io::sink())
-        };
-        check().inspect_err(|_| self.delete(&file.name))?;
-        Ok(file)
-    }
-
-    /// The same for a backup. Returns its size.
-    pub(crate) fn write_backup(
-        &self, name: &str, capture: impl FnOnce(&mut dyn Write) -> io::Result<()>,
-    ) -> io::Result<u64> {
-        let path = self.dir.join(name);
-        write_backup(&path, capture, self.try_load)?;
-        Ok(fs::metadata(&path)?.len())
-    }
-
-    /// A reader that fails at the end of the file if that is corrupt.
-    pub(crate) fn read(&self, file: &SnapshotFile) -> io::Result<impl Read + use<>> {
-        open_verified(self.dir.join(&file.name), file)
+        &self, capture: impl FnMut() -> io::Result<Captured>,
+    ) -> io::Result<(LogId, SnapshotFile)> {
+        // The name has the last entry in it, which we know only afterwards.
+        let unnamed = self.path("snapshot.new");
+        let description = write_state(&unnamed, capture)?;
+        let last = description.header.last;
+        let file = description.file(SnapshotFile::name(last, rand::random()));
+        fs::rename(unnamed, self.path(&file.name))?;
+        sync_dir(&self.dir)?;
+        Ok((last, file))
     }
 
     /// Whether a snapshot is missing, or not what was written.
     pub(crate) fn is_corrupt(&self, file: &SnapshotFile) -> bool {
-        verify(&self.dir.join(&file.name), file).is_err()
+        describe(&self.path(&file.name)).and_then(|found| found.expect(file)).is_err()
     }
 
     /// A chunk of a snapshot or a backup. Nothing if the file is gone.
@@ -123,9 +95,6 @@ impl Snapshots {
 
     /// Appends a chunk to a snapshot from a peer, and returns how many bytes of it are here. With
     /// the last one, the file is synced, checked and given its name, which may take long.
-    ///
-    /// A state that another version of the program has written may come back changed, with a new
-    /// field for example. That is no error.
     pub(crate) fn store_chunk(&self, file: &SnapshotFile, chunk: &[u8]) -> io::Result<u64> {
         let part = format!("{}.part", file.name);
         // This begins a transfer. The file may be here already; a missing one counts as corrupt.
@@ -143,18 +112,11 @@ impl Snapshots {
             return Ok(size);
         }
         // After a failed sync, another one would succeed, although the disk may lack something.
-        if let Err(error) = to.sync_all().and_then(|()| verify(&path, file)) {
+        if let Err(error) = to.sync_all().and_then(|()| describe(&path)?.expect(file)) {
             self.delete(&part);
             return Err(io::Error::new(error.kind(), "it arrived corrupt, and is fetched again"));
         }
-        if let Err(error) = (self.try_load)(&mut open_verified(path.clone(), file)?)
-            && !error.get_ref().is_some_and(|cause| cause.is::<Changed>())
-        {
-            return Err(invalid(format!(
-                "this program cannot load the state of another node: {error}. Run the same version \
-                 on both"
-            )));
-        }
+        check_loadable(&self.program, &mut open(&path)?)?;
         fs::rename(&path, self.dir.join(&file.name))?;
         sync_dir(&self.dir)?;
         Ok(size)

@@ -7,7 +7,7 @@
 use crate::storage::files::{explained, invalid, read_file, write_file};
 use little_raft_disk::sync_dir;
 use std::fs;
-use std::io;
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 const CURRENT: &str = "current";

@@ -1,16 +1,18 @@
-//! Idempotency keys and cluster versions, with entries that are applied by hand.
+//! Idempotency keys, cluster versions and snapshots, with entries that are applied by hand.
 
 use bytes::Bytes;
 use little_raft::LogId;
 use little_raft_logic::codec::values::{pack_untyped, unpack};
-use little_raft_logic::error::Error;
+use little_raft_logic::error::{Error, ErrorKind};
 use little_raft_logic::fsm::machine::Machine;
 use little_raft_logic::fsm::program::Program;
+use little_raft_logic::fsm::snapshot::{Import, describe};
 use little_raft_logic::proto::frame::Code;
-use little_raft_logic::proto::log::{Command, IdempotencyKey, SessionCall};
+use little_raft_logic::proto::log::{Command, FOUNDING, IdempotencyKey, SessionCall};
 use little_raft_logic::simulation::batch_of;
-use little_raft_node::{at_version, replicated, version};
+use little_raft_node::{Service, at_version, replicated, version};
 use serde::{Deserialize, Serialize};
+use std::io::Cursor;
 use std::path::Path;
 
 /// How long results are kept.
@@ -167,22 +169,21 @@ fn no_key_is_forgotten_early_when_there_is_no_capacity() {
 }
 
 fn snapshot_of(node: &Machine) -> Vec<u8> {
-    let mut serialized = Vec::new();
-    node.capture(false)(&mut serialized).unwrap();
-    serialized
+    let mut file = Cursor::new(Vec::new());
+    node.capture().write(&mut file).unwrap().unwrap();
+    file.into_inner()
+}
+
+fn load<S: Service>(mut file: &[u8]) -> Result<Machine, Error> {
+    let (machine, _) = Machine::load(&Program::of::<S>(), Path::new(""), &mut file)?;
+    Ok(machine)
 }
 
 #[test]
 fn keys_are_in_snapshots() {
     let mut node = new_node();
     assert_eq!(call(&mut node, 1, "hold", "order 7", 5), done(1));
-    let mut loaded = Machine::load(
-        &Program::of::<Bookings>(),
-        None,
-        Path::new(""),
-        &mut snapshot_of(&node).as_slice(),
-    )
-    .unwrap();
+    let mut loaded = load::<Bookings>(&snapshot_of(&node)).unwrap();
     assert_eq!(call(&mut loaded, TTL, "hold", "order 7", 5), done(1));
     assert_eq!(call_when_full(&mut loaded, TTL, "hold", "order 8", 5).0, Code::Refused);
     assert_eq!(call(&mut loaded, 1 + TTL, "hold", "order 7", 5), done(2));
@@ -194,18 +195,66 @@ fn no_bytes_in_a_snapshot_cause_a_panic() {
     const GREATEST: &[u8] = &[0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01];
     let mut node = new_node();
     call(&mut node, 1, "hold", "order 7", 5);
-    let good = snapshot_of(&node);
+    let file = snapshot_of(&node);
+    let good = &file[..file.len() - 4];
+    let with_checksum = |bytes: &[u8]| [bytes, &crc32fast::hash(bytes).to_le_bytes()].concat();
+    load::<Bookings>(&with_checksum(good)).unwrap();
     for at in 0..good.len() {
         for other in [&[][..], &[0], &[0x7f], &[0xdd], &[good[at] ^ 1], GREATEST] {
             let bad = [&good[..at], other, &good[at + 1..]].concat();
-            if let Ok(loaded) =
-                Machine::load(&Program::of::<Bookings>(), None, Path::new(""), &mut &bad[..])
-            {
+            if let Ok(loaded) = load::<Bookings>(&with_checksum(&bad)) {
                 snapshot_of(&loaded);
             }
         }
-        let _ = Machine::load(&Program::of::<Bookings>(), None, Path::new(""), &mut &good[..at]);
+        let _ = load::<Bookings>(&with_checksum(&good[..at]));
     }
+}
+
+#[test]
+fn a_snapshot_that_was_changed_or_cut_short_is_refused() {
+    let good = snapshot_of(&new_node());
+    for at in 0..good.len() {
+        let changed = [&good[..at], &[good[at] ^ 1], &good[at + 1..]].concat();
+        for bad in [&changed, &good[..at]] {
+            let error = load::<Bookings>(bad).err().unwrap();
+            assert_eq!(error.kind(), ErrorKind::Corrupt, "byte {at}: {error}");
+        }
+    }
+}
+
+#[test]
+fn a_backup_becomes_the_first_state_of_another_cluster_and_keeps_its_version() {
+    let program = Program::of::<NewBookings>();
+    let mut old = Machine::open(&program, Path::new("")).unwrap();
+    enable(&mut old, &["hold", VERSION_2]).unwrap();
+    assert_eq!(call(&mut old, 1, "hold", "order 1", 5), done(15));
+    let backup = snapshot_of(&old);
+    let description = describe(&mut &backup[..]).unwrap();
+    assert_eq!(description.header.last, old.last());
+    assert_eq!(description.size, backup.len() as u64);
+
+    let mut import = Import { file: description.file("first".into()), cluster: 7, last: FOUNDING };
+    let mut new = Machine::import(&program, &import, Path::new(""), &mut &backup[..]).unwrap();
+    let header = describe(&mut &snapshot_of(&new)[..]).unwrap().header;
+    assert_eq!((header.cluster, header.last, header.version), (7, FOUNDING, 2));
+    // The first leader has yet to say what the new nodes can do.
+    assert_eq!(call(&mut new, 1, "hold", "order 2", 5).0, Code::Refused);
+    enable(&mut new, &["hold"]).unwrap();
+    assert_eq!(call(&mut new, 1, "hold", "order 3", 5), done(15));
+
+    import.file.checksum ^= 1;
+    let error = Machine::import(&program, &import, Path::new(""), &mut &backup[..]).err().unwrap();
+    assert_eq!(error.kind(), ErrorKind::Corrupt);
+}
+
+#[test]
+fn a_full_disk_does_not_change_the_format_of_snapshots() {
+    let node = new_node();
+    let before = snapshot_of(&node);
+    for room in 0..before.len() {
+        assert!(node.capture().write(&mut Cursor::new(&mut vec![0; room][..])).is_err());
+    }
+    assert_eq!(snapshot_of(&node), before);
 }
 
 #[test]
@@ -217,20 +266,11 @@ fn the_cluster_version_changes_at_one_log_index() {
     assert_eq!(call(&mut node, 1, "hold", "order 2", 5), done(15));
 
     let serialized = snapshot_of(&node);
-    let mut loaded = Machine::load(
-        &Program::of::<NewBookings>(),
-        None,
-        Path::new(""),
-        &mut serialized.as_slice(),
-    )
-    .unwrap();
+    let mut loaded = load::<NewBookings>(&serialized).unwrap();
     assert_eq!(call(&mut loaded, 1, "hold", "order 3", 5), done(15));
 
     // An older program can neither load the snapshot nor apply the entry.
-    let error =
-        Machine::load(&Program::of::<Bookings>(), None, Path::new(""), &mut serialized.as_slice())
-            .err()
-            .unwrap();
+    let error = load::<Bookings>(&serialized).err().unwrap();
     assert!(error.to_string().contains("the cluster version is 2"), "{error}");
     let error = enable(&mut new_node(), &[VERSION_2]).unwrap_err();
     assert!(error.to_string().contains("run a newer version"), "{error}");

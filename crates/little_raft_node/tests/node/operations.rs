@@ -359,13 +359,13 @@ fn a_file_that_is_corrupt_or_no_backup_is_refused() {
         let mut bad = good.clone();
         bad[offset] ^= 1;
         let error = error(&bad);
-        let expected = if offset < 26 { "is not a backup" } else { "is corrupt or incomplete" };
+        let expected = if offset < 23 { "is not a backup" } else { "is corrupt or incomplete" };
         assert!(error.contains(expected), "byte {offset}: {error}");
     }
     for length in 0..good.len() {
         let error = error(&good[..length]);
-        // A title of 26 bytes, and a number.
-        let expected = if length < 34 { "is not a backup" } else { "is corrupt or incomplete" };
+        // A first line of 23 bytes, and a checksum.
+        let expected = if length < 27 { "is not a backup" } else { "is corrupt or incomplete" };
         assert!(error.contains(expected), "{length} bytes: {error}");
     }
     fs::write(&path, &good).unwrap();
@@ -748,9 +748,9 @@ fn a_data_directory_of_another_format_version_is_refused_and_unchanged() {
 fn a_backup_of_another_format_version_is_refused_and_leaves_nothing() {
     let cluster = Cluster::prepare(1, None);
     let backup = cluster.directory.path().join("backup");
-    fs::write(&backup, "little_raft_node backup 1\nand a state of that version").unwrap();
+    fs::write(&backup, "little_raft snapshot 0\nand a state of that version").unwrap();
     let error = cluster.builder(1).restore(&backup).start().err().unwrap().to_string();
-    assert!(error.contains("is not a backup of format version 5"), "{error}");
+    assert!(error.contains("is not a backup or a snapshot of format version 1"), "{error}");
     assert!(!cluster.directory(1).exists());
 }
 
