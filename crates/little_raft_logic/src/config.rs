@@ -92,7 +92,7 @@ pub struct Timeouts {
     pub chunk: Duration,
     /// The period of the divergence check.
     pub compare: Duration,
-    /// The check begins again if digests are missing for this long.
+    /// An export that nobody disputes waits for the divergence check for at most this long.
     pub digests: Duration,
     /// The leader warns if clocks differ by more.
     pub max_clock_skew: Duration,

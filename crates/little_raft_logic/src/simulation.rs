@@ -10,10 +10,10 @@ pub use crate::fsm::timers::try_timers;
 pub use crate::proto::frame::{Code, Origin};
 pub use crate::proto::handshake::{Metadata, Restored};
 pub use crate::proto::log::{
-    Agreed, Batch, Command, FOUNDING, IdempotencyKey, NodeRaft, NodeSnapshot, NodeUpdate,
-    SessionCall, SnapshotFile, SnapshotHeader,
+    Batch, Command, FOUNDING, IdempotencyKey, NodeRaft, NodeSnapshot, NodeUpdate, SessionCall,
+    SnapshotFile, SnapshotHeader,
 };
-pub use crate::proto::message::{AdminRequest, DigestReport};
+pub use crate::proto::message::AdminRequest;
 pub use crate::server::identity::Stored;
 pub use crate::server::io::{Action, Event};
 pub use crate::server::{Received, Server};

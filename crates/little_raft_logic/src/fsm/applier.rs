@@ -125,7 +125,7 @@ impl Applier {
     fn apply(&mut self, id: LogId, batch: &Batch, origins: Vec<Origin>) -> Result<(), Error> {
         let mut origins = origins.into_iter();
         let mut count = 0;
-        self.machine.apply(id, batch, |reply| {
+        let digest = self.machine.apply(id, batch, |reply| {
             count += 1;
             if let Some(origin) = origins.next() {
                 self.replies.add(origin, id.index, &reply);
@@ -133,8 +133,8 @@ impl Applier {
             self.replies.flush_above(ENTRY_REPLIES);
         })?;
         self.shared.metrics.commands.increment(count);
-        if let Some((report, digest_bytes)) = self.machine.take_digests() {
-            (self.replies.report)(Report::Digests { report, digest_bytes });
+        if let Some(digest) = digest {
+            (self.replies.report)(Report::Digest(digest));
         }
         self.shared.progress.add_bytes(batch.commands.len());
         self.publish();
@@ -188,7 +188,7 @@ impl Applier {
             self.has_news = true;
             self.call_watches();
         }
-        self.shared.progress.set_applied(last.index, self.machine.agreed_index(last.index));
+        self.shared.progress.set_applied(last.index, self.machine.results());
     }
 
     fn call_watches(&mut self) {

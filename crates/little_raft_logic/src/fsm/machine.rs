@@ -16,8 +16,8 @@ use crate::fsm::snapshot::{self, Captured, Description, Import, StateHeader};
 use crate::fsm::system::System;
 use crate::fsm::timers::{call_due, stays_due};
 use crate::proto::frame::Code;
-use crate::proto::log::{Agreed, Batch, Command, IdempotencyKey, SessionCall};
-use crate::proto::message::{DigestReport, Query};
+use crate::proto::log::{Batch, Command, Digest, IdempotencyKey, SessionCall};
+use crate::proto::message::Query;
 use crate::time::{Warning, microseconds, system_time};
 use bytes::Bytes;
 use little_raft::{Index, LogId, Term};
@@ -39,10 +39,6 @@ pub struct Machine {
     system: System,
     /// The state does not survive MessagePack. See [`Captured::write`].
     needs_ron: Arc<AtomicBool>,
-    /// Digests of what the latest calls have returned. The results for clients are in the sessions.
-    results: Results,
-    /// The answer to the latest `Command::Compare`, until it is taken.
-    digests: Option<(DigestReport, Vec<u8>)>,
     /// Capabilities were enabled since they were last taken.
     has_enabled: bool,
     /// A method was called that may have changed the state, since this was last taken.
@@ -60,18 +56,18 @@ impl Machine {
     pub fn open(program: &Program, dir: &Path) -> Result<Machine, Error> {
         let failed = |error| store_failed("open", &error);
         let state = (program.open)(dir).map_err(failed)?;
-        let (system, results) = System::from_records(state.records().map_err(failed)?)?;
-        let mut machine = Machine::with(program, state, system, results)?;
+        let system = System::from_records(state.records().map_err(failed)?)?;
+        let mut machine = Machine::with(program, state, system)?;
         if program.is_durable {
             machine.system.track_changes();
             // It has them all already.
-            machine.system.take_changes(&machine.results);
+            machine.system.take_changes();
         }
         Ok(machine)
     }
 
     fn with(
-        program: &Program, state: Box<dyn AnyState>, mut system: System, results: Results,
+        program: &Program, state: Box<dyn AnyState>, mut system: System,
     ) -> Result<Machine, Error> {
         system.header.version = usable_version(program, &system.header)?;
         Ok(Machine {
@@ -79,8 +75,6 @@ impl Machine {
             state,
             needs_ron: Arc::default(),
             system,
-            results,
-            digests: None,
             has_enabled: true,
             has_changed: true,
             stays_due_warning: Warning::default(),
@@ -101,15 +95,9 @@ impl Machine {
         take(&mut self.has_changed)
     }
 
-    /// What this node says about the latest results, if an entry has asked for it since it was last
-    /// taken.
-    pub(crate) fn take_digests(&mut self) -> Option<(DigestReport, Vec<u8>)> {
-        self.digests.take()
-    }
-
-    /// The index up to which a quorum has had the same results, if `applied` is the last one.
-    pub(crate) fn agreed_index(&self, applied: Index) -> Index {
-        self.results.agreed_index(applied)
+    /// The state of the divergence check.
+    pub(crate) fn results(&self) -> &Results {
+        &self.system.results
     }
 
     /// The cluster time, for rate-limited warnings.
@@ -118,14 +106,14 @@ impl Machine {
     }
 
     /// Applies the entry at this log index. Calls `reply` with the result of each of its commands,
-    /// in their order.
+    /// in their order. Returns the digest to report if the entry has a marker.
     ///
     /// # Errors
     /// If this program does not have a method that the cluster has already called, cannot read its
     /// arguments, or diverges from the other nodes. The node must stop then.
     pub fn apply(
         &mut self, id: LogId, batch: &Batch, mut reply: impl FnMut(Bytes),
-    ) -> Result<(), Error> {
+    ) -> Result<Option<Digest>, Error> {
         let index = id.index;
         self.system.header.last = id;
         if let Some(roster) = &batch.roster {
@@ -136,7 +124,7 @@ impl Machine {
         self.system.keys.forget_old(self.system.header.time);
         self.call_timers(index)?;
         check_host_failure("Service::next_timer", index)?;
-        let mut comparison = None;
+        let mut has_marker = false;
         for command in batch.commands() {
             let (command, previous) = Command::read(command).map_err(|error| {
                 incompatible(format!(
@@ -144,38 +132,28 @@ impl Machine {
                      version of it on this node"
                 ))
             })?;
-            if let Command::Compare { since, agreed } = command {
-                comparison = Some((since, agreed));
-            }
+            has_marker |= matches!(command, Command::Compare);
             reply(self.apply_command(index, command, previous)?);
         }
-        // Only now, because the calls after that command have the same log index.
-        if let Some((since, agreed)) = comparison
-            && !self.is_trusted
-        {
-            self.compare(agreed)?;
-            self.digests = Some(self.results.report(since, index));
-        }
-        Ok(())
+        self.system.results.count(batch.commands.len());
+        // Only now, because calls after the marker have the same log index.
+        Ok(has_marker.then(|| self.system.results.mark(index)))
     }
 
-    fn compare(&mut self, agreed: Option<Agreed<'_>>) -> Result<(), Error> {
-        let Some(Difference { index, method }) =
-            agreed.and_then(|agreed| self.results.compare(&agreed).err())
-        else {
+    fn confirm(&mut self, agreed: Digest) -> Result<(), Error> {
+        let Err(Difference { since, methods }) = self.system.results.confirm(agreed) else {
             return Ok(());
         };
-        let method =
-            method.and_then(|method| self.program.commands.get(method)).unwrap_or(&"a method");
-        Err(Error::new(
-            ErrorKind::Diverged,
-            format!(
-                "`{method}` has returned a different result on this node than on a quorum, at log \
-                 index {index}. If its program is a new version, start the previous one again. \
-                 Otherwise `{method}` is not deterministic, or the state is corrupt: see \
-                 \"Diverged\" in the runbook"
-            ),
-        ))
+        let names: Vec<_> = methods.iter().map(|method| format!("`{method}`")).collect();
+        let suspect = if names.is_empty() { "a timer".into() } else { names.join(" or ") };
+        let text = format!(
+            "{suspect} has returned a different result on this node than on a quorum, between the \
+             log indices {since} and {}. If its program is a new version, start the previous one \
+             again. Otherwise the method is not deterministic, or the state is corrupt: see \
+             \"Diverged\" in the runbook",
+            agreed.index
+        );
+        Err(Error::new(ErrorKind::Diverged, text))
     }
 
     fn apply_command(
@@ -196,16 +174,17 @@ impl Machine {
             Command::Refuse { call, reason } => {
                 return self.call_once(&call, previous, |_| Ok(Code::Refused.with(reason)));
             }
-            Command::Compare { .. } => return Ok(done(&())),
+            Command::Agreed(digest) if !self.is_trusted => self.confirm(digest)?,
+            Command::Agreed(_) | Command::Compare => {}
             Command::Enable { capabilities } => {
                 self.system.header.enabled.extend(capabilities.into_iter().map(str::to_string));
                 let version = usable_version(&self.program, &self.system.header)?;
                 if replace(&mut self.system.header.version, version) != version {
                     info!("the cluster version is {version} since log index {index}");
                 }
+                self.has_enabled = true;
             }
         }
-        self.has_enabled = true;
         Ok(done(&()))
     }
 
@@ -300,9 +279,7 @@ impl Machine {
             reply = vec![Code::Panicked as u8];
             0
         };
-        let position =
-            self.program.commands.iter().position(|name| *name == method).unwrap_or(usize::MAX);
-        self.results.add(index, position, digest);
+        self.system.results.add(index, method, digest);
         self.limits.result_sizes.record(method, reply.len());
         match called.unwrap_or(Ok(())) {
             Ok(()) => Ok(reply.into()),
@@ -375,7 +352,7 @@ impl Machine {
             return Ok(());
         }
         self.activity.begin("Durable::checkpoint", self.last().index, None);
-        let (changed, removed) = self.system.take_changes(&self.results);
+        let (changed, removed) = self.system.take_changes();
         let written = self.state.checkpoint(&changed, &removed);
         written.map_err(|error| store_failed("checkpoint", &error))
     }
@@ -406,8 +383,7 @@ impl Machine {
         if program.is_durable {
             system.track_changes();
         }
-        let results = Results::starting_at(system.header.last.index);
-        Ok((Machine::with(program, state, system, results)?, description))
+        Ok((Machine::with(program, state, system)?, description))
     }
 
     /// Loads the snapshot with which a log begins. A durable state needs an empty directory, and
@@ -428,7 +404,7 @@ impl Machine {
             // The new nodes may run another program, so their first leader decides anew which
             // methods can be called. The version stays, because it says what the data means.
             header.enabled.clear();
-            machine.results = Results::starting_at(import.last.index);
+            machine.system.results = Results::default();
             machine.state.restored();
         }
         machine.checkpoint()?;

@@ -1,171 +1,158 @@
-//! The divergence check, as the state sees it.
+//! The divergence check as the state sees it. `server/divergence.rs` has the whole story.
 //!
-//! Each node remembers digests of what its latest calls have returned. At each `Command::Compare`,
-//! it reports them to the leader. If a quorum has the same digest, that enters the log as
-//! [`Agreed`]. A node with other results stops there, also when it replays the log after a restart.
+//! The state keeps one running digest of everything that its methods have ever returned. It also
+//! remembers what that digest was at each marker which no quorum has confirmed yet, because the
+//! confirmation comes later in the log. Snapshots and checkpoints carry all of this, so a node
+//! that has loaded one takes part in the check like any other.
 
 use crate::codec::structure::mix;
-use crate::proto::log::Agreed;
-use crate::proto::message::DigestReport;
+use crate::proto::log::{Digest, ENTRY_OVERHEAD};
 use little_raft::Index;
 use serde::{Deserialize, Serialize};
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
-/// If nodes cannot agree, no more calls than this are remembered.
-const MAX_CALLS: usize = 1_000_000;
-
-/// What the latest calls on this node have returned.
-#[derive(Debug, Default, Serialize, Deserialize)]
+/// The running digest, and the calls that no quorum has confirmed yet.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Results {
-    /// The results of all calls after this log index are here.
-    since: Index,
-    calls: VecDeque<CallResult>,
+    /// The latest digest that a quorum has confirmed.
+    confirmed: Digest,
+    /// The calls since then, divided by the markers.
+    spans: VecDeque<Span>,
+    /// Whether there were calls since the latest marker, so that the last span is still growing.
+    is_open: bool,
+    /// The size of all entries so far.
+    log_bytes: u64,
 }
 
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-struct CallResult {
-    index: Index,
-    /// The position of the method's name in `Service::COMMANDS`.
-    method: u16,
-    digest: u32,
+/// The calls between two markers. There is at least one.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+struct Span {
+    /// The index of the first call.
+    first: Index,
+    /// The size of all entries before that index.
+    log_bytes: u64,
+    /// The running digest after the last call.
+    digest: u64,
+    /// The methods that were called, so that an error can name the suspects.
+    methods: BTreeSet<String>,
 }
 
-/// A call that has returned a different result on this node than on a quorum.
+/// This node's results differ from those of a quorum.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Difference {
-    pub(crate) index: Index,
-    /// The position of the method's name in `Service::COMMANDS`.
-    pub(crate) method: Option<usize>,
+    /// Up to this index they were still the same.
+    pub(crate) since: Index,
+    /// The methods that this node has called since.
+    pub(crate) methods: BTreeSet<String>,
 }
 
 impl Results {
-    /// There are no calls to remember before this index.
-    pub(crate) fn starting_at(index: Index) -> Results {
-        Results { since: index, calls: VecDeque::new() }
-    }
-
-    /// Remembers what a call has returned.
-    pub(crate) fn add(&mut self, index: Index, method: usize, digest: u64) {
-        self.calls.push_back(CallResult { index, method: method as u16, digest: digest as u32 });
-        if self.calls.len() > MAX_CALLS
-            && let Some(first) = self.calls.front()
-        {
-            self.forget(first.index);
+    /// Adds the digest of what a call has returned.
+    pub(crate) fn add(&mut self, index: Index, method: &str, result: u64) {
+        let digest = mix(self.digest(), result);
+        if !self.is_open {
+            self.is_open = true;
+            self.spans.push_back(Span {
+                first: index,
+                log_bytes: self.log_bytes,
+                ..Span::default()
+            });
+        }
+        let Some(span) = self.spans.back_mut() else { return };
+        span.digest = digest;
+        // Looking first saves an allocation for almost every call.
+        if !span.methods.contains(method) {
+            span.methods.insert(method.into());
         }
     }
 
-    /// The index up to which a quorum has had the same results, if `applied` is the last one.
-    pub(crate) fn agreed_index(&self, applied: Index) -> Index {
-        self.calls.front().map_or(applied, |call| call.index.saturating_sub(1))
+    /// Counts an entry whose commands have this many bytes, after its calls were added.
+    pub(crate) fn count(&mut self, bytes: usize) {
+        self.log_bytes = self.log_bytes.wrapping_add(bytes as u64 + ENTRY_OVERHEAD);
     }
 
-    /// What this node says at a log index, and the last byte of the digest of each result since an
-    /// earlier one.
-    pub(crate) fn report(&self, since: Index, at: Index) -> (DigestReport, Vec<u8>) {
-        let calls = self.between(since, at);
-        let digest = (self.since <= since).then(|| digest(calls.clone()));
-        let report = DigestReport { since, at, digest, known_since: self.since };
-        (report, calls.map(|call| call.digest as u8).collect())
+    fn digest(&self) -> u64 {
+        self.spans.back().map_or(self.confirmed.value, |span| span.digest)
     }
 
-    /// Compares the results of this node with those of a quorum, and forgets them if they are the
-    /// same.
-    pub(crate) fn compare(&mut self, agreed: &Agreed<'_>) -> Result<(), Difference> {
-        let own: Vec<_> = self.between(agreed.since, agreed.at).copied().collect();
-        let has_all = self.since <= agreed.since;
-        if !has_all || digest(own.iter()) != agreed.digest {
-            // If this node has only the last calls, it compares those.
-            let others =
-                &agreed.digest_bytes[agreed.digest_bytes.len().saturating_sub(own.len())..];
-            let differing = own.iter().zip(others).find(|(own, other)| own.digest as u8 != **other);
-            let mut differing = differing.map(|(own, _)| own);
-            if has_all {
-                // One byte may be the same by chance. Then the last call is named.
-                differing = differing.or(own.last());
-            }
-            if let Some(call) = differing {
-                return Err(Difference { index: call.index, method: Some(call.method.into()) });
-            }
-            if has_all {
-                // The others have made calls, such as those of a timer, and this node has made
-                // none.
-                return Err(Difference { index: agreed.at, method: None });
-            }
+    /// Returns the digest at a marker. No more calls may follow at its index.
+    pub(crate) fn mark(&mut self, index: Index) -> Digest {
+        self.is_open = false;
+        Digest { index, value: self.digest() }
+    }
+
+    /// Compares our digest at an earlier marker with that of a quorum.
+    pub(crate) fn confirm(&mut self, agreed: Digest) -> Result<(), Difference> {
+        // A new leader may log a confirmation that its predecessor has already overtaken.
+        if agreed.index <= self.confirmed.index {
+            return Ok(());
         }
-        self.forget(agreed.at);
+        let count = self.spans.partition_point(|span| span.first <= agreed.index);
+        let spans = self.spans.range(..count);
+        let own = spans.clone().next_back().map_or(self.confirmed.value, |span| span.digest);
+        if own != agreed.value {
+            let methods = spans.flat_map(|span| span.methods.clone()).collect();
+            return Err(Difference { since: self.confirmed.index, methods });
+        }
+        self.spans.drain(..count);
+        self.confirmed = agreed;
         Ok(())
     }
 
-    fn between(&self, since: Index, at: Index) -> impl Iterator<Item = &CallResult> + Clone {
-        let first = self.calls.partition_point(|call| call.index <= since);
-        let end = self.calls.partition_point(|call| call.index <= at);
-        self.calls.range(first..end.max(first))
+    /// The index up to which all results are confirmed, if `applied` is the last entry.
+    pub(crate) fn agreed_index(&self, applied: Index) -> Index {
+        self.spans.front().map_or(applied, |span| span.first.saturating_sub(1))
     }
 
-    fn forget(&mut self, index: Index) {
-        self.since = self.since.max(index);
-        while self.calls.front().is_some_and(|call| call.index <= index) {
-            self.calls.pop_front();
-        }
+    /// The size of the entries after [`agreed_index`](Self::agreed_index).
+    pub(crate) fn unconfirmed_bytes(&self) -> u64 {
+        self.spans.front().map_or(0, |span| self.log_bytes.wrapping_sub(span.log_bytes))
     }
-}
-
-fn digest<'a>(calls: impl Iterator<Item = &'a CallResult>) -> u64 {
-    calls.fold(0, |digest, call| mix(digest, call.digest.into()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// A node on which calls have returned this, one in each entry of the log.
-    fn node(since: Index, digests: &[u64]) -> Results {
-        let mut results = Results::starting_at(since);
-        for (index, digest) in digests.iter().enumerate() {
-            results.add(since + 1 + index, index, *digest);
+    /// A node that has applied one entry for each result, with a call of `m1`, `m2` and so on, and
+    /// a marker. Also returns its digest at each marker.
+    fn node(results: &[u64]) -> (Results, Vec<Digest>) {
+        let mut node = Results::default();
+        let mut digests = Vec::new();
+        for (index, result) in (1..).zip(results) {
+            node.add(index, &format!("m{index}"), *result);
+            node.count(100);
+            digests.push(node.mark(index));
         }
-        results
-    }
-
-    fn agreed<'a>(node: &Results, since: Index, at: Index, calls: &'a mut Vec<u8>) -> Agreed<'a> {
-        let report;
-        (report, *calls) = node.report(since, at);
-        Agreed { since, at, digest: report.digest.unwrap(), digest_bytes: calls }
+        (node, digests)
     }
 
     #[test]
-    fn a_node_with_another_result_notices_the_first_one() {
-        let mut calls = Vec::new();
-        let agreed = agreed(&node(0, &[1, 2, 3, 4]), 0, 3, &mut calls);
-        let mut same = node(0, &[1, 2, 3, 9]);
-        assert_eq!(same.compare(&agreed), Ok(()));
+    fn a_late_confirmation_covers_all_earlier_markers_and_no_later_one() {
+        let (_, quorum) = node(&[1, 2, 3, 4]);
+        let (mut same, _) = node(&[1, 2, 3, 9]);
+        assert_eq!(same.unconfirmed_bytes(), 4 * (100 + ENTRY_OVERHEAD));
+        assert_eq!(same.confirm(quorum[2]), Ok(()));
         assert_eq!(same.agreed_index(4), 3);
-        let second = Difference { index: 2, method: Some(1) };
-        assert_eq!(node(0, &[1, 9, 9, 4]).compare(&agreed), Err(second));
-        assert_eq!(node(0, &[]).compare(&agreed), Err(Difference { index: 3, method: None }));
+        assert_eq!(same.unconfirmed_bytes(), 100 + ENTRY_OVERHEAD);
+        assert_eq!(same.confirm(quorum[0]), Ok(()), "an older confirmation changes nothing");
+        assert!(same.confirm(quorum[3]).is_err());
     }
 
     #[test]
-    fn a_node_that_was_not_there_from_the_beginning_compares_the_rest() {
-        let mut calls = Vec::new();
-        let agreed = agreed(&node(0, &[1, 2, 3]), 0, 3, &mut calls);
-        assert_eq!(node(1, &[2, 3]).report(0, 3).0.digest, None);
-        assert_eq!(node(1, &[2, 3]).compare(&agreed), Ok(()));
-        assert_eq!(
-            node(1, &[2, 9]).compare(&agreed),
-            Err(Difference { index: 3, method: Some(1) })
-        );
-        // It has loaded a later state.
-        assert_eq!(node(7, &[9]).compare(&agreed), Ok(()));
+    fn one_different_result_shows_at_every_later_marker() {
+        let (_, quorum) = node(&[1, 2, 3, 4]);
+        let (mut other, _) = node(&[1, 9, 3, 4]);
+        assert_eq!(other.confirm(quorum[0]), Ok(()));
+        let methods = BTreeSet::from(["m2".into(), "m3".into()]);
+        assert_eq!(other.confirm(quorum[2]), Err(Difference { since: 1, methods }));
+        assert_eq!(other.agreed_index(4), 1);
     }
 
     #[test]
-    fn a_difference_is_found_even_if_the_last_bytes_are_the_same() {
-        let mut calls = Vec::new();
-        let agreed = agreed(&node(0, &[1, 2]), 0, 2, &mut calls);
-        assert_eq!(
-            node(0, &[257, 2]).compare(&agreed),
-            Err(Difference { index: 2, method: Some(1) })
-        );
+    fn a_node_that_has_missed_a_call_differs() {
+        let (_, quorum) = node(&[0]);
+        let difference = Difference { since: 0, methods: BTreeSet::new() };
+        assert_eq!(Results::default().confirm(quorum[0]), Err(difference));
     }
 }

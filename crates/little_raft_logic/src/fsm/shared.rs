@@ -4,6 +4,7 @@
 use crate::budget::Budget;
 use crate::config::Config;
 use crate::fsm::activity::Activity;
+use crate::fsm::results::Results;
 use crate::metrics::Metrics;
 use crate::proto::frame::ConnectionID;
 use foldhash::HashMap;
@@ -61,6 +62,7 @@ pub struct Progress(Arc<Counters>);
 struct Counters {
     applied: AtomicUsize,
     agreed: AtomicUsize,
+    unconfirmed_bytes: AtomicU64,
     bytes: AtomicU64,
     is_current: AtomicBool,
 }
@@ -76,8 +78,14 @@ impl Progress {
         self.0.agreed.load(Ordering::Acquire)
     }
 
-    pub(crate) fn set_applied(&self, applied: Index, agreed: Index) {
-        self.0.agreed.store(agreed, Ordering::Release);
+    /// The size of the applied entries after [`agreed`](Self::agreed).
+    pub(crate) fn unconfirmed_bytes(&self) -> u64 {
+        self.0.unconfirmed_bytes.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_applied(&self, applied: Index, results: &Results) {
+        self.0.unconfirmed_bytes.store(results.unconfirmed_bytes(), Ordering::Relaxed);
+        self.0.agreed.store(results.agreed_index(applied), Ordering::Release);
         self.0.applied.store(applied, Ordering::Release);
     }
 

@@ -5,7 +5,7 @@
 //! ```text
 //! "little_raft snapshot 1\n"   the magic number, and the format version in decimal
 //! length: u64                  of the next field
-//! System, in postcard          the `StateHeader`, then the sessions and the idempotency keys
+//! System, in postcard          the `StateHeader`, the digests, the sessions, the idempotency keys
 //! the user's state             whatever `State::capture` or `Durable::export` writes
 //! checksum: u32                the CRC-32 of everything before it
 //! ```

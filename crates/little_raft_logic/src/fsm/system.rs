@@ -20,6 +20,7 @@ const KEY: u8 = b'k';
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct System {
     pub(super) header: StateHeader,
+    pub(super) results: Results,
     pub(super) sessions: Sessions,
     pub(super) keys: Keys,
 }
@@ -32,10 +33,9 @@ impl System {
         self.keys.track_changes();
     }
 
-    /// The records that have changed, and the keys of those that are gone. The results that no
-    /// quorum has confirmed are among them: they will not be computed again.
-    pub(super) fn take_changes(&mut self, results: &Results) -> (Records, Vec<Vec<u8>>) {
-        let header = encoded(&(&self.header, self.sessions.latest, results));
+    /// The records that have changed, and the keys of those that are gone.
+    pub(super) fn take_changes(&mut self) -> (Records, Vec<Vec<u8>>) {
+        let header = encoded(&(&self.header, self.sessions.latest, &self.results));
         let mut changed = Records::from([(vec![HEADER], header)]);
         let mut removed = Vec::new();
         let sessions = self.sessions.take_changes().map(|(id, value)| (SESSION, id, value));
@@ -51,15 +51,14 @@ impl System {
     }
 
     /// What the checkpoints of a durable state have left.
-    pub(super) fn from_records(records: Records) -> io::Result<(System, Results)> {
+    pub(super) fn from_records(records: Records) -> io::Result<System> {
         let mut system = System::default();
-        let mut results = Results::default();
         for (key, value) in records {
             let read = match key.split_first() {
                 Some((&HEADER, _)) => postcard::from_bytes(&value).map(|(header, latest, own)| {
                     system.header = header;
                     system.sessions.latest = latest;
-                    results = own;
+                    system.results = own;
                 }),
                 Some((&SESSION, id)) => system.sessions.insert_record(id, &value),
                 Some((&KEY, name)) => system.keys.insert_record(name, &value),
@@ -68,6 +67,6 @@ impl System {
             let text = "its records of the node are corrupt";
             read.map_err(|_| io::Error::new(io::ErrorKind::InvalidData, text))?;
         }
-        Ok((system, results))
+        Ok(system)
     }
 }

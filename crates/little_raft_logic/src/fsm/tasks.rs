@@ -3,8 +3,7 @@
 use crate::budget::Reservation;
 use crate::error::Error;
 use crate::proto::frame::{ConnectionID, Origin};
-use crate::proto::log::Batch;
-use crate::proto::message::DigestReport;
+use crate::proto::log::{Batch, Digest};
 use bytes::Bytes;
 use little_raft::{LogId, Term};
 use std::any::Any;
@@ -82,6 +81,6 @@ pub enum Report {
     Barrier { term: Term, time: u64 },
     /// The next cluster time at which the state needs an entry has changed.
     Timer(Option<u64>),
-    /// The answer to a `Command::Compare`, and the last byte of the digest of each result.
-    Digests { report: DigestReport, digest_bytes: Vec<u8> },
+    /// The state has reached a marker of the divergence check.
+    Digest(Digest),
 }

@@ -15,6 +15,10 @@ const MAX_KEY: usize = 256;
 /// No idempotency key is remembered for longer.
 const MAX_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
 
+/// Roughly the memory that an entry takes beside its commands. It keeps a log of many small entries
+/// from looking cheaper than it is.
+pub(crate) const ENTRY_OVERHEAD: u64 = 256;
+
 /// The entry with which a cluster is founded, or the snapshot if it is restored from a backup.
 pub const FOUNDING: LogId = LogId { term: 1, index: 1 };
 
@@ -121,14 +125,11 @@ pub enum Command<'a> {
         /// Names of methods, and each cluster [`version`](crate::fsm::context::version).
         capabilities: Vec<&'a str>,
     },
-    /// The divergence check: each node reports what the calls up to here have returned.
-    Compare {
-        /// The report is about the calls after this index.
-        since: Index,
-        /// The outcome of the previous check.
-        #[serde(borrow)]
-        agreed: Option<Agreed<'a>>,
-    },
+    /// A marker of the divergence check. Each node reports its [`Digest`] as of the end of this
+    /// entry to the leader.
+    Compare,
+    /// A quorum has reported this digest for an earlier marker. A node that had another one stops.
+    Agreed(Digest),
     /// Takes the place of a call that the leader's program cannot read. Another leader may have
     /// proposed that very call, so only its session can say that it is not done.
     Refuse {
@@ -170,18 +171,13 @@ pub struct IdempotencyKey<'a> {
     pub must_be_known: bool,
 }
 
-/// What the calls in a part of the log have returned on a quorum.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Agreed<'a> {
-    /// The calls come after this index,
-    pub since: Index,
-    /// and not after this one.
-    pub at: Index,
-    /// A digest of all results.
-    pub digest: u64,
-    /// The last byte of the digest of each result.
-    #[serde(with = "serde_bytes")]
-    pub digest_bytes: &'a [u8],
+/// A digest of everything that the calls in the log have returned, up to some entry.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Digest {
+    /// The index of that entry, which has a [`Command::Compare`].
+    pub index: Index,
+    /// The digest.
+    pub value: u64,
 }
 
 impl<'a> Command<'a> {

@@ -1,6 +1,7 @@
 //! The bodies of requests, and what peers send each other beside Raft messages.
 
 use crate::config::NodeID;
+use crate::proto::log::Digest;
 use little_raft::Index;
 use serde::{Deserialize, Serialize};
 
@@ -70,24 +71,10 @@ pub(crate) enum PeerMessage {
     Clock { wall: u64, cluster_time: u64 },
     /// The sender is receiving a long Append.
     Receiving,
-    /// For the leader's divergence check.
-    Digests(DigestReport),
-
+    /// The sender's digest at a marker, for the leader's divergence check.
+    Digest(Digest),
     /// The leader has proof that the receiver has lost entries which it had acknowledged.
     LostEntries { acknowledged: Index },
     /// The sender stops because of this error.
     Stopped(String),
-}
-
-/// What the calls in a part of the log have returned on one node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DigestReport {
-    /// It is about the results after this index,
-    pub(crate) since: Index,
-    /// and up to this one, which is that of a `Command::Compare`.
-    pub(crate) at: Index,
-    /// A digest of all these results. Nothing if the node does not know all.
-    pub(crate) digest: Option<u64>,
-    /// The node knows all results after this index.
-    pub(crate) known_since: Index,
 }

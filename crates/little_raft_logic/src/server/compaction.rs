@@ -2,7 +2,7 @@
 //!
 //! Invariant: the log is compacted only up to a snapshot that is durable, can be loaded (which is
 //! tried only for a state in memory), and holds no result that the divergence check has not
-//! confirmed, unless a million later calls are unconfirmed too.
+//! confirmed.
 //!
 //! For a durable state, a checkpoint takes the place of the snapshot. Followers get an `export`.
 //!
@@ -15,7 +15,7 @@
 use super::io::{Action, Outbox};
 use crate::config::Config;
 use crate::fsm::tasks::Task;
-use crate::proto::log::{NodeRaft, NodeSnapshot, SnapshotFile, SnapshotHeader};
+use crate::proto::log::{ENTRY_OVERHEAD, NodeRaft, NodeSnapshot, SnapshotFile, SnapshotHeader};
 use crate::time::{Interval, Warning};
 use little_raft::{Index, ReplicaID, Role};
 use rand::{Rng, RngExt};
@@ -26,8 +26,6 @@ use std::time::Duration;
 /// While followers fetch its snapshot, a leader defers compaction until the log has grown by this
 /// many times `threshold`.
 const MAX_DEFERRAL: u64 = 8;
-/// The memory of an entry beside its commands, roughly.
-const ENTRY_OVERHEAD: u64 = 256;
 
 #[derive(Debug, Default)]
 pub(super) struct Compaction {

@@ -204,13 +204,6 @@ impl Server {
         let now = self.now.monotonic;
         let Server { raft, peers, rosters, proposals, config: Config { timeouts, .. }, .. } = self;
         self.upgrade.enable(now, raft, peers, rosters, timeouts, proposals);
-        let confirmed = self.shared.progress.agreed();
-        if self.upgrade.is_past_barrier(raft)
-            && self.divergence.tick(now, raft, confirmed, timeouts, proposals)
-        {
-            error!("this node leads, but has diverged from a quorum: it transfers the leadership");
-            transfer_leadership(raft, peers);
-        }
         let skew = self.clock.check_skew(self.now, raft, rosters, timeouts.max_clock_skew);
         self.shared.metrics.clock_skew.set(skew.as_secs_f64());
         // The next leader goes on from the cluster time in the latest heartbeat.

@@ -1,172 +1,187 @@
-//! The divergence check, as the leader runs it.
+//! The divergence check: finds a node whose methods return something else than those of a quorum,
+//! because a method is not deterministic, a program was changed, or a state is damaged.
 //!
-//! The leader appends a `Command::Compare`. On applying it, each node reports a digest of its
-//! results since the previous one. If a quorum has the leader's digest, the next `Compare` says so,
-//! and each node with other results stops there. States are not hashed.
+//! Hashing the state would cost as much as the state is large, so we compare results. Each state
+//! keeps one running digest of all its results (`fsm/results.rs`), and the check goes through the
+//! log:
+//!
+//! ```text
+//!  log:   call  call  Compare  call  call  Compare  Agreed(3, d)  call
+//!                        │                              ▲
+//!                        └─ each node reports (3, its digest) to the leader,
+//!                           which logs the first digest that a quorum reports
+//! ```
+//!
+//! A node that applies `Agreed` and had another digest at that marker stops. That includes the
+//! leader, and a node that replays its log with a changed program. Because the digest is a running
+//! one, confirming a marker confirms everything before it. So lost reports need no retries, and a
+//! quorum may take as long as it likes: any marker that it confirms counts.
+//!
+//! Compaction waits for the confirmation, or a node that has diverged would bake its mistake into
+//! a snapshot. If no quorum confirms, the log therefore grows. Once it has reached a bound, the
+//! leader accepts no more commands from clients and raises an alert. Its own entries and
+//! membership changes still pass, because they are the way out.
 
+use super::Server;
 use super::proposals::Proposals;
-use crate::config::Timeouts;
-use crate::proto::log::{Agreed, Command, NodeRaft};
-use crate::proto::message::DigestReport;
-use little_raft::{Index, ReplicaID, Term};
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
-use std::mem::take;
+use crate::config::Config;
+use crate::fsm::shared::Progress;
+use crate::proto::log::{Command, Digest, ENTRY_OVERHEAD, NodeRaft};
+use crate::proto::message::PeerMessage;
+use crate::time::{Interval, Warning};
+use little_raft::{Index, ReplicaID};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// A check begins early after commands with so many bytes, because compaction waits for it.
-const MANY_BYTES: usize = 4 << 20;
+/// Under load we append a marker after this many bytes, so that compaction does not have to wait
+/// for the timer. It is a quarter of the default growth between two snapshots.
+const MARKER_BYTES: u64 = 4 << 20;
+/// However small the memory budget is, the bound has room for 64 small entries. With much less, the
+/// markers themselves would count as load, and each would call for the next.
+const MIN_LIMIT: u64 = 64 * ENTRY_OVERHEAD;
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Divergence {
-    /// The latest report of each replica, this one included.
-    reports: BTreeMap<ReplicaID, DigestReport>,
-    /// The last byte of the digest of each result in this node's report.
-    digest_bytes: Vec<u8>,
-    /// When this node has last begun a check, and in which term.
-    began: (Duration, Term),
-    /// Its own state has reported since.
-    has_reported: bool,
-    /// The bytes that were committed since.
-    new_bytes: usize,
-    /// Voters have reported different digests, and no quorum agrees.
-    disagreement: Option<String>,
-}
-
-/// What the reports say about the leader's results.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Verdict {
-    /// A quorum has the same.
-    Agreed,
-    /// A quorum has others.
-    Diverged,
-    /// Some differ, and no quorum has the same.
-    NoQuorum,
-    /// Reports are missing.
-    Open,
+    progress: Progress,
+    /// The bound of the unconfirmed log, in bytes.
+    limit: u64,
+    /// What each replica has reported for each marker after `settled`.
+    reports: BTreeMap<Index, BTreeMap<ReplicaID, u64>>,
+    /// The results up to this index are confirmed, or we have proposed their confirmation.
+    settled: Index,
+    /// A marker at which voters have reported different digests, none of which has a quorum.
+    dispute: Option<Index>,
+    markers: Interval,
+    /// The bytes that were committed since we appended the latest marker.
+    unmarked_bytes: u64,
+    alerts: Warning,
 }
 
 impl Divergence {
-    pub(super) fn disagreement(&self) -> Option<&String> {
-        self.disagreement.as_ref()
+    pub(super) fn new(config: &Config, progress: Progress) -> Divergence {
+        Divergence {
+            progress,
+            // A follower takes no more entries while a quarter of the budget waits for its
+            // applier. With twice as much, the bound never holds up a quorum that is merely slow.
+            limit: (config.memory_budget as u64 / 2).max(MIN_LIMIT),
+            reports: BTreeMap::new(),
+            settled: 0,
+            dispute: None,
+            markers: Interval::default(),
+            unmarked_bytes: 0,
+            alerts: Warning::default(),
+        }
     }
 
+    /// Whether another voter has contradicted a result, and no quorum has decided who is right.
+    pub(super) fn is_disputed(&self) -> bool {
+        self.dispute.is_some()
+    }
+
+    /// Whether the unconfirmed log has reached its bound, so that clients' commands must wait.
+    pub(super) fn is_full(&self) -> bool {
+        self.progress.unconfirmed_bytes() > self.limit
+    }
+
+    /// Why the check is stuck, for the operator.
+    pub(super) fn alert(&self) -> Option<String> {
+        let cause = match self.dispute {
+            Some(index) => format!(
+                "the nodes have returned different results for calls up to log index {index}, and \
+                 no quorum agrees. Find out which node is right, and replace the others: see the \
+                 runbook"
+            ),
+            None if self.is_full() => {
+                "no quorum has confirmed the latest results. Look for voters \
+                                       that are down, stuck or still loading their state"
+                    .into()
+            }
+            None => return None,
+        };
+        Some(if self.is_full() { format!("{cause}. Writes wait until then") } else { cause })
+    }
+
+    /// Counts a committed entry whose commands have this many bytes.
     pub(super) fn count(&mut self, bytes: usize) {
-        self.new_bytes = self.new_bytes.saturating_add(bytes);
+        self.unmarked_bytes += bytes as u64 + ENTRY_OVERHEAD;
     }
 
-    pub(super) fn set_report(&mut self, replica: ReplicaID, report: DigestReport) {
-        self.reports.insert(replica, report);
-    }
-
-    /// The process of a replica has ended, and the next one may have other results.
-    pub(super) fn forget(&mut self, replica: ReplicaID) {
-        self.reports.remove(&replica);
-        self.disagreement = None;
-    }
-
-    pub(super) fn set_own_report(&mut self, own: ReplicaID, report: DigestReport, bytes: Vec<u8>) {
-        self.set_report(own, report);
-        self.digest_bytes = bytes;
-        self.has_reported = true;
-    }
-
-    /// At the leader: logs what a quorum agrees on, and begins the next check. Returns true if this
-    /// node has diverged. Then another one must lead, whose next check stops this one. Its own
-    /// results are confirmed up to `confirmed`.
-    pub(super) fn tick(
-        &mut self, now: Duration, raft: &NodeRaft, confirmed: Index, timeouts: &Timeouts,
-        proposals: &mut Proposals,
-    ) -> bool {
-        let (began, term) = self.began;
-        let waited = if term == raft.term { now - began } else { Duration::MAX };
-        let may_be_early = self.new_bytes > MANY_BYTES && self.has_reported;
-        if waited < timeouts.compare && !may_be_early {
-            return false;
+    /// At the leader: takes a report, and logs the digest if a quorum has now reported it.
+    fn report(&mut self, from: ReplicaID, digest: Digest, raft: &NodeRaft, log: &mut Proposals) {
+        // A node that replays its log reports old markers again. Nobody can have applied one that
+        // is not in our log, and ignoring such reports bounds their memory.
+        if digest.index <= self.settled || digest.index > raft.log.last().index {
+            return;
         }
-        let Some(own) = self.reports.get(&raft.id).copied() else {
-            self.begin(now, raft, 0, None, proposals);
-            return false;
-        };
-        let verdict = self.verdict(raft, &own);
-        if waited < timeouts.compare && verdict != Verdict::Agreed {
-            return false;
-        }
-        self.note(&own, verdict);
-        let DigestReport { since, at, digest, .. } = own;
-        match verdict {
-            // Log the agreement, and begin the next check.
-            Verdict::Agreed if !self.digest_bytes.is_empty() => {
-                let digest_bytes = &take(&mut self.digest_bytes);
-                let agreed = digest.map(|digest| Agreed { since, at, digest, digest_bytes });
-                self.begin(now, raft, at, agreed, proposals);
-            }
-            // There is nothing new to compare.
-            Verdict::Agreed if raft.commit <= at => {}
-            // Wait for more reports.
-            Verdict::Open | Verdict::NoQuorum if waited <= timeouts.digests => {}
-            // Another node must lead.
-            Verdict::Diverged => self.began = (now, raft.term),
-            // Begin again, from where a quorum knows all results.
-            _ => self.begin(now, raft, self.known_since(raft, &own, confirmed), None, proposals),
-        }
-        verdict == Verdict::Diverged
-    }
-
-    fn begin(
-        &mut self, now: Duration, raft: &NodeRaft, since: Index, agreed: Option<Agreed<'_>>,
-        proposals: &mut Proposals,
-    ) {
-        self.began = (now, raft.term);
-        self.has_reported = false;
-        self.new_bytes = 0;
-        proposals.add_own(&Command::Compare { since, agreed });
-    }
-
-    fn verdict(&self, raft: &NodeRaft, own: &DigestReport) -> Verdict {
-        let digest_of = |id| {
-            let report = self.reports.get(&id)?;
-            report.digest.filter(|_| report.since == own.since && report.at == own.at)
-        };
+        let reports = self.reports.entry(digest.index).or_default();
+        reports.insert(from, digest.value);
         let membership = raft.log.membership();
-        let digests: BTreeSet<u64> =
-            membership.all_voters().into_iter().filter_map(digest_of).collect();
-        let has_quorum =
-            |digest: &u64| membership.reached_by_quorum(|id| digest_of(id) == Some(*digest));
-        match (digests.iter().copied().find(has_quorum), own.digest) {
-            (Some(agreed), Some(own)) if agreed == own => Verdict::Agreed,
-            (Some(_), Some(_)) => Verdict::Diverged,
-            _ if digests.len() > 1 => Verdict::NoQuorum,
-            _ => Verdict::Open,
+        let voters = membership.all_voters();
+        let differs = |voter| reports.get(voter).is_some_and(|value| *value != digest.value);
+        if membership.reached_by_quorum(|id| reports.get(&id) == Some(&digest.value)) {
+            log.add_own(&Command::Agreed(digest));
+            self.settle(digest.index);
+        } else if voters.contains(&from) && voters.iter().any(differs) {
+            self.dispute.get_or_insert(digest.index);
         }
     }
 
-    fn note(&mut self, own: &DigestReport, verdict: Verdict) {
-        match verdict {
-            Verdict::Agreed | Verdict::Diverged => self.disagreement = None,
-            Verdict::NoQuorum if self.disagreement.is_none() => {
-                let text = format!(
-                    "the nodes have returned different results for calls between the log indices \
-                     {} and {}, and no quorum agrees. Find out which node is right, and replace \
-                     the others: see the runbook",
-                    own.since, own.at
-                );
-                error!("{text}");
-                self.disagreement = Some(text);
+    fn settle(&mut self, index: Index) {
+        self.settled = self.settled.max(index);
+        self.reports = self.reports.split_off(&(self.settled + 1));
+        self.dispute.take_if(|disputed| *disputed <= self.settled);
+    }
+
+    /// The process of a replica has ended. If the operator has stopped it to settle a dispute, the
+    /// others may need an export before they can commit again, so the dispute must not outlive it.
+    pub(super) fn forget(&mut self, replica: ReplicaID) {
+        for reports in self.reports.values_mut() {
+            reports.remove(&replica);
+        }
+        self.dispute = None;
+    }
+
+    /// At the leader: appends a marker now and then, for as long as any result is unconfirmed.
+    fn mark(&mut self, now: Duration, period: Duration, log: &mut Proposals) {
+        if self.progress.unconfirmed_bytes() == 0 {
+            return;
+        }
+        // Several markers must fit below the bound, or writes would stall until the timer.
+        let is_early = self.unmarked_bytes > MARKER_BYTES.min(self.limit / 4);
+        if self.markers.is_due(now, period) || is_early {
+            self.unmarked_bytes = 0;
+            log.add_own(&Command::Compare);
+            if let Some(alert) = self.alert() {
+                self.alerts.remind(now, &alert);
             }
-            Verdict::NoQuorum | Verdict::Open => {}
+        }
+    }
+}
+
+impl Server {
+    /// Our own state has reached a marker.
+    pub(super) fn report_digest(&mut self, digest: Digest) {
+        match self.leader() {
+            Some(leader) if leader == self.raft.id => self.handle_digest(leader, digest),
+            Some(leader) => self.peers.send(leader, &PeerMessage::Digest(digest), &mut self.io),
+            // The next leader will append another marker.
+            None => {}
         }
     }
 
-    /// The index after which a quorum and this node know all results. A node that has loaded a
-    /// snapshot does not know those before it. If this one has no unconfirmed results up to there,
-    /// the check begins later, so that such a node can break a tie.
-    fn known_since(&self, raft: &NodeRaft, own: &DigestReport, confirmed: Index) -> Index {
-        // A quorum "reaches" great values. Here a small index is better, hence `Reverse`.
-        let known_since = |id| Some(Reverse(self.reports.get(&id)?.known_since));
-        let reached = raft.log.membership().reached_by_quorum(known_since);
-        let of_quorum = reached.map_or(0, |Reverse(index)| index);
-        let of_all = self.reports.values().map(|report| report.known_since).max().unwrap_or(0);
-        of_quorum.max(own.known_since).max(of_all.min(confirmed))
+    pub(super) fn handle_digest(&mut self, from: ReplicaID, digest: Digest) {
+        if self.leads() {
+            self.divergence.report(from, digest, &self.raft, &mut self.proposals);
+        }
+    }
+
+    pub(super) fn tick_divergence(&mut self) {
+        self.divergence.settle(self.shared.progress.agreed());
+        if self.leads() {
+            let period = self.config.timeouts.compare;
+            self.divergence.mark(self.now.monotonic, period, &mut self.proposals);
+        }
+        let Divergence { settled, dispute, .. } = self.divergence;
+        debug_assert!(dispute.is_none_or(|index| index > settled), "a settled dispute remains");
     }
 }

@@ -199,7 +199,7 @@ impl Server {
             download: Download::default(),
             export: Export::default(),
             backups: Backups::default(),
-            divergence: Divergence::default(),
+            divergence: Divergence::new(&config, shared.progress.clone()),
             upgrade: Upgrade::new(program),
             clock: Clock::default(),
             watchdog: Watchdog::new(stored.crashed_in),
@@ -374,12 +374,7 @@ impl Server {
                 self.schedule.timer = timer;
                 self.schedule.timer_entries = Interval::default();
             }
-            Report::Digests { report, digest_bytes } => {
-                self.divergence.set_own_report(self.raft.id, report, digest_bytes);
-                if let Some(leader) = self.leader() {
-                    self.peers.send(leader, &PeerMessage::Digests(report), &mut self.io);
-                }
-            }
+            Report::Digest(digest) => self.report_digest(digest),
         }
     }
 
@@ -457,7 +452,7 @@ impl Server {
                 self.raft.hint(now, Hint::Streaming(from));
             }
             (PeerMessage::Receiving, _) => {}
-            (PeerMessage::Digests(report), Some(from)) => self.divergence.set_report(from, report),
+            (PeerMessage::Digest(digest), Some(from)) => self.handle_digest(from, digest),
             (PeerMessage::LostEntries { acknowledged }, Some(_)) => self.stop_as_stale(&format!(
                 "the leader knows that it had acknowledged the log up to index {acknowledged}"
             )),
@@ -474,7 +469,7 @@ impl Server {
         let Server { raft, export, config: Config { timeouts, .. }, .. } = self;
         export.tick(now, self.compaction.has_transfers(), raft, timeouts, &mut self.io);
         let agreed = self.shared.progress.agreed();
-        let is_disputed = self.divergence.disagreement().is_some();
+        let is_disputed = self.divergence.is_disputed();
         for message in export.take_messages(now, agreed, is_disputed, raft, timeouts) {
             self.send_to_peer(message);
         }
@@ -574,6 +569,7 @@ impl Server {
         self.admission.tick(now, &mut self.io);
         self.wal.record_commit(now, &self.raft, &mut self.io);
         self.bootstrap();
+        self.tick_divergence();
         self.compact();
         self.send_export();
         if self.recovery.loading_percent(&self.raft).is_none() {

@@ -52,7 +52,8 @@ impl Server {
             let bytes = frame.body.len();
             proposals::reserve(&self.shared.budget, party, bytes, result_bytes, &mut reservations);
             self.forwarder.forward(origin, frame, reservations, &mut self.io);
-        } else if !self.upgrade.has_enabled_capabilities() || is_excess {
+        } else if !self.upgrade.has_enabled_capabilities() || is_excess || self.divergence.is_full()
+        {
             self.io.retry([origin]);
         } else {
             let refusal = call.and_then(|call| self.upgrade.program.refusal(call, previous));

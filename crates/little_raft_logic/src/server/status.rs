@@ -215,7 +215,7 @@ impl Server {
             is_current: self.shared.is_current() && self.is_member(),
             notice,
             // If the nodes disagree about results, no snapshot counts either.
-            snapshot_error: compaction.error().or(self.divergence.disagreement()).cloned(),
+            snapshot_error: compaction.error().cloned().or_else(|| self.divergence.alert()),
             stuck_in: self.watchdog.stuck_in().cloned(),
             crashed_in: self.watchdog.crashed_in().cloned(),
             stopped: self.publisher.stopped().clone(),
