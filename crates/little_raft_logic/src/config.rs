@@ -88,7 +88,7 @@ pub struct Timeouts {
     pub checkpoint: Duration,
     /// How often the checksum of the latest snapshot is verified.
     pub scrub: Duration,
-    /// A leader keeps its log for a follower that has fetched a chunk within this time.
+    /// The transfer of a snapshot or a backup is given up when it has made no progress for this long.
     pub chunk: Duration,
     /// The period of the divergence check.
     pub compare: Duration,

@@ -15,7 +15,7 @@ pub use crate::proto::log::{
 };
 pub use crate::proto::message::AdminRequest;
 pub use crate::server::identity::Stored;
-pub use crate::server::io::{Action, Event};
+pub use crate::server::io::{Action, Event, Purpose};
 pub use crate::server::{Received, Server};
 pub use crate::session::{BackupDownload, Key, Outcome, Request, Response, Session};
 pub use crate::time::{Now, system_time};

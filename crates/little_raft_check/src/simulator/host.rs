@@ -6,17 +6,17 @@ use super::traced::{
     Binary, CHECKPOINT, CURRENT, Checkpoint, DIVERGES, Execution, FAILS, WAS_CALLED,
     take_executions,
 };
-use little_raft::{Index, LogId};
+use little_raft::LogId;
 use little_raft_logic::fsm::snapshot::{Captured, describe};
 use little_raft_logic::simulation::{
-    Action, Applier, Config, Event, Now, Report, Restored, Server, Shared, SnapshotFile, Stored,
-    Task,
+    Action, Applier, Config, Event, Now, Purpose, Report, Restored, Server, Shared, SnapshotFile,
+    Stored, Task,
 };
 use little_raft_node::{ConnectionID, Error};
 use little_raft_protocol::append;
 use rand::RngExt;
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{self, Cursor};
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -87,6 +87,12 @@ impl Disk {
     pub(super) fn is_truncated(&self) -> bool {
         let last = self.stored.log.as_ref().map_or(0, |log| log.base.index + log.entries.len());
         last < self.stored.commit.index
+    }
+
+    /// The names of all files, including one of which only a part is here.
+    pub(super) fn file_names(&self) -> BTreeSet<String> {
+        let part = Some(&self.part.0).filter(|name| !name.is_empty());
+        self.files.keys().chain(part).cloned().collect()
     }
 
     pub(super) fn add_file(&mut self, name: String, bytes: Vec<u8>) {
@@ -193,8 +199,7 @@ pub(super) struct Process {
     wal: Queue<Action>,
     files: Queue<Action>,
     apply: Queue<Action>,
-    /// Each with the action that asked for it.
-    captures: Queue<(Action, Captured)>,
+    captures: Queue<(Purpose, Captured)>,
     flushed_at: Duration,
     /// The apply thread has ended, or is in a call that never returns.
     has_halted: bool,
@@ -253,7 +258,7 @@ impl Host {
         &mut self, now: Duration, number: u64, random: &mut Random,
     ) -> Result<(), Error> {
         self.has_power = true;
-        self.disk.files.retain(|name, _| !name.ends_with(".backup"));
+        let files = self.disk.file_names();
         let stored = &mut self.disk.stored;
         stored.next_incarnation(&self.config, self.restored.clone(), random)?;
         let shared = Shared::new(&self.config, self.binary.program.commands);
@@ -271,7 +276,7 @@ impl Host {
             self.config.timeouts,
             report,
         )?;
-        let stored = Stored { checkpoint: fsm.last(), ..stored.clone() };
+        let stored = Stored { checkpoint: fsm.last(), files, ..stored.clone() };
         let server = Server::new(config, program, stored, shared, random.random())?;
         let shown = Rc::<Cell<Option<u64>>>::default();
         let watched = shown.clone();
@@ -346,10 +351,7 @@ impl Host {
                 Action::PersistLog(_) | Action::PersistMetadata(_) => {
                     process.wal.push(fsync_at, action)
                 }
-                Action::Apply(_)
-                | Action::Restore(_)
-                | Action::WriteSnapshot
-                | Action::WriteBackup { .. } => {
+                Action::Apply(_) | Action::Restore(_) | Action::WriteSnapshot(_) => {
                     process.apply.push(now + up_to(self.max_apply, random), action);
                 }
                 Action::Publish(_) => {}
@@ -396,7 +398,7 @@ impl Host {
                 events.extend(disk.write(write));
             }
         }
-        while let Some((action, captured)) = process.captures.pop(now) {
+        while let Some((purpose, captured)) = process.captures.pop(now) {
             let mut file = Cursor::new(Vec::new());
             let written = match has_space {
                 Ok(()) => captured.write(&mut file),
@@ -404,14 +406,9 @@ impl Host {
                 Err(_) => captured.write(&mut Cursor::new([0; 32])),
             };
             let Some(written) = written.map_err(|error| error.to_string()).transpose() else {
-                process.apply.push(now, action);
+                process.apply.push(now, Action::WriteSnapshot(purpose));
                 continue;
             };
-            if let Action::WriteBackup { origin, name } = action {
-                disk.files.extend(written.is_ok().then(|| (name, file.into_inner().into())));
-                events.push(Event::BackupWritten { origin, result: written.map(|it| it.size) });
-                continue;
-            }
             let result = written.map(|it| {
                 (it.header.last, it.file(SnapshotFile::name(it.header.last, random.random())))
             });
@@ -423,7 +420,7 @@ impl Host {
                 Err(_) if has_space.is_err() => {}
                 Err(error) => outputs.push(Output::SnapshotFailed(error.clone())),
             }
-            events.push(Event::SnapshotWritten(result));
+            events.push(Event::SnapshotWritten { purpose, result });
         }
         while let Some(action) = process.files.pop(now) {
             match action {
@@ -443,10 +440,11 @@ impl Host {
                 Action::VerifySnapshot(file) if disk.read(&file).is_none() => {
                     events.push(Event::SnapshotCorrupt(file.name));
                 }
-                Action::DeleteFile(name) => drop(disk.files.remove(&name)),
-                Action::DeleteSnapshotsBefore(index) => {
-                    let is_old = |last: Index| last < index;
-                    disk.files.retain(|name, _| !SnapshotFile::index_in(name).is_some_and(is_old));
+                Action::DeleteFile(name) => {
+                    disk.files.remove(&name);
+                    if disk.part.0 == name {
+                        disk.part = Default::default();
+                    }
                 }
                 _ => {}
             }
@@ -483,11 +481,12 @@ impl Host {
                     }
                     None => Err(io::Error::from(io::ErrorKind::InvalidData).into()),
                 },
-                action => {
+                Action::WriteSnapshot(purpose) => {
                     let written_at = now + 10 * up_to(self.max_fsync, random);
                     let captured = process.fsm.capture();
-                    captured.map(|captured| process.captures.push(written_at, (action, captured)))
+                    captured.map(|captured| process.captures.push(written_at, (purpose, captured)))
                 }
+                action => unreachable!("{action:?} is not for the apply thread"),
             };
             self.disk.sync_state();
             process.has_halted = self.gets_stuck && WAS_CALLED.get();

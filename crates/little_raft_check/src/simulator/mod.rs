@@ -24,7 +24,7 @@
 //! | healthy nodes run | a node stops itself, or does not start, only if its disk or its program is at fault |
 //! | lost entries are noticed | a node does not start with a WAL that ends before its commit position |
 //! | clients keep addresses | no handshake makes a client forget all nodes |
-//! | liveness | when the faults end, the operator's change completes, calls succeed, and all members catch up |
+//! | liveness | when the faults end, the operator's change completes, calls succeed, and all members catch up and delete the files that they do not need |
 
 mod backup;
 pub(crate) mod held;

@@ -560,7 +560,12 @@ impl Cluster<'_> {
             let state = leader.members.get(&node).map(|member| member.state);
             let follows = matches!(state, Some(MemberState::Leader | MemberState::Follower));
             let is_current = self.status(host).is_some_and(|status| status.is_current);
-            (!follows || !is_current).then(|| format!("node {node} does not catch up: {state:?}"))
+            if !follows || !is_current {
+                return Some(format!("node {node} does not catch up: {state:?}"));
+            }
+            // Its latest snapshot, and the next one.
+            let files = self.hosts[host].disk.file_names();
+            (files.len() > 2).then(|| format!("node {node} keeps too many files: {files:?}"))
         })
     }
 }

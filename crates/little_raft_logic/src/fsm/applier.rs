@@ -216,7 +216,8 @@ impl Applier {
             Task::Query { query, reservation: _held } => self.answer(query.since, query)?,
             Task::Checkpoint => {
                 self.checkpoint()?;
-                (self.replies.report)(Report::Checkpoint(self.checkpointed));
+                let stored = self.machine.program.is_durable.then_some(self.checkpointed);
+                (self.replies.report)(Report::Checkpoint(stored));
             }
             Task::Read(read) => {
                 self.shared.activity.begin("Node::read", self.machine.last().index, None);

@@ -21,7 +21,7 @@ pub enum Task {
     /// Answer a query. The reservation ends after the first attempt: a blocking query must not keep
     /// away the command that it waits for.
     Query { query: PendingQuery, reservation: Reservation },
-    /// Make a durable state durable, and report that.
+    /// Take a checkpoint, and answer with [`Report::Checkpoint`].
     Checkpoint,
     /// Show the state to a function of this process.
     Read(InProcessRead),
@@ -73,8 +73,9 @@ impl fmt::Debug for InProcessRead {
 pub enum Report {
     /// Reply frames, by connection.
     Replies(BTreeMap<ConnectionID, Vec<u8>>),
-    /// A [`Task::Checkpoint`] has made the state durable up to this entry.
-    Checkpoint(LogId),
+    /// The state's own store is durable up to this entry. `None` means that the state has no store,
+    /// so its checkpoint has to be a snapshot file.
+    Checkpoint(Option<LogId>),
     /// The capabilities that are enabled have changed.
     Enabled(BTreeSet<String>),
     /// The [`Task::Barrier`] of this term is reached. The latest entry has this cluster time.

@@ -1,77 +1,94 @@
 //! Backups that clients fetch.
 //!
-//! Invariant: only a few are being written or on the disk. A file lives as long as its client
-//! fetches it.
+//! A backup is a snapshot file like any other. We write one for each request, tell the client its
+//! name and size, and keep it for as long as that connection goes on fetching chunks of it.
 
-use super::io::{Action, Outbox};
+use super::Server;
+use super::io::{Action, Outbox, Purpose};
+use super::reads::Read;
 use crate::codec::encoding::encoded;
 use crate::proto::frame::{Code, ConnectionID, Origin};
+use crate::proto::log::SnapshotFile;
+use crate::proto::message::Consistency;
 use std::time::Duration;
 
-/// Each backup needs space on the disk, and delays snapshots while it is written.
+/// Each backup needs as much disk space as the state, and delays snapshots while it is written. We
+/// allow two, so that a slow scheduled backup does not lock the operator out.
 const MAX_BACKUPS: usize = 2;
 
 #[derive(Debug, Default)]
 pub(super) struct Backups {
-    backups: Vec<Backup>,
+    /// How many are being written.
+    writing: usize,
+    written: Vec<Backup>,
 }
 
 #[derive(Debug)]
 struct Backup {
-    origin: Origin,
-    /// When it was last fetched. Nothing while it is being written.
-    used_at: Option<Duration>,
-}
-
-fn name(origin: Origin) -> String {
-    format!("{}-{}.backup", origin.connection, origin.tag)
+    client: ConnectionID,
+    file: SnapshotFile,
+    /// When it was written or last fetched from.
+    used_at: Duration,
 }
 
 impl Backups {
+    pub(super) fn files(&self) -> impl Iterator<Item = &SnapshotFile> {
+        self.written.iter().map(|backup| &backup.file)
+    }
+
     /// Writes a backup of the state after the tasks so far, unless there are too many.
     pub(super) fn begin(&mut self, origin: Origin, io: &mut Outbox) {
-        if self.backups.len() >= MAX_BACKUPS {
+        // A client that has just finished one may already be back for the next, before any tick.
+        self.written.retain(|backup| io.is_open(backup.client));
+        if self.writing + self.written.len() >= MAX_BACKUPS {
             let text = "other backups are in progress: try again later";
             return io.reply(origin, Code::Refused, text);
         }
-        self.backups.push(Backup { origin, used_at: None });
-        io.push(Action::WriteBackup { origin, name: name(origin) });
+        self.writing += 1;
+        io.push(Action::WriteSnapshot(Purpose::Backup(origin)));
     }
 
-    pub(super) fn end(
-        &mut self, now: Duration, origin: Origin, result: Result<u64, String>, io: &mut Outbox,
+    pub(super) fn written(
+        &mut self, now: Duration, origin: Origin, result: Result<SnapshotFile, String>,
+        io: &mut Outbox,
     ) {
-        let is_this = |backup: &Backup| backup.origin == origin && backup.used_at.is_none();
-        let Some(position) = self.backups.iter().position(is_this) else { return };
+        debug_assert!(self.writing > 0, "nobody asked for this backup");
+        self.writing -= 1;
         match result {
-            Ok(size) => {
-                self.backups[position].used_at = Some(now);
-                io.reply(origin, Code::Done, encoded(&(name(origin), size)));
+            Ok(file) => {
+                io.reply(origin, Code::Done, encoded(&(&file.name, file.size)));
+                self.written.push(Backup { client: origin.connection, file, used_at: now });
             }
-            Err(error) => {
-                self.backups.remove(position);
-                io.reply(origin, Code::Refused, error);
-            }
+            Err(error) => io.reply(origin, Code::Refused, error),
         }
     }
 
-    pub(super) fn set_fetched(&mut self, now: Duration, connection: ConnectionID) {
-        for backup in &mut self.backups {
-            if backup.origin.connection == connection && backup.used_at.is_some() {
-                backup.used_at = Some(now);
-            }
-        }
+    /// A client asks for a chunk. Returns the file, unless it is no backup of this client.
+    pub(super) fn fetch(
+        &mut self, now: Duration, client: ConnectionID, name: &str,
+    ) -> Option<SnapshotFile> {
+        let mut backups = self.written.iter_mut();
+        let backup = backups.find(|backup| backup.client == client && backup.file.name == name)?;
+        backup.used_at = now;
+        Some(backup.file.clone())
     }
 
-    /// Deletes those whose client has gone, or has not fetched for `timeout`.
-    pub(super) fn tick(&mut self, now: Duration, timeout: Duration, io: &mut Outbox) {
-        self.backups.retain(|&Backup { origin, used_at }| {
-            let is_open = io.is_open(origin.connection);
-            let is_unused = used_at.is_some_and(|at| !is_open || now - at > timeout);
-            if is_unused {
-                io.push(Action::DeleteFile(name(origin)));
-            }
-            !is_unused
-        });
+    /// Lets go of those whose client has gone, or has not fetched anything for `timeout`.
+    pub(super) fn tick(&mut self, now: Duration, timeout: Duration, io: &Outbox) {
+        self.written.retain(|backup| io.is_open(backup.client) && now - backup.used_at <= timeout);
+    }
+}
+
+impl Server {
+    pub(super) fn handle_backup(&mut self, origin: Origin) {
+        if !self.leads() && !self.publisher.status().is_current {
+            let text = "this node has not caught up since its start, so its data directory has \
+                        more than its state. If no quorum will come back, stop it, and `recover` \
+                        it";
+            return self.io.reply(origin, Code::Refused, text);
+        }
+        // At the leader, the backup has everything that was committed before the request.
+        let consistency = if self.leads() { Consistency::Leader } else { Consistency::Stale };
+        self.add_read(consistency, Read::Backup(origin));
     }
 }

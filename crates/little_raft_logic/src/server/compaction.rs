@@ -1,232 +1,208 @@
-//! When to take a snapshot, and when to compact the log (§7).
+//! Decides when to take a checkpoint of the state, and when to drop the log behind it (§7).
 //!
-//! Invariant: the log is compacted only up to a snapshot that is durable, can be loaded (which is
-//! tried only for a state in memory), and holds no result that the divergence check has not
-//! confirmed.
+//! Both kinds of state go through the same life cycle. A *checkpoint* makes the state durable up to
+//! some entry: a durable state commits its own store, and a state in memory is written to a
+//! snapshot file. An *export* is such a file for a follower (`transfers.rs`), which *imports* it
+//! (`download.rs`, `recovery.rs`). Only the applier knows which kind of state it has.
 //!
-//! For a durable state, a checkpoint takes the place of the snapshot. Followers get an `export`.
+//! Dropping entries is the one step that we cannot undo, so a checkpoint has to earn our trust:
 //!
-//! The log is in memory, so it is kept for a follower that fetches a snapshot only up to a bound.
-//! Writes that outpace the transfer are not throttled for it: the status tells the operator.
+//! ```text
+//!   ┌──► Idle ──► Writing ──► Unconfirmed ──► Deferred ──┐
+//!   │     ▲          │                                   │
+//!   │     └─ failed ─┘                                   │
+//!   └──────────────── the log is compacted ◄─────────────┘
+//! ```
 //!
-//! The latest file is verified now and then, and when a peer begins to fetch it. If it is
-//! corrupt, a new one is written from the state.
+//! * `Writing`: the applier takes the checkpoint. A file is also loaded on trial, which catches
+//!   types that serialize but do not deserialize while we still have the log.
+//! * `Unconfirmed`: we wait until a quorum has had the same results up to its last entry. Otherwise
+//!   a node that has diverged would bake its mistake into a snapshot, and pass it on.
+//! * `Deferred`: a follower that is catching up still needs the entries that we would drop. If we
+//!   compacted now, it would have to start over. The log is in memory, so our patience is bounded.
+//!
+//! The core then compacts its log up to the *previous* checkpoint, so that followers which are a
+//! little slow still find their entries.
+//!
+//! A new checkpoint begins once the log has grown by the size of the last file, which keeps the
+//! cost of snapshots proportional to the cost of the log. One also begins if that file turns out
+//! to be corrupt, since we could not restart from it. We verify it now and then to find out.
 
-use super::io::{Action, Outbox};
+use super::Server;
+use super::io::{Action, Outbox, Purpose};
 use crate::config::Config;
 use crate::fsm::tasks::Task;
 use crate::proto::log::{ENTRY_OVERHEAD, NodeRaft, NodeSnapshot, SnapshotFile, SnapshotHeader};
-use crate::time::{Interval, Warning};
-use little_raft::{Index, ReplicaID, Role};
+use crate::time::Interval;
+use little_raft::LogId;
 use rand::{Rng, RngExt};
-use std::collections::BTreeMap;
-use std::mem::replace;
+use std::mem::take;
 use std::time::Duration;
 
-/// While followers fetch its snapshot, a leader defers compaction until the log has grown by this
-/// many times `threshold`.
+/// Compaction is deferred until the log has grown by this many times `threshold`. It is arbitrary,
+/// and trades the leader's memory against the write rate at which a follower can still catch up.
 const MAX_DEFERRAL: u64 = 8;
+/// The pause between attempts to replace a corrupt file. A disk that has corrupted it may well
+/// refuse the new one, and each attempt serializes the whole state.
+const REWRITE_PAUSE: Duration = Duration::from_secs(5);
+
+/// How far the next checkpoint has come. See the top of this file.
+#[derive(Debug, Default)]
+enum Stage {
+    #[default]
+    Idle,
+    Writing,
+    Unconfirmed(NodeSnapshot),
+    Deferred(NodeSnapshot),
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Compaction {
-    /// The state keeps its own store. This says nothing about an fsync.
-    is_durable: bool,
-    /// The bytes that were committed since the latest snapshot began.
+    stage: Stage,
+    /// The bytes that were committed since the latest checkpoint began.
     growth: u64,
-    /// The next one begins at this growth.
+    /// The next checkpoint begins at this growth.
     threshold: u64,
-    /// The name of a snapshot that is corrupt.
+    /// The name of a file of the log that has turned out to be corrupt.
     corrupt: Option<String>,
     scrubs: Interval,
     rewrites: Interval,
-    /// A snapshot is being written, or is `unconfirmed`.
-    is_writing: bool,
-    /// It was written, and waits for the divergence check.
-    unconfirmed: Option<NodeSnapshot>,
-    /// It is ready, and waits for followers that fetch the previous one.
-    deferred: Option<NodeSnapshot>,
-    /// The bytes that were committed since compaction was first put off.
-    deferred_growth: u64,
-    /// The followers that fetch a snapshot from here.
-    transfers: BTreeMap<ReplicaID, Transfer>,
-    overruns: Warning,
-    /// The last index of the latest snapshot that the WAL has got since the start.
-    persisted: Index,
-    /// Why the latest snapshot has failed.
+    /// Why the latest checkpoint failed.
     error: Option<String>,
 }
 
-/// The latest chunk that a peer has fetched.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Transfer {
-    pub(super) offset: u64,
-    at: Duration,
-    /// The log was compacted meanwhile, so the peer may have to begin again.
-    pub(super) is_outpaced: bool,
-}
-
-/// The file of the latest snapshot.
+/// The file of the checkpoint with which the log begins, if that has one.
 pub(super) fn latest_file(raft: &NodeRaft) -> Option<&SnapshotFile> {
     raft.log.snapshot.as_ref()?.data.file.as_ref()
 }
 
 impl Compaction {
-    pub(super) fn new(is_durable: bool) -> Compaction {
-        Compaction { is_durable, ..Compaction::default() }
+    pub(super) fn new(config: &Config, random: &mut impl Rng) -> Compaction {
+        let mut compaction = Compaction::default();
+        compaction.set_threshold(0, config, random);
+        compaction
     }
 
     pub(super) fn error(&self) -> Option<&String> {
         self.error.as_ref()
     }
 
-    /// Counts anew, for a state that was loaded from a snapshot of this size, or 0.
-    pub(super) fn reset(&mut self, size: u64, config: &Config, random: &mut impl Rng) {
-        self.growth = 0;
-        self.set_threshold(size, config, random);
+    /// The file of a checkpoint that the log does not know yet.
+    pub(super) fn file(&self) -> Option<&SnapshotFile> {
+        match &self.stage {
+            Stage::Unconfirmed(next) | Stage::Deferred(next) => next.data.file.as_ref(),
+            Stage::Idle | Stage::Writing => None,
+        }
     }
 
     /// The threshold is random, so that the nodes do not all write a snapshot at the same moment.
-    fn set_threshold(&mut self, size: u64, config: &Config, random: &mut impl Rng) {
-        let size = if self.is_durable || config.is_log_bounded { 0 } else { size };
+    fn set_threshold(&mut self, file_size: u64, config: &Config, random: &mut impl Rng) {
+        let size = if config.is_log_bounded { 0 } else { file_size };
+        // The cap keeps the arithmetic here and in `MAX_DEFERRAL` from overflowing.
         let growth = config.snapshot_growth.max(size).min(u64::MAX / 16);
         self.threshold = growth + random.random_range(0..=growth / 2);
     }
 
-    /// An entry with so many bytes was committed.
+    /// Counts a committed entry whose commands have this many bytes.
     pub(super) fn count(&mut self, bytes: usize) {
         self.growth += bytes as u64 + ENTRY_OVERHEAD;
-        self.deferred_growth += bytes as u64 + ENTRY_OVERHEAD;
     }
 
-    /// Begins a snapshot if the log has grown enough, or to replace a corrupt one. Returns true for
-    /// the latter. The leader must then append an entry, because a snapshot counts only if it ends
-    /// after the latest one.
-    pub(super) fn poll(
-        &mut self, now: Duration, raft: &NodeRaft, config: &Config, io: &mut Outbox,
-    ) -> bool {
-        let latest = latest_file(raft);
-        self.corrupt.take_if(|name| latest.is_none_or(|file| file.name != *name));
-        // The one that is there at the start has just been loaded.
-        let is_due = self.scrubs.is_due(now, config.timeouts.scrub) && now >= config.timeouts.scrub;
-        if is_due && let Some(file) = latest {
+    pub(super) fn set_corrupt(&mut self, name: &str, raft: &NodeRaft) {
+        if latest_file(raft).is_some_and(|file| file.name == name) && !self.is_corrupt(raft) {
+            error!("the snapshot {name} is corrupt, so a new one is written: check the disk");
+            self.corrupt = Some(name.into());
+        }
+    }
+
+    /// Whether the file with which the log begins is corrupt.
+    pub(super) fn is_corrupt(&self, raft: &NodeRaft) -> bool {
+        latest_file(raft).is_some_and(|file| self.corrupt.as_ref() == Some(&file.name))
+    }
+
+    fn scrub(&mut self, now: Duration, period: Duration, raft: &NodeRaft, io: &mut Outbox) {
+        // The file that is there at the start has just been loaded.
+        let is_due = self.scrubs.is_due(now, period) && now >= period;
+        if is_due && let Some(file) = latest_file(raft) {
             io.push(Action::VerifySnapshot(file.clone()));
         }
-        if self.is_writing {
-            return false;
+    }
+
+    /// Leaves `Idle` if a checkpoint is due.
+    fn begin(&mut self, now: Duration, raft: &NodeRaft, io: &mut Outbox) -> Stage {
+        // The core takes a checkpoint only if it ends after the latest one.
+        let is_possible = raft.applied > raft.log.snapshot_last().index;
+        let is_due = is_possible
+            && (self.growth >= self.threshold
+                || (self.is_corrupt(raft) && self.rewrites.is_due(now, REWRITE_PAUSE)));
+        if !is_due {
+            return Stage::Idle;
         }
-        let must_rewrite = self.corrupt.is_some()
-            && self.deferred.is_none()
-            && self.rewrites.is_due(now, config.timeouts.digests);
-        if must_rewrite || self.growth >= self.threshold {
-            self.is_writing = true;
-            self.growth = 0;
-            io.push(match self.is_durable {
-                true => Action::Apply(Task::Checkpoint),
-                false => Action::WriteSnapshot,
-            });
-        }
-        must_rewrite
+        self.growth = 0;
+        io.push(Action::Apply(Task::Checkpoint));
+        Stage::Writing
     }
 
-    /// The core sends a peer the latest snapshot.
-    pub(super) fn begin_transfer(&mut self, now: Duration, to: ReplicaID) {
-        self.transfers.entry(to).or_default().at = now;
-    }
-
-    pub(super) fn has_transfers(&self) -> bool {
-        !self.transfers.is_empty()
-    }
-
-    pub(super) fn set_corrupt(&mut self, name: String, raft: &NodeRaft) {
-        let is_latest = latest_file(raft).is_some_and(|file| file.name == name);
-        if is_latest && !self.is_corrupt(&name) {
-            error!("the snapshot {name} is corrupt, so a new one is written: check the disk");
-            self.corrupt = Some(name);
-        }
-    }
-
-    pub(super) fn is_corrupt(&self, name: &str) -> bool {
-        self.corrupt.as_deref() == Some(name)
-    }
-
+    /// Leaves `Writing`.
     pub(super) fn written(&mut self, result: Result<NodeSnapshot, String>) {
-        match result {
-            Ok(snapshot) => self.unconfirmed = Some(snapshot),
-            Err(error) => {
-                error!("a snapshot has failed, so log compaction is suspended: {error}");
-                self.error = Some(error);
-                self.is_writing = false;
-            }
+        debug_assert!(matches!(self.stage, Stage::Writing), "nobody asked for this checkpoint");
+        self.error = result.as_ref().err().cloned();
+        if let Some(error) = &self.error {
+            error!("a snapshot has failed, so log compaction is suspended: {error}");
+        }
+        self.stage = result.map_or(Stage::Idle, Stage::Unconfirmed);
+    }
+}
+
+impl Server {
+    /// What the log and the messages say about a state that ends with `last`.
+    pub(super) fn snapshot(&self, last: LogId, file: Option<SnapshotFile>) -> NodeSnapshot {
+        // There is no roster only if the leader has sent a newer snapshot, which supersedes this.
+        let roster = self.rosters.at(last.index).cloned().unwrap_or_default();
+        let data = SnapshotHeader { file, roster };
+        NodeSnapshot { last_included_index: last.index, last_included_term: last.term, data }
+    }
+
+    /// The applier's answer to `Task::Checkpoint`.
+    pub(super) fn handle_checkpoint(&mut self, stored: Option<LogId>) {
+        match stored {
+            Some(last) => self.compaction.written(Ok(self.snapshot(last, None))),
+            None => self.io.push(Action::WriteSnapshot(Purpose::Checkpoint)),
         }
     }
 
-    /// The snapshot that was written, as soon as a quorum has had the same results up to its end.
-    pub(super) fn take_confirmed(&mut self, agreed: Index) -> Option<NodeSnapshot> {
-        let snapshot =
-            self.unconfirmed.take_if(|snapshot| snapshot.last_included_index <= agreed)?;
-        self.is_writing = false;
-        Some(snapshot)
-    }
-
-    /// Keeps this snapshot for a later tick, at which the core compacts up to the previous one.
-    pub(super) fn accept(
-        &mut self, snapshot: NodeSnapshot, config: &Config, random: &mut impl Rng, io: &mut Outbox,
-    ) {
-        self.error = None;
-        self.set_threshold(snapshot.data.size(), config, random);
-        match self.deferred.replace(snapshot) {
-            Some(NodeSnapshot { data: SnapshotHeader { file: Some(unused), .. }, .. }) => {
-                io.push(Action::DeleteFile(unused.name));
+    /// Takes the next step of the diagram at the top of this file, if it is due.
+    pub(super) fn tick_compaction(&mut self) {
+        let now = self.now.monotonic;
+        let Server { compaction, raft, transfers, config, shared, io, .. } = self;
+        compaction.scrub(now, config.timeouts.scrub, raft, io);
+        let latest = raft.log.snapshot_last();
+        let is_patient = compaction.growth < MAX_DEFERRAL * compaction.threshold;
+        compaction.stage = match take(&mut compaction.stage) {
+            Stage::Idle => compaction.begin(now, raft, io),
+            // The leader has sent us a newer one meanwhile.
+            Stage::Unconfirmed(next) | Stage::Deferred(next)
+                if next.last().index <= latest.index =>
+            {
+                Stage::Idle
             }
-            Some(_) => {}
-            None => self.deferred_growth = 0,
-        }
-    }
-
-    pub(super) fn tick(&mut self, now: Duration, raft: &mut NodeRaft, config: &Config) {
-        self.transfers.retain(|_, transfer| now - transfer.at < config.timeouts.chunk);
-        let Some(snapshot) = &self.deferred else { return };
-        let index = snapshot.last_included_index;
-        let is_within_bound = self.deferred_growth / MAX_DEFERRAL < self.threshold;
-        let waiting: Vec<_> = match &raft.role {
-            Role::Leader { peers, .. } if self.corrupt.is_none() => {
-                let lacks_entries = |id| peers.get(id).is_some_and(|peer| peer.matched < index);
-                self.transfers.iter_mut().filter(|(id, _)| lacks_entries(*id)).collect()
+            Stage::Unconfirmed(next) if next.last().index <= shared.progress.agreed() => {
+                Stage::Deferred(next)
             }
-            _ => Vec::new(),
+            Stage::Deferred(next) if !is_patient || !transfers.need_entries_up_to(latest.index) => {
+                debug_assert!(raft.log.contains(next.last()) && next.last().index <= raft.applied);
+                transfers.lose_entries_up_to(now, latest.index);
+                shared.metrics.snapshot_bytes.set(next.data.size() as f64);
+                compaction.set_threshold(next.data.size(), config, &mut self.random);
+                raft.compact(next);
+                Stage::Idle
+            }
+            waiting => waiting,
         };
-        if raft.applied < index || (is_within_bound && !waiting.is_empty()) {
-            return;
-        }
-        for (_, transfer) in waiting {
-            transfer.is_outpaced = true;
-            let text = "the log is compacted while a follower fetches a snapshot, so it may have \
-                        to begin again. If it never catches up, raise --max-log";
-            self.overruns.warn(now, text);
-        }
-        // The leader may have sent a newer one meanwhile.
-        if let Some(snapshot) =
-            self.deferred.take().filter(|it| it.last() > raft.log.snapshot_last())
+        // On an idle cluster, a corrupt file could never be replaced by one that ends later.
+        if self.leads() && self.compaction.is_corrupt(&self.raft) && self.raft.log.last() == latest
         {
-            raft.compact(snapshot);
+            self.proposals.force();
         }
-    }
-
-    pub(super) fn set_fetched(&mut self, now: Duration, replica: ReplicaID, offset: u64) {
-        let transfer = self.transfers.entry(replica).or_default();
-        transfer.offset = offset;
-        transfer.at = now;
-    }
-
-    /// How far a peer is with a snapshot.
-    pub(super) fn transfer(&self, replica: ReplicaID) -> Transfer {
-        self.transfers.get(&replica).copied().unwrap_or_default()
-    }
-
-    /// The WAL has a new snapshot. Peers may still fetch the previous one, and the state may have
-    /// yet to load older ones.
-    pub(super) fn persisted(&mut self, index: Index, applied: Index, io: &mut Outbox) {
-        let previous = replace(&mut self.persisted, index);
-        io.push(Action::DeleteSnapshotsBefore(previous.min(applied)));
     }
 }

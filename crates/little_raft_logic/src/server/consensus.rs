@@ -3,7 +3,7 @@
 use super::admin::{successor, transfer_leadership};
 use super::frames::Unhandled;
 use super::io::Action;
-use super::{Server, file_of, identity, replication};
+use super::{Server, identity, replication};
 use crate::config::Config;
 use crate::error::{Error, ErrorKind};
 use crate::fsm::tasks::Task;
@@ -42,7 +42,7 @@ pub(super) fn load_raft(
 
 impl Server {
     pub(super) fn handle_raft(
-        &mut self, connection: ConnectionID, mut message: RaftMessage,
+        &mut self, connection: ConnectionID, message: RaftMessage,
     ) -> Result<(), Unhandled> {
         let from = message.from_id;
         let is_for_us =
@@ -66,14 +66,7 @@ impl Server {
             self.peers.send(from, &PeerMessage::LostEntries { acknowledged }, &mut self.io);
             return Ok(());
         }
-        if let Body::InstallSnapshot { snapshot, .. } = &message.body
-            && message.term >= self.raft.term
-            && !self.raft.log.contains_or_compacted(snapshot.last())
-        {
-            let file = file_of(snapshot)?;
-            self.download.begin(message, file, &mut self.io);
-            return Ok(());
-        }
+        let Some(mut message) = self.hold_back_snapshot(message)? else { return Ok(()) };
         let share = &self.shared.budget.replication;
         if !self.leads() && share.used() + replication::unpersisted(&self.raft) > share.limit {
             replication::drop_entries(&self.raft, &mut message);
@@ -91,14 +84,10 @@ impl Server {
 
     pub(super) fn route(&mut self, messages: Vec<RaftMessage>) {
         for message in messages {
-            if let Body::InstallSnapshot { .. } = message.body {
-                self.compaction.begin_transfer(self.now.monotonic, message.to_id);
-                if self.upgrade.program.is_durable {
-                    self.export.request(message);
-                    continue;
-                }
+            match message.body {
+                Body::InstallSnapshot { .. } => self.transfers.request(self.now.monotonic, message),
+                _ => self.send_to_peer(message),
             }
-            self.send_to_peer(message);
         }
     }
 
@@ -143,8 +132,9 @@ impl Server {
                 self.reads.begin(time, &mut self.raft);
             }
         }
+        self.files.observe(&self.raft);
         if self.raft.take_restore().is_some() {
-            self.restore();
+            self.import();
         }
         let messages = self.wal.poll(now, &mut self.raft, &mut self.io);
         self.route(messages);

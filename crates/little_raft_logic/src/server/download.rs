@@ -1,90 +1,232 @@
 //! A snapshot that this node fetches from the leader, chunk by chunk (§7).
 //!
-//! Invariant: one chunk is in flight, on the network or to the disk. The core learns of the
-//! snapshot only when all of it is durable and can be loaded.
+//! The leader's `InstallSnapshot` only names a file. We hold the message back, fetch the file, and
+//! give the message to the core once all of the file is durable and can be loaded. So the log never
+//! begins with a snapshot that we do not have.
+//!
+//! The disk knows how much of the file we have, so a download resumes where an earlier one ended,
+//! even after a restart. That makes failure simple: whatever goes wrong, we give up, and the
+//! leader's next `InstallSnapshot` sets us going again.
+//!
+//! On a long link, waiting for each chunk before we ask for the next would leave the link idle most
+//! of the time, so several requests are in flight. Too many are harmful as well, because the
+//! leader's heartbeats queue up behind the chunks. We therefore widen the window while replies take
+//! less than twice as long as the fastest one did, and narrow it otherwise (like TCP Vegas).
 
+use super::Server;
+use super::frames::{Unhandled, malformed};
 use super::io::{Action, Outbox};
-use super::peers::Peers;
 use crate::proto::frame::{Code, ConnectionID, Frame, Kind, write_value};
-use crate::proto::log::{RaftMessage, SnapshotFile};
+use crate::proto::log::{NodeRaft, RaftMessage, SnapshotFile};
 use crate::proto::message::Fetch;
 use crate::time::Warning;
-use little_raft::ReplicaID;
+use little_raft::Body;
+use std::collections::{BTreeSet, VecDeque};
+use std::mem::take;
 use std::time::Duration;
 
 /// The tag of a request for a chunk is this bit, and a counter.
 pub(super) const FETCH_TAG: u64 = 1 << 63;
+/// The most chunks that a follower may ask for at once. With chunks of 1 MB, this fills a link of
+/// 1 Gbit/s at a round trip of 100 ms.
+pub(super) const MAX_CHUNKS: usize = 16;
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Download {
-    transfer: Option<Transfer>,
+    active: Option<Active>,
+    /// The name of the file that we last fetched, of which the disk may have a part.
+    latest: Option<String>,
+    /// An `Action::StoreChunk` is in flight, perhaps of a download that we have given up since.
+    is_storing: bool,
+    /// The most bytes that we have asked for and not yet handed to the disk.
+    max_bytes: u64,
     fetches: u64,
     failures: Warning,
 }
 
 #[derive(Debug)]
-struct Transfer {
-    /// The leader's InstallSnapshot.
+struct Active {
+    /// The leader's `InstallSnapshot`.
     message: RaftMessage,
     file: SnapshotFile,
-    /// The connection through which the next chunk was asked for. Nothing while one is stored.
-    asked: Option<ConnectionID>,
+    connection: ConnectionID,
+    /// Whether we have asked the disk how much of the file it has.
+    has_begun: bool,
+    /// The offset up to which the file has arrived, once the disk has told us where to resume.
+    offset: Option<u64>,
+    /// What has arrived while the disk was busy.
+    unstored: Vec<u8>,
+    /// The tag of each request in flight and when it was sent, the oldest first.
+    requests: VecDeque<(u64, Duration)>,
+    /// The size of the leader's chunks, which we learn from the first one.
+    chunk_size: u64,
+    /// How many requests may be in flight.
+    window: usize,
+    fastest_reply: Duration,
 }
 
 impl Download {
-    /// Begins a transfer, unless one is in progress. The leader repeats its InstallSnapshot, and
-    /// may have a newer one by then. A node that began again each time might never get any.
-    pub(super) fn begin(&mut self, message: RaftMessage, file: SnapshotFile, io: &mut Outbox) {
-        if self.transfer.is_none() {
-            self.transfer = Some(Transfer { message, file, asked: None });
-            // The disk says how much of the file an earlier transfer has left.
-            self.store(Vec::new(), io);
+    /// `found` are the files on the disk at the start.
+    pub(super) fn new(found: &BTreeSet<String>, max_bytes: usize) -> Download {
+        Download {
+            active: None,
+            latest: found.iter().max_by_key(|name| SnapshotFile::index_in(name)).cloned(),
+            is_storing: false,
+            max_bytes: max_bytes as u64,
+            fetches: 0,
+            failures: Warning::default(),
         }
     }
 
-    fn store(&mut self, chunk: Vec<u8>, io: &mut Outbox) {
-        let Some(transfer) = &mut self.transfer else { return };
-        transfer.asked = None;
-        io.push(Action::StoreChunk { file: transfer.file.clone(), chunk });
+    /// The file that we are fetching or might resume, unless the log has overtaken it.
+    pub(super) fn file(&self, raft: &NodeRaft) -> Option<&str> {
+        let is_ahead = |name: &&str| SnapshotFile::index_in(name) > Some(raft.commit);
+        self.latest.as_deref().filter(|name| self.active.is_some() || is_ahead(name))
     }
 
-    pub(super) fn handle_reply(&mut self, reply: Frame<'_>, io: &mut Outbox) {
-        let is_expected = self.transfer.as_ref().is_some_and(|transfer| transfer.asked.is_some());
-        if !is_expected || reply.tag != FETCH_TAG | self.fetches {
+    fn begin(&mut self, message: RaftMessage, file: SnapshotFile, connection: ConnectionID) {
+        // The leader repeats its offer every few seconds, perhaps in a later term.
+        if let Some(active) = &mut self.active
+            && active.file == file
+            && active.connection == connection
+        {
+            active.message = message;
             return;
         }
+        self.latest = Some(file.name.clone());
+        self.active = Some(Active {
+            message,
+            file,
+            connection,
+            has_begun: false,
+            offset: None,
+            unstored: Vec::new(),
+            requests: VecDeque::new(),
+            chunk_size: 0,
+            window: 1,
+            fastest_reply: Duration::MAX,
+        });
+    }
+
+    /// Hands the disk what has arrived, and asks for as many chunks as the window allows.
+    fn advance(&mut self, now: Duration, io: &mut Outbox) {
+        let Some(active) = &mut self.active else { return };
+        // An empty chunk asks the disk how much it has.
+        if !self.is_storing && (!active.has_begun || !active.unstored.is_empty()) {
+            self.is_storing = true;
+            active.has_begun = true;
+            let chunk = take(&mut active.unstored);
+            io.push(Action::StoreChunk { file: active.file.clone(), chunk });
+        }
+        let Some(arrived) = active.offset else { return };
+        while active.requests.len() < active.window {
+            let in_flight = active.requests.len() as u64 * active.chunk_size;
+            let offset = arrived + in_flight;
+            let held = in_flight + active.unstored.len() as u64;
+            if offset >= active.file.size || (held > 0 && held + active.chunk_size > self.max_bytes)
+            {
+                break;
+            }
+            self.fetches += 1;
+            let tag = FETCH_TAG | self.fetches;
+            let fetch = Fetch { name: &active.file.name, offset };
+            io.write(active.connection, |to| write_value(to, Kind::Fetch, tag, &fetch));
+            active.requests.push_back((tag, now));
+        }
+        debug_assert!(active.requests.len() <= MAX_CHUNKS);
+    }
+
+    pub(super) fn handle_reply(&mut self, now: Duration, reply: Frame<'_>, io: &mut Outbox) {
+        let Some(active) = &mut self.active else { return };
+        // Any other reply belongs to a download that we have given up.
+        let Some(position) = active.requests.iter().position(|(tag, _)| *tag == reply.tag) else {
+            return;
+        };
         match reply.reply() {
-            Some((_, Code::Done, chunk)) if !chunk.is_empty() => self.store(chunk.to_vec(), io),
-            // The peer has deleted the file, and will announce a newer one.
-            _ => self.transfer = None,
+            Some((_, Code::Done, chunk)) if position == 0 && !chunk.is_empty() => {
+                active.receive(now, chunk);
+                self.advance(now, io);
+            }
+            // The leader no longer offers this file.
+            _ => self.active = None,
         }
     }
 
-    /// The disk has so many bytes of the file. Returns the leader's message if that is all.
-    pub(super) fn stored(
-        &mut self, now: Duration, result: Result<u64, String>, peers: &Peers, io: &mut Outbox,
+    /// The disk has this many bytes of the file. Returns the leader's message if that is all of it.
+    fn stored(
+        &mut self, now: Duration, result: Result<u64, String>, io: &mut Outbox,
     ) -> Option<RaftMessage> {
-        let mut transfer = self.transfer.take()?;
-        let warn = |error| self.failures.warn(now, &format!("cannot store a snapshot: {error}"));
-        let offset = result.map_err(warn).ok()?;
-        if offset >= transfer.file.size {
-            return Some(transfer.message);
+        debug_assert!(self.is_storing, "nobody asked the disk to store a chunk");
+        self.is_storing = false;
+        if let Some(active) = self.active.as_mut().filter(|active| active.has_begun) {
+            match result {
+                Ok(size) if size >= active.file.size => return Some(self.active.take()?.message),
+                Ok(size) => active.offset = active.offset.or(Some(size)),
+                Err(error) => {
+                    self.failures.warn(now, &format!("cannot store a snapshot: {error}"));
+                    self.active = None;
+                }
+            }
         }
-        let connection = peers.connection_to(transfer.message.from_id)?;
-        self.fetches += 1;
-        let fetch = Fetch { name: &transfer.file.name, offset };
-        io.write(connection, |to| write_value(to, Kind::Fetch, FETCH_TAG | self.fetches, &fetch));
-        transfer.asked = Some(connection);
-        self.transfer = Some(transfer);
+        self.advance(now, io);
         None
     }
 
-    /// Ends a transfer whose connection is gone, or that began under another leader: its source may
-    /// never answer. The next announcement resumes it.
-    pub(super) fn tick(&mut self, leader: Option<ReplicaID>, io: &Outbox) {
-        self.transfer.take_if(|transfer| {
-            let is_outdated = leader.is_some_and(|leader| leader != transfer.message.from_id);
-            transfer.asked.is_some_and(|asked| is_outdated || !io.is_open(asked))
+    /// Gives up if the connection is gone, or a request has had no reply for `timeout`. Otherwise
+    /// we would hold on to the chunks in memory and to the file, perhaps for ever.
+    pub(super) fn tick(&mut self, now: Duration, timeout: Duration, io: &Outbox) {
+        self.active.take_if(|active| {
+            let is_overdue = active.requests.front().is_some_and(|(_, at)| now - *at > timeout);
+            is_overdue || !io.is_open(active.connection)
         });
+    }
+}
+
+impl Active {
+    /// Takes the reply to the oldest request.
+    fn receive(&mut self, now: Duration, chunk: &[u8]) {
+        let Some((_, asked_at)) = self.requests.pop_front() else { return };
+        self.chunk_size = chunk.len() as u64;
+        self.offset = self.offset.map(|offset| offset + self.chunk_size);
+        self.unstored.extend_from_slice(chunk);
+        let delay = now - asked_at;
+        self.fastest_reply = self.fastest_reply.min(delay);
+        let is_queueing = delay > 2 * self.fastest_reply;
+        let window = if is_queueing { self.window - 1 } else { self.window + 1 };
+        // With two, the leader reads the next chunk while this one travels.
+        self.window = window.clamp(2, MAX_CHUNKS);
+    }
+}
+
+impl Server {
+    /// Fetches the file of an `InstallSnapshot` if we need it. Otherwise returns the message, which
+    /// the core can take as it is.
+    pub(super) fn hold_back_snapshot(
+        &mut self, message: RaftMessage,
+    ) -> Result<Option<RaftMessage>, Unhandled> {
+        let Body::InstallSnapshot { snapshot, .. } = &message.body else {
+            return Ok(Some(message));
+        };
+        if message.term < self.raft.term || self.raft.log.contains_or_compacted(snapshot.last()) {
+            return Ok(Some(message));
+        }
+        // The name comes from the network, and becomes that of a file.
+        let index = Some(snapshot.last_included_index);
+        let file = match &snapshot.data.file {
+            Some(file) if SnapshotFile::index_in(&file.name) == index => file.clone(),
+            file => return malformed(format!("a snapshot with the file {file:?}")),
+        };
+        if let Some(connection) = self.peers.connection_to(message.from_id) {
+            self.files.add(&file);
+            self.download.begin(message, file, connection);
+            self.download.advance(self.now.monotonic, &mut self.io);
+        }
+        Ok(None)
+    }
+
+    pub(super) fn handle_chunk_stored(&mut self, result: Result<u64, String>) {
+        if let Some(message) = self.download.stored(self.now.monotonic, result, &mut self.io) {
+            self.step(message);
+        }
     }
 }

@@ -17,6 +17,7 @@ use crate::proto::status::CallSite;
 use crate::time::Now;
 use little_raft::{Entry, LogId, Membership, ReplicaID, Term};
 use rand::{Rng, RngExt};
+use std::collections::BTreeSet;
 use std::mem::take;
 use std::sync::Arc;
 
@@ -34,6 +35,8 @@ pub struct Stored {
     pub commit: LogId,
     /// The last entry that a durable state contains.
     pub checkpoint: LogId,
+    /// The names of the snapshots on the disk, including those of which only a part was stored.
+    pub files: BTreeSet<String>,
     /// The call in which the previous process has ended.
     pub crashed_in: Option<CallSite>,
 }

@@ -11,9 +11,9 @@ use crate::proto::log::{NodeUpdate, SnapshotFile};
 use crate::proto::message::Consistency;
 use crate::proto::status::NodeStatus;
 use foldhash::fast::FixedState;
-use little_raft::{Index, LogId};
+use little_raft::LogId;
 use std::collections::HashMap;
-use std::mem::{replace, take};
+use std::mem::take;
 
 /// So many bytes may wait for any connection, whatever the others hold.
 const FREE_OUTPUT: usize = 64 << 10;
@@ -38,12 +38,10 @@ pub enum Event {
     MetadataPersisted,
     /// The applier reports this.
     Report(Report),
-    /// [`Action::WriteSnapshot`] has ended.
-    SnapshotWritten(Result<(LogId, SnapshotFile), String>),
+    /// [`Action::WriteSnapshot`] has ended, with the last entry in the state and the file.
+    SnapshotWritten { purpose: Purpose, result: Result<(LogId, SnapshotFile), String> },
     /// [`Action::VerifySnapshot`] has found that the file with this name is corrupt or missing.
     SnapshotCorrupt(String),
-    /// [`Action::WriteBackup`] has ended, with the size of the file.
-    BackupWritten { origin: Origin, result: Result<u64, String> },
     /// [`Action::ReadChunk`] has ended. There is no chunk if the file is gone.
     ChunkRead { origin: Origin, chunk: Option<Vec<u8>> },
     /// [`Action::StoreChunk`] has ended, with how many bytes of the file are here.
@@ -78,24 +76,32 @@ pub enum Action {
     /// Have the applier load a snapshot.
     Restore(Import),
     /// Have the applier capture its state, write that durably, and check that it can be loaded.
-    WriteSnapshot,
-    /// The same as a backup, in a file with this name.
-    WriteBackup { origin: Origin, name: String },
+    WriteSnapshot(Purpose),
     /// Read a snapshot, and check its checksum.
     VerifySnapshot(SnapshotFile),
-    /// Read a chunk of a snapshot or a backup. The name comes from the network.
+    /// Read a chunk of a snapshot. Chunks must be read in their order.
     ReadChunk { origin: Origin, name: String, offset: u64 },
     /// Append a chunk, which may be empty, to a snapshot that is being fetched. When it is
     /// complete, make it durable, and check that it can be loaded.
     StoreChunk { file: SnapshotFile, chunk: Vec<u8> },
-    /// Delete a snapshot or a backup.
+    /// Delete a snapshot, or the part of it that was stored. This must not be overtaken by a later
+    /// `StoreChunk`.
     DeleteFile(String),
-    /// Delete all snapshots that end before this index.
-    DeleteSnapshotsBefore(Index),
     /// The status has changed.
     Publish(NodeStatus),
     /// Stop the node, when the actions before this one are done.
     Stop(Result<(), Error>),
+}
+
+/// What a snapshot file is written for. The file is the same in each case.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Purpose {
+    /// The checkpoint of a state in memory.
+    Checkpoint,
+    /// For followers that need entries which are compacted.
+    Export,
+    /// For the client that has sent this request.
+    Backup(Origin),
 }
 
 /// Who is at the other end of a connection.
@@ -120,8 +126,8 @@ pub(super) struct Connection {
     /// Frames for the next [`Action::Send`].
     frames: Vec<u8>,
     unsent: usize,
-    /// An [`Action::ReadChunk`] for it is in flight.
-    is_fetching: bool,
+    /// How many [`Action::ReadChunk`] are in flight for it.
+    fetches: usize,
 }
 
 impl Connection {
@@ -207,9 +213,15 @@ impl Outbox {
         self.update(connection, |open| open.party = party);
     }
 
-    /// Notes whether a chunk is being read for a connection. Returns whether one was.
-    pub(super) fn set_fetching(&mut self, connection: ConnectionID, is_fetching: bool) -> bool {
-        self.update(connection, |open| replace(&mut open.is_fetching, is_fetching)) == Some(true)
+    /// Counts a chunk that is to be read for a connection, unless `limit` are being read already.
+    pub(super) fn begin_fetch(&mut self, connection: ConnectionID, limit: usize) -> bool {
+        let is_allowed = self.get(connection).is_some_and(|open| open.fetches < limit);
+        self.update(connection, |open| open.fetches += usize::from(is_allowed));
+        is_allowed
+    }
+
+    pub(super) fn end_fetch(&mut self, connection: ConnectionID) {
+        self.update(connection, |open| open.fetches -= 1);
     }
 
     pub(super) fn is_open(&self, connection: ConnectionID) -> bool {

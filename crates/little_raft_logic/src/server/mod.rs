@@ -13,7 +13,7 @@ mod compaction;
 mod consensus;
 mod divergence;
 mod download;
-mod export;
+mod files;
 mod forwarder;
 mod frames;
 pub mod identity;
@@ -26,6 +26,7 @@ mod replication;
 mod requests;
 mod rosters;
 mod status;
+mod transfers;
 mod upgrade;
 mod wal;
 mod watchdog;
@@ -37,27 +38,26 @@ use crate::config::Config;
 use crate::error::{Error, ErrorKind};
 use crate::fsm::program::Program;
 use crate::fsm::shared::Shared;
-use crate::fsm::snapshot::Import;
 use crate::fsm::tasks::{Report, Task};
-use crate::proto::frame::{Code, ConnectionID, Frame, Kind, Origin, write_frame};
-use crate::proto::log::{NodeRaft, NodeSnapshot, NodeUpdate, SnapshotFile, SnapshotHeader};
-use crate::proto::message::{Consistency, Fetch, PeerMessage};
+use crate::proto::frame::{Code, ConnectionID, Frame, Kind, Origin};
+use crate::proto::log::{NodeRaft, NodeUpdate};
+use crate::proto::message::PeerMessage;
 use crate::proto::status::NodeStatus;
 use crate::time::{Interval, Now, Warning};
 use admin::transfer_leadership;
 use admission::{Admission, Need};
 use backups::Backups;
 use clock::Clock;
-use compaction::{Compaction, latest_file};
+use compaction::Compaction;
 use consensus::load_raft;
 use divergence::Divergence;
 use download::{Download, FETCH_TAG};
-use export::Export;
+use files::Files;
 use forwarder::Forwarder;
 use frames::{Unhandled, malformed};
 use identity::{MetadataKeeper, Stored};
 use io::{Action, Event, Outbox, Party};
-use little_raft::{Hint, Index, LogId, Membership, ReplicaID, Term};
+use little_raft::{Hint, LogId, Membership, ReplicaID, Term};
 use peers::Peers;
 use proposals::Proposals;
 use rand::rngs::Xoshiro256PlusPlus;
@@ -69,12 +69,10 @@ use status::Publisher;
 use std::cmp::max_by_key;
 use std::sync::Arc;
 use std::time::Duration;
+use transfers::Transfers;
 use upgrade::Upgrade;
 use wal::Wal;
 use watchdog::Watchdog;
-
-/// No snapshot or backup has a longer name.
-const MAX_FILE_NAME: usize = 100;
 
 /// A node, as a state machine.
 #[derive(Debug)]
@@ -98,7 +96,8 @@ pub struct Server {
     recovery: Recovery,
     compaction: Compaction,
     download: Download,
-    export: Export,
+    transfers: Transfers,
+    files: Files,
     backups: Backups,
     divergence: Divergence,
     upgrade: Upgrade,
@@ -167,15 +166,6 @@ impl Server {
         let replica = metadata.identity().replica;
         let commit = max_by_key(stored.commit, stored.checkpoint, |id| id.index);
         let raft = load_raft(&config, replica, stored.log, commit, random.random())?;
-        if stored.checkpoint.index < raft.log.snapshot_last().index && latest_file(&raft).is_none()
-        {
-            let text = format!(
-                "the state in {} is missing, or older than the log. {}",
-                config.data_dir.display(),
-                identity::replacement_advice(&config)
-            );
-            return Err(Error::new(ErrorKind::Corrupt, text));
-        }
         let rosters = Rosters::of(&raft);
         // A crash may have come between the founding entry and the metadata.
         if let Some(roster) = rosters.latest() {
@@ -183,7 +173,6 @@ impl Server {
         }
         let mut server = Server {
             now: Now::default(),
-            random,
             io: Outbox::new(shared.budget.clone()),
             phase: if metadata.is_empty() { Phase::Empty(String::new()) } else { Phase::Member },
             wal: Wal::new(config.timeouts),
@@ -195,9 +184,10 @@ impl Server {
             reads: Reads::default(),
             forwarder: Forwarder::default(),
             recovery: Recovery::new(&raft, shared.progress.clone()),
-            compaction: Compaction::new(program.is_durable),
-            download: Download::default(),
-            export: Export::default(),
+            compaction: Compaction::new(&config, &mut random),
+            download: Download::new(&stored.files, shared.budget.replication.limit / 2),
+            transfers: Transfers::default(),
+            files: Files::new(stored.files, &raft),
             backups: Backups::default(),
             divergence: Divergence::new(&config, shared.progress.clone()),
             upgrade: Upgrade::new(program),
@@ -205,32 +195,14 @@ impl Server {
             watchdog: Watchdog::new(stored.crashed_in),
             publisher: Publisher::default(),
             schedule: Schedule::default(),
+            random,
             raft,
             shared,
             config,
         };
-        server.compaction.reset(0, &server.config, &mut server.random);
-        server.replay(stored.checkpoint.index);
+        server.replay(stored.checkpoint.index)?;
         server.publish();
         Ok(server)
-    }
-
-    /// Gives the applier all that the core counts as applied at the start, and that the state
-    /// lacks.
-    fn replay(&mut self, checkpoint: Index) {
-        let last = self.raft.log.snapshot_last().index;
-        // If the recorded commit position is before the snapshot, `take_restore` returns that
-        // later.
-        if checkpoint < last && self.raft.applied >= last {
-            self.restore();
-        }
-        for index in last + 1..=self.raft.applied {
-            if index > checkpoint {
-                self.apply(index, true);
-            } else {
-                self.compaction.count(replication::bytes_at(&self.raft, index));
-            }
-        }
     }
 
     /// The core, to look at.
@@ -290,32 +262,12 @@ impl Server {
                 self.publish();
             }
             Event::Report(report) => self.handle_report(report),
-            Event::SnapshotCorrupt(name)
-                if self.export.file().is_some_and(|it| it.name == name) =>
-            {
-                self.export.discard(&mut self.io);
+            Event::SnapshotCorrupt(name) => self.handle_snapshot_corrupt(&name),
+            Event::SnapshotWritten { purpose, result } => {
+                self.handle_snapshot_written(purpose, result)
             }
-            Event::SnapshotCorrupt(name) => self.compaction.set_corrupt(name, &self.raft),
-            Event::SnapshotWritten(result) => {
-                let result = result.map(|(last, file)| self.snapshot(last, Some(file)));
-                match self.upgrade.program.is_durable {
-                    true => self.export.written(now, result),
-                    false => self.compaction.written(result),
-                }
-            }
-            Event::BackupWritten { origin, result } => {
-                self.backups.end(now, origin, result, &mut self.io)
-            }
-            Event::ChunkRead { origin, chunk } => {
-                self.io.set_fetching(origin.connection, false);
-                self.send_chunk(origin, chunk);
-            }
-            Event::ChunkStored(result) => {
-                if let Some(message) = self.download.stored(now, result, &self.peers, &mut self.io)
-                {
-                    self.step(message);
-                }
-            }
+            Event::ChunkRead { origin, chunk } => self.handle_chunk_read(origin, chunk),
+            Event::ChunkStored(result) => self.handle_chunk_stored(result),
             Event::Failed(_) if matches!(self.phase, Phase::Failed(_) | Phase::Stopped) => {}
             Event::Failed(error) => {
                 self.phase = Phase::Failed(error);
@@ -324,13 +276,6 @@ impl Server {
             }
             Event::Shutdown => drop(self.schedule.shutdown_at.get_or_insert(now)),
         }
-    }
-
-    fn snapshot(&self, last: LogId, file: Option<SnapshotFile>) -> NodeSnapshot {
-        // There is none only if a newer snapshot has come. Then this one is not used.
-        let roster = self.rosters.at(last.index).cloned().unwrap_or_default();
-        let data = SnapshotHeader { file, roster };
-        NodeSnapshot { last_included_index: last.index, last_included_term: last.term, data }
     }
 
     fn handle_log_persisted(&mut self) {
@@ -346,11 +291,9 @@ impl Server {
             if let Some(roster) = self.rosters.latest() {
                 self.metadata.join(roster.cluster);
             }
-        } else if let Some(write) = self.wal.persisted(self.now.monotonic, &mut self.raft) {
-            self.route(write.messages);
-            if let Some(index) = write.snapshot {
-                self.compaction.persisted(index, self.shared.progress.applied(), &mut self.io);
-            }
+        } else {
+            let messages = self.wal.persisted(self.now.monotonic, &mut self.raft);
+            self.route(messages);
         }
     }
 
@@ -364,7 +307,7 @@ impl Server {
                     }
                 }
             }
-            Report::Checkpoint(last) => self.compaction.written(Ok(self.snapshot(last, None))),
+            Report::Checkpoint(stored) => self.handle_checkpoint(stored),
             Report::Enabled(enabled) => self.upgrade.set_enabled(enabled),
             Report::Barrier { term, time } => {
                 self.upgrade.reach_barrier(term);
@@ -416,7 +359,7 @@ impl Server {
             (Kind::Peer, _) => self.handle_peer_message(connection, frame.decode()?),
             (Kind::Reply | Kind::Result, _) if !self.peers.is_route(connection) => {}
             (Kind::Reply, _) if frame.tag & FETCH_TAG != 0 => {
-                self.download.handle_reply(frame, &mut self.io);
+                self.download.handle_reply(now, frame, &mut self.io);
             }
             (Kind::Reply, _) if frame.tag & READ_TAG != 0 => {
                 self.reads.handle_reply(now, frame, &mut self.io);
@@ -464,62 +407,6 @@ impl Server {
         }
     }
 
-    fn send_export(&mut self) {
-        let now = self.now.monotonic;
-        let Server { raft, export, config: Config { timeouts, .. }, .. } = self;
-        export.tick(now, self.compaction.has_transfers(), raft, timeouts, &mut self.io);
-        let agreed = self.shared.progress.agreed();
-        let is_disputed = self.divergence.is_disputed();
-        for message in export.take_messages(now, agreed, is_disputed, raft, timeouts) {
-            self.send_to_peer(message);
-        }
-    }
-
-    fn handle_backup(&mut self, origin: Origin) {
-        if !self.leads() && !self.publisher.status().is_current {
-            let text = "this node has not caught up since its start, so its data directory has \
-                        more than its state. If no quorum will come back, stop it, and `recover` \
-                        it";
-            return self.io.reply(origin, Code::Refused, text);
-        }
-        self.backups.tick(self.now.monotonic, self.config.timeouts.chunk, &mut self.io);
-        // At the leader, it has all that was committed before.
-        let consistency = if self.leads() { Consistency::Leader } else { Consistency::Stale };
-        self.add_read(consistency, Read::Backup(origin));
-    }
-
-    fn handle_fetch(&mut self, origin: Origin, fetch: &Fetch<'_>) {
-        if fetch.name.len() > MAX_FILE_NAME || self.compaction.is_corrupt(fetch.name) {
-            return self.send_chunk(origin, None);
-        }
-        // This bounds the queue of the disk.
-        if self.io.set_fetching(origin.connection, true) {
-            return self.io.reply(origin, Code::Refused, "fetch one chunk at a time");
-        }
-        if let Some(replica) = self.peers.sender(origin.connection) {
-            self.compaction.set_fetched(self.now.monotonic, replica, fetch.offset);
-            if let Some(file) = self.export.file().or(latest_file(&self.raft))
-                && fetch.offset == 0
-            {
-                self.io.push(Action::VerifySnapshot(file.clone()));
-            }
-        }
-        self.backups.set_fetched(self.now.monotonic, origin.connection);
-        self.io.push(Action::ReadChunk { origin, name: fetch.name.into(), offset: fetch.offset });
-    }
-
-    fn send_chunk(&mut self, origin: Origin, chunk: Option<Vec<u8>>) {
-        let Some(chunk) = chunk else {
-            return self.io.reply(origin, Code::Refused, "the file is gone: begin again");
-        };
-        let mut frame = Vec::new();
-        write_frame(&mut frame, Kind::Reply, origin.tag, |to| {
-            to.push(Code::Done as u8);
-            to.extend(chunk);
-        });
-        self.io.deliver(origin.connection, frame);
-    }
-
     /// Acts on all that has arrived, and on the timers. Returns what to do.
     pub fn poll(&mut self, now: Now) -> Vec<Action> {
         self.now = now;
@@ -541,16 +428,6 @@ impl Server {
         self.io.take_actions()
     }
 
-    /// Has the applier load the latest snapshot. One that is newer than the state has a file.
-    fn restore(&mut self) {
-        let Some(import) = self.raft.log.snapshot.as_ref().and_then(Import::of) else { return };
-        let size = import.file.size;
-        self.shared.metrics.snapshot_bytes.set(size as f64);
-        self.recovery.begin_loading(&self.raft);
-        self.compaction.reset(size, &self.config, &mut self.random);
-        self.io.push(Action::Restore(import));
-    }
-
     /// What is done periodically, and at once when the leader changes.
     fn tick(&mut self) {
         let now = self.now.monotonic;
@@ -562,16 +439,17 @@ impl Server {
             return;
         }
         self.peers.tick(now, &self.metadata, &mut self.io);
-        self.download.tick(self.raft.leader, &self.io);
+        self.download.tick(now, self.config.timeouts.chunk, &self.io);
         self.reads.tick(now, self.config.timeouts.request, &mut self.io);
         self.watchdog.tick(now, &self.shared, &self.config.timeouts, &mut self.io);
-        self.backups.tick(now, self.config.timeouts.chunk, &mut self.io);
+        self.backups.tick(now, self.config.timeouts.chunk, &self.io);
         self.admission.tick(now, &mut self.io);
         self.wal.record_commit(now, &self.raft, &mut self.io);
         self.bootstrap();
         self.tick_divergence();
-        self.compact();
-        self.send_export();
+        self.tick_compaction();
+        self.tick_transfers();
+        self.tick_files();
         if self.recovery.loading_percent(&self.raft).is_none() {
             self.schedule.loaded_at = now;
         }
@@ -607,19 +485,6 @@ impl Server {
         }
     }
 
-    fn compact(&mut self) {
-        if let Some(snapshot) = self.compaction.take_confirmed(self.shared.progress.agreed()) {
-            self.shared.metrics.snapshot_bytes.set(snapshot.data.size() as f64);
-            self.compaction.accept(snapshot, &self.config, &mut self.random, &mut self.io);
-        }
-        self.compaction.tick(self.now.monotonic, &mut self.raft, &self.config);
-        let needs_entry =
-            self.compaction.poll(self.now.monotonic, &self.raft, &self.config, &mut self.io);
-        if needs_entry && self.leads() {
-            self.proposals.force();
-        }
-    }
-
     fn stop(&mut self, result: Result<(), Error>) {
         if matches!(self.phase, Phase::Stopped) {
             return;
@@ -632,15 +497,5 @@ impl Server {
             self.io.push(Action::RecordCommit(position));
         }
         self.io.stop(result);
-    }
-}
-
-/// The name of a snapshot comes from the network, and becomes that of a file.
-fn file_of(snapshot: &NodeSnapshot) -> Result<SnapshotFile, Unhandled> {
-    match &snapshot.data.file {
-        Some(file) if SnapshotFile::index_in(&file.name) == Some(snapshot.last_included_index) => {
-            Ok(file.clone())
-        }
-        file => malformed(format!("a snapshot with the file {file:?}")),
     }
 }

@@ -5,9 +5,13 @@
 //! Invariant: the state is marked as current only when it is no older than any that this replica
 //! has shown before. Those were all in the log that it found at its start, and were committed.
 
+use super::compaction::latest_file;
 use super::io::{Action, Outbox};
 use super::replication::bytes_at;
+use super::{Server, identity};
+use crate::error::{Error, ErrorKind};
 use crate::fsm::shared::Progress;
+use crate::fsm::snapshot::Import;
 use crate::fsm::tasks::Task;
 use crate::proto::log::{NodeRaft, RaftMessage};
 use little_raft::{Body, Index, Term};
@@ -48,7 +52,7 @@ impl Recovery {
     }
 
     /// The state must load the latest snapshot, if there is one, and the log after it.
-    pub(super) fn begin_loading(&mut self, raft: &NodeRaft) {
+    fn begin_loading(&mut self, raft: &NodeRaft) {
         let log = &raft.log;
         self.last = log.last().index;
         self.earlier = self.progress.bytes();
@@ -96,5 +100,43 @@ impl Recovery {
             self.is_marked_current = true;
             io.push(Action::Apply(Task::MarkCurrent));
         }
+    }
+}
+
+impl Server {
+    /// At the start: gives the applier everything that the core counts as applied and that the
+    /// state lacks. The state ends at `checkpoint`, which is 0 for a state in memory.
+    pub(super) fn replay(&mut self, checkpoint: Index) -> Result<(), Error> {
+        let last = self.raft.log.snapshot_last().index;
+        if checkpoint < last && latest_file(&self.raft).is_none() {
+            let text = format!(
+                "the state in {} is missing, or older than the log. {}",
+                self.config.data_dir.display(),
+                identity::replacement_advice(&self.config)
+            );
+            return Err(Error::new(ErrorKind::Corrupt, text));
+        }
+        // If the recorded commit position is before the snapshot, the core asks for the import.
+        if checkpoint < last && self.raft.applied >= last {
+            self.import();
+        }
+        for index in last + 1..=self.raft.applied {
+            if index > checkpoint {
+                self.apply(index, true);
+            } else {
+                self.compaction.count(bytes_at(&self.raft, index));
+            }
+        }
+        Ok(())
+    }
+
+    /// Has the applier load the snapshot with which the log begins.
+    pub(super) fn import(&mut self) {
+        let import = self.raft.log.snapshot.as_ref().and_then(Import::of);
+        debug_assert!(import.is_some(), "a snapshot that is newer than the state has a file");
+        let Some(import) = import else { return };
+        self.shared.metrics.snapshot_bytes.set(import.file.size as f64);
+        self.recovery.begin_loading(&self.raft);
+        self.io.push(Action::Restore(import));
     }
 }

@@ -1,10 +1,9 @@
 //! What a node reports about itself and the members.
 
-use super::compaction::Compaction;
-use super::export::Export;
 use super::io::{Action, Outbox};
 use super::peers::Peers;
 use super::rosters::Rosters;
+use super::transfers::Transfers;
 use super::{Phase, Server};
 use crate::config::NodeID;
 use crate::metrics::Metrics;
@@ -90,8 +89,7 @@ pub(super) struct Members<'a> {
     pub(super) raft: &'a NodeRaft,
     pub(super) rosters: &'a Rosters,
     pub(super) peers: &'a Peers,
-    pub(super) compaction: &'a Compaction,
-    pub(super) export: &'a Export,
+    pub(super) transfers: &'a Transfers,
 }
 
 impl Members<'_> {
@@ -141,16 +139,14 @@ impl Members<'_> {
         let Some(progress) = progress.filter(|_| !raft.is_caught_up(replica)) else {
             return MemberState::Follower;
         };
-        let transfer = self.compaction.transfer(replica);
-        let (part, whole) = match &raft.log.snapshot {
-            Some(snapshot) if progress.matched < raft.log.base.index => {
-                let size = self.export.file().map_or(snapshot.data.size(), |file| file.size);
-                (transfer.offset, size)
-            }
+        let transfer = self.transfers.get(replica);
+        let (part, whole) = match transfer.and_then(|it| Some((it.offset, it.file()?.size))) {
+            Some(fetched) => fetched,
+            None if progress.matched < raft.log.base.index => (0, 1),
             _ => (progress.matched as u64, raft.commit as u64),
         };
         let percent = (part.saturating_mul(100) / whole.max(1)).min(99) as u8;
-        MemberState::CatchingUp { percent, is_outpaced: transfer.is_outpaced }
+        MemberState::CatchingUp { percent, is_outpaced: transfer.is_some_and(|it| it.is_outpaced) }
     }
 }
 
@@ -191,7 +187,7 @@ impl Server {
     }
 
     fn current_status(&self) -> NodeStatus {
-        let Server { raft, rosters, peers, compaction, export, .. } = self;
+        let Server { raft, rosters, peers, compaction, transfers, .. } = self;
         let leader = self.leader().and_then(|leader| match rosters.get(leader) {
             Some(member) => Some(member.node),
             None => peers.info(leader).map(|peer| peer.identity.node),
@@ -208,7 +204,7 @@ impl Server {
             id: self.config.node,
             leader,
             term: raft.term,
-            members: Members { now: self.now.monotonic, raft, rosters, peers, compaction, export }
+            members: Members { now: self.now.monotonic, raft, rosters, peers, transfers }
                 .describe(),
             committed: raft.commit,
             applied: self.shared.progress.applied(),

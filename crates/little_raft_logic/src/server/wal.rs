@@ -13,6 +13,8 @@ use std::time::Duration;
 #[derive(Debug)]
 pub(super) struct Wal {
     in_flight: Option<Write>,
+    /// The last index of the latest snapshot that we know to be in the WAL.
+    snapshot: Index,
     /// When this node last had everything durable that is committed.
     kept_up_at: Duration,
     /// The commit position that was last recorded.
@@ -23,18 +25,29 @@ pub(super) struct Wal {
 
 /// An update that is being persisted.
 #[derive(Debug)]
-pub(super) struct Write {
+struct Write {
     began: Duration,
     /// The messages that wait for it.
-    pub(super) messages: Vec<RaftMessage>,
-    /// The last index of its snapshot, if it has one.
-    pub(super) snapshot: Option<Index>,
+    messages: Vec<RaftMessage>,
+    /// The last index of the snapshot with which the WAL begins afterwards.
+    snapshot: Index,
 }
 
 impl Wal {
     pub(super) fn new(timeouts: Timeouts) -> Wal {
         let records = Interval::default();
-        Wal { in_flight: None, kept_up_at: Duration::ZERO, recorded: 0, records, timeouts }
+        Wal {
+            in_flight: None,
+            snapshot: 0,
+            kept_up_at: Duration::ZERO,
+            recorded: 0,
+            records,
+            timeouts,
+        }
+    }
+
+    pub(super) fn snapshot(&self) -> Index {
+        self.snapshot
     }
 
     /// Whether new commands are proposed now, instead of waiting for the write in flight.
@@ -61,18 +74,21 @@ impl Wal {
         // Only a message with a later time than a ReadIndex can confirm it.
         let mut ready = raft.ready(now.max(raft.now + Duration::from_nanos(1)));
         if let Some(update) = ready.update {
-            let snapshot = update.snapshot.as_ref().map(|new| new.last_included_index);
+            debug_assert!(self.in_flight.is_none(), "one write is in flight at a time");
+            let snapshot = raft.log.snapshot_last().index;
             self.in_flight = Some(Write { began: now, messages: ready.after_persist, snapshot });
             io.push(Action::PersistLog(update));
         } else {
+            debug_assert!(self.in_flight.is_none() || ready.after_persist.is_empty());
             ready.before_persist.append(&mut ready.after_persist);
         }
         ready.before_persist
     }
 
-    /// The write in flight is durable.
-    pub(super) fn persisted(&mut self, now: Duration, raft: &mut NodeRaft) -> Option<Write> {
-        let write = self.in_flight.take()?;
+    /// The write in flight is durable. Returns the messages that have waited for it.
+    pub(super) fn persisted(&mut self, now: Duration, raft: &mut NodeRaft) -> Vec<RaftMessage> {
+        let Some(write) = self.in_flight.take() else { return Vec::new() };
+        self.snapshot = write.snapshot;
         raft.persisted();
         // An election waits for two fsyncs, the candidate's and then the voters' (§5.6). So nodes
         // with slow disks wait longer, and the range widens, so that candidates stay apart. A
@@ -81,7 +97,7 @@ impl Wal {
         let leads = raft.leader == Some(raft.id);
         let fsync = if leads { Duration::ZERO } else { max_fsync.min(now - write.began) };
         raft.set_election_timeout(min_election + 2 * fsync..=max_election + 6 * fsync);
-        Some(write)
+        write.messages
     }
 
     /// Records how far the log is applied, which is committed and durable here.
@@ -90,6 +106,7 @@ impl Wal {
             && let Some(position) = raft.log.id(raft.applied)
             && self.records.is_due(now, self.timeouts.record_commit)
         {
+            debug_assert!(position.index <= raft.commit);
             self.recorded = position.index;
             io.push(Action::RecordCommit(position));
         }

@@ -356,15 +356,10 @@ impl Setup {
             metadata: read_metadata(dir)?,
             log: wal.load()?,
             commit: read_commit(dir)?,
+            files: snapshots.list()?,
             crashed_in: read_call(dir)?,
             ..Stored::default()
         };
-        // The exports of a durable state are of no use after a restart.
-        if let Some(latest) = stored.log.as_ref().and_then(|log| log.snapshot.as_ref())
-            && self.program.is_durable
-        {
-            snapshots.delete_after(latest.last_included_index);
-        }
         let mut restored = None;
         if let Some(backup) = backup {
             if stored.is_new() {

@@ -8,7 +8,7 @@ use crate::net::network::{Change, Network};
 use crate::net::tls::Tls;
 use crate::net::transport::Arrival;
 use crate::storage::data_dir::{Wal, write_commit, write_metadata};
-use crate::storage::snapshots::{Snapshots, write_state};
+use crate::storage::snapshots::Snapshots;
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use little_raft::Storage;
 use little_raft_logic::config::{Config, Timeouts};
@@ -109,11 +109,11 @@ impl fmt::Debug for StatusObserver {
 pub(super) struct Disk {
     /// Writes the WAL and the metadata.
     wal: Worker<Wal>,
-    /// Does what is short: reads chunks, records the commit position, deletes files.
+    /// Does what is short: reads chunks, and records the commit position.
     files: Worker<Snapshots>,
     /// Writes and checks snapshots and backups.
     captures: Worker<Snapshots>,
-    /// Stores and checks snapshots from peers.
+    /// Stores and checks snapshots from peers, and deletes files.
     downloads: Worker<Snapshots>,
 }
 
@@ -294,19 +294,14 @@ impl EventLoop {
             Action::RecordCommit(position) => {
                 files.run(move |_| drop(write_commit(&dir, position)))
             }
-            Action::WriteSnapshot => captures.run(move |snapshots| {
+            Action::WriteSnapshot(purpose) => captures.run(move |snapshots| {
                 let result = snapshots.write(|| apply.capture()).map_err(|error| error.to_string());
-                inputs.event(Event::SnapshotWritten(result));
+                inputs.event(Event::SnapshotWritten { purpose, result });
             }),
             Action::VerifySnapshot(file) => captures.run(move |snapshots| {
                 if snapshots.is_corrupt(&file) {
                     inputs.event(Event::SnapshotCorrupt(file.name));
                 }
-            }),
-            Action::WriteBackup { origin, name } => captures.run(move |snapshots| {
-                let result = write_state(&snapshots.path(&name), || apply.capture());
-                let result = result.map(|written| written.size).map_err(|error| error.to_string());
-                inputs.event(Event::BackupWritten { origin, result });
             }),
             Action::ReadChunk { origin, name, offset } => files.run(move |snapshots| {
                 inputs
@@ -316,8 +311,7 @@ impl EventLoop {
                 let result = snapshots.store_chunk(&file, &chunk);
                 inputs.event(Event::ChunkStored(result.map_err(|error| error.to_string())));
             }),
-            Action::DeleteFile(name) => files.run(move |snapshots| snapshots.delete(&name)),
-            Action::DeleteSnapshotsBefore(index) => files.run(move |it| it.delete_before(index)),
+            Action::DeleteFile(name) => downloads.run(move |snapshots| snapshots.delete(&name)),
             _ => {}
         }
     }

@@ -2,11 +2,12 @@
 //! format is in `little_raft_logic::fsm::snapshot`.
 
 use crate::storage::files::{explained, write_file};
-use little_raft::{Index, LogId};
+use little_raft::LogId;
 use little_raft_disk::sync_dir;
 use little_raft_logic::fsm::program::Program;
 use little_raft_logic::fsm::snapshot::{self, Captured, Description, check_loadable};
 use little_raft_logic::proto::log::SnapshotFile;
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
@@ -51,8 +52,8 @@ impl Snapshots {
     pub(crate) fn open(dir: PathBuf, program: Program) -> io::Result<Snapshots> {
         fs::create_dir_all(&dir)?;
         let snapshots = Snapshots { dir, program };
-        // Unfinished files, and backups whose clients are gone.
-        snapshots.delete_if(|name| name.ends_with(".new") || name.ends_with(".backup"));
+        // A crash has interrupted the writing of these.
+        snapshots.delete_if(|name| name.ends_with(".new"));
         Ok(snapshots)
     }
 
@@ -79,13 +80,8 @@ impl Snapshots {
         describe(&self.path(&file.name)).and_then(|found| found.expect(file)).is_err()
     }
 
-    /// A chunk of a snapshot or a backup. Nothing if the file is gone.
+    /// A chunk of a snapshot, or `None` if the file is gone.
     pub(crate) fn read_chunk(&self, name: &str, offset: u64) -> Option<Vec<u8>> {
-        // The name comes from the network.
-        let is_ours = name.ends_with(".snapshot") || name.ends_with(".backup");
-        if name.contains(['/', '\\']) || !is_ours {
-            return None;
-        }
         let mut file = File::open(self.dir.join(name)).ok()?;
         file.seek(SeekFrom::Start(offset)).ok()?;
         let mut chunk = Vec::new();
@@ -113,7 +109,7 @@ impl Snapshots {
         }
         // After a failed sync, another one would succeed, although the disk may lack something.
         if let Err(error) = to.sync_all().and_then(|()| describe(&path)?.expect(file)) {
-            self.delete(&part);
+            self.delete(&file.name);
             return Err(io::Error::new(error.kind(), "it arrived corrupt, and is fetched again"));
         }
         check_loadable(&self.program, &mut open(&path)?)?;
@@ -122,19 +118,19 @@ impl Snapshots {
         Ok(size)
     }
 
-    /// Deletes a snapshot or a backup.
+    /// The names of all snapshots, including those of which only a part is here.
+    pub(crate) fn list(&self) -> io::Result<BTreeSet<String>> {
+        let mut names = BTreeSet::new();
+        for file in fs::read_dir(&self.dir)? {
+            names.insert(file?.file_name().to_string_lossy().trim_end_matches(".part").to_string());
+        }
+        names.retain(|name| SnapshotFile::index_in(name).is_some());
+        Ok(names)
+    }
+
+    /// Deletes a snapshot, or the part of it that is here.
     pub(crate) fn delete(&self, name: &str) {
-        let _ = fs::remove_file(self.dir.join(name));
-    }
-
-    /// Deletes all snapshots that end before this index.
-    pub(crate) fn delete_before(&self, index: Index) {
-        self.delete_if(|name| SnapshotFile::index_in(name).is_some_and(|last| last < index));
-    }
-
-    /// Deletes all snapshots that end after this index.
-    pub(crate) fn delete_after(&self, index: Index) {
-        self.delete_if(|name| SnapshotFile::index_in(name).is_some_and(|last| last > index));
+        self.delete_if(|other| other.trim_end_matches(".part") == name);
     }
 
     fn delete_if(&self, is_unused: impl Fn(&str) -> bool) {

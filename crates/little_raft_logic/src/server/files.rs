@@ -1,0 +1,135 @@
+//! The directory `snapshots/`: which of its files we keep, and who may read them.
+//!
+//! No component deletes a file. Each one only says which files it needs at the moment, and at every
+//! tick we delete all others that we know of, including those that we found at the start. So
+//! nothing is left behind by a crash, a transfer that was given up, or a path that nobody thought
+//! of. We delete by name instead of sweeping the directory, because a sweep could catch a new file
+//! whose event is still on its way to us.
+
+use super::Server;
+use super::compaction::latest_file;
+use super::download::MAX_CHUNKS;
+use super::io::{Action, Outbox, Purpose};
+use crate::proto::frame::{Code, Kind, Origin, write_frame};
+use crate::proto::log::{NodeRaft, SnapshotFile};
+use crate::proto::message::Fetch;
+use little_raft::LogId;
+use std::collections::BTreeSet;
+
+#[derive(Debug)]
+pub(super) struct Files {
+    /// The files that may be on the disk, in whole or in part.
+    known: BTreeSet<String>,
+    /// The file with which the log begins, and the earlier ones that we cannot let go of yet: the
+    /// WAL may still begin with one of them, and the applier may have yet to import one.
+    of_log: BTreeSet<String>,
+}
+
+impl Files {
+    pub(super) fn new(found: BTreeSet<String>, raft: &NodeRaft) -> Files {
+        let mut files = Files { known: found, of_log: BTreeSet::new() };
+        files.observe(raft);
+        files
+    }
+
+    /// Takes note of a file that may exist from now on.
+    pub(super) fn add(&mut self, file: &SnapshotFile) {
+        self.known.insert(file.name.clone());
+    }
+
+    /// Call this before the log's snapshot may go to the WAL or to the applier.
+    pub(super) fn observe(&mut self, raft: &NodeRaft) {
+        if let Some(file) = latest_file(raft).filter(|file| !self.of_log.contains(&file.name)) {
+            self.of_log.insert(file.name.clone());
+            self.add(file);
+        }
+    }
+
+    fn delete_unless(&mut self, is_needed: impl Fn(&str) -> bool, io: &mut Outbox) {
+        let is_unused = |name: &String| !self.of_log.contains(name) && !is_needed(name);
+        for name in self.known.extract_if(.., is_unused) {
+            io.push(Action::DeleteFile(name));
+        }
+    }
+}
+
+impl Server {
+    /// Deletes the files that nobody needs.
+    pub(super) fn tick_files(&mut self) {
+        // An empty node may hold the backup with which it is about to found a cluster.
+        if !self.is_member() {
+            return;
+        }
+        let latest = self.raft.log.snapshot_last().index;
+        if self.wal.snapshot() == latest && self.shared.progress.applied() >= latest {
+            self.files.of_log.clear();
+        }
+        self.files.observe(&self.raft);
+        let in_use =
+            self.transfers.files().chain(self.compaction.file()).chain(self.backups.files());
+        let partial = self.download.file(&self.raft);
+        let needed: Vec<&str> = in_use.map(|file| file.name.as_str()).chain(partial).collect();
+        self.files.delete_unless(|name| needed.contains(&name), &mut self.io);
+    }
+
+    pub(super) fn handle_snapshot_written(
+        &mut self, purpose: Purpose, result: Result<(LogId, SnapshotFile), String>,
+    ) {
+        let now = self.now.monotonic;
+        if let Ok((_, file)) = &result {
+            self.files.add(file);
+        }
+        let snapshot = result.clone().map(|(last, file)| self.snapshot(last, Some(file)));
+        match purpose {
+            Purpose::Checkpoint => self.compaction.written(snapshot),
+            Purpose::Export => self.transfers.exported(now, snapshot),
+            Purpose::Backup(origin) => {
+                self.backups.written(now, origin, result.map(|(_, file)| file), &mut self.io);
+            }
+        }
+    }
+
+    pub(super) fn handle_snapshot_corrupt(&mut self, name: &str) {
+        self.compaction.set_corrupt(name, &self.raft);
+        self.transfers.withdraw(name);
+    }
+
+    /// A follower asks for a chunk of the file that we have offered it, or a client for one of its
+    /// backup. No other name from the network ever reaches the disk.
+    pub(super) fn handle_fetch(&mut self, origin: Origin, fetch: &Fetch<'_>) {
+        let now = self.now.monotonic;
+        let follower = self.peers.sender(origin.connection);
+        let file = match follower {
+            Some(follower) => self.transfers.fetch(now, follower, fetch),
+            None => self.backups.fetch(now, origin.connection, fetch.name),
+        };
+        let Some(file) = file else { return self.send_chunk(origin, None) };
+        // This bounds the queue of the disk.
+        let limit = if follower.is_some() { MAX_CHUNKS } else { 1 };
+        if !self.io.begin_fetch(origin.connection, limit) {
+            return self.io.reply(origin, Code::Refused, "fetch one chunk at a time");
+        }
+        // The follower notices corruption too, but only we can replace the file.
+        if follower.is_some() && fetch.offset == 0 {
+            self.io.push(Action::VerifySnapshot(file.clone()));
+        }
+        self.io.push(Action::ReadChunk { origin, name: file.name, offset: fetch.offset });
+    }
+
+    pub(super) fn handle_chunk_read(&mut self, origin: Origin, chunk: Option<Vec<u8>>) {
+        self.io.end_fetch(origin.connection);
+        self.send_chunk(origin, chunk);
+    }
+
+    fn send_chunk(&mut self, origin: Origin, chunk: Option<Vec<u8>>) {
+        let Some(chunk) = chunk else {
+            return self.io.reply(origin, Code::Refused, "the file is gone: begin again");
+        };
+        let mut frame = Vec::new();
+        write_frame(&mut frame, Kind::Reply, origin.tag, |to| {
+            to.push(Code::Done as u8);
+            to.extend(chunk);
+        });
+        self.io.deliver(origin.connection, frame);
+    }
+}
