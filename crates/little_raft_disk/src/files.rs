@@ -157,7 +157,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("notes.txt");
         write_atomically(&path, |file, _| file.write_all(b"old")).expect("written");
-        let result = write_atomically(&path, |file, _| {
+        let result = write_atomically::<()>(&path, |file, _| {
             file.write_all(b"half")?;
             Err(ErrorKind::StorageFull.into())
         });
