@@ -202,6 +202,11 @@ impl<N: Node> Worker<N> {
     /// Waits for an input or the next tick. Then takes all inputs that have arrived, so that they
     /// share a poll.
     fn handle_inputs(&mut self) {
+        // `Replica` does the same before it waits. It makes a large difference when threads share a
+        // core, so the comparison would not be fair if the other systems went without it.
+        if self.inbox.is_empty() {
+            thread::yield_now();
+        }
         match self.inbox.recv_deadline(self.next_tick) {
             Ok(input) => self.handle(input),
             Err(RecvTimeoutError::Timeout) => self.tick(),

@@ -83,9 +83,8 @@ impl<T: Clone, D> Log<T, D> {
     pub fn entries_from(&self, first: Index, max_batch: usize) -> Vec<Entry<T>> {
         let mut entries = Vec::new();
         let mut transitions = 0;
-        while transitions < max_batch
-            && let Some(entry) = self.entry(first + entries.len())
-        {
+        while transitions < max_batch {
+            let Some(entry) = self.entry(first + entries.len()) else { break };
             transitions += entry.transitions.len();
             entries.push(entry.clone());
         }

@@ -198,6 +198,8 @@ impl<T: Clone, D: Clone> Raft<T, D> {
                 let heartbeat = Body::Append { prev, entries: vec![], commit: prev.index, sent_at };
                 self.on_append(from, heartbeat);
             }
+            // A response to a message from the future can only be corrupt.
+            Body::AppendResponse { sent_at, .. } if sent_at > self.now => {}
             Body::AppendResponse { .. } => self.on_append_response(from, body),
             Body::TimeoutNow if self.leader == Some(from) => self.start_election(true),
             // All that `NewerTerm` has to say is its term, and `step` has adopted that already.

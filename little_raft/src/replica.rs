@@ -6,7 +6,7 @@ use crate::raft::{Log, Raft, ReadIndex};
 use crate::{Cluster, LogId, Role, StateMachine, StateMachineTransition, Storage};
 use crossbeam_channel::{Receiver, Select, TryRecvError, bounded, never};
 use std::{collections::BTreeMap, mem::take, ops::RangeBounds, time::Duration, time::Instant};
-use std::{io::Error, io::Result, sync::Arc, sync::Mutex, sync::MutexGuard};
+use std::{io::Error, io::Result, sync::Arc, sync::Mutex, sync::MutexGuard, thread};
 
 /// Identifies a replica in its cluster.
 pub type ReplicaID = usize;
@@ -153,20 +153,27 @@ impl<S: StateMachine<T, D>, T: StateMachineTransition, C: Cluster<T, D>, D: Clon
     }
 
     /// Waits for work, takes in all that has arrived, persists once, applies, and repeats.
+    ///
+    /// We yield before we wait, because `Select` spins for a few microseconds before it sleeps. If the
+    /// thread that has to pick up our messages shares this core, spinning would only hold it up.
+    ///
+    /// The `Arc`s are cloned before they are locked so that their guards do not borrow `self`.
     fn run(&mut self, mut messages: Receiver<()>, mut transitions: Receiver<()>) -> Result<()> {
         let slice = self.raft.heartbeat_timeout / SLICES_PER_HEARTBEAT;
         let delay = chrono::Duration::from_std(slice).map_err(Error::other)?;
         let timer = timer::Timer::new();
         let mut slice_ends_at = Duration::ZERO;
         while !lock(&self.cluster)?.halt() {
-            let mut select = Select::new();
-            select.recv(&messages);
-            select.recv(&transitions);
-            let _ = select.ready_deadline(self.began + self.raft.deadline().min(slice_ends_at));
+            if messages.is_empty() && transitions.is_empty() {
+                thread::yield_now();
+                let mut select = Select::new();
+                select.recv(&messages);
+                select.recv(&transitions);
+                let _ = select.ready_deadline(self.began + self.raft.deadline().min(slice_ends_at));
+            }
             let woken_at = self.began.elapsed();
             let earlier_leader = self.raft.leader;
             if take_notifications(&mut messages) {
-                // We clone the `Arc` so that the guard does not borrow `self`.
                 self.receive(&mut *lock(&self.cluster.clone())?, woken_at);
             }
             if take_notifications(&mut transitions) {
@@ -276,9 +283,8 @@ impl<S: StateMachine<T, D>, T: StateMachineTransition, C: Cluster<T, D>, D: Clon
             self.abandon(.., Abandoned(OutcomeUnknown), state_machine);
         }
         // Reads become ready in their order, so stop at the first one that must wait.
-        while let Some(reads) = self.reads.first_entry()
-            && let Some(state) = self.raft.read_state(*reads.key())
-        {
+        while let Some(reads) = self.reads.first_entry() {
+            let Some(state) = self.raft.read_state(*reads.key()) else { break };
             for id in reads.remove() {
                 state_machine.register_read_state(id, state);
             }

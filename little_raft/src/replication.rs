@@ -156,8 +156,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     pub(crate) fn on_append_response(&mut self, from: ReplicaID, body: Body<T, D>) {
         let Body::AppendResponse { success, last, commit, sent_at } = body else { return };
         let Role::Leader { peers, transferee, .. } = &mut self.role else { return };
-        // A response to a message from the future can only be corrupt.
-        let Some(peer) = peers.get_mut(&from).filter(|_| sent_at <= self.now) else { return };
+        let Some(peer) = peers.get_mut(&from) else { return };
         peer.acked_at = peer.acked_at.max(sent_at);
         peer.active_at = self.now;
         if !success {

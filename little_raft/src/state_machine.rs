@@ -1,7 +1,5 @@
 //! The user's side of replication: transitions, and the state machine that they change.
 
-use crate::LogId;
-
 /// A change of the state machine. Users propose it; every replica applies it, all in the same
 /// order.
 ///
@@ -89,8 +87,8 @@ pub struct Snapshot<D> {
 
 impl<D> Snapshot<D> {
     /// The last entry in the snapshot.
-    pub fn last(&self) -> LogId {
-        LogId { term: self.last_included_term, index: self.last_included_index }
+    pub fn last(&self) -> crate::LogId {
+        crate::LogId { term: self.last_included_term, index: self.last_included_index }
     }
 }
 
