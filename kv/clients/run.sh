@@ -36,7 +36,7 @@ END
 chmod +x "$dir/kill-leader"
 
 start() {
-    "$KV" serve --config "$dir/cluster.yaml" --name "$1" >>"$dir/$1.log" 2>&1 &
+    "$KV" serve --bootstrap --config "$dir/cluster.yaml" --name "$1" >>"$dir/$1.log" 2>&1 &
     echo $! >"$dir/$1.pid"
     # Otherwise the shell reports each process that is killed.
     disown

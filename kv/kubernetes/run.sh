@@ -29,7 +29,7 @@ trap 'kill -9 $(cat "$dir"/*.pid) 2>/dev/null || true; rm -rf "$dir"' EXIT
 cd "$dir"
 
 start() {
-    "$KV" serve --config cluster.yaml --name "$1" >>"$1.log" 2>&1 &
+    "$KV" serve --bootstrap --config cluster.yaml --name "$1" >>"$1.log" 2>&1 &
     echo $! >"$1.pid"
     # Otherwise the shell reports each process that is killed.
     disown

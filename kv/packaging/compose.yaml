@@ -1,11 +1,15 @@
 # Three replicas with TLS. Before the first start, write their configuration beside this file:
 #
 #   kv init config --replicas 'kv-{}.kv.internal' && mv config/ca.key config/root.token ~/
+#
+# Once they run, create the cluster:
+#
+#   docker compose exec kv-0 kv bootstrap --token "$(cat ~/root.token)"
 x-replica: &replica
   image: kv
   command: [kv, serve]
   restart: unless-stopped
-  environment: { KV_CONFIG: /etc/kv/cluster.yaml }
+  environment: { KV_CONFIG: /etc/kv/cluster.yaml, KV_CA: /etc/kv/ca.pem }
   healthcheck:
     test: [CMD, curl, --fail, --silent, "http://127.0.0.1:7201/readyz"]
 

@@ -4,8 +4,8 @@
 #   cd config && kubectl create secret generic kv \
 #     --from-file=cluster.yaml --from-file=ca.pem --from-file=replica.pem --from-file=replica.key
 #
-# Clients connect to https://kv.default.svc:2379. To grow, raise `replicas` here. To shrink, run
-# `kv members remove kv-4` first.
+# Clients connect to https://kv.default.svc:2379. The replicas are not ready until you have run
+# `kv bootstrap`, once. The README shows that, and how to grow, shrink and restore the cluster.
 apiVersion: v1
 kind: Service
 metadata: { name: kv }
@@ -27,8 +27,9 @@ spec:
   replicas: 3
   # For the same reason.
   podManagementPolicy: Parallel
-  # A replica that was removed does not join again. An empty one does.
-  persistentVolumeClaimRetentionPolicy: { whenScaled: Delete }
+  # Kubernetes keeps the volumes when you scale down or delete this, unless a
+  # `persistentVolumeClaimRetentionPolicy` says otherwise. Do not add one: with `Delete`, scaling to
+  # zero would delete all data.
   selector: { matchLabels: { app: kv } }
   template:
     metadata: { labels: { app: kv } }
@@ -42,7 +43,9 @@ spec:
         - name: kv
           image: kv
           command: [kv, serve]
-          env: [{ name: KV_CONFIG, value: /etc/kv/cluster.yaml }]
+          env:
+            - { name: KV_CONFIG, value: /etc/kv/cluster.yaml }
+            - { name: KV_CA, value: /etc/kv/ca.pem }
           ports:
             - { name: raft, containerPort: 7101 }
             - { name: clients, containerPort: 2379 }

@@ -1,7 +1,6 @@
-//! Backups as files: how they are sent, made from other data, and restored.
+//! Backups as files: how they are sent, unpacked, and made from other data.
 
-use crate::config::Config;
-use crate::database::{open, own_command};
+use crate::database::own_command;
 use crate::proto::etcdserverpb::{KeyValue, LeaseGrantRequest};
 use crate::proto::kv::Import;
 use crate::proto::kv::command::Action;
@@ -10,7 +9,7 @@ use aws_lc_rs::digest;
 use little_raft_node::{Arrivals, Connect, ConnectionID, Inspection, Node, NodeID, Transport};
 use prost::Message;
 use std::fs::File;
-use std::io::{self, Read, Write};
+use std::io::{self, Read};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -40,44 +39,40 @@ pub(crate) fn backup_trailer(length: u64) -> Vec<u8> {
     trailer
 }
 
-/// Copies a backup, without the trailer of one that was sent. Files that a node has written itself
-/// have none.
-fn copy_without_trailer(mut from: &File, mut to: &File) -> io::Result<()> {
-    let checked = from.metadata()?.len().saturating_sub(CHECKSUM as u64);
-    let mut context = digest::Context::new(&digest::SHA256);
-    let mut buffer = vec![0; 1 << 16];
-    let mut before_checksum = from.take(checked);
-    while let length @ 1.. = before_checksum.read(&mut buffer)? {
-        context.update(&buffer[..length]);
-        to.write_all(&buffer[..length])?;
-    }
-    let mut checksum = Vec::new();
-    from.read_to_end(&mut checksum)?;
-    if context.finish().as_ref() != checksum || checked < 8 {
-        return to.write_all(&checksum);
-    }
-    let mut length = [0; 8];
-    from.read_exact_at(&mut length, checked - 8)?;
-    to.set_len(u64::from_le_bytes(length).min(checked))
-}
-
-/// Copies a backup without its trailer into a temporary file in a directory.
-fn unpack(backup: &Path, dir: &Path) -> io::Result<NamedTempFile> {
-    let name = backup.display();
-    let explain = |error: io::Error| io::Error::new(error.kind(), format!("{name}: {error}"));
-    let file = File::open(backup).map_err(explain)?;
+/// The length of a backup without the trailer of one that was sent. Files that a node has written
+/// itself have none.
+fn length_without_trailer(mut file: &File) -> io::Result<u64> {
     let mut magic = [0; 4];
     let has_magic = file.read_exact_at(&mut magic, BBOLT_PAGE_HEADER).is_ok();
     if has_magic && magic == BBOLT_MAGIC.to_le_bytes() {
-        return Err(io::Error::other(format!(
-            "{name} is a database of etcd; run etcd with it, and make a backup for kv with \
-             `kv import FILE --from HOST:PORT`"
-        )));
+        return Err(io::Error::other(
+            "it is a database of etcd; run etcd with it, and make a backup for kv with `kv import \
+             FILE --from HOST:PORT`",
+        ));
     }
-    std::fs::create_dir_all(dir)?;
-    let plain = NamedTempFile::new_in(dir)?;
-    copy_without_trailer(&file, plain.as_file()).map_err(explain)?;
-    Ok(plain)
+    let size = file.metadata()?.len();
+    let checked = size.saturating_sub(CHECKSUM as u64);
+    let mut context = digest::Context::new(&digest::SHA256);
+    let mut buffer = vec![0; 1 << 16];
+    let mut before_checksum = file.take(checked);
+    while let length @ 1.. = before_checksum.read(&mut buffer)? {
+        context.update(&buffer[..length]);
+    }
+    let mut checksum = Vec::new();
+    file.read_to_end(&mut checksum)?;
+    if context.finish().as_ref() != checksum || checked < 8 {
+        return Ok(size);
+    }
+    let mut length = [0; 8];
+    file.read_exact_at(&mut length, checked - 8)?;
+    Ok(u64::from_le_bytes(length).min(checked))
+}
+
+/// Cuts the trailer off a copy of a backup.
+pub(crate) fn unpack(copy: NamedTempFile) -> io::Result<NamedTempFile> {
+    let length = length_without_trailer(&copy.reopen()?)?;
+    copy.as_file().set_len(length)?;
+    Ok(copy)
 }
 
 /// Verifies a backup, or the data directory of a node that does not run, without changing it.
@@ -88,28 +83,10 @@ pub fn inspect(path: &Path) -> io::Result<Inspection> {
     if path.is_dir() {
         return Ok(little_raft_node::inspect::<DurableStore>(path)?);
     }
-    let plain = unpack(path, &std::env::temp_dir())?;
+    let mut copy = NamedTempFile::new()?;
+    io::copy(&mut File::open(path)?, &mut copy)?;
+    let plain = unpack(copy)?;
     Ok(little_raft_node::inspect::<DurableStore>(plain.path())?)
-}
-
-/// Begins a new node with a backup, so that it can be started later.
-///
-/// # Errors
-/// If the backup is corrupt, or the node is not new.
-pub fn restore_backup(config: &Config, name: &str, backup: &Path) -> io::Result<()> {
-    let own = config.node(name).map_err(io::Error::other)?;
-    if own.joining {
-        let message = "it has `joining: true` in the configuration, so it gets its data from the \
-                       cluster; restore the other nodes";
-        return Err(io::Error::other(message));
-    }
-    let dir = config.data_directory.join(name);
-    if dir.exists() {
-        let message = format!("it is not new; move {} away first", dir.display());
-        return Err(io::Error::other(message));
-    }
-    let plain = unpack(backup, &config.data_directory)?;
-    Ok(open(config, own).restore(plain.path()).init()?)
 }
 
 /// Makes a backup of keys and leases that come from elsewhere. It runs a node of its own for that,
@@ -142,6 +119,7 @@ impl BackupBuilder {
         let dir = TempDir::with_prefix_in("kv-import-", parent.unwrap_or(Path::new(".")))?;
         let node = Node::<DurableStore>::open(dir.path())
             .member(1, [(1, "import:1")])
+            .bootstrap()
             .transport(NoPeers)
             .listen("127.0.0.1:0")
             .only_own_clients()

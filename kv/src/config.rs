@@ -31,6 +31,9 @@ pub struct Config {
     /// If the nodes are numbered replicas: what their addresses look like. `nodes` has the
     /// founders.
     pub replicas: Option<Replicas>,
+    /// Empty nodes create the cluster themselves, without `kv bootstrap`. This comes from the command
+    /// line, because it is for development only.
+    pub bootstraps: bool,
     /// Each node has a directory of its name in here.
     pub data_directory: PathBuf,
     /// The host at which nodes listen, if it is not that of their addresses.
@@ -72,7 +75,7 @@ pub struct NodeConfig {
     /// Where it serves health and metrics without TLS, as `host:port`.
     #[serde(default)]
     pub metrics: Option<String>,
-    /// It is not a member from the beginning, but is added later.
+    /// `kv bootstrap` leaves it out. It is added later.
     #[serde(default)]
     pub joining: bool,
 }
@@ -84,7 +87,7 @@ pub struct NodeConfig {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Replicas {
-    /// So many replicas found the cluster. This stays the same when it grows.
+    /// How many replicas `kv bootstrap` begins with. Further ones join by themselves.
     pub founders: usize,
     /// See [`NodeConfig::raft`].
     pub raft: String,
@@ -274,6 +277,7 @@ impl Config {
             cluster: cluster.to_string(),
             nodes,
             replicas: None,
+            bootstraps: false,
             data_directory: data_directory.to_path_buf(),
             listen: None,
             heartbeat: Duration::from_millis(HEARTBEAT),
@@ -457,6 +461,7 @@ impl File {
         Ok(Config {
             cluster: self.cluster.value,
             nodes: self.nodes.value.into_iter().map(|node| node.value).collect(),
+            bootstraps: false,
             replicas: self.replicas.map(|replicas| replicas.value),
             data_directory: self.data_directory,
             listen: self.listen,

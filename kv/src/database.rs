@@ -79,7 +79,7 @@ struct Role {
     /// When the leader has last changed.
     since: Instant,
     /// The node takes no part in a cluster, so its store must not be shown.
-    is_fenced: bool,
+    is_sidelined: bool,
 }
 
 /// Keeps the [`Role`] up to date. The node drops it when it stops.
@@ -91,18 +91,18 @@ struct RolePublisher {
 
 impl RolePublisher {
     fn publish(&self, status: &NodeStatus) {
-        let is_fenced = !status.is_current && status.notice.is_some();
+        let is_sidelined = !status.is_current && status.notice.is_some();
         let has_new_leader = self.role.send_if_modified(|role| {
             let has_new_leader = role.leader != status.leader;
             let since = if has_new_leader { Instant::now() } else { role.since };
-            *role = Role { leader: status.leader, term: status.term as u64, since, is_fenced };
+            *role = Role { leader: status.leader, term: status.term as u64, since, is_sidelined };
             has_new_leader
         });
         if has_new_leader && status.leader.is_some() {
             self.leader_changes.increment(1);
         }
         // Those who follow the store must learn that it is not valid any more.
-        self.store.send_if_modified(|store| is_fenced && store.is_some());
+        self.store.send_if_modified(|store| is_sidelined && store.is_some());
     }
 }
 
@@ -188,7 +188,7 @@ impl Database {
             GrpcTransport::listen(&config, &own, certificates.clone(), metrics.clone())?;
         let grpc = transport.grpc();
         let (publish, store) = watch::channel(None);
-        let unknown = Role { leader: None, term: 0, since: Instant::now(), is_fenced: false };
+        let unknown = Role { leader: None, term: 0, since: Instant::now(), is_sidelined: false };
         let (publish_role, role) = watch::channel(unknown);
         let leader_changes = metrics.scope(|| counter!("etcd_server_leader_changes_seen_total"));
         let publisher =
@@ -253,7 +253,7 @@ impl Database {
         &self.own
     }
 
-    /// A directory for backups that are being sent. It is deleted at each start.
+    /// A directory for backups that are being sent or received. It is deleted at each start.
     pub(crate) fn scratch_dir(&self) -> PathBuf {
         self.config.data_directory.join(&self.own.name).join("scratch")
     }
@@ -286,7 +286,7 @@ impl Database {
     /// # Errors
     /// If the state of the node is not [current](NodeStatus::is_current).
     pub fn store(&self) -> Result<Arc<Store>, Failure> {
-        if self.role.borrow().is_fenced {
+        if self.role.borrow().is_sidelined {
             return Err(Failure::NotCurrent);
         }
         self.store.borrow().clone().ok_or(Failure::NotCurrent)
@@ -466,7 +466,7 @@ impl Database {
 }
 
 /// Prepares the node whose data is in the directory of its name.
-pub(crate) fn open(config: &Config, own: &NodeConfig) -> NodeBuilder<DurableStore> {
+fn open(config: &Config, own: &NodeConfig) -> NodeBuilder<DurableStore> {
     let nodes = config.nodes.iter().filter(|node| node.id == own.id || !node.joining);
     let nodes: Vec<_> = nodes.map(|node| (node.id, node.raft.clone())).collect();
     let builder = Node::open(config.data_directory.join(&own.name))
@@ -477,7 +477,7 @@ pub(crate) fn open(config: &Config, own: &NodeConfig) -> NodeBuilder<DurableStor
         .listen("127.0.0.1:0")
         .only_own_clients();
     let builder = if config.replicas.is_some() { builder.auto_join() } else { builder };
-    if own.joining { builder.join() } else { builder }
+    if config.bootstraps && !own.joining { builder.bootstrap() } else { builder }
 }
 
 /// A command of the node itself, which may do everything.

@@ -1,6 +1,7 @@
 //! The status of a node.
 
 use crate::api::NOT_CURRENT;
+use crate::config::NodeConfig;
 use crate::database::Database;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
@@ -169,7 +170,7 @@ impl Status {
         };
         report.role = role.into();
         if let Some(notice) = node.notice {
-            report.notice = Some(format!("this node {notice}"));
+            report.notice = Some(format!("this node {}", with_our_commands(&notice, own)));
         }
         if let Some(call) = node.stuck_in {
             report.notice = Some(format!("this node is stuck in {call}"));
@@ -193,6 +194,19 @@ impl Status {
             _ => (format!("node{id}"), String::new()),
         }
     }
+}
+
+/// The node's advice names the commands of `little_raft_cli`. This puts ours in their place.
+fn with_our_commands(advice: &str, own: &NodeConfig) -> String {
+    let NodeConfig { name, id, raft, .. } = own;
+    advice
+        .replace(
+            &format!("`add {id}={raft}`"),
+            &format!("`kv members add {name} --id {id} --raft {raft}`"),
+        )
+        .replace("`add`", "`kv members add`")
+        .replace("`bootstrap", "`kv bootstrap")
+        .replace("`recover`", "`kv recover`")
 }
 
 /// The memory of this process.

@@ -74,7 +74,7 @@ impl Nodes {
         let mut command = process::Command::new(env::current_exe()?);
         command.args([self.program, "--id", &id.to_string(), "--nodes", &nodes.join(",")]);
         command.arg("--data").arg(self.dir.path().join(id.to_string()));
-        Ok(command.args((id > founders).then_some("--join")).env("RUST_LOG", "warn").spawn()?)
+        Ok(command.args((id <= founders).then_some("--bootstrap")).env("RUST_LOG", "warn").spawn()?)
     }
 
     /// The peak resident memory of each, in MB.

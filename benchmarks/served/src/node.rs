@@ -74,7 +74,7 @@ fn start_nodes(dir: &Path, more: &[&str]) -> Result<Vec<Process>> {
     for id in ["1", "2", "3"] {
         let data = dir.join(id);
         let data = data.to_string_lossy();
-        let mut arguments = vec!["serve-node", "--id", id, "--nodes", &nodes, "--data", &data];
+        let mut arguments = vec!["serve-node", "--bootstrap", "--id", id, "--nodes", &nodes, "--data", &data];
         arguments.extend(more);
         processes.push(Process::spawn_self(&arguments)?);
     }

@@ -4,9 +4,10 @@ use crate::ordinal::ordinal;
 use crate::signals::{request_shutdown, shutdown_signal};
 use clap::{Args, Parser, Subcommand};
 use crossbeam_channel::{Receiver, bounded, never, select};
-use little_raft_node::{Client, Inspection, Node, NodeBuilder, NodeID, Service, Tls};
+use little_raft_node::{Bootstrap, Client, Inspection, Node, NodeBuilder, NodeID, Service, Tls};
 use little_raft_node::{inspect, recover};
 use signal_hook::consts::TERM_SIGNALS;
+use std::collections::BTreeMap;
 use std::error::Error;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -14,6 +15,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use std::{env, fmt, thread};
 
+/// With a pattern, a node or a command looks for the cluster at these replicas. Three is the usual
+/// size, and a larger set has them too.
+const FIRST_REPLICAS: [NodeID; 3] = [0, 1, 2];
 /// How often the command `wait` asks the nodes.
 const ASK_AGAIN: Duration = Duration::from_millis(100);
 /// What runs beside a node may need this long to end.
@@ -34,9 +38,6 @@ struct Arguments {
     /// is the ID. A command needs only one address
     #[arg(long, env = "RAFT_NODES", global = true, value_delimiter = ',')]
     nodes: Vec<String>,
-    /// With a pattern: the nodes 0 to COUNT - 1 found the cluster. Never change it
-    #[arg(long, env = "RAFT_FOUNDERS", global = true, value_name = "COUNT", default_value_t = 3)]
-    founders: usize,
     /// Nodes of clusters with different names do not talk to each other
     #[arg(long, env = "RAFT_CLUSTER", global = true, value_name = "NAME")]
     cluster: Option<String>,
@@ -59,15 +60,13 @@ struct NodeOptions {
     /// Where it listens, if not at its address in --nodes
     #[arg(long, env = "RAFT_LISTEN", value_name = "ADDRESS")]
     listen: Option<String>,
-    /// Never founds a cluster, but waits to be added to one
-    #[arg(long, env = "RAFT_JOIN")]
-    join: bool,
+    /// For development: creates the cluster without the command `bootstrap`. If all nodes lose
+    /// their disks, you get a new, empty cluster without a warning
+    #[arg(long, env = "RAFT_BOOTSTRAP")]
+    bootstrap: bool,
     /// Adds itself to a running cluster, also in the place of a lost replica. Needs --cluster
     #[arg(long, env = "RAFT_AUTO_JOIN")]
     auto_join: bool,
-    /// Begins a new cluster with a backup. Each of its founders needs this file
-    #[arg(long, env = "RAFT_RESTORE", value_name = "FILE")]
-    restore: Option<PathBuf>,
     /// Memory for requests, replies and entries that are not applied [default: 128]
     #[arg(long, env = "RAFT_MEMORY_BUDGET", value_name = "MB", value_parser = parse_megabytes)]
     memory_budget: Option<usize>,
@@ -84,14 +83,26 @@ struct NodeOptions {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    /// Creates the cluster, once, when all its nodes run and are empty
+    ///
+    /// The members are the nodes in --nodes. If that is a single address, they are the nodes in the
+    /// list of the node at that address.
+    Bootstrap {
+        /// Takes only these nodes [default with a pattern: 0 1 2]
+        #[arg(value_name = "ID")]
+        ids: Vec<NodeID>,
+        /// Begins with the state of this backup, which is only needed here
+        #[arg(long, value_name = "BACKUP")]
+        from: Option<PathBuf>,
+    },
     /// Shows the state of each node
     Status,
-    /// Waits until all nodes are healthy and have their data
+    /// Waits until all nodes are ready, so that it is safe to take one down
     Wait {
         /// Fails after this time
         seconds: u64,
     },
-    /// Fails unless the first node in --nodes can serve calls: a readiness probe
+    /// Fails unless the first node in --nodes is ready: a readiness probe
     Health {
         /// Fails only if it is stuck in a call, or does not answer: a liveness probe
         #[arg(long)]
@@ -122,7 +133,7 @@ enum Command {
     Recover {
         /// The data directory of a node that does not run. It is not changed
         directory: PathBuf,
-        /// The backup. Begin a new cluster with --restore
+        /// The backup. Begin a new cluster with `bootstrap --from`
         file: PathBuf,
         /// Leaves out the entry with this log index, and all later ones
         #[arg(long, value_name = "INDEX")]
@@ -224,7 +235,7 @@ impl Arguments {
     fn client(&self) -> Result<Client, AnyError> {
         let mut addresses = Vec::new();
         if let Some(pattern) = self.pattern() {
-            addresses.extend((0..self.founders).map(|id| pattern.replace("{}", &id.to_string())));
+            addresses.extend(FIRST_REPLICAS.map(|id| fill(pattern, id)));
         } else {
             // A list with IDs, as nodes are started with, is fine as well.
             let address = |node: &String| node.rsplit('=').next().unwrap_or_default().to_string();
@@ -233,7 +244,43 @@ impl Arguments {
         if addresses.is_empty() {
             return Err("--nodes is missing: name at least one node, such as 10.0.0.1:7000".into());
         }
+        self.connect(addresses)
+    }
+
+    fn connect(&self, addresses: Vec<String>) -> Result<Client, AnyError> {
         Ok(Client::connect_to(self.cluster.clone(), self.tls()?, addresses))
+    }
+
+    /// The nodes that `bootstrap` is to take, or `None` to leave that to the node that it asks.
+    fn founders(&self, ids: &[NodeID]) -> Result<Option<BTreeMap<NodeID, String>>, AnyError> {
+        if let Some(pattern) = self.pattern() {
+            let ids = if ids.is_empty() { &FIRST_REPLICAS } else { ids };
+            return Ok(Some(ids.iter().map(|id| (*id, fill(pattern, *id))).collect()));
+        }
+        if self.nodes.len() <= 1 && !self.nodes.concat().contains('=') && ids.is_empty() {
+            return Ok(None);
+        }
+        let mut nodes = BTreeMap::new();
+        for node in &self.nodes {
+            let (id, address) = match node.contains('=') {
+                true => parse_node(node)?,
+                false => (self.id_at(node)?, node.clone()),
+            };
+            if nodes.insert(id, address).is_some() {
+                return Err(format!("--nodes has node {id} twice").into());
+            }
+        }
+        if let Some(id) = ids.iter().find(|id| !nodes.contains_key(id)) {
+            return Err(format!("node {id} is not in --nodes").into());
+        }
+        nodes.retain(|id, _| ids.is_empty() || ids.contains(id));
+        Ok(Some(nodes))
+    }
+
+    fn id_at(&self, address: &str) -> Result<NodeID, AnyError> {
+        let status = self.connect(vec![address.into()])?.first_status();
+        let is_down = |error| format!("all nodes must run, but none answers at {address}: {error}");
+        Ok(status.map_err(is_down)?.id)
     }
 }
 
@@ -249,8 +296,8 @@ fn configure<S: Service>(arguments: Arguments) -> Result<NodeBuilder<S>, AnyErro
     };
     builder = match arguments.pattern() {
         Some(pattern) => {
-            let ids = (0..arguments.founders).chain([id]);
-            builder.member(id, ids.map(|id| (id, pattern.replace("{}", &id.to_string()))))
+            let ids = FIRST_REPLICAS.into_iter().chain([id]);
+            builder.member(id, ids.map(|id| (id, fill(pattern, id))))
         }
         None => {
             let nodes = arguments.nodes.iter().map(|node| parse_node(node));
@@ -266,11 +313,8 @@ fn configure<S: Service>(arguments: Arguments) -> Result<NodeBuilder<S>, AnyErro
     if let Some(address) = &options.listen {
         builder = builder.listen(address);
     }
-    if let Some(backup) = &options.restore {
-        builder = builder.restore(backup);
-    }
-    if options.join || (arguments.pattern().is_some() && id >= arguments.founders) {
-        builder = builder.join();
+    if options.bootstrap {
+        builder = builder.bootstrap();
     }
     if options.auto_join {
         builder = builder.auto_join();
@@ -336,6 +380,19 @@ fn run_node<S: Service>(
 /// Does a command. Returns what to print.
 fn administer<S: Service>(command: &Command, arguments: &Arguments) -> Result<String, AnyError> {
     Ok(match command {
+        Command::Bootstrap { ids, from } => {
+            let mut bootstrap = Bootstrap::new();
+            let mut client = arguments.client()?;
+            if let Some(nodes) = arguments.founders(ids)? {
+                client = arguments.connect(nodes.values().cloned().collect())?;
+                bootstrap = bootstrap.nodes(nodes);
+            }
+            if let Some(backup) = from {
+                bootstrap = bootstrap.from_backup(backup);
+            }
+            client.bootstrap(bootstrap).wait()?;
+            "the cluster is running".into()
+        }
         Command::Status => {
             let status = arguments.client()?.status().wait()?;
             let text = status.to_string().trim_end().to_string();
@@ -397,7 +454,7 @@ fn wait_until_ready(client: &Client, seconds: u64) -> Result<String, AnyError> {
     loop {
         let status = client.status().wait()?;
         if status.is_ready() {
-            return Ok("all nodes run and have their data".into());
+            return Ok("all nodes are ready".into());
         }
         if began.elapsed() >= Duration::from_secs(seconds) {
             return Err(format!("not all nodes are ready after {seconds} s:\n{status}").into());
@@ -411,6 +468,11 @@ fn parse_megabytes(text: &str) -> Result<usize, String> {
     let megabytes = text.parse::<usize>().ok().filter(|megabytes| *megabytes > 0);
     let bytes = megabytes.and_then(|megabytes| megabytes.checked_mul(1 << 20));
     bytes.ok_or_else(|| "it is not a number of megabytes, such as 64".into())
+}
+
+/// The address of a replica, from a pattern such as `queue-{}:7000`.
+fn fill(pattern: &str, id: NodeID) -> String {
+    pattern.replace("{}", &id.to_string())
 }
 
 /// Reads `ID=ADDRESS`.

@@ -21,12 +21,14 @@ pub struct Config {
     pub cluster: String,
     /// This node.
     pub node: NodeID,
-    /// The addresses of nodes, this one included. They seed an empty data directory. Later they are
-    /// a fallback for the addresses in the log.
+    /// The addresses of the nodes, including this one. An empty node looks for its cluster there.
+    /// Later they are a fallback for the addresses in the log.
     pub seeds: BTreeMap<NodeID, String>,
-    /// The node never founds a cluster.
-    pub joins: bool,
-    /// Until it has been a voter, the node asks the leader to add it.
+    /// While the node is empty, it keeps asking itself to bootstrap a cluster of `seeds`.
+    pub bootstraps: bool,
+    /// The node was given no list of nodes, so it bootstraps itself and must stay alone.
+    pub is_standalone: bool,
+    /// While the node is no member, it asks the leader to add it.
     pub auto_joins: bool,
     /// Clients must present this secret, which only the node's own process has.
     pub client_secret: Option<String>,
@@ -174,7 +176,8 @@ impl Default for Config {
             cluster: UNNAMED.into(),
             node: 1,
             seeds: BTreeMap::from([(1, "127.0.0.1:7000".to_string())]),
-            joins: false,
+            bootstraps: false,
+            is_standalone: false,
             auto_joins: false,
             client_secret: None,
             memory_budget: 128 << 20,

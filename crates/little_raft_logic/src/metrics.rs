@@ -18,6 +18,7 @@ pub struct Metrics {
     term: Gauge,
     committed: Gauge,
     applied: Gauge,
+    voters: Gauge,
     unreachable: Gauge,
     connections: Gauge,
     snapshot_failed: Gauge,
@@ -62,6 +63,7 @@ impl Metrics {
             term: gauge("little_raft_term"),
             committed: gauge("little_raft_commit_index"),
             applied: gauge("little_raft_applied_index"),
+            voters: gauge("little_raft_voters"),
             unreachable: gauge("little_raft_unreachable_members"),
             connections: gauge("little_raft_connections"),
             snapshot_failed: gauge("little_raft_snapshot_failed"),
@@ -92,7 +94,8 @@ impl Metrics {
 
     /// Updates the metrics that describe the status of the node.
     pub(crate) fn set_status(&self, before: &NodeStatus, status: &NodeStatus, connections: usize) {
-        let is_unreachable = |state| matches!(state, MemberState::Unreachable { .. });
+        let is_unreachable =
+            |state| matches!(state, MemberState::Unreachable { .. } | MemberState::Forked);
         let members = status.members.values();
         let unreachable = members.filter(|member| is_unreachable(member.state)).count();
         let own_state = status.members.get(&status.id).map(|member| member.state);
@@ -106,6 +109,7 @@ impl Metrics {
         self.term.set(status.term as f64);
         self.committed.set(status.committed as f64);
         self.applied.set(status.applied as f64);
+        self.voters.set(status.voters().len() as f64);
         self.unreachable.set(unreachable as f64);
         self.connections.set(connections as f64);
         self.snapshot_failed.set(u8::from(status.snapshot_error.is_some()));

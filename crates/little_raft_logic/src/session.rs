@@ -8,8 +8,8 @@ use crate::config::{NodeID, Timeouts};
 use crate::error::CallError;
 use crate::proto::frame::{Code, Frame, Kind, Malformed, write_value};
 use crate::proto::handshake::{Handshake, ServerInfo};
-use crate::proto::log::{ClusterID, Command, IdempotencyKey, SessionCall};
-use crate::proto::message::{AdminRequest, Consistency, Fetch, Query};
+use crate::proto::log::{ClusterID, Command, IdempotencyKey, SessionCall, SnapshotFile};
+use crate::proto::message::{AdminRequest, Chunk, Consistency, Fetch, Query};
 use crate::time::{Interval, Now};
 use little_raft::Index;
 use std::collections::BTreeMap;
@@ -36,6 +36,13 @@ pub struct Response {
     pub index: Index,
 }
 
+impl Response {
+    /// If this answers a [`Request::Upload`], how many bytes of the file the node has.
+    pub fn uploaded(&self) -> Option<u64> {
+        postcard::from_bytes(&self.result).ok()
+    }
+}
+
 /// A request to the cluster.
 #[derive(Clone, Debug)]
 #[allow(missing_docs)] // The variants explain their fields.
@@ -46,12 +53,14 @@ pub enum Request {
     Query { method: String, arguments: Vec<u8>, consistency: Consistency },
     /// Changes the cluster.
     Admin(AdminRequest),
-    /// Asks a node for its status. This and the next two are for a [direct](Session::direct) session.
+    /// Asks a node for its status. This and the following ones are for a [direct](Session::direct) session.
     Status,
     /// Has it write a backup.
     Backup,
     /// Fetches a chunk of that.
     Fetch { name: String, offset: u64 },
+    /// Sends an empty node the next bytes of a backup. See [`Response::uploaded`].
+    Upload { file: SnapshotFile, bytes: Vec<u8> },
 }
 
 /// A backup that is fetched from one node, chunk by chunk.
@@ -115,6 +124,9 @@ pub struct Session<T> {
     /// The name of the cluster, once it is known, and its ID.
     cluster_name: Option<String>,
     cluster: Option<ClusterID>,
+    /// The newest cluster that we have talked to descends from these, and has seen this many moves.
+    predecessors: Vec<ClusterID>,
+    moves: u64,
     /// The greatest log index that has answered. No stale read goes back before it.
     seen: Index,
     secret: String,
@@ -258,6 +270,8 @@ impl<T: Clone> Session<T> {
             is_direct: false,
             cluster_name,
             cluster: None,
+            predecessors: Vec::new(),
+            moves: 0,
             seen: 0,
             dialed_at: Duration::ZERO,
             round_trip: Duration::ZERO,
@@ -398,7 +412,11 @@ impl<T: Clone> Session<T> {
         self.poll_soon(now);
         if self.is_direct {
             for call in take(&mut self.calls).into_values() {
-                self.ended.push((call.caller, Err(CallError::NotDone(reason.into()))));
+                let error = match call.request {
+                    Request::Admin(_) if call.possible_effects > 0 => CallError::Unknown,
+                    _ => CallError::NotDone(reason.into()),
+                };
+                self.ended.push((call.caller, Err(error)));
             }
         }
     }
@@ -455,7 +473,17 @@ impl<T: Clone> Session<T> {
             let reason = format!("it belongs to the cluster {:?}, not {name:?}", info.cluster_name);
             return self.disconnected(now, &reason);
         }
-        // The log of a cluster that was restored begins anew.
+        // Old machines may boot after a restore or a move, and even elect a leader. We must not go
+        // back to them once we have seen the cluster that took their place.
+        let is_superseded = info.cluster.is_some_and(|it| self.predecessors.contains(&it));
+        if is_superseded || (info.cluster == self.cluster && info.moves < self.moves) {
+            return self.disconnected(now, "it has the data from before a restore or a move");
+        }
+        if info.cluster.is_some() {
+            self.predecessors.clone_from(&info.predecessors);
+            self.moves = info.moves;
+        }
+        // The log of a restored cluster starts again at index 1.
         if self.cluster.zip(info.cluster).is_some_and(|(known, found)| known != found) {
             self.seen = 0;
             self.addresses.keep_all();
@@ -707,6 +735,9 @@ impl<T: Clone> Session<T> {
             }
             (Request::Admin(request), _) => write_value(output, Kind::Admin, tag, request),
             (Request::Status, _) => write_value(output, Kind::Status, tag, &()),
+            (Request::Upload { file, bytes }, _) => {
+                write_value(output, Kind::Upload, tag, &Chunk { file: file.clone(), bytes });
+            }
             (Request::Backup, _) => write_value(output, Kind::Backup, tag, &()),
             (Request::Fetch { name, offset }, _) => {
                 write_value(output, Kind::Fetch, tag, &Fetch { name, offset: *offset });

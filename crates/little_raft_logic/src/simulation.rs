@@ -8,12 +8,12 @@ pub use crate::fsm::shared::Shared;
 pub use crate::fsm::tasks::{InProcessRead, PendingQuery, Report, Task};
 pub use crate::fsm::timers::try_timers;
 pub use crate::proto::frame::{Code, Origin};
-pub use crate::proto::handshake::{Metadata, Restored};
+pub use crate::proto::handshake::Metadata;
 pub use crate::proto::log::{
     Batch, Command, FOUNDING, IdempotencyKey, NodeRaft, NodeSnapshot, NodeUpdate, SessionCall,
     SnapshotFile, SnapshotHeader,
 };
-pub use crate::proto::message::AdminRequest;
+pub use crate::proto::message::{AdminRequest, Backup, BootstrapRequest};
 pub use crate::server::identity::Stored;
 pub use crate::server::io::{Action, Event, Purpose};
 pub use crate::server::{Received, Server};

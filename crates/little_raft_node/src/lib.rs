@@ -55,7 +55,7 @@ mod net;
 mod runtime;
 mod storage;
 
-pub use client::{Call, Client, Connect};
+pub use client::{Bootstrap, Call, Client, Connect};
 pub use little_raft::ReplicaID;
 pub use little_raft_logic::config::NodeID;
 pub use little_raft_logic::error::{CallError, Error, ErrorKind};

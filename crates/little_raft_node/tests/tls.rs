@@ -78,7 +78,7 @@ impl Nodes {
         let mut nodes = Vec::new();
         for id in 1..=3 {
             let node = Node::open(directory.path().join(id.to_string()));
-            nodes.push(change(node.member(id, addresses.clone())).start().unwrap());
+            nodes.push(change(node.member(id, addresses.clone()).bootstrap()).start().unwrap());
         }
         Nodes { directory, addresses, nodes }
     }
@@ -206,7 +206,9 @@ fn nodes_agree_on_keys_that_a_quantum_computer_cannot_find() {
     // What a node asks for when it opens a connection itself.
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let addresses = [(1, listener.local_addr().unwrap().to_string()), (3, free_address())];
-    let node = Node::<Tickets>::open(nodes.directory.path().join("other")).member(3, addresses);
+    let node = Node::<Tickets>::open(nodes.directory.path().join("other"))
+        .member(3, addresses)
+        .bootstrap();
     let _node = node.tls(tls).start().unwrap();
     let mut socket = listener.accept().unwrap().0;
     let mut acceptor = Acceptor::default();
@@ -229,7 +231,8 @@ fn a_client_cannot_pretend_to_be_a_node() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let addresses = [(1, listener.local_addr().unwrap().to_string()), (3, free_address())];
     let directory = tempfile::tempdir().unwrap();
-    let node = Node::<Tickets>::open(directory.path()).member(3, addresses).start().unwrap();
+    let node =
+        Node::<Tickets>::open(directory.path()).member(3, addresses).bootstrap().start().unwrap();
     let mut handshake = vec![0; 64 << 10];
     let length = listener.accept().unwrap().0.read(&mut handshake).unwrap();
     drop(node);
@@ -277,7 +280,7 @@ fn files_that_cannot_be_used_are_refused_with_the_reason() {
 
     let client = ca.open("client").unwrap();
     let directory = tempfile::tempdir().unwrap();
-    let node = Node::<Tickets>::open(directory.path()).member(1, [(1, free_address())]);
+    let node = Node::<Tickets>::open(directory.path()).member(1, [(1, free_address())]).bootstrap();
     let error = node.tls(client).start().err().unwrap().to_string();
     assert!(error.contains("little-raft-node"), "{error}");
 }
@@ -299,7 +302,8 @@ fn a_node_says_when_its_certificate_expires() {
         ca.sign("node", |params| params.not_after = end);
         let directory = tempfile::tempdir().unwrap();
         // The nodes of other tests have other ids.
-        let node = Node::<Tickets>::open(directory.path()).member(9, [(9, free_address())]);
+        let node =
+            Node::<Tickets>::open(directory.path()).member(9, [(9, free_address())]).bootstrap();
         let _node = node.tls(ca.open("node").unwrap()).start().unwrap();
         wait_for("the metric", || {
             let text = prometheus.render();
@@ -331,7 +335,7 @@ fn the_certificates_of_the_guide_work() {
     let tls = |name| {
         Tls::open(path("ca.pem"), path(&format!("{name}.pem")), path(&format!("{name}.key")))
     };
-    let builder = Node::<Tickets>::open(path("data")).member(1, [(1, free_address())]);
+    let builder = Node::<Tickets>::open(path("data")).member(1, [(1, free_address())]).bootstrap();
     let node = builder.tls(tls("node").unwrap()).start().unwrap();
     let client = Client::connect_encrypted(tls("worker").unwrap(), [node.address()]);
     assert_eq!(TicketsClient::with(client).draw("a").wait(), Ok(1));

@@ -94,7 +94,7 @@ impl Servers {
         let nodes: Vec<_> = (1..).zip(&self.nodes).map(|(id, at)| format!("{id}={at}")).collect();
         let directory: PathBuf = self.directory.path().join(index.to_string());
         let arguments = format!(
-            "--id {} --data {} --nodes {}",
+            "--bootstrap --id {} --data {} --nodes {}",
             index + 1,
             directory.display(),
             nodes.join(",")

@@ -70,7 +70,7 @@ fn main() -> Result<(), Box<dyn Error>> {
 /// Starts the node of a guest. Its id is the place of its address among all addresses.
 fn seat(own: &str, addresses: &BTreeSet<String>, directory: &Path) -> io::Result<Node<Table>> {
     let id = 1 + addresses.iter().take_while(|address| *address != own).count();
-    Ok(Node::open(directory).member(id, (1..).zip(addresses)).start()?)
+    Ok(Node::open(directory).member(id, (1..).zip(addresses)).bootstrap().start()?)
 }
 
 /// Seats all guests in this process. Each names a place, and hears those of all.

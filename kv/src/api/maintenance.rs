@@ -206,7 +206,7 @@ impl Maintenance for Arc<Server> {
 
     type SnapshotStream = ResponseStream<SnapshotResponse>;
 
-    /// Sends a backup for `kv restore`, and its SHA-256 in the last message.
+    /// Sends a backup for `kv bootstrap --from`, and its SHA-256 in the last message.
     async fn snapshot(&self, request: Request<Empty>) -> RpcResult<Self::SnapshotStream> {
         let client = client_of(&request)?;
         // After this, the node has everything that was acknowledged before.

@@ -1,6 +1,7 @@
 //! The API of etcd, version 3, by gRPC. [`crate::http`] offers the same as JSON.
 
 mod access;
+mod bootstrap;
 mod cluster;
 mod keys;
 mod lease;
@@ -22,6 +23,7 @@ use crate::proto::etcdserverpb::maintenance_server::MaintenanceServer;
 use crate::proto::etcdserverpb::{Done, ResponseHeader};
 use crate::proto::health::health_server::HealthServer;
 use crate::proto::kv::command::Action;
+use crate::proto::kv::operator_server::OperatorServer;
 use crate::proto::kv::outcome::Result as Outcome;
 use crate::proto::kv::{Caller, Command, Refusal};
 use crate::proto::v3electionpb::election_server::ElectionServer;
@@ -178,6 +180,7 @@ impl Server {
             .add_service(AuthServer::new(self.clone()))
             .add_service(LockServer::new(self.clone()))
             .add_service(ElectionServer::new(self.clone()))
+            .add_service(OperatorServer::new(self.clone()))
             .add_service(HealthServer::new(self.clone()))
             .prepare()
     }

@@ -21,7 +21,7 @@ use tempfile::NamedTempFile;
 /// How long a node may take to report its status.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// A new member has to get all data first.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(3600);
+pub(super) const CHANGE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 async fn list(client: &Client) -> Result<Vec<Member>, Failure> {
     let request = MemberListRequest::default();

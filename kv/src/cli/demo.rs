@@ -85,7 +85,7 @@ fn config(listeners: &[TcpListener], dir: &Path) -> Result<Config, Failure> {
         });
         chosen.push(raft);
     }
-    Ok(Config::new("demo", nodes, dir))
+    Ok(Config { bootstraps: true, ..Config::new("demo", nodes, dir) })
 }
 
 /// What to try, as lines to paste.

@@ -1,4 +1,4 @@
-//! `kv import`: copies a running etcd into a backup for `kv restore`.
+//! `kv import`: copies a running etcd into a backup for `kv bootstrap --from`.
 
 use crate::cli::client::{Client, Repeat};
 use crate::cli::failure::{Failure, Kind};

@@ -123,7 +123,8 @@ pub(crate) fn init(init: Init) -> Result<(), Failure> {
     if config.replicas.is_some() {
         println!(
             "{dir} has a configuration, certificates and the root token; each replica needs \
-                  cluster.yaml, ca.pem, {REPLICA}.pem and {REPLICA}.key"
+                  cluster.yaml, ca.pem, {REPLICA}.pem and {REPLICA}.key. When the replicas run, \
+             create the cluster with `kv bootstrap`"
         );
         return Ok(());
     }
@@ -137,6 +138,10 @@ pub(crate) fn init(init: Init) -> Result<(), Failure> {
          For the other commands:\n\
          \n\
          \x20 export KV_NODES={} KV_CA={dir}/ca.pem KV_TOKEN=$(cat {dir}/root.token)\n\
+         \n\
+         When all nodes run, create the cluster, once:\n\
+         \n\
+         \x20 kv bootstrap\n\
          \n\
          {API_SERVER}.pem is a client certificate of the user root, for Kubernetes.\n\
          To add a node later, add it to cluster.yaml, and run `kv init {dir}` again.\n",

@@ -1,5 +1,6 @@
 //! The command line.
 
+mod bootstrap;
 mod client;
 mod cluster;
 mod demo;
@@ -44,6 +45,7 @@ A cluster:
   kv init --hosts 10.0.0.1,10.0.0.2,10.0.0.3      write a configuration with certificates
   kv serve --config cluster.yaml --name node1     on each machine, with the name of its node
   export KV_NODES=10.0.0.1:2379,10.0.0.2:2379     which nodes the commands ask
+  kv bootstrap                                    once, when all nodes run
 
 Exit codes:
   0  done
@@ -95,6 +97,14 @@ enum Command {
             nodes that you have added to it, for --client, and for those that you have deleted \
             to renew them.")]
     Init(init::Init),
+    /// Create the cluster, once, when all its nodes run and are empty
+    #[command(after_help = "\
+            Examples:\n\
+            \x20 kv bootstrap\n\
+            \x20 kv bootstrap --from monday.backup\n\n\
+            The members are the nodes in the configuration of the node that is asked, except \
+            those with `joining: true`.")]
+    Bootstrap(bootstrap::Bootstrap),
     /// Run three nodes in this process, with data in a temporary directory
     Demo(demo::Demo),
     /// Print the value of a key
@@ -160,8 +170,8 @@ enum Command {
             \x20 kv members\n\
             \x20 kv members add node4 --id 4 --raft 10.0.0.4:7101\n\
             \x20 kv members remove node2\n\n\
-            Start a new node first, with `joining: true` in its configuration.\n\
-            If a change was interrupted, give the same command again.")]
+            Start a new node first, with an empty data directory.\n\
+            Once an addition has begun, it finishes by itself, even if you interrupt the command.")]
     Members(cluster::Members),
     /// Make another node the leader
     Transfer(cluster::Transfer),
@@ -170,11 +180,6 @@ enum Command {
     Token(token::Token),
     /// Write all data to a file
     Backup(cluster::Backup),
-    /// Give a node of a new cluster the data of a backup, before its first start
-    #[command(after_help = "\
-            Example, with the same backup for every node of the new cluster:\n\
-            \x20 kv restore monday.backup --config cluster.yaml --name node1")]
-    Restore(serve::Restore),
     /// Copy the keys and leases of a running etcd into a backup
     #[command(after_help = "\
             Example:\n\
@@ -233,6 +238,7 @@ async fn execute(arguments: Arguments) -> Result<ExitCode, Failure> {
     match arguments.command {
         Command::Serve(arguments) => serve::serve(arguments).await,
         Command::Init(arguments) => init::init(arguments),
+        Command::Bootstrap(arguments) => bootstrap::bootstrap(&client, output, arguments).await,
         Command::Demo(arguments) => demo::demo(arguments).await,
         Command::Get(arguments) => keys::get(&client, output, arguments).await,
         Command::Put(arguments) => keys::put(&client, output, arguments).await,
@@ -247,7 +253,6 @@ async fn execute(arguments: Arguments) -> Result<ExitCode, Failure> {
         Command::Transfer(arguments) => cluster::transfer(&client, output, arguments).await,
         Command::Token(arguments) => token::token(&client, output, arguments).await,
         Command::Backup(arguments) => cluster::backup(&client, output, arguments).await,
-        Command::Restore(arguments) => serve::restore(output, arguments),
         Command::Import(arguments) => import::import(&client, output, arguments).await,
         Command::Inspect(arguments) => serve::inspect(output, &arguments),
         Command::Recover(arguments) => serve::recover(output, &arguments),

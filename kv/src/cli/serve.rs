@@ -1,9 +1,8 @@
-//! `kv serve`, and the commands for the files of a node: `restore`, `inspect` and `recover`.
+//! `kv serve`, and the commands for the files of a node: `inspect` and `recover`.
 
 use crate::cli::failure::Failure;
 use crate::cli::output::Output;
 use clap::Args;
-use kv::backup::restore_backup;
 use kv::config::Config;
 use kv::database::Database;
 use kv::http;
@@ -29,10 +28,15 @@ pub(crate) struct Serve {
     /// The configuration of the cluster
     #[arg(long, env = "KV_CONFIG", value_name = "FILE", default_value = "cluster.yaml")]
     config: PathBuf,
+    /// For development: create the cluster without `kv bootstrap`. If all nodes lose their disks,
+    /// you get a new, empty cluster without a warning
+    #[arg(long, env = "KV_BOOTSTRAP")]
+    bootstrap: bool,
 }
 
 pub(crate) async fn serve(serve: Serve) -> Result<(), Failure> {
     let mut config = load(&serve.config)?;
+    config.bootstraps = serve.bootstrap;
     let name = choose_node(&mut config, serve.name)?;
     let own = config.node(&name).map_err(|error| Failure::usage(error.to_string()))?;
     let http = own.http.clone();
@@ -137,29 +141,6 @@ pub(crate) async fn listen(address: &str) -> Result<TcpListener, Failure> {
 
 fn load(path: &Path) -> Result<Config, Failure> {
     Config::load(path).map_err(|error| Failure::usage(error.to_string()))
-}
-
-#[derive(Args)]
-pub(crate) struct Restore {
-    /// The file that `kv backup` has written
-    file: PathBuf,
-    /// The nodes to restore on this machine; they must be new
-    #[arg(long = "name", value_name = "NAME", required = true)]
-    names: Vec<String>,
-    /// The configuration of the new cluster
-    #[arg(long, value_name = "FILE", default_value = "cluster.yaml")]
-    config: PathBuf,
-}
-
-pub(crate) fn restore(output: Output, restore: Restore) -> Result<(), Failure> {
-    let config = load(&restore.config)?;
-    for name in &restore.names {
-        restore_backup(&config, name, &restore.file)
-            .map_err(|error| Failure::other(format!("{name} was not restored: {error}")))?;
-        let report = json!({ "name": name, "backup": restore.file });
-        output.print(&report, || format!("{name} has the data of {}", restore.file.display()))?;
-    }
-    Ok(())
 }
 
 #[derive(Args)]

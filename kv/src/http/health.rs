@@ -32,7 +32,8 @@ pub(super) async fn health(server: &Server, query: &str) -> Result<Response, Sta
     Ok(alive)
 }
 
-/// `/readyz`: whether clients should be sent here.
+/// `/readyz`: whether clients should be sent here. When all nodes are ready, it is safe to take one
+/// down.
 pub(super) fn readiness(server: &Server) -> Result<Response, Status> {
     liveness(server)?;
     if *server.is_stopping.borrow() {
@@ -42,14 +43,13 @@ pub(super) fn readiness(server: &Server) -> Result<Response, Status> {
     if let Some(notice) = report.notice {
         return Err(Status::unavailable(notice));
     }
-    if report.role == "not a member" {
-        let message = "this node is not a member; add it with `kv members add`";
-        return Err(Status::unavailable(message));
-    }
     let Some(leader) = server.database.leader() else {
         let message = "there is no leader; if the other nodes run, the log of this node says more";
         return Err(Status::unavailable(message));
     };
+    if let Some(Err(reason)) = server.database.node_status().map(|status| status.health()) {
+        return Err(Status::unavailable(format!("this node {reason}")));
+    }
     let (leader, _) = server.status.name_and_http(leader);
     Ok(json_response(&json!({ "ready": true, "leader": leader })))
 }

@@ -222,16 +222,11 @@ async fn members_come_and_go_and_a_backup_begins_a_new_cluster() {
 
     // Other machines, and one of the nodes that was not in the first configuration.
     let mut other = Processes::prepare(3, "");
-    for index in 0..3 {
-        other.write_config(index, 3);
-        let config = other.config(index);
-        let name = format!("node{}", index + 1);
-        let restore = ["restore", backup, "--config", config.to_str().unwrap(), "--name", &name];
-        let restored = run("", &restore);
-        assert!(restored.code == 0 && restored.out.contains("has the data of"), "{restored:?}");
-        run("", &restore).fails(5, "it is not new");
-    }
-    other.run().await;
+    other.spawn_all();
+    let restore = ["bootstrap", "--from", backup];
+    run(&other.http[1], &restore)
+        .prints(&format!("the cluster is running, with the data of {backup}\n"));
+    run(&other.http[2], &restore).fails(1, "already belongs to a cluster");
     run(&other.addresses(), &["get", "ready"]).prints("yes");
     let members = run(&other.addresses(), &["members"]).out;
     for raft in &other.raft {
@@ -260,7 +255,7 @@ async fn the_configuration_of_init_works_without_changes() {
     std::fs::write(&file, text).unwrap();
     for index in 0..3 {
         let name = format!("node{}", index + 1);
-        let serve = ["serve", "--config", &file, "--name", &name];
+        let serve = ["serve", "--bootstrap", "--config", &file, "--name", &name];
         cluster.children[index] =
             Some(program("").args(serve).stdout(Stdio::null()).spawn().unwrap());
     }

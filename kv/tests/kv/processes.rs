@@ -519,7 +519,7 @@ async fn a_node_that_has_lost_its_disk_serves_nothing_until_it_is_added() {
     let mut processes = Processes::start(3, SETTINGS).await;
     for change in [&["add", "node3"][..], &["replace", "node3", "node3"]] {
         processes.wait_until_writable(2).await;
-        wipe(&mut processes, 2, "does not list this data directory").await;
+        wipe(&mut processes, 2, "run `kv members add node3").await;
         change_members(&processes, change).await;
     }
     // The cluster needs it now.
@@ -528,12 +528,13 @@ async fn a_node_that_has_lost_its_disk_serves_nothing_until_it_is_added() {
 }
 
 #[tokio::test]
-async fn a_node_that_has_founded_a_second_cluster_serves_nothing() {
+async fn a_node_that_once_was_the_whole_cluster_founds_no_second_one() {
     let mut processes = Processes::prepare(2, SETTINGS);
     for index in 0..2 {
         processes.write_config(index, 1);
         processes.spawn(index);
     }
+    crate::cli::run(&processes.http[0], &["bootstrap"]).prints("the cluster is running\n");
     change_members(&processes, &["add", "node2", "--id", "2", "--raft", &processes.raft[1]]).await;
-    wipe(&mut processes, 0, "has founded a cluster of its own").await;
+    wipe(&mut processes, 0, "is empty").await;
 }

@@ -10,12 +10,10 @@ use test_support::free_address;
 /// A cluster of one node that begins with a backup.
 async fn restored(backup: &str) -> Processes {
     let mut cluster = Processes::prepare(1, "");
-    cluster.write_config(0, 1);
-    let config = cluster.config(0);
-    let ran =
-        run("", &["restore", backup, "--config", config.to_str().unwrap(), "--name", "node1"]);
+    cluster.spawn_all();
+    let ran = run(&cluster.addresses(), &["bootstrap", "--from", backup]);
     assert_eq!(ran.code, 0, "{ran:?}");
-    cluster.run().await;
+    cluster.wait_until_writable(0).await;
     cluster
 }
 
@@ -46,17 +44,35 @@ async fn an_import_keeps_leases_and_the_revisions_of_keys() {
     assert_eq!((&lease["grantedTTL"], &lease["keys"]), (&json!("600"), &json!(["YQ=="])));
 }
 
-#[test]
-fn a_file_of_etcd_is_refused_with_the_command_that_helps() {
-    let cluster = Processes::prepare(1, "");
-    cluster.write_config(0, 1);
-    let file = cluster.dir.path().join("snapshot.db");
-    std::fs::write(&file, [&[0; 16][..], &[0xed, 0xda, 0x0c, 0xed], &[0; 4076]].concat()).unwrap();
-    let config = cluster.config(0);
-    let config = config.to_str().unwrap();
-    run("", &["restore", file.to_str().unwrap(), "--config", config, "--name", "node1"])
-        .fails(5, "kv import");
-    assert!(!cluster.dir.path().join("data").exists());
+#[tokio::test]
+async fn a_wrong_bootstrap_says_why_and_changes_nothing() {
+    let source = Processes::start(1, "").await;
+    send(&source.http[0], "PUT", "/kv/fruit", &[], "apple").await.ok();
+    let file = |name| source.dir.path().join(name).to_str().unwrap().to_string();
+    assert_eq!(run(&source.addresses(), &["backup", &file("sound")]).code, 0);
+    let mut bytes = std::fs::read(file("sound")).unwrap();
+    bytes[60] ^= 1;
+    std::fs::write(file("corrupt"), bytes).unwrap();
+    std::fs::write(file("empty"), "").unwrap();
+    let of_etcd = [&[0; 16][..], &[0xed, 0xda, 0x0c, 0xed], &[0; 4076]].concat();
+    std::fs::write(file("etcd"), of_etcd).unwrap();
+
+    let mut cluster = Processes::prepare(2, "");
+    cluster.spawn_all();
+    cluster.kill(1);
+    let first = cluster.http[0].clone();
+    let restore = |name| run(&first, &["bootstrap", "--from", &file(name)]);
+    restore("etcd").fails(5, "kv import");
+    restore("corrupt").fails(1, "corrupt");
+    restore("empty").fails(1, "not a backup");
+    restore("missing").fails(2, "missing");
+    restore("sound").fails(1, "node 2 cannot be reached");
+    send(&first, "GET", "/readyz", &[], "").await.is(503, "run `kv bootstrap` once");
+    send(&first, "GET", "/livez", &[], "").await.ok();
+
+    cluster.spawn(1);
+    assert_eq!(restore("sound").code, 0);
+    run(&cluster.http[1], &["get", "fruit"]).prints("apple");
 }
 
 #[tokio::test]
@@ -101,6 +117,7 @@ async fn replicas_with_one_command_line_found_grow_and_heal() {
     for ordinal in 0..4 {
         start(&mut cluster, ordinal);
     }
+    assert_eq!(run(&cluster.http[0], &["bootstrap"]).code, 0);
     eventually("the fourth votes", async || votes(&cluster, 3).await).await;
     run(&cluster.addresses(), &["put", "fruit", "apple"]);
 

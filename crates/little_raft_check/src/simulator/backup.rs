@@ -2,6 +2,7 @@
 
 use super::network::Packet;
 use super::operator::Role;
+use super::scenario::pick;
 use super::traced::{CHECKPOINT, CURRENT, Execution, LOADED, take_executions};
 use super::violation::{Violation, violation};
 use super::{Client, Cluster, address};
@@ -9,10 +10,7 @@ use little_raft::Index;
 use little_raft_logic::fsm::machine::Machine;
 use little_raft_logic::fsm::replay::replay;
 use little_raft_logic::fsm::snapshot::Description;
-use little_raft_logic::simulation::{
-    BackupDownload, FOUNDING, Outcome, Restored, Session, SnapshotFile,
-};
-use rand::RngExt;
+use little_raft_logic::simulation::{BackupDownload, Outcome, Session};
 use std::io::Cursor;
 use std::mem::replace;
 use std::path::Path;
@@ -42,17 +40,24 @@ impl Cluster<'_> {
 
     /// Asks a node for a backup. Returns whether that is possible now.
     pub(super) fn begin_backup(&mut self, host: usize, is_restored: bool) -> bool {
-        if self.backup.is_some() || self.operator.roles[host] != Role::Member {
+        if self.backup.is_some()
+            || self.founding.is_some()
+            || self.operator.roles[host] != Role::Member
+        {
             return false;
         }
         self.backup = Some(Backup { is_restored, ..Backup::default() });
+        self.connect_directly(host);
+        self.continue_backup()
+    }
 
+    /// Replaces the client for backups with one that talks to this machine only.
+    pub(super) fn connect_directly(&mut self, host: usize) {
         let number = self.backup_client();
         let client = Client::new(Session::direct(address(host), None, String::new()));
         if let Some(socket) = replace(&mut self.clients[number], client).socket {
             self.send(socket, Packet::Close);
         }
-        self.continue_backup()
     }
 
     /// Makes the next request. Returns false if the backup is complete.
@@ -130,25 +135,17 @@ impl Cluster<'_> {
         Ok(Snapshot { bytes: backup.to_vec(), description, position: LOADED.get() })
     }
 
-    /// Destroys the cluster, and restores a new one on other machines. The last commands in its
-    /// snapshot were `replayed` for it.
+    /// Switches the cluster off, and restores a new one, mostly on other machines. The last commands
+    /// in its snapshot were `replayed` for it.
     fn restore(&mut self, snapshot: &Snapshot, replayed: Vec<Execution>) {
         self.coverage.count("clusters restored");
+        let reused = pick(&self.members(), &mut self.random);
         for host in 0..self.hosts.len() {
             self.kill(host, false);
             self.operator.roles[host] = Role::Retired;
         }
         self.history.restore(snapshot.position, replayed);
-        self.operator.can_spare_a_node = false;
         self.backup = None;
-        let backup = self.unique();
-        for host in self.found() {
-            let host = &mut self.hosts[host];
-            let file =
-                snapshot.description.file(SnapshotFile::name(FOUNDING, self.random.random()));
-            host.disk.add_file(file.name.clone(), snapshot.bytes.clone());
-            let term = snapshot.description.header.last.term;
-            host.restored = Some(Restored { backup, file, term });
-        }
+        self.set_up(Some((snapshot.description.backup(), snapshot.bytes.clone())), Some(reused));
     }
 }

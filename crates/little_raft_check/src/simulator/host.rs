@@ -9,8 +9,8 @@ use super::traced::{
 use little_raft::LogId;
 use little_raft_logic::fsm::snapshot::{Captured, describe};
 use little_raft_logic::simulation::{
-    Action, Applier, Config, Event, Now, Purpose, Report, Restored, Server, Shared, SnapshotFile,
-    Stored, Task,
+    Action, Applier, Config, Event, Now, Purpose, Report, Server, Shared, SnapshotFile, Stored,
+    Task,
 };
 use little_raft_node::{ConnectionID, Error};
 use little_raft_protocol::append;
@@ -209,7 +209,6 @@ pub(super) struct Host {
     /// The command line. A restart uses the same one.
     pub(super) config: Config,
     pub(super) binary: Binary,
-    pub(super) restored: Option<Restored>,
     pub(super) disk: Disk,
     pub(super) process: Option<Process>,
     /// Without power, the machine does not even refuse connections.
@@ -237,7 +236,6 @@ impl Host {
         Host {
             config,
             binary,
-            restored: None,
             disk: Disk::default(),
             process: None,
             has_power: true,
@@ -260,7 +258,7 @@ impl Host {
         self.has_power = true;
         let files = self.disk.file_names();
         let stored = &mut self.disk.stored;
-        stored.next_incarnation(&self.config, self.restored.clone(), random)?;
+        stored.next_incarnation(&self.config, random)?;
         let shared = Shared::new(&self.config, self.binary.program.commands);
         let config = self.config.clone();
         let program = self.binary.program.clone();

@@ -21,12 +21,14 @@
 //! | one directory is enough | `recover` has all that its node has shown |
 //! | applied means applied | the status is never ahead of the state |
 //! | local reads | a node never shows an older state than before, not after a restart either |
-//! | healthy nodes run | a node stops itself, or does not start, only if its disk or its program is at fault |
+//! | healthy nodes run | a node stops itself, or does not start, only if its disk or its program is at fault, whichever old machines boot |
+//! | ready means safe | when `wait` passes, every node that the operator added as a voter votes |
 //! | lost entries are noticed | a node does not start with a WAL that ends before its commit position |
 //! | clients keep addresses | no handshake makes a client forget all nodes |
 //! | liveness | when the faults end, the operator's change completes, calls succeed, and all members catch up and delete the files that they do not need |
 
 mod backup;
+mod bootstrap;
 pub(crate) mod held;
 mod history;
 mod host;
@@ -45,6 +47,7 @@ pub use traced::{Binary, Execution};
 pub use violation::Violation;
 
 use backup::Backup;
+use bootstrap::Founding;
 use host::{Buffer, Host, Input, Output};
 use little_raft_logic::simulation::{
     Action, Config, Event, InProcessRead, Key, Now, Request, Session,
@@ -135,7 +138,7 @@ enum Due {
 }
 
 /// A client, with the real session logic. The last two are the operator's: one for changes, and one
-/// for backups.
+/// for backups and bootstrapping.
 struct Client {
     session: Session<usize>,
     socket: Option<Socket>,
@@ -183,6 +186,7 @@ pub struct Cluster<'w> {
     hosts: Vec<Host>,
     clients: Vec<Client>,
     operator: Operator,
+    founding: Option<Founding>,
     backup: Option<Backup>,
     local_reads: Vec<LocalRead>,
     /// A call with an idempotency key, which other clients repeat.
@@ -217,6 +221,7 @@ impl<'w> Cluster<'w> {
             tamper: Box::new(|_| {}),
             hosts: Vec::new(),
             clients: Vec::new(),
+            founding: None,
             backup: None,
             local_reads: Vec::new(),
             keyed_call: None,
@@ -227,7 +232,7 @@ impl<'w> Cluster<'w> {
             trace: Vec::new(),
             scenario,
         };
-        cluster.found();
+        cluster.set_up(None, None);
         for client in 0..cluster.scenario.clients {
             cluster.schedule(Duration::ZERO, Due::NextCall(client));
         }
@@ -347,6 +352,14 @@ impl<'w> Cluster<'w> {
     /// Adds a machine, which starts soon. `others` is its list without itself.
     fn add_host(&mut self, node: NodeID, others: BTreeMap<NodeID, String>, role: Role) -> usize {
         let number = self.hosts.len();
+        let host = self.install(number, node, others);
+        self.hosts.push(host);
+        self.operator.roles.push(role);
+        number
+    }
+
+    /// What the machine with this number looks like after a fresh installation.
+    fn install(&mut self, number: usize, node: NodeID, others: BTreeMap<NodeID, String>) -> Host {
         let Scenario { memory_budget, auto_joins, snapshot_growth, max_fsync, .. } = self.scenario;
         let mut config = Config {
             cluster: "simulated".into(),
@@ -364,25 +377,8 @@ impl<'w> Cluster<'w> {
         config.timeouts.scrub = Duration::from_secs(10);
         let mut host = Host::new(config, self.operator.binary(), max_fsync);
         host.clock_rate = self.random.random_range(0.95..1.05);
-        self.hosts.push(host);
-        self.operator.roles.push(role);
         self.schedule_within(Duration::from_millis(100), Due::Start(number));
-        number
-    }
-
-    /// Adds the machines of a new cluster, and replaces all clients. Returns the machines.
-    fn found(&mut self) -> Vec<usize> {
-        let first = self.hosts.len();
-        let list: BTreeMap<_, _> =
-            (0..self.scenario.founders).map(|at| (at + 1, address(first + at))).collect();
-        let addresses: Vec<_> = list.values().cloned().collect();
-        let new_client = |_| Client::new(Session::new(addresses.clone(), None, String::new()));
-        self.clients = (0..=self.backup_client()).map(new_client).collect();
-        for client in &mut self.clients {
-            client.session.seeks_leader = self.random.random();
-        }
-        self.keyed_call = None;
-        list.keys().map(|node| self.add_host(*node, list.clone(), Role::Member)).collect()
+        host
     }
 
     fn start(&mut self, host: usize) -> Result<(), Violation> {
@@ -443,8 +439,9 @@ impl<'w> Cluster<'w> {
         let mut host = address.strip_prefix("host").and_then(|it| it.parse().ok()).unwrap_or(0);
         if self.now < self.misroutes_until && self.random.random_ratio(1, 3) {
             let other = self.random.random_range(0..self.hosts.len());
-            // Only the operator may put a clone in the place of its original.
-            host = if self.operator.roles[other] == Role::Clone { host } else { other };
+            // Only the operator may put a copy in the place of its original.
+            let is_copy = matches!(self.operator.roles[other], Role::Clone | Role::Old);
+            host = if is_copy { host } else { other };
         }
         if host >= self.hosts.len() {
             return self.schedule(self.now, Due::Unreachable(from));
@@ -452,9 +449,9 @@ impl<'w> Cluster<'w> {
         let place = Place::Host(host);
         let cuts = &self.network.cuts;
         let is_cut = cuts.contains(&(from.place, place)) || cuts.contains(&(place, from.place));
-        // The documents say that such a node may acknowledge writes which are lost.
+        // Old machines that cannot reach their successor serve old data, as the documents say.
         let is_doomed =
-            matches!(from.place, Place::Client(_)) && self.operator.roles[host] == Role::Rogue;
+            matches!(from.place, Place::Client(_)) && self.operator.roles[host] == Role::Old;
         if is_cut || is_doomed || !self.hosts[host].has_power {
             return self.schedule(self.now + Duration::from_secs(2), Due::Unreachable(from));
         }
@@ -554,7 +551,7 @@ impl<'w> Cluster<'w> {
         let raft = process.server.raft();
         let place = Place::Host(number);
         let process = process.number;
-        let counts = self.operator.roles[number] != Role::Rogue;
+        let counts = self.operator.roles[number] != Role::Old;
         if counts && raft.leader == Some(raft.id) {
             self.history.leads(raft.id, raft.term)?;
         }
@@ -572,7 +569,7 @@ impl<'w> Cluster<'w> {
                     self.send(socket(connection), Packet::Close)
                 }
                 Output::Applied(id) if counts => self.history.applies(node, id)?,
-                Output::Executed(execution) => {
+                Output::Executed(execution) if counts => {
                     if execution.call.is_none() {
                         self.coverage.count("timers");
                     }
@@ -588,7 +585,7 @@ impl<'w> Cluster<'w> {
                     return violation("local reads", detail);
                 }
                 Output::Stopped(result) => self.stopped(number, result)?,
-                Output::Network(_) | Output::Applied(_) => {}
+                Output::Network(_) | Output::Applied(_) | Output::Executed(_) => {}
             }
         }
         self.check_local_reads()
@@ -714,6 +711,10 @@ impl<'w> Cluster<'w> {
         }
         self.wake(place, next.unwrap_or(Duration::MAX));
         for (id, outcome) in ended {
+            if number == self.backup_client() && self.founding.is_some() {
+                self.founding_request_ended(outcome);
+                continue;
+            }
             if number == self.backup_client() {
                 self.backup_request_ended(outcome)?;
                 continue;

@@ -70,6 +70,7 @@ impl Cluster<'_> {
                 let Some(process) = &mut host.process else { return false };
                 process.inbox.push(Input::Event(Event::Shutdown));
             }
+            Fault::OldMachines => return self.boot_old_machines(),
             Fault::Pause => host.paused_until = until,
             Fault::WrongClock => {
                 host.clock_offset = self.random.random_range(-100_000_000..100_000_000)

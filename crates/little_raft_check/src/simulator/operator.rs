@@ -1,7 +1,9 @@
 //! The operator: changes the members, and replaces nodes whose data is lost, as the documents say.
 //!
-//! A quorum of sound data directories must remain. So there is one change at a time, and a
-//! directory is harmed only if all others are sound, and there are at least three voters.
+//! The operator knows only what `status` and `wait` print and what the commands answer, and is
+//! often interrupted. Raft needs a quorum of sound data directories, so there is one change at a
+//! time, and a directory is only harmed while `wait` passes and there are three voters or more. If
+//! `wait` passes too early, the cluster loses its quorum, and the run fails.
 
 use super::host::Disk;
 use super::scenario::pick;
@@ -10,9 +12,11 @@ use super::violation::{Violation, violation};
 use super::{Binary, Cluster, Due, Fault, RECOVERY, address};
 use little_raft::Term;
 use little_raft_logic::simulation::{AdminRequest, Outcome, Request};
-use little_raft_node::{CallError, Error, ErrorKind, Member, MemberState, NodeID, NodeStatus};
+use little_raft_node::{
+    CallError, ClusterStatus, Error, ErrorKind, Member, MemberState, NodeID, NodeStatus,
+};
 use rand::RngExt;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use std::time::Duration;
@@ -31,17 +35,19 @@ pub(super) enum Role {
     Removed,
     /// Its data directory was rolled back or cut short, or it diverges. It must stop by itself.
     Unsound,
-    /// It has lost its data, and is alone in its list. It founds a cluster, and must stop serving.
-    Rogue,
     /// It has a copy of another machine's data directory.
     Clone,
-    /// It never runs again.
+    /// It was switched off for good, and has booted all the same. It must do no harm.
+    Old,
+    /// It is switched off.
     Retired,
 }
 
 /// The change that the operator works on.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Change {
+pub(super) enum Change {
+    /// Run `bootstrap` until the cluster exists.
+    Bootstrap,
     /// Wait until this machine has stopped serving, then wipe it and add it again.
     Replace(usize),
     /// Wait until the snapshot of this machine is sound again. If the clients are idle meanwhile, no
@@ -49,9 +55,9 @@ enum Change {
     Heal { host: usize, is_idle: bool },
     /// Wait until this machine says that it is stuck, and another one leads. Then restart it.
     Unstick(usize),
-    /// Wait until this machine has made itself a voter.
-    Join(usize),
-    /// Ask for this until it is done.
+    /// Run `wait` until it passes. If this machine asks to be added meanwhile, add it.
+    Wait(Option<usize>),
+    /// Ask for this until it is done, or until `status` shows that it will finish by itself.
     Request(AdminRequest),
 }
 
@@ -61,7 +67,11 @@ pub(super) struct Operator {
     binaries: Vec<Binary>,
     /// The version that new machines get.
     version: usize,
-    change: Option<Change>,
+    pub(super) change: Option<Change>,
+    /// The nodes that the operator has asked to be voters.
+    voters: BTreeSet<NodeID>,
+    /// A data directory that is not mounted at the moment, and its machine.
+    unmounted: Option<(usize, Disk)>,
     is_asking: bool,
     /// The tag of the latest request.
     pub(super) tag: u64,
@@ -86,6 +96,8 @@ impl Operator {
             binaries,
             version: 0,
             change: None,
+            voters: BTreeSet::new(),
+            unmounted: None,
             is_asking: false,
             tag: 0,
             before_removal: None,
@@ -95,6 +107,14 @@ impl Operator {
             can_spare_a_node: false,
             absent: None,
         }
+    }
+
+    /// A new cluster is about to be bootstrapped with these nodes.
+    pub(super) fn begin_again(&mut self, voters: BTreeSet<NodeID>) {
+        self.change = Some(Change::Bootstrap);
+        self.voters = voters;
+        self.images.clear();
+        self.can_spare_a_node = false;
     }
 
     pub(super) fn binary(&self) -> Binary {
@@ -116,7 +136,7 @@ impl Cluster<'_> {
         self.hosts[host].process.as_ref().map(|process| process.server.status())
     }
 
-    fn members(&self) -> Vec<usize> {
+    pub(super) fn members(&self) -> Vec<usize> {
         (0..self.hosts.len()).filter(|host| self.operator.roles[*host] == Role::Member).collect()
     }
 
@@ -142,25 +162,29 @@ impl Cluster<'_> {
         }
         let leader = self.leader().filter(|_| self.operator.change.is_none());
         let Some(status) = leader.and_then(|leader| self.status(leader)) else { return false };
-        let voters = status.voters().len();
+        let voters = self.operator.voters.len();
         let members = status.members.len();
         let term = status.term;
         let node = self.hosts[host].config.node;
         let is_member = status.members.contains_key(&node);
-        let votes = status.members.get(&node).is_some_and(|member| member.is_voter);
-        // The others must have got as far as to know that they are a quorum without this one.
-        let may_fail = voters >= 3 && self.is_settled();
-        let add = |host| AdminRequest::Add { node, address: address(host), votes };
+        let votes = self.operator.voters.contains(&node);
+        let may_fail = voters >= 3 && self.is_ready();
         let change = match fault {
             Fault::Transfer if votes => Change::Request(AdminRequest::Transfer { to: node }),
             Fault::Add if members < MAX_MEMBERS => self.add_node(),
-            // A node that does not know yet that it has voted would ask to join again.
-            Fault::Remove if self.scenario.auto_joins && !self.is_settled() => return false,
+            // A node that does not know yet that it is a member would ask to join again.
+            Fault::Remove if self.scenario.auto_joins && !self.is_ready() => return false,
             Fault::Remove if voters > 1 || !votes => {
                 self.operator.before_removal = is_member.then_some((term, votes));
                 Change::Request(AdminRequest::Remove { node })
             }
             Fault::Wipe if may_fail => self.wipe(host),
+            Fault::Unmount if may_fail => {
+                self.kill(host, false);
+                self.operator.unmounted = Some((host, self.hosts[host].disk.clone()));
+                self.wipe(host)
+            }
+            Fault::MoveAll if self.is_ready() => self.move_all(),
             Fault::Rollback if may_fail => match self.roll_back(host) {
                 Some(change) => change,
                 None => return false,
@@ -173,7 +197,8 @@ impl Cluster<'_> {
             Fault::Move if may_fail => {
                 self.kill(host, false);
                 self.operator.roles[host] = Role::Retired;
-                Change::Request(add(self.copy_host(host, Role::Member)))
+                let copy = self.copy_host(host, Role::Member);
+                self.add(copy)
             }
             Fault::Clone if may_fail => {
                 self.copy_host(host, Role::Clone);
@@ -204,33 +229,74 @@ impl Cluster<'_> {
         true
     }
 
-    /// Whether all members have the same membership, and know that it is committed.
-    fn is_settled(&self) -> bool {
-        let status =
-            |host: &usize| Some(self.hosts[*host].process.as_ref()?.server.raft().status());
-        let all: Option<Vec<_>> = self.members().iter().map(status).collect();
-        all.is_some_and(|all| {
-            let membership = &all[0].membership;
-            membership.members().len() == all.len()
-                && all.iter().all(|it| !it.is_changing && it.membership == *membership)
-        })
+    /// Whether `wait` passes. A process that is paused does not answer.
+    fn is_ready(&self) -> bool {
+        let mut cluster = ClusterStatus::default();
+        for host in self.members() {
+            if let Some(status) = self.status(host)
+                && self.hosts[host].paused_until <= self.now
+            {
+                cluster.nodes.insert(status.id, status.clone());
+            }
+        }
+        // It passes without the nodes that are not members yet, but the operator looks for them.
+        let members = cluster.best().map_or(0, |status| status.members.len());
+        cluster.is_ready() && members == self.members().len()
+    }
+
+    /// Copies all data directories to new machines, and starts those with a new list.
+    fn move_all(&mut self) -> Change {
+        let members = self.members();
+        for host in self.hosts_in_use() {
+            self.kill(host, false);
+            self.operator.roles[host] = Role::Retired;
+        }
+        for host in members {
+            self.copy_host(host, Role::Member);
+        }
+        for host in self.members() {
+            self.hosts[host].config.seeds = self.addresses();
+        }
+        Change::Wait(None)
+    }
+
+    /// Boots some of the machines that are switched off. Returns whether there were any.
+    pub(super) fn boot_old_machines(&mut self) -> bool {
+        let mut has_booted = false;
+        for host in 0..self.hosts.len() {
+            let may_boot = self.operator.roles[host] == Role::Retired && self.operator.is_idle();
+            if may_boot && self.random.random_ratio(2, 3) {
+                self.operator.roles[host] = Role::Old;
+                self.schedule_within(self.scenario.max_outage, Due::Start(host));
+                has_booted = true;
+            }
+        }
+        has_booted
     }
 
     fn add_node(&mut self) -> Change {
         let node = self.operator.next_node;
         self.operator.next_node += 1;
         let host = self.add_host(node, BTreeMap::new(), Role::Member);
-        self.hosts[host].config.joins = true;
         let votes = self.random.random_ratio(3, 4);
         self.hosts[host].config.auto_joins &= votes;
-        self.admit(host, votes)
+        self.operator.voters.extend(votes.then_some(node));
+        self.admit(host)
     }
 
     /// How an empty node becomes a member.
-    fn admit(&mut self, host: usize, votes: bool) -> Change {
+    fn admit(&mut self, host: usize) -> Change {
         let node = self.hosts[host].config.node;
         if !self.hosts[host].config.auto_joins {
-            return Change::Request(AdminRequest::Add { node, address: address(host), votes });
+            return self.add(host);
+        }
+        // As the documents warn, a node with auto-join cannot tell old machines that have elected a
+        // leader from the real cluster.
+        for old in self.hosts_in_use() {
+            if self.operator.roles[old] == Role::Old {
+                self.kill(old, false);
+                self.operator.roles[old] = Role::Retired;
+            }
         }
         let mut others = self.addresses();
         others.remove(&node);
@@ -238,24 +304,19 @@ impl Cluster<'_> {
         // Its list must lead to some member.
         if !config.seeds.values().any(|seed| others.values().any(|other| other == seed)) {
             config.seeds.extend(others.pop_last());
-            config.joins = true;
         }
-        Change::Join(host)
+        Change::Wait(Some(host))
+    }
+
+    fn add(&self, host: usize) -> Change {
+        let node = self.hosts[host].config.node;
+        let votes = self.operator.voters.contains(&node);
+        Change::Request(AdminRequest::Add { node, address: address(host), votes })
     }
 
     fn addresses(&self) -> BTreeMap<NodeID, String> {
         let members = self.members().into_iter();
         members.map(|host| (self.hosts[host].config.node, address(host))).collect()
-    }
-
-    /// Whether the replica of a machine is a voter for good.
-    fn has_joined(&self, host: usize) -> bool {
-        let raft = |host: usize| Some(self.hosts[host].process.as_ref()?.server.raft());
-        let (Some(leader), Some(own)) = (self.leader().and_then(raft), raft(host)) else {
-            return false;
-        };
-        let status = leader.status();
-        !status.is_changing && status.membership.voters.contains(&own.id)
     }
 
     /// Deletes a data directory. The node restarts with the same arguments.
@@ -265,14 +326,9 @@ impl Cluster<'_> {
         self.operator.images.remove(&number);
         let host = &mut self.hosts[number];
         host.disk = Disk::default();
-        host.restored = None;
         host.diverges = false;
-        if host.config.seeds.len() == 1 && !host.config.joins {
-            self.operator.roles[number] = Role::Rogue;
-            return Change::Replace(number);
-        }
         self.operator.roles[number] = Role::Member;
-        self.admit(number, true)
+        self.admit(number)
     }
 
     /// The first time, this copies a data directory. Later it puts the copy back, if each other
@@ -301,7 +357,6 @@ impl Cluster<'_> {
     fn copy_host(&mut self, original: usize, role: Role) -> usize {
         let config = self.hosts[original].config.clone();
         let copy = self.add_host(config.node, config.seeds, role);
-        self.hosts[copy].config.joins = config.joins;
         self.hosts[copy].config.auto_joins = config.auto_joins;
         self.hosts[copy].binary = self.hosts[original].binary.clone();
         self.hosts[copy].disk = self.hosts[original].disk.clone();
@@ -319,6 +374,7 @@ impl Cluster<'_> {
             || self.operator.change == Some(Change::Request(AdminRequest::Remove { node }));
         let is_rotten = matches!(self.operator.change, Some(Change::Heal { host: rotten, .. }) if rotten == host);
         match (result.as_ref().map_err(Error::kind), self.operator.roles[host]) {
+            (_, Role::Old) => self.operator.roles[host] = Role::Retired,
             (Ok(()) | Err(ErrorKind::Io(io::ErrorKind::StorageFull)), _) => {
                 self.schedule_within(self.scenario.max_outage, Due::Start(host));
             }
@@ -368,7 +424,7 @@ impl Cluster<'_> {
             Some(Change::Request(AdminRequest::Add { address: added, .. })) => {
                 (0..self.hosts.len()).find(|host| address(*host) == *added)
             }
-            Some(Change::Join(host)) => Some(*host),
+            Some(Change::Wait(host)) => *host,
             _ => None,
         }
     }
@@ -422,10 +478,10 @@ impl Cluster<'_> {
     /// Takes the next step of the present change.
     pub(super) fn operate(&mut self) -> Result<(), Violation> {
         self.raise_max_log();
-        let status = self.leader().and_then(|leader| self.status(leader));
-        let voters = status.map_or(0, |status| status.voters().len());
-        let is_idle = self.operator.is_idle();
-        self.operator.can_spare_a_node |= is_idle && voters >= 3 && self.is_settled();
+        self.mount_again();
+        let is_ready = self.is_ready();
+        self.operator.can_spare_a_node |=
+            self.operator.is_idle() && self.operator.voters.len() >= 3 && is_ready;
         if let Some(host) = self.operator.absent.take_if(|_| self.has_recovered) {
             self.coverage.count("recoveries of a bare quorum");
             self.schedule(self.now, Due::Start(host));
@@ -435,16 +491,7 @@ impl Cluster<'_> {
                 self.coverage.count("disagreements settled by the operator");
                 self.operator.change = Some(self.wipe(host));
             }
-            Some(Change::Replace(host)) => {
-                let is_fenced = self
-                    .status(host)
-                    .is_some_and(|status| status.notice.is_some() && !status.members.is_empty());
-                if self.operator.roles[host] == Role::Rogue && is_fenced {
-                    self.coverage.count("second clusters fenced");
-                    self.hosts[host].config.joins = true;
-                    self.operator.change = Some(self.wipe(host));
-                }
-            }
+            Some(Change::Bootstrap) => self.run_bootstrap(),
             Some(Change::Heal { host, .. }) => {
                 let disk = &self.hosts[host].disk;
                 // A node that is loading may have yet to open the corrupt one.
@@ -463,9 +510,18 @@ impl Cluster<'_> {
                     self.operator.change = None;
                 }
             }
-            Some(Change::Join(host)) if self.has_joined(host) => {
-                self.coverage.count("nodes joined by themselves");
+            Some(Change::Wait(host)) if is_ready && self.operator.unmounted.is_none() => {
+                self.check_voters()?;
+                if host.is_some_and(|host| self.hosts[host].config.auto_joins) {
+                    self.coverage.count("nodes joined by themselves");
+                }
                 self.operator.change = None;
+            }
+            Some(Change::Wait(Some(host))) if !self.hosts[host].config.auto_joins => {
+                let notice = self.status(host).and_then(|status| status.notice.as_ref());
+                if notice.is_some_and(|notice| notice.contains("`add")) {
+                    self.operator.change = Some(self.add(host));
+                }
             }
             Some(Change::Request(request)) if !self.operator.is_asking => {
                 self.operator.is_asking = true;
@@ -493,6 +549,29 @@ impl Cluster<'_> {
         Ok(())
     }
 
+    /// At any moment of the replacement, the directory that was not mounted may come back.
+    fn mount_again(&mut self) {
+        let is_due = !self.operator.is_asking && self.random.random_ratio(1, 20);
+        let Some((host, disk)) = self.operator.unmounted.take_if(|_| is_due) else { return };
+        self.note(format_args!("host{host} gets its data directory back"));
+        self.coverage.count("volumes came back");
+        self.crash(host, false, self.now);
+        self.hosts[host].disk = disk;
+        self.operator.change = Some(Change::Wait(Some(host)));
+    }
+
+    fn check_voters(&self) -> Result<(), Violation> {
+        let leader = self.leader().and_then(|leader| self.status(leader));
+        let voters = leader.map(NodeStatus::voters).unwrap_or_default();
+        if !voters.iter().eq(&self.operator.voters) {
+            return violation(
+                "ready means safe",
+                format!("`wait` passes, but only {voters:?} vote"),
+            );
+        }
+        Ok(())
+    }
+
     /// Checks that a removal which has only ended as `NotDone` has not begun.
     pub(super) fn check_not_done(&mut self, outcome: &Outcome) -> Result<(), Violation> {
         if !matches!(outcome, Err(CallError::NotDone(_))) {
@@ -514,18 +593,23 @@ impl Cluster<'_> {
         // A late result must not be taken for that of the next change.
         self.clients[self.scenario.clients].session.forget(self.operator.tag);
         self.note(format_args!("the change ends as {:?}", outcome.as_ref().map(drop)));
+        let added = self.host_being_added();
         if let Err(error) = outcome {
             self.operator.error = error.to_string();
-            return;
-        }
-        // If its process has ended a moment ago, the leader may have answered about that one.
-        if let Some(host) = self.host_being_added()
-            && self.hosts[host].disk.stored.log.as_ref().is_none_or(|log| log.term == 0)
-        {
+            let leader = self.leader().and_then(|leader| self.status(leader));
+            let member = leader
+                .zip(added)
+                .and_then(|(status, host)| status.members.get(&self.hosts[host].config.node));
+            if member.is_some_and(|member| member.awaits_vote) {
+                self.coverage.count("promotions left to the leader");
+                self.operator.change = Some(Change::Wait(added));
+            }
             return;
         }
         self.coverage.count("changes done");
-        if let Some(Change::Request(AdminRequest::Remove { node })) = self.operator.change.take() {
+        let done = std::mem::replace(&mut self.operator.change, added.map(|_| Change::Wait(added)));
+        if let Some(Change::Request(AdminRequest::Remove { node })) = done {
+            self.operator.voters.remove(&node);
             for host in self.members() {
                 if self.hosts[host].config.node == node {
                     self.operator.roles[host] =

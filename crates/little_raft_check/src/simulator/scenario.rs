@@ -37,6 +37,8 @@ pub enum Fault {
     TimeJump,
     /// A data directory is lost, and the node restarted with the same arguments. It is replaced.
     Wipe,
+    /// A node starts once without its data directory, which comes back later.
+    Unmount,
     /// A data directory is rolled back to before its latest start. The node is replaced.
     Rollback,
     /// A copy of a data directory runs on another machine.
@@ -58,6 +60,10 @@ pub enum Fault {
     Remove,
     /// A node moves to another address.
     Move,
+    /// All nodes move to other addresses at once.
+    MoveAll,
+    /// Machines boot that were switched off after a move, a removal or a restore.
+    OldMachines,
     /// The leadership is transferred.
     Transfer,
     /// A node is restarted with the next version of the program.
@@ -72,7 +78,7 @@ pub enum Fault {
 
 impl Fault {
     /// All kinds.
-    pub const ALL: [Fault; 29] = {
+    pub const ALL: [Fault; 32] = {
         use Fault::*;
         [
             Reset,
@@ -89,6 +95,7 @@ impl Fault {
             WrongClock,
             TimeJump,
             Wipe,
+            Unmount,
             Rollback,
             Clone,
             Diverge,
@@ -99,6 +106,8 @@ impl Fault {
             Add,
             Remove,
             Move,
+            MoveAll,
+            OldMachines,
             Transfer,
             Upgrade,
             Backup,
@@ -111,7 +120,7 @@ impl Fault {
 /// The parameters of a run.
 #[derive(Clone, Debug)]
 pub struct Scenario {
-    /// How many nodes found the cluster.
+    /// How many nodes the cluster is bootstrapped with.
     pub founders: usize,
     /// How many clients call it.
     pub clients: usize,

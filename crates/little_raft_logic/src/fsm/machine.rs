@@ -399,6 +399,7 @@ impl Machine {
         description.expect(&import.file)?;
         let header = &mut machine.system.header;
         if header.cluster != import.cluster {
+            header.predecessors = header.lineage();
             header.cluster = import.cluster;
             header.last = import.last;
             // The new nodes may run another program, so their first leader decides anew which

@@ -19,7 +19,8 @@ use crate::codec::values::Changed;
 use crate::fsm::program::Program;
 use crate::fsm::state::Capture;
 use crate::fsm::system::System;
-use crate::proto::log::{ClusterID, NodeSnapshot, SnapshotFile};
+use crate::proto::log::{ClusterID, FOUNDING, NodeSnapshot, SnapshotFile};
+use crate::proto::message::Backup;
 use little_raft::LogId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -36,11 +37,17 @@ const FORMAT: u32 = 1;
 /// The size of our buffers. It is arbitrary, but large enough to make system calls rare.
 const BUFFER: usize = 64 << 10;
 
+/// How many restores a state remembers. The list is in every handshake, so it needs some bound, and
+/// we do not expect a machine to boot that has slept through more of them.
+const MAX_PREDECESSORS: usize = 16;
+
 /// Says which state a file holds. It is a part of the replicated state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StateHeader {
     /// The cluster whose log made this state.
     pub cluster: ClusterID,
+    /// The clusters from whose backups that one descends, the latest last.
+    pub(super) predecessors: Vec<ClusterID>,
     /// The last entry of that log which the state contains.
     pub last: LogId,
     /// The cluster time of that entry, in microseconds since 1970.
@@ -49,6 +56,15 @@ pub struct StateHeader {
     pub version: u32,
     /// What the program of every member can do. Empty until the first leader has logged it.
     pub(super) enabled: BTreeSet<String>,
+}
+
+impl StateHeader {
+    /// The predecessors of a cluster that is restored from this state.
+    pub(super) fn lineage(&self) -> Vec<ClusterID> {
+        let mut clusters = self.predecessors.clone();
+        clusters.push(self.cluster);
+        clusters.split_off(clusters.len().saturating_sub(MAX_PREDECESSORS))
+    }
 }
 
 /// Describes a file that is complete and has the right checksum.
@@ -66,6 +82,17 @@ impl Description {
     /// How the log and the messages refer to this file, once it is stored under `name`.
     pub fn file(&self, name: String) -> SnapshotFile {
         SnapshotFile { name, size: self.size, checksum: self.checksum }
+    }
+
+    /// What to tell the node that bootstraps a cluster from this file. The name depends only on the
+    /// content, so that an upload can be resumed.
+    pub fn backup(&self) -> Backup {
+        Backup {
+            file: self.file(SnapshotFile::name(FOUNDING, self.checksum)),
+            clusters: self.header.lineage(),
+            term: self.header.last.term,
+            version: self.header.version,
+        }
     }
 
     /// Fails if this is a sound file, but not the one that the log or the leader means.

@@ -59,6 +59,8 @@ pub enum Kind {
     Result = 11,
     /// A follower asks the leader for a `ReadPoint`.
     ReadIndex = 12,
+    /// A `Chunk` of the backup from which a cluster is to be bootstrapped.
+    Upload = 13,
 }
 
 /// The first byte of a reply. Unless it says otherwise, a reason follows as text.
@@ -113,7 +115,7 @@ impl Kind {
         use Kind::*;
         let kinds = [
             Handshake, Raft, Command, Peer, Admin, Fetch, Reply, Status, Backup, Query, Result,
-            ReadIndex,
+            ReadIndex, Upload,
         ];
         kinds.get(usize::from(byte).checked_sub(1)?).copied()
     }

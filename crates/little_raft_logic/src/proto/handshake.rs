@@ -2,14 +2,14 @@
 
 use crate::config::NodeID;
 use crate::proto::frame::{Frame, Kind, Malformed, write_value};
-use crate::proto::log::{ClusterID, Endpoint, Roster, SnapshotFile};
-use little_raft::{ReplicaID, Term};
+use crate::proto::log::{ClusterID, RosterEntry};
+use little_raft::ReplicaID;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The protocol version. It is the first value of a handshake in every version, and peers whose
 /// versions differ refuse each other.
-pub(crate) const VERSION: u16 = 4;
+pub(crate) const VERSION: u16 = 5;
 
 /// What the sender says about itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,6 +27,10 @@ pub(crate) enum Handshake {
 pub(crate) struct ServerInfo {
     pub(crate) cluster_name: String,
     pub(crate) cluster: Option<ClusterID>,
+    /// These two come from the committed roster. They keep a client from going back to old machines
+    /// after a restore or a move.
+    pub(crate) predecessors: Vec<ClusterID>,
+    pub(crate) moves: u64,
     pub(crate) node: NodeID,
     pub(crate) leader: Option<NodeID>,
     pub(crate) addresses: BTreeMap<NodeID, String>,
@@ -36,13 +40,20 @@ pub(crate) struct ServerInfo {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PeerInfo {
     pub(crate) identity: Identity,
-    /// While it is empty, and may found a cluster: what that would begin with.
-    pub(crate) bootstrap: Option<BootstrapConfig>,
-    /// The members, as far as its log knows them.
-    pub(crate) members: BTreeMap<ReplicaID, Endpoint>,
-    /// The roster with which the cluster was founded, as long as those are the members.
-    pub(crate) founders: Option<Roster>,
-    pub(crate) is_leader: bool,
+    /// Its own address, as its own list has it.
+    pub(crate) address: String,
+    /// The members, and two more fields of the latest roster in its log.
+    pub(crate) members: BTreeMap<ReplicaID, RosterEntry>,
+    pub(crate) predecessors: Vec<ClusterID>,
+    pub(crate) moves: u64,
+    /// The members that it does not find where the roster says, and where it finds them instead.
+    pub(crate) found_elsewhere: BTreeMap<ReplicaID, String>,
+    /// The leader that it knows, which may be itself.
+    pub(crate) leader: Option<ReplicaID>,
+    /// It is about to found or join a cluster, so no other node may found one with it.
+    pub(crate) is_bootstrapping: bool,
+    /// While it is empty, an existing cluster that expects it to be a member.
+    pub(crate) listed_by: Option<ListedBy>,
     /// The methods and the cluster versions that its program has.
     pub(crate) capabilities: BTreeSet<String>,
     /// While it loads its state: how much it has, from 0 to 99.
@@ -51,16 +62,27 @@ pub(crate) struct PeerInfo {
     pub(crate) is_current: bool,
     /// A call of its state does not return.
     pub(crate) is_stuck: bool,
-    /// It asks to be made a voter with this address.
-    pub(crate) join_address: Option<String>,
+    /// With auto-join: how it wants to become a voter whenever it is no member.
+    pub(crate) join: Option<Join>,
 }
 
-/// What the nodes of a new cluster must agree on.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct BootstrapConfig {
-    pub(crate) nodes: BTreeSet<NodeID>,
-    /// The ID of the backup that they restore.
-    pub(crate) backup: Option<u64>,
+/// A cluster that has a member with the node ID and the address of an empty node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ListedBy {
+    pub(crate) cluster: ClusterID,
+    /// The node of that cluster which said so.
+    pub(crate) node: NodeID,
+    pub(crate) has_leader: bool,
+}
+
+/// What a node with auto-join asks of the leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Join {
+    /// It has never been a member, and may become an additional one.
+    New,
+    /// It was a member before, so it only takes its place back from a replica that replaced it. If
+    /// no member has its node ID, an operator has removed it, and it stays out.
+    Returning,
 }
 
 /// Who a replica is, and whom it has met.
@@ -93,23 +115,10 @@ pub(crate) struct Incarnation {
 pub struct Metadata {
     /// Who this replica is.
     pub identity: Identity,
-    /// The backup with which the directory was created.
-    pub restored: Option<Restored>,
     /// The proof that the directory was rolled back. With it, the node does not start.
     pub stale: Option<String>,
-    /// The replica has been a voter. If it is removed, it does not join again by itself.
+    /// The replica is or was a member. See [`Join::Returning`].
     pub(crate) has_joined: bool,
-}
-
-/// A backup, as the first snapshot of a new cluster.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Restored {
-    /// The ID of the backup.
-    pub backup: u64,
-    /// The snapshot.
-    pub file: SnapshotFile,
-    /// The term of the last entry in it.
-    pub term: Term,
 }
 
 impl Metadata {
@@ -125,8 +134,15 @@ impl Identity {
         self.history.last().copied().unwrap_or_default()
     }
 
-    /// Whether `observer` has met an incarnation of this replica that its history lacks. That
-    /// proves that it runs from an older copy of its data directory.
+    /// Whether both are the same replica, running in two processes.
+    pub(crate) fn is_clone_of(&self, other: &Identity) -> bool {
+        self.node == other.node
+            && self.replica == other.replica
+            && self.incarnation() != other.incarnation()
+    }
+
+    /// Whether `observer` has met an incarnation of this replica that its history lacks, which
+    /// means that there are two copies of its data directory.
     pub(crate) fn is_stale_to(&self, observer: &Identity) -> bool {
         let Some(met) = observer.peers.get(&self.replica) else { return false };
         let is_too_old = self.history.first().is_some_and(|first| met.counter < first.counter);

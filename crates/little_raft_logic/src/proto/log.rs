@@ -18,6 +18,8 @@ const MAX_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
 /// Roughly the memory that an entry takes beside its commands. It keeps a log of many small entries
 /// from looking cheaper than it is.
 pub(crate) const ENTRY_OVERHEAD: u64 = 256;
+/// The longest DNS name has 253 bytes, and the rest is for the port.
+const MAX_ADDRESS: usize = 260;
 
 /// The entry with which a cluster is founded, or the snapshot if it is restored from a backup.
 pub const FOUNDING: LogId = LogId { term: 1, index: 1 };
@@ -30,7 +32,7 @@ pub type NodeUpdate = LogUpdate<Batch, SnapshotHeader>;
 pub type NodeSnapshot = Snapshot<SnapshotHeader>;
 pub(crate) type RaftMessage = Message<Batch, SnapshotHeader>;
 
-/// A random number that the founder of a cluster draws.
+/// A random number that is drawn when a cluster is bootstrapped.
 pub type ClusterID = u64;
 
 /// The content of a log entry.
@@ -48,16 +50,23 @@ pub struct Batch {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct Roster {
     pub(crate) cluster: ClusterID,
-    pub(crate) replicas: BTreeMap<ReplicaID, Endpoint>,
+    /// The clusters from whose backups this one descends.
+    pub(crate) predecessors: Vec<ClusterID>,
+    pub(crate) replicas: BTreeMap<ReplicaID, RosterEntry>,
+    /// How often a member has changed its address. Old machines that boot after a move have a
+    /// lower number.
+    pub(crate) moves: u64,
     /// What the programs of all founders could do. The first leader enables it, whoever is down.
     pub(crate) capabilities: BTreeSet<String>,
 }
 
-/// The node that runs a replica.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub(crate) struct Endpoint {
+/// The node that runs a replica, and what it is meant to be.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) struct RosterEntry {
     pub(crate) node: NodeID,
     pub(crate) address: String,
+    /// If the replica is a learner, whichever node leads promotes it once it has caught up.
+    pub(crate) should_vote: bool,
 }
 
 /// What the log knows about a snapshot. The state itself is in a file.
@@ -227,6 +236,14 @@ impl Batch {
             Some(command)
         })
     }
+}
+
+/// Checks that an address is short enough for a roster, which has to fit into a handshake.
+pub(crate) fn check_address(address: &str) -> Result<(), String> {
+    if address.len() > MAX_ADDRESS {
+        return Err(format!("an address has at most {MAX_ADDRESS} bytes"));
+    }
+    Ok(())
 }
 
 /// Checks that a call may have this idempotency key, for this long.

@@ -1,9 +1,10 @@
 //! The bodies of requests, and what peers send each other beside Raft messages.
 
 use crate::config::NodeID;
-use crate::proto::log::Digest;
-use little_raft::Index;
+use crate::proto::log::{ClusterID, Digest, SnapshotFile};
+use little_raft::{Index, Term};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// A call of a method that reads the state.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -50,6 +51,48 @@ pub enum AdminRequest {
     Remove { node: NodeID },
     /// This node leads.
     Transfer { to: NodeID },
+    /// This cluster exists, and all its nodes have its data. The node that is asked answers itself.
+    Bootstrap(BootstrapRequest),
+}
+
+/// Describes a cluster to create.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BootstrapRequest {
+    /// Its ID, a random number.
+    pub cluster: ClusterID,
+    /// Its nodes, or `None` for the list of the node that is asked.
+    pub nodes: Option<BTreeMap<NodeID, String>>,
+    /// Its first state, which the client has sent to that node before.
+    pub backup: Option<Backup>,
+}
+
+impl BootstrapRequest {
+    /// An empty cluster of the nodes in the list.
+    pub fn new(cluster: ClusterID) -> BootstrapRequest {
+        BootstrapRequest { cluster, nodes: None, backup: None }
+    }
+}
+
+/// What a founder needs to know about a backup.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Backup {
+    /// The file, named as the first snapshot of a cluster.
+    pub file: SnapshotFile,
+    /// The cluster that it was taken from, and the predecessors of that cluster.
+    pub(crate) clusters: Vec<ClusterID>,
+    /// The term of its last entry.
+    pub(crate) term: Term,
+    /// The cluster version of its state.
+    pub(crate) version: u32,
+}
+
+/// The next bytes of a backup that a client uploads. The reply is the number of bytes that the node
+/// has, so a client begins with an empty chunk to find out where to go on.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Chunk<'a> {
+    pub(crate) file: SnapshotFile,
+    #[serde(with = "serde_bytes")]
+    pub(crate) bytes: &'a [u8],
 }
 
 /// Asks for a chunk of a snapshot or a backup.

@@ -28,8 +28,10 @@ pub struct NodeStatus {
     /// Whether the state is no older than any that this node has shown before its restart. Until
     /// then, `Node::read` and `Node::watch` wait.
     pub is_current: bool,
-    /// Why this node takes no part in a cluster, and what to do: it is empty, was removed, or has
-    /// founded a cluster by mistake.
+    /// Whether this node's log is within a few seconds of its leader's.
+    pub is_caught_up: bool,
+    /// Why this node takes no part in a cluster, and what to do about it: it is empty, it was
+    /// removed, or its cluster was restored elsewhere. The text completes "node 1 ...".
     pub notice: Option<String>,
     /// Why this node could write no snapshot that can be loaded again. Meanwhile its log grows.
     pub snapshot_error: Option<String>,
@@ -73,6 +75,9 @@ pub struct Member {
     /// Whether its vote counts. A new node does not vote before it has the data, and a learner
     /// never.
     pub is_voter: bool,
+    /// Whether it is meant to vote, but its promotion is not committed yet. The leader completes
+    /// the promotion by itself.
+    pub awaits_vote: bool,
     /// What it does at the moment.
     pub state: MemberState,
     /// At the leader: the index up to which its log is durable.
@@ -99,6 +104,9 @@ pub enum MemberState {
         /// The time since it last answered, or since it was first dialed.
         duration: Duration,
     },
+    /// It has missed the move of another node, and has talked to an old copy of that node. Its log
+    /// may have forked from this node's, so the two do not talk to each other.
+    Forked,
     /// It loads its state after a start, and has this much of it. Until it has all, it answers no
     /// calls, even if it [leads](NodeStatus::leader).
     LoadingState {
@@ -119,6 +127,7 @@ impl fmt::Display for MemberState {
                 write!(f, "catches up: {percent} %, but writes outpace it: raise --max-log")
             }
             MemberState::LoadingState { percent } => write!(f, "loads its state: {percent} %"),
+            MemberState::Forked => f.write_str("forked: it has met the old copy of a moved node"),
             MemberState::Unreachable { duration } => {
                 write!(f, "not reachable for {}", in_words(*duration))
             }
@@ -137,11 +146,13 @@ fn in_words(time: Duration) -> String {
 }
 
 impl NodeStatus {
-    /// Whether this node can serve calls, for a readiness probe. For a liveness probe, use only
-    /// [`stuck_in`](Self::stuck_in): a restart helps with nothing else.
+    /// Whether this node is ready: it serves calls, has caught up, and has the vote that it is meant
+    /// to have. When all nodes are ready, it is safe to take one down. Use this for a readiness
+    /// probe. For a liveness probe, use only [`stuck_in`](Self::stuck_in), because a restart helps
+    /// with nothing else.
     ///
     /// # Errors
-    /// Why it cannot. The text completes "node 1 ...".
+    /// Why it is not ready. The text completes "node 1 ...".
     pub fn health(&self) -> Result<(), String> {
         if let Some(call) = &self.stuck_in {
             return Err(format!("is stuck in {call}"));
@@ -154,6 +165,12 @@ impl NodeStatus {
         }
         if self.leader.is_none() {
             return Err("knows no leader".into());
+        }
+        let Some(own) = self.members.get(&self.id).filter(|_| self.is_caught_up) else {
+            return Err("is still catching up with the leader".into());
+        };
+        if own.awaits_vote {
+            return Err("does not vote yet: the leader promotes it once it has caught up".into());
         }
         Ok(())
     }
@@ -187,8 +204,8 @@ impl ClusterStatus {
         self.best().filter(|status| status.leader == Some(status.id)).map(|status| status.id)
     }
 
-    /// Whether a node leads, and all members answer and have their data. Then one of them may be
-    /// restarted.
+    /// Whether a node leads, and all members are [ready](NodeStatus::health). Then it is safe to
+    /// take one of them down.
     pub fn is_ready(&self) -> bool {
         let Some(leader) = self.leader().and_then(|id| self.nodes.get(&id)) else { return false };
         leader.members.iter().all(|(id, member)| {
@@ -196,6 +213,7 @@ impl ClusterStatus {
             let is_healthy = self.nodes.get(id).is_some_and(|node| node.health().is_ok());
             follows
                 && is_healthy
+                && !member.awaits_vote
                 && matches!(member.state, MemberState::Leader | MemberState::Follower)
         })
     }
@@ -220,7 +238,8 @@ impl fmt::Display for ClusterStatus {
                 None => "?".into(),
             };
             let Member { address, state, .. } = member;
-            writeln!(f, "{id:<4}  {address:width$}  {votes:5}  {applied:>7}  {state}")?;
+            let next = if member.awaits_vote { " (votes once it has caught up)" } else { "" };
+            writeln!(f, "{id:<4}  {address:width$}  {votes:5}  {applied:>7}  {state}{next}")?;
         }
         for (id, status) in &self.nodes {
             if let Some(notice) = &status.notice {

@@ -1,16 +1,28 @@
-//! Membership changes (§6) and leadership transfers (thesis §3.10), as clients ask for them.
+//! Membership changes (§6) and leadership transfers (thesis §3.10).
 //!
-//! The server keeps nothing about a request. The request says what must hold at the end, whichever
-//! node leads takes the next step that is missing, and the client asks again.
+//! The server keeps nothing in memory about a request. The request says what must hold at the end,
+//! whichever node leads takes the next step that is missing, and the client asks again.
+//!
+//! `add` covers several cases, depending on what answers at the address:
+//!
+//! | At the address | Its node ID | What happens |
+//! |---|---|---|
+//! | an empty replica | is new | it becomes a learner |
+//! | an empty replica | is a member's | it becomes a learner, and the lost replica is taken out |
+//! | a member | is its own | the roster gets the new address, or the new role |
+//!
+//! A new voter spends the time that it takes to catch up as a learner (thesis §4.2.1), and the
+//! operator's terminal may not live that long. So the roster records that the learner should vote,
+//! and every leader promotes such learners by itself.
 
-use super::Server;
+use super::catch_up::CatchUp;
 use super::peers::{Peers, Probe};
 use super::rosters::Rosters;
 use super::upgrade::Upgrade;
-use crate::codec::values::packed_unit;
-use crate::config::NodeID;
-use crate::proto::frame::{Code, Frame, Origin};
-use crate::proto::log::{Endpoint, NodeRaft};
+use crate::config::{Config, NodeID};
+use crate::proto::frame::Code;
+use crate::proto::handshake::{Join, PeerInfo};
+use crate::proto::log::{NodeRaft, RosterEntry, check_address};
 use crate::proto::message::AdminRequest;
 use little_raft::{Membership, RejectionReason, ReplicaID, Request, Role};
 use std::collections::BTreeSet;
@@ -31,8 +43,21 @@ pub(super) enum Incomplete {
 
 use Incomplete::{Blocked, InProgress, Refused, Unavailable};
 
-/// A DNS name and a port.
-const MAX_ADDRESS: usize = 260;
+impl Incomplete {
+    pub(super) fn code(&self) -> Code {
+        match self {
+            InProgress(_) => Code::InProgress,
+            Blocked(_) => Code::Blocked,
+            Unavailable(_) => Code::Unavailable,
+            Refused(_) => Code::Refused,
+        }
+    }
+
+    pub(super) fn reason(&self) -> &str {
+        let (InProgress(reason) | Blocked(reason) | Unavailable(reason) | Refused(reason)) = self;
+        reason
+    }
+}
 
 /// What the leader needs for one step.
 pub(super) struct Admin<'a> {
@@ -41,11 +66,25 @@ pub(super) struct Admin<'a> {
     pub(super) rosters: &'a mut Rosters,
     pub(super) peers: &'a mut Peers,
     pub(super) upgrade: &'a Upgrade,
+    pub(super) catch_up: &'a CatchUp,
+    pub(super) config: &'a Config,
 }
 
 impl Admin<'_> {
-    /// Takes the next step, unless the change is complete.
-    pub(super) fn step(&mut self, request: &AdminRequest) -> Result<(), Incomplete> {
+    /// Takes the next step of a client's request. Returns `Ok` once the change is complete.
+    pub(super) fn handle(&mut self, request: &AdminRequest) -> Result<(), Incomplete> {
+        let result = self.step(request);
+        // A promotion that is in the roster goes on without the client, whatever holds it up at the
+        // moment. So we must not tell the client that nothing was done.
+        if let Err(obstacle) = &result
+            && self.pending_promotions().contains(request)
+        {
+            return Err(InProgress(obstacle.reason().into()));
+        }
+        result
+    }
+
+    fn step(&mut self, request: &AdminRequest) -> Result<(), Incomplete> {
         // What the next step is depends on the outcome of earlier ones, of earlier leaders too.
         if matches!(self.raft.role, Role::Leader { since, .. } if since > self.raft.commit) {
             return Err(Blocked("the leader is new".into()));
@@ -54,92 +93,164 @@ impl Admin<'_> {
             return Err(Blocked("a membership change is not committed yet".into()));
         }
         match request {
-            AdminRequest::Add { node, address, votes } => self.add(*node, address, *votes),
+            AdminRequest::Add { node, address, votes } => {
+                self.add(RosterEntry { node: *node, address: address.clone(), should_vote: *votes })
+            }
+            AdminRequest::Bootstrap(_) => Err(Refused("the cluster exists already".into())),
             AdminRequest::Remove { node } => self.remove(*node),
             AdminRequest::Transfer { to } => self.transfer(*to),
         }
     }
 
-    /// Takes the next step for each node that asks to become a voter. Returns why one cannot.
-    pub(super) fn admit_joiners(&mut self) -> Option<String> {
-        let name = &self.peers.own().identity.cluster_name;
-        let peers = self.peers.inbound().filter(|peer| peer.identity.cluster_name == *name);
-        let joiners: Vec<_> = peers
-            .filter_map(|peer| Some((peer.identity.node, peer.join_address.clone()?)))
-            .collect();
+    /// Takes the next step of each change that needs no client. Returns what holds one of them up.
+    pub(super) fn tick(&mut self) -> Option<String> {
+        self.record_moves();
         let mut obstacle = None;
-        for (node, address) in joiners {
-            let member = self.rosters.replica_of(self.raft, node);
-            let member = member.and_then(|member| self.rosters.get(member));
-            // A member with this node ID at another address may only be partitioned. If it has the
-            // address of the joiner, the joiner has replaced it.
-            let result = match member {
-                Some(member) if member.address != address => Err(Refused(format!(
-                    "a member with that ID is at {}. If that is lost: `add {node}={address}`",
-                    member.address
-                ))),
-                _ => self.step(&AdminRequest::Add { node, address, votes: true }),
-            };
-            if let Err(Refused(reason) | Blocked(reason) | Unavailable(reason)) = result {
-                obstacle = Some(format!("node {node} cannot join yet: {reason}"));
+        let mut requests = self.pending_promotions();
+        for peer in self.peers.inbound() {
+            match self.join_request(peer) {
+                Ok(request) => requests.extend(request),
+                Err(reason) => obstacle = Some(reason),
+            }
+        }
+        for request in requests {
+            let AdminRequest::Add { node, .. } = request else { continue };
+            if let Err(Refused(reason) | Blocked(reason) | Unavailable(reason)) =
+                self.step(&request)
+            {
+                obstacle = Some(format!("node {node} cannot become a voter yet: {reason}"));
             }
         }
         obstacle
     }
 
-    /// Takes the next step of these: probe the address, commit it, add a learner, wait until that
-    /// has caught up, make it a voter.
-    fn add(&mut self, node: NodeID, address: &str, votes: bool) -> Result<(), Incomplete> {
+    /// Records the new address of a member, once a quorum no longer finds it at the old one and does
+    /// find it where it says it is. Then nobody dials the old machine, should that boot again.
+    fn record_moves(&mut self) {
+        for (replica, entry) in self.rosters.members(self.raft) {
+            let Some(PeerInfo { address, .. }) = self.info(replica) else { continue };
+            let agrees = |voter| {
+                let found = self.info(voter).and_then(|it| it.found_elsewhere.get(&replica));
+                found == Some(address)
+            };
+            if *address != entry.address
+                && check_address(address).is_ok()
+                && self.raft.log.membership().reached_by_quorum(agrees)
+            {
+                let moved = RosterEntry { address: address.clone(), ..entry };
+                self.rosters.propose(self.raft, replica, moved);
+            }
+        }
+    }
+
+    /// The handshake of a member that we can reach, which may be this node.
+    fn info(&self, replica: ReplicaID) -> Option<&PeerInfo> {
+        if replica == self.raft.id { Some(self.peers.own()) } else { self.peers.info(replica) }
+    }
+
+    /// The requests that were begun, and whose learners do not vote yet.
+    fn pending_promotions(&self) -> Vec<AdminRequest> {
+        let mut requests = Vec::new();
+        for learner in &self.raft.log.membership().learners {
+            if let Some(RosterEntry { node, address, should_vote: true }) =
+                self.rosters.get(*learner)
+            {
+                requests.push(AdminRequest::Add {
+                    node: *node,
+                    address: address.clone(),
+                    votes: true,
+                });
+            }
+        }
+        requests
+    }
+
+    /// What to do for a node that has dialed us, if it has auto-join and is no member.
+    fn join_request(&self, peer: &PeerInfo) -> Result<Option<AdminRequest>, String> {
+        let PeerInfo { identity, address, .. } = peer;
+        let is_member = self.raft.log.membership().members().contains(&identity.replica);
+        if peer.join.is_none() || is_member || identity.cluster_name != self.config.cluster {
+            return Ok(None);
+        }
+        let node = identity.node;
+        let member = self.rosters.replica_of(self.raft, node).and_then(|it| self.rosters.get(it));
+        let votes = match member {
+            // If the member were at the same address, it would be gone for sure. Elsewhere, it may
+            // only be cut off.
+            Some(member) if member.address != *address => {
+                return Err(format!(
+                    "node {node} at {address} asks to join, but a member with that ID is at {}. If \
+                     that one is lost, run `add {node}={address}`",
+                    member.address
+                ));
+            }
+            Some(member) => member.should_vote,
+            None if peer.join == Some(Join::Returning) => return Ok(None),
+            None => true,
+        };
+        Ok(Some(AdminRequest::Add { node, address: address.clone(), votes }))
+    }
+
+    /// Takes the next of these steps: probe the address, list the replica in the roster and make it
+    /// a learner, wait until it has caught up, make it a voter.
+    fn add(&mut self, entry: RosterEntry) -> Result<(), Incomplete> {
+        if self.config.is_standalone {
+            let advice = "the leader was started without a list of nodes, so if it lost its disk it \
+                          would found a second cluster. Restart it with a list first";
+            return Err(Refused(advice.into()));
+        }
+        let RosterEntry { node, should_vote, .. } = entry;
         let member = self.rosters.replica_of(self.raft, node);
-        let endpoint = Endpoint { node, address: address.into() };
         let mut next = Membership::clone(self.raft.log.membership());
         // A voter at an unchanged address is not probed if it is this leader, or if it loses its
         // vote: then it may be down.
-        let is_unmoved_voter =
-            |id: &ReplicaID| self.rosters.get(*id) == Some(&endpoint) && next.voters.contains(id);
-        let replica = match member.filter(is_unmoved_voter) {
-            Some(voter) if !votes || voter == self.raft.id => voter,
-            _ => self.identify(&endpoint, member, votes)?,
+        let is_unmoved_voter = |id: &ReplicaID| {
+            let is_unmoved = self.rosters.get(*id).is_some_and(|it| it.address == entry.address);
+            is_unmoved && next.voters.contains(id)
         };
-        if self.rosters.get(replica) != Some(&endpoint) {
-            self.rosters.propose(self.raft, replica, endpoint);
-            return Err(InProgress("the address is not committed yet".into()));
+        let replica = match member.filter(is_unmoved_voter) {
+            Some(voter) if !should_vote || voter == self.raft.id => voter,
+            _ => self.identify(&entry, member)?,
+        };
+        let is_listed = self.rosters.get(replica) == Some(&entry);
+        if !is_listed {
+            self.rosters.propose(self.raft, replica, entry);
         }
-        if votes && next.voters.contains(&replica) {
-            // Its handshake may be that of a process which has just lost its machine.
-            if !self.raft.is_caught_up(replica) {
-                return Err(Blocked(format!("node {node} does not answer, or lacks data")));
-            }
-            return Ok(());
-        }
-        if next.learners.contains(&replica) {
-            // It may have the log, and be unable to apply it.
-            let is_current = self.peers.info(replica).is_some_and(|peer| peer.is_current);
-            if !is_current || !self.raft.is_caught_up(replica) {
-                return Err(InProgress(format!("node {node} is catching up")));
-            }
-            if !votes {
-                return Ok(());
-            }
-            next.learners.remove(&replica);
-            next.voters.insert(replica);
-        } else {
-            // One joint change also takes out a lost replica with this node ID.
+        let is_learner = next.learners.contains(&replica);
+        let keeps_vote = should_vote && next.voters.contains(&replica);
+        if !is_learner && !keeps_vote {
+            // This follows the roster at once, so that the client is not needed in between. The
+            // same joint change takes out a lost replica with this node ID.
             next.voters.retain(|id| Some(*id) != member);
             next.learners.retain(|id| Some(*id) != member);
             next.learners.insert(replica);
+            return self.change(next);
         }
+        if !is_listed {
+            return Err(InProgress("the roster is not committed yet".into()));
+        }
+        // It may have the log and be unable to apply it, or have just lost its machine.
+        let is_current = self.info(replica).is_some_and(|peer| peer.is_current);
+        if !is_current || !self.catch_up.has_caught_up(self.now, self.raft, replica) {
+            return Err(match keeps_vote {
+                true => Blocked(format!("node {node} does not answer, or lacks data")),
+                false => InProgress(format!("node {node} is catching up")),
+            });
+        }
+        if keeps_vote || !should_vote {
+            return Ok(());
+        }
+        next.learners.remove(&replica);
+        next.voters.insert(replica);
         self.change(next)
     }
 
     /// The replica that answers at an address, if it can take the place of `member`.
     fn identify(
-        &mut self, endpoint: &Endpoint, member: Option<ReplicaID>, votes: bool,
+        &mut self, entry: &RosterEntry, member: Option<ReplicaID>,
     ) -> Result<ReplicaID, Incomplete> {
-        let Endpoint { node, address } = endpoint;
-        if address.len() > MAX_ADDRESS {
-            return Err(Refused(format!("an address has at most {MAX_ADDRESS} bytes")));
-        }
+        let RosterEntry { node, address, should_vote } = entry;
+        check_address(address).map_err(Refused)?;
         if !self.peers.begin_probe(self.now, *node, address) {
             return Err(Blocked("many other nodes are being added".into()));
         }
@@ -148,11 +259,7 @@ impl Admin<'_> {
             Probe::Pending(reason) => return Err(Blocked(reason)),
             Probe::Mismatch(reason) => return Err(Refused(reason)),
         };
-        let running = match member {
-            Some(member) if member == self.raft.id => Some(self.peers.own()),
-            Some(member) => self.peers.info(member),
-            None => None,
-        };
+        let running = member.and_then(|member| self.info(member));
         if running.is_some_and(|it| it.identity.incarnation() != peer.identity.incarnation()) {
             return Err(Refused(format!(
                 "node {node} is a member and runs, but another process answers at {address}: give \
@@ -166,12 +273,12 @@ impl Admin<'_> {
                  an empty one"
             )));
         }
-        if votes && !self.upgrade.is_past_barrier(self.raft) {
+        if *should_vote && !self.upgrade.is_past_barrier(self.raft) {
             return Err(Blocked("the leader still loads its state".into()));
         }
-        match self.upgrade.lack_of(peer).filter(|_| votes) {
-            Some(lack) => Err(Blocked(format!("node {node} {lack}"))),
-            None => Ok(replica),
+        match self.upgrade.lack_of(peer) {
+            Some(lack) if *should_vote => Err(Blocked(format!("node {node} {lack}"))),
+            _ => Ok(replica),
         }
     }
 
@@ -268,27 +375,4 @@ pub(super) fn transfer_leadership(raft: &mut NodeRaft, peers: &Peers) -> bool {
     // This is rejected while a transfer is in progress.
     let _ = raft.request(Request::TransferLeadership(next));
     true
-}
-
-impl Server {
-    pub(super) fn admin(&mut self) -> Admin<'_> {
-        let Server { raft, rosters, peers, upgrade, .. } = self;
-        Admin { now: self.now.monotonic, raft, rosters, peers, upgrade }
-    }
-
-    pub(super) fn handle_admin(
-        &mut self, origin: Origin, frame: Frame<'_>, request: &AdminRequest,
-    ) {
-        if !self.leads() {
-            return self.forwarder.forward(origin, frame, Vec::new(), &mut self.io);
-        }
-        match self.admin().step(request) {
-            Ok(()) => self.io.reply(origin, Code::Done, packed_unit()),
-            Err(Incomplete::InProgress(reason)) => self.io.reply(origin, Code::InProgress, reason),
-            Err(Incomplete::Blocked(reason)) => self.io.reply(origin, Code::Blocked, reason),
-            Err(Incomplete::Unavailable(why)) => self.io.reply(origin, Code::Unavailable, why),
-            Err(Incomplete::Refused(reason)) => self.io.reply(origin, Code::Refused, reason),
-        }
-        self.publish();
-    }
 }

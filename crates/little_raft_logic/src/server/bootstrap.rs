@@ -1,168 +1,266 @@
-//! How an empty replica comes to belong to a cluster.
+//! Creates a cluster when, and only when, somebody asks for it.
 //!
-//! A cluster is founded once: by the node with the lowest ID, when *all* nodes of its list are
-//! empty and have the same list. Any other replica waits until a roster lists its replica ID.
+//! An empty node cannot tell a cluster that does not exist from one that it cannot reach, and no
+//! timeout changes that. So it never guesses. It waits until a `bootstrap` request arrives, or
+//! until a member dials it with a roster that lists its replica ID.
+//!
+//! The node that gets the request becomes the *founder*. It checks that all listed nodes answer and
+//! are empty, and then writes the first entry of the log, which names their replicas as the voters.
+//! If the cluster begins with a backup, that file takes the place of the entry. The others join
+//! with empty logs, elect the founder because nobody else can campaign, and get its log like any
+//! follower. Nothing is committed before a quorum has the entry or the backup.
+//!
+//! Two nodes may be asked at the same time, and with `--bootstrap` all of them are. They exclude
+//! each other with one flag each, `is_bootstrapping` in the handshake:
+//!
+//! 1. A node raises its flag, unless a node with a lower ID has raised its own.
+//! 2. It dials the others again, so that their handshakes are newer than its flag.
+//! 3. It lowers its flag if a node with a lower ID has raised one meanwhile. Otherwise it waits
+//!    until no other flag is up, and founds the cluster.
+//!
+//! Of two nodes that raise their flags, the later one is bound to see the earlier one's.
 
-use super::io::Action;
+use super::admin::Incomplete::{self, Blocked, Refused, Unavailable};
+use super::identity::empty_update;
+use super::io::Outbox;
 use super::peers::{Peers, Probe};
-use super::{Phase, Server};
-use crate::config::Config;
-use crate::proto::handshake::{BootstrapConfig, Identity, PeerInfo};
-use crate::proto::log::{ClusterID, Endpoint, Roster};
-use rand::RngExt;
+use crate::config::{Config, NodeID};
+use crate::proto::handshake::{ListedBy, PeerInfo};
+use crate::proto::log::{
+    Batch, FOUNDING, NodeSnapshot, NodeUpdate, Roster, RosterEntry, SnapshotHeader, check_address,
+};
+use crate::proto::message::{Backup, BootstrapRequest};
+use crate::time::Now;
+use little_raft::{Entry, Membership, Term};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
-/// What an empty replica does next.
+#[derive(Debug, Default)]
+pub(super) struct Bootstrap {
+    /// When we were first and last asked. `None` if nobody has asked for a while.
+    attempt: Option<Attempt>,
+    /// The flag that keeps other nodes from founding a cluster.
+    is_bootstrapping: bool,
+}
+
 #[derive(Debug)]
-pub(super) enum Bootstrap {
-    /// It is one of the first replicas of this cluster.
-    Create(Roster),
-    /// It was added to this cluster.
-    Join(ClusterID),
-    /// It waits. The text completes "node 1 ...".
-    Wait(String),
+struct Attempt {
+    began_at: Duration,
+    asked_at: Duration,
 }
 
-/// `new_cluster` is the ID for a cluster that this node founds.
-pub(super) fn next_step(
-    now: Duration, config: &Config, own: &Identity, bootstrap: Option<&BootstrapConfig>,
-    peers: &Peers, new_cluster: ClusterID,
-) -> Bootstrap {
-    for peer in peers.inbound() {
-        if let Some(cluster) = peer.identity.cluster
-            && peer.identity.cluster_name == own.cluster_name
-            && peer.members.contains_key(&own.replica)
-        {
-            // Each of the first replicas writes the same first entry. A later one gets the log.
-            return peer.founders.clone().map_or(Bootstrap::Join(cluster), Bootstrap::Create);
+impl Bootstrap {
+    pub(super) fn is_bootstrapping(&self) -> bool {
+        self.is_bootstrapping
+    }
+
+    /// Lowers the flag once the client has stopped asking, so that it blocks no other node.
+    pub(super) fn tick(&mut self, now: Duration, timeout: Duration) {
+        if self.attempt.as_ref().is_some_and(|attempt| now - attempt.asked_at > timeout) {
+            *self = Bootstrap::default();
         }
     }
-    let add = match config.auto_joins {
-        true => "it has asked the leader, whose log says why that takes long".into(),
-        false => format!("`add {}={}`", config.node, config.address()),
-    };
-    let Some(bootstrap) = bootstrap else {
-        return Bootstrap::Wait(format!("is empty, and waits to be added: {add}"));
-    };
-    // A cluster that has grown can outlive all its founders. Its members dial their addresses.
-    if config.auto_joins && bootstrap.nodes.len() > 1 {
-        let endpoint = Endpoint { node: config.node, address: config.address().into() };
-        if let Some(peer) = claimants(peers, &endpoint).next() {
-            let node = peer.identity.node;
-            return Bootstrap::Wait(format!(
-                "is empty, but a member of node {node}'s cluster: {add}"
-            ));
-        }
-        if now < 2 * config.timeouts.max_backoff {
-            return Bootstrap::Wait("is empty, and listens for a cluster that exists".into());
-        }
-    }
-    let mut replicas = BTreeMap::new();
-    let mut capabilities = peers.own().capabilities.clone();
-    let mut obstacle = None;
-    for (&node, address) in &config.seeds {
-        let replica = match peers.probe(node, address) {
-            _ if node == config.node => Ok(own.replica),
-            Probe::Found(peer) if peer.identity.cluster.is_some() => {
-                return Bootstrap::Wait(format!(
-                    "is empty, and node {node} belongs to a cluster that does not list this data \
-                     directory. To make it a member, in the place of a lost one too: {add}"
-                ));
+
+    /// Takes the next step. Returns the first roster once this node may found the cluster.
+    pub(super) fn step(
+        &mut self, now: Duration, request: &BootstrapRequest, config: &Config, peers: &mut Peers,
+        io: &mut Outbox,
+    ) -> Result<Roster, Incomplete> {
+        let began_at = self.attempt.as_ref().map_or(now, |attempt| attempt.began_at);
+        self.attempt = Some(Attempt { began_at, asked_at: now });
+        let nodes = request.nodes.as_ref().unwrap_or(&config.seeds);
+        let founders = match survey(now, nodes, request.backup.as_ref(), config, peers) {
+            Ok(founders) => founders,
+            // Scripts start the nodes and bootstrap them in one breath, so give them some time.
+            Err(Unavailable(reason)) if now - began_at < config.timeouts.peer_silence => {
+                return Err(Blocked(reason));
             }
-            Probe::Found(peer) if peer.bootstrap.as_ref() == Some(bootstrap) => {
-                capabilities.retain(|capability| peer.capabilities.contains(capability));
-                Ok(peer.identity.replica)
+            Err(incomplete) => {
+                self.is_bootstrapping = false;
+                return Err(incomplete);
             }
-            Probe::Found(_) => Err(format!("node {node} has other --nodes, --restore or --join")),
-            Probe::Pending(reason) | Probe::Mismatch(reason) => Err(reason),
         };
-        match replica {
-            Ok(replica) => {
-                drop(replicas.insert(replica, Endpoint { node, address: address.clone() }))
+        let mut rivals =
+            founders.iter().filter(|(node, it)| **node != config.node && it.is_bootstrapping);
+        if let Some((&rival, _)) = rivals.next() {
+            self.is_bootstrapping &= config.node < rival;
+            return Err(Blocked(format!("node {rival} was asked to bootstrap, too")));
+        }
+        if !self.is_bootstrapping && nodes.len() > 1 {
+            self.is_bootstrapping = true;
+            peers.redial(nodes.values(), io);
+            return Err(Blocked("checking that the other nodes are still empty".into()));
+        }
+        Ok(first_roster(request, nodes, &founders))
+    }
+}
+
+/// Returns the handshakes of the listed nodes, if they can form a new cluster.
+fn survey(
+    now: Duration, nodes: &BTreeMap<NodeID, String>, backup: Option<&Backup>, config: &Config,
+    peers: &mut Peers,
+) -> Result<BTreeMap<NodeID, PeerInfo>, Incomplete> {
+    if !nodes.contains_key(&config.node) {
+        let node = config.node;
+        return Err(Refused(format!("node {node} is not among the nodes: ask one that is")));
+    }
+    let mut founders = BTreeMap::new();
+    let mut silent = None;
+    for (&node, address) in nodes {
+        check_address(address).map_err(Refused)?;
+        // An empty node dials its own list anyway.
+        let is_dialed = node == config.node || config.seeds.get(&node) == Some(address);
+        if !is_dialed && !peers.begin_probe(now, node, address) {
+            return Err(Refused("too many nodes: bootstrap fewer, and `add` the rest".into()));
+        }
+        let peer = match peers.probe(node, address) {
+            _ if node == config.node => peers.own(),
+            Probe::Found(peer) => peer,
+            Probe::Mismatch(reason) => return Err(Refused(reason)),
+            Probe::Pending(reason) => {
+                silent = Some(reason);
+                continue;
             }
-            Err(reason) => obstacle = Some(reason),
+        };
+        check_empty(peer, backup).map_err(Refused)?;
+        if founders.values().any(|it: &PeerInfo| it.identity.replica == peer.identity.replica) {
+            return Err(Refused(format!(
+                "the data directory of node {node} has the same replica ID as that of another \
+                 node: start node {node} with a new, empty directory"
+            )));
+        }
+        founders.insert(node, peer.clone());
+    }
+    match silent {
+        Some(reason) => {
+            Err(Unavailable(format!("all nodes of a new cluster must run, but {reason}")))
+        }
+        None => Ok(founders),
+    }
+}
+
+fn check_empty(peer: &PeerInfo, backup: Option<&Backup>) -> Result<(), String> {
+    let node = peer.identity.node;
+    if peer.identity.cluster.is_some() {
+        return Err(has_data(node));
+    }
+    let Some(ListedBy { cluster, node: member, has_leader }) = peer.listed_by else {
+        return Ok(());
+    };
+    // What is left of a cluster without a quorum must not get in the way of restoring it.
+    let is_restored = backup.is_some_and(|backup| backup.clusters.contains(&cluster));
+    if is_restored && !has_leader {
+        return Ok(());
+    }
+    Err(format!(
+        "node {node} is empty, but it is a member of the cluster to which node {member} belongs. \
+         If it lost its disk, `add` it to that cluster. To begin again, stop node {member} first"
+    ))
+}
+
+/// Why a node that belongs to a cluster cannot be bootstrapped.
+pub(super) fn has_data(node: NodeID) -> String {
+    format!(
+        "node {node} already belongs to a cluster, and `bootstrap` needs empty nodes. To bring an \
+         empty node into that cluster, use `add`"
+    )
+}
+
+fn first_roster(
+    request: &BootstrapRequest, nodes: &BTreeMap<NodeID, String>,
+    founders: &BTreeMap<NodeID, PeerInfo>,
+) -> Roster {
+    let mut roster = Roster { cluster: request.cluster, ..Roster::default() };
+    for (&node, founder) in founders {
+        let entry = RosterEntry { node, address: nodes[&node].clone(), should_vote: true };
+        roster.replicas.insert(founder.identity.replica, entry);
+        roster.capabilities.extend(founder.capabilities.iter().cloned());
+    }
+    roster.capabilities.retain(|it| founders.values().all(|peer| peer.capabilities.contains(it)));
+    if let Some(backup) = &request.backup {
+        roster.predecessors.clone_from(&backup.clusters);
+    }
+    roster
+}
+
+/// What the founder writes to its WAL: the first entry, or the backup in its place.
+pub(super) fn first_update(now: Now, roster: Roster, backup: Option<&Backup>) -> NodeUpdate {
+    let voters = roster.replicas.keys().copied().collect();
+    let membership = Arc::new(Membership { voters, ..Membership::default() });
+    let roster = Arc::new(roster);
+    let term = FOUNDING.term;
+    let Some(backup) = backup else {
+        let transitions = Arc::new(vec![Batch { roster: Some(roster), ..Batch::default() }]);
+        let entries = vec![Entry { term, transitions, membership: Some(membership) }];
+        return NodeUpdate { term, entries, ..empty_update() };
+    };
+    let snapshot = Some(NodeSnapshot {
+        last_included_index: FOUNDING.index,
+        last_included_term: term,
+        data: SnapshotHeader { file: Some(backup.file.clone()), roster },
+    });
+    // Terms are fencing tokens, and the old cluster went on after the backup was taken. It cannot
+    // have held an election every second since 1970, so the Unix time is above all of its terms.
+    let seconds = Term::try_from(now.wall / 1_000_000).unwrap_or_default();
+    let term = backup.term.saturating_add(1).max(seconds);
+    let first = FOUNDING.index + 1;
+    NodeUpdate { term, base: FOUNDING, membership, first, snapshot, ..empty_update() }
+}
+
+/// At an empty node: the cluster that has a member with its node ID and address, if one of that
+/// cluster's nodes has dialed it. Most likely this node was that member, and has lost its disk.
+pub(super) fn listed_by(config: &Config, peers: &Peers) -> Option<ListedBy> {
+    let is_this_node = |it: &RosterEntry| it.node == config.node && it.address == config.address();
+    let mut found = Vec::new();
+    for peer in peers.inbound().filter(|peer| peer.identity.cluster_name == config.cluster) {
+        if let Some(cluster) = peer.identity.cluster
+            && peer.members.values().any(is_this_node)
+        {
+            let has_leader = peer.leader.is_some();
+            found.push(ListedBy { cluster, node: peer.identity.node, has_leader });
         }
     }
-    let reason = match obstacle {
-        Some(reason) => reason,
-        None if replicas.len() < bootstrap.nodes.len() => "two have the same replica ID".into(),
-        None if bootstrap.nodes.first() != Some(&config.node) => {
-            "the first one has not done so".into()
-        }
-        None => return Bootstrap::Create(Roster { cluster: new_cluster, replicas, capabilities }),
+    found.into_iter().max_by_key(|listed| listed.has_leader)
+}
+
+/// At an empty node: a peer that belongs to a cluster of our name, if possible one with a leader.
+pub(super) fn nearest_member<'p>(config: &Config, peers: &'p Peers) -> Option<&'p PeerInfo> {
+    let is_member = |peer: &&PeerInfo| {
+        peer.identity.cluster_name == config.cluster && peer.identity.cluster.is_some()
     };
-    Bootstrap::Wait(format!(
-        "is empty. A cluster is founded when all nodes of the list answer and agree, but {reason}"
-    ))
+    let members = peers.dialed().chain(peers.inbound()).filter(is_member);
+    members.max_by_key(|peer| peer.leader.is_some())
 }
 
-/// The peers whose cluster has this node's name, but another ID, and has this endpoint as a member.
-fn claimants<'p>(peers: &'p Peers, endpoint: &Endpoint) -> impl Iterator<Item = &'p PeerInfo> {
-    let own = &peers.own().identity;
-    peers.inbound().filter(move |peer| {
-        peer.identity.cluster_name == own.cluster_name
-            && peer.identity.cluster.is_some_and(|other| Some(other) != own.cluster)
-            && peer.members.values().any(|member| member == endpoint)
-    })
-}
-
-/// If all nodes of a list lose their disks, they found a second cluster, although the first may
-/// have grown beyond them. Returns why this node must not serve, if a peer shows that. The text
-/// completes "node 1 ...".
-///
-/// A cluster of several nodes yields only to a leader. Otherwise any survivor of a lost cluster
-/// would stop the one that was restored in its place.
-pub(super) fn conflict(config: &Config, peers: &Peers) -> Option<String> {
-    let own = peers.own();
-    // Until its cluster ID is persisted, every cluster would be another one.
-    own.identity.cluster?;
-    let endpoint = own.members.get(&own.identity.replica)?;
-    let is_alone = own.members.len() == 1;
-    let prevails = |peer: &&PeerInfo| is_alone || peer.is_leader;
-    let peer = claimants(peers, endpoint).find(prevails)?;
-    Some(format!(
-        "has stopped serving: it has founded a cluster of its own, but node {} belongs to another \
-         one that has node {} at this address. If this node has lost its data, stop it, move {} \
-         away, start it with --join, and `add` it. Otherwise stop the other cluster, and restart \
-         this node",
-        peer.identity.node,
-        config.node,
-        config.data_dir.display()
-    ))
-}
-
-impl Server {
-    pub(super) fn bootstrap(&mut self) {
-        if self.is_member()
-            && let Some(conflict) = conflict(&self.config, &self.peers)
-        {
-            error!("this node {conflict}");
-            self.phase = Phase::Fenced(conflict);
-            self.handle_leader_change();
-        }
-        let Phase::Empty(_) = self.phase else { return };
-        // The list of nodes, and the backup, on which all founders must agree.
-        let bootstrap = self.metadata.bootstrap_config(&self.config);
-        let own = self.metadata.identity();
-        match next_step(
-            self.now.monotonic,
-            &self.config,
-            own,
-            bootstrap.as_ref(),
-            &self.peers,
-            self.random.random(),
-        ) {
-            Bootstrap::Create(roster) => {
-                let update = self.metadata.founding_update(self.now, roster);
-                self.io.push(Action::PersistLog(update.clone()));
-                self.phase = Phase::Founding(update);
+/// What an empty node is waiting for, and which command ends the wait. Completes "node 1 ...".
+pub(super) fn waiting_for(config: &Config, peers: &Peers) -> String {
+    let add = format!("`add {}={}`", config.node, config.address());
+    let Some(member) = nearest_member(config, peers) else {
+        let otherwise = match config.auto_joins {
+            true => {
+                "If the cluster exists already, this node joins as soon as it reaches it".into()
             }
-            Bootstrap::Join(cluster) => {
-                self.metadata.join(cluster);
-                self.phase = Phase::Member;
-            }
-            Bootstrap::Wait(reason) => self.phase = Phase::Empty(reason),
-        }
+            false => format!("If the cluster exists already, run {add}"),
+        };
+        return format!(
+            "is empty, and is waiting for a cluster. To create one, run `bootstrap` once, or \
+             `bootstrap --from BACKUP`. {otherwise}"
+        );
+    };
+    let node = member.identity.node;
+    if member.leader.is_none() {
+        format!(
+            "is empty, and cannot be added to the cluster of node {node} until that has a leader. \
+             If a quorum of its disks is lost for good, save what is left with `recover`, and \
+             then run `bootstrap --from BACKUP`"
+        )
+    } else if config.auto_joins {
+        format!(
+            "is empty, and has asked to join the cluster of node {node}. If that takes long, the \
+             leader's log says why"
+        )
+    } else {
+        format!("is empty, and is waiting to be added to the cluster of node {node}: run {add}")
     }
 }

@@ -77,6 +77,7 @@ impl Server {
 
     pub(super) fn step(&mut self, message: RaftMessage) {
         self.recovery.observe(&message);
+        self.catch_up.observe(&message);
         self.raft.step(self.now.monotonic, message);
         self.rosters.scan(&self.raft);
         self.handle_leader_change();
@@ -109,6 +110,7 @@ impl Server {
         }
         if is_new {
             self.schedule.leadership = leadership;
+            self.schedule.has_had_leader |= self.leader().is_some();
             self.schedule.tick_at = Duration::ZERO;
             if previous == Some(self.raft.id) {
                 self.proposals.abandon(&mut self.io);
@@ -210,16 +212,6 @@ impl Server {
             && next.loading.is_none()
         {
             transfer_leadership(raft, peers);
-        }
-        // Most obstacles end by themselves within a moment.
-        match self.admin().admit_joiners() {
-            None => self.schedule.unobstructed_at = now,
-            Some(obstacle)
-                if now - self.schedule.unobstructed_at > self.config.timeouts.request =>
-            {
-                self.schedule.joiners.remind(now, &obstacle);
-            }
-            Some(_) => {}
         }
     }
 }

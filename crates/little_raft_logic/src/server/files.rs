@@ -6,10 +6,10 @@
 //! of. We delete by name instead of sweeping the directory, because a sweep could catch a new file
 //! whose event is still on its way to us.
 
-use super::Server;
 use super::compaction::latest_file;
 use super::download::MAX_CHUNKS;
 use super::io::{Action, Outbox, Purpose};
+use super::{Phase, Server};
 use crate::proto::frame::{Code, Kind, Origin, write_frame};
 use crate::proto::log::{NodeRaft, SnapshotFile};
 use crate::proto::message::Fetch;
@@ -56,8 +56,8 @@ impl Files {
 impl Server {
     /// Deletes the files that nobody needs.
     pub(super) fn tick_files(&mut self) {
-        // An empty node may hold the backup with which it is about to found a cluster.
-        if !self.is_member() {
+        // The backup on which we are founding a cluster is not in the core's log yet.
+        if matches!(self.phase, Phase::Founding { .. }) {
             return;
         }
         let latest = self.raft.log.snapshot_last().index;
@@ -67,6 +67,7 @@ impl Server {
         self.files.observe(&self.raft);
         let in_use =
             self.transfers.files().chain(self.compaction.file()).chain(self.backups.files());
+        let in_use = in_use.chain(self.upload.file());
         let partial = self.download.file(&self.raft);
         let needed: Vec<&str> = in_use.map(|file| file.name.as_str()).chain(partial).collect();
         self.files.delete_unless(|name| needed.contains(&name), &mut self.io);

@@ -1,21 +1,15 @@
-//! The identity of this replica, its incarnations, and the founding of a cluster.
+//! The identity of this replica and its incarnations, which the file `node` stores.
 //!
 //! Invariant: peers are told only what is durable. So a replica never forgets a cluster that it has
 //! joined, or an incarnation from which it has taken messages.
 
-use super::Server;
 use super::io::{Action, Outbox};
 use crate::config::Config;
 use crate::error::{Error, ErrorKind};
-use crate::proto::frame::ConnectionID;
-use crate::proto::handshake::PeerInfo;
-use crate::proto::handshake::{BootstrapConfig, Identity, Incarnation, Metadata, Restored};
-use crate::proto::log::{
-    Batch, ClusterID, FOUNDING, NodeSnapshot, NodeUpdate, Roster, SnapshotHeader,
-};
+use crate::proto::handshake::{Identity, Incarnation, Join, Metadata};
+use crate::proto::log::{ClusterID, NodeUpdate};
 use crate::proto::status::CallSite;
-use crate::time::Now;
-use little_raft::{Entry, LogId, Membership, ReplicaID, Term};
+use little_raft::{LogId, ReplicaID};
 use rand::{Rng, RngExt};
 use std::collections::BTreeSet;
 use std::mem::take;
@@ -54,7 +48,7 @@ impl Stored {
     /// # Errors
     /// If the directory belongs to another node, or a part of it is missing.
     pub fn next_incarnation(
-        &mut self, config: &Config, restored: Option<Restored>, random: &mut impl Rng,
+        &mut self, config: &Config, random: &mut impl Rng,
     ) -> Result<Option<NodeUpdate>, Error> {
         let mut first_update = None;
         if self.is_new() {
@@ -64,7 +58,7 @@ impl Stored {
                 replica: random.random::<u32>() as ReplicaID,
                 ..Identity::default()
             };
-            self.metadata = Some(Metadata { identity, restored, stale: None, has_joined: false });
+            self.metadata = Some(Metadata { identity, stale: None, has_joined: false });
             first_update = Some(empty_update());
             self.log.clone_from(&first_update);
         }
@@ -110,7 +104,7 @@ pub(super) fn replacement_advice(config: &Config) -> String {
     format!("To replace it, start node {node} with an empty data directory, and `add` it again")
 }
 
-fn empty_update() -> NodeUpdate {
+pub(super) fn empty_update() -> NodeUpdate {
     NodeUpdate {
         term: 0,
         voted_for: None,
@@ -145,52 +139,21 @@ impl MetadataKeeper {
         &self.durable.identity
     }
 
-    /// Whether this replica belongs to no cluster, and is not about to.
-    pub(super) fn is_empty(&self) -> bool {
-        self.next.identity.cluster.is_none()
-    }
-
-    /// What this node would found a cluster with.
-    pub(super) fn bootstrap_config(&self, config: &Config) -> Option<BootstrapConfig> {
-        if config.joins || self.identity().cluster.is_some() {
-            return None;
-        }
-        let backup = self.durable.restored.as_ref().map(|restored| restored.backup);
-        Some(BootstrapConfig { nodes: config.seeds.keys().copied().collect(), backup })
-    }
-
-    /// The first update of each replica with which a cluster is founded.
-    pub(super) fn founding_update(&self, now: Now, roster: Roster) -> NodeUpdate {
-        let voters = roster.replicas.keys().copied().collect();
-        let membership = Arc::new(Membership { voters, ..Membership::default() });
-        let roster = Arc::new(roster);
-        let term = FOUNDING.term;
-        let Some(Restored { file, term: backup_term, .. }) = self.durable.restored.clone() else {
-            let transitions = Arc::new(vec![Batch { roster: Some(roster), ..Batch::default() }]);
-            let entries = vec![Entry { term, transitions, membership: Some(membership) }];
-            return NodeUpdate { term, entries, ..empty_update() };
-        };
-        let snapshot = Some(NodeSnapshot {
-            last_included_index: FOUNDING.index,
-            last_included_term: term,
-            data: SnapshotHeader { file: Some(file), roster },
-        });
-        let first = FOUNDING.index + 1;
-        // Terms are fencing tokens, so this cluster must begin above every term of earlier clusters
-        // with this backup. The Unix time in seconds is such a bound.
-        let seconds = Term::try_from(now.wall / 1_000_000).unwrap_or_default();
-        let term = backup_term.saturating_add(1).max(seconds);
-        NodeUpdate { term, base: FOUNDING, membership, first, snapshot, ..empty_update() }
+    /// The cluster to which this replica belongs, even if that is not durable yet.
+    pub(super) fn cluster(&self) -> Option<ClusterID> {
+        self.next.identity.cluster
     }
 
     /// This replica belongs to this cluster, for good.
     pub(super) fn join(&mut self, cluster: ClusterID) {
-        self.is_dirty |= self.next.identity.cluster.replace(cluster) != Some(cluster);
+        let previous = self.next.identity.cluster.replace(cluster);
+        debug_assert!(previous.is_none_or(|it| it == cluster), "a replica never changes clusters");
+        self.is_dirty |= previous.is_none();
     }
 
-    /// Whether this replica asks the leader to make it a voter.
-    pub(super) fn asks_to_join(&self, config: &Config) -> bool {
-        config.auto_joins && !self.next.has_joined
+    /// What this replica asks of the leader if it has auto-join.
+    pub(super) fn join_request(&self) -> Join {
+        if self.next.has_joined { Join::Returning } else { Join::New }
     }
 
     pub(super) fn set_joined(&mut self) {
@@ -206,7 +169,7 @@ impl MetadataKeeper {
         self.identity().peers.get(&peer.replica) == Some(&incarnation)
     }
 
-    /// Whether a peer runs from an older copy of its data directory.
+    /// Whether we have met a start of this peer that its own history lacks.
     pub(super) fn finds_stale(&self, peer: &Identity) -> bool {
         peer.is_stale_to(&self.next.identity)
     }
@@ -237,38 +200,5 @@ impl MetadataKeeper {
         if let Some(metadata) = self.in_flight.take() {
             self.durable = metadata;
         }
-    }
-}
-
-impl Server {
-    pub(super) fn handle_peer_info(
-        &mut self, connection: ConnectionID, is_dialed: bool, peer: PeerInfo,
-    ) {
-        let own = self.metadata.identity();
-        let other = &peer.identity;
-        // Anybody may dial this node. So only those that it has dialed can prove anything.
-        if is_dialed && own.is_stale_to(other) {
-            return self
-                .stop_as_stale(&format!("node {} has met a later incarnation of it", other.node));
-        }
-        if is_dialed && other.replica == own.replica && other.incarnation() != own.incarnation() {
-            let text = format!(
-                "node {} runs twice: another process with a copy of {} answers at its address in \
-                 the cluster. Only that one is heard. To move the node, stop that one first",
-                own.node,
-                self.config.data_dir.display()
-            );
-            return self.stop(Err(Error::new(ErrorKind::StaleData, text)));
-        }
-        if is_dialed {
-            self.publisher.clear_stopped(peer.identity.node, &self.shared.metrics);
-        }
-        self.peers.handle_handshake(self.now.monotonic, connection, peer, &mut self.io);
-        self.bootstrap();
-    }
-
-    pub(super) fn stop_as_stale(&mut self, proof: &str) {
-        let error = self.metadata.mark_stale(proof, &self.config, &mut self.io);
-        self.stop(Err(error));
     }
 }

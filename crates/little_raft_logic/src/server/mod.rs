@@ -8,16 +8,19 @@ mod admin;
 mod admission;
 mod backups;
 mod bootstrap;
+mod catch_up;
 mod clock;
 mod compaction;
 mod consensus;
 mod divergence;
 mod download;
 mod files;
+mod forks;
 mod forwarder;
 mod frames;
 pub mod identity;
 pub mod io;
+mod membership;
 mod peers;
 mod proposals;
 mod reads;
@@ -26,27 +29,32 @@ mod replication;
 mod requests;
 mod rosters;
 mod status;
+#[cfg(test)]
+mod tests;
 mod transfers;
 mod upgrade;
+mod upload;
 mod wal;
 mod watchdog;
 
 pub use frames::Received;
 
 use crate::codec::encoding::encoded;
-use crate::config::Config;
+use crate::config::{Config, NodeID};
 use crate::error::{Error, ErrorKind};
 use crate::fsm::program::Program;
 use crate::fsm::shared::Shared;
 use crate::fsm::tasks::{Report, Task};
 use crate::proto::frame::{Code, ConnectionID, Frame, Kind, Origin};
-use crate::proto::log::{NodeRaft, NodeUpdate};
+use crate::proto::log::{ClusterID, NodeRaft, NodeUpdate};
 use crate::proto::message::PeerMessage;
 use crate::proto::status::NodeStatus;
 use crate::time::{Interval, Now, Warning};
 use admin::transfer_leadership;
 use admission::{Admission, Need};
 use backups::Backups;
+use bootstrap::Bootstrap;
+use catch_up::CatchUp;
 use clock::Clock;
 use compaction::Compaction;
 use consensus::load_raft;
@@ -57,7 +65,7 @@ use forwarder::Forwarder;
 use frames::{Unhandled, malformed};
 use identity::{MetadataKeeper, Stored};
 use io::{Action, Event, Outbox, Party};
-use little_raft::{Hint, LogId, Membership, ReplicaID, Term};
+use little_raft::{Hint, Membership, ReplicaID, Term};
 use peers::Peers;
 use proposals::Proposals;
 use rand::rngs::Xoshiro256PlusPlus;
@@ -71,6 +79,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use transfers::Transfers;
 use upgrade::Upgrade;
+use upload::Upload;
 use wal::Wal;
 use watchdog::Watchdog;
 
@@ -89,6 +98,9 @@ pub struct Server {
     metadata: MetadataKeeper,
     rosters: Rosters,
     peers: Peers,
+    bootstrap: Bootstrap,
+    upload: Upload,
+    catch_up: CatchUp,
     admission: Admission,
     proposals: Proposals,
     reads: Reads,
@@ -112,11 +124,11 @@ enum Phase {
     /// It belongs to no cluster. The text says what it waits for.
     Empty(String),
     /// This first update of a new cluster is being persisted.
-    Founding(NodeUpdate),
+    Founding { cluster: ClusterID, update: NodeUpdate },
     /// It takes part in its cluster.
     Member,
-    /// It has founded a cluster by mistake, and serves nothing. The text says so.
-    Fenced(String),
+    /// The node with this ID belongs to a cluster that was restored from ours, so we serve nothing.
+    Superseded(NodeID),
     /// Its WAL or its applier has failed. It serves nothing, and stops when its peers can be told.
     Failed(Error),
     /// It has returned [`Action::Stop`].
@@ -131,6 +143,8 @@ struct Schedule {
     is_busy: bool,
     /// The leader and the term at the previous poll.
     leadership: (Option<ReplicaID>, Term),
+    /// This node has known a leader at some time since its start.
+    has_had_leader: bool,
     /// The membership that was last published.
     membership: Arc<Membership>,
     /// The cluster time at which the state needs an entry.
@@ -144,9 +158,9 @@ struct Schedule {
     receiving: Interval,
     /// Spaces the handshakes that tell waiting clients that this node is alive.
     pings: Interval,
-    /// When no node that asks to join was last found to be held up.
+    /// The last time that no promotion and no auto-join was held up.
     unobstructed_at: Duration,
-    joiners: Warning,
+    obstacles: Warning,
     malformed: Warning,
     notices: Warning,
 }
@@ -174,11 +188,17 @@ impl Server {
         let mut server = Server {
             now: Now::default(),
             io: Outbox::new(shared.budget.clone()),
-            phase: if metadata.is_empty() { Phase::Empty(String::new()) } else { Phase::Member },
+            phase: match metadata.cluster() {
+                Some(_) => Phase::Member,
+                None => Phase::Empty("is empty".into()),
+            },
             wal: Wal::new(config.timeouts),
             metadata,
             rosters,
             peers: Peers::new(config.timeouts),
+            bootstrap: Bootstrap::default(),
+            upload: Upload::default(),
+            catch_up: CatchUp::new(config.timeouts),
             admission: Admission::new(shared.budget.clone()),
             proposals: Proposals::new(shared.budget.clone()),
             reads: Reads::default(),
@@ -267,6 +287,9 @@ impl Server {
                 self.handle_snapshot_written(purpose, result)
             }
             Event::ChunkRead { origin, chunk } => self.handle_chunk_read(origin, chunk),
+            Event::ChunkStored(result) if self.upload.is_storing() => {
+                self.upload.stored(now, result, &mut self.io);
+            }
             Event::ChunkStored(result) => self.handle_chunk_stored(result),
             Event::Failed(_) if matches!(self.phase, Phase::Failed(_) | Phase::Stopped) => {}
             Event::Failed(error) => {
@@ -279,18 +302,8 @@ impl Server {
     }
 
     fn handle_log_persisted(&mut self) {
-        if let Phase::Founding(update) = &self.phase {
-            let update = Some(update.clone());
-            let seed = self.random.random();
-            match load_raft(&self.config, self.raft.id, update, LogId::default(), seed) {
-                Ok(raft) => self.raft = raft,
-                Err(error) => return self.stop(Err(error)),
-            }
-            self.rosters = Rosters::of(&self.raft);
-            self.phase = Phase::Member;
-            if let Some(roster) = self.rosters.latest() {
-                self.metadata.join(roster.cluster);
-            }
+        if let Phase::Founding { update, .. } = &self.phase {
+            self.finish_founding(update.clone());
         } else {
             let messages = self.wal.persisted(self.now.monotonic, &mut self.raft);
             self.route(messages);
@@ -337,7 +350,12 @@ impl Server {
                 }
                 if matches!(
                     frame.kind,
-                    Kind::Command | Kind::Query | Kind::Admin | Kind::Fetch | Kind::Backup
+                    Kind::Command
+                        | Kind::Query
+                        | Kind::Admin
+                        | Kind::Fetch
+                        | Kind::Backup
+                        | Kind::Upload
                 ) {
                     self.io.reply(origin, Code::NoLeader, "");
                     return Ok(());
@@ -372,6 +390,7 @@ impl Server {
             }
             (Kind::ReadIndex, _) => self.io.reply(origin, Code::NoLeader, ""),
             (Kind::Admin, _) => self.handle_admin(origin, frame, &frame.decode()?),
+            (Kind::Upload, _) => self.handle_chunk(origin, &frame.decode()?),
             (Kind::Fetch, _) => self.handle_fetch(origin, &frame.decode()?),
             (Kind::Status, _) => {
                 self.publish();
@@ -445,7 +464,7 @@ impl Server {
         self.backups.tick(now, self.config.timeouts.chunk, &self.io);
         self.admission.tick(now, &mut self.io);
         self.wal.record_commit(now, &self.raft, &mut self.io);
-        self.bootstrap();
+        self.tick_membership();
         self.tick_divergence();
         self.tick_compaction();
         self.tick_transfers();
@@ -461,9 +480,6 @@ impl Server {
             for client in self.admission.waiting() {
                 self.publisher.send_handshake(client, &mut self.io);
             }
-        }
-        if self.raft.log.membership_at(self.raft.commit).voters.contains(&self.raft.id) {
-            self.metadata.set_joined();
         }
         let has_read = |connection| !self.io.is_backlogged(connection);
         for connection in self.shared.limits.backlogged.remove_if(has_read) {

@@ -1,17 +1,30 @@
 //! The connections between this node and its peers.
 //!
-//! Each node dials each peer, and takes messages only from connections that it has dialed. So a
-//! replica is the process that answers at its address, and a clone elsewhere is never heard.
+//! Each node dials each peer, and takes messages only from connections that it has dialed itself.
+//! So a replica is whichever process answers at its address, and a clone that runs elsewhere is
+//! never heard. That makes two connections for each pair of nodes, and one [`Route`] at each end:
 //!
-//! Invariant: a [`Route`] leads to one incarnation of a replica of this cluster. That incarnation
-//! follows all that this node has met before, and is durable in its metadata.
+//! ```text
+//!   node 1                                       node 2
+//!   Link     ── dials, then sends Subscribe ──►  Inbound     carries node 2's messages to node 1
+//!   Inbound  ◄─ dials, then sends Subscribe ───  Link        carries node 1's messages to node 2
+//! ```
+//!
+//! We look for a replica at up to three addresses, and use a later one only while the earlier ones
+//! fail: the one in our roster, the one in its own roster, and the one in our list of nodes. The
+//! second lets a node that slept through a replacement find the new member. The third lets all
+//! nodes move at once.
+//!
+//! We subscribe only to an incarnation whose history includes the last one that we met, and only
+//! after our metadata has recorded it durably. `forks` explains why.
 
+use super::forks;
 use super::identity::MetadataKeeper;
 use super::io::Outbox;
 use crate::config::{Config, NodeID, Timeouts};
 use crate::proto::frame::{ConnectionID, Kind, write_value};
 use crate::proto::handshake::{Handshake, PeerInfo};
-use crate::proto::log::Endpoint;
+use crate::proto::log::RosterEntry;
 use crate::proto::message::PeerMessage;
 use crate::time::{Interval, Warning};
 use little_raft::ReplicaID;
@@ -34,10 +47,12 @@ pub(super) struct Peers {
     routes: BTreeMap<ReplicaID, Route>,
     /// Addresses that are dialed for a while, although no member has them.
     probes: BTreeMap<String, (NodeID, Duration)>,
+    /// The addresses at which a peer answers that [was left behind](forks::is_left_behind).
+    forked: BTreeSet<String>,
     /// The members without a route.
     outages: BTreeMap<ReplicaID, Outage>,
-    /// This node has dialed its own address, and found itself and no clone.
-    has_found_itself: bool,
+    /// The address at which this node has dialed itself, and found no clone.
+    found_itself_at: Option<String>,
     /// Something has changed that may change the routes.
     is_dirty: bool,
     keepalives: Interval,
@@ -60,6 +75,12 @@ struct Link {
     error: Option<String>,
     /// Who has last answered there.
     last_replica: Option<ReplicaID>,
+}
+
+impl Link {
+    fn has_been_tried(&self) -> bool {
+        self.peer.is_some() || self.error.is_some()
+    }
 }
 
 #[derive(Debug)]
@@ -104,8 +125,9 @@ impl Peers {
             inbound: BTreeMap::new(),
             routes: BTreeMap::new(),
             probes: BTreeMap::new(),
+            forked: BTreeSet::new(),
             outages: BTreeMap::new(),
-            has_found_itself: false,
+            found_itself_at: None,
             is_dirty: true,
             keepalives: Interval::default(),
             clones: Warning::default(),
@@ -125,6 +147,16 @@ impl Peers {
     /// The handshakes of all nodes that have dialed this one. They may be anybody.
     pub(super) fn inbound(&self) -> impl Iterator<Item = &PeerInfo> {
         self.inbound.values().map(|inbound| &inbound.peer)
+    }
+
+    /// The handshakes of all nodes that this one has dialed.
+    pub(super) fn dialed(&self) -> impl Iterator<Item = &PeerInfo> {
+        self.links.values().filter_map(|link| link.peer.as_ref())
+    }
+
+    /// The handshakes of the replicas to which there is a route.
+    fn routed(&self) -> impl Iterator<Item = &PeerInfo> {
+        self.routes.keys().filter_map(|replica| self.info(*replica))
     }
 
     /// The connection for messages to a replica.
@@ -159,10 +191,32 @@ impl Peers {
         self.outages.is_empty()
     }
 
-    /// Whether a peer leads, and does not have this replica among its members.
-    pub(super) fn knows_leader_without(&self, replica: ReplicaID) -> bool {
-        let mut peers = self.routes.keys().filter_map(|peer| self.info(*peer));
-        peers.any(|peer| peer.is_leader && !peer.members.contains_key(&replica))
+    /// The handshake of a peer that says it leads.
+    pub(super) fn leader(&self) -> Option<&PeerInfo> {
+        self.routed().find(|peer| peer.leader == Some(peer.identity.replica))
+    }
+
+    /// Whether the peer at this address was [left behind](forks::is_left_behind) by a move.
+    pub(super) fn is_forked(&self, address: &str) -> bool {
+        self.forked.contains(address)
+    }
+
+    /// The members that are not at the address in the roster, and where they are instead.
+    pub(super) fn found_elsewhere(&self) -> BTreeMap<ReplicaID, String> {
+        let mut found = BTreeMap::new();
+        for (replica, RosterEntry { address: listed, .. }) in &self.own.members {
+            let address = if *replica == self.own.identity.replica {
+                let has_failed = self.links.get(listed).is_some_and(Link::has_been_tried);
+                let is_gone = has_failed && self.found_itself_at.as_ref() != Some(listed);
+                is_gone.then_some(&self.own.address)
+            } else {
+                self.address(*replica)
+            };
+            if let Some(address) = address.filter(|address| *address != listed) {
+                found.insert(*replica, address.clone());
+            }
+        }
+        found
     }
 
     pub(super) fn is_dialed(&self, connection: ConnectionID) -> bool {
@@ -211,6 +265,18 @@ impl Peers {
         true
     }
 
+    /// Drops the connections to these addresses, so that the next answers are newer than this call.
+    pub(super) fn redial<'a>(
+        &mut self, addresses: impl Iterator<Item = &'a String>, io: &mut Outbox,
+    ) {
+        for address in addresses {
+            if let Some(connection) = self.links.remove(address).and_then(|link| link.connection) {
+                io.close(connection);
+            }
+        }
+        self.is_dirty = true;
+    }
+
     /// What was found at an address where this node is expected.
     pub(super) fn probe(&self, node: NodeID, address: &str) -> Probe<'_> {
         let link = self.links.get(address);
@@ -232,10 +298,23 @@ impl Peers {
                 "node {} answers at {address}, not node {node}: correct that address",
                 found.node
             )
-        } else if is_other_cluster {
+        } else if forks::is_successor(peer, &self.own) {
             format!(
-                "node {node} at {address} belongs to another cluster of the same name. If it is to \
-                 join this one, stop it, move its data directory away, and start it with --join"
+                "node {node} at {address} belongs to a newer cluster, which was restored from a \
+                 backup of this one"
+            )
+        } else if forks::is_successor(&self.own, peer) {
+            format!(
+                "node {node} at {address} still has the data from before the restore. To bring it \
+                 into this cluster, start it with an empty data directory"
+            )
+        } else if is_other_cluster {
+            format!("node {node} at {address} belongs to another cluster of the same name")
+        } else if self.is_forked(address) {
+            format!(
+                "node {node} at {address} has talked to the old copy of a node that has moved, so \
+                 its log may have forked from this one. Stop the old copies, and replace node \
+                 {node}"
             )
         } else {
             return Probe::Found(peer);
@@ -260,12 +339,15 @@ impl Peers {
     ) {
         self.is_dirty = true;
         let is_itself = peer.identity.incarnation() == self.own.identity.incarnation();
-        if let Some(link) = self.link_mut(connection) {
+        let mut links = self.links.iter_mut();
+        if let Some((address, link)) = links.find(|(_, it)| it.connection == Some(connection)) {
             link.last_replica = Some(peer.identity.replica);
             link.peer = Some(peer);
             link.error = None;
             link.backoff = Duration::ZERO;
-            self.has_found_itself |= is_itself;
+            if is_itself {
+                self.found_itself_at = Some(address.clone());
+            }
         } else if let Some(inbound) = self.inbound.get_mut(&connection) {
             inbound.peer = peer;
         } else {
@@ -336,7 +418,7 @@ impl Peers {
     }
 
     fn warn_of_outages(&mut self, now: Duration, metadata: &MetadataKeeper) {
-        for (replica, Endpoint { node, address }) in &self.own.members {
+        for (replica, RosterEntry { node, address, .. }) in &self.own.members {
             let Some(since) = self.down_since(*replica) else { continue };
             let text = match self.probe(*node, address) {
                 Probe::Mismatch(text) => text,
@@ -349,7 +431,8 @@ impl Peers {
                 ),
                 Probe::Found(peer) if metadata.finds_stale(&peer.identity) => {
                     format!(
-                        "node {node} at {address} runs with an older copy of its data directory"
+                        "node {node} at {address} runs from another copy of its data directory \
+                         than the one that this node has met"
                     )
                 }
                 Probe::Found(_) => format!("node {node} at {address} does not connect to this one"),
@@ -363,7 +446,7 @@ impl Peers {
     fn warn_of_clones(&mut self, now: Duration) {
         let is_clone = |peer: &&PeerInfo| {
             let original = self.info(peer.identity.replica);
-            original.is_some_and(|it| it.identity.incarnation() != peer.identity.incarnation())
+            original.is_some_and(|original| peer.identity.is_clone_of(&original.identity))
         };
         let clone = self.inbound().find(is_clone).map(|peer| peer.identity.node);
         if let Some(node) = clone {
@@ -373,26 +456,63 @@ impl Peers {
     }
 
     /// Where each replica may be, the best address first.
-    fn candidates(&self, config: &Config) -> BTreeMap<ReplicaID, Vec<Endpoint>> {
-        let mut candidates: BTreeMap<ReplicaID, Vec<Endpoint>> = BTreeMap::new();
-        for (replica, endpoint) in &self.own.members {
-            candidates.insert(*replica, vec![endpoint.clone()]);
-        }
-        // The log of this node may be too old to show the present leader, or its address.
-        for PeerInfo { identity, members, .. } in self.inbound() {
-            if identity.cluster == self.own.identity.cluster
-                && let Some(endpoint) = members.get(&identity.replica)
-            {
-                candidates.entry(identity.replica).or_default().push(endpoint.clone());
+    fn candidates(&self, config: &Config) -> BTreeMap<ReplicaID, (NodeID, Vec<String>)> {
+        let mut candidates: BTreeMap<ReplicaID, (NodeID, Vec<String>)> = BTreeMap::new();
+        let mut listed: Vec<_> = self.own.members.iter().collect();
+        // Our log may be too old to show the present leader, or its address. A peer that has missed
+        // a move may be the copy that was left behind, so we do not take its word.
+        let is_ours = |peer: &&PeerInfo| peer.identity.cluster == self.own.identity.cluster;
+        let moves = self.inbound().filter(is_ours).map(|peer| peer.moves).max();
+        for peer in self.inbound().filter(is_ours) {
+            if Some(peer.moves) == moves {
+                listed.extend(peer.members.get_key_value(&peer.identity.replica));
             }
         }
-        for endpoints in candidates.values_mut() {
-            let node = endpoints[0].node;
-            let seed = config.seeds.get(&node).cloned();
-            endpoints.extend(seed.map(|address| Endpoint { node, address }));
+        for (replica, entry) in listed {
+            let (_, addresses) = candidates.entry(*replica).or_insert((entry.node, Vec::new()));
+            addresses.push(entry.address.clone());
+        }
+        for (node, addresses) in candidates.values_mut() {
+            addresses.extend(config.seeds.get(node).cloned());
         }
         candidates.remove(&self.own.identity.replica);
         candidates
+    }
+
+    /// Where a node looks for a leader that can add it: in its list, and wherever others say that
+    /// there are members.
+    fn leads_for_joining(&self, config: &Config) -> BTreeMap<String, NodeID> {
+        let own = &self.own.identity;
+        let asks_to_join = self.own.join.is_some() && self.own.leader.is_none();
+        let mut leads = BTreeMap::new();
+        if asks_to_join {
+            let is_ours = |peer: &&PeerInfo| {
+                let is_same_cluster = own.cluster.is_none() || peer.identity.cluster == own.cluster;
+                peer.identity.cluster_name == own.cluster_name && is_same_cluster
+            };
+            let peers = self.dialed().chain(self.inbound()).filter(is_ours);
+            for entry in peers.flat_map(|peer| peer.members.values()) {
+                if leads.len() < MAX_REPORTED_MEMBERS {
+                    leads.insert(entry.address.clone(), entry.node);
+                }
+            }
+        }
+        if asks_to_join || own.cluster.is_none() {
+            leads.extend(config.seeds.iter().map(|(node, address)| (address.clone(), *node)));
+        }
+        leads.retain(|_, node| *node != config.node);
+        leads
+    }
+
+    fn find_forks(&mut self) {
+        let mut forked = BTreeSet::new();
+        for (address, link) in &self.links {
+            let members = self.routed().map(|member| &member.identity);
+            if link.peer.as_ref().is_some_and(|it| forks::is_left_behind(it, &self.own, members)) {
+                forked.insert(address.clone());
+            }
+        }
+        self.forked = forked;
     }
 
     /// Chooses a route to each replica, and opens and closes connections, if anything has changed.
@@ -403,10 +523,11 @@ impl Peers {
             return;
         }
         self.is_dirty = false;
-        let mut wanted = BTreeMap::new();
+        self.find_forks();
+        let mut wanted = self.leads_for_joining(config);
         self.routes.clear();
-        for (replica, endpoints) in self.candidates(config) {
-            for Endpoint { node, address } in endpoints {
+        for (replica, (node, addresses)) in self.candidates(config) {
+            for address in addresses {
                 let keeps_address = self.try_route(replica, &address, metadata, io);
                 wanted.insert(address, node);
                 if keeps_address {
@@ -415,25 +536,8 @@ impl Peers {
             }
         }
         wanted.extend(self.probes.iter().map(|(address, (node, _))| (address.clone(), *node)));
-        if self.own.join_address.is_some() {
-            // The leader may be none of the nodes in the list.
-            let answers = self.links.values().filter_map(|link| link.peer.as_ref());
-            let name = &self.own.identity.cluster_name;
-            let members =
-                answers.chain(self.inbound()).filter(|peer| peer.identity.cluster_name == *name);
-            let endpoints: BTreeSet<_> = members.flat_map(|peer| peer.members.values()).collect();
-            for Endpoint { node, address } in endpoints.into_iter().take(MAX_REPORTED_MEMBERS) {
-                if *node != config.node {
-                    wanted.insert(address.clone(), *node);
-                }
-            }
-        }
-        if self.own.bootstrap.is_some() || self.own.join_address.is_some() {
-            let others = config.seeds.iter().filter(|(node, _)| **node != config.node);
-            wanted.extend(others.map(|(node, address)| (address.clone(), *node)));
-        }
         if let Some(own) = self.own.members.get(&self.own.identity.replica)
-            && !self.has_found_itself
+            && self.found_itself_at.as_ref() != Some(&own.address)
         {
             wanted.insert(own.address.clone(), own.node);
         }
@@ -455,12 +559,15 @@ impl Peers {
         io: &mut Outbox,
     ) -> bool {
         let Some(link) = self.links.get_mut(address) else { return true };
-        let (Some(receive), Some(PeerInfo { identity, .. })) = (link.connection, &link.peer) else {
+        let (Some(receive), Some(peer)) = (link.connection, &link.peer) else {
             return link.error.is_none();
         };
+        let identity = &peer.identity;
         let is_member =
             identity.replica == replica && identity.cluster == self.own.identity.cluster;
-        if !is_member || metadata.finds_stale(identity) {
+        let is_outdated =
+            metadata.finds_stale(identity) || forks::has_moved_away(peer, address, &self.own);
+        if !is_member || is_outdated || self.forked.contains(address) {
             return false;
         }
         if !metadata.remember(identity) {
@@ -474,6 +581,11 @@ impl Peers {
             inbound.is_subscribed && inbound.peer.identity.incarnation() == identity.incarnation()
         });
         let send = send.map(|(connection, _)| *connection);
+        debug_assert_eq!(
+            metadata.identity().peers.get(&replica),
+            Some(&identity.incarnation()),
+            "we take messages only from an incarnation that we will remember after a crash"
+        );
         self.routes.insert(replica, Route { address: address.into(), receive, send });
         true
     }

@@ -1,10 +1,10 @@
-//! The rosters in the log: who the members are, and where.
+//! The rosters in the log: who the members are, where they are, and whether they should vote.
 //!
 //! A roster takes effect when it is appended, like a membership (§6), and ends if that entry is
 //! truncated. It is always appended before the first membership with a replica that it introduces.
 
 use crate::config::NodeID;
-use crate::proto::log::{Batch, Endpoint, FOUNDING, NodeRaft, Roster};
+use crate::proto::log::{Batch, NodeRaft, Roster, RosterEntry};
 use little_raft::{Index, LogId, ReplicaID};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,6 +26,7 @@ impl Rosters {
         rosters.scan(raft);
         rosters
     }
+
     /// Takes in what has changed in the log.
     pub(super) fn scan(&mut self, raft: &NodeRaft) {
         let log = &raft.log;
@@ -56,19 +57,13 @@ impl Rosters {
         self.by_index.last_key_value().map_or(0, |(index, _)| *index)
     }
 
-    /// The first roster, if no replica was added or removed since.
-    pub(super) fn founders(&self, raft: &NodeRaft) -> Option<&Roster> {
-        let roster = self.latest().filter(|_| self.latest_index() == FOUNDING.index)?;
-        (raft.log.membership().voters.len() == roster.replicas.len()).then_some(roster)
-    }
-
-    pub(super) fn get(&self, replica: ReplicaID) -> Option<&Endpoint> {
+    pub(super) fn get(&self, replica: ReplicaID) -> Option<&RosterEntry> {
         self.latest()?.replicas.get(&replica)
     }
 
     /// The replicas that may still count. The latest membership may never be committed, so those
     /// before it are included.
-    pub(super) fn members(&self, raft: &NodeRaft) -> BTreeMap<ReplicaID, Endpoint> {
+    pub(super) fn members(&self, raft: &NodeRaft) -> BTreeMap<ReplicaID, RosterEntry> {
         let replicas = raft.log.memberships_from(raft.commit).flat_map(|one| one.members());
         replicas.filter_map(|replica| Some((replica, self.get(replica)?.clone()))).collect()
     }
@@ -81,11 +76,19 @@ impl Rosters {
     }
 
     /// At the leader: appends a roster with this replica, and without those that have left.
-    pub(super) fn propose(&mut self, raft: &mut NodeRaft, replica: ReplicaID, endpoint: Endpoint) {
+    pub(super) fn propose(&mut self, raft: &mut NodeRaft, replica: ReplicaID, entry: RosterEntry) {
         let Some(latest) = self.latest() else { return };
         let mut roster = Roster { replicas: self.members(raft), ..Roster::clone(latest) };
-        roster.replicas.insert(replica, endpoint);
+        if roster.replicas.get(&replica).is_some_and(|old| old.address != entry.address) {
+            info!("node {} has moved to {}", entry.node, entry.address);
+            roster.moves = roster.moves.saturating_add(1);
+        }
+        roster.replicas.insert(replica, entry);
         raft.propose(Arc::new(vec![Batch { roster: Some(Arc::new(roster)), ..Batch::default() }]));
         self.scan(raft);
+        debug_assert!(
+            raft.log.membership().members().iter().all(|member| self.get(*member).is_some()),
+            "the roster lists every member"
+        );
     }
 }

@@ -1,10 +1,11 @@
 //! What a node reports about itself and the members.
 
+use super::catch_up::CatchUp;
 use super::io::{Action, Outbox};
 use super::peers::Peers;
 use super::rosters::Rosters;
 use super::transfers::Transfers;
-use super::{Phase, Server};
+use super::{Phase, Server, bootstrap};
 use crate::config::NodeID;
 use crate::metrics::Metrics;
 use crate::proto::frame::ConnectionID;
@@ -56,6 +57,7 @@ impl Publisher {
     ) {
         // Clients get the addresses of new members before the old ones leave.
         let has_new_addresses = self.server_info.addresses != info.addresses
+            || self.server_info.moves != info.moves
             || self.server_info.cluster != info.cluster;
         self.server_info = info;
         if has_new_addresses {
@@ -89,28 +91,37 @@ pub(super) struct Members<'a> {
     pub(super) raft: &'a NodeRaft,
     pub(super) rosters: &'a Rosters,
     pub(super) peers: &'a Peers,
+    pub(super) catch_up: &'a CatchUp,
     pub(super) transfers: &'a Transfers,
 }
 
 impl Members<'_> {
     pub(super) fn describe(&self) -> BTreeMap<NodeID, Member> {
         let membership = self.raft.log.membership();
+        let committed = self.raft.log.membership_at(self.raft.commit);
         let mut members = BTreeMap::new();
         // During a replacement, two replicas have one node ID. The new one comes last, and counts.
         for &replica in
             membership.outgoing.iter().chain(&membership.voters).chain(&membership.learners)
         {
-            let Some(endpoint) = self.rosters.get(replica) else { continue };
-            let address = self.peers.address(replica).unwrap_or(&endpoint.address).clone();
+            let Some(entry) = self.rosters.get(replica) else { continue };
+            let address = self.peers.address(replica).unwrap_or(&entry.address).clone();
             let is_voter = membership.voters.contains(&replica);
             let durable_index = match &self.raft.role {
                 Role::Leader { .. } if replica == self.raft.id => Some(self.raft.log.durable),
                 Role::Leader { peers, .. } => peers.get(&replica).map(|peer| peer.matched),
                 _ => None,
             };
-            let state = self.state(replica);
-            members
-                .insert(endpoint.node, Member { replica, address, is_voter, state, durable_index });
+            // While the joint membership is in force, the old voters need a quorum of their own, so
+            // a new voter cannot stand in for one of them yet.
+            let counts = committed.voters.contains(&replica)
+                && (committed.outgoing.is_empty() || committed.outgoing.contains(&replica));
+            let is_leaving = !is_voter && !membership.learners.contains(&replica);
+            let awaits_vote = entry.should_vote && !counts && !is_leaving;
+            let is_forked = self.peers.is_forked(&address);
+            let state = if is_forked { MemberState::Forked } else { self.state(replica) };
+            let member = Member { replica, address, is_voter, awaits_vote, state, durable_index };
+            members.insert(entry.node, member);
         }
         members
     }
@@ -136,9 +147,10 @@ impl Members<'_> {
         if raft.leader == Some(replica) {
             return MemberState::Leader;
         }
-        let Some(progress) = progress.filter(|_| !raft.is_caught_up(replica)) else {
+        let Some(progress) = progress else { return MemberState::Follower };
+        if self.catch_up.has_caught_up(self.now, raft, replica) {
             return MemberState::Follower;
-        };
+        }
         let transfer = self.transfers.get(replica);
         let (part, whole) = match transfer.and_then(|it| Some((it.offset, it.file()?.size))) {
             Some(fetched) => fetched,
@@ -153,26 +165,37 @@ impl Members<'_> {
 impl Server {
     /// Tells peers, clients and the program what has changed.
     pub(super) fn publish(&mut self) {
+        let identity = self.metadata.identity().clone();
+        let is_empty = matches!(self.phase, Phase::Empty(_));
+        let latest = self.rosters.latest().cloned().unwrap_or_default();
         let own = PeerInfo {
-            identity: self.metadata.identity().clone(),
-            bootstrap: self.metadata.bootstrap_config(&self.config),
+            address: self.config.address().into(),
             members: self.rosters.members(&self.raft),
-            founders: self.rosters.founders(&self.raft).cloned(),
-            is_leader: self.leads(),
+            predecessors: latest.predecessors.clone(),
+            moves: latest.moves,
+            found_elsewhere: self.peers.found_elsewhere(),
+            leader: self.leader(),
+            // Peers learn of our cluster only when that is durable. The flag bridges the gap.
+            is_bootstrapping: match is_empty {
+                true => self.bootstrap.is_bootstrapping(),
+                false => identity.cluster.is_none(),
+            },
+            listed_by: is_empty.then(|| bootstrap::listed_by(&self.config, &self.peers)).flatten(),
+            identity,
             capabilities: self.upgrade.program.capabilities.clone(),
             loading: self.recovery.loading_percent(&self.raft),
             is_current: self.shared.is_current(),
             is_stuck: self.watchdog.stuck_in().is_some(),
-            join_address: self
-                .metadata
-                .asks_to_join(&self.config)
-                .then(|| self.config.address().into()),
+            join: self.config.auto_joins.then(|| self.metadata.join_request()),
         };
         self.peers.announce(own, &mut self.io);
         let status = self.current_status();
+        let committed = self.rosters.at(self.raft.commit).cloned().unwrap_or_default();
         let mut info = ServerInfo {
             cluster_name: self.config.cluster.clone(),
             cluster: self.metadata.identity().cluster,
+            predecessors: committed.predecessors.clone(),
+            moves: committed.moves,
             node: self.config.node,
             leader: None,
             addresses: BTreeMap::new(),
@@ -187,16 +210,24 @@ impl Server {
     }
 
     fn current_status(&self) -> NodeStatus {
-        let Server { raft, rosters, peers, compaction, transfers, .. } = self;
+        let Server { raft, rosters, peers, catch_up, compaction, transfers, .. } = self;
+        let now = self.now.monotonic;
         let leader = self.leader().and_then(|leader| match rosters.get(leader) {
             Some(member) => Some(member.node),
             None => peers.info(leader).map(|peer| peer.identity.node),
         });
+        // Only the leader knows the present members for certain.
+        let is_removed = peers.leader().is_some_and(|it| !it.members.contains_key(&raft.id));
         let notice = match &self.phase {
-            Phase::Empty(notice) | Phase::Fenced(notice) => Some(notice.clone()),
-            // Only the leader certainly knows the present members.
-            _ if leader.is_none() && raft.term > 0 && peers.knows_leader_without(raft.id) => {
-                Some("was removed from the cluster: stop it".into())
+            Phase::Empty(notice) => Some(notice.clone()),
+            Phase::Superseded(node) => Some(format!(
+                "neither votes nor serves, because node {node} belongs to a newer cluster that was \
+                 restored from a backup of this one. To join it, start this node with an empty \
+                 data directory, and `add` it. If the restore was a mistake, stop node {node}, and \
+                 restart this one"
+            )),
+            _ if is_removed && leader.is_none() && raft.term > 0 => {
+                Some("was removed from the cluster, or replaced: stop it, or `add` it again".into())
             }
             _ => None,
         };
@@ -204,11 +235,11 @@ impl Server {
             id: self.config.node,
             leader,
             term: raft.term,
-            members: Members { now: self.now.monotonic, raft, rosters, peers, transfers }
-                .describe(),
+            members: Members { now, raft, rosters, peers, catch_up, transfers }.describe(),
             committed: raft.commit,
             applied: self.shared.progress.applied(),
             is_current: self.shared.is_current() && self.is_member(),
+            is_caught_up: catch_up.is_close(now, raft),
             notice,
             // If the nodes disagree about results, no snapshot counts either.
             snapshot_error: compaction.error().cloned().or_else(|| self.divergence.alert()),

@@ -1,3 +1,6 @@
+# Once the replicas run, create the cluster:
+#
+#   docker compose exec queue-0 queue bootstrap
 x-replica: &replica
   image: queue
   command: [queue]

@@ -1,3 +1,4 @@
+# The replicas are not ready until you have run `queue bootstrap`, once. See operations.md.
 apiVersion: v1
 kind: Service
 metadata: { name: queue }
@@ -16,8 +17,9 @@ spec:
   replicas: 3
   # For the same reason.
   podManagementPolicy: Parallel
-  # A replica that was removed does not join again. An empty one does.
-  persistentVolumeClaimRetentionPolicy: { whenScaled: Delete }
+  # Kubernetes keeps the volumes when you scale down or delete this, unless a
+  # `persistentVolumeClaimRetentionPolicy` says otherwise. Do not add one: with `Delete`, scaling to
+  # zero would delete all data.
   selector: { matchLabels: { app: queue } }
   template:
     metadata: { labels: { app: queue } }
@@ -39,12 +41,12 @@ spec:
             - { name: RAFT_AUTO_JOIN, value: "true" }
           ports: [{ name: raft, containerPort: 7000 }]
           volumeMounts: [{ name: data, mountPath: /data }]
-          # A node listens only after it has restored a backup.
+          # A node may have to wait for its name to appear in the DNS before it listens.
           startupProbe:
             exec: { command: [queue, health, --live, --nodes, "127.0.0.1:7000"] }
             periodSeconds: 2
             timeoutSeconds: 5
-            failureThreshold: 1800
+            failureThreshold: 300
           readinessProbe:
             exec: { command: [queue, health, --nodes, "127.0.0.1:7000"] }
             periodSeconds: 2

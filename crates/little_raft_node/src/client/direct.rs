@@ -4,32 +4,40 @@ use super::driver::{Cluster, Driver, Handle};
 use super::slot::Slot;
 use super::thread::shared_thread;
 use crate::storage::files::write_file;
-use little_raft_logic::config::NodeID;
+use little_raft_logic::config::{NodeID, Timeouts};
 use little_raft_logic::error::CallError;
 use little_raft_logic::fsm::snapshot::describe;
 use little_raft_logic::proto::status::{ClusterStatus, NodeStatus};
-use little_raft_logic::session::{BackupDownload, Request, Session};
+use little_raft_logic::session::{BackupDownload, Outcome, Request, Session};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Seek, Write};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use std::{io, thread};
 
-/// Makes a request, and waits for its result as long as the node is there.
-fn ask(node: &Handle, request: Request) -> io::Result<Vec<u8>> {
+/// Makes a request of one node, and waits for its result.
+pub(super) fn ask(node: &Handle, request: Request, timeout: Duration) -> Outcome {
     let slot = Arc::new(Slot::default());
-    node.driver.begin(slot.clone(), request, Duration::MAX);
+    node.driver.begin(slot.clone(), request, timeout);
     node.driver.flush();
-    match slot.wait(|progress| progress.result.take()) {
-        Ok(response) => Ok(response.result),
-        Err(CallError::NotDone(reason)) => Err(io::Error::other(reason)),
-        Err(error) => Err(io::Error::other(error)),
+    slot.wait(|progress| progress.result.take())
+}
+
+pub(super) fn into_io(error: CallError) -> io::Error {
+    match error {
+        CallError::NotDone(reason) => io::Error::other(reason),
+        error => io::Error::other(error),
     }
 }
 
+/// Makes a request, and waits for its result as long as the node is there.
+fn fetch(node: &Handle, request: Request) -> io::Result<Vec<u8>> {
+    ask(node, request, Duration::MAX).map(|response| response.result).map_err(into_io)
+}
+
 impl Cluster {
-    fn connect(&self, address: &str) -> Handle {
+    pub(super) fn connect(&self, address: &str) -> Handle {
         let session = Session::direct(address.into(), self.name.clone(), self.secret.clone());
         let driver = Driver::new(self.clone(), session, shared_thread());
         Handle { driver: Arc::new(driver) }
@@ -79,8 +87,21 @@ impl Cluster {
     }
 
     pub(super) fn node_status(&self, address: &str) -> io::Result<NodeStatus> {
-        let status = ask(&self.connect(address), Request::Status)?;
+        let status = fetch(&self.connect(address), Request::Status)?;
         postcard::from_bytes(&status).map_err(|_| io::Error::other("its status cannot be read"))
+    }
+
+    /// Gives a node that has just been started a few seconds to answer.
+    pub(super) fn wait_until_up(&self, address: &str) -> Result<(), CallError> {
+        let Timeouts { peer_silence, client_tick, .. } = Timeouts::DEFAULT;
+        let began = Instant::now();
+        while let Err(error) = self.node_status(address) {
+            if began.elapsed() > peer_silence {
+                return Err(CallError::NotDone(format!("no node answers at {address}: {error}")));
+            }
+            thread::sleep(client_tick);
+        }
+        Ok(())
     }
 
     /// Fetches a backup of the node at an address, and writes it to a file.
@@ -89,7 +110,7 @@ impl Cluster {
         write_file(path, |to| {
             let mut download = BackupDownload::default();
             while let Some(request) = download.request() {
-                to.write_all(&download.advance(ask(&node, request)?).map_err(io::Error::other)?)?;
+                to.write_all(&download.advance(fetch(&node, request)?).map_err(io::Error::other)?)?;
             }
             to.rewind()?;
             describe(to).map(drop)

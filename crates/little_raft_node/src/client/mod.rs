@@ -1,5 +1,6 @@
 //! The client: finds the leader, and sends each call until there is an answer.
 
+mod bootstrap;
 mod call;
 mod direct;
 mod driver;
@@ -7,6 +8,7 @@ mod slot;
 mod thread;
 
 use crate::net::tls::Tls;
+pub use bootstrap::Bootstrap;
 pub use call::Call;
 use driver::{Cluster, Driver, Handle};
 use little_raft_logic::codec::values::{pack, pack_untyped, value_digest};
@@ -251,10 +253,20 @@ impl Client {
         }
     }
 
+    /// Creates a cluster, through the node at the first address. Do this once, when all its nodes
+    /// run and are empty. The call ends when they all have the data, and the cluster takes writes.
+    ///
+    /// It ends as `NotDone`, and has changed nothing, if a node is down, has data, or is a member of
+    /// a cluster that runs, or if the backup cannot be used. See [`Bootstrap`] for an example.
+    pub fn bootstrap(&self, bootstrap: Bootstrap) -> Call<()> {
+        let timeout = self.timeout.unwrap_or(LONG_TIMEOUT);
+        self.work(move |cluster| bootstrap.run(cluster, timeout))
+    }
+
     /// Makes the node at this address a voter. It may be new, a learner, a member that has moved,
-    /// or an empty replacement for a lost member with the same ID. Start a new node with
-    /// [`join`](crate::NodeBuilder::join). It catches up as a learner, and the call ends when it
-    /// votes. Until then, the client logs what it waits for.
+    /// or an empty replacement for a lost member with the same ID. It catches up as a learner, and
+    /// the call ends when it votes. Until then, the client logs what it is waiting for. Once the node
+    /// is a learner, the leader completes the change even if this call is given up.
     pub fn add_node(&self, id: NodeID, address: impl Into<String>) -> Call<()> {
         let address = address.into();
         self.call(
@@ -311,34 +323,37 @@ impl Client {
     /// Writes a backup of the state to a file on this machine. It has all changes that were
     /// complete before. If no node leads, it may lack some, and the log has a warning. If the node
     /// has not even caught up with its own log, this fails: use [`recover`](crate::recover). A new
-    /// cluster can begin with it, see [`restore`](crate::NodeBuilder::restore).
+    /// cluster can begin with it, see [`Bootstrap::from_backup`].
     pub fn backup(&self, path: impl Into<PathBuf>) -> Call<()> {
         let path = path.into();
         self.work(move |cluster| {
             let (status, reached_at) = cluster.status();
-            let Some(best) = status.best() else { return Err(status.to_string()) };
+            let Some(best) = status.best() else {
+                return Err(CallError::NotDone(status.to_string()));
+            };
             if !best.members.contains_key(&best.id) {
-                return Err(format!("node {} has no data yet", best.id));
+                return Err(CallError::NotDone(format!("node {} has no data yet", best.id)));
             }
             if status.leader().is_none() {
                 warn!("no node leads, so the backup may lack the latest changes");
             }
-            cluster.fetch_backup(&reached_at[&best.id], &path).map_err(|error| error.to_string())
+            cluster
+                .fetch_backup(&reached_at[&best.id], &path)
+                .map_err(|error| CallError::NotDone(error.to_string()))
         })
     }
 
     /// Does something in a thread of its own.
     fn work<R: Serialize + DeserializeOwned>(
-        &self, work: impl FnOnce(&Cluster) -> Result<R, String> + Send + 'static,
+        &self, work: impl FnOnce(&Cluster) -> Result<R, CallError> + Send + 'static,
     ) -> Call<R> {
         let slot = Arc::new(Slot::default());
         let call = Call::new(slot.clone(), NO_TAG, self.handle.clone());
         let cluster = self.handle.driver.cluster();
         std::thread::spawn(move || {
-            let result = work(&cluster).and_then(|result| pack_untyped(&result));
-            slot.end(
-                result.map(|result| Response { result, index: 0 }).map_err(CallError::NotDone),
-            );
+            let result =
+                work(&cluster).and_then(|it| pack_untyped(&it).map_err(CallError::NotDone));
+            slot.end(result.map(|result| Response { result, index: 0 }));
         });
         call
     }

@@ -4,7 +4,6 @@ use super::apply_thread::ApplyQueue;
 use super::event_loop::{Disk, EventLoop, Host, Input, Inputs, Published, StatusObserver};
 use super::node::{Inner, Node};
 use super::observed::Observed;
-use super::offline::{try_load, with_large_stack};
 use crate::client::Client;
 use crate::net::network::Network;
 use crate::net::tls::Tls;
@@ -19,14 +18,12 @@ use little_raft_logic::logging::with_label;
 use crate::storage::data_dir::{
     Wal, call_recorder, open_wal, read_call, read_commit, read_metadata, write_metadata,
 };
-use crate::storage::files::{explained, spawn, write_file};
-use crate::storage::snapshots::{self, Snapshots, describe};
+use crate::storage::files::{explained, spawn};
+use crate::storage::snapshots::Snapshots;
 use crate::storage::state_dir::StateDirs;
 use crossbeam_channel::unbounded;
 use little_raft::Storage;
 use little_raft_logic::fsm::program::Program;
-use little_raft_logic::proto::handshake::Restored;
-use little_raft_logic::proto::log::{FOUNDING, SnapshotFile};
 use little_raft_logic::proto::status::NodeStatus;
 use little_raft_logic::server::Server;
 use little_raft_logic::server::identity::{Stored, check_usable};
@@ -55,20 +52,20 @@ struct Setup {
     host: Host,
     transport: Option<Box<dyn Transport>>,
     observer: Option<StatusObserver>,
-    /// The state of the new cluster.
-    backup: Option<PathBuf>,
 }
 
 impl<S: Service> Node<S> {
     /// A node with this data directory. An empty one, or one that does not exist, is a new replica.
+    ///
+    /// Unless you call [`member`](NodeBuilder::member), the node is standalone: it is node 1 at
+    /// `127.0.0.1:7000`, creates a cluster of its own if it is empty, and refuses to add others.
     pub fn open(data_dir: impl Into<PathBuf>) -> NodeBuilder<S> {
         let setup = Setup {
             program: Program::of::<S>(),
-            config: Config { data_dir: data_dir.into(), ..Config::default() },
+            config: Config { data_dir: data_dir.into(), is_standalone: true, ..Config::default() },
             host: Host { listen: None, tls: None, clock: SystemTime::now, before_fsync: || {} },
             transport: None,
             observer: None,
-            backup: None,
         };
         NodeBuilder { setup, service: PhantomData }
     }
@@ -77,12 +74,13 @@ impl<S: Service> Node<S> {
 impl<S: Service> NodeBuilder<S> {
     /// This node has this ID, and these are the nodes of the cluster, with their addresses.
     ///
-    /// A cluster is founded when all nodes of the list run, are empty, and have the same IDs in
-    /// their lists. After that, the log says who the members are and where, and the list is only a
+    /// An empty node waits until you [bootstrap](Node::bootstrap) a cluster, or [add](Client::add_node)
+    /// it to one. From then on, the log says who the members are and where, and the list is only a
     /// fallback for addresses that fail.
     pub fn member(
         mut self, id: NodeID, nodes: impl IntoIterator<Item = (NodeID, impl Into<String>)>,
     ) -> Self {
+        self.setup.config.is_standalone = false;
         self.setup.config.node = id;
         self.setup.config.seeds =
             nodes.into_iter().map(|(id, address)| (id, address.into())).collect();
@@ -91,7 +89,7 @@ impl<S: Service> NodeBuilder<S> {
 
     /// An empty node that finds a cluster of its [name](Self::cluster) asks the leader to make it a
     /// voter, so nobody has to add it. If a member has its ID and its address, it replaces that
-    /// one, whose disk must be lost. A node that has voted and was removed does not ask again.
+    /// one, whose disk must be lost. A node that an operator has removed does not ask again.
     pub fn auto_join(mut self) -> Self {
         self.setup.config.auto_joins = true;
         self
@@ -110,18 +108,13 @@ impl<S: Service> NodeBuilder<S> {
         self
     }
 
-    /// The node is new in a cluster that exists already. It waits until it is added.
-    pub fn join(mut self) -> Self {
-        self.setup.config.joins = true;
-        self
-    }
-
-    /// Begins a new cluster with the state of a backup. Start each of its nodes with the same file
-    /// and an empty data directory. The addresses and ids need not be those of the old cluster.
+    /// For development and tests: while this node is empty, it tries to
+    /// [bootstrap](Node::bootstrap) a cluster of the nodes in its list. All of them may do so.
     ///
-    /// When the node is restarted later, this changes nothing.
-    pub fn restore(mut self, backup: impl Into<PathBuf>) -> Self {
-        self.setup.backup = Some(backup.into());
+    /// Do not use this in production. If all those nodes lose their disks, they come back as a new,
+    /// empty cluster, and nothing warns you.
+    pub fn bootstrap(mut self) -> Self {
+        self.setup.config.bootstraps = true;
         self
     }
 
@@ -207,16 +200,6 @@ impl<S: Service> NodeBuilder<S> {
     pub fn idempotency_cache(mut self, bytes: usize) -> Self {
         self.setup.config.idempotency_cache = bytes;
         self
-    }
-
-    /// Creates the data directory, and [restores](Self::restore) the backup if there is one. The
-    /// node does not start. Later, it does not need the backup any more.
-    ///
-    /// # Errors
-    /// Those of [`start`](Self::start) that concern files.
-    pub fn init(self) -> Result<(), Error> {
-        self.setup.validate()?;
-        self.setup.open_data_dir().map(drop)
     }
 
     /// Starts the node, and waits until its latest snapshot is loaded. Meanwhile, the node already
@@ -323,12 +306,6 @@ impl Setup {
         if let Some(tls) = &self.host.tls {
             tls.check_node()?;
         }
-        // A node that joins by itself has the same arguments as the founders.
-        if self.backup.is_some() && self.config.joins && !self.config.auto_joins {
-            let text =
-                "a node that joins a cluster gets its data from there: do not restore a backup";
-            return Err(Error::new(ErrorKind::InvalidConfig, text));
-        }
         Ok(())
     }
 
@@ -336,13 +313,6 @@ impl Setup {
     fn open_data_dir(&self) -> Result<(Stored, Wal, Snapshots), Error> {
         let config = &self.config;
         let dir = &config.data_dir;
-        let backup = if config.joins { None } else { self.backup.as_ref() };
-        // A file that cannot be restored must leave no data directory behind.
-        if let Some(backup) = backup
-            && !dir.exists()
-        {
-            describe(backup)?;
-        }
         fs::create_dir_all(dir)
             .map_err(|error| explained(&error, format!("cannot create {}", dir.display())))?;
         // A directory of another format or node must stay as it is.
@@ -360,15 +330,7 @@ impl Setup {
             crashed_in: read_call(dir)?,
             ..Stored::default()
         };
-        let mut restored = None;
-        if let Some(backup) = backup {
-            if stored.is_new() {
-                restored = Some(restore(self.program.clone(), backup, &snapshots)?);
-            } else {
-                check_restored(&stored, backup, dir)?;
-            }
-        }
-        if let Some(first_update) = stored.next_incarnation(config, restored, &mut rand::rng())? {
+        if let Some(first_update) = stored.next_incarnation(config, &mut rand::rng())? {
             wal.persist(first_update)?;
         }
         if let Some(metadata) = &stored.metadata {
@@ -411,32 +373,4 @@ fn own_client(config: &Config, address: &str, tls: Option<Tls>) -> Client {
     }
     let secret = config.client_secret.clone().unwrap_or_default();
     Client::connect_with_secret(Some(config.cluster.clone()), tls, secret, addresses)
-}
-
-/// Copies a backup into the data directory, as the first snapshot of a new cluster.
-fn restore(program: Program, path: &Path, snapshots: &Snapshots) -> Result<Restored, Error> {
-    let backup = describe(path)?;
-    let mut from = snapshots::open(path)?;
-    with_large_stack(move || try_load(&program, &mut from)).map_err(|error| {
-        Error::new(error.kind(), format!("cannot restore {}: {error}", path.display()))
-    })?;
-    info!("the cluster begins with the backup {}", path.display());
-    let file = backup.file(SnapshotFile::name(FOUNDING, rand::random()));
-    write_file(&snapshots.path(&file.name), |to| io::copy(&mut snapshots::open(path)?, to))?;
-    Ok(Restored { backup: backup.checksum.into(), file, term: backup.header.last.term })
-}
-
-/// Checks that a data directory was restored from this backup, unless its file is gone.
-fn check_restored(stored: &Stored, backup: &Path, dir: &Path) -> Result<(), Error> {
-    let restored = stored.metadata.as_ref().and_then(|metadata| metadata.restored.as_ref());
-    if describe(backup).is_ok_and(|found| restored.is_none_or(|it| found.expect(&it.file).is_err()))
-    {
-        let dir = dir.display();
-        let backup = backup.display();
-        let text = format!(
-            "{dir} has other data than the backup {backup}: restore it into an empty directory"
-        );
-        return Err(Error::new(ErrorKind::InvalidConfig, text));
-    }
-    Ok(())
 }

@@ -5,7 +5,7 @@ use super::event_loop::{Input, Inputs, Published};
 use super::observed::{Observed, keep};
 use super::offline::with_large_stack;
 use super::pending::{Pending, pending, stopped};
-use crate::client::{Client, Connect};
+use crate::client::{Bootstrap, Call, Client, Connect};
 use crate::storage::snapshots::write_state;
 use little_raft_logic::config::NodeID;
 use little_raft_logic::error::{Error, ErrorKind};
@@ -77,6 +77,11 @@ impl<S: Service> Node<S> {
         S::Client: Connect,
     {
         S::Client::with(self.inner.client.reconnect())
+    }
+
+    /// Creates a cluster, with this node as its founder. See [`Client::bootstrap`].
+    pub fn bootstrap(&self, bootstrap: Bootstrap) -> Call<()> {
+        self.inner.client.bootstrap(bootstrap)
     }
 
     /// The status of the node and of its cluster. Leader and members are up to date, and the rest
@@ -181,7 +186,7 @@ impl<S: Service> Node<S> {
     }
 
     /// Writes a backup of the state of this node to a file, while the node goes on. A new cluster
-    /// can begin with it, see [`restore`](crate::NodeBuilder::restore). This blocks, and the state
+    /// can begin with it, see [`Bootstrap::from_backup`]. This blocks, and the state
     /// may be stale. [`Client::backup`] does not, and has the latest one.
     ///
     /// # Errors

@@ -82,7 +82,7 @@ fn inspect_with(program: Program, path: PathBuf) -> Result<Inspection, Error> {
 }
 
 /// Writes a backup with everything that one data directory has, for a cluster that has lost its
-/// quorum for good. [Restore](crate::NodeBuilder::restore) it as a new cluster.
+/// quorum for good. [Restore](crate::Bootstrap::from_backup) it as a new cluster.
 ///
 /// All entries of the log are applied, also those that may not have been committed, and whatever
 /// other nodes had returned for them. With `before`, that log index and all later ones are left

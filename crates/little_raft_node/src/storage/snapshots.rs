@@ -13,7 +13,7 @@ use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 
 /// Snapshots and backups are sent in chunks of this size.
-const CHUNK: u64 = 1 << 20;
+pub(crate) const CHUNK: u64 = 1 << 20;
 
 /// Opens a snapshot or a backup for reading.
 pub(crate) fn open(path: &Path) -> io::Result<BufReader<File>> {

@@ -254,7 +254,7 @@ fn nodes_are_added_and_removed() {
     }
     let address = free_address();
     cluster.addresses.insert(4, address.clone());
-    let node = cluster.builder(4).join().start().unwrap();
+    let node = cluster.waiting(4).start().unwrap();
     cluster.nodes.insert(4, node);
     tickets.client().add_node(4, address).wait().unwrap();
     wait_for("the new node votes", || {
@@ -308,7 +308,7 @@ fn a_new_method_can_be_called_when_all_nodes_know_it() {
         assert!(matches!(refused, Err(CallError::NotDone(_))), "{refused:?} with {id} new nodes");
         cluster.halt(id);
         let node = Node::<upgraded::Tickets>::open(cluster.directory(id));
-        nodes.push(node.member(id, cluster.addresses.clone()).start().unwrap());
+        nodes.push(node.member(id, cluster.addresses.clone()).bootstrap().start().unwrap());
         assert_eq!(client.draw("b").wait(), Ok(id as u64 + 1));
     }
     let owner = wait_for("all nodes know the method", || client.give_back(1).wait().ok());
@@ -341,7 +341,7 @@ fn a_node_stops_at_a_call_in_its_log_that_it_cannot_read() {
     assert_eq!(cluster.client().draw("a").wait(), Ok(1));
     cluster.halt(1);
     let node = Node::<changed::Tickets>::open(cluster.directory(1));
-    let error = error_of(node.member(1, cluster.addresses.clone()).start()).to_string();
+    let error = error_of(node.member(1, cluster.addresses.clone()).bootstrap().start()).to_string();
     assert!(error.contains("a call of `draw` whose arguments this program cannot read"), "{error}");
     // The program that made the call still has everything.
     cluster.start(1);
@@ -410,7 +410,7 @@ fn a_leader_that_still_loads_its_state_allows_no_new_methods() {
     let addresses = BTreeMap::from([(1, free_address()), (2, free_address())]);
     let old = |id: usize| {
         let node = Node::<slow::Old>::open(directory.path().join(id.to_string()));
-        node.member(id, addresses.clone()).start().unwrap()
+        node.member(id, addresses.clone()).bootstrap().start().unwrap()
     };
     let nodes = [old(1), old(2)];
     nodes[0].client().work().wait().unwrap();
@@ -418,7 +418,7 @@ fn a_leader_that_still_loads_its_state_allows_no_new_methods() {
         node.halt().unwrap();
     }
     let new = Node::<slow::New>::open(directory.path().join("1"));
-    let new = new.member(1, addresses.clone()).start().unwrap();
+    let new = new.member(1, addresses.clone()).bootstrap().start().unwrap();
     let _old = old(2);
     let client = new.client();
     client.client().make_leader(1).wait().unwrap();
@@ -442,12 +442,12 @@ fn a_node_with_an_older_program_gets_no_vote() {
     let directory = tempfile::tempdir().unwrap();
     let address = free_address();
     let node = Node::<upgraded::Tickets>::open(directory.path().join("1"));
-    let node = node.member(1, [(1, address)]).start().unwrap();
+    let node = node.member(1, [(1, address)]).bootstrap().start().unwrap();
     let client = node.client().client().with_timeout(Duration::from_secs(1));
     upgraded::TicketsClient::with(client.clone()).give_back(1).wait().unwrap();
     let address = free_address();
     let old = Node::<Tickets>::open(directory.path().join("2"));
-    let _old = old.member(2, [(2, address.clone())]).join().start().unwrap();
+    let _old = old.member(2, [(2, address.clone())]).start().unwrap();
     let refused = client.add_node(2, address).wait().unwrap_err().to_string();
     assert!(refused.contains("older version of the program, without `give_back`"), "{refused}");
 }

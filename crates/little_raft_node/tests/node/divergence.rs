@@ -42,7 +42,8 @@ type Nodes = BTreeMap<NodeID, Node<Calculator>>;
 fn start(directory: &Path, count: usize) -> Nodes {
     let addresses: Vec<_> = (1..=count).map(|id| (id, free_address())).collect();
     let start = |id: NodeID| {
-        let node = Node::open(directory.join(id.to_string())).member(id, addresses.clone());
+        let node =
+            Node::open(directory.join(id.to_string())).member(id, addresses.clone()).bootstrap();
         (id, node.start().unwrap())
     };
     (1..=count).map(start).collect()
@@ -119,8 +120,11 @@ fn a_node_alone_compares_with_its_log() {
     let _numbers = NUMBERS.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
     let directory = tempfile::tempdir().unwrap();
     let address = free_address();
-    let node =
-        Node::<Calculator>::open(directory.path()).member(1, [(1, &address)]).start().unwrap();
+    let node = Node::<Calculator>::open(directory.path())
+        .member(1, [(1, &address)])
+        .bootstrap()
+        .start()
+        .unwrap();
     let client = node.client();
     // The log begins with three other entries. What follows besides calls are the comparisons, and
     // the second one has the first results. One more does no harm.
@@ -134,11 +138,16 @@ fn a_node_alone_compares_with_its_log() {
     });
     node.halt().unwrap();
 
-    let next = Node::<next_version::Calculator>::open(directory.path()).member(1, [(1, &address)]);
+    let next = Node::<next_version::Calculator>::open(directory.path())
+        .member(1, [(1, &address)])
+        .bootstrap();
     let error = error_of(next.start()).to_string();
     assert!(error.contains("`double` has returned a different result"), "{error}");
 
-    let node =
-        Node::<Calculator>::open(directory.path()).member(1, [(1, &address)]).start().unwrap();
+    let node = Node::<Calculator>::open(directory.path())
+        .member(1, [(1, &address)])
+        .bootstrap()
+        .start()
+        .unwrap();
     assert_eq!(node.client().double(6).wait(), Ok(12));
 }

@@ -1,8 +1,10 @@
 //! A node inside a program: its handle, its leadership, and reads at each node.
 
-use crate::support::{Cluster, Tickets, keep_warnings, wait_for, warning_with};
+use crate::support::{Cluster, Tickets, keep_warnings, restore, wait_for, warning_with};
 use little_raft_check::MemoryNetwork;
-use little_raft_node::{Connect, Consistency, ErrorKind, Node, NodeID, OrStop, replicated, term};
+use little_raft_node::{
+    Connect, Consistency, ErrorKind, Node, NodeID, OrStop, inspect, replicated, term,
+};
 use metrics_exporter_prometheus::PrometheusBuilder;
 use pollster::block_on;
 use serde::{Deserialize, Serialize};
@@ -34,7 +36,8 @@ impl Probe {
 
 fn start_probes(cluster: &Cluster, network: &MemoryNetwork) -> BTreeMap<NodeID, Node<Probe>> {
     let start = |id: &NodeID| {
-        let node = Node::open(cluster.directory(*id)).member(*id, cluster.addresses.clone());
+        let node =
+            Node::open(cluster.directory(*id)).member(*id, cluster.addresses.clone()).bootstrap();
         (*id, node.transport(network.transport(*id)).start().unwrap())
     };
     cluster.addresses.keys().map(start).collect()
@@ -68,10 +71,11 @@ fn terms_do_not_go_back_when_a_cluster_is_restored() {
     let backup = directory.path().join("backup");
     let open =
         |name| Node::<Probe>::open(directory.path().join(name)).member(1, [(1, free_address())]);
-    open("old").start().unwrap().backup(&backup).unwrap();
+    open("old").bootstrap().start().unwrap().backup(&backup).unwrap();
     let old = wait_for("the directory is free", || open("old").start().ok());
     let latest = old.client().claim().wait().unwrap();
-    let new = open("new").restore(&backup).start().unwrap();
+    let new = open("new").start().unwrap();
+    restore(&new, &backup).unwrap();
     assert!(new.client().claim().wait().unwrap() > latest);
 }
 
@@ -130,7 +134,8 @@ fn a_node_that_is_partitioned_answers_only_stale_reads() {
 #[test]
 fn all_clones_of_a_handle_learn_why_the_node_has_stopped() {
     let directory = tempfile::tempdir().unwrap();
-    let open = || Node::<Probe>::open(directory.path()).member(1, [(1, free_address())]);
+    let open =
+        || Node::<Probe>::open(directory.path()).member(1, [(1, free_address())]).bootstrap();
     let node = open().start().unwrap();
     let clone = node.clone();
     drop(node);
@@ -144,7 +149,7 @@ fn all_clones_of_a_handle_learn_why_the_node_has_stopped() {
     assert_eq!(block_on(clone.shutdown()), Err(error));
     assert_eq!(unanswered.wait().unwrap_err().kind(), ErrorKind::Stopped);
     assert_eq!(clone.read(|_| ()).unwrap_err().kind(), ErrorKind::Stopped);
-    open().init().expect("the directory is free");
+    inspect::<Probe>(directory.path()).expect("the directory is free");
 }
 
 #[test]
@@ -160,7 +165,7 @@ fn a_read_that_nobody_waits_for_is_forgotten() {
 #[test]
 fn a_node_is_healthy_again_when_a_stuck_call_returns() {
     let directory = tempfile::tempdir().unwrap();
-    let node = Node::<Probe>::open(directory.path()).member(1, [(1, free_address())]);
+    let node = Node::<Probe>::open(directory.path()).member(1, [(1, free_address())]).bootstrap();
     let node = node.stuck_after(Duration::from_millis(100)).start().unwrap();
     let (go_on, gate) = mpsc::channel::<()>();
     let read = node.read_with(Consistency::Stale, move |_| gate.recv().unwrap_or_default());
@@ -180,7 +185,7 @@ fn two_clusters_in_one_process_have_their_own_metrics_and_log_lines() {
     let directory = tempfile::tempdir().unwrap();
     let start = |name: &str, count: usize| {
         let node = Node::<Tickets>::open(directory.path().join(name)).cluster(name);
-        let node = node.member(1, (1..=count).map(|id| (id, free_address())));
+        let node = node.member(1, (1..=count).map(|id| (id, free_address()))).bootstrap();
         metrics::with_local_recorder(&recorder, || node.start().unwrap())
     };
     let leads = start("alone", 1);

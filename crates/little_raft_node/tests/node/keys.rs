@@ -52,8 +52,10 @@ fn another_client_gets_the_first_result_after_a_crash() {
 fn new_keys_are_refused_while_the_known_ones_take_too_much() {
     let directory = tempfile::tempdir().unwrap();
     let address = free_address();
-    let node =
-        Node::<Bookings>::open(directory.path()).member(1, [(1, address)]).idempotency_cache(2_000);
+    let node = Node::<Bookings>::open(directory.path())
+        .member(1, [(1, address)])
+        .bootstrap()
+        .idempotency_cache(2_000);
     let node = node.start().unwrap();
     let bookings = node.client();
     let mut results = Vec::new();
@@ -109,9 +111,9 @@ shop!(new, remark_of_the_customer);
 fn programs_whose_results_differ_in_size_refuse_the_same_keys() {
     let cluster = Cluster::prepare(2, None);
     let addresses = || cluster.addresses.clone();
-    let old = Node::<old::Shop>::open(cluster.directory(1)).member(1, addresses());
+    let old = Node::<old::Shop>::open(cluster.directory(1)).member(1, addresses()).bootstrap();
     let old = old.idempotency_cache(10_000).start().unwrap();
-    let new = Node::<new::Shop>::open(cluster.directory(2)).member(2, addresses());
+    let new = Node::<new::Shop>::open(cluster.directory(2)).member(2, addresses()).bootstrap();
     let new = new.idempotency_cache(10_000).start().unwrap();
     let order = |number: &u32| old.client().with_key(number.to_string(), DAY).order().wait();
     let done = (0..20).take_while(|number| order(number).is_ok()).count() as u32;
@@ -126,7 +128,8 @@ fn programs_whose_results_differ_in_size_refuse_the_same_keys() {
 #[test]
 fn the_order_in_a_hash_map_does_not_matter() {
     let directory = tempfile::tempdir().unwrap();
-    let node = Node::<Bookings>::open(directory.path()).member(1, [(1, free_address())]);
+    let node =
+        Node::<Bookings>::open(directory.path()).member(1, [(1, free_address())]).bootstrap();
     let node = node.start().unwrap();
     for _ in 0..10 {
         let seats = (1..20).map(|seat| (seat, "a".to_string())).collect();
@@ -137,7 +140,8 @@ fn the_order_in_a_hash_map_does_not_matter() {
 #[test]
 fn the_order_in_a_list_matters() {
     let directory = tempfile::tempdir().unwrap();
-    let node = Node::<Bookings>::open(directory.path()).member(1, [(1, free_address())]);
+    let node =
+        Node::<Bookings>::open(directory.path()).member(1, [(1, free_address())]).bootstrap();
     let node = node.start().unwrap();
     let bookings = node.client().with_key("order 7", DAY);
     assert_eq!(bookings.route(vec!['a', 'b']).wait(), Ok(1));
@@ -165,7 +169,8 @@ fn keys_that_cannot_be_used_are_not_sent() {
 fn without_a_leader_a_call_with_a_key_says_so() {
     let directory = tempfile::tempdir().unwrap();
     let nodes = [1, 2, 3].map(|id| (id, free_address()));
-    let node = Node::<Bookings>::open(directory.path()).member(1, nodes).start().unwrap();
+    let node =
+        Node::<Bookings>::open(directory.path()).member(1, nodes).bootstrap().start().unwrap();
     let client = node.client().with_timeout(Duration::from_millis(500));
     let error = client.with_key("order 7", DAY).hold(1).wait().unwrap_err().to_string();
     assert!(error.contains("no leader could be reached"), "{error}");

@@ -1,5 +1,6 @@
 //! Nodes whose states take long to load.
 
+use crate::support::restore;
 use crate::support::wait_for;
 use little_raft_node::{
     Capture, Client, ClusterStatus, Connect, Error, ErrorKind, MemberState, Node, NodeBuilder,
@@ -90,15 +91,15 @@ impl Nodes {
     fn new(cluster: u8) -> Nodes {
         let directory = tempfile::tempdir().unwrap();
         let first = Node::<Counter>::open(directory.path().join("first"));
-        let first = first.member(1, [(1, free_address())]).start().unwrap();
+        let first = first.member(1, [(1, free_address())]).bootstrap().start().unwrap();
         first.client().belong_to(cluster).wait().unwrap();
         let backup = directory.path().join("backup");
         first.backup(&backup).unwrap();
 
         let addresses = (1..=3).map(|id| (id, free_address())).collect();
         let nodes = Nodes { cluster, directory, addresses };
-        let started: Vec<_> =
-            (1..=3).map(|id| nodes.builder(id).restore(&backup).start().unwrap()).collect();
+        let started: Vec<_> = (1..=3).map(|id| nodes.builder(id).start().unwrap()).collect();
+        restore(&started[0], &backup).unwrap();
         assert_eq!(nodes.client(&[1, 2, 3]).add().wait(), Ok(1));
         for node in started {
             node.halt().unwrap();
@@ -239,7 +240,7 @@ fn a_new_node_loads_the_state_that_it_has_got() {
     let address = free_address();
     nodes.addresses.insert(4, address.clone());
     let gate = nodes.close_gate();
-    let _new = nodes.builder(4).join().start().unwrap();
+    let _new = nodes.builder(4).start().unwrap();
     let added = nodes.client(&[1]).client().add_node(4, address);
     wait_for("the node says it", || nodes.state(4).filter(|state| is_half_loaded(*state)));
     wait_for("another node says it", || {

@@ -31,7 +31,7 @@ fn calls_wait_at_the_client_while_the_state_is_busy() {
     let recorder = PrometheusBuilder::new().build_recorder();
     let prometheus = recorder.handle();
     let directory = tempfile::tempdir().unwrap();
-    let node = Node::<Slow>::open(directory.path()).member(7, [(7, free_address())]);
+    let node = Node::<Slow>::open(directory.path()).member(7, [(7, free_address())]).bootstrap();
     let node = node.memory_budget(800_000);
     let node = metrics::with_local_recorder(&recorder, || node.start().unwrap());
     let slow = SlowClient::with(node.client().client().with_timeout(Duration::from_secs(60)));
@@ -75,7 +75,7 @@ fn the_status_needs_no_capacity_for_calls() {
     let (end, ends) = channel();
     *BUSY.lock().unwrap() = Some((begun, ends));
     let directory = tempfile::tempdir().unwrap();
-    let node = Node::<Busy>::open(directory.path()).member(1, [(1, free_address())]);
+    let node = Node::<Busy>::open(directory.path()).member(1, [(1, free_address())]).bootstrap();
     let node = node.memory_budget(1).start().unwrap();
     let call = node.client().work();
     has_begun.recv().unwrap();
@@ -94,6 +94,7 @@ fn there_is_capacity_again_when_a_key_has_ended_although_no_call_was_made() {
     let directory = tempfile::tempdir().unwrap();
     let node = Node::<Tickets>::open(directory.path())
         .member(7, [(7, free_address())])
+        .bootstrap()
         .idempotency_cache(1);
     let node = metrics::with_local_recorder(&recorder, || node.start().unwrap());
     let draw = |key| node.client().with_key(key, Duration::from_secs(3)).draw("a").wait();
@@ -112,7 +113,7 @@ fn the_page_explains_all_metrics() {
     let recorder = PrometheusBuilder::new().build_recorder();
     let prometheus = recorder.handle();
     let directory = tempfile::tempdir().unwrap();
-    let node = Node::<Tickets>::open(directory.path()).member(7, [(7, free_address())]);
+    let node = Node::<Tickets>::open(directory.path()).member(7, [(7, free_address())]).bootstrap();
     let node = metrics::with_local_recorder(&recorder, || node.start().unwrap());
     let tickets = node.client().with_timeout(Duration::from_secs(60));
     for _ in 0..10 {

@@ -5,7 +5,7 @@ mod with_redb;
 #[path = "../../docs/on-disk/with_sqlite.rs"]
 mod with_sqlite;
 
-use crate::support::{Cluster, error_of, wait_for};
+use crate::support::{Cluster, error_of, restore, wait_for};
 use little_raft_check::check;
 use little_raft_node::Inspection;
 use little_raft_node::{
@@ -21,7 +21,10 @@ use std::time::Duration;
 const MAX_LOG: usize = 300_000;
 
 fn open<S: Service>(cluster: &Cluster, id: NodeID) -> NodeBuilder<S> {
-    Node::open(cluster.directory(id)).member(id, cluster.addresses.clone()).max_log(MAX_LOG)
+    Node::open(cluster.directory(id))
+        .member(id, cluster.addresses.clone())
+        .bootstrap()
+        .max_log(MAX_LOG)
 }
 
 fn client(cluster: &Cluster) -> Client {
@@ -115,8 +118,10 @@ fn survives_crashes_and_is_exported_only_for_others<S: Service<Client: Connect>>
     for backup in backups {
         inspect::<S>(&backup).unwrap();
         let restored = Cluster::prepare(1, None);
-        // The first start ends before the cluster is founded.
-        open::<S>(&restored, 1).restore(backup).init().unwrap();
+        let node = Node::<S>::open(restored.directory(1)).member(1, restored.addresses.clone());
+        let node = node.start().unwrap();
+        restore(&node, backup).unwrap();
+        node.halt().unwrap();
         assert_has(&open::<S>(&restored, 1).start().unwrap(), count + 1);
     }
     assert_eq!(files(cluster.directory.path()).len(), 5, "three nodes, and two backups");

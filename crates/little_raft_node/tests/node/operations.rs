@@ -1,6 +1,8 @@
 //! What people do with a running cluster: watch it, back it up, restore it, change its members.
 
-use crate::support::{Cluster, Tickets, TicketsClient, keep_warnings, wait_for, warning_with};
+use crate::support::{
+    Cluster, Tickets, TicketsClient, keep_warnings, restore, wait_for, warning_with,
+};
 use little_raft_check::MemoryNetwork;
 use little_raft_cli::serve_with;
 use little_raft_logic::simulation::{Code, Command, IdempotencyKey, SessionCall, arguments};
@@ -106,7 +108,7 @@ fn a_call_whose_time_has_run_out_is_not_done_later_unless_its_caller_knows() {
 #[test]
 fn queries_that_wait_do_not_fill_the_memory() {
     let directory = tempfile::tempdir().unwrap();
-    let node = Node::<Page>::open(directory.path()).member(1, [(1, free_address())]);
+    let node = Node::<Page>::open(directory.path()).member(1, [(1, free_address())]).bootstrap();
     let node = node.memory_budget(128 << 20).start().unwrap();
     let page = node.client().with_timeout(Duration::from_secs(60));
     page.set("").wait().unwrap();
@@ -155,7 +157,7 @@ impl Lease {
 fn a_caller_can_wait_for_a_time_although_nothing_changes() {
     let directory = tempfile::tempdir().unwrap();
     let node = Node::<Lease>::open(directory.path());
-    let node = node.member(1, [(1, free_address())]).start().unwrap();
+    let node = node.member(1, [(1, free_address())]).bootstrap().start().unwrap();
     let lease = node.client();
     lease.take(Duration::from_millis(200)).wait().unwrap();
     assert_eq!(lease.wait_for_end().wait(), Ok(()));
@@ -211,9 +213,10 @@ fn a_new_cluster_begins_with_a_backup() {
         let addresses = BTreeMap::from([(7, free_address()), (8, free_address())]);
         let start = |id: NodeID| {
             let node = Node::<Tickets>::open(backup.with_extension(id.to_string()));
-            node.member(id, addresses.clone()).restore(&backup).start().unwrap()
+            node.member(id, addresses.clone()).start().unwrap()
         };
         let mut nodes = [start(7), start(8)];
+        restore(&nodes[1], &backup).unwrap();
         let client = TicketsClient::connect(addresses.values().cloned());
         assert_eq!(client.draw("b").wait(), Ok(21));
         assert_eq!(client.owner(20).wait(), Ok(Some("a".into())));
@@ -261,7 +264,8 @@ impl Gated {
 fn many_backups_at_once_do_not_fill_the_disk() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
-    let node = Node::<Gated>::open(&data).member(1, [(1, free_address())]).start().unwrap();
+    let node =
+        Node::<Gated>::open(&data).member(1, [(1, free_address())]).bootstrap().start().unwrap();
     node.client().touch().wait().unwrap();
     let client = node.client().client().clone();
     let (send_result, results) = mpsc::channel();
@@ -312,7 +316,11 @@ fn clients_of_an_old_cluster_get_no_answers_of_others() {
 #[test]
 fn no_bytes_in_a_data_directory_cause_a_panic() {
     let dir = tempfile::tempdir().unwrap();
-    let node = Node::<Tickets>::open(dir.path()).member(1, [(1, free_address())]).start().unwrap();
+    let node = Node::<Tickets>::open(dir.path())
+        .member(1, [(1, free_address())])
+        .bootstrap()
+        .start()
+        .unwrap();
     node.client().draw("a").wait().unwrap();
     node.stop().unwrap();
     let entries = fs::read_dir(dir.path()).unwrap();
@@ -346,14 +354,11 @@ fn a_file_that_is_corrupt_or_no_backup_is_refused() {
     let path = directory.path().join("backup");
     old.nodes[&1].backup(&path).unwrap();
     let good = fs::read(&path).unwrap();
+    let new = Cluster::prepare(1, None);
+    let node = new.waiting(1).start().unwrap();
     let error = |content: &[u8]| {
         fs::write(&path, content).unwrap();
-        let node =
-            Node::<Tickets>::open(directory.path().join("1")).member(1, [(1, free_address())]);
-        match node.restore(&path).start() {
-            Ok(_) => panic!("the backup was accepted"),
-            Err(error) => error.to_string(),
-        }
+        restore(&node, &path).unwrap_err().to_string()
     };
     for offset in 0..good.len() {
         let mut bad = good.clone();
@@ -369,9 +374,7 @@ fn a_file_that_is_corrupt_or_no_backup_is_refused() {
         assert!(error.contains(expected), "{length} bytes: {error}");
     }
     fs::write(&path, &good).unwrap();
-    let address = free_address();
-    let node = Node::<Tickets>::open(directory.path().join("1")).member(1, [(1, address)]);
-    let node = node.restore(&path).start().unwrap();
+    restore(&node, &path).unwrap();
     assert_eq!(node.client().draw("b").wait(), Ok(2));
 }
 
@@ -382,7 +385,7 @@ fn a_learner_stays_one_until_it_is_promoted() {
     tickets.draw("a").wait().unwrap();
     let address = free_address();
     cluster.addresses.insert(2, address.clone());
-    let node = cluster.builder(2).join().start().unwrap();
+    let node = cluster.waiting(2).start().unwrap();
     cluster.nodes.insert(2, node);
     tickets.client().add_learner(2, &address).wait().unwrap();
     assert_eq!(tickets.draw("a").wait(), Ok(2));
@@ -417,7 +420,7 @@ fn all_nodes_are_replaced(network: Option<MemoryNetwork>) {
         let tickets = cluster.client();
         let address = free_address();
         cluster.addresses = BTreeMap::from([(new, address.clone())]);
-        let node = cluster.builder(new).join().start().unwrap();
+        let node = cluster.waiting(new).start().unwrap();
         cluster.nodes.insert(new, node);
         let client = tickets.client().with_timeout(Duration::from_secs(20));
         let added = client.add_node(new, address);
@@ -544,7 +547,8 @@ impl Unwritable {
 #[test]
 fn a_state_that_cannot_be_written_does_not_stop_the_node() {
     let directory = tempfile::tempdir().unwrap();
-    let node = Node::<Unwritable>::open(directory.path()).member(1, [(1, free_address())]);
+    let node =
+        Node::<Unwritable>::open(directory.path()).member(1, [(1, free_address())]).bootstrap();
     let node = node.start().unwrap();
     let client = node.client();
     client.work().wait().unwrap();
@@ -588,10 +592,11 @@ fn a_backup_that_needs_the_second_format_can_be_restored() {
     let backup = directory.path().join("backup");
     let open =
         |name| Node::<OnlyText>::open(directory.path().join(name)).member(1, [(1, free_address())]);
-    let old = open("old").start().unwrap();
+    let old = open("old").bootstrap().start().unwrap();
     old.client().work().wait().unwrap();
     old.backup(&backup).unwrap();
-    let new = open("new").restore(&backup).start().unwrap();
+    let new = open("new").start().unwrap();
+    restore(&new, &backup).unwrap();
     new.client().work().wait().unwrap();
 }
 
@@ -621,8 +626,11 @@ impl Page {
 #[test]
 fn a_method_that_panics_does_not_count_as_not_done() {
     let directory = tempfile::tempdir().unwrap();
-    let node =
-        Node::<Page>::open(directory.path()).member(1, [(1, free_address())]).start().unwrap();
+    let node = Node::<Page>::open(directory.path())
+        .member(1, [(1, free_address())])
+        .bootstrap()
+        .start()
+        .unwrap();
     let page = node.client();
     assert_eq!(page.fail().wait(), Err(CallError::Panicked));
     assert!(node.read(|page| page.text == "half").unwrap());
@@ -664,8 +672,11 @@ fn read_until(stream: &mut TcpStream, text: &str) {
 #[test]
 fn a_node_refuses_a_call_that_is_too_large() {
     let directory = tempfile::tempdir().unwrap();
-    let node =
-        Node::<Page>::open(directory.path()).member(1, [(1, free_address())]).start().unwrap();
+    let node = Node::<Page>::open(directory.path())
+        .member(1, [(1, free_address())])
+        .bootstrap()
+        .start()
+        .unwrap();
     node.client().set("small").wait().unwrap();
     let mut stream = TcpStream::connect(node.address()).unwrap();
     send_frame(&mut stream, 1, CLIENT_HELLO);
@@ -749,7 +760,9 @@ fn a_backup_of_another_format_version_is_refused_and_leaves_nothing() {
     let cluster = Cluster::prepare(1, None);
     let backup = cluster.directory.path().join("backup");
     fs::write(&backup, "little_raft snapshot 0\nand a state of that version").unwrap();
-    let error = cluster.builder(1).restore(&backup).start().err().unwrap().to_string();
+    let error = restore(&Cluster::prepare(1, None).waiting(1).start().unwrap(), &backup)
+        .unwrap_err()
+        .to_string();
     assert!(error.contains("is not a backup or a snapshot of format version 1"), "{error}");
     assert!(!cluster.directory(1).exists());
 }
@@ -922,7 +935,8 @@ impl SlowWriter {
 #[test]
 fn stop_waits_for_a_snapshot_that_is_being_written() {
     let directory = tempfile::tempdir().unwrap();
-    let node = Node::<SlowWriter>::open(directory.path()).member(1, [(1, free_address())]);
+    let node =
+        Node::<SlowWriter>::open(directory.path()).member(1, [(1, free_address())]).bootstrap();
     let node = node.start().unwrap();
     let client = node.client();
     wait_for("a snapshot", || {
@@ -948,7 +962,7 @@ fn a_new_node_gets_the_state_when_the_log_does_not_begin_at_the_start() {
         let node = Node::<Page>::open(directory.path().join(id.to_string()));
         node.member(id, [(id, addresses[id - 1].clone())])
     };
-    let first = open(1).start().unwrap();
+    let first = open(1).bootstrap().start().unwrap();
     let page = first.client();
     let snapshots = |id: NodeID| snapshots(&directory.path().join(id.to_string()));
     // When the first snapshot is deleted, the log begins after the second one.
@@ -959,7 +973,7 @@ fn a_new_node_gets_the_state_when_the_log_does_not_begin_at_the_start() {
         page.set(&text).wait().unwrap();
         seen.extend(snapshots(1));
     }
-    let second = open(2).join().start().unwrap();
+    let second = open(2).start().unwrap();
     page.client().add_node(2, &addresses[1]).wait().unwrap();
     assert!(!snapshots(2).is_empty());
     wait_for("the new node has the text", || {
@@ -992,7 +1006,7 @@ impl Library {
 #[test]
 fn a_client_that_reads_no_answers_gets_no_more_of_them() {
     let directory = tempfile::tempdir().unwrap();
-    let node = Node::<Library>::open(directory.path()).member(1, [(1, free_address())]);
+    let node = Node::<Library>::open(directory.path()).member(1, [(1, free_address())]).bootstrap();
     let node = node.start().unwrap();
     let address = node.address().to_string();
     node.client().lend().wait().unwrap();
@@ -1087,7 +1101,9 @@ fn commands_with_large_results_wait_at_a_follower_too() {
 fn take_parcels_without_reading(asked: NodeID) {
     let cluster = Cluster::prepare(2, None);
     let nodes = [1, 2].map(|id| {
-        let node = Node::<Depot>::open(cluster.directory(id)).member(id, cluster.addresses.clone());
+        let node = Node::<Depot>::open(cluster.directory(id))
+            .member(id, cluster.addresses.clone())
+            .bootstrap();
         node.memory_budget(128 * PARCEL).start().unwrap()
     });
     let depot = nodes[0].client().with_timeout(Duration::from_secs(60));
@@ -1163,8 +1179,9 @@ fn a_backup_is_fetched_where_the_client_reaches_the_node() {
     let directory = tempfile::tempdir().unwrap();
     // As in a container, whose port has another number outside.
     let outside = free_address();
-    let node =
-        Node::<Tickets>::open(directory.path().join("data")).member(1, [(1, free_address())]);
+    let node = Node::<Tickets>::open(directory.path().join("data"))
+        .member(1, [(1, free_address())])
+        .bootstrap();
     let _node = node.listen(&outside).start().unwrap();
     let tickets = TicketsClient::connect([outside]);
     tickets.draw("a").wait().unwrap();
@@ -1202,7 +1219,8 @@ fn a_node_that_does_not_read_or_answer_holds_up_only_its_own_client() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let slow_address = listener.local_addr().unwrap().to_string();
     // Clients that connect again learn the address of the slow connection, and not the other one.
-    let builder = Node::<Tickets>::open(directory.path()).member(1, [(1, slow_address.clone())]);
+    let builder =
+        Node::<Tickets>::open(directory.path()).member(1, [(1, slow_address.clone())]).bootstrap();
     let _node = builder.listen(address.clone()).start().unwrap();
     let gate = Arc::new(Mutex::new(()));
     let closed = gate.lock().unwrap();
@@ -1284,7 +1302,8 @@ fn an_address_that_does_not_answer_holds_up_only_its_own_client() {
 fn a_node_can_refuse_the_clients_of_other_programs() {
     let directory = tempfile::tempdir().unwrap();
     let address = free_address();
-    let builder = Node::<Tickets>::open(directory.path()).member(1, [(1, address.clone())]);
+    let builder =
+        Node::<Tickets>::open(directory.path()).member(1, [(1, address.clone())]).bootstrap();
     let node = builder.only_own_clients().start().unwrap();
     assert_eq!(node.client().draw("a").wait(), Ok(1));
     let status = node.client().client().status().wait().unwrap();
@@ -1357,7 +1376,7 @@ fn a_slow_node_gets_a_snapshot_although_newer_ones_are_written() {
         is_slow: is_slow.clone(),
         stalled: BTreeMap::new(),
     };
-    let first = open(1).transport(transport).start().unwrap();
+    let first = open(1).bootstrap().transport(transport).start().unwrap();
     let page = first.client();
     // It has three parts.
     let text = "x".repeat(3_000_000);
@@ -1374,7 +1393,7 @@ fn a_slow_node_gets_a_snapshot_although_newer_ones_are_written() {
     while of_node(1).contains(&oldest) {
         write_snapshot();
     }
-    let second = open(2).join().transport(network.transport(2)).start().unwrap();
+    let second = open(2).transport(network.transport(2)).start().unwrap();
     let added = page.client().add_node(2, &addresses[1]);
     wait_for("the first part", || (parts.load(Ordering::Relaxed) > 0).then_some(()));
     let before = of_node(1);
@@ -1404,8 +1423,8 @@ fn a_node_can_be_added_while_the_log_grows_fast() {
         let node = Node::<Depot>::open(cluster.directory(id));
         node.member(id, [(id, cluster.addresses[&id].clone())])
     };
-    let first = open(1).start().unwrap();
-    let _second = open(2).join().start().unwrap();
+    let first = open(1).bootstrap().start().unwrap();
+    let _second = open(2).start().unwrap();
     let depot = first.client().with_timeout(Duration::from_secs(60));
     let parcel = vec![7; 3 * PARCEL];
     for _ in 0..10 {
@@ -1425,7 +1444,7 @@ fn a_node_can_be_added_while_the_log_grows_fast() {
 #[test]
 fn a_log_that_grows_fast_is_compacted_soon() {
     let directory = tempfile::tempdir().unwrap();
-    let node = Node::<Depot>::open(directory.path()).member(1, [(1, free_address())]);
+    let node = Node::<Depot>::open(directory.path()).member(1, [(1, free_address())]).bootstrap();
     let node = node.start().unwrap();
     let depot = node.client().with_timeout(Duration::from_secs(60));
     let parcel = vec![7; PARCEL];

@@ -1,10 +1,10 @@
 //! Founding a cluster, and data directories that are wiped, rolled back, cloned or moved.
 
 use crate::support::{
-    Cluster, Tickets, TicketsClient, error_of, keep_warnings, wait_for, warning_with,
+    Cluster, Tickets, TicketsClient, error_of, keep_warnings, restore, wait_for, warning_with,
 };
 use little_raft_check::MemoryNetwork;
-use little_raft_node::{CallError, Connect, ErrorKind, MemberState, Node, NodeID};
+use little_raft_node::{Bootstrap, CallError, Connect, ErrorKind, MemberState, Node, NodeID};
 use std::collections::BTreeMap;
 use std::fs;
 use std::ops::ControlFlow;
@@ -73,7 +73,7 @@ fn cluster_in_use(network: Option<MemoryNetwork>) -> Cluster {
 /// Adds an empty node that knows only its own address.
 fn grow(cluster: &mut Cluster, id: NodeID) {
     let address = free_address();
-    let node = Node::open(cluster.directory(id)).member(id, [(id, &address)]).join();
+    let node = Node::open(cluster.directory(id)).member(id, [(id, &address)]);
     cluster.nodes.insert(id, node.start().unwrap());
     cluster.client().client().add_node(id, &address).wait().unwrap();
     cluster.addresses.insert(id, address);
@@ -100,35 +100,36 @@ fn founding_needs_all_nodes() {
 }
 
 #[test]
-fn nodes_with_different_lists_found_no_cluster() {
-    let mut cluster = Cluster::prepare(3, None);
-    let address = cluster.addresses.remove(&2).unwrap();
-    cluster.start(3);
-    cluster.addresses.insert(2, address);
-    cluster.start(1);
-    cluster.start(2);
-    wait_for_notice(&cluster.nodes[&1], "node 3 has other --nodes");
-    wait_for_notice(&cluster.nodes[&3], "node 1 has other --nodes");
-    cluster.halt(3);
-    cluster.start(3);
-    assert_eq!(cluster.client().draw("a").wait(), Ok(1));
+fn a_client_bootstraps_the_nodes_that_it_names_whatever_their_lists_say() {
+    let cluster = Cluster::prepare(3, None);
+    let start = |(id, address): (&NodeID, &String)| {
+        Node::<Tickets>::open(cluster.directory(*id)).member(*id, [(*id, address)]).start().unwrap()
+    };
+    let nodes: Vec<_> = cluster.addresses.iter().map(start).collect();
+    wait_for_notice(&nodes[0], "`bootstrap`");
+    let tickets = cluster.client();
+    let bootstrap = Bootstrap::new().nodes(cluster.addresses.clone());
+    tickets.client().bootstrap(bootstrap.clone()).wait().unwrap();
+    assert_eq!(nodes[0].status().voters(), [1, 2, 3]);
+    assert_eq!(tickets.draw("a").wait(), Ok(1));
+    let again = tickets.client().bootstrap(bootstrap).wait();
+    assert!(matches!(again, Err(CallError::NotDone(_))), "{again:?}");
 }
 
 #[test]
-fn two_of_three_nodes_do_not_go_back_to_a_backup_when_they_are_restarted() {
+fn two_of_three_nodes_cannot_go_back_to_a_backup() {
     let old = Cluster::new(1, None);
     old.client().draw("a").wait().unwrap();
     let backup = old.directory.path().join("backup");
     old.nodes[&1].backup(&backup).unwrap();
     // Node 1 is down, and may be the only one that has not lost its disk.
     let cluster = Cluster::prepare(3, None);
-    let start = |id| cluster.builder(id).restore(&backup).start().unwrap();
-    let _nodes = [2, 3].map(|id| {
-        start(id).halt().unwrap();
-        start(id)
-    });
+    let nodes = [2, 3].map(|id| cluster.waiting(id).start().unwrap());
+    let refused = restore(&nodes[0], &backup);
+    assert!(matches!(refused, Err(CallError::NotDone(_))), "{refused:?}");
+    let _first = cluster.waiting(1).start().unwrap();
     assert_accepts_no_writes(&cluster);
-    let _first = start(1);
+    restore(&nodes[0], &backup).unwrap();
     assert_eq!(cluster.client().draw("b").wait(), Ok(2));
 }
 
@@ -165,7 +166,7 @@ fn a_wiped_node_does_not_vote() {
     assert_eq!(cluster.client().draw("only on nodes 1 and 2").wait(), Ok(2));
     cluster.halt(1);
     wipe(&mut cluster, 2);
-    cluster.nodes.insert(2, cluster.builder(2).join().start().unwrap());
+    cluster.nodes.insert(2, cluster.waiting(2).start().unwrap());
     cluster.start(3);
     assert_accepts_no_writes(&cluster);
     cluster.start(1);
@@ -183,7 +184,7 @@ fn two_wiped_nodes_of_three_found_no_new_cluster() {
     assert_accepts_no_writes(&cluster);
     cluster.start(3);
     for id in 1..=2 {
-        wait_for_notice(&cluster.nodes[&id], "node 3 belongs to a cluster");
+        wait_for_notice(&cluster.nodes[&id], "cannot be added to the cluster of node 3");
     }
     assert_accepts_no_writes(&cluster);
 }
@@ -194,10 +195,10 @@ fn wiped_founders_found_no_cluster_beside_the_members_that_have_joined() {
     let start = |id: usize| {
         let list = cluster.addresses.clone().into_iter().filter(|(it, _)| *it <= 2 || *it == id);
         let builder = Node::<Tickets>::open(cluster.directory(id)).member(id, list);
-        let builder = if id > 2 { builder.join() } else { builder };
         builder.cluster("tickets").auto_join().start().unwrap()
     };
     let nodes = [1, 2, 3, 4, 5].map(start);
+    nodes[0].bootstrap(Bootstrap::new()).wait().unwrap();
     wait_for("all vote", || nodes.iter().all(|it| it.status().voters().len() == 5).then_some(()));
     assert_eq!(nodes[4].client().draw("a").wait(), Ok(1));
     for id in [1, 2] {
@@ -210,49 +211,22 @@ fn wiped_founders_found_no_cluster_beside_the_members_that_have_joined() {
 }
 
 #[test]
-fn a_wiped_first_node_of_a_grown_cluster_stops_serving() {
+fn a_wiped_first_node_of_a_grown_cluster_serves_nothing_until_it_is_added() {
     let mut cluster = Cluster::new(1, None);
     assert_eq!(cluster.client().draw("a").wait(), Ok(1));
     grow(&mut cluster, 2);
     grow(&mut cluster, 3);
     wipe(&mut cluster, 1);
     let address = cluster.addresses[&1].clone();
-    let open = || Node::<Tickets>::open(cluster.directory(1)).member(1, [(1, &address)]);
-    let alone = open().start().unwrap();
-    wait_for_notice(&alone, "has stopped serving");
-    assert_eq!(alone.status().leader, None);
+    let alone = Node::<Tickets>::open(cluster.directory(1)).member(1, [(1, &address)]);
+    let alone = alone.start().unwrap();
+    wait_for_notice(&alone, &format!("`add 1={address}`"));
     let result = alone.client().with_timeout(Duration::from_secs(1)).draw("lost").wait();
     assert!(matches!(result, Err(CallError::NotDone(_))), "{result:?}");
     // Clients that know the other nodes go on.
     assert_eq!(cluster.client().draw("b").wait(), Ok(2));
-
-    // The advice works.
-    alone.halt().unwrap();
-    fs::remove_dir_all(cluster.directory(1)).unwrap();
-    let joined = open().join().start().unwrap();
     cluster.client().client().add_node(1, &address).wait().unwrap();
-    wait_for_ticket(&joined, 2);
-}
-
-#[test]
-fn several_wiped_founders_of_a_grown_cluster_stop_serving() {
-    let mut cluster = Cluster::new(2, None);
-    let founders = cluster.addresses.clone();
-    assert_eq!(cluster.client().draw("a").wait(), Ok(1));
-    for id in 3..=5 {
-        grow(&mut cluster, id);
-    }
-    wait_until_connected(&cluster);
-    let tickets = cluster.client();
-    assert_eq!(tickets.draw("b").wait(), Ok(2));
-    wipe(&mut cluster, 1);
-    wipe(&mut cluster, 2);
-    let start = |id| Node::<Tickets>::open(cluster.directory(id)).member(id, founders.clone());
-    let wiped = [1, 2].map(|id| start(id).start().unwrap());
-    // The second one may learn of the conflict before it has learned of the founding.
-    wait_for_notice(&wiped[0], "has stopped serving");
-    wait_for("neither leads", || wiped.iter().all(|it| it.status().leader.is_none()).then_some(()));
-    assert_eq!(tickets.draw("c").wait(), Ok(3));
+    wait_for_ticket(&alone, 2);
 }
 
 #[test]
@@ -261,13 +235,13 @@ fn a_node_that_has_founded_a_cluster_of_its_own_is_not_added() {
     let address = free_address();
     let open = || Node::<Tickets>::open(cluster.directory(4)).member(4, [(4, &address)]);
     let add = || cluster.client().client().add_node(4, &address).wait();
-    let alone = open().start().unwrap();
+    let alone = open().bootstrap().start().unwrap();
     assert_eq!(alone.client().draw("alone").wait(), Ok(1));
     let Err(CallError::NotDone(reason)) = add() else { panic!("it was added") };
-    assert!(reason.contains("--join"), "{reason}");
+    assert!(reason.contains("belongs to another cluster"), "{reason}");
     alone.halt().unwrap();
     fs::remove_dir_all(cluster.directory(4)).unwrap();
-    let joined = open().join().start().unwrap();
+    let joined = open().start().unwrap();
     add().unwrap();
     assert_eq!(joined.client().draw("together").wait(), Ok(2));
 }
@@ -416,7 +390,7 @@ fn a_clone_is_ignored() {
         }
         let mut addresses = cluster.addresses.clone();
         addresses.insert(3, free_address());
-        let error = error_of(Node::<Tickets>::open(clone).member(3, addresses).start());
+        let error = error_of(Node::<Tickets>::open(clone).member(3, addresses).bootstrap().start());
         assert_eq!(error.kind(), ErrorKind::StaleData, "{error}");
 
         // The cluster needs the original now, and its restart is no clone.
@@ -558,7 +532,8 @@ fn a_node_with_the_directory_of_another_cluster_is_ignored() {
     for id in 1..=3 {
         other.halt(id);
     }
-    let wrong = Node::<Tickets>::open(other.directory(3)).member(3, cluster.addresses.clone());
+    let wrong =
+        Node::<Tickets>::open(other.directory(3)).member(3, cluster.addresses.clone()).bootstrap();
     let wrong = wrong.start().unwrap();
     let warning = format!("node 3 at {} belongs to another cluster", cluster.addresses[&3]);
     wait_for("a warning", || warning_with(&warning));

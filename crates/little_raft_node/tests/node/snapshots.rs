@@ -1,6 +1,6 @@
 //! Snapshots that go from one node to another.
 
-use crate::support::{Cluster, keep_warnings, wait_for, warning_with};
+use crate::support::{Cluster, keep_warnings, restore, wait_for, warning_with};
 use little_raft_logic::simulation::SnapshotFile;
 use little_raft_node::{CallError, Connect, Node, Service, replicated};
 use serde::{Deserialize, Serialize};
@@ -51,16 +51,19 @@ fn add_node<Writer: Service, Leader: Service<Client: Connect>, New: Service>(
     let path = |name| directory.path().join(name);
     let first_address = free_address();
     let only_node = || [(1, &first_address)];
-    let first = Node::<Writer>::open(path("first")).member(1, only_node()).start().unwrap();
+    let first =
+        Node::<Writer>::open(path("first")).member(1, only_node()).bootstrap().start().unwrap();
     first.backup(path("backup")).unwrap();
     first.halt().unwrap();
     // The log of a cluster that begins with a backup begins after a snapshot.
-    let writer = Node::<Writer>::open(path("leader")).member(1, only_node());
-    writer.restore(path("backup")).start().unwrap().halt().unwrap();
-    let leader = Node::<Leader>::open(path("leader")).member(1, only_node()).start().unwrap();
+    let writer = Node::<Writer>::open(path("leader")).member(1, only_node()).start().unwrap();
+    restore(&writer, path("backup")).unwrap();
+    writer.halt().unwrap();
+    let leader =
+        Node::<Leader>::open(path("leader")).member(1, only_node()).bootstrap().start().unwrap();
 
     let address = free_address();
-    let _new = Node::<New>::open(path("new")).member(2, [(2, &address)]).join().start().unwrap();
+    let _new = Node::<New>::open(path("new")).member(2, [(2, &address)]).start().unwrap();
     let client = leader.client().client().with_timeout(Duration::from_secs(seconds));
     client.add_node(2, address).wait()
 }

@@ -83,6 +83,7 @@ impl Cluster {
     fn start(&mut self, id: NodeID) {
         let node = Node::open(self.directory.path().join(id.to_string()))
             .member(id, self.addresses.clone())
+            .bootstrap()
             .clock(self.clocks[&id])
             .start()
             .unwrap();

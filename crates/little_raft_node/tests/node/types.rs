@@ -152,7 +152,7 @@ impl Shelf {
 }
 
 fn start(directory: &Path, address: &str) -> Node<Shelf> {
-    Node::open(directory).member(1, [(1, address.to_string())]).start().unwrap()
+    Node::open(directory).member(1, [(1, address.to_string())]).bootstrap().start().unwrap()
 }
 
 /// Calls until the node should write a snapshot, which it does after 16 to 24 MB.
@@ -273,7 +273,7 @@ fn a_node_that_cannot_load_the_state_gets_no_vote() {
     shelf.is_labelled().wait().unwrap();
     let new_address = free_address();
     let new = Node::<changed::Shelf>::open(directory.path().join("2"));
-    let new = new.member(2, [(2, new_address.clone())]).join().start().unwrap();
+    let new = new.member(2, [(2, new_address.clone())]).start().unwrap();
     let client = shelf.0.with_timeout(Duration::from_secs(3));
     keep_warnings();
     // The node is a learner by then, so the change has begun.
@@ -313,8 +313,11 @@ impl Drop for Chain {
 #[test]
 fn a_state_that_grows_deeper_and_deeper_does_not_end_the_process() {
     let directory = tempfile::tempdir().unwrap();
-    let node =
-        Node::<Chain>::open(directory.path()).member(1, [(1, free_address())]).start().unwrap();
+    let node = Node::<Chain>::open(directory.path())
+        .member(1, [(1, free_address())])
+        .bootstrap()
+        .start()
+        .unwrap();
     let chain = node.client().with_timeout(Duration::from_secs(60));
     let fill_log = || {
         for _ in 0..30 {

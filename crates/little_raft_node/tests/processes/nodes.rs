@@ -1,7 +1,7 @@
 //! The processes of a cluster.
 
 use crate::network::Proxy;
-use little_raft_node::{Client, NodeID};
+use little_raft_node::{Bootstrap, Client, NodeID};
 use rustix::process::{Pid, Signal, kill_process};
 use std::collections::BTreeMap;
 use std::env;
@@ -20,7 +20,6 @@ pub struct Nodes {
 pub struct NodeProcess {
     pub proxy: Proxy,
     pub process: Child,
-    joins: bool,
 }
 
 impl Nodes {
@@ -30,9 +29,10 @@ impl Nodes {
         let proxies: BTreeMap<NodeID, Proxy> = (1..=3).map(|id| (id, Proxy::new())).collect();
         let addresses = proxies.iter().map(|(id, proxy)| (*id, proxy.address.clone())).collect();
         for (id, proxy) in proxies {
-            let process = nodes.run(id, &proxy, &addresses, false);
-            nodes.nodes.insert(id, NodeProcess { proxy, process, joins: false });
+            let process = nodes.run(id, &proxy, &addresses);
+            nodes.nodes.insert(id, NodeProcess { proxy, process });
         }
+        nodes.client().bootstrap(Bootstrap::new()).wait().unwrap();
         nodes
     }
 
@@ -53,18 +53,15 @@ impl Nodes {
         fs::read_to_string(self.directory.path().join(format!("{id}.log"))).unwrap()
     }
 
-    fn run(
-        &self, id: NodeID, proxy: &Proxy, addresses: &BTreeMap<NodeID, String>, joins: bool,
-    ) -> Child {
+    fn run(&self, id: NodeID, proxy: &Proxy, addresses: &BTreeMap<NodeID, String>) -> Child {
         let mut nodes = Vec::new();
         for (id, address) in addresses {
             nodes.push(format!("{id}={address}"));
         }
         let nodes = nodes.join(",");
         let data = self.data(id);
-        let join = if joins { " --join" } else { "" };
         let arguments = format!(
-            "--id {id} --data {} --nodes {nodes} --listen {}{join}",
+            "--id {id} --data {} --nodes {nodes} --listen {}",
             data.display(),
             proxy.listen
         );
@@ -82,7 +79,7 @@ impl Nodes {
     /// Starts a node again that has ended.
     pub fn restart(&mut self, id: NodeID) {
         let node = &self.nodes[&id];
-        let process = self.run(id, &node.proxy, &self.addresses(), node.joins);
+        let process = self.run(id, &node.proxy, &self.addresses());
         self.nodes.get_mut(&id).unwrap().process = process;
     }
 
@@ -144,8 +141,8 @@ impl Nodes {
         let new = self.latest_id;
         let proxy = Proxy::new();
         let address = proxy.address.clone();
-        let process = self.run(new, &proxy, &BTreeMap::from([(new, address.clone())]), true);
-        self.nodes.insert(new, NodeProcess { proxy, process, joins: true });
+        let process = self.run(new, &proxy, &BTreeMap::from([(new, address.clone())]));
+        self.nodes.insert(new, NodeProcess { proxy, process });
         client.add_node(new, address).wait().unwrap();
     }
 }

@@ -47,6 +47,7 @@ fn one_command_line_founds_grows_heals_and_shrinks_a_cluster_while_a_client_writ
         for id in 0..3 {
             start(id);
         }
+        shell.run("./queue bootstrap");
         wait_for_voters(&[0, 1, 2]);
         start(3);
         start(4);
@@ -67,6 +68,46 @@ fn one_command_line_founds_grows_heals_and_shrinks_a_cluster_while_a_client_writ
         wait_for_voters(&[0, 1, 2]);
     });
     assert_eq!(queue.jobs().wait(), Ok((0..written.load(Ordering::Relaxed)).collect()));
+}
+
+#[test]
+fn a_set_that_loses_all_its_volumes_is_not_ready_until_it_is_restored() {
+    let port = free_address().rsplit(':').next().unwrap().to_string();
+    let address = |id: usize| format!("127.0.1{id}.1:{port}");
+    let mut shell = Shell::new();
+    shell.set("RAFT_NODES", format!("127.0.1{{}}.1:{port}"));
+    shell.set("RAFT_CLUSTER", "jobs");
+    shell.set("RAFT_AUTO_JOIN", true);
+    let start = |id| shell.run(&format!("HOSTNAME=queue-{id} RAFT_DATA=data/{id} ./queue &"));
+    let queue = client((0..3).map(address));
+    start(0);
+    shell.run("./queue bootstrap 0");
+    queue.push(7).wait().unwrap();
+    shell.run("./queue backup latest.backup");
+    shell.kill(0);
+    shell.run("rm -r data; head -c 60 latest.backup > cut.backup");
+
+    start(0);
+    start(1);
+    wait_for("node 0 is live", || shell.try_run("./queue health --live").is_ok());
+    let refusal = |line: &str| shell.try_run(line).unwrap_err();
+    assert!(refusal("./queue health").contains("run `bootstrap` once"));
+    assert!(refusal("./queue bootstrap --from latest.backup").contains("node 2 cannot be reached"));
+    assert!(refusal("./queue bootstrap --from cut.backup").contains("corrupt or incomplete"));
+    start(2);
+    // The file is needed in one place only, and any node will do.
+    shell.run(&format!("./queue bootstrap --from latest.backup --nodes {}", address(1)));
+    assert_eq!(queue.jobs().wait(), Ok(vec![7]));
+    queue.push(8).wait().unwrap();
+    assert!(refusal("./queue bootstrap --from latest.backup").contains("already belongs"));
+
+    shell.run("./queue backup latest.backup");
+    for id in 0..3 {
+        shell.kill(id);
+        start(id);
+    }
+    shell.run("./queue wait 90");
+    assert_eq!(queue.jobs().wait(), Ok(vec![7, 8]));
 }
 
 #[test]

@@ -26,6 +26,7 @@ impl Cluster {
         shell.set("RAFT_STUCK_AFTER", 2);
         let cluster = Cluster { shell, queue: client(addresses.clone()), addresses };
         cluster.start(&[1, 2, 3]);
+        cluster.shell.run("./queue bootstrap --nodes $nodes");
         for job in 0..JOBS {
             cluster.queue.push(job).wait().unwrap();
         }

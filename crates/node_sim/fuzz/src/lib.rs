@@ -9,7 +9,7 @@ use little_raft_check::simulator::{Cluster, Scenario};
 use little_raft_disk::DiskStorage;
 use little_raft_logic::simulation::{self, Batch, NodeUpdate, SnapshotHeader};
 use little_raft_node::copy_dir;
-use little_raft_node::{Error, ErrorKind, Node, NodeBuilder, Service};
+use little_raft_node::{Bootstrap, Error, ErrorKind, Node, NodeBuilder, Service};
 use little_raft_node::{inspect, recover, replicated};
 use node_sim::Ledger;
 use serde::{Deserialize, Serialize};
@@ -169,7 +169,7 @@ fn open_node(dir: &Path) -> NodeBuilder<Values> {
 /// The files of a node, by their relative path: a WAL with a snapshot, and `backup`.
 static FILES: LazyLock<BTreeMap<PathBuf, Vec<u8>>> = LazyLock::new(|| {
     let dir = tempdir().unwrap();
-    let node = open_node(dir.path()).only_own_clients().max_log(3_000).start().unwrap();
+    let node = open_node(dir.path()).bootstrap().only_own_clients().max_log(3_000).start().unwrap();
     let client = node.client();
     let put = |number: u8| {
         let value = samples()[usize::from(number % 2)].clone();
@@ -254,7 +254,9 @@ fn edit_and_read(root: &Path, choice: u8, edits: &[u8]) {
     }
     if name == Path::new("backup") {
         assert_no_panic(inspect::<Values>(&path));
-        assert_no_panic(open_node(&root.join("restored")).restore(&path).init());
+        let node = open_node(&root.join("restored")).start().unwrap();
+        let _ = node.bootstrap(Bootstrap::new().from_backup(&path)).wait();
+        assert_no_panic(node.halt());
     } else {
         assert_no_panic(inspect::<Values>(&dir));
         assert_no_panic(recover::<Values>(&dir, root.join("recovered"), None));

@@ -64,7 +64,12 @@ fn links_lead_somewhere() {
 
 #[test]
 fn each_guarantee_names_a_test_or_an_invariant_that_exists() {
-    let sources = ["little_raft_node/tests", "little_raft_check", "node_sim"];
+    let sources = [
+        "little_raft_node/tests",
+        "little_raft_logic/src/server/tests",
+        "little_raft_check",
+        "node_sim",
+    ];
     let sources = sources.iter().flat_map(|dir| files(&root().join("crates").join(dir), ".rs"));
     let code: String = sources.map(|file| fs::read_to_string(file).unwrap()).collect();
     let page = read("crates/little_raft_node/docs/guarantees.md");
@@ -92,6 +97,19 @@ fn the_page_about_the_command_line_has_each_option() {
     let rows = page.split("\n| `--").skip(1);
     let documented: Vec<_> = rows.filter_map(|row| row.split('`').next()).collect();
     assert_eq!(documented, options);
+}
+
+#[test]
+fn the_deployment_files_neither_delete_volumes_nor_create_clusters() {
+    for dir in ["kv/packaging", "crates/little_raft_node/docs/deploy"] {
+        for file in fs::read_dir(root().join(dir)).unwrap().map(|entry| entry.unwrap().path()) {
+            let text = fs::read_to_string(&file).unwrap().to_lowercase();
+            for line in text.lines().filter(|line| !line.trim_start().starts_with('#')) {
+                let is_harmful = line.contains("retentionpolicy") || line.contains("bootstrap");
+                assert!(!is_harmful, "{}: {line}", file.display());
+            }
+        }
+    }
 }
 
 #[test]

@@ -56,6 +56,7 @@ impl Cluster {
         // Long enough that a busy machine does not cause an election during a test.
         config.election_timeout = (Duration::from_millis(1000), Duration::from_millis(1500));
         config.request_timeout = Duration::from_secs(30);
+        config.bootstraps = true;
         change(&mut config);
         let nodes = config.nodes.iter().map(|_| None).collect();
         let mut cluster = Cluster { config, dir, nodes };

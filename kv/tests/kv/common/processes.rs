@@ -2,6 +2,7 @@
 
 use super::proxy::{Line, Lines, Proxy};
 use super::{TIMEOUT, eventually, send, try_send};
+use crate::cli::run;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::fs::File;
@@ -65,12 +66,18 @@ impl Processes {
     }
 
     pub(crate) async fn run(&mut self) {
+        self.spawn_all();
+        run(&self.addresses(), &["bootstrap"]).prints("the cluster is running\n");
+        self.wait_until_writable(0).await;
+    }
+
+    /// Starts all nodes. If they are empty, they wait for `kv bootstrap`.
+    pub(crate) fn spawn_all(&mut self) {
         let nodes = self.http.len();
         for index in 0..nodes {
             self.write_config(index, nodes);
             self.spawn(index);
         }
-        self.wait_until_writable(0).await;
     }
 
     pub(crate) fn config(&self, index: usize) -> PathBuf {

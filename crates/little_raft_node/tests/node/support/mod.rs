@@ -3,7 +3,9 @@
 #![allow(dead_code)] // No test needs all of it.
 
 use little_raft_check::MemoryNetwork;
-use little_raft_node::{Error, Node, NodeBuilder, NodeID, Service, replicated};
+use little_raft_node::{
+    Bootstrap, CallError, Error, Node, NodeBuilder, NodeID, Service, replicated,
+};
 use log::{LevelFilter, Log, Metadata, Record};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -77,7 +79,13 @@ impl Cluster {
         self.directory.path().join(id.to_string())
     }
 
+    /// A node that bootstraps the cluster once all nodes run, if they are empty.
     pub fn builder(&self, id: NodeID) -> NodeBuilder<Tickets> {
+        self.waiting(id).bootstrap()
+    }
+
+    /// A node that waits if it is empty.
+    pub fn waiting(&self, id: NodeID) -> NodeBuilder<Tickets> {
         let builder = Node::open(self.directory(id)).member(id, self.addresses.clone());
         match &self.network {
             Some(network) => builder.transport(network.transport(id)),
@@ -105,6 +113,11 @@ impl Cluster {
                 .find_map(|node| node.status().leader.filter(|id| *id == node.status().id))
         })
     }
+}
+
+/// Bootstraps a cluster from a backup, through this empty node.
+pub fn restore<S: Service>(node: &Node<S>, backup: impl Into<PathBuf>) -> Result<(), CallError> {
+    node.bootstrap(Bootstrap::new().from_backup(backup)).wait()
 }
 
 /// Waits until there is a result, with a deadline for machines that are very busy.

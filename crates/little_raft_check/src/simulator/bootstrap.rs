@@ -1,0 +1,117 @@
+//! The operator installs the machines of a new cluster, and runs `bootstrap`.
+//!
+//! The faults do not wait for that, so the command is often interrupted. The operator then runs it
+//! again, at any node, until it succeeds or says that the cluster exists.
+
+use super::operator::{Change, Role};
+use super::scenario::pick;
+use super::{Client, Cluster, address};
+use little_raft_logic::simulation::{
+    AdminRequest, Backup, BootstrapRequest, Outcome, Request, Session,
+};
+use rand::RngExt;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// A backup is uploaded in chunks of this size, so that there are several.
+const CHUNK: usize = 700;
+
+/// A cluster that is being bootstrapped.
+#[derive(Debug)]
+pub(super) struct Founding {
+    backup: Option<(Backup, Vec<u8>)>,
+    step: Step,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Step {
+    Idle,
+    Uploading,
+    Bootstrapping,
+}
+
+impl Cluster<'_> {
+    /// Installs the machines of a new cluster, and replaces all clients. One node may take over the
+    /// machine `reused`, where the nodes of an old cluster will look for their peer.
+    pub(super) fn set_up(&mut self, backup: Option<(Backup, Vec<u8>)>, reused: Option<usize>) {
+        let mut numbers = BTreeMap::new();
+        let mut new_hosts = self.hosts.len()..;
+        for node in 1..=self.scenario.founders {
+            let host = match reused {
+                Some(host) if self.hosts[host].config.node == node => Some(host),
+                _ => new_hosts.next(),
+            };
+            numbers.extend(host.map(|host| (node, host)));
+        }
+        let list: BTreeMap<_, _> = numbers.iter().map(|(node, it)| (*node, address(*it))).collect();
+        for (node, number) in numbers {
+            if number < self.hosts.len() {
+                self.hosts[number] = self.install(number, node, list.clone());
+                self.operator.roles[number] = Role::Member;
+            } else {
+                self.add_host(node, list.clone(), Role::Member);
+            }
+        }
+        let addresses: Vec<_> = list.values().cloned().collect();
+        let new_client = |_| Client::new(Session::new(addresses.clone(), None, String::new()));
+        self.clients = (0..=self.backup_client()).map(new_client).collect();
+        for client in &mut self.clients {
+            client.session.seeks_leader = self.random.random();
+        }
+        self.keyed_call = None;
+        self.operator.begin_again(list.into_keys().collect());
+        self.founding = Some(Founding { backup, step: Step::Idle });
+    }
+
+    /// Runs the command at one of the nodes, unless it is running.
+    pub(super) fn run_bootstrap(&mut self) {
+        if self.founding.as_ref().is_some_and(|founding| founding.step == Step::Idle) {
+            let host = pick(&self.members(), &mut self.random);
+            self.note(format_args!("the operator runs bootstrap at host{host}"));
+            self.connect_directly(host);
+            self.continue_bootstrap(None);
+        }
+    }
+
+    /// `uploaded` is how much of the backup the node has, once it has said so.
+    fn continue_bootstrap(&mut self, uploaded: Option<usize>) {
+        let Some(founding) = &mut self.founding else { return };
+        let request = match &founding.backup {
+            Some((backup, bytes)) if uploaded != Some(bytes.len()) => {
+                let chunk = uploaded.map(|at| &bytes[at..bytes.len().min(at + CHUNK)]);
+                founding.step = Step::Uploading;
+                Request::Upload { file: backup.file.clone(), bytes: chunk.unwrap_or(&[]).to_vec() }
+            }
+            backup => {
+                let backup = backup.as_ref().map(|(backup, _)| backup.clone());
+                let request =
+                    BootstrapRequest { backup, ..BootstrapRequest::new(self.random.random()) };
+                founding.step = Step::Bootstrapping;
+                Request::Admin(AdminRequest::Bootstrap(request))
+            }
+        };
+        let timeout = pick(&[500, 10_000, 10_000], &mut self.random);
+        self.begin(self.backup_client(), 0, request, Duration::from_millis(timeout));
+    }
+
+    pub(super) fn founding_request_ended(&mut self, outcome: Outcome) {
+        let Some(founding) = &mut self.founding else { return };
+        let step = std::mem::replace(&mut founding.step, Step::Idle);
+        let exists = match outcome {
+            Ok(response) if step == Step::Uploading => {
+                return self.continue_bootstrap(response.uploaded().map(|size| size as usize));
+            }
+            Ok(_) => true,
+            Err(error) => {
+                self.coverage.count("bootstraps interrupted");
+                self.note(format_args!("bootstrap fails: {error}"));
+                error.to_string().contains("already belongs to a cluster")
+            }
+        };
+        if exists {
+            self.founding = None;
+            self.connect_directly(0);
+            self.operator.change = Some(Change::Wait(None));
+        }
+    }
+}

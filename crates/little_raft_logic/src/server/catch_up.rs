@@ -1,0 +1,79 @@
+//! Decides whether a replica has caught up with the log (thesis §4.2.1).
+//!
+//! Counting the entries that it lacks does not work: under load, a healthy replica always lacks
+//! some, and how many depends on the write rate and on its distance. So we measure time instead.
+//! A *round* begins by noting the commit index, and ends when the replica has reached it. Then the
+//! next one begins. A replica has caught up if its previous round was short, and the current one
+//! has not taken long yet.
+//!
+//! The leader uses this to promote learners, and each follower to say whether it is ready.
+
+use crate::config::Timeouts;
+use crate::proto::log::{NodeRaft, RaftMessage};
+use little_raft::{Body, Index, ReplicaID, Role};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+#[derive(Debug)]
+pub(super) struct CatchUp {
+    /// At the leader, those of the other members. At a follower, its own.
+    rounds: BTreeMap<ReplicaID, Round>,
+    /// The highest commit index that a leader has told us since the start.
+    leader_commit: Option<Index>,
+    timeouts: Timeouts,
+}
+
+#[derive(Debug)]
+struct Round {
+    target: Index,
+    began_at: Duration,
+    /// How long the round before this one took.
+    previous: Option<Duration>,
+}
+
+impl CatchUp {
+    pub(super) fn new(timeouts: Timeouts) -> CatchUp {
+        CatchUp { rounds: BTreeMap::new(), leader_commit: None, timeouts }
+    }
+
+    pub(super) fn observe(&mut self, message: &RaftMessage) {
+        if let Body::Append { commit, .. } = message.body {
+            self.leader_commit = self.leader_commit.max(Some(commit));
+        }
+    }
+
+    pub(super) fn tick(&mut self, now: Duration, raft: &NodeRaft) {
+        let mut reached = BTreeMap::from([(raft.id, raft.commit)]);
+        let mut target = self.leader_commit;
+        if let Role::Leader { peers, .. } = &raft.role {
+            reached.extend(peers.iter().map(|(replica, progress)| (*replica, progress.matched)));
+            target = Some(raft.commit);
+        }
+        self.rounds.retain(|replica, _| reached.contains_key(replica));
+        let Some(target) = target else { return };
+        for (replica, index) in reached {
+            let first = Round { target, began_at: now, previous: None };
+            let round = self.rounds.entry(replica).or_insert(first);
+            if index >= round.target {
+                *round = Round { target, began_at: now, previous: Some(now - round.began_at) };
+            }
+        }
+    }
+
+    /// At the leader: whether a member responds, and is so close that a quorum which depends on it
+    /// would not stall for longer than an election takes.
+    pub(super) fn has_caught_up(&self, now: Duration, raft: &NodeRaft, replica: ReplicaID) -> bool {
+        raft.is_caught_up(replica) && self.is_within(now, replica, self.timeouts.max_election)
+    }
+
+    /// Whether this node is close to its leader. The limit is more generous than that for a
+    /// promotion, because a load balancer should not drop a node over a burst of writes.
+    pub(super) fn is_close(&self, now: Duration, raft: &NodeRaft) -> bool {
+        self.is_within(now, raft.id, self.timeouts.request)
+    }
+
+    fn is_within(&self, now: Duration, replica: ReplicaID, limit: Duration) -> bool {
+        let Some(round) = self.rounds.get(&replica) else { return false };
+        round.previous.is_some_and(|previous| previous <= limit) && now - round.began_at <= limit
+    }
+}

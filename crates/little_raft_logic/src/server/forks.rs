@@ -1,0 +1,65 @@
+//! What to make of a peer whose past differs from ours.
+//!
+//! A data directory can be copied, and two copies of one replica can vote twice in a term. So each
+//! start of a replica gets an *incarnation*, and peers remember the latest one that they have met.
+//! If a peer, the *witness*, has met an incarnation that the replica's own history lacks, then the
+//! directory has forked. That alone does not say which side is the real one:
+//!
+//! ```text
+//!   rollback:  1 ── 2 ── 3          a move:  1 ── 2' ── 3'    on the new machine, with new writes
+//!              └─── 2'  restored             └─── 2           the old machine boots again
+//! ```
+//!
+//! After a rollback, the replica has forgotten votes and writes, and must stop. After a move, the
+//! old copies meet each other and become witnesses too, but against the nodes that have the newest
+//! data. Two things tell the cases apart. The witness may itself be on a branch that we have never
+//! met, and then neither of us can judge the other. And the leader records each move in the roster
+//! as soon as it is elected, so old copies have a roster with fewer moves than ours.
+//!
+//! A restored cluster is the other way in which old machines come back. It has a cluster ID of its
+//! own, and its roster names the clusters that it descends from.
+//!
+//! In doubt, nobody stops. The two sides merely refuse to talk to each other.
+
+use crate::proto::handshake::{Identity, PeerInfo};
+
+/// Whether `witness` proves that this node runs from an outdated copy of its data directory.
+pub(super) fn proves_stale(witness: &PeerInfo, own: &PeerInfo) -> bool {
+    let is_credible = !witness.identity.is_stale_to(&own.identity) && witness.moves >= own.moves;
+    is_credible && own.identity.is_stale_to(&witness.identity)
+}
+
+/// Whether `peer`, which answers at `address`, is the copy that stayed behind when its replica moved.
+/// A node that is new to the cluster has met no incarnation of that replica yet, and its list of
+/// nodes may still have the old address.
+pub(super) fn has_moved_away(peer: &PeerInfo, address: &str, own: &PeerInfo) -> bool {
+    let replica = &peer.identity.replica;
+    let Some(listed) = own.members.get(replica) else { return false };
+    let knows_its_address =
+        peer.members.get(replica).is_some_and(|it| it.address == listed.address);
+    peer.moves < own.moves && address != listed.address && !knows_its_address
+}
+
+/// Whether `peer` has missed a move, and has talked to the old copy of a node instead. They may
+/// have elected a leader and written a log of their own, with the same terms and indices as ours,
+/// so Raft could not tell the two logs apart. `members` are the replicas that we talk to.
+pub(super) fn is_left_behind<'a>(
+    peer: &PeerInfo, own: &'a PeerInfo, members: impl Iterator<Item = &'a Identity>,
+) -> bool {
+    if peer.moves >= own.moves {
+        return false;
+    }
+    let mut members = members.chain([&own.identity]);
+    // If the node that moved is down, we cannot look at its history. But both of its copies count
+    // their starts from the same point, so we may well have met one with the same number.
+    let has_met_a_twin = own.identity.peers.iter().any(|(replica, ours)| {
+        let theirs = peer.identity.peers.get(replica);
+        theirs.is_some_and(|theirs| theirs.counter == ours.counter && theirs != ours)
+    });
+    has_met_a_twin || members.any(|member| member.is_stale_to(&peer.identity))
+}
+
+/// Whether `peer` belongs to a cluster that was restored from a backup of ours.
+pub(super) fn is_successor(peer: &PeerInfo, own: &PeerInfo) -> bool {
+    own.identity.cluster.is_some_and(|cluster| peer.predecessors.contains(&cluster))
+}

@@ -1,0 +1,224 @@
+//! How this node comes to belong to a cluster, and when it stops taking part in one.
+//!
+//! ```text
+//!            `bootstrap`            the first entry is durable
+//!   Empty ──────────────► Founding ──────────────────────────► Member ◄──► Superseded
+//!     └───────────────────────────────────────────────────────►
+//!                    a member's roster lists our replica ID
+//! ```
+//!
+//! `bootstrap`, `admin` and `forks` have the rules. This file applies them to the server.
+
+use super::admin::Admin;
+use super::admin::Incomplete::{self, InProgress, Refused};
+use super::consensus::load_raft;
+use super::io::Action;
+use super::rosters::Rosters;
+use super::{Phase, Server, bootstrap, forks};
+use crate::codec::values::packed_unit;
+use crate::error::{Error, ErrorKind};
+use crate::proto::frame::{Code, ConnectionID, Frame, Origin};
+use crate::proto::handshake::PeerInfo;
+use crate::proto::log::NodeUpdate;
+use crate::proto::message::{AdminRequest, BootstrapRequest, Chunk};
+use little_raft::LogId;
+use rand::RngExt;
+
+impl Server {
+    pub(super) fn handle_peer_info(
+        &mut self, connection: ConnectionID, is_dialed: bool, peer: PeerInfo,
+    ) {
+        // Anybody may dial this node, so only a peer that we have dialed can prove anything.
+        if is_dialed {
+            let own = self.peers.own();
+            if forks::proves_stale(&peer, own) {
+                let node = peer.identity.node;
+                return self.stop_as_stale(&format!("node {node} has met a later start of it"));
+            }
+            // Once we have had a leader, a quorum has chosen us over the other process.
+            if peer.identity.is_clone_of(&own.identity) && !self.schedule.has_had_leader {
+                return self.stop_as_clone();
+            }
+            self.publisher.clear_stopped(peer.identity.node, &self.shared.metrics);
+        }
+        self.peers.handle_handshake(self.now.monotonic, connection, peer, &mut self.io);
+        self.update_phase();
+        if !self.is_member() {
+            self.publish();
+        }
+    }
+
+    pub(super) fn stop_as_stale(&mut self, proof: &str) {
+        let error = self.metadata.mark_stale(proof, &self.config, &mut self.io);
+        self.stop(Err(error));
+    }
+
+    fn stop_as_clone(&mut self) {
+        let text = format!(
+            "node {} is running twice: another process, with a copy of {}, answers at the address \
+             that the cluster has for it. To move the node, stop that process first",
+            self.config.node,
+            self.config.data_dir.display()
+        );
+        self.stop(Err(Error::new(ErrorKind::StaleData, text)));
+    }
+
+    pub(super) fn tick_membership(&mut self) {
+        let now = self.now.monotonic;
+        self.bootstrap.tick(now, self.config.timeouts.request);
+        self.upload.tick(now, self.config.timeouts.chunk);
+        self.catch_up.tick(now, &self.raft);
+        self.update_phase();
+        if self.raft.log.membership_at(self.raft.commit).members().contains(&self.raft.id) {
+            self.metadata.set_joined();
+        }
+        if !self.leads() {
+            return;
+        }
+        // Most obstacles go away by themselves within a moment, and are not worth a warning.
+        match self.admin().tick() {
+            None => self.schedule.unobstructed_at = now,
+            Some(_) if now - self.schedule.unobstructed_at <= self.config.timeouts.request => {}
+            Some(obstacle) => self.schedule.obstacles.remind(now, &obstacle),
+        }
+    }
+
+    fn update_phase(&mut self) {
+        match self.phase {
+            Phase::Empty(_) => self.join_or_wait(),
+            // A cluster that is at work must never be stopped by the restore of an old backup, so
+            // only nodes that have had no leader since their start give way.
+            Phase::Member if !self.schedule.has_had_leader && self.peers.leader().is_none() => {
+                let own = self.peers.own();
+                let successor = self.peers.dialed().find(|peer| forks::is_successor(peer, own));
+                if let Some(successor) = successor {
+                    self.phase = Phase::Superseded(successor.identity.node);
+                }
+            }
+            Phase::Superseded(_) if self.peers.leader().is_some() => self.phase = Phase::Member,
+            _ => {}
+        }
+    }
+
+    fn join_or_wait(&mut self) {
+        let lists_us = |peer: &&PeerInfo| {
+            peer.identity.cluster_name == self.config.cluster
+                && peer.members.contains_key(&self.raft.id)
+        };
+        let cluster = self.peers.inbound().filter(lists_us).find_map(|it| it.identity.cluster);
+        if let Some(cluster) = cluster {
+            self.metadata.join(cluster);
+            self.phase = Phase::Member;
+            return;
+        }
+        let mut notice = bootstrap::waiting_for(&self.config, &self.peers);
+        if self.config.bootstraps || (self.config.is_standalone && !self.config.auto_joins) {
+            let request = BootstrapRequest::new(self.random.random());
+            match self.found(&request) {
+                Ok(()) => return,
+                Err(_) if bootstrap::nearest_member(&self.config, &self.peers).is_some() => {}
+                Err(obstacle) => {
+                    notice = format!("is empty, and is trying to bootstrap: {}", obstacle.reason());
+                }
+            }
+        }
+        self.phase = Phase::Empty(notice);
+    }
+
+    pub(super) fn handle_chunk(&mut self, origin: Origin, chunk: &Chunk<'_>) {
+        match self.phase {
+            Phase::Empty(_) => {
+                self.upload.handle_chunk(self.now.monotonic, origin, chunk, &mut self.io);
+                if let Some(file) = self.upload.file() {
+                    self.files.add(file);
+                }
+            }
+            _ => self.io.reply(origin, Code::Refused, bootstrap::has_data(self.config.node)),
+        }
+    }
+
+    /// The request names the ID of the new cluster, so we can tell a client that asks again from
+    /// one that tries to bootstrap a cluster which was there before.
+    fn handle_bootstrap(&mut self, request: &BootstrapRequest) -> Result<(), Incomplete> {
+        let cluster = match &self.phase {
+            Phase::Empty(_) => {
+                self.found(request)?;
+                Some(request.cluster)
+            }
+            Phase::Founding { cluster, .. } => Some(*cluster),
+            _ => self.metadata.cluster(),
+        };
+        if cluster != Some(request.cluster) {
+            return Err(Refused(bootstrap::has_data(self.config.node)));
+        }
+        if self.leader().is_none() || !self.upgrade.has_enabled_capabilities() {
+            return Err(InProgress("the new cluster has no leader yet".into()));
+        }
+        for (replica, entry) in self.rosters.members(&self.raft) {
+            let is_current = self.peers.info(replica).is_some_and(|peer| peer.is_current);
+            if replica != self.raft.id && !is_current {
+                return Err(InProgress(format!("node {} does not have the data yet", entry.node)));
+            }
+        }
+        Ok(())
+    }
+
+    fn found(&mut self, request: &BootstrapRequest) -> Result<(), Incomplete> {
+        let now = self.now.monotonic;
+        if let Some(backup) = &request.backup {
+            if !self.upload.confirm(now, &backup.file) {
+                return Err(Refused("the node no longer has the backup: try again".into()));
+            }
+            if backup.version > self.upgrade.program.version {
+                return Err(Refused(format!(
+                    "the backup has cluster version {}, which this program is too old for",
+                    backup.version
+                )));
+            }
+        }
+        let roster =
+            self.bootstrap.step(now, request, &self.config, &mut self.peers, &mut self.io)?;
+        let nodes: Vec<_> = roster.replicas.values().map(|entry| entry.node).collect();
+        info!("bootstrapping a new cluster of the nodes {nodes:?}");
+        let update = bootstrap::first_update(self.now, roster, request.backup.as_ref());
+        self.io.push(Action::PersistLog(update.clone()));
+        self.phase = Phase::Founding { cluster: request.cluster, update };
+        Ok(())
+    }
+
+    /// The first update of the new cluster is durable.
+    pub(super) fn finish_founding(&mut self, update: NodeUpdate) {
+        let seed = self.random.random();
+        match load_raft(&self.config, self.raft.id, Some(update), LogId::default(), seed) {
+            Ok(raft) => self.raft = raft,
+            Err(error) => return self.stop(Err(error)),
+        }
+        self.rosters = Rosters::of(&self.raft);
+        self.phase = Phase::Member;
+        if let Some(roster) = self.rosters.latest() {
+            self.metadata.join(roster.cluster);
+        }
+        // No other node can campaign yet, so we only wait for the connections to come up.
+        self.raft.campaign_at(self.now.monotonic + self.config.timeouts.heartbeat);
+    }
+
+    fn admin(&mut self) -> Admin<'_> {
+        let Server { raft, rosters, peers, upgrade, catch_up, config, .. } = self;
+        Admin { now: self.now.monotonic, raft, rosters, peers, upgrade, catch_up, config }
+    }
+
+    pub(super) fn handle_admin(
+        &mut self, origin: Origin, frame: Frame<'_>, request: &AdminRequest,
+    ) {
+        let result = match request {
+            AdminRequest::Bootstrap(request) => self.handle_bootstrap(request),
+            _ if self.leads() => self.admin().handle(request),
+            _ => return self.forwarder.forward(origin, frame, Vec::new(), &mut self.io),
+        };
+        match result {
+            Ok(()) => self.io.reply(origin, Code::Done, packed_unit()),
+            Err(incomplete) => self.io.reply(origin, incomplete.code(), incomplete.reason()),
+        }
+        self.publish();
+    }
+}

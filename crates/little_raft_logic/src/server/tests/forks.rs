@@ -1,0 +1,295 @@
+//! Copies of data directories, moves, restores, and old machines that boot again.
+
+use super::members::add;
+use super::rig::{Rig, SECOND, address};
+use crate::error::ErrorKind;
+use crate::proto::frame::Code;
+use crate::proto::message::{BootstrapRequest, Consistency};
+use crate::proto::status::MemberState;
+use crate::server::io::Action;
+
+/// Copies the directories of these stopped nodes to the machines 11, 12 and so on, and starts them
+/// there with a list of the new addresses.
+fn move_nodes(rig: &mut Rig, nodes: &[usize]) {
+    let list: Vec<_> = nodes.iter().map(|node| (*node, 10 + node)).collect();
+    for &node in nodes {
+        let disk = rig.host(node).disk.clone();
+        rig.add_host(10 + node, node, &list).disk = disk;
+        rig.start(10 + node);
+    }
+}
+
+/// A cluster of three whose sum is 1, with all nodes stopped.
+fn stopped_cluster() -> Rig {
+    let mut rig = Rig::cluster(3);
+    rig.write(1, 1);
+    rig.advance(SECOND);
+    for host in 1..=3 {
+        rig.crash(host);
+    }
+    rig
+}
+
+fn until_ready(rig: &mut Rig, hosts: &[usize]) {
+    rig.until(|rig| hosts.iter().all(|host| rig.is_ready(*host)));
+}
+
+fn error_kind(rig: &mut Rig, host: usize) -> Option<ErrorKind> {
+    rig.host(host).error.as_ref().map(|error| error.kind())
+}
+
+const ORDERS: [[usize; 3]; 6] = [[1, 2, 3], [1, 3, 2], [2, 1, 3], [2, 3, 1], [3, 1, 2], [3, 2, 1]];
+
+#[test]
+fn a_directory_that_was_rolled_back_stops_and_stays_stopped_without_a_witness() {
+    let mut rig = Rig::cluster(3);
+    let copy = rig.host(3).disk.clone();
+    rig.restart(3);
+    until_ready(&mut rig, &[3]);
+    rig.crash(3);
+    rig.host(3).disk = copy;
+    rig.start(3);
+    rig.advance(SECOND);
+    assert_eq!(error_kind(&mut rig, 3), Some(ErrorKind::StaleData));
+    rig.isolate(3);
+    rig.start(3);
+    assert_eq!(error_kind(&mut rig, 3), Some(ErrorKind::StaleData));
+}
+
+#[test]
+fn restarts_that_no_peer_sees_are_no_rollback() {
+    let mut rig = Rig::cluster(3);
+    for _ in 0..100 {
+        rig.restart(3);
+    }
+    until_ready(&mut rig, &[3]);
+}
+
+#[test]
+fn a_node_takes_no_messages_from_an_incarnation_that_it_could_forget() {
+    let mut rig = Rig::cluster(2);
+    rig.host(1).hold(|action| matches!(action, Action::PersistMetadata(_)));
+    rig.restart(2);
+    rig.advance(3 * SECOND);
+    assert_eq!(rig.status(1).leader, None);
+    rig.host(1).release();
+    until_ready(&mut rig, &[1, 2]);
+}
+
+#[test]
+fn a_clone_stops_and_its_original_goes_on() {
+    let mut rig = Rig::cluster(3);
+    move_nodes(&mut rig, &[3]);
+    rig.advance(2 * SECOND);
+    assert_eq!(error_kind(&mut rig, 13), Some(ErrorKind::StaleData));
+    assert!(rig.is_ready(3));
+}
+
+#[test]
+fn a_clone_does_not_take_the_place_of_an_original_that_is_down() {
+    let mut rig = Rig::cluster(3);
+    rig.crash(3);
+    move_nodes(&mut rig, &[3]);
+    rig.advance(10 * SECOND);
+    assert_eq!(rig.status(1).members[&3].address, address(3));
+    assert_eq!(rig.admin(1, &add(3, 13)).code, Code::Done, "unless an operator says so");
+    rig.start(3);
+    rig.advance(2 * SECOND);
+    assert_eq!(error_kind(&mut rig, 3), Some(ErrorKind::StaleData));
+    assert!(rig.is_ready(13));
+}
+
+#[test]
+fn after_a_move_old_machines_may_boot_in_any_order() {
+    for order in ORDERS {
+        let mut rig = stopped_cluster();
+        move_nodes(&mut rig, &[1, 2, 3]);
+        until_ready(&mut rig, &[11, 12, 13]);
+        assert_eq!(rig.write(11, 1), 2);
+        for host in order {
+            rig.start(host);
+            rig.advance(2 * SECOND);
+        }
+        // The new addresses are in the log, so not even the old list leads back.
+        for host in 11..=13 {
+            rig.crash(host);
+            rig.host(host).config.seeds = (1..=3).map(|node| (node, address(node))).collect();
+            rig.host(host).config.seeds.insert(host - 10, address(host));
+        }
+        for host in 11..=13 {
+            rig.start(host);
+            rig.advance(2 * SECOND);
+        }
+        until_ready(&mut rig, &[11, 12, 13]);
+        assert_eq!(rig.read(13), 2, "{order:?}");
+    }
+}
+
+#[test]
+fn the_moved_quorum_goes_on_when_the_third_node_sides_with_an_old_copy() {
+    for old in [1, 2] {
+        let mut rig = stopped_cluster();
+        move_nodes(&mut rig, &[1, 2]);
+        until_ready(&mut rig, &[11, 12]);
+        assert_eq!(rig.write(11, 1), 2);
+        rig.crash(11);
+        rig.crash(12);
+        // The old copy starts twice, so that its counter gives nothing away.
+        rig.start(old);
+        rig.restart(old);
+        rig.start(3);
+        until_ready(&mut rig, &[old, 3]);
+        rig.write(3, 100);
+        rig.start(11);
+        rig.start(12);
+        rig.advance(10 * SECOND);
+        until_ready(&mut rig, &[11, 12]);
+        assert_eq!(rig.write(12, 1), 3);
+        for host in [11, 12] {
+            assert_eq!(rig.status(host).members[&3].state, MemberState::Forked);
+        }
+    }
+}
+
+#[test]
+fn a_fork_is_noticed_while_the_node_that_moved_is_down() {
+    let mut rig = stopped_cluster();
+    move_nodes(&mut rig, &[1, 2]);
+    until_ready(&mut rig, &[11, 12]);
+    rig.write(11, 1);
+    rig.crash(11);
+    rig.crash(12);
+    rig.start(2);
+    rig.start(3);
+    until_ready(&mut rig, &[2, 3]);
+    rig.start(11);
+    rig.advance(10 * SECOND);
+    assert_eq!(rig.status(11).members[&3].state, MemberState::Forked);
+    assert_eq!(rig.status(11).leader, None);
+}
+
+#[test]
+fn a_new_member_does_not_mistake_the_old_copy_for_a_node_that_is_down() {
+    let mut rig = Rig::cluster(5);
+    rig.crash(3);
+    move_nodes(&mut rig, &[3]);
+    assert_eq!(rig.admin(1, &add(3, 13)).code, Code::Done);
+    rig.crash(13);
+    // The old copy reaches only node 2, whose list still has the old address.
+    for witness in [1, 4, 5] {
+        rig.cut(3, witness);
+    }
+    rig.wipe(2);
+    rig.start(3);
+    assert_eq!(rig.admin(1, &add(2, 2)).code, Code::Done);
+    rig.advance(5 * SECOND);
+    rig.start(13);
+    rig.advance(5 * SECOND);
+    assert!(rig.is_ready(13));
+    assert_eq!(rig.status(2).members[&3].state, MemberState::Follower);
+}
+
+#[test]
+fn a_move_that_was_abandoned_does_not_stop_the_nodes_that_stayed() {
+    let mut rig = stopped_cluster();
+    move_nodes(&mut rig, &[1, 2, 3]);
+    until_ready(&mut rig, &[11, 12, 13]);
+    for node in 1..=3 {
+        rig.crash(10 + node);
+        rig.start(node);
+    }
+    until_ready(&mut rig, &[1, 2, 3]);
+    rig.write(1, 1);
+    // The copy dials the old addresses, and node 2 dials it back because node 1 is down.
+    rig.crash(1);
+    rig.host(11).config.seeds.extend([(2, address(2)), (3, address(3))]);
+    rig.start(11);
+    rig.advance(10 * SECOND);
+    assert_eq!(rig.read(2), 2);
+}
+
+#[test]
+fn a_single_node_that_has_moved_survives_its_old_copy() {
+    let mut rig = Rig::cluster(1);
+    rig.crash(1);
+    move_nodes(&mut rig, &[1]);
+    until_ready(&mut rig, &[11]);
+    rig.write(11, 1);
+    rig.start(1);
+    rig.restart(11);
+    until_ready(&mut rig, &[11]);
+    assert_eq!(rig.status(11).members[&1].address, address(11));
+    assert_eq!(rig.read(11), 1);
+}
+
+#[test]
+fn an_address_that_only_its_own_node_believes_in_is_not_recorded() {
+    let mut rig = Rig::cluster(3);
+    rig.host(3).config.seeds.insert(3, address(9));
+    rig.restart(3);
+    rig.cut(3, 3);
+    rig.advance(5 * SECOND);
+    assert_eq!(rig.server(1).rosters.latest().unwrap().moves, 0);
+}
+
+/// Restores a backup as a cluster of machine 1 alone, and adds 1 to its sum.
+fn restore_on_first(rig: &mut Rig, backup: &[u8]) -> u64 {
+    rig.wipe(1);
+    let nodes = Some([(1, address(1))].into());
+    let restore = BootstrapRequest { nodes, ..rig.upload(1, backup) };
+    assert_eq!(rig.bootstrap(1, &restore).code, Code::Done);
+    rig.write(1, 1)
+}
+
+#[test]
+fn old_nodes_that_find_their_successor_neither_vote_nor_serve() {
+    for restores in [1, 2] {
+        let mut rig = Rig::cluster(3);
+        rig.write(1, 1);
+        let mut backup = rig.backup(1);
+        rig.crash(2);
+        rig.crash(3);
+        for _ in 0..restores {
+            restore_on_first(&mut rig, &backup);
+            backup = rig.backup(1);
+        }
+        rig.start(2);
+        rig.start(3);
+        rig.advance(5 * SECOND);
+        assert_eq!(rig.read(1), 1 + restores);
+        // They remember it while the successor is down.
+        rig.crash(1);
+        rig.advance(5 * SECOND);
+        for host in [2, 3] {
+            assert_eq!(rig.status(host).leader, None);
+            assert!(rig.status(host).health().unwrap_err().contains("newer cluster"));
+            let read = rig.begin_read(host, Consistency::Stale);
+            assert_eq!(rig.wait(read).code, Code::NoLeader);
+        }
+    }
+}
+
+#[test]
+fn a_restore_by_mistake_does_not_stop_a_cluster_that_is_at_work() {
+    let mut rig = Rig::cluster(4);
+    let backup = rig.backup(1);
+    rig.isolate(1);
+    rig.until(|rig| rig.leads(2) || rig.leads(3) || rig.leads(4));
+    restore_on_first(&mut rig, &backup);
+    rig.heal();
+    rig.advance(5 * SECOND);
+    // An election does not make the others give way, and a follower that restarts comes back.
+    let follower = (2..=4).find(|host| !rig.leads(*host)).unwrap();
+    rig.isolate(follower);
+    rig.advance(5 * SECOND);
+    rig.heal();
+    until_ready(&mut rig, &[2, 3, 4]);
+    let leader = (2..=4).find(|host| rig.leads(*host)).unwrap();
+    let follower = (2..=4).find(|host| *host != leader).unwrap();
+    rig.cut(follower, leader);
+    rig.restart(follower);
+    rig.until(|rig| rig.status(follower).notice.is_some());
+    rig.heal();
+    until_ready(&mut rig, &[2, 3, 4]);
+    assert_eq!(rig.write(follower, 5), 5);
+}

@@ -1,0 +1,321 @@
+//! Adding, replacing and removing members, and what "ready" means meanwhile.
+
+use super::rig::{Rig, SECOND, address};
+use crate::proto::frame::{Code, Kind};
+use crate::proto::log::RaftMessage;
+use crate::proto::message::AdminRequest;
+use crate::proto::status::{ClusterStatus, MemberState};
+use crate::server::io::{Action, Event};
+use little_raft::Body;
+
+pub(super) fn add(node: usize, host: usize) -> AdminRequest {
+    AdminRequest::Add { node, address: address(host), votes: true }
+}
+
+fn add_learner(node: usize) -> AdminRequest {
+    AdminRequest::Add { node, address: address(node), votes: false }
+}
+
+fn start_new(rig: &mut Rig, node: usize) {
+    rig.add_host(node, node, &[(1, 1), (node, node)]);
+    rig.start(node);
+}
+
+fn hold_log(rig: &mut Rig, host: usize) {
+    rig.host(host).hold(|action| matches!(action, Action::PersistLog(_)));
+}
+
+/// What `wait` says.
+fn all_are_ready(rig: &Rig, hosts: &[usize]) -> bool {
+    let nodes = hosts.iter().map(|host| (*host, rig.status(*host).clone())).collect();
+    ClusterStatus { nodes, ..ClusterStatus::default() }.is_ready()
+}
+
+/// Node 3 has lost its disk, and `add` was interrupted as soon as it had taken effect. The new
+/// replica cannot write its log.
+fn interrupted_replacement() -> Rig {
+    let mut rig = Rig::cluster(3);
+    rig.wipe(3);
+    hold_log(&mut rig, 3);
+    rig.until(|rig| rig.admin_once(1, &add(3, 3)).code == Code::InProgress);
+    rig.advance(5 * SECOND);
+    assert_eq!(rig.status(1).voters(), [1, 2]);
+    rig
+}
+
+#[test]
+fn the_next_leader_finishes_an_interrupted_add() {
+    let mut rig = interrupted_replacement();
+    assert!(rig.status(2).members[&3].awaits_vote);
+    assert_eq!(rig.admin(1, &AdminRequest::Transfer { to: 2 }).code, Code::Done);
+    rig.host(3).release();
+    rig.until(|rig| all_are_ready(rig, &[1, 2, 3]));
+    assert_eq!(rig.status(2).voters(), [1, 2, 3]);
+}
+
+#[test]
+fn a_replacement_is_ready_only_when_another_node_may_go_down() {
+    let mut rig = interrupted_replacement();
+    // Without node 2, the joint membership is committed, but the final one is not.
+    rig.hold_frames(|_, to, frame| {
+        let Ok(RaftMessage { body: Body::Append { entries, .. }, .. }) = frame.decode() else {
+            return false;
+        };
+        let mut memberships = entries.iter().filter_map(|entry| entry.membership.as_ref());
+        frame.kind == Kind::Raft
+            && to != 1
+            && memberships.any(|it| {
+                it.voters.len() == 3
+                    && it.outgoing.is_empty()
+                    && it.learners.is_empty()
+                    && entries.len() == 1
+            })
+    });
+    rig.host(3).release();
+    rig.until(|rig| !rig.held.is_empty());
+    rig.advance(SECOND / 10);
+    assert!(rig.status(3).is_current && rig.status(3).leader.is_some());
+    assert!(!rig.is_ready(3) && !all_are_ready(&rig, &[1, 2, 3]));
+
+    rig.release_frames();
+    rig.until(|rig| rig.is_ready(3));
+    rig.crash(2);
+    assert_eq!(rig.write(1, 1), 1);
+}
+
+#[test]
+fn an_add_that_is_in_the_log_is_never_reported_as_not_done() {
+    let mut rig = interrupted_replacement();
+    rig.crash(3);
+    rig.advance(SECOND);
+    assert_eq!(rig.admin_once(1, &add(3, 3)).code, Code::InProgress);
+    assert_eq!(rig.admin_once(1, &add(4, 4)).code, Code::Blocked);
+}
+
+#[test]
+fn remove_and_add_learner_cancel_a_promotion() {
+    for cancel in [AdminRequest::Remove { node: 3 }, add_learner(3)] {
+        let mut rig = interrupted_replacement();
+        assert_eq!(rig.admin_once(1, &cancel).code, Code::InProgress);
+        rig.host(3).release();
+        rig.advance(10 * SECOND);
+        assert_eq!(rig.status(1).voters(), [1, 2]);
+        assert_eq!(rig.is_ready(3), cancel == add_learner(3));
+    }
+}
+
+#[test]
+fn a_learner_that_trails_by_a_second_gets_no_vote_however_few_entries_that_is() {
+    let mut rig = Rig::cluster(1);
+    start_new(&mut rig, 2);
+    assert_eq!(rig.admin(1, &add_learner(2)).code, Code::Done);
+    for round in 0..5 {
+        hold_log(&mut rig, 2);
+        rig.write(1, 1);
+        rig.advance(SECOND);
+        if round == 0 {
+            assert_eq!(rig.admin_once(1, &add(2, 2)).code, Code::InProgress);
+        }
+        rig.advance(SECOND / 10);
+        assert_eq!(rig.status(1).voters(), [1]);
+        assert!(matches!(rig.status(1).members[&2].state, MemberState::CatchingUp { .. }));
+        rig.host(2).release();
+        rig.settle();
+    }
+    rig.until(|rig| rig.status(1).voters() == [1, 2]);
+}
+
+#[test]
+fn a_learner_whose_state_is_not_loaded_gets_no_vote() {
+    let mut rig = Rig::cluster(1);
+    start_new(&mut rig, 2);
+    rig.host(2).hold(|action| matches!(action, Action::Apply(_)));
+    rig.until(|rig| rig.admin_once(1, &add(2, 2)).code == Code::InProgress);
+    rig.advance(5 * SECOND);
+    assert_eq!(rig.status(1).voters(), [1]);
+    rig.host(2).release();
+    rig.until(|rig| rig.status(1).voters() == [1, 2]);
+}
+
+#[test]
+fn a_restarted_voter_is_not_ready_while_it_lacks_entries() {
+    let mut rig = Rig::cluster(3);
+    rig.advance(SECOND);
+    rig.crash(3);
+    rig.write(1, 1);
+    rig.hold_frames(|_, to, frame| {
+        let Ok(RaftMessage { body: Body::Append { entries, .. }, .. }) = frame.decode() else {
+            return false;
+        };
+        frame.kind == Kind::Raft && to == 3 && !entries.is_empty()
+    });
+    rig.start(3);
+    rig.until(|rig| rig.status(3).is_current && rig.status(3).leader.is_some());
+    rig.advance(SECOND / 10);
+    assert!(!rig.is_ready(3));
+    rig.release_frames();
+    rig.until(|rig| rig.is_ready(3));
+}
+
+#[test]
+fn a_volume_that_comes_back_takes_its_place_again() {
+    let mut rig = Rig::cluster_with(3, |config| config.auto_joins = true);
+    rig.write(1, 7);
+    let original = rig.server(3).raft().id;
+    let volume = rig.wipe(3);
+    rig.until(|rig| {
+        all_are_ready(rig, &[1, 2, 3]) && rig.status(1).members[&3].replica != original
+    });
+    rig.crash(3);
+    rig.host(3).disk = volume;
+    rig.start(3);
+    rig.until(|rig| {
+        all_are_ready(rig, &[1, 2, 3]) && rig.status(1).members[&3].replica == original
+    });
+    assert_eq!(rig.status(1).voters(), [1, 2, 3]);
+    assert_eq!(rig.read(3), 7);
+}
+
+#[test]
+fn auto_join_respects_what_an_operator_has_decided() {
+    let mut rig = Rig::cluster_with(4, |config| config.auto_joins = true);
+    assert_eq!(rig.admin(1, &AdminRequest::Remove { node: 4 }).code, Code::Done);
+    assert_eq!(rig.admin(1, &add_learner(3)).code, Code::Done);
+    rig.restart(4);
+    rig.wipe(3);
+    rig.advance(20 * SECOND);
+    assert_eq!(rig.status(1).voters(), [1, 2]);
+    assert!(rig.is_ready(3), "the replacement of a learner is a learner");
+    assert!(!rig.status(1).members.contains_key(&4));
+    assert!(rig.status(4).health().unwrap_err().contains("was removed"));
+    assert_eq!(rig.admin(1, &add(4, 4)).code, Code::Done);
+}
+
+#[test]
+fn auto_join_finds_a_leader_that_is_not_in_the_list() {
+    let mut rig = Rig::cluster(3);
+    rig.add_host(4, 4, &[(2, 2), (4, 4)]).config.auto_joins = true;
+    rig.start(4);
+    rig.until(|rig| rig.is_ready(4));
+}
+
+#[test]
+fn auto_join_replaces_no_member_at_another_address_and_joins_no_other_cluster() {
+    let mut rig = Rig::cluster(3);
+    rig.isolate(3);
+    rig.add_host(4, 3, &[(1, 1), (3, 4)]).config.auto_joins = true;
+    let stranger = &mut rig.add_host(5, 5, &[(1, 1), (5, 5)]).config;
+    stranger.auto_joins = true;
+    stranger.cluster = "other".into();
+    rig.start(4);
+    rig.start(5);
+    rig.advance(10 * SECOND);
+    assert_eq!(rig.status(1).members[&3].address, address(3));
+    assert_eq!(rig.status(1).members.len(), 3);
+}
+
+#[test]
+fn add_refuses_to_take_the_id_of_a_member_that_runs() {
+    let mut rig = Rig::cluster(3);
+    rig.add_host(4, 3, &[(3, 4)]);
+    rig.start(4);
+    assert_eq!(rig.admin(1, &add(3, 4)).code, Code::Refused);
+    assert_eq!(rig.admin(1, &add(5, 4)).code, Code::Refused, "another node answers there");
+    let long = AdminRequest::Add { node: 5, address: "x".repeat(300), votes: true };
+    assert_eq!(rig.admin(1, &long).code, Code::Refused);
+}
+
+#[test]
+fn add_refuses_a_directory_that_has_the_replica_id_of_a_member() {
+    let mut rig = Rig::cluster(2);
+    start_new(&mut rig, 3);
+    rig.crash(3);
+    let replica = rig.server(2).raft().id;
+    rig.host(3).disk.stored.metadata.as_mut().unwrap().identity.replica = replica;
+    rig.host(3).config.seeds.remove(&1);
+    rig.start(3);
+    assert_eq!(rig.admin(1, &add(3, 3)).code, Code::Refused);
+}
+
+#[test]
+fn a_node_with_an_older_program_gets_no_vote() {
+    let mut rig = Rig::cluster(1);
+    rig.add_host(2, 2, &[(2, 2)]).program.capabilities.remove("add");
+    rig.start(2);
+    for _ in 0..20 {
+        assert_eq!(rig.admin_once(1, &add(2, 2)).code, Code::Blocked);
+        rig.advance(SECOND / 10);
+    }
+}
+
+#[test]
+fn a_standalone_node_does_not_grow() {
+    let mut rig = Rig::empty_with(1, |config| config.is_standalone = true);
+    rig.until(|rig| rig.is_ready(1));
+    start_new(&mut rig, 2);
+    assert_eq!(rig.admin(1, &add(2, 2)).code, Code::Refused);
+}
+
+#[test]
+fn a_removal_that_would_cost_the_quorum_changes_nothing() {
+    let mut rig = Rig::cluster(3);
+    rig.crash(3);
+    assert_eq!(rig.admin(1, &AdminRequest::Remove { node: 2 }).code, Code::Unavailable);
+    assert_eq!(rig.admin(1, &AdminRequest::Remove { node: 3 }).code, Code::Done);
+    assert_eq!(rig.admin(1, &AdminRequest::Remove { node: 2 }).code, Code::Done);
+    assert_eq!(rig.admin(1, &AdminRequest::Remove { node: 1 }).code, Code::Refused);
+    assert_eq!(rig.write(1, 1), 1);
+}
+
+#[test]
+fn a_leader_hands_over_before_it_is_removed() {
+    let mut rig = Rig::cluster(3);
+    assert_eq!(rig.admin_once(1, &AdminRequest::Remove { node: 1 }).code, Code::Blocked);
+    rig.until(|rig| !rig.leads(1));
+    assert_eq!(rig.status(2).voters(), [1, 2, 3]);
+    assert_eq!(rig.admin(2, &AdminRequest::Remove { node: 1 }).code, Code::Done);
+}
+
+#[test]
+fn a_change_is_not_reported_as_done_before_it_is_committed() {
+    let mut rig = Rig::cluster(3);
+    hold_log(&mut rig, 2);
+    let remove = AdminRequest::Remove { node: 3 };
+    assert_eq!(rig.admin_once(1, &remove).code, Code::InProgress);
+    assert_eq!(rig.admin_once(1, &remove).code, Code::Blocked);
+    rig.host(2).release();
+    assert_eq!(rig.admin(1, &remove).code, Code::Done);
+}
+
+#[test]
+fn a_transfer_needs_a_voter_that_is_up_and_has_the_log() {
+    let mut rig = Rig::cluster(5);
+    assert_eq!(rig.admin(1, &add_learner(5)).code, Code::Done);
+    assert_eq!(rig.admin(1, &AdminRequest::Transfer { to: 5 }).code, Code::Refused);
+    rig.crash(4);
+    assert_eq!(rig.admin(1, &AdminRequest::Transfer { to: 4 }).code, Code::Unavailable);
+    rig.start(4);
+    rig.hold_frames(|from, _, frame| from == 4 && frame.kind == Kind::Raft);
+    rig.advance(SECOND);
+    assert_eq!(rig.admin_once(1, &AdminRequest::Transfer { to: 4 }).code, Code::Blocked);
+    assert_eq!(rig.write(1, 1), 1);
+}
+
+#[test]
+fn a_leader_that_shuts_down_hands_over_first() {
+    let mut rig = Rig::cluster(3);
+    rig.event(1, Event::Shutdown);
+    rig.until(|rig| !rig.runs(1));
+    assert!(rig.leads(2) || rig.leads(3));
+}
+
+#[test]
+fn a_node_that_slept_through_a_replacement_follows_the_new_member() {
+    let mut rig = Rig::cluster(3);
+    rig.crash(3);
+    start_new(&mut rig, 4);
+    assert_eq!(rig.admin(1, &add(4, 4)).code, Code::Done);
+    assert_eq!(rig.admin(1, &AdminRequest::Transfer { to: 4 }).code, Code::Done);
+    rig.start(3);
+    rig.until(|rig| rig.is_ready(3) && rig.status(3).leader == Some(4));
+}

@@ -1,0 +1,11 @@
+//! Scripted tests of [`Server`](super::Server).
+//!
+//! The simulator finds the faults that nobody thought of, but only with luck, and it says little
+//! about why. These tests take one rule at a time, build exactly the situation in which it matters,
+//! and take milliseconds. `rig` has the machinery.
+
+mod bootstrap;
+mod forks;
+mod members;
+mod reads;
+mod rig;

@@ -1,0 +1,93 @@
+//! The backup that a client sends to an empty node, before it asks for `bootstrap --from`.
+//!
+//! It is stored like a snapshot from a leader, so it is durable, and known to be loadable, before
+//! a cluster is founded on it. An interrupted upload resumes where it stopped, if the client is
+//! back before we have given up on it.
+
+use super::io::{Action, Outbox};
+use crate::codec::encoding::encoded;
+use crate::proto::frame::{Code, Origin};
+use crate::proto::log::{FOUNDING, SnapshotFile};
+use crate::proto::message::Chunk;
+use std::time::Duration;
+
+#[derive(Debug, Default)]
+pub(super) struct Upload {
+    transfer: Option<Transfer>,
+}
+
+#[derive(Debug)]
+struct Transfer {
+    file: SnapshotFile,
+    /// The latest request.
+    origin: Origin,
+    /// When we last answered the client, or were asked to bootstrap from the file.
+    used_at: Duration,
+    state: State,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum State {
+    /// The disk has the chunk of the latest request. This bounds its queue.
+    Storing,
+    Incomplete,
+    Complete,
+}
+
+impl Upload {
+    pub(super) fn handle_chunk(
+        &mut self, now: Duration, origin: Origin, chunk: &Chunk<'_>, io: &mut Outbox,
+    ) {
+        // The name comes from the network, and becomes the name of a file.
+        if SnapshotFile::index_in(&chunk.file.name) != Some(FOUNDING.index) {
+            return io.reply(origin, Code::Invalid, "that is not the name of a first snapshot");
+        }
+        if let Some(earlier) = &self.transfer {
+            let sender = earlier.origin.connection;
+            let is_taken = sender != origin.connection && io.is_open(sender);
+            if is_taken || earlier.state == State::Storing {
+                return io.reply(origin, Code::Refused, "it is already receiving a backup");
+            }
+        }
+        let file = chunk.file.clone();
+        self.transfer =
+            Some(Transfer { file: file.clone(), origin, used_at: now, state: State::Storing });
+        io.push(Action::StoreChunk { file, chunk: chunk.bytes.to_vec() });
+    }
+
+    /// Whether the next [`Event::ChunkStored`](super::io::Event::ChunkStored) is ours.
+    pub(super) fn is_storing(&self) -> bool {
+        self.transfer.as_ref().is_some_and(|transfer| transfer.state == State::Storing)
+    }
+
+    /// Tells the client how many bytes of the file are here now.
+    pub(super) fn stored(&mut self, now: Duration, result: Result<u64, String>, io: &mut Outbox) {
+        let Some(transfer) = &mut self.transfer else { return };
+        transfer.used_at = now;
+        transfer.state = match result {
+            Ok(size) if size >= transfer.file.size => State::Complete,
+            _ => State::Incomplete,
+        };
+        match result {
+            Ok(size) => io.reply(transfer.origin, Code::Done, encoded(&size)),
+            Err(error) => io.reply(transfer.origin, Code::Refused, error),
+        }
+    }
+
+    /// Whether all of this file is here. If so, we keep it for another while.
+    pub(super) fn confirm(&mut self, now: Duration, file: &SnapshotFile) -> bool {
+        let Some(transfer) = &mut self.transfer else { return false };
+        transfer.used_at = now;
+        transfer.file == *file && transfer.state == State::Complete
+    }
+
+    /// The file that must not be deleted.
+    pub(super) fn file(&self) -> Option<&SnapshotFile> {
+        self.transfer.as_ref().map(|transfer| &transfer.file)
+    }
+
+    /// Lets go of a backup that nobody has asked about for a while.
+    pub(super) fn tick(&mut self, now: Duration, timeout: Duration) {
+        self.transfer.take_if(|it| it.state != State::Storing && now - it.used_at > timeout);
+    }
+}

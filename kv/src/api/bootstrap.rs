@@ -1,0 +1,67 @@
+//! Creates the cluster, for `kv bootstrap`.
+
+use crate::api::{RpcResult, Server, client_of};
+use crate::backup::unpack;
+use crate::proto::etcdserverpb::Empty;
+use crate::proto::kv::BackupPiece;
+use crate::proto::kv::operator_server::Operator;
+use crate::store::Access;
+use little_raft_node::{Bootstrap, CallError};
+use std::io;
+use std::sync::Arc;
+use tempfile::NamedTempFile;
+use tokio::io::AsyncWriteExt;
+use tonic::{Request, Response, Status, Streaming};
+
+fn unusable(error: io::Error) -> Status {
+    Status::internal(format!("the backup cannot be used, and nothing was done: {error}"))
+}
+
+impl Server {
+    /// Stores the backup that a client sends, if it sends one, in the form that the node reads.
+    async fn receive_backup(
+        &self, mut pieces: Streaming<BackupPiece>,
+    ) -> Result<Option<NamedTempFile>, Status> {
+        let Some(first) = pieces.message().await? else { return Ok(None) };
+        let dir = self.database.scratch_dir();
+        tokio::fs::create_dir_all(&dir).await.map_err(unusable)?;
+        let backup = NamedTempFile::new_in(dir).map_err(unusable)?;
+        let mut file = tokio::fs::File::from_std(backup.reopen().map_err(unusable)?);
+        file.write_all(&first.bytes).await.map_err(unusable)?;
+        while let Some(piece) = pieces.message().await? {
+            file.write_all(&piece.bytes).await.map_err(unusable)?;
+        }
+        file.flush().await.map_err(unusable)?;
+        let unpacking = tokio::task::spawn_blocking(move || unpack(backup));
+        let unpacked = unpacking.await.map_err(|error| Status::internal(error.to_string()))?;
+        unpacked.map(Some).map_err(unusable)
+    }
+}
+
+#[tonic::async_trait]
+impl Operator for Arc<Server> {
+    async fn bootstrap(&self, request: Request<Streaming<BackupPiece>>) -> RpcResult<Empty> {
+        // An empty node has no users, so only the root token can count.
+        Access::default().check_root(&client_of(&request)?.caller)?;
+        // The node would refuse too, but only after we had stored the backup. In a cluster with
+        // users, the check above lets anybody through, who could then fill the disk.
+        if self.database.node_status().is_some_and(|status| !status.members.is_empty()) {
+            return Err(Status::failed_precondition(
+                "this node already belongs to a cluster, and `kv bootstrap` needs empty nodes. To \
+                 bring an empty node into that cluster, use `kv members add`",
+            ));
+        }
+        let backup = self.receive_backup(request.into_inner()).await?;
+        let founders = self.database.config().nodes.iter().filter(|node| !node.joining);
+        let mut bootstrap = Bootstrap::new().nodes(founders.map(|node| (node.id, &node.raft)));
+        if let Some(backup) = &backup {
+            bootstrap = bootstrap.from_backup(backup.path());
+        }
+        match self.database.cluster().bootstrap(bootstrap).await {
+            Ok(()) => Ok(Response::new(Empty {})),
+            Err(CallError::NotDone(reason)) => Err(Status::failed_precondition(reason)),
+            // Not `Unavailable`, which would make the client go on to the next node.
+            Err(error) => Err(Status::aborted(format!("{error}; see `kv status`"))),
+        }
+    }
+}

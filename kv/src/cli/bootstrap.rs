@@ -1,0 +1,70 @@
+//! `kv bootstrap`.
+
+use crate::cli::client::{Client, Repeat};
+use crate::cli::cluster::CHANGE_TIMEOUT;
+use crate::cli::failure::Failure;
+use crate::cli::output::{Output, spinner};
+use clap::Args;
+use futures_util::stream::{self, Stream, StreamExt};
+use kv::proto::health::CheckRequest;
+use kv::proto::health::health_client::HealthClient;
+use kv::proto::kv::BackupPiece;
+use kv::proto::kv::operator_client::OperatorClient;
+use serde_json::json;
+use std::fs::File;
+use std::io::Read;
+use std::path::PathBuf;
+use std::sync::Arc;
+use tonic::Request;
+
+/// Well below the 4 MB that gRPC accepts in one message.
+const PIECE: u64 = 256 << 10;
+
+#[derive(Args)]
+pub(crate) struct Bootstrap {
+    /// Begin with the data of this backup, which is only needed here; /dev/stdin works too
+    #[arg(long, value_name = "BACKUP")]
+    from: Option<PathBuf>,
+}
+
+/// The content of a file. The first piece is empty, because a stream without any pieces would ask
+/// for an empty cluster. If reading fails, the stream ends early, and the node refuses the backup.
+fn pieces(file: Arc<File>) -> impl Stream<Item = BackupPiece> {
+    let rest = std::iter::from_fn(move || {
+        let mut bytes = Vec::new();
+        if let Err(error) = (&*file).take(PIECE).read_to_end(&mut bytes) {
+            log::error!("the backup cannot be read: {error}");
+            return None;
+        }
+        (!bytes.is_empty()).then(|| BackupPiece { bytes: bytes.into() })
+    });
+    stream::iter(std::iter::once(BackupPiece::default()).chain(rest))
+}
+
+pub(crate) async fn bootstrap(
+    client: &Client, output: Output, bootstrap: Bootstrap,
+) -> Result<(), Failure> {
+    let mut backup = None;
+    if let Some(path) = &bootstrap.from {
+        let unreadable = |error| Failure::usage(format!("{}: {error}", path.display()));
+        backup = Some(Arc::new(File::open(path).map_err(unreadable)?));
+    }
+    // A restore may take an hour, but we should not wait that long for a node to answer at all.
+    client
+        .call(Repeat::Yes, CheckRequest::default(), HealthClient::new, HealthClient::check)
+        .await?;
+    let mut patient = client.clone();
+    patient.timeout = patient.timeout.max(CHANGE_TIMEOUT);
+    let progress = spinner("{spinner} bootstrapping");
+    let send = async |node: &mut OperatorClient<_>, request: Request<Option<Arc<File>>>| {
+        node.bootstrap(request.map(|backup| stream::iter(backup).flat_map(pieces))).await
+    };
+    let result = patient.call(Repeat::No, backup, OperatorClient::new, send).await;
+    progress.finish_and_clear();
+    result?;
+    let text = || match &bootstrap.from {
+        Some(path) => format!("the cluster is running, with the data of {}", path.display()),
+        None => "the cluster is running".into(),
+    };
+    Ok(output.print(&json!({ "backup": bootstrap.from }), text)?)
+}
