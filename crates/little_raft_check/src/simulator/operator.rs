@@ -334,6 +334,9 @@ impl Cluster<'_> {
     /// The first time, this copies a data directory. Later it puts the copy back, if each other
     /// member has met a later start. Otherwise nobody could notice.
     fn roll_back(&mut self, host: usize) -> Option<Change> {
+        let mut copied =
+            self.members().into_iter().filter(|it| self.operator.images.contains_key(it));
+        let host = copied.next().unwrap_or(host);
         let Some(image) = self.operator.images.get(&host) else {
             self.operator.images.insert(host, self.hosts[host].disk.clone());
             self.crash(host, false, self.now);

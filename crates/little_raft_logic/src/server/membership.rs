@@ -102,8 +102,9 @@ impl Server {
 
     fn join_or_wait(&mut self) {
         let lists_us = |peer: &&PeerInfo| {
+            let entry = peer.members.get(&self.raft.id);
             peer.identity.cluster_name == self.config.cluster
-                && peer.members.contains_key(&self.raft.id)
+                && entry.is_some_and(|entry| entry.node == self.config.node)
         };
         let cluster = self.peers.inbound().filter(lists_us).find_map(|it| it.identity.cluster);
         if let Some(cluster) = cluster {

@@ -179,7 +179,10 @@ impl Servers {
         let process = Command::new(env::current_exe().unwrap())
             .args(["--exact", "upgrade::node", "--ignored", "--nocapture"])
             .env("NODE_VERSION", version)
-            .env("NODE_ARGUMENTS", format!("--id {id} --data {} --nodes {nodes}", data.display()))
+            .env(
+                "NODE_ARGUMENTS",
+                format!("--bootstrap --id {id} --data {} --nodes {nodes}", data.display()),
+            )
             .stderr(errors)
             .spawn()
             .unwrap();

@@ -60,6 +60,11 @@ fn imports_of(file: &str, text: &str, all_files: &BTreeSet<String>) -> BTreeSet<
         imports.insert(found.unwrap_or_else(|| "lib".into()));
     }
     imports.remove(file);
+    // The methods of `Server` are spread over the files of its components. Such a file continues the
+    // definition in `mod.rs`, which is no dependency on another component.
+    if text.contains("\nimpl Server {") {
+        imports.remove("server/mod");
+    }
     imports
 }
 
