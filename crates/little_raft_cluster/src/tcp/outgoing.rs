@@ -186,7 +186,8 @@ fn read_report(mut stream: &TcpStream) -> Option<u8> {
 
 /// A value with its length in front.
 fn encode(message: &impl Serialize) -> io::Result<Vec<u8>> {
-    let mut frame = encoding::encode(message, vec![0; 4]).map_err(io::Error::other)?;
+    // The four zeros leave room for the length.
+    let mut frame = encoding::encode(&([0u8; 4], message)).map_err(io::Error::other)?;
     let length = frame.len() - 4;
     if length > MAX_MESSAGE_BYTES {
         let error = format!(

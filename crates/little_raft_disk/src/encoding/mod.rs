@@ -32,15 +32,15 @@ pub enum Error {
     TooDeep,
 }
 
-/// Appends the encoded value to `bytes`. This does not prove that it can be decoded.
+/// Encodes a value. This does not prove that it can be decoded.
 ///
 /// # Errors
 /// If the value cannot be serialized, or is nested far more deeply than [`MAX_DEPTH`].
-pub fn encode(value: &impl Serialize, bytes: Vec<u8>) -> Result<Vec<u8>, Error> {
+pub fn encode(value: &impl Serialize) -> Result<Vec<u8>, Error> {
     // A type may count its levels differently on the way out than on the way in, and whatever we
     // have decoded we must be able to encode. So this limit is lax, and only protects the stack.
     write_depth::check(value, 2 * MAX_DEPTH)?;
-    postcard::to_extend(value, bytes).map_err(|_| Error::Unreadable)
+    postcard::to_stdvec(value).map_err(|_| Error::Unreadable)
 }
 
 /// Decodes a value that has at most `max_depth` levels.
@@ -73,7 +73,7 @@ pub fn decode<V: DeserializeOwned>(bytes: &[u8], max_depth: usize) -> Result<V, 
 pub fn round_trip<V: Serialize + DeserializeOwned>(
     value: &V, max_depth: usize,
 ) -> Result<(Vec<u8>, V), Error> {
-    let bytes = encode(value, Vec::new())?;
+    let bytes = encode(value)?;
     let copy = decode(&bytes, max_depth)?;
     Ok((bytes, copy))
 }

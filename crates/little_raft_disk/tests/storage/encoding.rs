@@ -40,7 +40,7 @@ fn each_kind_of_nesting_is_counted() {
         assert!(copy == nested(most), "{:?}", nested(1));
         let too_deep = round_trip(&nested(most + 1), MAX_DEPTH).err();
         assert_eq!(too_deep, Some(Error::TooDeep), "{:?}", nested(1));
-        let far_too_deep = encode(&nested(2 * MAX_DEPTH + 1), Vec::new()).err();
+        let far_too_deep = encode(&nested(2 * MAX_DEPTH + 1)).err();
         assert_eq!(far_too_deep, Some(Error::TooDeep), "{:?}", nested(1));
     }
 }
