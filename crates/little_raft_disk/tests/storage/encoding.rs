@@ -23,7 +23,9 @@ struct Wrapper(Box<Tree>);
 
 #[test]
 fn each_kind_of_nesting_is_counted() {
-    let kinds: [(usize, fn(Tree) -> Tree); 8] = [
+    type Wrap = fn(Tree) -> Tree;
+    // Each with the number of levels that it adds.
+    let kinds: [(usize, Wrap); 8] = [
         (1, |tree| Tree::Newtype(tree.into())),
         (2, |tree| Tree::Tuple(7, tree.into())),
         (2, |tree| Tree::Struct { child: tree.into() }),
