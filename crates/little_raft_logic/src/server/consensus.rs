@@ -3,6 +3,7 @@
 use super::admin::{successor, transfer_leadership};
 use super::frames::Unhandled;
 use super::io::Action;
+use super::window::MIN_LAG;
 use super::{Server, identity, replication};
 use crate::config::Config;
 use crate::error::{Error, ErrorKind};
@@ -15,9 +16,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// At most this many entries are in flight to a follower.
-const MAX_INFLIGHT: usize = 64;
-
 /// The core, as it was when the node stopped. `commit` counts as applied: the caller replays it.
 pub(super) fn load_raft(
     config: &Config, replica: ReplicaID, log: Option<NodeUpdate>, commit: LogId, seed: u64,
@@ -27,7 +25,8 @@ pub(super) fn load_raft(
     let noop = Default::default();
     let mut raft =
         NodeRaft::new(replica, BTreeSet::new(), noop, timeouts.heartbeat, election, seed);
-    raft.set_limits(MAX_INFLIGHT, MAX_INFLIGHT);
+    // The core puts no entries into its Appends, because `window.rs` sends them.
+    raft.set_limits(0, MIN_LAG);
     if raft.load(log, commit.index).is_err() || !raft.log.contains_or_compacted(commit) {
         let text = format!(
             "the log in {} is inconsistent, or lacks entry {}, which this node has applied. {}",
@@ -77,6 +76,7 @@ impl Server {
 
     pub(super) fn step(&mut self, message: RaftMessage) {
         self.recovery.observe(&message);
+        self.windows.observe(&message, &self.raft);
         self.catch_up.observe(&message);
         self.raft.step(self.now.monotonic, message);
         self.rosters.scan(&self.raft);
@@ -138,8 +138,10 @@ impl Server {
         if self.raft.take_restore().is_some() {
             self.import();
         }
-        let messages = self.wal.poll(now, &mut self.raft, &mut self.io);
-        self.route(messages);
+        if let Some(mut messages) = self.wal.poll(now, &mut self.raft, &mut self.io) {
+            self.windows.fill(&mut messages, &self.raft);
+            self.route(messages);
+        }
         self.rosters.scan(&self.raft);
         self.handle_leader_change();
         let is_loading = self.recovery.loading_percent(&self.raft).is_some();

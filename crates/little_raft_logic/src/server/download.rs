@@ -172,13 +172,12 @@ impl Download {
         None
     }
 
-    /// Gives up if the connection is gone, or a request has had no reply for `timeout`. Otherwise
-    /// we would hold on to the chunks in memory and to the file, perhaps for ever.
-    pub(super) fn tick(&mut self, now: Duration, timeout: Duration, io: &Outbox) {
-        self.active.take_if(|active| {
-            let is_overdue = active.requests.front().is_some_and(|(_, at)| now - *at > timeout);
-            is_overdue || !io.is_open(active.connection)
-        });
+    /// Gives up if a request has had no reply for `timeout`. Otherwise we would wait for ever, and
+    /// take each new offer of the file for a repetition. If the connection was lost, we need not
+    /// wait that long: the next offer comes with a new connection, and so begins a new download.
+    pub(super) fn tick(&mut self, now: Duration, timeout: Duration) {
+        let is_overdue = |(_, asked_at): &(u64, Duration)| now - *asked_at > timeout;
+        self.active.take_if(|active| active.requests.front().is_some_and(is_overdue));
     }
 }
 

@@ -36,6 +36,7 @@ mod upgrade;
 mod upload;
 mod wal;
 mod watchdog;
+mod window;
 
 pub use frames::Received;
 
@@ -82,6 +83,7 @@ use upgrade::Upgrade;
 use upload::Upload;
 use wal::Wal;
 use watchdog::Watchdog;
+use window::Windows;
 
 /// A node, as a state machine.
 #[derive(Debug)]
@@ -94,6 +96,7 @@ pub struct Server {
     phase: Phase,
     raft: NodeRaft,
     wal: Wal,
+    windows: Windows,
     /// The file `node`: this replica's identity, and the incarnations of its peers.
     metadata: MetadataKeeper,
     rosters: Rosters,
@@ -193,6 +196,8 @@ impl Server {
                 None => Phase::Empty("is empty".into()),
             },
             wal: Wal::new(config.timeouts),
+            // Half of what a follower accepts, so that it can apply one half while the other arrives.
+            windows: Windows::new(shared.budget.replication.limit / 2),
             metadata,
             rosters,
             peers: Peers::new(config.timeouts),
@@ -458,13 +463,14 @@ impl Server {
             return;
         }
         self.peers.tick(now, &self.metadata, &mut self.io);
-        self.download.tick(now, self.config.timeouts.chunk, &self.io);
+        self.download.tick(now, self.config.timeouts.chunk);
         self.reads.tick(now, self.config.timeouts.request, &mut self.io);
         self.watchdog.tick(now, &self.shared, &self.config.timeouts, &mut self.io);
         self.backups.tick(now, self.config.timeouts.chunk, &self.io);
         self.admission.tick(now, &mut self.io);
         self.wal.record_commit(now, &self.raft, &mut self.io);
         self.tick_membership();
+        self.windows.tick(now, self.config.timeouts.max_election, &mut self.raft);
         self.tick_divergence();
         self.tick_compaction();
         self.tick_transfers();

@@ -61,15 +61,16 @@ impl Wal {
         self.in_flight.is_some() && now - self.kept_up_at > self.timeouts.max_disk_lag
     }
 
-    /// Ends an iteration of the core, and begins the next write. Returns the messages to send now.
+    /// Ends an iteration of the core, and begins the next write. Returns the messages to send now,
+    /// or `None` if this node must stay silent.
     pub(super) fn poll(
         &mut self, now: Duration, raft: &mut NodeRaft, io: &mut Outbox,
-    ) -> Vec<RaftMessage> {
+    ) -> Option<Vec<RaftMessage>> {
         if raft.commit <= raft.log.durable {
             self.kept_up_at = now;
         }
         if self.is_lagging(now) {
-            return Vec::new();
+            return None;
         }
         // Only a message with a later time than a ReadIndex can confirm it.
         let mut ready = raft.ready(now.max(raft.now + Duration::from_nanos(1)));
@@ -82,7 +83,7 @@ impl Wal {
             debug_assert!(self.in_flight.is_none() || ready.after_persist.is_empty());
             ready.before_persist.append(&mut ready.after_persist);
         }
-        ready.before_persist
+        Some(ready.before_persist)
     }
 
     /// The write in flight is durable. Returns the messages that have waited for it.

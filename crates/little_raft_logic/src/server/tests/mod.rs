@@ -4,8 +4,14 @@
 //! about why. These tests take one rule at a time, build exactly the situation in which it matters,
 //! and take milliseconds. `rig` has the machinery.
 
+mod backups;
 mod bootstrap;
+mod compaction;
+mod divergence;
 mod forks;
+mod log;
 mod members;
 mod reads;
 mod rig;
+mod snapshots;
+mod transfers;

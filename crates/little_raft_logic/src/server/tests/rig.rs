@@ -91,7 +91,8 @@ pub(super) struct Host {
     pub(super) error: Option<Error>,
     process: Option<Process>,
     holds: fn(&Action) -> bool,
-    held: Vec<Action>,
+    /// The actions that [`hold`](Self::hold) has caught.
+    pub(super) held: Vec<Action>,
 }
 
 struct Process {
