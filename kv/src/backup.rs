@@ -121,8 +121,6 @@ impl BackupBuilder {
             .member(1, [(1, "import:1")])
             .bootstrap()
             .transport(NoPeers)
-            .listen("127.0.0.1:0")
-            .only_own_clients()
             .start()?;
         let client = node.client().with_timeout(IMPORT_TIMEOUT);
         Ok(BackupBuilder { node, client, file: file.to_path_buf(), revision, _dir: dir })

@@ -473,9 +473,7 @@ fn open(config: &Config, own: &NodeConfig) -> NodeBuilder<DurableStore> {
         .member(own.id, nodes)
         .cluster(&config.cluster)
         .timeouts(config.heartbeat, config.election_timeout)
-        .memory_budget(Budget::replication_share(config.limits.memory_bytes))
-        .listen("127.0.0.1:0")
-        .only_own_clients();
+        .memory_budget(Budget::replication_share(config.limits.memory_bytes));
     let builder = if config.replicas.is_some() { builder.auto_join() } else { builder };
     if config.bootstraps && !own.joining { builder.bootstrap() } else { builder }
 }

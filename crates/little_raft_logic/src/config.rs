@@ -30,8 +30,6 @@ pub struct Config {
     pub is_standalone: bool,
     /// While the node is no member, it asks the leader to add it.
     pub auto_joins: bool,
-    /// Clients must present this secret, which only the node's own process has.
-    pub client_secret: Option<String>,
     /// The bytes for requests, replies, and entries that are not applied.
     pub memory_budget: usize,
     /// A request with more bytes than this needs a part of the budget before it is read.
@@ -179,7 +177,6 @@ impl Default for Config {
             bootstraps: false,
             is_standalone: false,
             auto_joins: false,
-            client_secret: None,
             memory_budget: 128 << 20,
             large_request: 64 << 10,
             idempotency_cache: 64 << 20,

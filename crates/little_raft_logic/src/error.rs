@@ -90,8 +90,8 @@ impl From<Error> for io::Error {
 /// Why a call has no result.
 #[derive(Clone, PartialEq, Eq)]
 pub enum CallError {
-    /// The method was not called, and will not be, unless you wait for the same
-    /// `Call` again. The text says why. Later, the same may succeed.
+    /// The method was not called, and this call never will call it. The text says why. A new call
+    /// may succeed later.
     NotDone(String),
     /// The method was not called, and the same call can never succeed. Its arguments are too large
     /// or cannot be serialized, its key is too long, or its key was used before, for a call with
@@ -100,16 +100,17 @@ pub enum CallError {
     /// The method was called, and has panicked. What it had changed before stays changed. The log
     /// of the nodes shows the panic.
     Panicked,
-    /// No answer came in time: the method may have been called, or not. Wait for the same
-    /// `Call` again to find out: that asks again, and the method is still called
-    /// only once.
+    /// The wait ran out before there was an answer, so the method may or may not have been called.
+    /// The call goes on until you drop it: wait for it again to find out. This is the only error
+    /// that is not final.
     ///
-    /// A change of the cluster also ends so if the leader gives it up after a step of it has been
-    /// taken. The client logs why, and the status shows how far it has come.
+    /// The wait for a change of the cluster also ends like this if the leader refuses a step after
+    /// an earlier one may have been taken. The client logs why, and the status shows how far the
+    /// change has come.
     Unknown,
-    /// The call had to be sent again, but the cluster has forgotten this client meanwhile: after a
-    /// day, or after 100,000 newer clients. Or the time of the call had run out, and the client has
-    /// made 10,000 others since. The method may have been called, or not. Further calls work.
+    /// The call had to be sent again, but the cluster has forgotten this client in the meantime:
+    /// after a day, or after 100,000 newer clients. The method may or may not have been called.
+    /// Further calls work.
     Expired,
     /// The method was called, but its result cannot be read here. The text says why. Perhaps the
     /// nodes run another version of the program, where it has another type. Or it was large, got
@@ -137,10 +138,7 @@ impl fmt::Display for CallError {
                 )
             }
             CallError::Expired => {
-                write!(
-                    f,
-                    "the cluster has forgotten this client or call: it may have been done or not"
-                )
+                write!(f, "the cluster has forgotten this client: it may have been done or not")
             }
             CallError::Unreadable(reason) => {
                 write!(f, "the call was done, but its result cannot be read: {reason}")

@@ -1,5 +1,24 @@
-//! Everything that a client decides, without clocks, sockets or threads: it finds the leader, or a
-//! node that can reach it, and sends each call until there is a reply (thesis §6.2, §6.3).
+//! Everything that a client decides, without clocks, sockets or threads.
+//!
+//! A client has to find a node that can help, and to get each call through exactly once, although
+//! connections break and leaders change at any moment (thesis §6.2, §6.3). It does that by sending
+//! a call again and again until there is a reply. That is safe because each command carries the ID
+//! of its session and a number, and the cluster remembers the results under those.
+//!
+//! A call has no timeout. It goes on until it has an outcome or is [cancelled](Session::cancel).
+//! What can run out is a [wait](Session::wait) for it, and what we tell the caller then depends on
+//! how far the call has come:
+//!
+//! ```text
+//!             send           connection lost, or "retry"            send
+//!   Unsent ─────────► Sent ───────────────────────────────► Lost ◄────────► Resent
+//!      ▲                │                                          lost again
+//!      └────────────────┘
+//!    the reply proves that this attempt had no effect
+//! ```
+//!
+//! An `Unsent` call is withdrawn, and ends as `NotDone`. In any other state it may have taken
+//! effect, so the wait ends as `Unknown` and the call goes on.
 //!
 //! Invariants: a command is only ever sent in one session, with one number, so it is applied at
 //! most once. A call ends as `NotDone` only if nothing that was sent can still take effect.
@@ -18,13 +37,10 @@ use std::time::Duration;
 
 /// Longer timeouts are shortened to this, some 30 years, because a later time may be impossible.
 const MAX_TIMEOUT: Duration = Duration::from_secs(1_000_000_000);
-/// The nodes keep the results of all calls after the oldest one about which the client may still
-/// ask. So a call whose time has run out is given up after this many later ones.
-const MAX_LATER_CALLS: u64 = 10_000;
 /// The tag of the request that opens the session. Calls have greater ones.
 const OPEN: u64 = 0;
 
-/// How a call has ended.
+/// How a call has ended. Only [`CallError::Unknown`] is not final: it ends a wait.
 pub type Outcome = Result<Response, CallError>;
 
 /// What a call has returned.
@@ -53,8 +69,10 @@ pub enum Request {
     Query { method: String, arguments: Vec<u8>, consistency: Consistency },
     /// Changes the cluster.
     Admin(AdminRequest),
-    /// Asks a node for its status. This and the following ones are for a [direct](Session::direct) session.
+    /// Asks a node for its status. This and the following are for a [direct](Routing::Direct) session.
     Status,
+    /// Asks a node to get the status of another member, which the client cannot reach itself.
+    StatusOf(NodeID),
     /// Has it write a backup.
     Backup,
     /// Fetches a chunk of that.
@@ -106,6 +124,20 @@ pub struct Key {
     pub arguments: u64,
 }
 
+/// Which node a session talks to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Routing {
+    /// The leader if it can be reached, and otherwise a node that forwards calls to it.
+    Leader,
+    /// The first node that can help, for reads that need no leader.
+    Nearest,
+    /// Always the given node, such as the one in the same process.
+    Pinned,
+    /// The given node, for what it answers for itself, such as its status. Nothing is retried: if
+    /// the connection fails, or the node is silent for [`Timeouts::request`], calls end as `NotDone`.
+    Direct,
+}
+
 /// A client, as a state machine. The caller of each call is represented by a `T`.
 ///
 /// After any method, send [`output`](Self::output), take [`ended`](Self::ended), and close the
@@ -116,10 +148,7 @@ pub struct Session<T> {
     pub output: Vec<u8>,
     /// The calls that have ended.
     pub ended: Vec<(T, Outcome)>,
-    /// It goes to the leader. Otherwise it stays with the first node that can help.
-    pub seeks_leader: bool,
-    /// It talks to one node only.
-    is_direct: bool,
+    routing: Routing,
     addresses: Addresses,
     /// The name of the cluster, once it is known, and its ID.
     cluster_name: Option<String>,
@@ -129,13 +158,14 @@ pub struct Session<T> {
     moves: u64,
     /// The greatest log index that has answered. No stale read goes back before it.
     seen: Index,
-    secret: String,
     link: Link,
     /// When the node last sent or took bytes.
     heard_at: Duration,
     /// When it was dialed, and how long that has taken.
     dialed_at: Duration,
     round_trip: Duration,
+    /// How long the next dial may take, see [`Session::check_health`].
+    dial_patience: Duration,
     /// Since when the node cannot help.
     failing_since: Option<Duration>,
     /// Why the latest connection was given up.
@@ -183,6 +213,9 @@ struct Addresses {
     /// Where a node has said that the leader is, and the client has dialed since. If a node says so
     /// again, the leader cannot be reached from here, and that node forwards the calls.
     tried_leader: Option<String>,
+    /// The node that sent us to the address that we are dialing. If that dial fails we go back
+    /// there, instead of trying the other members, which are probably just as unreachable.
+    referrer: Option<String>,
 }
 
 /// A call in flight.
@@ -190,18 +223,45 @@ struct Addresses {
 struct Pending<T> {
     caller: T,
     request: Request,
-    timeout: Duration,
-    /// Nothing if the time has run out. The caller may still ask again.
-    deadline: Option<Duration>,
-    /// How often it was sent and may have taken effect.
-    possible_effects: u32,
-    /// How many calls the client had sent before it last sent this one.
-    sent_after: u64,
-    /// The present node has not got it, or could not help with it.
-    must_be_sent: bool,
-    /// The caller does not want the result any more.
-    is_dropped: bool,
+    delivery: Delivery,
+    began_at: Duration,
+    /// When the caller's wait runs out. `None` while nobody waits.
+    wait_ends_at: Option<Duration>,
     obstacle: Option<Obstacle>,
+}
+
+/// How far a call has come. The top of this file has a diagram.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Delivery {
+    /// It must be sent, and no earlier attempt can take effect.
+    Unsent,
+    /// Its only attempt awaits a reply. `position` counts the frames that we sent before it.
+    Sent { position: u64 },
+    /// It must be sent again, and an earlier attempt may have taken effect.
+    Lost,
+    /// It awaits a reply, and an earlier attempt may have taken effect.
+    Resent,
+}
+
+impl Delivery {
+    fn is_due(self) -> bool {
+        matches!(self, Delivery::Unsent | Delivery::Lost)
+    }
+
+    /// We will never learn what became of the latest attempt.
+    fn lose(&mut self) {
+        if *self != Delivery::Unsent {
+            *self = Delivery::Lost;
+        }
+    }
+
+    /// The latest attempt certainly had no effect.
+    fn reject(&mut self) {
+        match self {
+            Delivery::Sent { .. } => *self = Delivery::Unsent,
+            _ => self.lose(),
+        }
+    }
 }
 
 /// Why a membership change is not complete.
@@ -249,7 +309,12 @@ impl Addresses {
         let address = leader.and_then(|leader| info.addresses.get(&leader));
         let untried = address.filter(|address| self.tried_leader.as_ref() != Some(address));
         self.tried_leader = untried.cloned();
-        let position = self.all.iter().position(|known| Some(known) == untried);
+        untried.is_some_and(|address| self.dial_next(address))
+    }
+
+    /// Makes this the next address to dial. Returns false if it is not known.
+    fn dial_next(&mut self, address: &str) -> bool {
+        let position = self.all.iter().position(|known| known == address);
         self.next = position.unwrap_or(self.next);
         position.is_some()
     }
@@ -257,7 +322,14 @@ impl Addresses {
 
 impl<T: Clone> Session<T> {
     /// A client of the cluster with these nodes. It dials when there is a call.
-    pub fn new(addresses: Vec<String>, cluster_name: Option<String>, secret: String) -> Session<T> {
+    pub fn new(
+        routing: Routing, addresses: Vec<String>, cluster_name: Option<String>,
+    ) -> Session<T> {
+        let mut timeouts = Timeouts::DEFAULT;
+        if routing == Routing::Direct {
+            // `check_health` gives up after three times this.
+            timeouts.unhelpful = timeouts.request / 3;
+        }
         Session {
             output: Vec::new(),
             ended: Vec::new(),
@@ -266,8 +338,7 @@ impl<T: Clone> Session<T> {
                 given: addresses,
                 ..Addresses::default()
             },
-            seeks_leader: true,
-            is_direct: false,
+            routing,
             cluster_name,
             cluster: None,
             predecessors: Vec::new(),
@@ -275,7 +346,7 @@ impl<T: Clone> Session<T> {
             seen: 0,
             dialed_at: Duration::ZERO,
             round_trip: Duration::ZERO,
-            secret,
+            dial_patience: timeouts.unhelpful,
             link: Link::Down,
             heard_at: Duration::ZERO,
             failing_since: None,
@@ -289,18 +360,8 @@ impl<T: Clone> Session<T> {
             sent: 0,
             due: None,
             progress_logs: Interval::default(),
-            timeouts: Timeouts::DEFAULT,
+            timeouts,
         }
-    }
-
-    /// A client of one node, for what each node answers for itself. If the connection fails, or the
-    /// node is silent for [`Timeouts::request`], the calls end as `NotDone`.
-    pub fn direct(address: String, cluster_name: Option<String>, secret: String) -> Session<T> {
-        let mut session = Session::new(vec![address], cluster_name, secret);
-        session.seeks_leader = false;
-        session.is_direct = true;
-        session.timeouts.unhelpful = session.timeouts.request / 3;
-        session
     }
 
     /// When [`poll`](Self::poll) must be called next. Nothing if no call is in flight.
@@ -335,13 +396,13 @@ impl<T: Clone> Session<T> {
 
     /// Remembers where the members are, and forgets those that were removed.
     pub fn learn(&mut self, members: BTreeMap<NodeID, String>, is_from_leader: bool) {
-        if !self.is_direct {
+        if matches!(self.routing, Routing::Leader | Routing::Nearest) {
             self.addresses.learn(members, is_from_leader);
         }
     }
 
     /// Begins a call, and returns its tag.
-    pub fn begin(&mut self, now: Now, caller: T, request: Request, timeout: Duration) -> u64 {
+    pub fn begin(&mut self, now: Now, caller: T, request: Request) -> u64 {
         if let Request::Command { .. } = request {
             // The cluster forgets a session after a day. If no call is in it, it is replaced in
             // time.
@@ -352,51 +413,43 @@ impl<T: Clone> Session<T> {
             self.used_at = now.wall;
         }
         self.latest_tag += 1;
+        let now = now.monotonic;
         let call = Pending {
             caller,
             request,
-            timeout,
-            deadline: None,
-            possible_effects: 0,
-            sent_after: 0,
-            must_be_sent: true,
-            is_dropped: false,
+            delivery: Delivery::Unsent,
+            began_at: now,
+            wait_ends_at: None,
             obstacle: None,
         };
         self.calls.insert(self.latest_tag, call);
-        self.renew(now.monotonic, self.latest_tag);
+        if self.due.is_none() {
+            self.due = Some(now);
+            // The node had nothing to say while we were idle, so its silence only counts from now.
+            self.heard_at = now;
+        }
+        self.write_call(now, self.latest_tag);
         self.latest_tag
     }
 
-    /// Asks for the result of a call, from now until its time has run out again. Returns false if
-    /// the client does not remember it.
-    pub fn renew(&mut self, now: Duration, tag: u64) -> bool {
-        let Some(call) = self.calls.get_mut(&tag) else { return false };
-        call.deadline = Some(now + call.timeout.min(MAX_TIMEOUT));
-        call.must_be_sent = true;
-        call.obstacle = None;
-        if self.due.is_none() {
-            self.due = Some(now);
-            // Before this, the node had nothing to say.
-            self.heard_at = now;
+    /// The caller begins to wait for a call. If that has no outcome after `timeout`, the caller
+    /// gets `NotDone` or `Unknown`, up to [`Timeouts::client_tick`] late.
+    pub fn wait(&mut self, now: Duration, tag: u64, timeout: Duration) {
+        if let Some(call) = self.calls.get_mut(&tag) {
+            call.wait_ends_at = Some(now + timeout.min(MAX_TIMEOUT));
         }
-        self.write_call(now, tag);
-        true
     }
 
-    /// The caller does not want the result any more. A membership change takes no further step.
-    pub fn forget(&mut self, tag: u64) {
-        let Some(call) = self.calls.get_mut(&tag) else { return };
-        call.is_dropped = true;
-        if call.deadline.is_none() || matches!(call.request, Request::Admin(_)) {
-            self.calls.remove(&tag);
-        }
+    /// Stops sending a call, and forgets it. What was sent already may still take effect.
+    pub fn cancel(&mut self, tag: u64) {
+        self.calls.remove(&tag);
     }
 
     /// The address that [`poll`](Self::poll) has returned has accepted the connection.
     pub fn connected(&mut self, now: Duration, is_encrypted: bool) {
         self.link = Link::Handshake { is_encrypted };
         self.round_trip = now.saturating_sub(self.dialed_at);
+        self.dial_patience = self.timeouts.unhelpful.max(3 * self.round_trip);
         self.heard_at = now;
         self.failing_since = None;
         self.ping();
@@ -410,10 +463,13 @@ impl<T: Clone> Session<T> {
         self.link = Link::Down;
         self.output.clear();
         self.poll_soon(now);
-        if self.is_direct {
+        if let Some(referrer) = self.addresses.referrer.take() {
+            self.addresses.dial_next(&referrer);
+        }
+        if self.routing == Routing::Direct {
             for call in take(&mut self.calls).into_values() {
                 let error = match call.request {
-                    Request::Admin(_) if call.possible_effects > 0 => CallError::Unknown,
+                    Request::Admin(_) if call.delivery != Delivery::Unsent => CallError::Unknown,
                     _ => CallError::NotDone(reason.into()),
                 };
                 self.ended.push((call.caller, Err(error)));
@@ -427,7 +483,7 @@ impl<T: Clone> Session<T> {
     }
 
     fn ping(&mut self) {
-        Handshake::Client { secret: self.secret.clone() }.write(&mut self.output);
+        Handshake::Client.write(&mut self.output);
     }
 
     fn poll_soon(&mut self, now: Duration) {
@@ -494,13 +550,16 @@ impl<T: Clone> Session<T> {
         if self.link == Link::Up {
             return;
         }
-        if self.seeks_leader && self.addresses.redirect(info) {
-            return self.disconnected(now, "another node leads");
+        self.addresses.referrer = None;
+        if self.routing == Routing::Leader && self.addresses.redirect(info) {
+            self.disconnected(now, "another node leads");
+            self.addresses.referrer = Some(self.addresses.current.clone());
+            return;
         }
         self.link = Link::Up;
         self.opening = Interval::default();
         for call in self.calls.values_mut() {
-            call.must_be_sent = true;
+            call.delivery.lose();
         }
         self.write_calls(now);
     }
@@ -528,29 +587,27 @@ impl<T: Clone> Session<T> {
             && matches!(code, Code::NoLeader | Code::Blocked | Code::Unavailable | Code::Refused)
         {
             // These replies prove that this attempt has done nothing.
-            call.possible_effects = call.possible_effects.saturating_sub(1);
+            call.delivery.reject();
         }
         let outcome = match code {
             Code::Done => Ok(Response { result: body.to_vec(), index }),
-            Code::Refused if is_admin && call.possible_effects > 0 => {
+            Code::Refused if is_admin && call.delivery != Delivery::Unsent => {
                 call.obstacle = Some(Obstacle { code, since: now, reason: reason() });
-                return self.time_out(tag);
+                return self.end_wait(tag);
             }
             Code::Refused => Err(CallError::NotDone(reason())),
             Code::Invalid => Err(CallError::Invalid(reason())),
             Code::Panicked => Err(CallError::Panicked),
             Code::Expired => return self.expire_session(now, tag),
-            Code::Retry | Code::NoLeader if self.is_direct => Err(CallError::NotDone(
-                "it is busy, or has just lost the leadership: try again".into(),
-            )),
+            Code::Retry | Code::NoLeader if self.routing == Routing::Direct => Err(
+                CallError::NotDone("it is busy, or has just lost the leadership: try again".into()),
+            ),
             Code::Retry | Code::NoLeader => {
-                call.must_be_sent = true;
+                call.delivery.lose();
                 self.commands_wait |= call.is_command();
                 return;
             }
-            Code::NotYet if call.is_dropped => return drop(self.calls.remove(&tag)),
-            Code::NotYet if call.deadline.is_some() => return self.write_call(now, tag),
-            Code::NotYet => return,
+            Code::NotYet => return self.write_call(now, tag),
             Code::InProgress | Code::Blocked | Code::Unavailable => {
                 return self.continue_change(now, tag, code, reason());
             }
@@ -563,9 +620,8 @@ impl<T: Clone> Session<T> {
     /// A membership change is not complete, so it is asked for again.
     fn continue_change(&mut self, now: Duration, tag: u64, code: Code, reason: String) {
         let Some(call) = self.calls.get_mut(&tag) else { return };
-        let asked_at = call.deadline.map_or(now, |at| at - call.timeout.min(MAX_TIMEOUT));
         let period = self.timeouts.request;
-        if now.saturating_sub(asked_at) > period && self.progress_logs.is_due(now, period) {
+        if now.saturating_sub(call.began_at) > period && self.progress_logs.is_due(now, period) {
             info!("still waiting: {reason}");
         }
         let since = match call.obstacle.take() {
@@ -573,10 +629,10 @@ impl<T: Clone> Session<T> {
             _ => now,
         };
         call.obstacle = Some(Obstacle { code, since, reason });
-        call.must_be_sent = true;
+        call.delivery.lose();
         let Timeouts { blocked, unavailable, .. } = self.timeouts;
         if now - since > if code == Code::Unavailable { unavailable } else { blocked } {
-            self.time_out(tag);
+            self.end_wait(tag);
         } else if now - since < self.timeouts.client_tick {
             self.poll_soon(now);
         }
@@ -586,18 +642,19 @@ impl<T: Clone> Session<T> {
     /// If that was sent only once, it was not applied, and neither were those sent after it. They
     /// go into a new session.
     fn expire_session(&mut self, now: Duration, expired: u64) {
-        let is_first_try = |call: &Pending<T>| {
-            call.possible_effects == 1 && !call.must_be_sent && call.deadline.is_some()
+        let first_not_done = match self.calls.get(&expired).map(|call| call.delivery) {
+            Some(Delivery::Sent { position }) => position,
+            _ => u64::MAX,
         };
-        let expired = self.calls.get(&expired).filter(|call| is_first_try(call));
-        let first_not_done = expired.map_or(u64::MAX, |call| call.sent_after);
         for (tag, mut call) in take(&mut self.calls) {
-            if call.is_command() && call.possible_effects > 0 {
-                if call.sent_after < first_not_done || !is_first_try(&call) {
+            match call.delivery {
+                _ if !call.is_command() => {}
+                Delivery::Unsent => {}
+                Delivery::Sent { position } if position >= first_not_done => call.delivery.reject(),
+                _ => {
                     self.ended.push((call.caller, Err(CallError::Expired)));
                     continue;
                 }
-                call.possible_effects = 0;
             }
             self.calls.insert(tag, call);
         }
@@ -606,21 +663,16 @@ impl<T: Clone> Session<T> {
         self.disconnected(now, "the cluster has forgotten this client");
     }
 
-    /// Ends calls whose time has run out, and sends others again. Returns an address to dial.
+    /// Ends the waits that have run out, and sends calls again. Returns an address to dial, which
+    /// replaces any dial that is still in progress.
     pub fn poll(&mut self, now: Duration) -> Option<String> {
         self.due.take_if(|due| *due <= now)?;
-        let oldest = self.latest_tag.saturating_sub(MAX_LATER_CALLS);
-        for (_, call) in self.calls.extract_if(..oldest, |_, call| call.deadline.is_none()) {
-            if call.possible_effects > 0 {
-                self.ended.push((call.caller, Err(CallError::Expired)));
-            }
-        }
-        let overdue =
-            self.calls.iter().filter(|(_, call)| call.deadline.is_some_and(|at| at <= now));
+        let is_overdue = |call: &Pending<T>| call.wait_ends_at.is_some_and(|at| at <= now);
+        let overdue = self.calls.iter().filter(|(_, call)| is_overdue(call));
         for tag in overdue.map(|(tag, _)| *tag).collect::<Vec<_>>() {
-            self.time_out(tag);
+            self.end_wait(tag);
         }
-        if self.calls.values().all(|call| call.deadline.is_none()) {
+        if self.calls.is_empty() {
             return None;
         }
         self.due = Some(now + self.timeouts.client_tick);
@@ -642,34 +694,42 @@ impl<T: Clone> Session<T> {
         Some(address)
     }
 
-    /// Ends a call for now. The caller can ask again.
-    fn time_out(&mut self, tag: u64) {
-        let Some(call) = self.calls.get_mut(&tag).filter(|call| call.deadline.is_some()) else {
-            return;
-        };
-        call.deadline = None;
-        let error = match (call.obstacle.take(), &self.error) {
-            (Some(Obstacle { reason, .. }), _) if call.possible_effects > 0 => {
-                warn!("the change may still complete, so look at the status: {reason}");
-                CallError::Unknown
+    /// Ends the wait for a call without a result. If the call cannot have had an effect we withdraw
+    /// it, so that `NotDone` stays true. Otherwise it goes on.
+    fn end_wait(&mut self, tag: u64) {
+        let Some(call) = self.calls.get_mut(&tag) else { return };
+        let obstacle = call.obstacle.as_ref().map(|obstacle| obstacle.reason.clone());
+        if call.delivery != Delivery::Unsent {
+            if call.wait_ends_at.take().is_some() {
+                if let Some(reason) = obstacle {
+                    warn!("the change may still complete, so look at the status: {reason}");
+                }
+                self.ended.push((call.caller.clone(), Err(CallError::Unknown)));
             }
-            _ if call.possible_effects > 0 => CallError::Unknown,
-            (Some(Obstacle { reason, .. }), _) => CallError::NotDone(reason),
-            (_, Some(error)) => CallError::NotDone(format!("no leader could be reached; {error}")),
-            _ => CallError::NotDone("no leader could be reached".into()),
-        };
-        self.ended.push((call.caller.clone(), Err(error)));
-        if call.is_dropped {
-            self.calls.remove(&tag);
+            return;
         }
+        let reason = obstacle.unwrap_or_else(|| match &self.error {
+            Some(error) => format!("no leader could be reached; {error}"),
+            None => "no leader could be reached".into(),
+        });
+        self.ended.push((call.caller.clone(), Err(CallError::NotDone(reason))));
+        self.calls.remove(&tag);
     }
 
     /// Leaves a node that is silent, or that cannot help.
     fn check_health(&mut self, now: Duration) {
+        // Behind NAT, packets to the addresses that the members have among themselves just vanish.
+        // So if there is another address to try, we don't wait for the operating system to give up.
+        // The patience doubles each time, so that even a slow network or DNS gets its chance.
+        let is_overdue = now.saturating_sub(self.dialed_at) >= self.dial_patience;
+        if self.link == Link::Dialing && is_overdue && self.addresses.all.len() > 1 {
+            self.dial_patience *= 2;
+            return self.disconnected(now, "it does not answer");
+        }
         let timeout = self.timeouts.unhelpful + 2 * self.round_trip;
         let max_silence = match self.link {
             Link::Down | Link::Dialing => return,
-            Link::Handshake { is_encrypted: false } if !self.is_direct => timeout,
+            Link::Handshake { is_encrypted: false } if self.routing != Routing::Direct => timeout,
             Link::Handshake { .. } | Link::Up => 3 * timeout,
         };
         let silence = now.saturating_sub(self.heard_at);
@@ -685,8 +745,7 @@ impl<T: Clone> Session<T> {
     /// Writes the frames of all calls that the node has not got, or could not help with.
     fn write_calls(&mut self, now: Duration) {
         self.commands_wait = false;
-        let due =
-            self.calls.iter().filter(|(_, call)| call.must_be_sent && call.deadline.is_some());
+        let due = self.calls.iter().filter(|(_, call)| call.delivery.is_due());
         for tag in due.map(|(tag, _)| *tag).collect::<Vec<_>>() {
             self.write_call(now, tag);
         }
@@ -708,8 +767,7 @@ impl<T: Clone> Session<T> {
                 let first = self.calls.iter().find(|(_, call)| call.is_command());
                 let answered = first.map_or(tag, |(first, _)| *first);
                 let mut earlier = self.calls.range(..tag).rev();
-                let previous =
-                    earlier.find(|(_, call)| call.is_command() && call.deadline.is_some());
+                let previous = earlier.find(|(_, call)| call.is_command());
                 let previous = previous.map_or(0, |(previous, _)| *previous);
                 let call = SessionCall { session, number: tag, answered, method, arguments };
                 let command =
@@ -734,7 +792,8 @@ impl<T: Clone> Session<T> {
                 write_value(output, Kind::Query, tag, &Query { method, arguments, consistency });
             }
             (Request::Admin(request), _) => write_value(output, Kind::Admin, tag, request),
-            (Request::Status, _) => write_value(output, Kind::Status, tag, &()),
+            (Request::Status, _) => write_value(output, Kind::Status, tag, &None::<NodeID>),
+            (Request::StatusOf(node), _) => write_value(output, Kind::Status, tag, &Some(node)),
             (Request::Upload { file, bytes }, _) => {
                 write_value(output, Kind::Upload, tag, &Chunk { file: file.clone(), bytes });
             }
@@ -744,9 +803,10 @@ impl<T: Clone> Session<T> {
             }
         }
         let Some(call) = self.calls.get_mut(&tag) else { return };
-        call.possible_effects = call.possible_effects.saturating_add(1);
-        call.must_be_sent = false;
-        call.sent_after = self.sent;
+        call.delivery = match call.delivery {
+            Delivery::Unsent => Delivery::Sent { position: self.sent },
+            _ => Delivery::Resent,
+        };
         self.sent += 1;
     }
 }
@@ -758,26 +818,132 @@ mod tests {
     const ZERO: Duration = Duration::ZERO;
 
     fn client() -> Session<()> {
-        Session::new(vec!["one:1".into(), "two:1".into()], None, String::new())
+        Session::new(Routing::Leader, vec!["one:1".into(), "two:1".into()], None)
     }
 
     fn command(client: &mut Session<()>, wall: u64) -> u64 {
         let request = Request::Command { method: "draw".into(), arguments: Vec::new(), key: None };
-        client.begin(Now { monotonic: ZERO, wall }, (), request, Duration::MAX)
+        client.begin(Now { monotonic: ZERO, wall }, (), request)
+    }
+
+    fn millis(count: u64) -> Duration {
+        Duration::from_millis(count)
+    }
+
+    /// Connects the client to a node, and opens its session.
+    fn connect(client: &mut Session<()>, now: Duration) {
+        client.connected(now, false);
+        client.handle_handshake(now, &ServerInfo::default());
+        client.handle_reply(now, OPEN, 0, Code::Done, &[7]);
+    }
+
+    /// Takes the tags of the calls that the client has sent.
+    fn sent(client: &mut Session<()>) -> Vec<u64> {
+        let output = take(&mut client.output);
+        let mut rest = &output[..];
+        let mut tags = Vec::new();
+        while let Ok(Some(frame)) = Frame::read(rest) {
+            rest = &rest[frame.length()..];
+            tags.extend((frame.tag != OPEN).then_some(frame.tag));
+        }
+        tags
+    }
+
+    fn outcomes(client: &mut Session<()>) -> Vec<Outcome> {
+        take(&mut client.ended).into_iter().map(|((), outcome)| outcome).collect()
     }
 
     #[test]
-    fn a_call_whose_time_has_run_out_is_given_up_after_many_others() {
+    fn a_call_goes_on_after_a_wait_has_run_out() {
         let mut client = client();
         let tag = command(&mut client, 0);
-        client.time_out(tag);
-        client.latest_tag += MAX_LATER_CALLS;
-        client.poll(ZERO);
-        assert!(client.calls.contains_key(&tag));
-        assert_eq!(client.deadline(), None, "nothing is in flight");
+        connect(&mut client, ZERO);
+        assert_eq!(sent(&mut client), [tag]);
+        client.wait(ZERO, tag, millis(100));
+        client.poll(millis(100));
+        assert_eq!(outcomes(&mut client), [Err(CallError::Unknown)]);
+
+        // Nobody waits now, but the next node gets the call all the same, and before a later one.
+        client.disconnected(millis(150), "reset");
+        let later = command(&mut client, 0);
+        client.poll(millis(200));
+        connect(&mut client, millis(200));
+        assert_eq!(sent(&mut client), [tag, later]);
+        assert_eq!(outcomes(&mut client), []);
+        client.handle_reply(millis(200), tag, 5, Code::Done, b"result");
+        assert_eq!(outcomes(&mut client), [Ok(Response { result: b"result".into(), index: 5 })]);
+    }
+
+    #[test]
+    fn a_call_that_has_ended_as_not_done_is_never_sent() {
+        let mut client = client();
+        let tag = command(&mut client, 0);
+        client.poll(millis(60_000));
+        assert_eq!(outcomes(&mut client), [], "only a wait can run out");
+        client.wait(millis(60_000), tag, millis(100));
+        client.poll(millis(60_100));
+        assert!(matches!(outcomes(&mut client)[..], [Err(CallError::NotDone(_))]));
+        client.wait(millis(60_100), tag, millis(100));
+        connect(&mut client, millis(60_100));
+        assert_eq!(sent(&mut client), []);
+    }
+
+    #[test]
+    fn a_cancelled_call_is_not_sent_again() {
+        let mut client = client();
+        let [cancelled, kept] = [0, 0].map(|wall| command(&mut client, wall));
+        connect(&mut client, ZERO);
+        client.cancel(cancelled);
+        client.disconnected(ZERO, "reset");
+        connect(&mut client, ZERO);
+        assert_eq!(sent(&mut client), [kept]);
+    }
+
+    #[test]
+    fn a_refused_change_is_not_done_only_if_no_earlier_attempt_can_take_effect() {
+        for loses_an_attempt in [false, true] {
+            let mut client = client();
+            let request = Request::Admin(AdminRequest::Remove { node: 1 });
+            let tag = client.begin(Now::default(), (), request);
+            client.wait(ZERO, tag, Duration::MAX);
+            connect(&mut client, ZERO);
+            if loses_an_attempt {
+                connect(&mut client, ZERO);
+            }
+            client.handle_reply(ZERO, tag, 0, Code::Refused, b"no");
+            let error = match loses_an_attempt {
+                true => CallError::Unknown,
+                false => CallError::NotDone("no".into()),
+            };
+            assert_eq!(outcomes(&mut client), [Err(error)]);
+        }
+    }
+
+    #[test]
+    fn a_client_behind_nat_soon_goes_back_to_the_node_that_it_can_reach() {
+        let mut client = Session::new(Routing::Leader, vec!["mapped:1".into()], None);
+        let tag = command(&mut client, 0);
+        let addresses = (1..=3).map(|node| (node, format!("inside:{node}"))).collect();
+        let info = ServerInfo { node: 3, leader: Some(1), addresses, ..ServerInfo::default() };
+        assert_eq!(client.poll(ZERO).as_deref(), Some("mapped:1"));
+        client.connected(ZERO, false);
+        client.handle_handshake(ZERO, &info);
+        assert_eq!(client.poll(millis(100)).as_deref(), Some("inside:1"));
+        assert_eq!(client.poll(millis(300)), None);
+        assert_eq!(client.poll(millis(400)).as_deref(), Some("mapped:1"));
+        client.connected(millis(400), false);
+        client.handle_handshake(millis(400), &info);
+        client.handle_reply(millis(400), OPEN, 0, Code::Done, &[7]);
+        assert_eq!(sent(&mut client), [tag]);
+    }
+
+    #[test]
+    fn each_dial_that_is_given_up_doubles_the_time_for_the_next() {
+        let mut client = client();
         command(&mut client, 0);
-        client.poll(ZERO);
-        assert!(!client.calls.contains_key(&tag));
+        let times = (0..=2200).step_by(100);
+        let dials: Vec<_> = times.filter(|time| client.poll(millis(*time)).is_some()).collect();
+        assert_eq!(dials, [0, 300, 900, 2100]);
     }
 
     #[test]
@@ -819,22 +985,21 @@ mod tests {
 
     #[test]
     fn only_calls_that_were_certainly_not_done_go_into_a_new_session() {
-        // For three calls: how often each was sent, and after how many others.
-        for (sent, kept) in [
-            ([(1, 0), (1, 1), (1, 2)], vec![2, 3]),
-            ([(1, 0), (1, 2), (1, 1)], vec![2]),
-            ([(0, 0), (1, 1), (2, 2)], vec![1, 2]),
-            ([(1, 0), (2, 1), (1, 2)], vec![]),
+        use Delivery::{Lost, Resent, Unsent};
+        let sent = |position| Delivery::Sent { position };
+        for (deliveries, kept) in [
+            ([sent(0), sent(1), sent(2)], vec![2, 3]),
+            ([sent(0), sent(2), sent(1)], vec![2]),
+            ([Unsent, sent(1), Resent], vec![1, 2]),
+            ([Lost, Resent, sent(2)], vec![]),
         ] {
             let mut client = client();
-            let tags = sent.map(|_| command(&mut client, 0));
-            for (call, (possible_effects, sent_after)) in client.calls.values_mut().zip(sent) {
-                call.possible_effects = possible_effects;
-                call.sent_after = sent_after;
-                call.must_be_sent = possible_effects == 0;
+            let tags = deliveries.map(|_| command(&mut client, 0));
+            for (call, delivery) in client.calls.values_mut().zip(deliveries) {
+                call.delivery = delivery;
             }
             client.expire_session(ZERO, tags[1]);
-            assert_eq!(client.calls.keys().copied().collect::<Vec<_>>(), kept, "{sent:?}");
+            assert_eq!(client.calls.keys().copied().collect::<Vec<_>>(), kept, "{deliveries:?}");
         }
     }
 

@@ -17,7 +17,7 @@ pub use crate::proto::message::{AdminRequest, Backup, BootstrapRequest};
 pub use crate::server::identity::Stored;
 pub use crate::server::io::{Action, Event, Purpose};
 pub use crate::server::{Received, Server};
-pub use crate::session::{BackupDownload, Key, Outcome, Request, Response, Session};
+pub use crate::session::{BackupDownload, Key, Outcome, Request, Response, Routing, Session};
 pub use crate::time::{Now, system_time};
 
 use crate::codec::structure::{Between, structure_of};

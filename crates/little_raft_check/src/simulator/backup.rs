@@ -10,7 +10,7 @@ use little_raft::Index;
 use little_raft_logic::fsm::machine::Machine;
 use little_raft_logic::fsm::replay::replay;
 use little_raft_logic::fsm::snapshot::Description;
-use little_raft_logic::simulation::{BackupDownload, Outcome, Session};
+use little_raft_logic::simulation::{BackupDownload, Outcome, Routing, Session};
 use std::io::Cursor;
 use std::mem::replace;
 use std::path::Path;
@@ -54,7 +54,7 @@ impl Cluster<'_> {
     /// Replaces the client for backups with one that talks to this machine only.
     pub(super) fn connect_directly(&mut self, host: usize) {
         let number = self.backup_client();
-        let client = Client::new(Session::direct(address(host), None, String::new()));
+        let client = Client::new(Session::new(Routing::Direct, vec![address(host)], None));
         if let Some(socket) = replace(&mut self.clients[number], client).socket {
             self.send(socket, Packet::Close);
         }

@@ -7,7 +7,7 @@ use super::operator::{Change, Role};
 use super::scenario::pick;
 use super::{Client, Cluster, address};
 use little_raft_logic::simulation::{
-    AdminRequest, Backup, BootstrapRequest, Outcome, Request, Session,
+    AdminRequest, Backup, BootstrapRequest, Outcome, Request, Routing, Session,
 };
 use rand::RngExt;
 use std::collections::BTreeMap;
@@ -53,10 +53,10 @@ impl Cluster<'_> {
             }
         }
         let addresses: Vec<_> = list.values().cloned().collect();
-        let new_client = |_| Client::new(Session::new(addresses.clone(), None, String::new()));
-        self.clients = (0..=self.backup_client()).map(new_client).collect();
-        for client in &mut self.clients {
-            client.session.seeks_leader = self.random.random();
+        self.clients.clear();
+        for _ in 0..=self.backup_client() {
+            let routing = if self.random.random() { Routing::Leader } else { Routing::Nearest };
+            self.clients.push(Client::new(Session::new(routing, addresses.clone(), None)));
         }
         self.keyed_call = None;
         self.operator.begin_again(list.into_keys().collect());

@@ -33,8 +33,10 @@ struct Record {
     /// It has an idempotency key, so several clients may make it.
     has_key: bool,
     position: Option<u64>,
-    /// It has ended without a result, so it has lost its place in its client's order.
+    /// It was cancelled, or has failed for good, so later calls of its client do not wait for it.
     has_failed: bool,
+    /// A later command of its client has been executed.
+    is_overtaken: bool,
     is_not_done: bool,
 }
 
@@ -75,9 +77,14 @@ impl History {
             has_key,
             position,
             has_failed,
+            is_overtaken: false,
             is_not_done,
         });
         self.records.len() - 1
+    }
+
+    pub(super) fn cancel(&mut self, id: usize) {
+        self.records[id].has_failed = true;
     }
 
     pub(super) fn leads(&mut self, replica: ReplicaID, term: Term) -> Result<(), Violation> {
@@ -131,12 +138,20 @@ impl History {
         if record.is_not_done {
             return violation("not done means not done", format!("call {id} is at {position}"));
         }
-        match record.previous.map(|previous| &self.records[previous]) {
-            Some(previous) if previous.position.is_none() && !previous.has_failed => {
-                violation("a client's order", format!("call {id} has overtaken the one before it"))
-            }
-            _ => Ok(()),
+        if record.is_overtaken {
+            return violation("a client's order", format!("call {id} runs after a later one"));
         }
+        let mut earlier = record.previous;
+        while let Some(skipped) = earlier.map(|earlier| &mut self.records[earlier])
+            && skipped.position.is_none()
+        {
+            if !skipped.has_failed {
+                return violation("a client's order", format!("call {id} has overtaken another"));
+            }
+            skipped.is_overtaken = true;
+            earlier = skipped.previous;
+        }
+        Ok(())
     }
 
     fn is_same(&self, one: &Execution, other: &Execution, workload: &dyn Workload) -> bool {
@@ -156,7 +171,7 @@ impl History {
         let bytes = match outcome {
             Ok(answer) => answer.result,
             Err(error) => {
-                record.has_failed = true;
+                record.has_failed |= error != CallError::Unknown;
                 record.is_not_done = matches!(error, CallError::NotDone(_)) && !record.has_key;
                 return match error {
                     _ if record.is_not_done && record.position.is_some() => violation(

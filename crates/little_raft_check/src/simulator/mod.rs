@@ -52,11 +52,11 @@ use host::{Buffer, Host, Input, Output};
 use little_raft_logic::simulation::{
     Action, Config, Event, InProcessRead, Key, Now, Request, Session,
 };
-use little_raft_node::{ConnectionID, Consistency, NodeID};
+use little_raft_node::{CallError, ConnectionID, Consistency, NodeID};
 use network::{Network, Packet, Place, Socket};
 use operator::{Operator, Role};
 use rand::{RngExt, SeedableRng};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -143,7 +143,8 @@ struct Client {
     session: Session<usize>,
     socket: Option<Socket>,
     input: Vec<u8>,
-    in_flight: BTreeSet<usize>,
+    /// The tags of the calls for which somebody waits, by ID.
+    in_flight: BTreeMap<usize, u64>,
     latest_command: Option<usize>,
     /// The greatest position that it has seen.
     seen: u64,
@@ -152,7 +153,7 @@ struct Client {
 impl Client {
     fn new(session: Session<usize>) -> Client {
         let input = Vec::new();
-        let in_flight = BTreeSet::new();
+        let in_flight = BTreeMap::new();
         Client { session, socket: None, input, in_flight, latest_command: None, seen: 0 }
     }
 }
@@ -665,18 +666,22 @@ impl<'w> Cluster<'w> {
             &[300, 2_000, if call.is_command { 10_000 } else { 500 }],
             &mut self.random,
         );
-        client.in_flight.insert(id);
+        // A client that repeats a call with a key has given up on its earlier attempt.
+        if let Some(tag) = client.in_flight.remove(&id) {
+            client.session.cancel(tag);
+        }
         self.begin(number, id, request, Duration::from_millis(timeout));
     }
 
     fn begin(&mut self, client: usize, id: usize, request: Request, timeout: Duration) {
         let now = Now { monotonic: self.now, wall: self.wall() };
         let session = &mut self.clients[client].session;
-        let tag = session.begin(now, id, request, timeout);
+        let tag = session.begin(now, id, request);
+        session.wait(self.now, tag, timeout);
         if client == self.scenario.clients {
             self.operator.tag = tag;
-        } else if client < self.scenario.clients && self.random.random() {
-            self.clients[client].session.forget(tag);
+        } else if client < self.scenario.clients {
+            self.clients[client].in_flight.insert(id, tag);
         }
         self.wake(Place::Client(client), self.now);
     }
@@ -703,7 +708,9 @@ impl<'w> Cluster<'w> {
         }
         if let Some(address) = address {
             let socket = Socket { place, process: 0, connection: self.unique() };
-            self.clients[number].socket = Some(socket);
+            if let Some(abandoned) = self.clients[number].socket.replace(socket) {
+                self.send(abandoned, Packet::Close);
+            }
             self.clients[number].input.clear();
             self.dial(socket, &address);
             // The real client gives up on a machine that has lost its power meanwhile.
@@ -724,8 +731,16 @@ impl<'w> Cluster<'w> {
                 self.change_ended(outcome);
                 continue;
             }
-            // A call whose time has run out ends again if its result still comes.
-            self.clients[number].in_flight.remove(&id);
+            // After `Unknown`, half of the callers drop the call. The others leave it running, and
+            // it ends here again when its result comes.
+            let tag = self.clients[number].in_flight.remove(&id);
+            if let Some(tag) = tag
+                && outcome == Err(CallError::Unknown)
+                && self.random.random()
+            {
+                self.clients[number].session.cancel(tag);
+                self.history.cancel(id);
+            }
             self.coverage.count(if outcome.is_ok() {
                 "calls done"
             } else {

@@ -594,7 +594,7 @@ impl Cluster<'_> {
     pub(super) fn change_ended(&mut self, outcome: Outcome) {
         self.operator.is_asking = false;
         // A late result must not be taken for that of the next change.
-        self.clients[self.scenario.clients].session.forget(self.operator.tag);
+        self.clients[self.scenario.clients].session.cancel(self.operator.tag);
         self.note(format_args!("the change ends as {:?}", outcome.as_ref().map(drop)));
         let added = self.host_being_added();
         if let Err(error) = outcome {

@@ -116,6 +116,13 @@ impl Sessions {
         if call.number < session.answered {
             return Some(Code::Refused.with("the result has been received already"));
         }
+        // A call only runs after all earlier ones that its client still wants. So if a later call
+        // has run and this one has not, it was cancelled, and has merely been slow on its way here.
+        let is_overtaken =
+            session.results.last_key_value().is_some_and(|(last, _)| *last > call.number);
+        if is_overtaken && !session.results.contains_key(&call.number) {
+            return Some(Code::Refused.with("the call was cancelled, and a later one has run"));
+        }
         // The client must take its earlier results first.
         let is_full = session.results.len() >= MAX_RESULTS && call.number > session.answered;
         let retry = is_full.then(|| Bytes::from_static(&[Code::Retry as u8]));
@@ -210,6 +217,18 @@ mod tests {
         let call = SessionCall { session, number, answered: 0, method: "", arguments: &[] };
         assert_eq!(sessions.deduplicate(&call, 1).as_deref(), Some(&[Code::Retry as u8][..]));
         assert_eq!(sessions.deduplicate(&SessionCall { answered: 2, ..call }, 1), None);
+    }
+
+    #[test]
+    fn a_cancelled_call_that_arrives_late_does_not_run_after_a_later_one() {
+        let mut sessions = Sessions::default();
+        let session = use_session(&mut sessions, 1, &[RESULT]);
+        sessions.remember(session, 3, RESULT);
+        let call =
+            |number| SessionCall { session, number, answered: 1, method: "", arguments: &[] };
+        assert_eq!(sessions.deduplicate(&call(1), 1), Some(RESULT));
+        assert_eq!(sessions.deduplicate(&call(2), 1).unwrap()[0], Code::Refused as u8);
+        assert_eq!(sessions.deduplicate(&call(4), 1), None);
     }
 
     fn sizes(sessions: &Sessions, id: u64) -> Vec<usize> {

@@ -15,7 +15,7 @@ pub(crate) const VERSION: u16 = 4;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Handshake {
     /// From a client. A node always answers it, so it is also a ping.
-    Client { secret: String },
+    Client,
     /// From a node to a client.
     Server(ServerInfo),
     /// From a node to another one.

@@ -87,8 +87,10 @@ impl Server {
                         it";
             return self.io.reply(origin, Code::Refused, text);
         }
-        // At the leader, the backup has everything that was committed before the request.
-        let consistency = if self.leads() { Consistency::Leader } else { Consistency::Stale };
+        // While there is a leader, the backup has everything that was committed before the request,
+        // even at a follower, which may be the only node that the client can reach.
+        let consistency =
+            if self.leader().is_some() { Consistency::Local } else { Consistency::Stale };
         self.add_read(consistency, Read::Backup(origin));
     }
 }

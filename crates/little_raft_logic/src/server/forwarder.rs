@@ -1,7 +1,11 @@
-//! Requests that a follower forwards to the leader.
+//! Passes a client's request on to another node, and the reply back.
 //!
-//! Invariant: all requests in flight went through one connection. That delivers each reply, or
-//! stops being the way to the leader, and then all clients are told to retry.
+//! That is usually the leader, so that a client can use any node (thesis §6.2). A request for the
+//! status of a particular member goes to that member. Tags are only unique per client, so each
+//! request gets a new tag for its trip, and the reply gets the old one back.
+//!
+//! Invariant: each request gets exactly one reply. If its connection closes, or the leader changes,
+//! we cannot know what became of it, and tell the client to retry. Its session makes that safe.
 
 use super::io::{Outbox, Party};
 use crate::budget::Reservation;
@@ -13,7 +17,7 @@ use std::mem::take;
 pub(super) struct Forwarder {
     /// The connection to the leader.
     through: Option<ConnectionID>,
-    /// By the tag that they have there.
+    /// By the tag that we gave them.
     in_flight: BTreeMap<u64, Forwarded>,
     latest_tag: u64,
 }
@@ -21,6 +25,7 @@ pub(super) struct Forwarder {
 #[derive(Debug)]
 struct Forwarded {
     origin: Origin,
+    through: ConnectionID,
     /// Only a command has any. A query may wait for a command, so it must not keep that away.
     reservations: Vec<Reservation>,
 }
@@ -39,20 +44,35 @@ impl Forwarder {
         &mut self, origin: Origin, frame: Frame<'_>, reservations: Vec<Reservation>,
         io: &mut Outbox,
     ) {
-        // What a peer has forwarded goes no further. Two nodes could do that for ever.
+        self.forward_through(self.through, origin, frame, reservations, io);
+    }
+
+    pub(super) fn forward_through(
+        &mut self, through: Option<ConnectionID>, origin: Origin, frame: Frame<'_>,
+        reservations: Vec<Reservation>, io: &mut Outbox,
+    ) {
+        // A request takes one hop at most. Two nodes that each take the other for the leader would
+        // otherwise pass it back and forth for ever.
         let is_from_client = io.party(origin.connection) == Party::Client;
-        let through = match self.through {
+        let through = match through {
             Some(through) if is_from_client && !io.is_congested(through) => through,
             _ => return io.reply(origin, Code::NoLeader, ""),
         };
         self.latest_tag += 1;
         let tag = self.latest_tag;
-        self.in_flight.insert(tag, Forwarded { origin, reservations });
+        self.in_flight.insert(tag, Forwarded { origin, through, reservations });
         io.write(through, |to| write_frame(to, frame.kind, tag, |to| to.extend(frame.body)));
     }
 
+    /// Gives up on the requests whose connection has closed.
+    pub(super) fn tick(&mut self, io: &mut Outbox) {
+        let lost = self.in_flight.extract_if(.., |_, request| !io.is_open(request.through));
+        let origins: Vec<_> = lost.map(|(_, request)| request.origin).collect();
+        io.retry(origins);
+    }
+
     pub(super) fn handle_reply(&mut self, reply: Frame<'_>, io: &mut Outbox) {
-        let Some(Forwarded { origin, reservations }) = self.in_flight.remove(&reply.tag) else {
+        let Some(Forwarded { origin, reservations, .. }) = self.in_flight.remove(&reply.tag) else {
             return;
         };
         // The leader does not know that this client reads slowly. Its results must not pile up.

@@ -148,10 +148,7 @@ impl Server {
         })?;
         let may_be_peer = self.io.get(id).is_some_and(|connection| connection.may_be_peer);
         match (handshake, self.io.party(id)) {
-            (Handshake::Client { secret }, Party::Unknown | Party::Client) if !is_dialed => {
-                if self.config.client_secret.as_ref().is_some_and(|own| *own != secret) {
-                    return malformed("a handshake without the secret of this process");
-                }
+            (Handshake::Client, Party::Unknown | Party::Client) if !is_dialed => {
                 self.io.set_party(id, Party::Client);
                 self.publisher.send_handshake(id, &mut self.io);
             }

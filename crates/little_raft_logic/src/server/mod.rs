@@ -40,7 +40,6 @@ mod window;
 
 pub use frames::Received;
 
-use crate::codec::encoding::encoded;
 use crate::config::{Config, NodeID};
 use crate::error::{Error, ErrorKind};
 use crate::fsm::program::Program;
@@ -397,10 +396,7 @@ impl Server {
             (Kind::Admin, _) => self.handle_admin(origin, frame, &frame.decode()?),
             (Kind::Upload, _) => self.handle_chunk(origin, &frame.decode()?),
             (Kind::Fetch, _) => self.handle_fetch(origin, &frame.decode()?),
-            (Kind::Status, _) => {
-                self.publish();
-                self.io.reply(origin, Code::Done, encoded(self.publisher.status()));
-            }
+            (Kind::Status, _) => self.handle_status(origin, frame, frame.decode()?),
             (Kind::Backup, _) => self.handle_backup(origin),
         }
         Ok(())
@@ -468,6 +464,7 @@ impl Server {
         self.watchdog.tick(now, &self.shared, &self.config.timeouts, &mut self.io);
         self.backups.tick(now, self.config.timeouts.chunk, &self.io);
         self.admission.tick(now, &mut self.io);
+        self.forwarder.tick(&mut self.io);
         self.wal.record_commit(now, &self.raft, &mut self.io);
         self.tick_membership();
         self.windows.tick(now, self.config.timeouts.max_election, &mut self.raft);

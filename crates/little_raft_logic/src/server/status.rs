@@ -6,9 +6,10 @@ use super::peers::Peers;
 use super::rosters::Rosters;
 use super::transfers::Transfers;
 use super::{Phase, Server, bootstrap};
+use crate::codec::encoding::encoded;
 use crate::config::NodeID;
 use crate::metrics::Metrics;
-use crate::proto::frame::ConnectionID;
+use crate::proto::frame::{Code, ConnectionID, Frame, Origin};
 use crate::proto::handshake::PeerInfo;
 use crate::proto::handshake::{Handshake, ServerInfo};
 use crate::proto::log::NodeRaft;
@@ -163,6 +164,24 @@ impl Members<'_> {
 }
 
 impl Server {
+    /// Answers a request for the status of this node, or passes it on to the member that it names.
+    /// A client behind NAT may be able to reach only one node.
+    pub(super) fn handle_status(&mut self, origin: Origin, frame: Frame<'_>, of: Option<NodeID>) {
+        if let Some(node) = of.filter(|node| *node != self.config.node) {
+            let replica = self.rosters.replica_of(&self.raft, node);
+            let through = replica.and_then(|replica| self.peers.connection_to(replica));
+            return self.forwarder.forward_through(
+                through,
+                origin,
+                frame,
+                Vec::new(),
+                &mut self.io,
+            );
+        }
+        self.publish();
+        self.io.reply(origin, Code::Done, encoded(self.publisher.status()));
+    }
+
     /// Tells peers, clients and the program what has changed.
     pub(super) fn publish(&mut self) {
         let identity = self.metadata.identity().clone();
@@ -191,21 +210,15 @@ impl Server {
         self.peers.announce(own, &mut self.io);
         let status = self.current_status();
         let committed = self.rosters.at(self.raft.commit).cloned().unwrap_or_default();
-        let mut info = ServerInfo {
+        let info = ServerInfo {
             cluster_name: self.config.cluster.clone(),
             cluster: self.metadata.identity().cluster,
             predecessors: committed.predecessors.clone(),
             moves: committed.moves,
             node: self.config.node,
-            leader: None,
-            addresses: BTreeMap::new(),
+            leader: status.leader,
+            addresses: status.members.iter().map(|(id, it)| (*id, it.address.clone())).collect(),
         };
-        // Clients that only this node accepts must not look for the leader.
-        if self.config.client_secret.is_none() {
-            info.leader = status.leader;
-            info.addresses.extend(status.members.iter().map(|(id, it)| (*id, it.address.clone())));
-        }
-
         self.publisher.publish(status, info, &self.shared.metrics, &mut self.io);
     }
 

@@ -10,6 +10,7 @@ use little_raft_logic::session::Request;
 use std::collections::BTreeMap;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Describes a new cluster, for [`Client::bootstrap`](super::Client::bootstrap) and
@@ -67,7 +68,7 @@ impl Bootstrap {
 }
 
 /// Sends the node as much of a backup as it lacks.
-fn upload(node: &Handle, path: &Path) -> io::Result<Backup> {
+fn upload(node: &Arc<Handle>, path: &Path) -> io::Result<Backup> {
     let backup = describe(path)?.backup();
     let mut file = open(path)?;
     let mut bytes = Vec::new();

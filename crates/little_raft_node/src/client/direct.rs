@@ -1,14 +1,13 @@
 //! What each node answers for itself: its status, and backups. All of it blocks.
 
-use super::driver::{Cluster, Driver, Handle};
-use super::slot::Slot;
-use super::thread::shared_thread;
+use super::call::Call;
+use super::driver::{Cluster, Handle};
 use crate::storage::files::write_file;
 use little_raft_logic::config::{NodeID, Timeouts};
 use little_raft_logic::error::CallError;
 use little_raft_logic::fsm::snapshot::describe;
-use little_raft_logic::proto::status::{ClusterStatus, NodeStatus};
-use little_raft_logic::session::{BackupDownload, Outcome, Request, Session};
+use little_raft_logic::proto::status::{ClusterStatus, MemberState, NodeStatus};
+use little_raft_logic::session::{BackupDownload, Outcome, Request, Routing};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Seek, Write};
 use std::path::Path;
@@ -17,11 +16,12 @@ use std::time::{Duration, Instant};
 use std::{io, thread};
 
 /// Makes a request of one node, and waits for its result.
-pub(super) fn ask(node: &Handle, request: Request, timeout: Duration) -> Outcome {
-    let slot = Arc::new(Slot::default());
-    node.driver.begin(slot.clone(), request, timeout);
-    node.driver.flush();
-    slot.wait(|progress| progress.result.take())
+pub(super) fn ask(node: &Arc<Handle>, request: Request, timeout: Duration) -> Outcome {
+    Call::<()>::begin(node, request, timeout).wait_with(|response| Ok(response.clone()))
+}
+
+fn read_status(bytes: &[u8]) -> io::Result<NodeStatus> {
+    postcard::from_bytes(bytes).map_err(|_| io::Error::other("its status cannot be read"))
 }
 
 pub(super) fn into_io(error: CallError) -> io::Error {
@@ -32,19 +32,17 @@ pub(super) fn into_io(error: CallError) -> io::Error {
 }
 
 /// Makes a request, and waits for its result as long as the node is there.
-fn fetch(node: &Handle, request: Request) -> io::Result<Vec<u8>> {
+fn fetch(node: &Arc<Handle>, request: Request) -> io::Result<Vec<u8>> {
     ask(node, request, Duration::MAX).map(|response| response.result).map_err(into_io)
 }
 
 impl Cluster {
-    pub(super) fn connect(&self, address: &str) -> Handle {
-        let session = Session::direct(address.into(), self.name.clone(), self.secret.clone());
-        let driver = Driver::new(self.clone(), session, shared_thread());
-        Handle { driver: Arc::new(driver) }
+    pub(super) fn connect(&self, address: &str) -> Arc<Handle> {
+        Handle::new(Cluster { addresses: vec![address.into()], ..self.clone() }, Routing::Direct)
     }
 
-    /// Asks all nodes how they are. Also returns where each has answered, which need not be where
-    /// the others reach it.
+    /// Asks all nodes how they are. Also returns the addresses of those that we reached
+    /// directly, which need not be where the others reach them.
     pub(super) fn status(&self) -> (ClusterStatus, BTreeMap<NodeID, String>) {
         let mut reached_at = BTreeMap::new();
         let mut result = ClusterStatus::default();
@@ -71,8 +69,7 @@ impl Cluster {
             in_flight -= 1;
             match status {
                 Ok(status) => {
-                    // Other nodes do not accept the secret, and must not get it.
-                    if self.secret.is_empty() {
+                    if self.own_node.is_none() {
                         next.extend(status.members.values().map(|member| member.address.clone()));
                     }
                     reached_at.insert(status.id, address);
@@ -83,12 +80,39 @@ impl Cluster {
                 }
             }
         }
+        if let Some(relay) = result.best().map(|status| status.id) {
+            self.ask_through(relay, &reached_at[&relay], &mut result);
+        }
         (result, reached_at)
     }
 
+    /// Gets the status of the members that we cannot reach, but the node `relay` at `address` can.
+    /// Behind NAT, and for the client of a node in this process, that is all the others.
+    fn ask_through(&self, relay: NodeID, address: &str, result: &mut ClusterStatus) {
+        let node = self.connect(address);
+        let mut calls = Vec::new();
+        for (id, member) in &result.nodes[&relay].members {
+            let is_down = matches!(member.state, MemberState::Unreachable { .. });
+            if !is_down && !result.nodes.contains_key(id) {
+                let call =
+                    Call::<()>::begin(&node, Request::StatusOf(*id), Timeouts::DEFAULT.keepalive);
+                calls.push(call);
+            }
+        }
+        for call in calls {
+            if let Ok(Ok(status)) = call.wait_with(|response| Ok(read_status(&response.result))) {
+                result.nodes.insert(status.id, status);
+            }
+        }
+        for (id, member) in &result.nodes[&relay].members {
+            if result.nodes.contains_key(id) {
+                result.failed.remove(&member.address);
+            }
+        }
+    }
+
     pub(super) fn node_status(&self, address: &str) -> io::Result<NodeStatus> {
-        let status = fetch(&self.connect(address), Request::Status)?;
-        postcard::from_bytes(&status).map_err(|_| io::Error::other("its status cannot be read"))
+        read_status(&fetch(&self.connect(address), Request::Status)?)
     }
 
     /// Gives a node that has just been started a few seconds to answer.

@@ -1,20 +1,36 @@
-//! Runs a [`Session`] with a socket and the clock.
+//! Runs a [`Session`] with a connection and the clock.
+//!
+//! Each client has an I/O thread, which starts with its first call and ends when the client and all
+//! its calls are dropped. The thread reads replies, runs the session's timers and reconnects. It
+//! shares the session with the callers under one lock, so that a caller can write its request to
+//! the connection itself, which saves a thread switch for each call.
+//!
+//! Writing at once is wasteful when many calls are in flight, though, because each write is a
+//! system call. So a call is written right away only if it is the only one. Otherwise it is written
+//! when somebody waits for a call, or when the I/O thread next wakes up, together with all the
+//! others that have piled up by then.
 
 use super::slot::Slot;
-use crate::net::connection::Connection;
+use crate::net::connection::{Connection, Stream, connect};
+use crate::net::pipe::PipeDialer;
 use crate::net::tls::Tls;
-use crossbeam_channel::Sender;
+use crossbeam_channel::{Receiver, bounded};
+use little_raft_logic::error::CallError;
 use little_raft_logic::proto::frame::append;
-use little_raft_logic::session::{Outcome, Request, Session};
+use little_raft_logic::session::{Request, Routing, Session};
 use little_raft_logic::time::{Now, microseconds};
-use mio::{Registry, Token, Waker};
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use mio::{Events, Poll, Registry, Token, Waker};
+use std::mem::take;
+use std::net::TcpStream;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 use std::{io, thread};
 
 /// More output than this is sent at once, even if no caller waits yet.
 const LARGE_OUTPUT: usize = 64 << 10;
+
+const WAKER: Token = Token(0);
+const SOCKET: Token = Token(1);
 
 /// How to reach a cluster.
 #[derive(Clone, Debug, Default)]
@@ -24,23 +40,44 @@ pub(super) struct Cluster {
     /// Where its nodes are reached. This need not be complete.
     pub(super) addresses: Vec<String>,
     pub(super) tls: Option<Tls>,
-    /// For nodes that accept only the clients of their own process.
-    pub(super) secret: String,
+    /// A node in this process. If there is one, all requests go there, and the only address is
+    /// merely its name in messages.
+    pub(super) own_node: Option<PipeDialer>,
 }
 
-impl Cluster {
-    pub(super) fn session(&self) -> Session<Arc<Slot>> {
-        Session::new(self.addresses.clone(), self.name.clone(), self.secret.clone())
+/// Closes the connection and ends the I/O thread when the last clone and the last call are gone.
+#[derive(Debug)]
+pub(super) struct Handle {
+    pub(super) driver: Arc<Driver>,
+}
+
+impl Handle {
+    pub(super) fn new(cluster: Cluster, routing: Routing) -> Arc<Handle> {
+        let state = State {
+            session: Session::new(routing, cluster.addresses.clone(), cluster.name.clone()),
+            began: Instant::now(),
+            waker: None,
+            dial: None,
+            connection: None,
+            thread_will_send: false,
+            is_closed: false,
+        };
+        Arc::new(Handle { driver: Arc::new(Driver { cluster, state: Mutex::new(state) }) })
     }
 }
 
-/// The part of a client that its callers share with the thread of all clients.
+impl Drop for Handle {
+    fn drop(&mut self) {
+        let mut state = self.driver.lock();
+        state.is_closed = true;
+        state.wake_thread();
+    }
+}
+
+/// The part of a client that its callers share with its I/O thread.
 #[derive(Debug)]
 pub(super) struct Driver {
-    /// No other client of this process has this number.
-    pub(super) number: usize,
     pub(super) cluster: Cluster,
-    thread: Arc<ClientThread>,
     state: Mutex<State>,
 }
 
@@ -49,75 +86,21 @@ pub(super) struct State {
     pub(super) session: Session<Arc<Slot>>,
     /// The session counts its time from here.
     began: Instant,
+    /// Wakes the I/O thread. `None` until that is started.
+    waker: Option<Arc<Waker>>,
+    /// Gets the outcome of the latest dial. Replacing it abandons that dial.
+    dial: Option<Receiver<io::Result<TcpStream>>>,
     connection: Option<Connection>,
-    /// The thread of all clients is ending calls. Then it sends what their callers ask next.
+    /// The I/O thread is handing out several results, and their callers are likely to make new
+    /// calls in response. It sends those in one write when it is done, so the callers need not.
     thread_will_send: bool,
     /// The client and its calls are gone.
-    pub(super) is_closed: bool,
-}
-
-/// Ends the connection when the last clone and the last call are gone.
-#[derive(Debug)]
-pub(super) struct Handle {
-    pub(super) driver: Arc<Driver>,
-}
-
-impl Drop for Handle {
-    fn drop(&mut self) {
-        self.driver.close();
-    }
-}
-
-/// What the thread of all clients does when it has looked at all clients that have news.
-#[derive(Default)]
-pub(super) struct Afterwards {
-    /// The calls that have ended.
-    pub(super) results: Vec<(Arc<Slot>, Outcome)>,
-    /// The clients with something to send.
-    pub(super) senders: Vec<Arc<Driver>>,
-}
-
-/// The way to the thread of all clients.
-#[derive(Debug)]
-pub(super) struct ClientThread {
-    pub(super) registry: Registry,
-    pub(super) waker: Waker,
-    pub(super) clients: Sender<Arc<Driver>>,
-}
-
-impl ClientThread {
-    /// Makes the thread look at a client: it has calls again, or another connection, or it is
-    /// closed.
-    fn look_at(&self, client: &Arc<Driver>) {
-        let _ = self.clients.send(client.clone());
-        if let Err(error) = self.waker.wake() {
-            warn!("cannot wake the thread of all clients: {error}");
-        }
-    }
+    is_closed: bool,
 }
 
 impl Driver {
-    pub(super) fn new(
-        cluster: Cluster, session: Session<Arc<Slot>>, thread: Arc<ClientThread>,
-    ) -> Driver {
-        static CLIENTS: AtomicUsize = AtomicUsize::new(0);
-        let state = State {
-            session,
-            began: Instant::now(),
-            connection: None,
-            thread_will_send: false,
-            is_closed: false,
-        };
-        Driver {
-            number: CLIENTS.fetch_add(1, Ordering::Relaxed),
-            cluster,
-            thread,
-            state: Mutex::new(state),
-        }
-    }
-
     pub(super) fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// How to reach the cluster, with all that the session has learned.
@@ -128,62 +111,91 @@ impl Driver {
         Cluster { name, addresses, ..self.cluster.clone() }
     }
 
-    /// Begins a call, and returns its tag.
-    pub(super) fn begin(
-        self: &Arc<Self>, slot: Arc<Slot>, request: Request, timeout: Duration,
-    ) -> u64 {
+    /// Begins a call, and returns its tag, or `None` if it has failed already.
+    pub(super) fn begin(self: &Arc<Self>, slot: &Arc<Slot>, request: Request) -> Option<u64> {
         let mut state = self.lock();
-        self.wake_if_idle(&state);
+        if state.waker.is_none() {
+            match self.start_thread() {
+                Ok(waker) => state.waker = Some(waker),
+                Err(error) => {
+                    let reason = format!("the client cannot start its I/O thread: {error}");
+                    slot.deliver(Err(CallError::NotDone(reason)));
+                    return None;
+                }
+            }
+        }
+        // Without calls, the thread sleeps with no timeout.
+        if state.session.deadline().is_none() {
+            state.wake_thread();
+        }
         let now = Now { monotonic: state.began.elapsed(), wall: microseconds(SystemTime::now()) };
-        let tag = state.session.begin(now, slot, request, timeout);
-        // If a program makes many calls before it waits for one, they are sent with few writes. If
-        // it does not wait at all, the thread of all clients sends them soon.
+        let tag = state.session.begin(now, slot.clone(), request);
         let is_only_call = state.session.calls() == 1 && !state.thread_will_send;
         if is_only_call || state.session.output.len() > LARGE_OUTPUT {
             state.send();
         }
-        tag
+        Some(tag)
     }
 
-    /// Asks again for a call whose time had run out. Returns false if it is forgotten.
-    pub(super) fn renew(self: &Arc<Self>, tag: u64) -> bool {
+    /// A caller begins to wait for a call.
+    pub(super) fn wait(&self, tag: u64, timeout: Duration) {
         let mut state = self.lock();
-        self.wake_if_idle(&state);
         let now = state.began.elapsed();
-        state.session.renew(now, tag)
-    }
-
-    /// The thread of all clients has no timer for a client without calls.
-    fn wake_if_idle(self: &Arc<Self>, state: &State) {
-        if state.session.deadline().is_none() {
-            self.thread.look_at(self);
-        }
-    }
-
-    /// Sends all calls that were made, because a caller waits for a result.
-    pub(super) fn flush(&self) {
-        let mut state = self.lock();
+        state.session.wait(now, tag, timeout);
         if !state.thread_will_send {
             state.send();
         }
     }
 
-    /// The last clone of the client, and the last of its calls, are gone.
-    fn close(self: &Arc<Self>) {
-        let mut state = self.lock();
-        // No caller waits for these calls. A node still does those that reach it.
-        state.send();
-        state.is_closed = true;
-        drop(state);
-        self.thread.look_at(self);
+    fn start_thread(self: &Arc<Self>) -> io::Result<Arc<Waker>> {
+        let poll = Poll::new()?;
+        let waker = Arc::new(Waker::new(poll.registry(), WAKER)?);
+        let driver = self.clone();
+        let own_waker = waker.clone();
+        thread::Builder::new().name("client".into()).spawn(move || driver.run(poll, &own_waker))?;
+        Ok(waker)
     }
 
-    /// Takes in what has arrived, and does what is due. Returns when to do this again.
-    pub(super) fn work(self: &Arc<Self>, afterwards: &mut Afterwards) -> Option<Instant> {
-        let mut state = self.lock();
+    /// The I/O thread.
+    fn run(&self, mut poll: Poll, waker: &Arc<Waker>) {
+        let mut events = Events::with_capacity(2);
+        loop {
+            let mut state = self.lock();
+            if state.is_closed {
+                return;
+            }
+            if let Some(connection) = &mut state.connection {
+                connection.is_closing |= events.iter().any(|event| event.is_read_closed());
+            }
+            self.work(&mut state, poll.registry(), waker);
+            let ended = take(&mut state.session.ended);
+            // A program that makes one call after the other sends the next one itself.
+            state.thread_will_send = state.session.calls() + ended.len() > 1;
+            let must_send = state.thread_will_send || state.unsent() > 0;
+            let deadline = state.session.deadline().map(|due| state.began + due);
+            drop(state);
+
+            for (slot, outcome) in ended {
+                slot.deliver(outcome);
+            }
+            if must_send {
+                self.lock().send();
+            }
+            let timeout = deadline.map(|due| due.saturating_duration_since(Instant::now()));
+            // This only fails when a signal interrupts it, and then we just look again.
+            let _ = poll.poll(&mut events, timeout);
+        }
+    }
+
+    /// Takes in what has arrived, and does what is due.
+    fn work(&self, state: &mut State, registry: &Registry, waker: &Arc<Waker>) {
+        if let Some(stream) = state.dial.as_ref().and_then(|dial| dial.try_recv().ok()) {
+            let tls = self.cluster.tls.as_ref();
+            state.dialed(stream.and_then(|stream| Connection::open(stream, tls, registry, SOCKET)));
+        }
         let now = state.began.elapsed();
         match state.receive(now) {
-            Ok(true) => self.thread.look_at(self),
+            Ok(true) => state.wake_thread(),
             Ok(false) => {}
             Err(error) => state.session.disconnected(now, &error.to_string()),
         }
@@ -192,36 +204,38 @@ impl Driver {
             state.connection = None;
         }
         if let Some(address) = address {
-            self.dial(address, &mut state);
+            self.dial(address, state, waker.clone());
         }
-        // A program that makes one call after the other sends the next one itself, which is faster.
-        state.thread_will_send = state.session.calls() + state.session.ended.len() > 1;
-        afterwards.results.append(&mut state.session.ended);
-        if state.thread_will_send || state.unsent() > 0 {
-            afterwards.senders.push(self.clone());
-        }
-        state.session.deadline().map(|due| state.began + due)
     }
 
-    /// Connects in a thread, because names and addresses may take seconds to answer.
-    fn dial(self: &Arc<Self>, address: String, state: &mut State) {
-        let client = self.clone();
-        let thread = thread::Builder::new().spawn(move || {
-            let tls = client.cluster.tls.as_ref();
-            let result =
-                Connection::open(&address, tls, &client.thread.registry, Token(client.number));
-            client.lock().dialed(result);
-            client.thread.look_at(&client);
-        });
-        if let Err(error) = thread {
+    fn dial(&self, address: String, state: &mut State, waker: Arc<Waker>) {
+        if let Some(node) = &self.cluster.own_node {
+            let pipe = node.dial(waker);
+            return state.dialed(pipe.map(|pipe| Connection::new(Stream::Pipe(pipe), None)));
+        }
+        // The DNS and the other machine may take seconds to answer, and waits must still run out.
+        let (sender, receiver) = bounded(1);
+        state.dial = Some(receiver);
+        let dial = move || {
+            let _ = sender.send(connect(&address));
+            let _ = waker.wake();
+        };
+        if let Err(error) = thread::Builder::new().name("dial".into()).spawn(dial) {
             state.dialed(Err(error));
         }
     }
 }
 
 impl State {
+    fn wake_thread(&self) {
+        if let Some(Err(error)) = self.waker.as_ref().map(|waker| waker.wake()) {
+            warn!("cannot wake the I/O thread of a client: {error}");
+        }
+    }
+
     fn dialed(&mut self, result: io::Result<Connection>) {
         let now = self.began.elapsed();
+        self.dial = None;
         match result {
             Ok(connection) => {
                 self.session.connected(now, connection.session.is_some());
@@ -232,10 +246,10 @@ impl State {
     }
 
     /// Sends as much as the node takes. There is an event when it takes more, or if this fails.
-    pub(super) fn send(&mut self) {
+    fn send(&mut self) {
         self.thread_will_send = false;
         let Some(connection) = &mut self.connection else { return };
-        append(&mut connection.output, std::mem::take(&mut self.session.output));
+        append(&mut connection.output, take(&mut self.session.output));
         let before = connection.unsent();
         let _ = connection.send();
         // Much takes a while to write, and a node that takes it piece by piece cannot reply yet.
@@ -245,14 +259,7 @@ impl State {
         }
         if connection.output.is_empty() {
             // The buffer is used again.
-            self.session.output = std::mem::take(&mut connection.output);
-        }
-    }
-
-    /// The node sends no more.
-    pub(super) fn mark_closing(&mut self) {
-        if let Some(connection) = &mut self.connection {
-            connection.is_closing = true;
+            self.session.output = take(&mut connection.output);
         }
     }
 

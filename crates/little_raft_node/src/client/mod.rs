@@ -5,12 +5,12 @@ mod call;
 mod direct;
 mod driver;
 mod slot;
-mod thread;
 
+use crate::net::pipe::PipeDialer;
 use crate::net::tls::Tls;
 pub use bootstrap::Bootstrap;
 pub use call::Call;
-use driver::{Cluster, Driver, Handle};
+use driver::{Cluster, Handle};
 use little_raft_logic::codec::values::{pack, pack_untyped, value_digest};
 use little_raft_logic::config::NodeID;
 use little_raft_logic::error::CallError;
@@ -19,40 +19,37 @@ use little_raft_logic::proto::log::check_key;
 use little_raft_logic::proto::message::{AdminRequest, Consistency};
 use little_raft_logic::proto::status::ClusterStatus;
 use little_raft_logic::proto::status::NodeStatus;
-use little_raft_logic::session::{Key, Request, Response};
+use little_raft_logic::session::{Key, Request, Response, Routing};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use slot::Slot;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use thread::shared_thread;
 
-/// How long a call waits for its result, unless [`Client::with_timeout`] says otherwise.
+/// How long a wait for a call lasts, unless [`Client::with_timeout`] says otherwise. It leaves
+/// room for several elections.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a change of the members may take.
+/// The same for a change of the members, which may have to copy the whole state.
 const LONG_TIMEOUT: Duration = Duration::from_secs(600);
-/// The tag of calls that the thread of all clients does not see.
-const NO_TAG: u64 = 0;
 
 /// Calls methods of a replicated state by name. `#[replicated]` writes a client with typed methods
 /// around this.
 ///
-/// Clones share one connection. A client can be used by many threads, and have any number of calls
-/// in flight. A process that was forked needs clients of its own.
+/// A client has a connection and a thread that does its I/O, and its clones share both. It can be
+/// used by many threads and have any number of calls in flight, so prefer cloning a client to
+/// connecting another one. A process that was forked needs clients of its own.
 ///
-/// Calls that change the state are done in the order in which they were made, also if no thread
-/// waits for one before it makes the next, and if the leader changes meanwhile. Clones have this
-/// order together, two clients that were connected separately have not. A call that has ended as
-/// [`Unknown`](CallError::Unknown) has lost its place: if it is done, that may be after later ones.
-/// So has one that is waited for again after [`NotDone`](CallError::NotDone).
+/// Calls that change the state are done in the order in which they were made, even if nobody waits
+/// for one before making the next, and even if the leader changes in between. Clones share this
+/// order, but two clients that were connected separately do not.
 #[derive(Clone, Debug)]
 pub struct Client {
     handle: Arc<Handle>,
     /// The connection for reads that need no leader. It is opened by the first one.
     nearby: Arc<Handle>,
     consistency: Consistency,
-    /// How long calls wait, if not for the usual time.
+    /// How long a wait for a call lasts. `None` is the default for that kind of call.
     timeout: Option<Duration>,
     key: Option<Key>,
 }
@@ -65,7 +62,7 @@ pub trait Connect: Sized {
     /// The client without typed methods.
     fn client(&self) -> &Client;
 
-    /// The same client, whose calls wait for this long. See [`Client::with_timeout`].
+    /// The same client, but waiting for a call lasts this long. See [`Client::with_timeout`].
     fn with_timeout(&self, timeout: Duration) -> Self {
         Self::with(self.client().with_timeout(timeout))
     }
@@ -126,31 +123,26 @@ impl Client {
         cluster: Option<String>, tls: Option<Tls>,
         addresses: impl IntoIterator<Item = impl Into<String>>,
     ) -> Client {
-        Client::connect_with_secret(cluster, tls, String::new(), addresses)
-    }
-
-    pub(crate) fn connect_with_secret(
-        cluster: Option<String>, tls: Option<Tls>, secret: String,
-        addresses: impl IntoIterator<Item = impl Into<String>>,
-    ) -> Client {
         let addresses = addresses.into_iter().map(Into::into).collect();
-        Client::new(&Cluster { name: cluster, addresses, tls, secret })
+        let cluster = Cluster { name: cluster, addresses, tls, own_node: None };
+        Client::new(cluster, Routing::Leader, Routing::Nearest)
     }
 
-    fn new(cluster: &Cluster) -> Client {
-        let open = |seeks_leader| {
-            let mut session = cluster.session();
-            session.seeks_leader = seeks_leader;
-            let driver = Driver::new(cluster.clone(), session, shared_thread());
-            Arc::new(Handle { driver: Arc::new(driver) })
-        };
-        let consistency = Consistency::default();
-        Client { handle: open(true), nearby: open(false), consistency, timeout: None, key: None }
+    /// A client that makes all its calls through a node in this process.
+    pub(crate) fn in_process(node: PipeDialer) -> Client {
+        let addresses = vec!["the node in this process".into()];
+        let cluster = Cluster { addresses, own_node: Some(node), ..Cluster::default() };
+        Client::new(cluster, Routing::Pinned, Routing::Pinned)
     }
 
-    /// Another client that was given the same addresses.
-    pub(crate) fn reconnect(&self) -> Client {
-        Client::new(&self.handle.driver.cluster)
+    fn new(cluster: Cluster, usual: Routing, nearby: Routing) -> Client {
+        Client {
+            handle: Handle::new(cluster.clone(), usual),
+            nearby: Handle::new(cluster, nearby),
+            consistency: Consistency::default(),
+            timeout: None,
+            key: None,
+        }
     }
 
     /// The same client, whose methods that only read have this consistency. Without this, it is
@@ -160,9 +152,10 @@ impl Client {
         Client { consistency, ..self.clone() }
     }
 
-    /// The same client, whose calls wait for this long, or up to a tenth of a second longer.
-    /// Without this, they wait for 10 seconds, and changes of the members for 10 minutes. This has
-    /// no effect on [`status`](Self::status) and [`backup`](Self::backup).
+    /// The same client, but each [wait](Call::wait) for one of its calls lasts this long, or up to a
+    /// tenth of a second longer. The time counts from when you begin to wait, not from when the
+    /// call was made. The default is 10 seconds, and 10 minutes for changes of the members. This
+    /// has no effect on [`status`](Self::status) and [`backup`](Self::backup).
     pub fn with_timeout(&self, timeout: Duration) -> Client {
         Client { timeout: Some(timeout), ..self.clone() }
     }
@@ -240,7 +233,7 @@ impl Client {
             Err(error) => {
                 let slot = Arc::new(Slot::default());
                 slot.end(Err(CallError::Invalid(format!("in the call of `{method}`, {error}"))));
-                return Call::new(slot, NO_TAG, self.handle.clone());
+                return Call::from_slot(slot);
             }
         };
         let method = method.to_string();
@@ -258,6 +251,8 @@ impl Client {
     ///
     /// It ends as `NotDone`, and has changed nothing, if a node is down, has data, or is a member of
     /// a cluster that runs, or if the backup cannot be used. See [`Bootstrap`] for an example.
+    ///
+    /// Unlike other calls, this one does not go on after `Unknown`: look at the status then.
     pub fn bootstrap(&self, bootstrap: Bootstrap) -> Call<()> {
         let timeout = self.timeout.unwrap_or(LONG_TIMEOUT);
         self.work(move |cluster| bootstrap.run(cluster, timeout))
@@ -303,9 +298,7 @@ impl Client {
         self.work(move |cluster| {
             let (status, _) = cluster.status();
             // The nodes whose addresses the client has may be gone the next time.
-            if cluster.secret.is_empty()
-                && let Some(best) = status.best()
-            {
+            if let Some(best) = status.best() {
                 let members = best.members.iter().map(|(id, member)| (*id, member.address.clone()));
                 driver.lock().session.learn(members.collect(), best.leader == Some(best.id));
             }
@@ -328,7 +321,9 @@ impl Client {
         let path = path.into();
         self.work(move |cluster| {
             let (status, reached_at) = cluster.status();
-            let Some(best) = status.best() else {
+            let mut reached = status.clone();
+            reached.nodes.retain(|id, _| reached_at.contains_key(id));
+            let Some(best) = reached.best() else {
                 return Err(CallError::NotDone(status.to_string()));
             };
             if !best.members.contains_key(&best.id) {
@@ -348,7 +343,7 @@ impl Client {
         &self, work: impl FnOnce(&Cluster) -> Result<R, CallError> + Send + 'static,
     ) -> Call<R> {
         let slot = Arc::new(Slot::default());
-        let call = Call::new(slot.clone(), NO_TAG, self.handle.clone());
+        let call = Call::from_slot(slot.clone());
         let cluster = self.handle.driver.cluster();
         std::thread::spawn(move || {
             let result =
@@ -360,11 +355,9 @@ impl Client {
 
     fn call<R: DeserializeOwned>(&self, request: Request, usual_timeout: Duration) -> Call<R> {
         let timeout = self.timeout.unwrap_or(usual_timeout);
-        let slot = Arc::new(Slot::default());
         let is_read = matches!(request, Request::Query { .. });
         let needs_leader = !is_read || self.consistency == Consistency::Leader;
         let handle = if needs_leader { &self.handle } else { &self.nearby };
-        let tag = handle.driver.begin(slot.clone(), request, timeout);
-        Call::new(slot, tag, handle.clone())
+        Call::begin(handle, request, timeout)
     }
 }

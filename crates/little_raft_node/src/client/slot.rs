@@ -1,74 +1,53 @@
-//! Hands the result of a call from the thread of all clients to its caller.
+//! Hands the outcome of a call from the client's I/O thread to the caller.
 
-use little_raft_logic::codec::values::unpack;
 use little_raft_logic::error::CallError;
 use little_raft_logic::session::Outcome;
-use serde::de::DeserializeOwned;
-use std::mem::take;
+use std::mem::replace;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 
-/// Where the result of a call arrives.
+/// Where the outcome of a call arrives.
 #[derive(Debug, Default)]
-pub(crate) struct Slot {
-    progress: Mutex<Progress>,
-    changed: Condvar,
-}
+pub(super) struct Slot(Mutex<Progress>);
 
+/// A call, as its caller sees it.
 #[derive(Debug, Default)]
-pub(super) struct Progress {
-    pub(super) result: Option<Outcome>,
-    pub(super) waker: Option<Waker>,
-    /// A thread waits for the result. If there is none, waking it would still cost a system call.
-    has_waiting_thread: bool,
-    /// The caller has got the result. If it waits again, it wants to ask again.
-    pub(super) was_returned: bool,
-}
-
-impl Progress {
-    /// The result for the caller, if there is one.
-    pub(super) fn hand_out<R: DeserializeOwned>(&mut self) -> Option<Result<R, CallError>> {
-        let result = decode(self.result.as_ref()?);
-        self.was_returned = true;
-        Some(result)
-    }
+pub(super) enum Progress {
+    /// The call is running, and nobody waits for it.
+    #[default]
+    Running,
+    /// The call is running, and so is the timeout of a wait.
+    Awaited(Waker),
+    /// The call is running, but a wait has run out, and the caller has not been told yet.
+    TimedOut,
+    /// This is final.
+    Ended(Outcome),
 }
 
 impl Slot {
     pub(super) fn lock(&self) -> MutexGuard<'_, Progress> {
-        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Blocks until a function finds a result.
-    pub(super) fn wait<R>(&self, find: impl Fn(&mut Progress) -> Option<R>) -> R {
-        let mut progress = self.lock();
-        loop {
-            if let Some(result) = find(&mut progress) {
-                return result;
-            }
-            progress.has_waiting_thread = true;
-            progress = self.changed.wait(progress).unwrap_or_else(PoisonError::into_inner);
+    /// Takes an outcome from a session, for which [`CallError::Unknown`] ends only the wait.
+    pub(super) fn deliver(&self, outcome: Outcome) {
+        match outcome {
+            Err(CallError::Unknown) => self.set(Progress::TimedOut),
+            outcome => self.end(outcome),
         }
     }
 
-    /// Ends the call.
-    pub(crate) fn end(&self, result: Outcome) {
-        let mut progress = self.lock();
-        progress.result = Some(result);
-        let waker = progress.waker.take();
-        if take(&mut progress.has_waiting_thread) {
-            self.changed.notify_all();
-        }
-        drop(progress);
-        if let Some(waker) = waker {
-            // A waker belongs to the user. If it panics, the other callers still get their results.
+    pub(super) fn end(&self, outcome: Outcome) {
+        self.set(Progress::Ended(outcome));
+    }
+
+    fn set(&self, next: Progress) {
+        let previous = replace(&mut *self.lock(), next);
+        debug_assert!(!matches!(previous, Progress::Ended(_)), "a call ends only once");
+        if let Progress::Awaited(waker) = previous {
+            // A waker is the user's code. If it panics, the other callers still get their results.
             let _ = catch_unwind(AssertUnwindSafe(|| waker.wake()));
         }
     }
-}
-
-fn decode<R: DeserializeOwned>(result: &Outcome) -> Result<R, CallError> {
-    let answer = result.as_ref().map_err(CallError::clone)?;
-    unpack(&answer.result).map_err(CallError::Unreadable)
 }

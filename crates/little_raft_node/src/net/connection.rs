@@ -1,5 +1,6 @@
-//! One connection of a node: plain, encrypted, or through a transport.
+//! One connection of a node: plain, encrypted, within the process, or through a transport.
 
+use crate::net::pipe::Pipe;
 use crate::net::tls::{Tls, TlsSession};
 use little_raft_logic::config::Timeouts;
 use little_raft_logic::proto::frame::{FREE_INPUT, is_tls};
@@ -49,6 +50,8 @@ pub(crate) struct Connection {
 #[derive(Debug)]
 pub(crate) enum Stream {
     Tcp(TcpStream),
+    /// Between a node and a client in the same process.
+    Pipe(Pipe),
     /// A thread dials it.
     Dialing,
     /// By the transport. The text says where it is.
@@ -70,7 +73,7 @@ impl Read for Encrypted<'_> {
 impl Connection {
     pub(crate) fn new(stream: Stream, session: Option<TlsSession>) -> Connection {
         Connection {
-            is_node: !matches!(stream, Stream::Tcp(_)),
+            is_node: !matches!(stream, Stream::Tcp(_) | Stream::Pipe(_)),
             is_new: false,
             reported_unsent: 0,
             stream,
@@ -87,12 +90,10 @@ impl Connection {
         }
     }
 
-    /// Connects a client to a node, whose answers are events with this token. This may take
-    /// seconds.
+    /// Takes over a stream that a client has dialed. Its events have this token.
     pub(crate) fn open(
-        address: &str, tls: Option<&Tls>, registry: &Registry, token: Token,
+        stream: std::net::TcpStream, tls: Option<&Tls>, registry: &Registry, token: Token,
     ) -> io::Result<Connection> {
-        let stream = connect(address)?;
         stream.set_nodelay(true)?;
         stream.set_nonblocking(true)?;
         let mut stream = TcpStream::from_std(stream);
@@ -124,7 +125,11 @@ impl Connection {
 
     /// Reads what has arrived, up to a limit. Returns how much that is.
     pub(crate) fn read(&mut self, limit: usize) -> io::Result<usize> {
-        let Stream::Tcp(stream) = &self.stream else { return Err(ErrorKind::WouldBlock.into()) };
+        let stream = match &mut self.stream {
+            Stream::Tcp(stream) => &*stream,
+            Stream::Pipe(pipe) => return pipe.take(limit as u64).read_to_end(&mut self.input),
+            Stream::Dialing | Stream::Transport(_) => return Err(ErrorKind::WouldBlock.into()),
+        };
         match &mut self.session {
             None if self.is_closing || !cfg!(target_os = "linux") => {
                 stream.take(limit as u64).read_to_end(&mut self.input)
@@ -158,6 +163,7 @@ impl Connection {
                 Ok(address) => address.to_string(),
                 Err(_) => "an unknown address".into(),
             },
+            Stream::Pipe(_) => "a client in this process".into(),
             Stream::Dialing => "an unknown address".into(),
             Stream::Transport(remote) => remote.clone(),
         }
@@ -165,8 +171,7 @@ impl Connection {
 
     /// Sends the output, as far as the other side takes it.
     pub(crate) fn send(&mut self) -> io::Result<()> {
-        let Stream::Tcp(stream) = &mut self.stream else { return Ok(()) };
-        if let Some(session) = &mut self.session
+        if let (Stream::Tcp(stream), Some(session)) = (&mut self.stream, &mut self.session)
             && let Err(error) = session.flush(stream)
             && error.kind() != ErrorKind::WouldBlock
         {
@@ -174,9 +179,11 @@ impl Connection {
         }
         while self.sent < self.output.len() {
             let output = &self.output[self.sent..];
-            let result = match &mut self.session {
-                None => stream.write(output),
-                Some(session) => session.write(stream, output),
+            let result = match (&mut self.stream, &mut self.session) {
+                (Stream::Tcp(stream), None) => stream.write(output),
+                (Stream::Tcp(stream), Some(session)) => session.write(stream, output),
+                (Stream::Pipe(pipe), _) => pipe.write(output),
+                (Stream::Dialing | Stream::Transport(_), _) => return Ok(()),
             };
             match result {
                 Ok(written) => {

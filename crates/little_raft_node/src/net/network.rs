@@ -1,8 +1,10 @@
 //! All connections of a node, served by one thread: frames go in and out, nothing ever blocks.
 
 use crate::net::connection::{Connection, READ_AT_ONCE, Stream};
+use crate::net::pipe::{PipeDialer, PipeEvent};
 use crate::net::tls::{Tls, TlsSession};
 use crate::net::transport::{AcceptedIDs, Arrival, Transport};
+use crossbeam_channel::{Receiver, unbounded};
 use foldhash::{HashMap, HashSet};
 use little_raft_logic::config::{NodeID, Timeouts};
 use little_raft_logic::proto::frame::{ConnectionID, FREE_INPUT, append};
@@ -60,7 +62,11 @@ pub(crate) enum Change {
 pub(crate) struct Network {
     poll: Poll,
     events: Events,
-    listener: TcpListener,
+    /// `None` if neither peers nor clients use TCP.
+    listener: Option<TcpListener>,
+    /// Connects the clients in this process.
+    pub(crate) pipes: PipeDialer,
+    pipe_events: Receiver<PipeEvent>,
     connections: HashMap<ConnectionID, Connection>,
     pub(crate) accepted_ids: AcceptedIDs,
     changes: Vec<(ConnectionID, Change)>,
@@ -84,17 +90,24 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    /// Listens at an address.
-    pub(crate) fn listen(address: SocketAddr, tls: Option<Tls>) -> io::Result<Network> {
+    /// Listens at the address, if there is one.
+    pub(crate) fn open(address: Option<SocketAddr>, tls: Option<Tls>) -> io::Result<Network> {
         let poll = Poll::new()?;
-        let mut listener = TcpListener::bind(address)?;
-        poll.registry().register(&mut listener, LISTENER, Interest::READABLE)?;
+        let mut listener = address.map(TcpListener::bind).transpose()?;
+        if let Some(listener) = &mut listener {
+            poll.registry().register(listener, LISTENER, Interest::READABLE)?;
+        }
+        let accepted_ids = AcceptedIDs::default();
+        let (events, pipe_events) = unbounded();
+        let waker = Arc::new(Waker::new(poll.registry(), WAKER)?);
         Ok(Network {
             poll,
             events: Events::with_capacity(1024),
             listener,
+            pipes: PipeDialer { ids: accepted_ids.clone(), events, waker },
+            pipe_events,
             connections: HashMap::default(),
-            accepted_ids: AcceptedIDs::default(),
+            accepted_ids,
             changes: Vec::new(),
             began: Instant::now(),
             max_connections: max_connections(),
@@ -111,12 +124,12 @@ impl Network {
     }
 
     /// Other threads end [`wait`](Self::wait) with this.
-    pub(crate) fn waker(&self) -> io::Result<Arc<Waker>> {
-        Ok(Arc::new(Waker::new(self.poll.registry(), WAKER)?))
+    pub(crate) fn waker(&self) -> Arc<Waker> {
+        self.pipes.waker.clone()
     }
 
-    pub(crate) fn local_address(&self) -> io::Result<SocketAddr> {
-        self.listener.local_addr()
+    pub(crate) fn local_address(&self) -> Option<SocketAddr> {
+        self.listener.as_ref()?.local_addr().ok()
     }
 
     /// Begins a connection to a node. Returns true if the caller must open a TCP stream for it.
@@ -174,11 +187,15 @@ impl Network {
     pub(crate) fn introduce(&mut self, id: ConnectionID) -> Option<(String, bool)> {
         let connection = self.connections.get_mut(&id).filter(|connection| connection.is_new)?;
         connection.is_new = false;
-        Some((connection.describe(), connection.session.as_ref().is_none_or(|tls| tls.is_node())))
-    }
-
-    pub(crate) fn is_transported(&self, id: ConnectionID) -> bool {
-        self.connections.get(&id).is_some_and(|it| matches!(it.stream, Stream::Transport(_)))
+        let may_be_peer = match (&connection.stream, &connection.session) {
+            (Stream::Transport(_), _) => true,
+            // If peers use a transport, its authentication must not have a way around it.
+            (Stream::Tcp(_), tls) if self.transport.is_none() => {
+                tls.as_ref().is_none_or(|tls| tls.is_node())
+            }
+            _ => false,
+        };
+        Some((connection.describe(), may_be_peer))
     }
 
     /// The other side has sent its handshake. The connections of members are never evicted.
@@ -210,7 +227,7 @@ impl Network {
         let _ = connection.send();
         match (&mut connection.stream, &mut self.transport) {
             (Stream::Tcp(stream), _) => drop(self.poll.registry().deregister(stream)),
-            (_, Some(transport)) => transport.close(id),
+            (Stream::Transport(_), Some(transport)) => transport.close(id),
             _ => {}
         }
         self.readable.remove(&id);
@@ -244,6 +261,7 @@ impl Network {
             self.handle_event(event);
         }
         self.events = events;
+        self.handle_pipe_events();
         if self.last_check.elapsed() > Timeouts::DEFAULT.frame / 10 {
             self.close_silent();
             self.connections.values_mut().for_each(Connection::free_memory);
@@ -286,9 +304,24 @@ impl Network {
         }
     }
 
+    fn handle_pipe_events(&mut self) {
+        for event in self.pipe_events.try_iter() {
+            let id = match event {
+                PipeEvent::Accepted(id, pipe) => {
+                    let connection = Connection::new(Stream::Pipe(pipe), None);
+                    self.connections.entry(id).or_insert(connection).is_new = true;
+                    id
+                }
+                PipeEvent::Ready(id) => id,
+            };
+            self.readable.insert(id);
+            self.to_flush.insert(id);
+        }
+    }
+
     fn accept(&mut self) {
-        loop {
-            match self.listener.accept() {
+        while let Some(listener) = &self.listener {
+            match listener.accept() {
                 Ok((stream, _)) => {
                     if self.connections.len() >= self.max_connections {
                         self.close_idlest();
@@ -315,9 +348,10 @@ impl Network {
         }
     }
 
-    /// Evicts a connection for a new one. Those of nodes stay.
+    /// Evicts a connection for a new one. Those of nodes stay, and so do pipes, which use no file.
     fn close_idlest(&mut self) {
-        let clients = self.connections.iter().filter(|(_, connection)| !connection.is_node);
+        let is_client = |it: &Connection| !it.is_node && matches!(it.stream, Stream::Tcp(_));
+        let clients = self.connections.iter().filter(|(_, connection)| is_client(connection));
         let idlest = clients.min_by_key(|(_, connection)| connection.heard_at);
         if let Some(id) = idlest.map(|(id, _)| *id) {
             let limit = self.max_connections;
@@ -466,8 +500,8 @@ mod tests {
 
     #[test]
     fn the_end_of_a_connection_is_noticed_if_it_arrives_with_the_last_bytes() -> io::Result<()> {
-        let mut network = Network::listen(([127, 0, 0, 1], 0).into(), None)?;
-        std::net::TcpStream::connect(network.local_address()?)?.write_all(b"last")?;
+        let mut network = Network::open(Some(([127, 0, 0, 1], 0).into()), None)?;
+        std::net::TcpStream::connect(network.local_address().unwrap())?.write_all(b"last")?;
         while network.wait(Timeouts::DEFAULT.frame)?.is_empty() {}
         network.set_known(FIRST, false);
         assert_eq!(network.take_input(FIRST), b"last");
@@ -478,8 +512,8 @@ mod tests {
 
     #[test]
     fn a_connection_may_pause_between_frames_but_not_within_one() -> io::Result<()> {
-        let mut network = Network::listen(([127, 0, 0, 1], 0).into(), None)?;
-        let mut client = std::net::TcpStream::connect(network.local_address()?)?;
+        let mut network = Network::open(Some(([127, 0, 0, 1], 0).into()), None)?;
+        let mut client = std::net::TcpStream::connect(network.local_address().unwrap())?;
         while network.connections.is_empty() {
             network.wait(Timeouts::DEFAULT.frame)?;
         }

@@ -8,7 +8,8 @@ use std::{fmt, io};
 #[cfg(unix)]
 use std::{os::fd::BorrowedFd, time::Duration};
 
-/// Carries the connections between nodes, instead of TCP. Clients still connect by TCP.
+/// Carries the connections between nodes, instead of TCP. Clients in other processes can
+/// still connect by TCP, if the node is told to [`listen`](crate::NodeBuilder::listen).
 ///
 /// A connection is a byte stream in both directions: bytes arrive in order, and none is missing
 /// before the stream ends. The node dials again by itself, and closes connections that are silent.

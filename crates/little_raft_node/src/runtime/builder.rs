@@ -4,7 +4,6 @@ use super::apply_thread::ApplyQueue;
 use super::event_loop::{Disk, EventLoop, Host, Input, Inputs, Published, StatusObserver};
 use super::node::{Inner, Node};
 use super::observed::Observed;
-use crate::client::Client;
 use crate::net::network::Network;
 use crate::net::tls::Tls;
 use crate::net::transport::{Arrivals, Transport};
@@ -102,7 +101,8 @@ impl<S: Service> NodeBuilder<S> {
         self
     }
 
-    /// Listens at this address, if it is not the one at which the others reach this node.
+    /// Listens at this address, if it is not the one at which the others reach this node. A node
+    /// with a [`transport`](Self::transport) accepts only clients there.
     pub fn listen(mut self, address: impl Into<String>) -> Self {
         self.setup.host.listen = Some(address.into());
         self
@@ -125,7 +125,8 @@ impl<S: Service> NodeBuilder<S> {
         self
     }
 
-    /// Connects this node to the others by this instead of TCP. Clients still use TCP.
+    /// Connects this node to the others through `transport` instead of TCP. The node then opens no
+    /// port, so only [`Node::client`] can call it, unless you also tell it to [`listen`](Self::listen).
     pub fn transport(mut self, transport: impl Transport) -> Self {
         self.setup.transport = Some(Box::new(transport));
         self
@@ -135,15 +136,6 @@ impl<S: Service> NodeBuilder<S> {
     /// runs on the event loop, so it must not block. It is dropped when the node stops.
     pub fn on_status(mut self, observe: impl FnMut(&NodeStatus) + Send + 'static) -> Self {
         self.setup.observer = Some(StatusObserver(Box::new(observe)));
-        self
-    }
-
-    /// Accepts only the clients of [`Node::client`]. They stay connected to this node, which
-    /// forwards their calls to the leader. This is for programs with an interface of their own, and
-    /// with a [`transport`](Self::transport) whose addresses clients cannot use. Let such a node
-    /// [`listen`](Self::listen) at `127.0.0.1:0`.
-    pub fn only_own_clients(mut self) -> Self {
-        self.setup.config.client_secret = Some(format!("{:032x}", rand::random::<u128>()));
         self
     }
 
@@ -221,17 +213,20 @@ impl Setup {
         self.validate()?;
         let listen = self.host.listen.as_deref().unwrap_or(self.config.address());
         let cannot_listen = |error| explained(&error, format!("cannot listen at {listen}"));
-        let socket = resolve(listen, &self.config).map_err(cannot_listen)?;
+        let uses_tcp = self.host.listen.is_some() || self.transport.is_none();
+        let socket = uses_tcp.then(|| resolve(listen, &self.config));
+        let socket = socket.transpose().map_err(cannot_listen)?;
         // A new data directory would belong to this node ID, even if that is the mistake.
         if read_metadata(&self.config.data_dir)?.is_none() {
-            TcpListener::bind(socket).map_err(cannot_listen)?;
+            socket.map(TcpListener::bind).transpose().map_err(cannot_listen)?;
         }
         let (mut stored, wal, snapshots) = self.open_data_dir()?;
-        let mut network = Network::listen(socket, self.host.tls.clone()).map_err(cannot_listen)?;
+        let mut network = Network::open(socket, self.host.tls.clone()).map_err(cannot_listen)?;
         let Setup { program, config, host, transport, observer, .. } = self;
-        let address = network.local_address()?.to_string();
+        let address = network.local_address().map_or(config.address().into(), |at| at.to_string());
+        let pipes = network.pipes.clone();
         let (sender, receiver) = unbounded();
-        let inputs = Inputs { sender, waker: network.waker()? };
+        let inputs = Inputs { sender, waker: network.waker() };
         if let Some(mut transport) = transport {
             let inputs = inputs.clone();
             let take = Arc::new(move |id, arrival| inputs.send(Input::Transport(id, arrival)));
@@ -273,8 +268,8 @@ impl Setup {
         published.update(|it: &mut Published| it.status = server.status().clone());
         let event_loop = EventLoop {
             server,
-            config: config.clone(),
-            host: host.clone(),
+            config,
+            host,
             began,
             network,
             apply: apply.clone(),
@@ -286,9 +281,10 @@ impl Setup {
             disk: Disk::start(wal, &snapshots)?,
         };
         spawn("node", || event_loop.run(apply_thread))?;
-        let client = own_client(&config, &address, host.tls);
-        info!("listening at {address}");
-        let inner = Inner { address, client, inputs, published, apply };
+        if uses_tcp {
+            info!("listening at {address}");
+        }
+        let inner = Inner { address, pipes, inputs, published, apply };
         let node = Node::<()> { inner: Arc::new(inner), service: PhantomData };
 
         while node.is_running() {
@@ -362,15 +358,4 @@ fn resolve(address: &str, config: &Config) -> io::Result<SocketAddr> {
         warning.remind(began.elapsed(), &format!("waiting for the DNS to know {address}: {error}"));
         thread::sleep(config.timeouts.max_backoff);
     }
-}
-
-/// A client that asks this node first.
-fn own_client(config: &Config, address: &str, tls: Option<Tls>) -> Client {
-    let mut addresses = vec![address.to_string()];
-    // The other nodes do not accept the secret.
-    if config.client_secret.is_none() {
-        addresses.extend(config.seeds.values().cloned());
-    }
-    let secret = config.client_secret.clone().unwrap_or_default();
-    Client::connect_with_secret(Some(config.cluster.clone()), tls, secret, addresses)
 }

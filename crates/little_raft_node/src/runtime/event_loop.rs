@@ -216,10 +216,7 @@ impl EventLoop {
     }
 
     fn receive(&mut self, now: Now, connection: ConnectionID) {
-        if let Some((remote, is_trusted)) = self.network.introduce(connection) {
-            // With a secret, peers use the transport.
-            let may_be_peer = is_trusted
-                && (self.config.client_secret.is_none() || self.network.is_transported(connection));
+        if let Some((remote, may_be_peer)) = self.network.introduce(connection) {
             self.server.handle(now, Event::Accepted { connection, remote, may_be_peer });
         }
         let input = self.network.take_input(connection);

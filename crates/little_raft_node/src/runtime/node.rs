@@ -6,6 +6,7 @@ use super::observed::{Observed, keep};
 use super::offline::with_large_stack;
 use super::pending::{Pending, pending, stopped};
 use crate::client::{Bootstrap, Call, Client, Connect};
+use crate::net::pipe::PipeDialer;
 use crate::storage::snapshots::write_state;
 use little_raft_logic::config::NodeID;
 use little_raft_logic::error::{Error, ErrorKind};
@@ -35,8 +36,8 @@ pub struct Node<S> {
 #[derive(Debug)]
 pub(super) struct Inner {
     pub(super) address: String,
-    /// Makes the clients of this node.
-    pub(super) client: Client,
+    /// Connects the clients of [`Node::client`].
+    pub(super) pipes: PipeDialer,
     pub(super) inputs: Inputs,
     pub(super) published: Arc<Observed<Published>>,
     pub(super) apply: ApplyQueue,
@@ -70,18 +71,20 @@ impl Leadership {
 }
 
 impl<S: Service> Node<S> {
-    /// A new client of the cluster, with a connection and a session of its own. Its reads that need
-    /// no leader, see [`Connect::with_consistency`], go to this node first.
+    /// A new client of the cluster, with a session of its own. It talks to this node through memory,
+    /// and the node forwards to the leader what it cannot answer itself. So it needs no port and no
+    /// certificate, but it only works while this node runs and can reach the leader. For a client
+    /// that fails over to other nodes, use [`Client::connect`].
     pub fn client(&self) -> S::Client
     where
         S::Client: Connect,
     {
-        S::Client::with(self.inner.client.reconnect())
+        S::Client::with(Client::in_process(self.inner.pipes.clone()))
     }
 
     /// Creates a cluster, with this node as its founder. See [`Client::bootstrap`].
     pub fn bootstrap(&self, bootstrap: Bootstrap) -> Call<()> {
-        self.inner.client.bootstrap(bootstrap)
+        Client::in_process(self.inner.pipes.clone()).bootstrap(bootstrap)
     }
 
     /// The status of the node and of its cluster. Leader and members are up to date, and the rest
@@ -90,7 +93,7 @@ impl<S: Service> Node<S> {
         self.inner.published.get().status
     }
 
-    /// Where the node listens.
+    /// Where the node listens. If it opens no port, this is its address in the list of members.
     pub fn address(&self) -> &str {
         &self.inner.address
     }

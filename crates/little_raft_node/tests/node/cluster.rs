@@ -64,7 +64,7 @@ fn each_call_is_done_once_while_nodes_crash() {
                 }
                 let owner = format!("{client}/{round}");
                 let call = tickets.draw(&owner);
-                // After `Unknown`, the same call can ask again.
+                // After `Unknown`, the call goes on.
                 let number = loop {
                     match call.wait() {
                         Ok(number) => break number,
@@ -193,13 +193,7 @@ fn calls_of_a_client_keep_their_order_while_leaders_change() {
 #[test]
 fn calls_that_a_node_forwards_keep_their_order_while_leaders_change() {
     let mut cluster = Cluster::new(3, Some(MemoryNetwork::default()));
-    let clients = [1, 2].map(|id| {
-        cluster.halt(id);
-        let node = cluster.builder(id).only_own_clients().start().unwrap();
-        let client = node.client();
-        cluster.nodes.insert(id, node);
-        client
-    });
+    let clients = [1, 2].map(|id| cluster.nodes[&id].client());
     keep_order(&mut cluster, clients);
 }
 
@@ -479,7 +473,7 @@ fn a_removal_that_is_given_up_before_it_commits_is_unknown_and_then_happens() {
     DISKS_HANG.store(false, Ordering::SeqCst);
     let has_left = || !cluster.nodes[&leader].status().members.contains_key(&removed);
     wait_for("the removal completes", || has_left().then_some(()));
-    wait_for("the caller may ask again", || removal.wait().ok());
+    wait_for("the call ends", || removal.wait().ok());
 }
 
 #[test]
@@ -568,7 +562,7 @@ fn lose_a_call(tells_losses: bool, timeout: Duration) {
         has_lost: has_lost.clone(),
     };
     // Its clients stay connected to node 2, which passes their calls on to the leader.
-    let node = cluster.builder(2).only_own_clients().transport(transport);
+    let node = cluster.builder(2).transport(transport);
     let node = node.memory_budget(1).start().unwrap();
     let tickets = node.client().with_timeout(timeout);
     assert_eq!(tickets.draw("a").wait(), Ok(1));

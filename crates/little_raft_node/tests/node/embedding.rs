@@ -1,6 +1,8 @@
 //! A node inside a program: its handle, its leadership, and reads at each node.
 
-use crate::support::{Cluster, Tickets, keep_warnings, restore, wait_for, warning_with};
+use crate::support::{
+    Cluster, Tickets, TicketsClient, keep_warnings, restore, wait_for, warning_with,
+};
 use little_raft_check::MemoryNetwork;
 use little_raft_node::{
     Connect, Consistency, ErrorKind, Node, NodeID, OrStop, inspect, replicated, term,
@@ -124,7 +126,8 @@ fn a_node_that_is_partitioned_answers_only_stale_reads() {
     assert_eq!(latest(Consistency::Stale).wait(), Ok(20));
     assert_eq!(follower.client().with_consistency(Consistency::Stale).count().wait(), Ok(20));
     // This client goes on to a node that has the write.
-    assert_eq!(follower.client().with_consistency(own_write).count().wait(), Ok(21));
+    let client = TicketsClient::connect([3, 1].map(|id| &cluster.addresses[&id]));
+    assert_eq!(client.with_consistency(own_write).count().wait(), Ok(21));
     let arrival = follower.read_when(|tickets| tickets.owners.get(&21).cloned());
     network.heal();
     assert_eq!(block_on(arrival), Ok("b".into()));

@@ -92,17 +92,32 @@ fn a_caller_can_wait_for_a_change_while_leaders_change() {
 }
 
 #[test]
-fn a_call_whose_time_has_run_out_is_not_done_later_unless_its_caller_knows() {
+fn a_call_that_was_not_done_or_was_dropped_before_it_was_sent_never_happens() {
     let mut cluster = Cluster::new(1, None);
     cluster.halt(1);
     let tickets = cluster.client();
-    let hasty = tickets.with_timeout(Duration::from_millis(50));
-    let first = hasty.draw("first");
-    // When the time of this one has run out, that of the first one has too.
-    assert!(hasty.count().wait().is_err());
+    let hasty = tickets.with_timeout(Duration::from_millis(50)).draw("hasty");
+    assert!(matches!(hasty.wait(), Err(CallError::NotDone(_))));
+    drop(tickets.draw("dropped"));
+    let kept = tickets.draw("kept");
     cluster.start(1);
-    assert_eq!(tickets.draw("second").wait(), Ok(1));
-    assert!(matches!(first.wait(), Err(CallError::NotDone(_))), "it was done after a later one");
+    assert_eq!(kept.wait(), Ok(1));
+    assert!(matches!(hasty.wait(), Err(CallError::NotDone(_))));
+    assert_eq!(tickets.count().wait(), Ok(1));
+}
+
+#[test]
+fn several_threads_can_wait_for_one_call() {
+    let cluster = Cluster::new(1, None);
+    let tickets = cluster.client();
+    let call = tickets.with_timeout(Duration::from_secs(60)).wait_for_owner(1);
+    thread::scope(|scope| {
+        let threads = [(); 3].map(|()| scope.spawn(|| call.wait()));
+        tickets.draw("Ann").wait().unwrap();
+        for thread in threads {
+            assert_eq!(thread.join().unwrap(), Ok("Ann".into()));
+        }
+    });
 }
 
 #[test]
@@ -645,8 +660,8 @@ fn a_call_that_is_too_large_is_not_sent() {
     assert!(reason.contains("4 MB are allowed: use several calls"), "{reason}");
 }
 
-/// The handshake of a client: the protocol version, its variant, and an empty secret.
-const CLIENT_HELLO: &[u8] = &[4, 0, 0];
+/// The handshake of a client: the protocol version and its variant.
+const CLIENT_HELLO: &[u8] = &[4, 0];
 
 /// Sends a frame: its length, kind and tag, and the body.
 fn send_frame(to: &mut impl Write, kind: u8, body: &[u8]) {
@@ -808,7 +823,10 @@ fn requests_to_add_nodes_take_only_a_few_sockets() {
     cluster.client().draw("a").wait().unwrap();
     let client = cluster.client().client().with_timeout(Duration::from_secs(2));
     let calls: Vec<_> = (10..30).map(|id| client.add_node(id, free_address())).collect();
-    let errors: Vec<_> = calls.iter().map(|call| call.wait().unwrap_err().to_string()).collect();
+    let errors: Vec<_> = thread::scope(|scope| {
+        let waits: Vec<_> = calls.iter().map(|call| scope.spawn(|| call.wait())).collect();
+        waits.into_iter().map(|wait| wait.join().unwrap().unwrap_err().to_string()).collect()
+    });
     assert!(errors.iter().any(|error| error.contains("many other nodes")), "{errors:?}");
 }
 
@@ -1299,19 +1317,45 @@ fn an_address_that_does_not_answer_holds_up_only_its_own_client() {
 }
 
 #[test]
-fn a_node_can_refuse_the_clients_of_other_programs() {
-    let directory = tempfile::tempdir().unwrap();
-    let address = free_address();
-    let builder =
-        Node::<Tickets>::open(directory.path()).member(1, [(1, address.clone())]).bootstrap();
-    let node = builder.only_own_clients().start().unwrap();
-    assert_eq!(node.client().draw("a").wait(), Ok(1));
-    let status = node.client().client().status().wait().unwrap();
-    assert_eq!(status.nodes.keys().collect::<Vec<_>>(), [&1]);
-    let other_cluster = Client::connect([address]).with_timeout(Duration::from_millis(500));
-    let refused = TicketsClient::with(other_cluster).draw("b").wait();
-    assert!(matches!(refused, Err(CallError::NotDone(_))), "{refused:?}");
-    node.stop().unwrap();
+fn a_node_with_a_transport_serves_its_own_process_without_a_port() {
+    let cluster = Cluster::prepare(3, None);
+    let network = MemoryNetwork::default();
+    let nodes = [1, 2, 3].map(|id| {
+        let node = Node::<Tickets>::open(cluster.directory(id)).bootstrap();
+        node.member(id, cluster.addresses.clone()).transport(network.transport(id)).start().unwrap()
+    });
+    for (node, ticket) in nodes.iter().zip(1..) {
+        // This is more than a pipe holds, in both directions.
+        let owner = "a".repeat(1 << 20);
+        let tickets = node.client().with_timeout(Duration::from_secs(60));
+        assert_eq!(tickets.draw(&owner).wait(), Ok(ticket));
+        assert_eq!(tickets.owner(ticket).wait(), Ok(Some(owner)));
+        wait_for("all are ready", || {
+            tickets.client().status().wait().unwrap().is_ready().then_some(())
+        });
+        assert!(TcpStream::connect(node.address()).is_err());
+    }
+    let tickets = nodes[0].client().with_timeout(Duration::from_millis(50));
+    nodes[0].stop().unwrap();
+    assert!(matches!(tickets.draw("b").wait(), Err(CallError::NotDone(_))));
+}
+
+#[test]
+fn a_client_that_reaches_only_a_follower_gets_the_status_of_all_and_a_complete_backup() {
+    let mut cluster = Cluster::prepare(3, Some(MemoryNetwork::default()));
+    // As behind NAT, nothing answers clients at the addresses that the members have.
+    for id in 1..=3 {
+        cluster.nodes.insert(id, cluster.builder(id).listen("127.0.0.1:0").start().unwrap());
+    }
+    let tickets = TicketsClient::connect([cluster.nodes[&2].address()]);
+    tickets.client().make_leader(1).wait().unwrap();
+    assert_eq!(tickets.draw("a").wait(), Ok(1));
+    let status = || tickets.client().status().wait().unwrap();
+    let ready = wait_for("all are ready", || Some(status()).filter(|status| status.is_ready()));
+    assert_eq!((ready.nodes.len(), ready.failed.len()), (3, 0));
+    let backup = cluster.directory.path().join("backup");
+    tickets.client().backup(&backup).wait().unwrap();
+    assert!(inspect::<Tickets>(&backup).is_ok());
 }
 
 /// A slow connection: after the first chunk of a snapshot, the next one only trickles.

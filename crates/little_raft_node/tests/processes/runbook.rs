@@ -166,6 +166,8 @@ fn a_call_that_kills_every_node_is_named_and_left_out() {
     cluster.shell.run("./queue make-leader 1 --nodes $nodes");
     let call = cluster.queue.with_timeout(Duration::from_secs(2)).deadly();
     assert_eq!(call.wait(), Err(CallError::Unknown));
+    // The runbook says to stop the client. Otherwise it would send the call to the new cluster too.
+    drop(call);
     cluster.shell.wait_for_end(1, "");
     cluster.shell.kill(2);
     cluster.shell.kill(3);

@@ -163,13 +163,13 @@ pub fn values(input: &[u8]) {
 fn open_node(dir: &Path) -> NodeBuilder<Values> {
     // Whatever address an edit makes up, nothing is dialed.
     let transport = MemoryNetwork::default().transport(1);
-    Node::open(dir).member(1, [(1, "node:1")]).listen("127.0.0.1:0").transport(transport)
+    Node::open(dir).member(1, [(1, "node:1")]).transport(transport)
 }
 
 /// The files of a node, by their relative path: a WAL with a snapshot, and `backup`.
 static FILES: LazyLock<BTreeMap<PathBuf, Vec<u8>>> = LazyLock::new(|| {
     let dir = tempdir().unwrap();
-    let node = open_node(dir.path()).bootstrap().only_own_clients().max_log(3_000).start().unwrap();
+    let node = open_node(dir.path()).bootstrap().max_log(3_000).start().unwrap();
     let client = node.client();
     let put = |number: u8| {
         let value = samples()[usize::from(number % 2)].clone();

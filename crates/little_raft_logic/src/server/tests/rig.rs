@@ -606,7 +606,7 @@ impl Rig {
     pub(super) fn connect(&mut self, host: usize) -> End {
         let client = self.open(host);
         let mut handshake = Vec::new();
-        Handshake::Client { secret: String::new() }.write(&mut handshake);
+        Handshake::Client.write(&mut handshake);
         self.send(client, &handshake);
         client
     }

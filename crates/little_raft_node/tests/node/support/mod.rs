@@ -88,7 +88,7 @@ impl Cluster {
     pub fn waiting(&self, id: NodeID) -> NodeBuilder<Tickets> {
         let builder = Node::open(self.directory(id)).member(id, self.addresses.clone());
         match &self.network {
-            Some(network) => builder.transport(network.transport(id)),
+            Some(network) => builder.transport(network.transport(id)).listen(&self.addresses[&id]),
             None => builder,
         }
     }
