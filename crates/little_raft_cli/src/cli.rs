@@ -1,5 +1,6 @@
 //! A ready `main` for the program of a node, with commands to administer a cluster.
 
+use crate::files::raise_file_limit;
 use crate::ordinal::ordinal;
 use crate::signals::{request_shutdown, shutdown_signal};
 use clap::{Args, Parser, Subcommand};
@@ -350,6 +351,7 @@ fn run_node<S: Service>(
         signal_hook::flag::register_conditional_shutdown(*signal, 0, is_starting.clone())?;
     }
     let signal = shutdown_signal();
+    raise_file_limit();
     let node = builder.start()?;
     is_starting.store(false, Ordering::Relaxed);
 
@@ -372,7 +374,7 @@ fn run_node<S: Service>(
     let threads = node.shutdown();
     let result = node.stopped().wait();
     // A method that hangs must not keep the process.
-    let _ = in_thread(|| threads.wait()).recv_timeout(JOIN_TIMEOUT);
+    let _ = in_thread(|| drop((threads.wait(), node))).recv_timeout(JOIN_TIMEOUT);
     result?;
     outcome.unwrap_or(Ok(()))
 }

@@ -6,9 +6,11 @@
 //! [all commands and options](little_raft_node::guide::command_line).
 
 mod cli;
+mod files;
 mod ordinal;
 mod signals;
 
 pub use cli::{serve, serve_while, serve_with};
+pub use files::raise_file_limit;
 pub use ordinal::ordinal;
 pub use signals::{StopSignal, shutdown_signal};

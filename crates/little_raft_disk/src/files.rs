@@ -1,11 +1,25 @@
 //! Files and directories, and the errors that name them.
 
-use std::fs::{self, File, TryLockError};
+use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io::{self, ErrorKind};
 use std::path::{Path, absolute};
 
-/// Creates a directory, so that it still exists after a power loss.
-pub(crate) fn create_dir(dir: &Path) -> io::Result<()> {
+/// Options for a file that, if they create it, only its owner can read. A log holds all the data of
+/// its program, whatever access control that has.
+pub fn private_file() -> OpenOptions {
+    #[allow(unused_mut)] // On Windows, a file inherits the permissions of its directory.
+    let mut options = File::options();
+    #[cfg(unix)]
+    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+    options
+}
+
+/// Creates a directory and its missing parents, such that only their owner can enter them, and such
+/// that they survive a power loss. A directory that exists keeps its permissions.
+///
+/// # Errors
+/// If a directory cannot be created or fsynced.
+pub fn create_dir(dir: &Path) -> io::Result<()> {
     let dir = absolute(dir)?;
     let mut missing = Vec::new();
     for dir in dir.ancestors() {
@@ -14,7 +28,10 @@ pub(crate) fn create_dir(dir: &Path) -> io::Result<()> {
         }
         missing.push(dir);
     }
-    fs::create_dir_all(&dir).map_err(|error| explain(error, "create", &dir))?;
+    let mut builder = DirBuilder::new();
+    #[cfg(unix)]
+    std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
+    builder.recursive(true).create(&dir).map_err(|error| explain(error, "create", &dir))?;
     for dir in missing {
         if let Some(parent) = dir.parent() {
             sync_dir(parent)?;
@@ -39,7 +56,7 @@ pub fn sync_dir(dir: &Path) -> io::Result<()> {
 }
 
 /// Creates or replaces a file, in such a way that a crash leaves either the old content or all of
-/// the new one.
+/// the new one. Only its owner can read it.
 ///
 /// `write` gets an empty temporary file, which it can also read, and its path, which is `path` with
 /// `.new` appended. The file is then fsynced and renamed to `path`.
@@ -51,8 +68,9 @@ pub fn write_atomically<R>(
 ) -> io::Result<R> {
     let temporary = path.with_added_extension("new");
     let replace = || {
-        let mut file =
-            File::options().read(true).write(true).create(true).truncate(true).open(&temporary)?;
+        // What a crash has left behind would keep its permissions.
+        let _ = fs::remove_file(&temporary);
+        let mut file = private_file().read(true).write(true).create_new(true).open(&temporary)?;
         let result = write(&mut file, &temporary)?;
         file.sync_all()?;
         drop(file);
@@ -79,7 +97,7 @@ impl Drop for Lock {
 pub(crate) fn lock_dir(dir: &Path) -> io::Result<Lock> {
     let path = dir.join("lock");
     // Windows refuses to lock a file that is only open for appending.
-    let lock = File::options().create(true).write(true).truncate(false).open(&path);
+    let lock = private_file().create(true).write(true).truncate(false).open(&path);
     let lock = lock.map_err(|error| explain(error, "open", &path))?;
     let result = lock.try_lock();
     locked(dir, lock, result)

@@ -38,19 +38,19 @@ mod identity;
 mod record;
 mod segment;
 
-pub use files::{sync_dir, write_atomically};
+pub use files::{create_dir, private_file, sync_dir, write_atomically};
 pub use identity::read_identity;
 pub use little_raft_protocol::{ClusterID, Identity};
 
 use encoding::MAX_DEPTH;
-use files::{Lock, corrupt, create_dir, explain, lock_dir, lock_for_reading, numbered_files};
+use files::{Lock, corrupt, explain, lock_dir, lock_for_reading, numbered_files};
 use identity::{check_owner, check_unused, write_identity};
 use little_raft::{Entry, Index, LogUpdate, ReplicaID, Snapshot, Storage};
 use record::{CorruptAt, read_record, write_record};
 use segment::{Access, Segment};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::collections::{BTreeMap, VecDeque};
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, BufWriter, ErrorKind};
 use std::marker::PhantomData;
 use std::mem::{replace, take};
@@ -193,7 +193,8 @@ impl<T, D> DiskStorage<T, D> {
         check_owner(&self.dir, self.identity)?;
         let path = self.snapshot_path(self.next_record);
         let write = || {
-            let mut file = BufWriter::new(File::create(&path)?);
+            let mut file =
+                BufWriter::new(private_file().write(true).create(true).truncate(true).open(&path)?);
             write_record(&mut file, self.next_record, content)?;
             file.into_inner()?.sync_all()
         };

@@ -1,6 +1,6 @@
 //! One file of the log: records, one after the other. Its name is the number of its first record.
 
-use crate::files::{corrupt, explain, sync_dir};
+use crate::files::{corrupt, explain, private_file, sync_dir};
 use crate::record::{CorruptAt, SECTOR, latest_record, read_record, record_length, write_record};
 use little_raft::Index;
 use std::fs::{self, File};
@@ -42,7 +42,7 @@ impl Segment {
     /// Opens a file. [`read`](Self::read) reads its records.
     pub(crate) fn open(dir: &Path, first_record: u64, access: Access) -> io::Result<Segment> {
         let path = Segment::path(dir, first_record);
-        let mut options = File::options();
+        let mut options = private_file();
         let options =
             options.create_new(access == Access::Create).read(true).write(access != Access::Read);
         let file = options.open(&path).map_err(|error| explain(error, "open", &path))?;

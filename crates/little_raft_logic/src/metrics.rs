@@ -86,9 +86,9 @@ impl Metrics {
     }
 
     /// Another node has stopped because of an error, or runs again after it.
-    pub(crate) fn set_stopped(&self, id: NodeID, error: &str, is_stopped: bool) {
+    pub(crate) fn set_stopped(&self, id: NodeID, is_stopped: bool) {
         let member = id.to_string();
-        let more = [("member", member.as_str()), ("error", error)];
+        let more = [("member", member.as_str())];
         gauge_with("little_raft_stopped_member", &self.labels, &more).set(u8::from(is_stopped));
     }
 

@@ -149,6 +149,23 @@ fn certificates_can_be_renewed_without_a_restart() {
     assert_eq!(new.draw("new").wait(), Ok(4));
 }
 
+#[cfg(unix)]
+#[test]
+fn a_certificate_file_that_hangs_holds_up_no_connection() {
+    let ca = Ca::new();
+    let tls = ca.tls("node");
+    let client = ca.tls("client");
+    let nodes = Nodes::start(|node| node.tls(tls.clone()));
+    let key = ca.path("node.key");
+    fs::remove_file(&key).unwrap();
+    assert!(std::process::Command::new("mkfifo").arg(&key).status().unwrap().success());
+    // This returns when a node has opened the file. It then waits for bytes that never come.
+    let _writer = fs::File::options().write(true).open(&key).unwrap();
+    let client = Client::connect_encrypted(client, nodes.addresses.values().cloned());
+    let tickets = TicketsClient::with(client).with_timeout(Duration::from_secs(60));
+    assert_eq!(tickets.draw("a").wait(), Ok(1));
+}
+
 /// An encrypted connection to a node, with any certificate or none.
 fn connect(
     nodes: &Nodes, ca: &Ca, certificate: Option<&str>,

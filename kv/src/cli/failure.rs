@@ -47,6 +47,11 @@ impl Failure {
         Failure::new(Kind::Other, "failed", message)
     }
 
+    /// Adds what to do about it.
+    pub(crate) fn advise(self, advice: &str) -> Failure {
+        Failure { message: format!("{}; {advice}", self.message), ..self }
+    }
+
     /// Whether the output was only closed early. The command has not failed then.
     pub(crate) fn is_harmless(&self) -> bool {
         self.code == BROKEN_PIPE

@@ -46,6 +46,7 @@ pub(crate) async fn serve(serve: Serve) -> Result<(), Failure> {
     }
     let listener = listen(&config.listen_address(&http)).await?;
     let stop = stop_signal()?;
+    little_raft_cli::raise_file_limit();
     let database = Database::start(config, &name)
         .await
         .map_err(|error| Failure::other(format!("{name} cannot start: {error}")))?;

@@ -1,7 +1,7 @@
 //! `kv token`: a user for a program, with one role of the same name and a random password.
 
 use crate::cli::client::{Client, Repeat};
-use crate::cli::failure::Failure;
+use crate::cli::failure::{Failure, Kind};
 use crate::cli::keys::prefix_range;
 use crate::cli::output::Output;
 use clap::{Args, Subcommand};
@@ -43,7 +43,12 @@ enum TokenCommand {
 pub(crate) async fn token(client: &Client, output: Output, token: Token) -> Result<(), Failure> {
     match token.command {
         TokenCommand::Add { name, read, write } => {
-            let token = add(client, &name, &read, &write).await?;
+            let token = add(client, &name, &read, &write).await.map_err(|failure| {
+                if failure.kind == Kind::Usage {
+                    return failure;
+                }
+                failure.advise(&format!("to start over, run `kv token remove {name}`"))
+            })?;
             Ok(output.print(&json!({ "name": name, "token": token }), || token.clone())?)
         }
         TokenCommand::List => {
@@ -53,13 +58,29 @@ pub(crate) async fn token(client: &Client, output: Output, token: Token) -> Resu
             Ok(output.print(&json!({ "users": names }), || names.join("\n"))?)
         }
         TokenCommand::Remove { name } => {
-            let user = User { name: name.clone(), ..User::default() };
-            client.call(Repeat::No, user, AuthClient::new, AuthClient::user_delete).await?;
-            let role = RoleName { role: name.clone() };
-            client.call(Repeat::No, role, AuthClient::new, AuthClient::role_delete).await?;
+            remove(client, &name).await?;
             Ok(output
                 .print(&json!({ "name": name }), || format!("{name} is not accepted any more"))?)
         }
+    }
+}
+
+/// Removes the user and its role. Either may be missing, because `add` and `remove` both take several
+/// requests, and can be interrupted between them.
+async fn remove(client: &Client, name: &str) -> Result<(), Failure> {
+    let user = User { name: name.to_string(), ..User::default() };
+    let user = client.call(Repeat::No, user, AuthClient::new, AuthClient::user_delete).await;
+    let has_user = match &user {
+        Ok(_) => true,
+        Err(failure) if failure.kind == Kind::Negative => false,
+        Err(failure) => return Err(failure.clone()),
+    };
+    let role = RoleName { role: name.to_string() };
+    match client.call(Repeat::No, role, AuthClient::new, AuthClient::role_delete).await {
+        Ok(_) => Ok(()),
+        Err(failure) if failure.kind != Kind::Negative => Err(failure),
+        Err(_) if has_user => Ok(()),
+        Err(_) => user.map(drop),
     }
 }
 

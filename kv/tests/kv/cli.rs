@@ -288,6 +288,18 @@ async fn the_configuration_of_init_works_without_changes() {
 }
 
 #[tokio::test]
+async fn a_token_that_was_only_half_added_can_be_removed() {
+    let cluster = Processes::start(1, "").await;
+    let nodes = &cluster.addresses();
+    run(nodes, &["token", "remove", "shop"]).fails(1, "user name not found");
+    // This is the first request of `token add`.
+    send(&cluster.http[0], "POST", "/v3/auth/role/add", &[], r#"{"name": "shop"}"#).await.ok();
+    run(nodes, &["token", "add", "shop"]).fails(1, "kv token remove shop");
+    run(nodes, &["token", "remove", "shop"]).prints("shop is not accepted any more\n");
+    send(&cluster.http[0], "POST", "/v3/auth/role/add", &[], r#"{"name": "shop"}"#).await.ok();
+}
+
+#[tokio::test]
 async fn an_address_in_use_is_explained() {
     let cluster = Processes::start(1, "").await;
     let config = cluster.config(0);

@@ -107,3 +107,24 @@ fn a_snapshot_that_cannot_be_read_back_is_refused_and_the_log_stays() {
     drop(storage);
     assert_eq!(open().load().expect("loaded"), Some(log));
 }
+
+#[cfg(unix)]
+#[test]
+fn only_the_owner_can_read_the_files() {
+    use std::os::unix::fs::PermissionsExt;
+
+    let parent = files::empty_dir();
+    let dir = parent.path().join("new");
+    files::create(&dir).unwrap();
+    let mut storage = files::open(&dir);
+    storage.load().unwrap();
+    // Enough updates for a snapshot and several segments.
+    for count in 0..40 {
+        storage.persist(changes::next_update(&changes::persisted_after(count))).unwrap();
+    }
+    let paths = std::fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().path());
+    for path in paths.chain([dir.clone()]) {
+        let mode = std::fs::metadata(&path).unwrap().permissions().mode();
+        assert_eq!(mode & 0o077, 0, "{}", path.display());
+    }
+}

@@ -18,7 +18,7 @@ use std::io::{self, BufReader, BufWriter, Read, Write};
 /// the stack.
 pub(crate) const MAX_DEPTH: usize = 128;
 /// The same for states, which the runtime only handles on threads with a large stack.
-const MAX_STATE_DEPTH: usize = 50_000;
+const MAX_STATE_DEPTH: usize = 10_000;
 
 /// Most arguments and results have fewer bytes.
 const USUAL_SIZE: usize = 64;

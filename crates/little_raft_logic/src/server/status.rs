@@ -38,14 +38,13 @@ impl Publisher {
 
     pub(super) fn set_stopped(&mut self, node: NodeID, error: String, metrics: &Metrics) {
         error!("node {node} has stopped: {error}");
-        self.clear_stopped(node, metrics);
-        metrics.set_stopped(node, &error, true);
+        metrics.set_stopped(node, true);
         self.stopped.insert(node, error);
     }
 
     pub(super) fn clear_stopped(&mut self, node: NodeID, metrics: &Metrics) {
-        if let Some(error) = self.stopped.remove(&node) {
-            metrics.set_stopped(node, &error, false);
+        if self.stopped.remove(&node).is_some() {
+            metrics.set_stopped(node, false);
         }
     }
 

@@ -25,18 +25,14 @@ const WAKER: Token = Token(usize::MAX);
 /// The disk needs this many files beside the connections.
 const OTHER_FILES: u64 = 64;
 
-/// How many connections the system allows. Raises the limit of this process as far as it may.
+/// How many connections the process's limit of open files allows. The limit belongs to the program,
+/// so we only read it. Where there is none, we stop at an arbitrary 10,000.
 fn max_connections() -> usize {
-    let mut limit = 10_000;
     #[cfg(unix)]
-    {
-        use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-        let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-        let raised = Rlimit { current: maximum, maximum };
-        let allowed = if setrlimit(Resource::Nofile, raised).is_ok() { maximum } else { current };
-        limit = allowed.unwrap_or(limit).saturating_sub(OTHER_FILES).min(100_000);
+    if let Some(files) = rustix::process::getrlimit(rustix::process::Resource::Nofile).current {
+        return files.saturating_sub(OTHER_FILES).min(100_000) as usize;
     }
-    limit as usize
+    10_000
 }
 
 /// Closes an idle connection when the other machine is gone.
@@ -64,6 +60,9 @@ pub(crate) struct Network {
     events: Events,
     /// `None` if neither peers nor clients use TCP.
     listener: Option<TcpListener>,
+    /// Connections may be waiting to be accepted. The listener reports only new ones, so after an
+    /// error, such as a lack of files, we must try again by ourselves.
+    must_accept: bool,
     /// Connects the clients in this process.
     pub(crate) pipes: PipeDialer,
     pipe_events: Receiver<PipeEvent>,
@@ -104,6 +103,7 @@ impl Network {
             poll,
             events: Events::with_capacity(1024),
             listener,
+            must_accept: false,
             pipes: PipeDialer { ids: accepted_ids.clone(), events, waker },
             pipe_events,
             connections: HashMap::default(),
@@ -262,6 +262,9 @@ impl Network {
         }
         self.events = events;
         self.handle_pipe_events();
+        if self.must_accept {
+            self.accept();
+        }
         if self.last_check.elapsed() > Timeouts::DEFAULT.frame / 10 {
             self.close_silent();
             self.connections.values_mut().for_each(Connection::free_memory);
@@ -286,7 +289,7 @@ impl Network {
 
     fn handle_event(&mut self, event: &Event) {
         match event.token() {
-            LISTENER => self.accept(),
+            LISTENER => self.must_accept = true,
             WAKER => {}
             Token(id) => {
                 let id = id as u64;
@@ -337,7 +340,10 @@ impl Network {
                         );
                     }
                 }
-                Err(error) if error.kind() == ErrorKind::WouldBlock => return,
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {
+                    self.must_accept = false;
+                    return;
+                }
                 Err(error) => {
                     return self.refused.warn(
                         self.began.elapsed(),

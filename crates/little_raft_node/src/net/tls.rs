@@ -10,11 +10,11 @@ use rustls::{
     AlertDescription, CertificateError, ClientConfig, ClientConnection, Connection, Error,
     RootCertStore, ServerConfig, ServerConnection,
 };
-use std::fs;
 use std::io::{self, ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::{fs, thread};
 
 /// The certificates of nodes are valid for this name, and those of clients are not. So a client
 /// cannot pretend to be a node, and a node may change its address.
@@ -23,12 +23,17 @@ const NODE_NAME: &str = "little-raft-node";
 /// The end of the year 9999, since the beginning of 1970. No certificate is valid for longer.
 const CERTAINLY_EXPIRED: Duration = Duration::from_secs(253_402_300_800);
 
+/// How often we look for new files. Certificates are renewed long before they expire, so there is
+/// no hurry, but somebody who has just replaced one by hand should not have to wonder.
+const RELOAD_PERIOD: Duration = Duration::from_secs(1);
+
 /// The certificate of a node or of a client, for connections that are encrypted by TLS.
 ///
 /// Each side shows its certificate to the other, and accepts those that the same CA has
 /// signed. See the [guide](crate::guide::security) for how to make them.
 ///
-/// When the files change, new connections use the new ones.
+/// A thread looks at the files once a second. When they have changed, new connections use the new
+/// ones.
 #[derive(Clone, Debug)]
 pub struct Tls {
     files: Arc<Files>,
@@ -53,8 +58,6 @@ struct Loaded {
     expires_at: Option<UnixTime>,
     server: Arc<ServerConfig>,
     client: Arc<ClientConfig>,
-    /// Newer files that cannot be used.
-    refused: Warning,
 }
 
 impl Tls {
@@ -71,26 +74,17 @@ impl Tls {
             certificate: certificate.as_ref().to_path_buf(),
             key: key.as_ref().to_path_buf(),
         };
-        let loaded = files.load()?;
-        Ok(Tls { files: Arc::new(files), loaded: Arc::new(Mutex::new(loaded)) })
+        let loaded = Arc::new(Mutex::new(files.load()?));
+        let files = Arc::new(files);
+        let watched = files.clone();
+        let target = Arc::downgrade(&loaded);
+        thread::Builder::new().name("certificates".into()).spawn(move || watched.watch(&target))?;
+        Ok(Tls { files, loaded })
     }
 
-    /// What new connections use. Reads the files again if they have changed.
+    /// What new connections use. This never touches a file, so the event loop may call it.
     fn present(&self) -> MutexGuard<'_, Loaded> {
-        let mut loaded = self.loaded.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
-        if loaded.changed_at != self.files.changed_at() {
-            let error = match self.files.load() {
-                Ok(new) if loaded.is_node && !new.is_node => self.files.needs_node(),
-                Ok(new) => {
-                    *loaded = new;
-                    return loaded;
-                }
-                Err(error) => error,
-            };
-            let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-            loaded.refused.warn(now, &format!("still using the old certificate: {error}"));
-        }
-        loaded
+        lock(&self.loaded)
     }
 
     /// Checks that a node can use this.
@@ -118,7 +112,36 @@ impl Tls {
     }
 }
 
+fn lock(loaded: &Mutex<Loaded>) -> MutexGuard<'_, Loaded> {
+    loaded.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
 impl Files {
+    /// Reloads the files whenever they change, until the last clone of the `Tls` is dropped. They
+    /// may be on a mount that hangs, so we never hold the lock while we look at them.
+    fn watch(&self, loaded: &Weak<Mutex<Loaded>>) {
+        let began = Instant::now();
+        let mut warning = Warning::default();
+        loop {
+            thread::sleep(RELOAD_PERIOD);
+            let Some(loaded) = loaded.upgrade() else { return };
+            let changed_at = self.changed_at();
+            if changed_at == lock(&loaded).changed_at {
+                continue;
+            }
+            let was_node = lock(&loaded).is_node;
+            let error = match self.load() {
+                Ok(new) if was_node && !new.is_node => self.needs_node(),
+                Ok(new) => {
+                    *lock(&loaded) = new;
+                    continue;
+                }
+                Err(error) => error,
+            };
+            warning.remind(began.elapsed(), &format!("still using the old certificate: {error}"));
+        }
+    }
+
     /// The error for a node that was given the certificate of a client.
     fn needs_node(&self) -> io::Error {
         let error = format!("a node needs one that is valid for the name {NODE_NAME}");
@@ -185,7 +208,6 @@ impl Files {
             expires_at,
             server: Arc::new(server),
             client: Arc::new(client),
-            refused: Warning::default(),
         })
     }
 }

@@ -1,6 +1,6 @@
 //! The apply thread, which owns the replicated state, and the threads that write captures of it.
 
-use crate::storage::files::spawn;
+use crate::storage::files::{STATE_STACK, spawn};
 use crate::storage::snapshots::{self, Snapshots};
 use crate::storage::state_dir::StateDirs;
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
@@ -47,13 +47,14 @@ impl ApplyQueue {
         let queue = ApplyQueue { jobs: sender, is_stopping: is_stopping.clone() };
         let thread = ApplyThread { jobs, is_stopping, dirs, snapshots, began, timeouts };
         let (opened_sender, opened) = unbounded();
-        let thread = spawn("apply", move || match without_panic(|| thread.open(open)) {
-            Ok(mut fsm) => {
-                let _ = opened_sender.send(Ok(fsm.last()));
-                without_panic(|| thread.run(&mut fsm)).unwrap_or_else(fail);
-            }
-            Err(error) => drop(opened_sender.send(Err(error))),
-        })?;
+        let thread =
+            spawn("apply", STATE_STACK, move || match without_panic(|| thread.open(open)) {
+                Ok(mut fsm) => {
+                    let _ = opened_sender.send(Ok(fsm.last()));
+                    without_panic(|| thread.run(&mut fsm)).unwrap_or_else(fail);
+                }
+                Err(error) => drop(opened_sender.send(Err(error))),
+            })?;
         let last = opened.recv().map_err(io::Error::other)??;
         Ok((queue, thread, last))
     }

@@ -17,7 +17,7 @@ use little_raft_logic::logging::with_label;
 use crate::storage::data_dir::{
     Wal, call_recorder, open_wal, read_call, read_commit, read_metadata, write_metadata,
 };
-use crate::storage::files::{explained, spawn};
+use crate::storage::files::{PLAIN_STACK, explained, spawn};
 use crate::storage::snapshots::Snapshots;
 use crate::storage::state_dir::StateDirs;
 use crossbeam_channel::unbounded;
@@ -33,7 +33,7 @@ use std::net::{SocketAddr, TcpListener, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
-use std::{fs, io, thread};
+use std::{io, thread};
 
 /// A node that is not started yet.
 #[derive(Debug)]
@@ -280,7 +280,7 @@ impl Setup {
             metrics: shared.metrics.clone(),
             disk: Disk::start(wal, &snapshots)?,
         };
-        spawn("node", || event_loop.run(apply_thread))?;
+        spawn("node", PLAIN_STACK, || event_loop.run(apply_thread))?;
         if uses_tcp {
             info!("listening at {address}");
         }
@@ -309,8 +309,7 @@ impl Setup {
     fn open_data_dir(&self) -> Result<(Stored, Wal, Snapshots), Error> {
         let config = &self.config;
         let dir = &config.data_dir;
-        fs::create_dir_all(dir)
-            .map_err(|error| explained(&error, format!("cannot create {}", dir.display())))?;
+        little_raft_disk::create_dir(dir)?;
         // A directory of another format or node must stay as it is.
         if let Some(metadata) = read_metadata(dir)? {
             check_usable(&metadata, config)?;

@@ -8,6 +8,7 @@ use crate::net::network::{Change, Network};
 use crate::net::tls::Tls;
 use crate::net::transport::Arrival;
 use crate::storage::data_dir::{Wal, write_commit, write_metadata};
+use crate::storage::files::{PLAIN_STACK, STATE_STACK};
 use crate::storage::snapshots::Snapshots;
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use little_raft::Storage;
@@ -120,10 +121,10 @@ pub(super) struct Disk {
 impl Disk {
     pub(super) fn start(wal: Wal, snapshots: &Snapshots) -> io::Result<Disk> {
         Ok(Disk {
-            wal: Worker::start("wal", wal)?,
-            files: Worker::start("files", snapshots.clone())?,
-            captures: Worker::start("captures", snapshots.clone())?,
-            downloads: Worker::start("downloads", snapshots.clone())?,
+            wal: Worker::start("wal", PLAIN_STACK, wal)?,
+            files: Worker::start("files", PLAIN_STACK, snapshots.clone())?,
+            captures: Worker::start("captures", STATE_STACK, snapshots.clone())?,
+            downloads: Worker::start("downloads", STATE_STACK, snapshots.clone())?,
         })
     }
 }

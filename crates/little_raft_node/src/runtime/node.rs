@@ -7,6 +7,7 @@ use super::offline::with_large_stack;
 use super::pending::{Pending, pending, stopped};
 use crate::client::{Bootstrap, Call, Client, Connect};
 use crate::net::pipe::PipeDialer;
+use crate::storage::files::is_node_thread;
 use crate::storage::snapshots::write_state;
 use little_raft_logic::config::NodeID;
 use little_raft_logic::error::{Error, ErrorKind};
@@ -25,8 +26,13 @@ use std::sync::Arc;
 
 /// A running node of a cluster that replicates a state of type `S`.
 ///
-/// Clones are handles of the same node, which stops when the last one is dropped. Methods that
-/// return a [`Pending`] never block, so they suit threads and any async runtime.
+/// Clones are handles of the same node. Methods that return a [`Pending`] never block, so they suit
+/// threads and any async runtime.
+///
+/// Dropping the last handle [stops](Self::stop) the node, and blocks until its data directory and
+/// its port are free again. In async code, await [`shutdown`](Self::shutdown) first. The drop does
+/// not wait if that might be for ever: on a node's own thread, such as in a watcher, while the node
+/// is [stuck](NodeStatus::stuck_in), or during a panic.
 #[derive(Debug)]
 pub struct Node<S> {
     pub(super) inner: Arc<Inner>,
@@ -262,5 +268,10 @@ impl<S> Clone for Node<S> {
 impl Drop for Inner {
     fn drop(&mut self) {
         self.inputs.event(Event::Shutdown);
+        if is_node_thread() || std::thread::panicking() {
+            return;
+        }
+        let is_over = |node: &Published| node.threads_have_ended || node.status.stuck_in.is_some();
+        let _ = self.published.when(move |node| is_over(node).then_some(Ok(()))).wait();
     }
 }

@@ -1,7 +1,7 @@
 //! What can be done with the files of a node that does not run. None of it changes them.
 
 use crate::storage::data_dir::{Wal, read_call, read_commit, read_metadata};
-use crate::storage::files::spawn;
+use crate::storage::files::{STATE_STACK, spawn};
 use crate::storage::snapshots::{self, describe, write_state};
 use crate::storage::state_dir::{StateDirs, copy_dir};
 use little_raft::LogId;
@@ -154,7 +154,7 @@ pub(super) fn with_large_stack<R: Send + 'static>(
     run: impl FnOnce() -> Result<R, Error> + Send + 'static,
 ) -> Result<R, Error> {
     let panicked = |_| Error::new(ErrorKind::Panicked, "the state panicked while it was loaded");
-    spawn("load", run)?.join().map_err(panicked)?
+    spawn("load", STATE_STACK, run)?.join().map_err(panicked)?
 }
 
 fn read_data_dir(dir: &Path) -> Result<(DataDirSummary, NodeUpdate), Error> {

@@ -16,9 +16,10 @@ pub(super) struct Worker<C> {
 }
 
 impl<C: Send + 'static> Worker<C> {
-    pub(super) fn start(name: &str, mut context: C) -> io::Result<Worker<C>> {
+    pub(super) fn start(name: &str, stack: usize, mut context: C) -> io::Result<Worker<C>> {
         let (sender, jobs) = unbounded::<Job<C>>();
-        let thread = spawn(name, move || jobs.into_iter().for_each(|job| job(&mut context)))?;
+        let thread =
+            spawn(name, stack, move || jobs.into_iter().for_each(|job| job(&mut context)))?;
         Ok(Worker { jobs: Some(sender), thread: Some(thread) })
     }
 

@@ -98,7 +98,7 @@ pub(crate) fn call_recorder(dir: &Path) -> io::Result<impl Fn(&CallSite) + use<>
 
 /// If the file were truncated first, a crash could leave it empty.
 fn open_in_place(path: &Path) -> io::Result<File> {
-    let file = File::options().create(true).write(true).truncate(false).open(path);
+    let file = little_raft_disk::private_file().create(true).write(true).truncate(false).open(path);
     file.map_err(|error| explained(&error, format!("cannot write {}", path.display())))
 }
 

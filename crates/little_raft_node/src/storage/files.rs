@@ -2,6 +2,7 @@
 
 use little_raft_disk::write_atomically;
 use little_raft_logic::logging::{label, with_label};
+use std::cell::Cell;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::path::Path;
@@ -62,14 +63,32 @@ impl Write for NewFile<'_> {
     }
 }
 
-/// Starts a thread that clones, writes, loads or drops states. Each level of a nested state needs
-/// some of its stack, so this is large. Only the part that is used takes memory.
+/// The stack of a thread that clones, writes, loads or drops states. Each level of a nested state
+/// takes up to about 5 KB of it in a debug build, and we allow 10,000 levels. Only the part that is
+/// used takes memory, but all of it counts against `ulimit -v`.
+pub(crate) const STATE_STACK: usize = 64 << 20;
+/// The stack of the node's other threads: what a main thread usually gets, because a transport may
+/// run a program's worth of code on the event loop.
+pub(crate) const PLAIN_STACK: usize = 8 << 20;
+
+thread_local! {
+    static IS_NODE_THREAD: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Starts a thread of a node.
 pub(crate) fn spawn<R: Send + 'static>(
-    name: &str, run: impl FnOnce() -> R + Send + 'static,
+    name: &str, stack: usize, run: impl FnOnce() -> R + Send + 'static,
 ) -> io::Result<JoinHandle<R>> {
     let label = label();
-    let builder = thread::Builder::new().name(name.to_string()).stack_size(256 << 20);
-    builder.spawn(move || with_label(label, run))
+    thread::Builder::new().name(name.to_string()).stack_size(stack).spawn(move || {
+        IS_NODE_THREAD.set(true);
+        with_label(label, run)
+    })
+}
+
+/// Whether [`spawn`] has started the current thread.
+pub(crate) fn is_node_thread() -> bool {
+    IS_NODE_THREAD.get()
 }
 
 /// Reads a file of the data directory. Nothing if there is none.

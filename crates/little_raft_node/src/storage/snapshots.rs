@@ -50,7 +50,7 @@ pub(crate) struct Snapshots {
 
 impl Snapshots {
     pub(crate) fn open(dir: PathBuf, program: Program) -> io::Result<Snapshots> {
-        fs::create_dir_all(&dir)?;
+        little_raft_disk::create_dir(&dir)?;
         let snapshots = Snapshots { dir, program };
         // A crash has interrupted the writing of these.
         snapshots.delete_if(|name| name.ends_with(".new"));

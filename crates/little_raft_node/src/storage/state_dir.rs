@@ -4,8 +4,8 @@
 //! are deleted then, and at each start. No name is used twice, because an export may still have the
 //! files of the old one open.
 
-use crate::storage::files::{explained, invalid, read_file, write_file};
-use little_raft_disk::sync_dir;
+use crate::storage::files::{invalid, read_file, write_file};
+use little_raft_disk::{create_dir, sync_dir};
 use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -83,12 +83,6 @@ impl StateDirs {
 
 fn new_name() -> String {
     format!("{:016x}", rand::random::<u64>())
-}
-
-fn create_dir(dir: &Path) -> io::Result<()> {
-    fs::create_dir_all(dir)
-        .map_err(|error| explained(&error, format!("cannot create {}", dir.display())))?;
-    sync_dir(dir.parent().unwrap_or(dir))
 }
 
 /// Copies all that is in a directory into another one, which exists.

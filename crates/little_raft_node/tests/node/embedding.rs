@@ -203,3 +203,28 @@ fn two_clusters_in_one_process_have_their_own_metrics_and_log_lines() {
     wait_for("a line of one", || warning_with("[alone 1] a function that watches"));
     wait_for("a line of the other", || warning_with("[waiting 1] this node is empty"));
 }
+
+#[test]
+fn dropping_the_last_handle_frees_the_directory_and_the_port() {
+    let mut cluster = Cluster::prepare(1, None);
+    for ticket in 1..=5 {
+        cluster.start(1);
+        let node = cluster.nodes.remove(&1).unwrap();
+        assert_eq!(node.client().draw("a").wait(), Ok(ticket));
+    }
+}
+
+#[test]
+fn a_watcher_may_drop_the_last_handle() {
+    let mut cluster = Cluster::new(1, None);
+    let node = cluster.nodes.remove(&1).unwrap();
+    let (sender, receiver) = std::sync::mpsc::channel::<Node<_>>();
+    let (done, is_done) = std::sync::mpsc::channel();
+    node.watch(move |_| {
+        drop(receiver.recv());
+        done.send(()).unwrap();
+        std::ops::ControlFlow::Break(())
+    });
+    sender.send(node).unwrap();
+    is_done.recv_timeout(std::time::Duration::from_secs(60)).unwrap();
+}

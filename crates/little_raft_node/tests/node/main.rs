@@ -14,6 +14,8 @@ mod machine;
 mod monitoring;
 mod on_disk;
 mod operations;
+#[cfg(target_os = "linux")]
+mod process;
 mod replicas;
 mod snapshots;
 mod states;
