@@ -126,6 +126,8 @@ enum Command {
     },
     /// Transfers the leadership to a node
     MakeLeader { id: NodeID },
+    /// Sets the cluster time back to the clocks, if `status` says that it is ahead of them
+    ResetTime,
     /// Writes the state of the cluster to a file on this machine
     Backup { file: PathBuf },
     /// Verifies a backup, or the data directory of a node that does not run. Changes nothing
@@ -433,6 +435,10 @@ fn administer<S: Service>(command: &Command, arguments: &Arguments) -> Result<St
         Command::MakeLeader { id } => {
             arguments.client()?.make_leader(*id).wait()?;
             format!("node {id} leads")
+        }
+        Command::ResetTime => {
+            arguments.client()?.reset_time().wait()?;
+            "the cluster time agrees with the clocks".into()
         }
         Command::Backup { file } => {
             arguments.client()?.backup(file).wait()?;

@@ -94,7 +94,7 @@ pub struct Timeouts {
     pub compare: Duration,
     /// An export that nobody disputes waits for the divergence check for at most this long.
     pub digests: Duration,
-    /// The leader warns if clocks differ by more.
+    /// The leader warns if the clocks differ by more, or if the cluster time is further ahead of them.
     pub max_clock_skew: Duration,
     /// A blocking query is run again this often even without a change: it may wait for a time.
     pub query_again: Duration,

@@ -23,6 +23,7 @@ pub struct Metrics {
     connections: Gauge,
     snapshot_failed: Gauge,
     loaded: Gauge,
+    time_ahead: Gauge,
     pub(crate) clock_skew: Gauge,
     pub(crate) key_bytes: Gauge,
     pub(crate) snapshot_bytes: Gauge,
@@ -68,6 +69,7 @@ impl Metrics {
             connections: gauge("little_raft_connections"),
             snapshot_failed: gauge("little_raft_snapshot_failed"),
             loaded: gauge("little_raft_loaded_percent"),
+            time_ahead: gauge("little_raft_cluster_time_ahead_seconds"),
             clock_skew: gauge("little_raft_clock_skew_seconds"),
             key_bytes: gauge("little_raft_idempotency_cache_bytes"),
             snapshot_bytes: gauge("little_raft_snapshot_bytes"),
@@ -106,6 +108,7 @@ impl Metrics {
         self.loaded.set(loaded);
         self.is_leader.set(u8::from(status.leader == Some(status.id)));
         self.is_healthy.set(u8::from(status.health().is_ok()));
+        self.time_ahead.set(status.time_ahead.unwrap_or_default());
         self.term.set(status.term as f64);
         self.committed.set(status.committed as f64);
         self.applied.set(status.applied as f64);

@@ -61,6 +61,18 @@ impl Keys {
         }
     }
 
+    /// The cluster time was set back by `step`. Each key keeps the time that it had left.
+    pub(crate) fn set_time_back(&mut self, step: u64) {
+        self.expiries.clear();
+        for (name, first) in &mut self.first_calls {
+            first.expires_at = first.expires_at.saturating_sub(step);
+            self.expiries.insert((first.expires_at, name.clone()));
+        }
+        if let Some(changed) = &mut self.changed {
+            changed.extend(self.first_calls.keys().cloned());
+        }
+    }
+
     /// When the next key is forgotten.
     pub(crate) fn next_expiry(&self) -> Option<u64> {
         self.expiries.first().map(|(expires_at, _)| *expires_at)

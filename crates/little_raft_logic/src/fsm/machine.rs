@@ -176,6 +176,15 @@ impl Machine {
             }
             Command::Agreed(digest) if !self.is_trusted => self.confirm(digest)?,
             Command::Agreed(_) | Command::Compare => {}
+            Command::ResetTime { to } => {
+                let step = replace(&mut self.system.header.time, to).saturating_sub(to);
+                warn!(
+                    "the cluster time was set back by {} s at log index {index}",
+                    step / 1_000_000
+                );
+                self.system.sessions.set_time_back(step);
+                self.system.keys.set_time_back(step);
+            }
             Command::Enable { capabilities } => {
                 self.system.header.enabled.extend(capabilities.into_iter().map(str::to_string));
                 let version = usable_version(&self.program, &self.system.header)?;

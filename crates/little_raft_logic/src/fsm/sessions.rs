@@ -68,6 +68,19 @@ impl Sessions {
         self.latest
     }
 
+    /// The cluster time was set back by `step`. Each session keeps its age. Otherwise the old ones
+    /// would look more recently used than any new one, and never be evicted.
+    pub(crate) fn set_time_back(&mut self, step: u64) {
+        self.by_use.clear();
+        for (id, session) in &mut self.sessions {
+            session.used_at = session.used_at.saturating_sub(step);
+            self.by_use.insert(LastUse { at: session.used_at, session: *id });
+        }
+        if let Some(changed) = &mut self.changed {
+            changed.extend(self.sessions.keys());
+        }
+    }
+
     fn note_change(&mut self, session: u64) {
         if let Some(changed) = &mut self.changed {
             changed.insert(session);
@@ -239,6 +252,17 @@ mod tests {
     fn touch(sessions: &mut Sessions, session: u64, now: u64) -> bool {
         let call = SessionCall { session, number: 1, answered: 1, method: "", arguments: &[] };
         sessions.deduplicate(&call, now).is_none()
+    }
+
+    #[test]
+    fn a_session_keeps_its_age_when_the_time_is_set_back() {
+        let mut sessions = Sessions::default();
+        let older = sessions.open(10 * LIFETIME);
+        let newer = sessions.open(10 * LIFETIME + 1);
+        sessions.set_time_back(10 * LIFETIME);
+        assert!(sessions.open(LIFETIME) > newer, "no ID is used twice");
+        assert!(!touch(&mut sessions, older, LIFETIME));
+        assert!(touch(&mut sessions, newer, LIFETIME));
     }
 
     #[test]

@@ -58,6 +58,8 @@ pub(crate) struct Roster {
     pub(crate) moves: u64,
     /// What the programs of all founders could do. The first leader enables it, whoever is down.
     pub(crate) capabilities: BTreeSet<String>,
+    /// How often the cluster time has been reset.
+    pub(crate) time_epoch: u32,
 }
 
 /// The node that runs a replica, and what it is meant to be.
@@ -147,6 +149,11 @@ pub enum Command<'a> {
         call: SessionCall<'a>,
         /// Why it cannot be read.
         reason: &'a str,
+    },
+    /// Sets the cluster time back, at the request of the operator.
+    ResetTime {
+        /// The new time, in microseconds since 1970.
+        to: u64,
     },
 }
 

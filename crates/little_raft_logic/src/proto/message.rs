@@ -51,6 +51,8 @@ pub enum AdminRequest {
     Remove { node: NodeID },
     /// This node leads.
     Transfer { to: NodeID },
+    /// The cluster time is not far ahead of the clocks of a quorum.
+    ResetTime,
     /// This cluster exists, and all its nodes have its data. The node that is asked answers itself.
     Bootstrap(BootstrapRequest),
 }
@@ -110,8 +112,8 @@ pub(crate) enum PeerMessage {
     /// Keeps an idle connection open.
     Keepalive,
     /// The sender's wall clock, and the latest cluster time that it knows, in microseconds since
-    /// 1970. This precedes each Raft message.
-    Clock { wall: u64, cluster_time: u64 },
+    /// 1970, with the epoch of that time. This precedes each Raft message.
+    Clock { wall: u64, epoch: u32, cluster_time: u64 },
     /// The sender is receiving a long Append.
     Receiving,
     /// The sender's digest at a marker, for the leader's divergence check.

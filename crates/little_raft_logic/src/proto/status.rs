@@ -41,6 +41,9 @@ pub struct NodeStatus {
     pub crashed_in: Option<CallSite>,
     /// Other nodes that have stopped because of an error, and what it was.
     pub stopped: BTreeMap<NodeID, String>,
+    /// At the leader: how far the cluster time is ahead of the clocks of a quorum, if that is more
+    /// than five seconds. `Client::reset_time` sets it back.
+    pub time_ahead: Option<Duration>,
     /// At the leader: nodes whose program lacks a method or a cluster version, and which. That
     /// is enabled when all nodes have it.
     pub old_programs: BTreeMap<NodeID, String>,
@@ -143,6 +146,16 @@ fn in_words(time: Duration) -> String {
         seconds @ 7200..172_800 => format!("{} h", seconds / 3600),
         seconds => format!("{} days", seconds / 86_400),
     }
+}
+
+/// Explains [`NodeStatus::time_ahead`], for the log and for the status table.
+pub(crate) fn describe_time_ahead(ahead: Duration) -> String {
+    format!(
+        "the cluster time is {} ahead of the clocks of a quorum, and will take about {} to fall \
+         back by itself. If the clocks are right, see \"Cluster time is ahead\" in the runbook",
+        in_words(ahead),
+        in_words(ahead.saturating_mul(100))
+    )
 }
 
 impl NodeStatus {
@@ -258,6 +271,9 @@ impl fmt::Display for ClusterStatus {
             if let Some(error) = &status.snapshot_error {
                 writeln!(f, "log compaction is suspended at node {id}: {error}")?;
             }
+        }
+        if let Some(ahead) = best.time_ahead {
+            writeln!(f, "{}", describe_time_ahead(ahead))?;
         }
         for (id, error) in &best.stopped {
             writeln!(f, "node {id} has stopped: {error}")?;

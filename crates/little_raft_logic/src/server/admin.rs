@@ -68,6 +68,8 @@ pub(super) struct Admin<'a> {
     pub(super) upgrade: &'a Upgrade,
     pub(super) catch_up: &'a CatchUp,
     pub(super) config: &'a Config,
+    /// The clocks of a quorum, if the cluster time is far ahead of them.
+    pub(super) overtaken_clocks: Option<u64>,
 }
 
 impl Admin<'_> {
@@ -99,7 +101,18 @@ impl Admin<'_> {
             AdminRequest::Bootstrap(_) => Err(Refused("the cluster exists already".into())),
             AdminRequest::Remove { node } => self.remove(*node),
             AdminRequest::Transfer { to } => self.transfer(*to),
+            AdminRequest::ResetTime => self.reset_time(),
         }
+    }
+
+    fn reset_time(&mut self) -> Result<(), Incomplete> {
+        // After a restart, only the state knows how far the time had got.
+        if !self.upgrade.is_past_barrier(self.raft) {
+            return Err(Blocked("the leader is new".into()));
+        }
+        let Some(clocks) = self.overtaken_clocks else { return Ok(()) };
+        self.rosters.propose_time_reset(self.raft, clocks);
+        Err(InProgress("the new time is not committed yet".into()))
     }
 
     /// Takes the next step of each change that needs no client. Returns what holds one of them up.

@@ -1,34 +1,93 @@
-//! Cluster time.
+//! Cluster time: what `now()` returns, and what timers and idempotency keys go by.
 //!
-//! Each node sends its clock before every Raft message. The leader takes the time that a quorum of
-//! the clocks has reached, so one wrong clock of three changes nothing. With its clock, a node
-//! sends the latest cluster time that it has seen. So whoever acknowledges an entry or a read also
-//! learns its time, and the next leader goes on from there.
+//! A method must see the same time on every node, so the leader stamps each log entry, and each
+//! round of reads, with one. Its own wall clock won't do for that. It may simply be wrong, and
+//! since the time must never go back, one leader whose clock is a year ahead would leave its mark
+//! for good. So we follow three rules:
+//!
+//! 1. **A quorum decides.** Every node sends its wall clock along with each Raft message, and the
+//!    leader takes the latest time that a quorum of the voters has reached. One wrong clock out of
+//!    three changes nothing, whichever way it is wrong.
+//! 2. **It never goes back.** Every node also sends the latest cluster time that it has seen, so
+//!    whoever acknowledges an entry or a read has learned its time. One of those nodes votes for
+//!    the next leader, which goes on from there. After a restart of all nodes, the new leader gets
+//!    the time of the last entry from its state.
+//! 3. **It never stands still.** If the clocks are set back, we cannot follow them, but stopping
+//!    until they catch up would stop every timer too. Instead the time is *slewed*: it follows the
+//!    leader's monotonic clock, slowed by 1%, until the wall clocks have caught up.
+//!
+//! For example, with node 1 as the leader, and a node 3 whose clock is far off:
+//!
+//! ```text
+//!                             node 1     node 2     node 3     quorum     cluster time
+//!                             12:00:00   12:00:01   19:00:00   12:00:01   12:00:01
+//! 10 s later                  12:00:10   12:00:11   19:00:10   12:00:11   12:00:11
+//! 1 and 2 are set back 20 s   11:59:50   11:59:51   19:00:10   11:59:51   12:00:11   20 s ahead
+//! 100 s later                 12:01:30   12:01:31   19:01:50   12:01:31   12:01:50   19 s ahead
+//! 1900 s later                12:33:10   12:33:11   19:33:30   12:33:11   12:33:11
+//! ```
+//!
+//! # Resetting the time
+//!
+//! Slewing works off a minute in 100 minutes, but a year in a century. If a quorum of the clocks
+//! was that far ahead, the leader says so, and the operator can break rule 2 on purpose with
+//! `reset-time`. The leader then appends an entry that sets the time in the state back.
+//!
+//! That alone would not last, because the next message from any node would bring the old time back.
+//! So the entry also starts a new *epoch*, and a time only counts within the epoch of the receiver.
+//! The epoch is part of the roster, because a leader knows the roster from its log before it stamps
+//! anything, and because it is rolled back with the entry if that is never committed.
 
 use super::rosters::Rosters;
 use crate::proto::log::NodeRaft;
 use crate::proto::message::PeerMessage;
+use crate::proto::status::describe_time_ahead;
 use crate::time::{Now, Warning};
 use little_raft::ReplicaID;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The cluster time, and the clocks of the peers.
+/// The cluster time, and the clocks of the peers. All times are in microseconds since 1970.
 #[derive(Debug, Default)]
 pub(super) struct Clock {
     time: ClusterTime,
+    /// The epoch to which `time` belongs.
+    epoch: u32,
     readings: BTreeMap<ReplicaID, Reading>,
-    skew: Warning,
+    skew_warning: Warning,
+    ahead_warning: Warning,
 }
 
 impl Clock {
     /// The cluster time for what the leader does now.
-    pub(super) fn advance(&mut self, now: Now, raft: &NodeRaft) -> u64 {
-        let reached = raft.log.membership().reached_by_quorum(|id| self.read(now, raft, id));
-        self.time.advance(reached.unwrap_or_default(), now.monotonic)
+    pub(super) fn advance(&mut self, now: Now, raft: &NodeRaft, rosters: &Rosters) -> u64 {
+        self.follow_epoch(rosters);
+        let clocks = self.quorum_time(now, raft);
+        self.time.advance(clocks.unwrap_or_default(), now.monotonic)
     }
 
-    /// What the clock of a replica shows. Nothing if it has not sent that yet.
+    /// Takes in a cluster time that a leader has used in `epoch`.
+    pub(super) fn see(&mut self, now: Duration, epoch: u32, time: u64, rosters: &Rosters) {
+        self.follow_epoch(rosters);
+        if epoch == self.epoch {
+            self.time.see(time, now);
+        }
+    }
+
+    /// Forgets the cluster time if it has been reset.
+    fn follow_epoch(&mut self, rosters: &Rosters) {
+        if self.epoch != rosters.time_epoch() {
+            self.epoch = rosters.time_epoch();
+            self.time = ClusterTime::default();
+        }
+    }
+
+    /// The time that the clocks of a quorum have reached, or `None` if we know too few of them.
+    fn quorum_time(&self, now: Now, raft: &NodeRaft) -> Option<u64> {
+        raft.log.membership().reached_by_quorum(|id| self.read(now, raft, id))
+    }
+
+    /// What the clock of a replica shows by now, or `None` if it has never told us.
     fn read(&self, now: Now, raft: &NodeRaft, replica: ReplicaID) -> Option<u64> {
         if replica == raft.id {
             return Some(now.wall);
@@ -37,28 +96,42 @@ impl Clock {
         Some(reading.clock.saturating_add(microseconds_between(reading.at, now.monotonic)))
     }
 
-    /// The latest cluster time that a leader has used.
+    /// The latest cluster time that a leader has used, as far as this node knows.
     pub(super) fn latest(&self) -> u64 {
         self.time.latest
     }
 
     pub(super) fn message(&self, now: Now) -> PeerMessage {
-        PeerMessage::Clock { wall: now.wall, cluster_time: self.time.latest }
+        PeerMessage::Clock { wall: now.wall, epoch: self.epoch, cluster_time: self.time.latest }
     }
 
     pub(super) fn set_reading(&mut self, now: Duration, replica: ReplicaID, clock: u64) {
         self.readings.insert(replica, Reading { clock, at: now });
     }
 
-    /// Takes in a cluster time that a leader has used.
-    pub(super) fn see(&mut self, now: Duration, time: u64) {
-        self.time.see(time, now);
+    /// At the leader: the clocks of a quorum, if the cluster time is more than `limit` ahead of them.
+    pub(super) fn overtaken_clocks(
+        &self, now: Now, raft: &NodeRaft, limit: Duration,
+    ) -> Option<u64> {
+        let clocks = self.quorum_time(now, raft)?;
+        (Duration::from_micros(self.time.latest.saturating_sub(clocks)) > limit).then_some(clocks)
     }
 
-    /// Returns how far the clocks of the members are apart, and warns if that is above `limit`.
-    pub(super) fn check_skew(
+    /// At the leader: how far the cluster time is ahead of a quorum's clocks, if that is more than
+    /// `limit`. We round to seconds, so that the status does not change all the time.
+    pub(super) fn ahead(&self, now: Now, raft: &NodeRaft, limit: Duration) -> Option<Duration> {
+        let clocks = self.overtaken_clocks(now, raft, limit)?;
+        Some(Duration::from_secs((self.time.latest - clocks).div_ceil(1_000_000)))
+    }
+
+    /// At the leader: warns if the clocks differ by more than `limit`, or if the cluster time is
+    /// that far ahead of them. Returns how far the clocks of the members are apart.
+    pub(super) fn check(
         &mut self, now: Now, raft: &NodeRaft, rosters: &Rosters, limit: Duration,
     ) -> Duration {
+        if let Some(ahead) = self.ahead(now, raft, limit) {
+            self.ahead_warning.remind(now.monotonic, &describe_time_ahead(ahead));
+        }
         let members = raft.log.membership().members().into_iter();
         let read = |id| Some((rosters.get(id)?.node, self.read(now, raft, id)?));
         let clocks: BTreeMap<_, _> = members.filter_map(read).collect();
@@ -72,25 +145,26 @@ impl Clock {
                  others: {}. Correct the wrong ones",
                 clocks.iter().map(describe).collect::<Vec<_>>().join(", ")
             );
-            self.skew.remind(now.monotonic, &text);
+            self.skew_warning.remind(now.monotonic, &text);
         }
         skew
     }
 }
 
-/// A greater difference between the expected time and the quorum's clocks is a clock step, in
-/// microseconds.
+/// If the clocks are further than this from where we expected them, somebody has set them. Smaller
+/// differences are jitter in the delay of messages. The value is a guess: 100 ms is well above the
+/// jitter of a healthy network, and about the precision that timers promise.
 const MAX_STEP: u64 = 100_000;
 
-/// The cluster time, in microseconds since 1970. It never goes back. If it is ahead of the clocks,
-/// it is slewed: it runs 1 % slower until they have caught up.
+/// Turns the clocks of a quorum into a time that never goes back and never stands still.
 #[derive(Debug, Default)]
 struct ClusterTime {
     latest: u64,
+    /// When `latest` was set, on the monotonic clock.
     at: Duration,
-    /// How far it is ahead of the clocks.
+    /// How far the time is ahead of the clocks. Slewing shrinks this by 1% of the time that passes.
     ahead: u64,
-    /// What it would be by the monotonic clock, since the clocks have last jumped.
+    /// The time when the clocks last stepped, plus 99% of the monotonic time since.
     by_monotonic: u64,
 }
 
@@ -102,10 +176,12 @@ struct Reading {
 }
 
 impl ClusterTime {
-    /// Takes in what a quorum of the clocks has reached, and returns the cluster time. There are
-    /// two estimates: the clocks plus `ahead`, and the monotonic clock slowed by 1 %. The smaller
-    /// counts, but never less than the clocks or the previous time. After a clock step, both begin
-    /// again at `expected`.
+    /// Takes in the clocks of a quorum, and returns the cluster time.
+    ///
+    /// Normally that is just `clocks`. While we are ahead of them, there are two ways to tell what
+    /// the slewed time should be, `by_monotonic` and `clocks + ahead`. They agree as long as all
+    /// clocks run true, and we take the smaller one, because a time that is too late can never be
+    /// taken back. When the clocks step, both start again from where the time should be by now.
     fn advance(&mut self, clocks: u64, now: Duration) -> u64 {
         let passed = microseconds_between(self.at, now);
         let slower = passed - passed / 100;

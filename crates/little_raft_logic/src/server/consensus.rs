@@ -130,7 +130,7 @@ impl Server {
                 self.propose();
             }
             if self.leads() && self.reads.has_new() {
-                let time = self.clock.advance(self.now, &self.raft);
+                let time = self.clock.advance(self.now, &self.raft, &self.rosters);
                 self.reads.begin(time, &mut self.raft);
             }
         }
@@ -177,7 +177,7 @@ impl Server {
 
     pub(super) fn propose(&mut self) {
         if self.proposals.has_next() {
-            let time = self.clock.advance(self.now, &self.raft);
+            let time = self.clock.advance(self.now, &self.raft, &self.rosters);
             self.proposals.propose(self.now.monotonic, time, &mut self.raft, &mut self.io);
         }
     }
@@ -198,10 +198,10 @@ impl Server {
         let now = self.now.monotonic;
         let Server { raft, peers, rosters, proposals, config: Config { timeouts, .. }, .. } = self;
         self.upgrade.enable(now, raft, peers, rosters, timeouts, proposals);
-        let skew = self.clock.check_skew(self.now, raft, rosters, timeouts.max_clock_skew);
+        let skew = self.clock.check(self.now, raft, rosters, timeouts.max_clock_skew);
         self.shared.metrics.clock_skew.set(skew.as_secs_f64());
         // The next leader goes on from the cluster time in the latest heartbeat.
-        let time = self.clock.advance(self.now, raft);
+        let time = self.clock.advance(self.now, raft, rosters);
         if self.schedule.timer.is_some_and(|timer| timer <= time)
             && self.schedule.timer_entries.is_due(now, timeouts.propose_again)
         {

@@ -205,7 +205,10 @@ impl Server {
 
     fn admin(&mut self) -> Admin<'_> {
         let Server { raft, rosters, peers, upgrade, catch_up, config, .. } = self;
-        Admin { now: self.now.monotonic, raft, rosters, peers, upgrade, catch_up, config }
+        let limit = config.timeouts.max_clock_skew;
+        let overtaken_clocks = self.clock.overtaken_clocks(self.now, raft, limit);
+        let now = self.now.monotonic;
+        Admin { now, raft, rosters, peers, upgrade, catch_up, config, overtaken_clocks }
     }
 
     pub(super) fn handle_admin(

@@ -328,7 +328,11 @@ impl Server {
             Report::Enabled(enabled) => self.upgrade.set_enabled(enabled),
             Report::Barrier { term, time } => {
                 self.upgrade.reach_barrier(term);
-                self.clock.see(self.now.monotonic, time);
+                // A later leader may have reset the time since we asked for this barrier.
+                if term == self.raft.term {
+                    let epoch = self.rosters.time_epoch();
+                    self.clock.see(self.now.monotonic, epoch, time, &self.rosters);
+                }
             }
             Report::Timer(timer) => {
                 self.schedule.timer = timer;
@@ -407,9 +411,9 @@ impl Server {
         match (message, self.peers.sender(connection)) {
             (PeerMessage::Subscribe, _) => self.peers.handle_subscribe(connection),
             (PeerMessage::Keepalive, _) | (_, None) => {}
-            (PeerMessage::Clock { wall, cluster_time }, Some(from)) => {
+            (PeerMessage::Clock { wall, epoch, cluster_time }, Some(from)) => {
                 self.clock.set_reading(now, from, wall);
-                self.clock.see(now, cluster_time);
+                self.clock.see(now, epoch, cluster_time, &self.rosters);
             }
             (PeerMessage::Receiving, Some(from)) if self.leads() => {
                 self.raft.hint(now, Hint::Streaming(from));

@@ -4,7 +4,7 @@
 //! truncated. It is always appended before the first membership with a replica that it introduces.
 
 use crate::config::NodeID;
-use crate::proto::log::{Batch, NodeRaft, Roster, RosterEntry};
+use crate::proto::log::{Batch, Command, NodeRaft, Roster, RosterEntry};
 use little_raft::{Index, LogId, ReplicaID};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -73,6 +73,23 @@ impl Rosters {
         let membership = raft.log.membership();
         let mut replicas = membership.voters.iter().chain(&membership.learners).copied();
         replicas.find(|replica| self.get(*replica).is_some_and(|member| member.node == node))
+    }
+
+    /// How often the cluster time has been reset, see `clock.rs`.
+    pub(super) fn time_epoch(&self) -> u32 {
+        self.latest().map_or(0, |roster| roster.time_epoch)
+    }
+
+    /// At the leader: appends an entry that sets the cluster time back to `to`.
+    pub(super) fn propose_time_reset(&mut self, raft: &mut NodeRaft, to: u64) {
+        let Some(latest) = self.latest() else { return };
+        let roster =
+            Roster { time_epoch: latest.time_epoch.wrapping_add(1), ..Roster::clone(latest) };
+        let mut commands = Vec::new();
+        Batch::push(&mut commands, &Command::ResetTime { to }.to_bytes(None));
+        let batch = Batch { time: to, commands: commands.into(), roster: Some(Arc::new(roster)) };
+        raft.propose(Arc::new(vec![batch]));
+        self.scan(raft);
     }
 
     /// At the leader: appends a roster with this replica, and without those that have left.

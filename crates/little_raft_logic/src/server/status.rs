@@ -258,6 +258,10 @@ impl Server {
             stuck_in: self.watchdog.stuck_in().cloned(),
             crashed_in: self.watchdog.crashed_in().cloned(),
             stopped: self.publisher.stopped().clone(),
+            time_ahead: self
+                .clock
+                .ahead(self.now, raft, self.config.timeouts.max_clock_skew)
+                .filter(|_| self.leads()),
             old_programs: self.upgrade.old_programs().clone(),
         }
     }

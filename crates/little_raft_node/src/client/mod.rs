@@ -291,6 +291,14 @@ impl Client {
         self.call(Request::Admin(AdminRequest::Transfer { to: id }), TIMEOUT)
     }
 
+    /// Sets the cluster time back to the clocks of a quorum, if it is
+    /// [far ahead](crate::NodeStatus::time_ahead) of them. This is the only way in which
+    /// [`now`](crate::now) ever goes back: read
+    /// [what that means](crate::guide::runbook#cluster-time-is-ahead) for your state first.
+    pub fn reset_time(&self) -> Call<()> {
+        self.call(Request::Admin(AdminRequest::ResetTime), TIMEOUT)
+    }
+
     /// The status of the cluster, as each node that can be reached sees it. This works without a
     /// leader, too.
     pub fn status(&self) -> Call<ClusterStatus> {

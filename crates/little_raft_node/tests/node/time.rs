@@ -1,5 +1,6 @@
 //! The time of the cluster, while clocks are wrong. And methods that it calls by itself.
 
+use crate::support::{keep_warnings, wait_for, warning_with};
 use little_raft_node::{Connect, Node, NodeID, now, replicated};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -153,6 +154,39 @@ fn the_time_does_not_go_back_when_the_leader_changes() {
         let after = diary.read().wait().unwrap();
         assert!(after >= before, "node {leader} says {after:?} after {before:?}");
     }
+}
+
+#[test]
+fn a_cluster_whose_clocks_were_ahead_says_so_and_can_be_reset() {
+    static DAYS_AHEAD: AtomicU32 = AtomicU32::new(365);
+    let clock = || SystemTime::now() + DAYS_AHEAD.load(Ordering::SeqCst) * DAY;
+    keep_warnings();
+    let mut cluster = Cluster::new([clock, clock, clock]);
+    let diary = cluster.client().with_timeout(Duration::from_secs(60));
+    let keyed = diary.with_key("entry", 2 * DAY);
+    let first = keyed.write().wait().unwrap();
+    DAYS_AHEAD.store(0, Ordering::SeqCst);
+    let status = || diary.client().status().wait().unwrap();
+    let ahead = wait_for("the status says so", || status().best()?.time_ahead);
+    assert!(ahead > 364 * DAY, "{ahead:?}");
+    wait_for("the table says so", || status().to_string().contains("cluster time").then_some(()));
+    wait_for("the log says so", || warning_with("the cluster time is 36"));
+
+    diary.client().reset_time().wait().unwrap();
+    assert_is_now(diary.read().wait().unwrap());
+    assert_eq!(status().best().unwrap().time_ahead, None);
+    for id in 1..=3 {
+        cluster.nodes.remove(&id).unwrap().halt().unwrap();
+    }
+    for id in 1..=3 {
+        cluster.start(id);
+    }
+    assert_is_now(diary.write().wait().unwrap());
+
+    // The key lasts for the two days that it had left, not for a year.
+    assert_eq!(keyed.write().wait(), Ok(first));
+    DAYS_AHEAD.store(3, Ordering::SeqCst);
+    wait_for("the key expires", || (keyed.write().wait() != Ok(first)).then_some(()));
 }
 
 #[test]
