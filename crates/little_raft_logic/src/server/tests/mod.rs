@@ -6,7 +6,9 @@
 
 mod backups;
 mod bootstrap;
+mod clock;
 mod compaction;
+mod connections;
 mod divergence;
 mod forks;
 mod log;
