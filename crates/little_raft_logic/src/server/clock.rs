@@ -251,6 +251,13 @@ mod tests {
     }
 
     #[test]
+    fn a_fast_monotonic_clock_does_not_add_to_the_lead_over_the_clocks() {
+        let mut time = ClusterTime::default();
+        time.advance(9000 * SECOND, time.at);
+        assert!(run(&mut time, 1000 * SECOND, 110) < 8000 * SECOND);
+    }
+
+    #[test]
     fn messages_that_are_late_do_not_move_the_time_ahead() {
         let mut time = ClusterTime::default();
         let start = time.at;

@@ -577,7 +577,8 @@ fn a_follower_whose_state_is_slow_falls_behind_instead_of_filling_its_memory() {
     assert_eq!(tickets.draw("first").wait(), Ok(1));
     cluster.halt(3);
     assert_eq!(tickets.draw("second").wait(), Ok(2));
-    let slow = cluster.builder(3).memory_budget(80_000).start().unwrap();
+    let slow = cluster.builder(3).memory_budget(80_000).stuck_after(Duration::from_secs(600));
+    let slow = slow.start().unwrap();
     let has = |count| (slow.read(|state| state.latest).unwrap() == count).then_some(());
     wait_for("the node has its state", || has(2));
     // Its state does nothing until the gate is dropped.

@@ -810,7 +810,10 @@ fn an_upload_that_trickles_is_evicted_for_others() {
     // The node pings a client whose upload it has admitted.
     read_frame(&mut stream);
     read_frame(&mut stream);
-    let call = node.client().with_timeout(Duration::from_millis(300)).draw(&"a".repeat(100_000));
+    let tickets = node.client();
+    // With its session open, the client sends the next call at once, so that cannot end as `NotDone`.
+    tickets.with_timeout(Duration::from_secs(60)).draw("a").wait().unwrap();
+    let call = tickets.with_timeout(Duration::from_millis(300)).draw(&"a".repeat(100_000));
     wait_for("the other upload has its turn", || {
         let _ = stream.write(&[0]);
         call.wait().ok()

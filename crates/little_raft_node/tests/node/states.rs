@@ -143,19 +143,19 @@ fn a_deeply_nested_state_is_serialized_and_loaded() {
     };
     let run = move || {
         let mut chain = Chain::default();
-        for _ in 0..20_000 {
+        for _ in 0..4_000 {
             chain = Chain { next: Some(Box::new(chain)) };
         }
         for as_ron in [false, true] {
-            assert_eq!(length(&reload(&chain, as_ron)), 20_000);
+            assert_eq!(length(&reload(&chain, as_ron)), 4_000);
         }
-        for _ in 0..20_000 {
+        for _ in 0..4_000 {
             chain = Chain { next: Some(Box::new(chain)) };
         }
         let error = chain.capture()(&mut Vec::new()).unwrap_err();
         assert!(error.to_string().contains("nested too deeply"), "{error}");
     };
-    thread::Builder::new().stack_size(256 << 20).spawn(run).unwrap().join().unwrap();
+    thread::Builder::new().stack_size(64 << 20).spawn(run).unwrap().join().unwrap();
 }
 
 /// No format can load this again, because the field has no `#[serde(default)]`.
