@@ -11,7 +11,7 @@ use crate::fsm::tasks::Task;
 use crate::proto::frame::ConnectionID;
 use crate::proto::log::{NodeRaft, NodeUpdate, RaftMessage};
 use crate::proto::message::PeerMessage;
-use little_raft::{Body, LogId, ReplicaID};
+use little_raft::{Body, LogId, ReplicaID, Term};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -194,8 +194,14 @@ impl Server {
     }
 
     /// What only the leader does periodically.
-    pub(super) fn lead(&mut self) {
+    pub(super) fn tick_leader(&mut self) {
         let now = self.now.monotonic;
+        if self.recovery.loading_percent(&self.raft).is_none() {
+            self.schedule.loaded_at = now;
+        }
+        if !self.leads() {
+            return;
+        }
         let Server { raft, peers, rosters, proposals, config: Config { timeouts, .. }, .. } = self;
         self.upgrade.enable(now, raft, peers, rosters, timeouts, proposals);
         let skew = self.clock.check(self.now, raft, rosters, timeouts.max_clock_skew);
@@ -214,6 +220,16 @@ impl Server {
             && next.loading.is_none()
         {
             transfer_leadership(raft, peers);
+        }
+    }
+
+    /// The state has all entries of the terms before `term`, and the last of them has this time.
+    pub(super) fn handle_barrier(&mut self, term: Term, time: u64) {
+        self.upgrade.reach_barrier(term);
+        // A later leader may have reset the time since we asked for this barrier.
+        if term == self.raft.term {
+            let epoch = self.rosters.time_epoch();
+            self.clock.see(self.now.monotonic, epoch, time, &self.rosters);
         }
     }
 }

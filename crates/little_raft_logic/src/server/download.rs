@@ -116,7 +116,7 @@ impl Download {
             self.is_storing = true;
             active.has_begun = true;
             let chunk = take(&mut active.unstored);
-            io.push(Action::StoreChunk { file: active.file.clone(), chunk });
+            io.push(Action::StoreChunk { file: active.file.clone(), chunk, is_backup: false });
         }
         let Some(arrived) = active.offset else { return };
         while active.requests.len() < active.window {

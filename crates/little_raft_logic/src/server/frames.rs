@@ -6,7 +6,7 @@
 //! service. Only members are always read, because heartbeats must never wait behind backpressure.
 
 use super::Server;
-use super::admission::Paused;
+use super::admission::{Need, Paused};
 use super::io::Party;
 use super::requests::MAX_CALL_HEADER;
 use crate::proto::frame::{
@@ -159,5 +159,51 @@ impl Server {
             _ => return malformed("the handshake of a node, but it is accepted only as a client"),
         }
         Ok(())
+    }
+
+    /// Decides whether a frame of this kind is handled. If not, it has been answered.
+    pub(super) fn screen(
+        &mut self, origin: Origin, party: Party, kind: Kind,
+    ) -> Result<bool, Unhandled> {
+        use Kind::{Admin, Backup, Command, Fetch, Query, Upload};
+        let connection = origin.connection;
+        match (party, kind) {
+            (Party::Unknown, Kind::Handshake) => {}
+            (Party::Unknown, _) => return malformed("something before its handshake"),
+            (
+                Party::Client,
+                Kind::Raft | Kind::Peer | Kind::Reply | Kind::Result | Kind::ReadIndex,
+            ) => {
+                return malformed("something that only nodes may send");
+            }
+            // These two are admitted later, when we know how much memory they need.
+            (Party::Client, Command | Query) => {}
+            (Party::Client, _) => self.admission.admit(connection, Need::Nothing, &self.io)?,
+            (Party::Peer, _) if self.peers.is_route(connection) => {}
+            (Party::Peer, _) if self.io.is_backlogged(connection) => {
+                return malformed("requests without reading the replies");
+            }
+            (Party::Peer, Command | Query | Admin | Fetch | Backup | Upload) => {
+                self.io.reply(origin, Code::NoLeader, "");
+                return Ok(false);
+            }
+            (Party::Peer, _) => {}
+        }
+        Ok(true)
+    }
+
+    /// If nothing listens at a peer's address any more, we need not wait for an election timeout to
+    /// know that it is down.
+    pub(super) fn handle_closed(
+        &mut self, connection: ConnectionID, reason: &str, is_refused: bool,
+    ) {
+        let now = self.now.monotonic;
+        self.io.forget(connection);
+        let replica = self.peers.handle_closed(now, connection, reason);
+        if is_refused && let Some(replica) = replica {
+            self.divergence.forget(replica);
+            self.raft.hint(now, Hint::Down(replica));
+            self.handle_leader_change();
+        }
     }
 }

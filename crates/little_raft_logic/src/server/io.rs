@@ -82,8 +82,9 @@ pub enum Action {
     /// Read a chunk of a snapshot. Chunks must be read in their order.
     ReadChunk { origin: Origin, name: String, offset: u64 },
     /// Append a chunk, which may be empty, to a snapshot that is being fetched. When it is
-    /// complete, make it durable, and check that it can be loaded.
-    StoreChunk { file: SnapshotFile, chunk: Vec<u8> },
+    /// complete, make it durable, and check that it can be loaded. A backup may be of any program,
+    /// so it must be loaded on trial even if the state is a durable one, for which that takes long.
+    StoreChunk { file: SnapshotFile, chunk: Vec<u8>, is_backup: bool },
     /// Delete a snapshot, or the part of it that was stored. This must not be overtaken by a later
     /// `StoreChunk`.
     DeleteFile(String),

@@ -23,6 +23,7 @@ use crate::proto::log::NodeUpdate;
 use crate::proto::message::{AdminRequest, BootstrapRequest, Chunk};
 use little_raft::LogId;
 use rand::RngExt;
+use std::collections::BTreeSet;
 
 impl Server {
     pub(super) fn handle_peer_info(
@@ -179,7 +180,7 @@ impl Server {
         }
         let roster =
             self.bootstrap.step(now, request, &self.config, &mut self.peers, &mut self.io)?;
-        let nodes: Vec<_> = roster.replicas.values().map(|entry| entry.node).collect();
+        let nodes: BTreeSet<_> = roster.replicas.values().map(|entry| entry.node).collect();
         info!("bootstrapping a new cluster of the nodes {nodes:?}");
         let update = bootstrap::first_update(self.now, roster, request.backup.as_ref());
         self.io.push(Action::PersistLog(update.clone()));

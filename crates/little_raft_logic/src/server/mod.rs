@@ -1,8 +1,15 @@
 //! Everything that a node decides, without clocks, files, sockets or threads.
 //!
-//! Give a [`Server`] the bytes and the [`Event`]s that have arrived, then call
-//! [`poll`](Server::poll), and execute the [`Action`]s that it returns. Each component has a file,
-//! owns its fields, and describes its rules there. This file only routes frames and events to them.
+//! A [`Server`] is a state machine that the runtime, or a simulator, drives in a loop:
+//!
+//! 1. Give it the bytes that have arrived ([`receive`](Server::receive)) and the [`Event`]s that
+//!    have happened ([`handle`](Server::handle)), in any order. Time must never go back.
+//! 2. Call [`poll`](Server::poll), and carry out the [`Action`]s that it returns. Most of them end
+//!    in an event.
+//! 3. Sleep until something arrives, but no longer than until the [`deadline`](Server::deadline).
+//!
+//! This file only routes frames and events. The rules are in the components, which each have a file
+//! and own their fields. `tests` has scripted tests for them.
 
 mod admin;
 mod admission;
@@ -20,6 +27,7 @@ mod forwarder;
 mod frames;
 pub mod identity;
 pub mod io;
+mod lifecycle;
 mod membership;
 mod peers;
 mod proposals;
@@ -44,14 +52,13 @@ use crate::config::{Config, NodeID};
 use crate::error::{Error, ErrorKind};
 use crate::fsm::program::Program;
 use crate::fsm::shared::Shared;
-use crate::fsm::tasks::{Report, Task};
+use crate::fsm::tasks::Report;
 use crate::proto::frame::{Code, ConnectionID, Frame, Kind, Origin};
 use crate::proto::log::{ClusterID, NodeRaft, NodeUpdate};
 use crate::proto::message::PeerMessage;
 use crate::proto::status::NodeStatus;
 use crate::time::{Interval, Now, Warning};
-use admin::transfer_leadership;
-use admission::{Admission, Need};
+use admission::Admission;
 use backups::Backups;
 use bootstrap::Bootstrap;
 use catch_up::CatchUp;
@@ -62,9 +69,9 @@ use divergence::Divergence;
 use download::{Download, FETCH_TAG};
 use files::Files;
 use forwarder::Forwarder;
-use frames::{Unhandled, malformed};
+use frames::Unhandled;
 use identity::{MetadataKeeper, Stored};
-use io::{Action, Event, Outbox, Party};
+use io::{Action, Event, Outbox};
 use little_raft::{Hint, Membership, ReplicaID, Term};
 use peers::Peers;
 use proposals::Proposals;
@@ -270,13 +277,7 @@ impl Server {
                 self.io.open(connection, remote, may_be_peer);
             }
             Event::Closed { connection, reason, is_refused } => {
-                self.io.forget(connection);
-                let replica = self.peers.handle_closed(now, connection, &reason);
-                if let Some(replica) = replica.filter(|_| is_refused) {
-                    self.divergence.forget(replica);
-                    self.raft.hint(now, Hint::Down(replica));
-                    self.handle_leader_change();
-                }
+                self.handle_closed(connection, &reason, is_refused);
             }
             Event::Unsent { connection, bytes } => self.io.set_unsent(connection, bytes),
             Event::Read { consistency, read } => self.handle_local_read(consistency, read),
@@ -295,12 +296,7 @@ impl Server {
                 self.upload.stored(now, result, &mut self.io);
             }
             Event::ChunkStored(result) => self.handle_chunk_stored(result),
-            Event::Failed(_) if matches!(self.phase, Phase::Failed(_) | Phase::Stopped) => {}
-            Event::Failed(error) => {
-                self.phase = Phase::Failed(error);
-                self.schedule.tick_at = Duration::ZERO;
-                self.handle_leader_change();
-            }
+            Event::Failed(error) => self.handle_failure(error),
             Event::Shutdown => drop(self.schedule.shutdown_at.get_or_insert(now)),
         }
     }
@@ -316,24 +312,10 @@ impl Server {
 
     fn handle_report(&mut self, report: Report) {
         match report {
-            Report::Replies(replies) => {
-                for (connection, frames) in replies {
-                    let had_capacity = self.io.deliver(connection, frames);
-                    if !had_capacity || self.io.is_backlogged(connection) {
-                        self.shared.limits.backlogged.insert(connection);
-                    }
-                }
-            }
+            Report::Replies(replies) => self.deliver_replies(replies),
             Report::Checkpoint(stored) => self.handle_checkpoint(stored),
             Report::Enabled(enabled) => self.upgrade.set_enabled(enabled),
-            Report::Barrier { term, time } => {
-                self.upgrade.reach_barrier(term);
-                // A later leader may have reset the time since we asked for this barrier.
-                if term == self.raft.term {
-                    let epoch = self.rosters.time_epoch();
-                    self.clock.see(self.now.monotonic, epoch, time, &self.rosters);
-                }
-            }
+            Report::Barrier { term, time } => self.handle_barrier(term, time),
             Report::Timer(timer) => {
                 self.schedule.timer = timer;
                 self.schedule.timer_entries = Interval::default();
@@ -347,61 +329,33 @@ impl Server {
     ) -> Result<(), Unhandled> {
         let origin = Origin { connection, tag: frame.tag };
         let party = self.io.party(connection);
-        match party {
-            Party::Client if !matches!(frame.kind, Kind::Command | Kind::Query) => {
-                self.admission.admit(connection, Need::Nothing, &self.io)?;
-            }
-            // Anybody may claim to be a node. Only members are always read.
-            Party::Peer if !self.peers.is_route(connection) => {
-                if self.io.is_backlogged(connection) {
-                    return malformed("requests without reading the replies");
-                }
-                if matches!(
-                    frame.kind,
-                    Kind::Command
-                        | Kind::Query
-                        | Kind::Admin
-                        | Kind::Fetch
-                        | Kind::Backup
-                        | Kind::Upload
-                ) {
-                    self.io.reply(origin, Code::NoLeader, "");
-                    return Ok(());
-                }
-            }
-            _ => {}
+        if !self.screen(origin, party, frame.kind)? {
+            return Ok(());
         }
         let now = self.now.monotonic;
-        match (frame.kind, party) {
-            (Kind::Handshake, _) => self.handle_handshake(connection, frame)?,
-            (_, Party::Unknown) => return malformed("something before its handshake"),
-            (
-                Kind::Raft | Kind::Peer | Kind::Reply | Kind::Result | Kind::ReadIndex,
-                Party::Client,
-            ) => {
-                return malformed("something that only nodes may send");
-            }
-            (Kind::Raft, _) => self.handle_raft(connection, frame.decode()?)?,
-            (Kind::Peer, _) => self.handle_peer_message(connection, frame.decode()?),
-            (Kind::Reply | Kind::Result, _) if !self.peers.is_route(connection) => {}
-            (Kind::Reply, _) if frame.tag & FETCH_TAG != 0 => {
+        match frame.kind {
+            Kind::Handshake => self.handle_handshake(connection, frame)?,
+            Kind::Raft => self.handle_raft(connection, frame.decode()?)?,
+            Kind::Peer => self.handle_peer_message(connection, frame.decode()?),
+            Kind::Reply | Kind::Result if !self.peers.is_route(connection) => {}
+            Kind::Reply if frame.tag & FETCH_TAG != 0 => {
                 self.download.handle_reply(now, frame, &mut self.io);
             }
-            (Kind::Reply, _) if frame.tag & READ_TAG != 0 => {
+            Kind::Reply if frame.tag & READ_TAG != 0 => {
                 self.reads.handle_reply(now, frame, &mut self.io);
             }
-            (Kind::Reply | Kind::Result, _) => self.forwarder.handle_reply(frame, &mut self.io),
-            (Kind::Command, _) => self.handle_command(origin, party, frame)?,
-            (Kind::Query, _) => self.handle_query(origin, party, frame)?,
-            (Kind::ReadIndex, _) if self.leads() && self.peers.is_route(connection) => {
+            Kind::Reply | Kind::Result => self.forwarder.handle_reply(frame, &mut self.io),
+            Kind::Command => self.handle_command(origin, party, frame)?,
+            Kind::Query => self.handle_query(origin, party, frame)?,
+            Kind::ReadIndex if self.leads() && self.peers.is_route(connection) => {
                 self.reads.add_linearizable(now, Read::Follower(origin));
             }
-            (Kind::ReadIndex, _) => self.io.reply(origin, Code::NoLeader, ""),
-            (Kind::Admin, _) => self.handle_admin(origin, frame, &frame.decode()?),
-            (Kind::Upload, _) => self.handle_chunk(origin, &frame.decode()?),
-            (Kind::Fetch, _) => self.handle_fetch(origin, &frame.decode()?),
-            (Kind::Status, _) => self.handle_status(origin, frame, frame.decode()?),
-            (Kind::Backup, _) => self.handle_backup(origin),
+            Kind::ReadIndex => self.io.reply(origin, Code::NoLeader, ""),
+            Kind::Admin => self.handle_admin(origin, frame, &frame.decode()?),
+            Kind::Upload => self.handle_chunk(origin, &frame.decode()?),
+            Kind::Fetch => self.handle_fetch(origin, &frame.decode()?),
+            Kind::Status => self.handle_status(origin, frame, frame.decode()?),
+            Kind::Backup => self.handle_backup(origin),
         }
         Ok(())
     }
@@ -456,11 +410,7 @@ impl Server {
     fn tick(&mut self) {
         let now = self.now.monotonic;
         if let Phase::Failed(error) = &self.phase {
-            // The replay of the log can fail before the first connections are up.
-            if self.peers.reaches_all() || now > self.config.timeouts.connect {
-                self.stop(Err(error.clone()));
-            }
-            return;
+            return self.tick_failure(error.clone());
         }
         self.peers.tick(now, &self.metadata, &mut self.io);
         self.download.tick(now, self.config.timeouts.chunk);
@@ -476,49 +426,10 @@ impl Server {
         self.tick_compaction();
         self.tick_transfers();
         self.tick_files();
-        if self.recovery.loading_percent(&self.raft).is_none() {
-            self.schedule.loaded_at = now;
-        }
-        if self.leads() {
-            self.lead();
-        }
-        // Clients leave a node that is silent.
-        if self.schedule.pings.is_due(now, self.config.timeouts.throttled) {
-            for client in self.admission.waiting() {
-                self.publisher.send_handshake(client, &mut self.io);
-            }
-        }
-        let has_read = |connection| !self.io.is_backlogged(connection);
-        for connection in self.shared.limits.backlogged.remove_if(has_read) {
-            let is_open = self.io.is_open(connection);
-            self.io.push(Action::Apply(Task::Resume { connection, is_open }));
-        }
+        self.tick_leader();
+        self.tick_clients();
         self.publish();
-        if let Some(notice) = &self.publisher.status().notice
-            && now > self.config.timeouts.peer_silence
-        {
-            self.schedule.notices.remind(now, &format!("this node {notice}"));
-        }
-        // Clients need not wait for an election if the leadership is transferred first.
-        if let Some(since) = self.schedule.shutdown_at {
-            let has_time = now - since < 2 * self.config.timeouts.max_election;
-            if !has_time || !transfer_leadership(&mut self.raft, &self.peers) {
-                self.stop(Ok(()));
-            }
-        }
-    }
-
-    fn stop(&mut self, result: Result<(), Error>) {
-        if matches!(self.phase, Phase::Stopped) {
-            return;
-        }
-        self.phase = Phase::Stopped;
-        if let Err(error) = &result {
-            self.peers.broadcast(&PeerMessage::Stopped(error.to_string()), &mut self.io);
-        }
-        if let Some(position) = self.raft.log.id(self.raft.applied) {
-            self.io.push(Action::RecordCommit(position));
-        }
-        self.io.stop(result);
+        self.repeat_notice();
+        self.tick_shutdown();
     }
 }

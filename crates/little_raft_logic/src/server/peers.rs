@@ -188,7 +188,8 @@ impl Peers {
 
     /// Whether all members can be reached.
     pub(super) fn reaches_all(&self) -> bool {
-        self.outages.is_empty()
+        let mut others = self.own.members.keys().filter(|it| **it != self.own.identity.replica);
+        others.all(|replica| self.connection_to(*replica).is_some())
     }
 
     /// The handshake of a peer that says it leads.

@@ -8,17 +8,18 @@
 
 use super::admission::Need;
 use super::frames::{Unhandled, malformed};
-use super::io::Party;
+use super::io::{Action, Party};
 use super::reads::Read;
 use super::{Server, proposals};
 use crate::budget::REQUEST_OVERHEAD;
 use crate::error::{Error, ErrorKind};
-use crate::fsm::tasks::{InProcessRead, PendingQuery};
-use crate::proto::frame::{Code, Frame, Origin, check_length};
+use crate::fsm::tasks::{InProcessRead, PendingQuery, Task};
+use crate::proto::frame::{Code, ConnectionID, Frame, Origin, check_length};
 use crate::proto::log::{Command, check_key};
 use crate::proto::message::{Consistency, Query, ReadPoint};
 use bytes::Bytes;
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// What we allow a call on top of its arguments: the name of its method, its idempotency key (up to
@@ -127,5 +128,30 @@ impl Server {
             Consistency::AtLeast(index) => index,
         };
         self.reads.add_at(now, ReadPoint { index, time: self.clock.latest() }, read);
+    }
+
+    /// Sends what the applier has answered. For a client that does not read, the applier then holds
+    /// its queries back, until [`tick_clients`](Self::tick_clients) sees that it has caught up.
+    pub(super) fn deliver_replies(&mut self, replies: BTreeMap<ConnectionID, Vec<u8>>) {
+        for (connection, frames) in replies {
+            let had_capacity = self.io.deliver(connection, frames);
+            if !had_capacity || self.io.is_backlogged(connection) {
+                self.shared.limits.backlogged.insert(connection);
+            }
+        }
+    }
+
+    pub(super) fn tick_clients(&mut self) {
+        // A client leaves a node that is silent, so we tell those that we throttle that we are alive.
+        if self.schedule.pings.is_due(self.now.monotonic, self.config.timeouts.throttled) {
+            for client in self.admission.waiting() {
+                self.publisher.send_handshake(client, &mut self.io);
+            }
+        }
+        let has_read = |connection| !self.io.is_backlogged(connection);
+        for connection in self.shared.limits.backlogged.remove_if(has_read) {
+            let is_open = self.io.is_open(connection);
+            self.io.push(Action::Apply(Task::Resume { connection, is_open }));
+        }
     }
 }

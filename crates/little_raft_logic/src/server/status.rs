@@ -265,4 +265,14 @@ impl Server {
             old_programs: self.upgrade.old_programs().clone(),
         }
     }
+
+    /// Logs why this node serves nothing, unless it has only just started.
+    pub(super) fn repeat_notice(&mut self) {
+        let now = self.now.monotonic;
+        if let Some(notice) = &self.publisher.status().notice
+            && now > self.config.timeouts.peer_silence
+        {
+            self.schedule.notices.remind(now, &format!("this node {notice}"));
+        }
+    }
 }

@@ -52,7 +52,7 @@ impl Upload {
         let file = chunk.file.clone();
         self.transfer =
             Some(Transfer { file: file.clone(), origin, used_at: now, state: State::Storing });
-        io.push(Action::StoreChunk { file, chunk: chunk.bytes.to_vec() });
+        io.push(Action::StoreChunk { file, chunk: chunk.bytes.to_vec(), is_backup: true });
     }
 
     /// Whether the next [`Event::ChunkStored`](super::io::Event::ChunkStored) is ours.

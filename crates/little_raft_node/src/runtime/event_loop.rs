@@ -305,8 +305,8 @@ impl EventLoop {
                 inputs
                     .event(Event::ChunkRead { origin, chunk: snapshots.read_chunk(&name, offset) });
             }),
-            Action::StoreChunk { file, chunk } => downloads.run(move |snapshots| {
-                let result = snapshots.store_chunk(&file, &chunk);
+            Action::StoreChunk { file, chunk, is_backup } => downloads.run(move |snapshots| {
+                let result = snapshots.store_chunk(&file, &chunk, is_backup);
                 inputs.event(Event::ChunkStored(result.map_err(|error| error.to_string())));
             }),
             Action::DeleteFile(name) => downloads.run(move |snapshots| snapshots.delete(&name)),

@@ -4,16 +4,21 @@
 use crate::storage::files::{explained, write_file};
 use little_raft::LogId;
 use little_raft_disk::sync_dir;
+use little_raft_logic::fsm::machine::Machine;
 use little_raft_logic::fsm::program::Program;
 use little_raft_logic::fsm::snapshot::{self, Captured, Description, check_loadable};
 use little_raft_logic::proto::log::SnapshotFile;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 
 /// Snapshots and backups are sent in chunks of this size.
 pub(crate) const CHUNK: u64 = 1 << 20;
+
+/// The directory, beside the snapshots, into which a backup is imported on trial.
+const TRIAL: &str = "trial";
 
 /// Opens a snapshot or a backup for reading.
 pub(crate) fn open(path: &Path) -> io::Result<BufReader<File>> {
@@ -51,6 +56,7 @@ pub(crate) struct Snapshots {
 impl Snapshots {
     pub(crate) fn open(dir: PathBuf, program: Program) -> io::Result<Snapshots> {
         little_raft_disk::create_dir(&dir)?;
+        let _ = fs::remove_dir_all(dir.join(TRIAL));
         let snapshots = Snapshots { dir, program };
         // A crash has interrupted the writing of these.
         snapshots.delete_if(|name| name.ends_with(".new"));
@@ -89,9 +95,11 @@ impl Snapshots {
         Some(chunk)
     }
 
-    /// Appends a chunk to a snapshot from a peer, and returns how many bytes of it are here. With
+    /// Appends a chunk to a snapshot from a peer or a backup from a client, and returns how many bytes of it are here. With
     /// the last one, the file is synced, checked and given its name, which may take long.
-    pub(crate) fn store_chunk(&self, file: &SnapshotFile, chunk: &[u8]) -> io::Result<u64> {
+    pub(crate) fn store_chunk(
+        &self, file: &SnapshotFile, chunk: &[u8], is_backup: bool,
+    ) -> io::Result<u64> {
         let part = format!("{}.part", file.name);
         // This begins a transfer. The file may be here already; a missing one counts as corrupt.
         if chunk.is_empty() {
@@ -113,9 +121,28 @@ impl Snapshots {
             return Err(io::Error::new(error.kind(), "it arrived corrupt, and is fetched again"));
         }
         check_loadable(&self.program, &mut open(&path)?)?;
+        if is_backup && self.program.is_durable {
+            self.import_on_trial(&path)?;
+        }
         fs::rename(&path, self.dir.join(&file.name))?;
         sync_dir(&self.dir)?;
         Ok(size)
+    }
+
+    /// Imports a file into a store that we throw away afterwards.
+    fn import_on_trial(&self, path: &Path) -> io::Result<()> {
+        let dir = self.dir.join(TRIAL);
+        little_raft_disk::create_dir(&dir)?;
+        let mut file = open(path)?;
+        let import = || Machine::load(&self.program, &dir, &mut file).map(drop);
+        let result = catch_unwind(AssertUnwindSafe(import));
+        fs::remove_dir_all(&dir)?;
+        let reason = match result {
+            Ok(Ok(())) => return Ok(()),
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => "the import panicked".into(),
+        };
+        Err(io::Error::other(format!("this program cannot import the backup: {reason}")))
     }
 
     /// The names of all snapshots, including those of which only a part is here.

@@ -115,11 +115,17 @@ fn survives_crashes_and_is_exported_only_for_others<S: Service<Client: Connect>>
     notes.backup(&backups[0]).wait().unwrap();
     nodes[0].halt().unwrap();
     recover::<S>(cluster.directory(1), &backups[1], None).unwrap();
+    let other = Cluster::new(1, None);
+    let foreign = other.directory.path().join("backup");
+    other.client().draw("of another program").wait().unwrap();
+    other.nodes[&1].backup(&foreign).unwrap();
     for backup in backups {
         inspect::<S>(&backup).unwrap();
         let restored = Cluster::prepare(1, None);
         let node = Node::<S>::open(restored.directory(1)).member(1, restored.addresses.clone());
         let node = node.start().unwrap();
+        let refusal = restore(&node, &foreign).unwrap_err().to_string();
+        assert!(refusal.contains("cannot import the backup"), "{refusal}");
         restore(&node, backup).unwrap();
         node.halt().unwrap();
         assert_has(&open::<S>(&restored, 1).start().unwrap(), count + 1);

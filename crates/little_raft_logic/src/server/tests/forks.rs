@@ -205,6 +205,7 @@ fn a_move_that_was_abandoned_does_not_stop_the_nodes_that_stayed() {
     rig.host(11).config.seeds.extend([(2, address(2)), (3, address(3))]);
     rig.start(11);
     rig.advance(10 * SECOND);
+    assert!(matches!(rig.status(2).members[&1].state, MemberState::Unreachable { .. }));
     assert_eq!(rig.read(2), 2);
 }
 

@@ -377,6 +377,11 @@ impl Rig {
         self.inputs.insert(to, input);
     }
 
+    /// The other end of a connection, while it is open.
+    pub(super) fn far_end(&self, end: End) -> Option<End> {
+        self.ends.get(&end).copied()
+    }
+
     pub(super) fn close(&mut self, end: End) {
         self.close_all(|near, _| *near == end);
     }
@@ -556,7 +561,7 @@ impl Host {
                 let chunk = rest.map(|rest| rest[..rest.len().min(CHUNK)].to_vec());
                 return Ok(Some(Event::ChunkRead { origin, chunk }));
             }
-            Action::StoreChunk { file, chunk } => {
+            Action::StoreChunk { file, chunk, .. } => {
                 return Ok(Some(Event::ChunkStored(disk.store_chunk(program, &file, &chunk))));
             }
             Action::DeleteFile(name) => {

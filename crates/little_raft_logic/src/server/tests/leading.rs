@@ -1,0 +1,139 @@
+//! What a leader does with commands and upgrades, and how it leaves office.
+
+use super::rig::{Rig, SECOND};
+use crate::error::{Error, ErrorKind};
+use crate::proto::frame::{Code, Kind};
+use crate::proto::handshake::PeerInfo;
+use crate::proto::log::{Command, RaftMessage};
+use crate::proto::message::{AdminRequest, BootstrapRequest};
+use crate::server::io::{Action, Event};
+use little_raft::Body;
+
+#[test]
+fn commands_that_arrive_during_an_fsync_share_one_entry() {
+    let mut rig = Rig::cluster(1);
+    let session = rig.open_session(1);
+    let before = rig.server(1).raft().log.last().index;
+    rig.host(1).hold(|action| matches!(action, Action::PersistLog(_)));
+    let writes: Vec<_> = (0..5).map(|_| rig.begin_write(1, session, 1)).collect();
+    rig.host(1).release();
+    rig.settle();
+    assert_eq!(rig.reply(writes[4]).unwrap().sum(), 5);
+    assert_eq!(rig.server(1).raft().log.last().index, before + 2);
+}
+
+#[test]
+fn a_deposed_leader_tells_its_clients_to_ask_again() {
+    let mut rig = Rig::cluster(3);
+    let session = rig.open_session(1);
+    rig.isolate(1);
+    let write = rig.begin_write(1, session, 1);
+    assert_eq!(rig.wait(write).code, Code::Retry);
+}
+
+#[test]
+fn a_leader_that_is_handing_over_tells_its_clients_to_ask_again() {
+    let mut rig = Rig::cluster(3);
+    let session = rig.open_session(1);
+    rig.hold_frames(|from, _, frame| from == 2 && frame.kind == Kind::Raft);
+    assert_eq!(rig.admin_once(1, &AdminRequest::Transfer { to: 2 }).code, Code::InProgress);
+    let write = rig.begin_write(1, session, 1);
+    assert_eq!(rig.reply(write).map(|reply| reply.code), Some(Code::Retry));
+}
+
+#[test]
+fn a_new_cluster_takes_no_command_before_its_methods_are_enabled() {
+    let mut rig = Rig::empty(1);
+    rig.host(1).hold(|action| matches!(action, Action::Apply(_)));
+    let bootstrap = AdminRequest::Bootstrap(BootstrapRequest::new(1));
+    rig.admin_once(1, &bootstrap);
+    rig.until(|rig| rig.leads(1));
+    assert_eq!(rig.admin_once(1, &bootstrap).code, Code::InProgress);
+    let open = rig.ask(1, Kind::Command, &Command::Open);
+    assert_eq!(rig.reply(open).map(|reply| reply.code), Some(Code::Retry));
+}
+
+#[test]
+fn a_new_method_is_enabled_when_the_last_member_has_it() {
+    let mut rig = Rig::cluster(3);
+    let is_enabled = |rig: &Rig| {
+        let old = rig.server(3).peers.own();
+        let old = PeerInfo {
+            capabilities: ["add".into(), "cluster version 1".into()].into(),
+            ..old.clone()
+        };
+        rig.server(1).upgrade.lack_of(&old).is_some()
+    };
+    for host in 1..=3 {
+        rig.advance(3 * SECOND);
+        assert!(!is_enabled(&rig));
+        rig.host(host).program.capabilities.insert("subtract".into());
+        rig.restart(host);
+        rig.until(|rig| rig.is_ready(host));
+        assert_eq!(rig.admin(host, &AdminRequest::Transfer { to: 1 }).code, Code::Done);
+    }
+    rig.until(|rig| is_enabled(rig));
+}
+
+#[test]
+fn a_leader_that_still_loads_its_state_hands_over() {
+    let mut rig = Rig::cluster(2);
+    rig.write(1, 1);
+    for host in [1, 2] {
+        rig.restart(host);
+        rig.host(host).hold(|action| matches!(action, Action::Apply(_)));
+    }
+    rig.until(|rig| rig.leads(1) || rig.leads(2));
+    let (leader, other) = if rig.leads(1) { (1, 2) } else { (2, 1) };
+    let term = rig.status(leader).term;
+    rig.advance(3 * SECOND);
+    assert_eq!(rig.status(leader).term, term, "the other one is no better");
+    rig.host(other).release();
+    rig.until(|rig| rig.leads(other));
+}
+
+#[test]
+fn a_leader_whose_process_is_gone_is_replaced_without_an_election_timeout() {
+    let mut rig = Rig::cluster(3);
+    rig.crash(1);
+    rig.advance(SECOND / 5);
+    assert!(rig.leads(2) || rig.leads(3));
+}
+
+#[test]
+fn a_node_that_fails_while_it_starts_still_tells_the_others_why() {
+    let mut rig = Rig::cluster(3);
+    rig.restart(3);
+    rig.event(3, Event::Failed(Error::new(ErrorKind::MachineFailed, "the cause")));
+    rig.event(3, Event::Failed(Error::new(ErrorKind::MachineFailed, "a consequence")));
+    rig.until(|rig| !rig.runs(3));
+    rig.advance(SECOND / 10);
+    assert_eq!(rig.status(1).stopped[&3], "the cause");
+    rig.start(3);
+    rig.until(|rig| rig.status(1).stopped.is_empty());
+}
+
+#[test]
+fn a_leader_shuts_down_even_if_the_handover_hangs() {
+    let mut rig = Rig::cluster(2);
+    rig.hold_frames(|from, _, frame| {
+        let message = frame.decode::<RaftMessage>();
+        from == 1
+            && frame.kind == Kind::Raft
+            && message.is_ok_and(|it| matches!(it.body, Body::TimeoutNow))
+    });
+    rig.event(1, Event::Shutdown);
+    rig.until(|rig| !rig.runs(1));
+}
+
+#[test]
+fn a_node_that_was_stopped_has_its_state_again_without_a_leader() {
+    let mut rig = Rig::cluster(2);
+    rig.write(2, 1);
+    assert_eq!(rig.read(2), 1);
+    rig.crash(1);
+    rig.event(2, Event::Shutdown);
+    rig.until(|rig| !rig.runs(2));
+    rig.start(2);
+    rig.until(|rig| rig.status(2).is_current);
+}
