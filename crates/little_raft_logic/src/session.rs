@@ -875,6 +875,25 @@ mod tests {
     }
 
     #[test]
+    fn a_client_does_not_go_back_to_the_machines_from_before_a_restore_or_a_move() {
+        let (old, new) = (1, 2);
+        let node =
+            |cluster, moves| ServerInfo { cluster: Some(cluster), moves, ..Default::default() };
+        let current = ServerInfo { predecessors: vec![old], ..node(new, 1) };
+        for (next, is_used) in [(node(old, 5), false), (node(new, 0), false), (node(new, 1), true)]
+        {
+            let mut client = client();
+            client.connected(ZERO, false);
+            client.handle_handshake(ZERO, &current);
+            client.disconnected(ZERO, "reset");
+            client.poll(millis(200));
+            client.connected(millis(200), false);
+            client.handle_handshake(millis(200), &next);
+            assert_eq!(client.link == Link::Up, is_used, "{next:?}");
+        }
+    }
+
+    #[test]
     fn a_call_that_has_ended_as_not_done_is_never_sent() {
         let mut client = client();
         let tag = command(&mut client, 0);

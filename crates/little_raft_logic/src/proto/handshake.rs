@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The protocol version. It is the first value of a handshake in every version, and peers whose
 /// versions differ refuse each other.
-pub(crate) const VERSION: u16 = 4;
+pub(crate) const VERSION: u16 = 5;
 
 /// What the sender says about itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

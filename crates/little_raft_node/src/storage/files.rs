@@ -9,7 +9,7 @@ use std::path::Path;
 use std::thread::{self, JoinHandle};
 
 /// The format version of data directories, with their logs. Any other version is refused.
-pub(crate) const FORMAT: u32 = 5;
+pub(crate) const FORMAT: u32 = 6;
 
 /// Writes a file that appears under its name when it is complete and durable. If `write` fails,
 /// an older file with this name stays as it is.

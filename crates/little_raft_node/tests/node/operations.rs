@@ -661,7 +661,7 @@ fn a_call_that_is_too_large_is_not_sent() {
 }
 
 /// The handshake of a client: the protocol version and its variant.
-const CLIENT_HELLO: &[u8] = &[4, 0];
+const CLIENT_HELLO: &[u8] = &[5, 0];
 
 /// Sends a frame: its length, kind and tag, and the body.
 fn send_frame(to: &mut impl Write, kind: u8, body: &[u8]) {
@@ -724,7 +724,7 @@ fn a_peer_of_another_protocol_version_is_refused_and_told_the_version() {
     send_frame(&mut stream, 1, &[1, 0xff]);
     assert_eq!(read_frame(&mut stream)[9..], CLIENT_HELLO[..1]);
     assert_eq!(stream.read(&mut [0]).unwrap(), 0, "the connection is closed");
-    wait_for("a warning", || warning_with("protocol version 1, but this program speaks version 4"));
+    wait_for("a warning", || warning_with("protocol version 1, but this program speaks version 5"));
     assert_eq!(cluster.client().draw("a").wait(), Ok(1));
 }
 
@@ -734,9 +734,9 @@ fn a_client_says_that_a_node_has_another_protocol_version() {
     let client = Client::connect([listener.local_addr().unwrap().to_string()]);
     let status = client.status();
     let (mut stream, _) = listener.accept().unwrap();
-    send_frame(&mut stream, 1, &[5]);
+    send_frame(&mut stream, 1, &[6]);
     let status = status.wait().unwrap().to_string();
-    assert!(status.contains("protocol version 5, but this program speaks version 4"), "{status}");
+    assert!(status.contains("protocol version 6, but this program speaks version 5"), "{status}");
 }
 
 /// All files below a directory, with their contents.
@@ -760,12 +760,12 @@ fn a_data_directory_of_another_format_version_is_refused_and_unchanged() {
     cluster.halt(1);
     let path = cluster.directory(1).join("node");
     let metadata = fs::read(&path).unwrap();
-    let without_title = metadata.strip_prefix(b"little_raft_node data 5\n").unwrap();
+    let without_title = metadata.strip_prefix(b"little_raft_node data 6\n").unwrap();
     for title in ["", "little_raft_node data 2\n"] {
         fs::write(&path, [title.as_bytes(), without_title].concat()).unwrap();
         let before = files_in(&cluster.directory(1));
         let error = cluster.builder(1).start().err().unwrap().to_string();
-        assert!(error.contains("is not a data directory of format version 5"), "{error}");
+        assert!(error.contains("is not a data directory of format version 6"), "{error}");
         assert_eq!(files_in(&cluster.directory(1)), before);
     }
 }
