@@ -83,7 +83,7 @@ static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
 /// The methods that clients can call.
 pub(super) fn grpc_methods() -> Vec<MethodDescriptor> {
     let mut methods = Vec::new();
-    for service in POOL.services().filter(|service| service.package_name() != "kv") {
+    for service in POOL.services().filter(|service| service.full_name() != "kv.Node") {
         methods.extend(service.methods());
     }
     methods

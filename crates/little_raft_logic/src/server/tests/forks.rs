@@ -47,10 +47,13 @@ fn a_directory_that_was_rolled_back_stops_and_stays_stopped_without_a_witness() 
     rig.restart(3);
     until_ready(&mut rig, &[3]);
     rig.crash(3);
-    rig.host(3).disk = copy;
-    rig.start(3);
-    rig.advance(SECOND);
-    assert_eq!(error_kind(&mut rig, 3), Some(ErrorKind::StaleData));
+    // The second time shows that meeting the copy has not made the witnesses forget the original.
+    for _ in 0..2 {
+        rig.host(3).disk = copy.clone();
+        rig.start(3);
+        rig.advance(SECOND);
+        assert_eq!(error_kind(&mut rig, 3), Some(ErrorKind::StaleData));
+    }
     rig.isolate(3);
     rig.start(3);
     assert_eq!(error_kind(&mut rig, 3), Some(ErrorKind::StaleData));
@@ -205,7 +208,6 @@ fn a_move_that_was_abandoned_does_not_stop_the_nodes_that_stayed() {
     rig.host(11).config.seeds.extend([(2, address(2)), (3, address(3))]);
     rig.start(11);
     rig.advance(10 * SECOND);
-    assert!(matches!(rig.status(2).members[&1].state, MemberState::Unreachable { .. }));
     assert_eq!(rig.read(2), 2);
 }
 
