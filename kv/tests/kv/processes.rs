@@ -462,7 +462,7 @@ async fn a_cloned_machine_does_not_take_the_place_of_the_original() {
     copy_third_node(&processes, &data);
     clone.spawn(2);
     assert_eq!(clone.wait(2), Some(5), "{}", clone.logs());
-    assert!(clone.logs().contains("node 3 runs twice"), "{}", clone.logs());
+    assert!(clone.logs().contains("node 3 is running twice"), "{}", clone.logs());
 
     // Only the first node and the original have this write. Then only the original and the second
     // one run.

@@ -67,7 +67,10 @@ impl Processes {
 
     pub(crate) async fn run(&mut self) {
         self.spawn_all();
-        run(&self.addresses(), &["bootstrap"]).prints("the cluster is running\n");
+        // The proxies run on this thread, and must go on meanwhile.
+        let addresses = self.addresses();
+        let bootstrap = tokio::task::spawn_blocking(move || run(&addresses, &["bootstrap"]));
+        bootstrap.await.unwrap().prints("the cluster is running\n");
         self.wait_until_writable(0).await;
     }
 
