@@ -462,7 +462,12 @@ fn wait_until_ready(client: &Client, seconds: u64) -> Result<String, AnyError> {
     loop {
         let status = client.status().wait()?;
         if status.is_ready() {
-            return Ok("all nodes are ready".into());
+            return Ok(match status.best().map_or(0, |best| best.voters().len()) {
+                ..3 => {
+                    "all nodes are ready, but with fewer than three voters none may go down".into()
+                }
+                _ => "all nodes are ready".into(),
+            });
         }
         if began.elapsed() >= Duration::from_secs(seconds) {
             return Err(format!("not all nodes are ready after {seconds} s:\n{status}").into());

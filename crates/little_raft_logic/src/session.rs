@@ -27,8 +27,9 @@ use crate::config::{NodeID, Timeouts};
 use crate::error::CallError;
 use crate::proto::frame::{Code, Frame, Kind, Malformed, write_value};
 use crate::proto::handshake::{Handshake, ServerInfo};
-use crate::proto::log::{ClusterID, Command, IdempotencyKey, SessionCall, SnapshotFile};
+use crate::proto::log::{Command, IdempotencyKey, SessionCall, SnapshotFile};
 use crate::proto::message::{AdminRequest, Chunk, Consistency, Fetch, Query};
+use crate::proto::status::Lineage;
 use crate::time::{Interval, Now};
 use little_raft::Index;
 use std::collections::BTreeMap;
@@ -150,12 +151,10 @@ pub struct Session<T> {
     pub ended: Vec<(T, Outcome)>,
     routing: Routing,
     addresses: Addresses,
-    /// The name of the cluster, once it is known, and its ID.
+    /// The name of the cluster, once it is known.
     cluster_name: Option<String>,
-    cluster: Option<ClusterID>,
-    /// The newest cluster that we have talked to descends from these, and has seen this many moves.
-    predecessors: Vec<ClusterID>,
-    moves: u64,
+    /// That of the newest node that we have talked to.
+    lineage: Lineage,
     /// The greatest log index that has answered. No stale read goes back before it.
     seen: Index,
     link: Link,
@@ -340,9 +339,7 @@ impl<T: Clone> Session<T> {
             },
             routing,
             cluster_name,
-            cluster: None,
-            predecessors: Vec::new(),
-            moves: 0,
+            lineage: Lineage::default(),
             seen: 0,
             dialed_at: Duration::ZERO,
             round_trip: Duration::ZERO,
@@ -529,22 +526,17 @@ impl<T: Clone> Session<T> {
             let reason = format!("it belongs to the cluster {:?}, not {name:?}", info.cluster_name);
             return self.disconnected(now, &reason);
         }
-        // Old machines may boot after a restore or a move, and even elect a leader. We must not go
-        // back to them once we have seen the cluster that took their place.
-        let is_superseded = info.cluster.is_some_and(|it| self.predecessors.contains(&it));
-        if is_superseded || (info.cluster == self.cluster && info.moves < self.moves) {
+        if self.lineage.supersedes(&info.lineage) {
             return self.disconnected(now, "it has the data from before a restore or a move");
         }
-        if info.cluster.is_some() {
-            self.predecessors.clone_from(&info.predecessors);
-            self.moves = info.moves;
+        if let Some(found) = info.lineage.cluster {
+            // The log of a restored cluster starts again at index 1.
+            if self.lineage.cluster.is_some_and(|known| known != found) {
+                self.seen = 0;
+                self.addresses.keep_all();
+            }
+            self.lineage.clone_from(&info.lineage);
         }
-        // The log of a restored cluster starts again at index 1.
-        if self.cluster.zip(info.cluster).is_some_and(|(known, found)| known != found) {
-            self.seen = 0;
-            self.addresses.keep_all();
-        }
-        self.cluster = info.cluster.or(self.cluster);
         self.learn(info.addresses.clone(), info.leader == Some(info.node));
         self.failing_since = None;
         if self.link == Link::Up {
@@ -877,9 +869,15 @@ mod tests {
     #[test]
     fn a_client_does_not_go_back_to_the_machines_from_before_a_restore_or_a_move() {
         let (old, new) = (1, 2);
-        let node =
-            |cluster, moves| ServerInfo { cluster: Some(cluster), moves, ..Default::default() };
-        let current = ServerInfo { predecessors: vec![old], ..node(new, 1) };
+        let node = |cluster, moves| ServerInfo {
+            lineage: Lineage {
+                cluster: Some(cluster),
+                predecessors: (old..cluster).collect(),
+                moves,
+            },
+            ..ServerInfo::default()
+        };
+        let current = node(new, 1);
         for (next, is_used) in [(node(old, 5), false), (node(new, 0), false), (node(new, 1), true)]
         {
             let mut client = client();
@@ -991,7 +989,7 @@ mod tests {
     fn a_second_cluster_does_not_make_a_client_forget_the_first() {
         let mut client = client();
         let leader_of = |cluster, addresses: &[&str]| ServerInfo {
-            cluster: Some(cluster),
+            lineage: Lineage { cluster: Some(cluster), ..Lineage::default() },
             node: 1,
             leader: Some(1),
             addresses: (1..).zip(addresses.iter().map(|address| address.to_string())).collect(),

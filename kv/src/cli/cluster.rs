@@ -49,8 +49,24 @@ async fn ask(client: &Client) -> Result<Vec<(Member, Option<StatusResponse>)>, F
     Ok(responses)
 }
 
+/// Why the first node that answers serves nothing. An empty node has no members to list.
+async fn first_notice(client: &Client) -> Option<String> {
+    let mut client = client.clone();
+    client.timeout = client.timeout.min(STATUS_TIMEOUT);
+    let asking =
+        client.call(Repeat::Yes, Empty {}, MaintenanceClient::new, MaintenanceClient::status);
+    asking.await.ok()?.errors.into_iter().find(|error| error != NO_LEADER)
+}
+
 pub(crate) async fn status(client: &Client, output: Output) -> Result<(), Failure> {
-    let nodes = ask(client).await?;
+    let nodes = match ask(client).await {
+        Ok(nodes) => nodes,
+        Err(failure) if failure.kind == Kind::Unavailable => {
+            let explained = |notice| Failure::new(Kind::Unavailable, "unavailable", notice);
+            return Err(first_notice(client).await.map_or(failure, explained));
+        }
+        Err(failure) => return Err(failure),
+    };
     let end = nodes.iter().filter_map(|(_, status)| status.as_ref());
     let end = end.map(|status| status.raft_index).max().unwrap_or_default();
     let mut rows = Vec::new();

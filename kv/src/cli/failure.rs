@@ -94,7 +94,7 @@ impl From<Status> for Failure {
         let message = match status.message() {
             NO_LEADER => {
                 "there is no leader, so nothing was done; a quorum of the nodes must run and reach \
-                 each other"
+                 each other, and a new cluster needs `kv bootstrap` first"
             }
             message => message,
         };

@@ -69,6 +69,7 @@ async fn a_wrong_bootstrap_says_why_and_changes_nothing() {
     restore("sound").fails(1, "node 2 cannot be reached");
     send(&first, "GET", "/readyz", &[], "").await.is(503, "run `kv bootstrap` once");
     send(&first, "GET", "/livez", &[], "").await.ok();
+    run(&first, &["status", "--timeout", "1"]).fails(3, "is empty, and is waiting for a cluster");
 
     cluster.spawn(1);
     assert_eq!(restore("sound").code, 0);

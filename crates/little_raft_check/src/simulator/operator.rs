@@ -236,7 +236,7 @@ impl Cluster<'_> {
             if let Some(status) = self.status(host)
                 && self.hosts[host].paused_until <= self.now
             {
-                cluster.nodes.insert(status.id, status.clone());
+                cluster.insert(status.clone());
             }
         }
         // It passes without the nodes that are not members yet, but the operator looks for them.

@@ -379,6 +379,13 @@ impl Machine {
         }
     }
 
+    /// Loads the state in a file and drops it again. Unlike [`load`](Self::load), this blames the
+    /// file for an error, and not the machine. A durable state needs an empty directory.
+    pub fn load_on_trial(program: &Program, dir: &Path, file: &mut dyn Read) -> Result<(), Error> {
+        let load = |_: System, from: &mut dyn Read| (program.load)(dir, from).map(drop);
+        snapshot::read(file, load)?.0.map_err(|error| incompatible(error.to_string()))
+    }
+
     /// Loads a snapshot or a backup as it is. A durable state needs an empty directory.
     pub fn load(
         program: &Program, dir: &Path, file: &mut dyn Read,

@@ -1,5 +1,6 @@
 //! The handshake, and the identity of a replica, which is also what its data directory stores.
 
+use super::status::Lineage;
 use crate::config::NodeID;
 use crate::proto::frame::{Frame, Kind, Malformed, write_value};
 use crate::proto::log::{ClusterID, RosterEntry};
@@ -26,11 +27,7 @@ pub(crate) enum Handshake {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ServerInfo {
     pub(crate) cluster_name: String,
-    pub(crate) cluster: Option<ClusterID>,
-    /// These two come from the committed roster. They keep a client from going back to old machines
-    /// after a restore or a move.
-    pub(crate) predecessors: Vec<ClusterID>,
-    pub(crate) moves: u64,
+    pub(crate) lineage: Lineage,
     pub(crate) node: NodeID,
     pub(crate) leader: Option<NodeID>,
     pub(crate) addresses: BTreeMap<NodeID, String>,
@@ -52,6 +49,8 @@ pub(crate) struct PeerInfo {
     pub(crate) leader: Option<ReplicaID>,
     /// It is about to found or join a cluster, so no other node may found one with it.
     pub(crate) is_bootstrapping: bool,
+    /// It is empty, and has run so briefly that a cluster which lists it may not have dialed it yet.
+    pub(crate) has_just_started: bool,
     /// While it is empty, an existing cluster that expects it to be a member.
     pub(crate) listed_by: Option<ListedBy>,
     /// The methods and the cluster versions that its program has.

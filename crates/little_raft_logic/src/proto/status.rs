@@ -1,5 +1,6 @@
 //! The status of a node, of its cluster and of the members.
 
+use super::log::ClusterID;
 use crate::config::NodeID;
 use little_raft::ReplicaID;
 use serde::{Deserialize, Serialize};
@@ -15,6 +16,9 @@ const MAX_COLUMN: usize = 100;
 pub struct NodeStatus {
     /// The node.
     pub id: NodeID,
+    /// Where its data comes from.
+    #[doc(hidden)]
+    pub lineage: Lineage,
     /// The node that leads, if there is one.
     pub leader: Option<NodeID>,
     /// The current term.
@@ -47,6 +51,26 @@ pub struct NodeStatus {
     /// At the leader: nodes whose program lacks a method or a cluster version, and which. That
     /// is enabled when all nodes have it.
     pub old_programs: BTreeMap<NodeID, String>,
+}
+
+/// The restores and moves that a node knows to be committed. Old machines may boot after either, and
+/// even elect a leader, so clients need this to tell them from the cluster that took their place.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lineage {
+    /// `None` at an empty node.
+    pub(crate) cluster: Option<ClusterID>,
+    /// The clusters from whose backups this one descends.
+    pub(crate) predecessors: Vec<ClusterID>,
+    /// How often a member has changed its address.
+    pub(crate) moves: u64,
+}
+
+impl Lineage {
+    /// Whether `other` is from before a restore or a move that this one includes.
+    pub(crate) fn supersedes(&self, other: &Lineage) -> bool {
+        let is_predecessor = other.cluster.is_some_and(|it| self.predecessors.contains(&it));
+        is_predecessor || (other.cluster == self.cluster && other.moves < self.moves)
+    }
 }
 
 /// A call of a method on one node.
@@ -160,9 +184,9 @@ pub(crate) fn describe_time_ahead(ahead: Duration) -> String {
 
 impl NodeStatus {
     /// Whether this node is ready: it serves calls, has caught up, and has the vote that it is meant
-    /// to have. When all nodes are ready, it is safe to take one down. Use this for a readiness
-    /// probe. For a liveness probe, use only [`stuck_in`](Self::stuck_in), because a restart helps
-    /// with nothing else.
+    /// to have. When all nodes are ready, and at least three vote, it is safe to take one down. Use
+    /// this for a readiness probe. For a liveness probe, use only [`stuck_in`](Self::stuck_in),
+    /// because a restart helps with nothing else.
     ///
     /// # Errors
     /// Why it is not ready. The text completes "node 1 ...".
@@ -205,11 +229,26 @@ pub struct ClusterStatus {
 }
 
 impl ClusterStatus {
+    /// Adds the answer of a node. Returns false if a newer copy of that node has answered already.
+    #[doc(hidden)]
+    pub fn insert(&mut self, status: NodeStatus) -> bool {
+        if self.nodes.get(&status.id).is_some_and(|it| it.lineage.supersedes(&status.lineage)) {
+            return false;
+        }
+        self.nodes.insert(status.id, status);
+        true
+    }
+
     /// The node whose view of the cluster counts: the latest leader, or the node with the latest
-    /// term if none leads. Nothing if no node has answered.
+    /// term if none leads. Nodes that have missed a restore or a move do not count. Nothing if no
+    /// node has answered.
     pub fn best(&self) -> Option<&NodeStatus> {
         let leads = |status: &NodeStatus| status.leader == Some(status.id);
-        self.nodes.values().max_by_key(|status| (leads(status), status.term, status.committed))
+        let is_superseded = |status: &NodeStatus| {
+            self.nodes.values().any(|other| other.lineage.supersedes(&status.lineage))
+        };
+        let candidates = self.nodes.values().filter(|status| !is_superseded(status));
+        candidates.max_by_key(|status| (leads(status), status.term, status.committed))
     }
 
     /// The node that leads, if there is one.
@@ -218,7 +257,7 @@ impl ClusterStatus {
     }
 
     /// Whether a node leads, and all members are [ready](NodeStatus::health). Then it is safe to
-    /// take one of them down.
+    /// take one of them down, provided that at least three vote.
     pub fn is_ready(&self) -> bool {
         let Some(leader) = self.leader().and_then(|id| self.nodes.get(&id)) else { return false };
         leader.members.iter().all(|(id, member)| {
@@ -257,7 +296,11 @@ impl fmt::Display for ClusterStatus {
         for (id, status) in &self.nodes {
             if let Some(notice) = &status.notice {
                 writeln!(f, "node {id} {notice}")?;
-            } else if !best.members.contains_key(id) {
+            } else if best.lineage.cluster.is_some()
+                && status.lineage.cluster != best.lineage.cluster
+            {
+                writeln!(f, "node {id} belongs to another cluster than node {}", best.id)?;
+            } else if !best.members.contains_key(id) && self.leader().is_some() {
                 writeln!(f, "node {id} answers, but is not a member: it was removed, so stop it")?;
             }
         }

@@ -14,6 +14,10 @@
 //! A new voter spends the time that it takes to catch up as a learner (thesis §4.2.1), and the
 //! operator's terminal may not live that long. So the roster records that the learner should vote,
 //! and every leader promotes such learners by itself.
+//!
+//! A leader never records the move of a node that knows of more moves than it does. Such a leader
+//! was elected by old machines, and with enough moves of its own it would pass for the newer side
+//! of the fork (see `forks`).
 
 use super::catch_up::CatchUp;
 use super::peers::{Peers, Probe};
@@ -141,12 +145,13 @@ impl Admin<'_> {
     /// find it where it says it is. Then nobody dials the old machine, should that boot again.
     fn record_moves(&mut self) {
         for (replica, entry) in self.rosters.members(self.raft) {
-            let Some(PeerInfo { address, .. }) = self.info(replica) else { continue };
+            let Some(PeerInfo { address, moves, .. }) = self.info(replica) else { continue };
             let agrees = |voter| {
                 let found = self.info(voter).and_then(|it| it.found_elsewhere.get(&replica));
                 found == Some(address)
             };
             if *address != entry.address
+                && *moves <= self.peers.own().moves
                 && check_address(address).is_ok()
                 && self.raft.log.membership().reached_by_quorum(agrees)
             {
@@ -272,6 +277,12 @@ impl Admin<'_> {
             Probe::Pending(reason) => return Err(Blocked(reason)),
             Probe::Mismatch(reason) => return Err(Refused(reason)),
         };
+        if peer.moves > self.peers.own().moves {
+            return Err(Blocked(format!(
+                "node {node} at {address} knows of a move that the leader has missed, so the leader \
+                 may be running on old data. Compare the `status` of the two"
+            )));
+        }
         let running = member.and_then(|member| self.info(member));
         if running.is_some_and(|it| it.identity.incarnation() != peer.identity.incarnation()) {
             return Err(Refused(format!(

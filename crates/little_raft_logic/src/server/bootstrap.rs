@@ -81,6 +81,9 @@ impl Bootstrap {
                 return Err(incomplete);
             }
         };
+        if let Some((node, _)) = founders.iter().find(|(_, it)| it.has_just_started) {
+            return Err(Blocked(format!("waiting to see whether a cluster looks for node {node}")));
+        }
         let mut rivals =
             founders.iter().filter(|(node, it)| **node != config.node && it.is_bootstrapping);
         if let Some((&rival, _)) = rivals.next() {
@@ -208,6 +211,13 @@ pub(super) fn first_update(now: Now, roster: Roster, backup: Option<&Backup>) ->
     NodeUpdate { term, base: FOUNDING, membership, first, snapshot, ..empty_update() }
 }
 
+/// At an empty node: whether it is too early to trust [`listed_by`], because members pause between
+/// their attempts to dial a node that was down. Nodes that bootstrap themselves are for development,
+/// where a quick start matters more.
+pub(super) fn has_just_started(now: Duration, config: &Config) -> bool {
+    now < 2 * config.timeouts.max_backoff && !config.bootstraps && !config.is_standalone
+}
+
 /// At an empty node: the cluster that has a member with its node ID and address, if one of that
 /// cluster's nodes has dialed it. Most likely this node was that member, and has lost its disk.
 pub(super) fn listed_by(config: &Config, peers: &Peers) -> Option<ListedBy> {
@@ -252,8 +262,8 @@ pub(super) fn waiting_for(config: &Config, peers: &Peers) -> String {
     if member.leader.is_none() {
         format!(
             "is empty, and cannot be added to the cluster of node {node} until that has a leader. \
-             If a quorum of its disks is lost for good, save what is left with `recover`, and \
-             then run `bootstrap --from BACKUP`"
+             If a quorum of its disks is lost for good, save what is left with `recover`, start \
+             all nodes with empty directories, and run `bootstrap --from BACKUP`"
         )
     } else if config.auto_joins {
         format!(

@@ -13,7 +13,7 @@ use crate::proto::frame::{Code, ConnectionID, Frame, Origin};
 use crate::proto::handshake::PeerInfo;
 use crate::proto::handshake::{Handshake, ServerInfo};
 use crate::proto::log::NodeRaft;
-use crate::proto::status::{Member, MemberState, NodeStatus};
+use crate::proto::status::{Lineage, Member, MemberState, NodeStatus};
 use little_raft::{ReplicaID, Role};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -57,8 +57,7 @@ impl Publisher {
     ) {
         // Clients get the addresses of new members before the old ones leave.
         let has_new_addresses = self.server_info.addresses != info.addresses
-            || self.server_info.moves != info.moves
-            || self.server_info.cluster != info.cluster;
+            || self.server_info.lineage != info.lineage;
         self.server_info = info;
         if has_new_addresses {
             for client in io.clients() {
@@ -198,6 +197,8 @@ impl Server {
                 true => self.bootstrap.is_bootstrapping(),
                 false => identity.cluster.is_none(),
             },
+            has_just_started: is_empty
+                && bootstrap::has_just_started(self.now.monotonic, &self.config),
             listed_by: is_empty.then(|| bootstrap::listed_by(&self.config, &self.peers)).flatten(),
             identity,
             capabilities: self.upgrade.program.capabilities.clone(),
@@ -208,12 +209,9 @@ impl Server {
         };
         self.peers.announce(own, &mut self.io);
         let status = self.current_status();
-        let committed = self.rosters.at(self.raft.commit).cloned().unwrap_or_default();
         let info = ServerInfo {
             cluster_name: self.config.cluster.clone(),
-            cluster: self.metadata.identity().cluster,
-            predecessors: committed.predecessors.clone(),
-            moves: committed.moves,
+            lineage: status.lineage.clone(),
             node: self.config.node,
             leader: status.leader,
             addresses: status.members.iter().map(|(id, it)| (*id, it.address.clone())).collect(),
@@ -243,8 +241,14 @@ impl Server {
             }
             _ => None,
         };
+        let committed = rosters.at(raft.commit).cloned().unwrap_or_default();
         NodeStatus {
             id: self.config.node,
+            lineage: Lineage {
+                cluster: self.metadata.identity().cluster,
+                predecessors: committed.predecessors.clone(),
+                moves: committed.moves,
+            },
             leader,
             term: raft.term,
             members: Members { now, raft, rosters, peers, catch_up, transfers }.describe(),

@@ -72,8 +72,10 @@ impl Cluster {
                     if self.own_node.is_none() {
                         next.extend(status.members.values().map(|member| member.address.clone()));
                     }
-                    reached_at.insert(status.id, address);
-                    result.nodes.insert(status.id, status);
+                    let id = status.id;
+                    if result.insert(status) {
+                        reached_at.insert(id, address);
+                    }
                 }
                 Err(error) => {
                     result.failed.insert(address, error.to_string());
@@ -101,7 +103,7 @@ impl Cluster {
         }
         for call in calls {
             if let Ok(Ok(status)) = call.wait_with(|response| Ok(read_status(&response.result))) {
-                result.nodes.insert(status.id, status);
+                result.insert(status);
             }
         }
         for (id, member) in &result.nodes[&relay].members {

@@ -134,7 +134,7 @@ impl Snapshots {
         let dir = self.dir.join(TRIAL);
         little_raft_disk::create_dir(&dir)?;
         let mut file = open(path)?;
-        let import = || Machine::load(&self.program, &dir, &mut file).map(drop);
+        let import = || Machine::load_on_trial(&self.program, &dir, &mut file);
         let result = catch_unwind(AssertUnwindSafe(import));
         fs::remove_dir_all(&dir)?;
         let reason = match result {

@@ -52,6 +52,17 @@ fn any_node_can_be_the_founder_and_answers_when_all_have_the_data() {
 }
 
 #[test]
+fn a_member_that_has_lost_its_disk_cannot_be_bootstrapped_before_its_peers_have_dialed_it() {
+    let mut rig = Rig::cluster(3);
+    rig.crash(3);
+    rig.advance(10 * SECOND);
+    rig.host(3).config.seeds = [(3, address(3))].into();
+    rig.wipe(3);
+    assert_eq!(rig.admin(3, &request(2)).code, Code::Refused);
+    assert!(is_empty(&rig, 3));
+}
+
+#[test]
 fn a_node_that_is_down_fails_the_bootstrap_after_a_grace_period() {
     let mut rig = Rig::empty(3);
     rig.crash(3);

@@ -4,8 +4,8 @@ use super::members::add;
 use super::rig::{Rig, SECOND, address};
 use crate::error::ErrorKind;
 use crate::proto::frame::Code;
-use crate::proto::message::{BootstrapRequest, Consistency};
-use crate::proto::status::MemberState;
+use crate::proto::message::{AdminRequest, BootstrapRequest, Consistency};
+use crate::proto::status::{ClusterStatus, MemberState};
 use crate::server::io::Action;
 
 /// Copies the directories of these stopped nodes to the machines 11, 12 and so on, and starts them
@@ -152,6 +152,56 @@ fn the_moved_quorum_goes_on_when_the_third_node_sides_with_an_old_copy() {
             assert_eq!(rig.status(host).members[&3].state, MemberState::Forked);
         }
     }
+}
+
+/// Nodes 1 and 2 have moved and taken a write, and node 3 leads their old copies.
+fn forked_cluster() -> Rig {
+    let mut rig = stopped_cluster();
+    move_nodes(&mut rig, &[1, 2]);
+    until_ready(&mut rig, &[11, 12]);
+    rig.write(11, 1);
+    rig.advance(SECOND);
+    rig.crash(11);
+    rig.crash(12);
+    (1..=3).for_each(|host| rig.start(host));
+    until_ready(&mut rig, &[1, 2, 3]);
+    assert_eq!(rig.admin(3, &AdminRequest::Transfer { to: 3 }).code, Code::Done);
+    rig.start(11);
+    rig.start(12);
+    until_ready(&mut rig, &[11, 12]);
+    rig
+}
+
+#[test]
+fn the_status_of_a_forked_cluster_is_that_of_the_moved_nodes_whoever_answers_first() {
+    let mut rig = forked_cluster();
+    // The old side gets the higher term.
+    for to in [1, 2, 3, 1, 2, 3] {
+        rig.admin(3, &AdminRequest::Transfer { to });
+    }
+    for hosts in [[11, 12, 3, 1, 2], [1, 2, 3, 11, 12]] {
+        let mut cluster = ClusterStatus::default();
+        for host in hosts {
+            cluster.insert(rig.status(host).clone());
+        }
+        assert_eq!(cluster.best().unwrap().members[&1].address, address(11));
+        assert!(cluster.leader().is_some() && !cluster.is_ready());
+    }
+}
+
+#[test]
+fn the_old_side_of_a_fork_cannot_add_the_moved_nodes() {
+    let mut rig = forked_cluster();
+    for node in [1, 2] {
+        rig.crash(node);
+        for _ in 0..3 {
+            rig.admin_once(3, &add(node, 10 + node));
+            rig.advance(SECOND / 20);
+        }
+    }
+    rig.advance(10 * SECOND);
+    assert_eq!(rig.server(3).peers.own().moves, 0);
+    assert_eq!(rig.write(11, 1), 3);
 }
 
 #[test]

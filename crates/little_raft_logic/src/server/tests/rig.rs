@@ -176,7 +176,10 @@ pub(super) struct Rig {
 impl Rig {
     /// Empty nodes that run, and have each other in their lists.
     pub(super) fn empty(nodes: usize) -> Rig {
-        Rig::empty_with(nodes, |_| {})
+        let mut rig = Rig::empty_with(nodes, |_| {});
+        // Nodes that have only just started hold a bootstrap up.
+        rig.advance(3 * SECOND);
+        rig
     }
 
     pub(super) fn empty_with(nodes: usize, configure: impl Fn(&mut Config)) -> Rig {
