@@ -89,7 +89,7 @@ pub enum Action {
     /// `StoreChunk`.
     DeleteFile(String),
     /// The status has changed.
-    Publish(NodeStatus),
+    Publish(Box<NodeStatus>),
     /// Stop the node, when the actions before this one are done.
     Stop(Result<(), Error>),
 }

@@ -80,7 +80,7 @@ impl Publisher {
             None => info!("there is no leader; waiting for an election"),
         }
         self.status = status.clone();
-        io.push(Action::Publish(status));
+        io.push(Action::Publish(Box::new(status)));
     }
 }
 

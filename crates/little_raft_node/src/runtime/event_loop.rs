@@ -243,7 +243,7 @@ impl EventLoop {
             Action::Apply(task) => self.apply.send(Job::Task(task)),
             Action::Restore(import) => self.apply.send(Job::Restore(import)),
             Action::Publish(status) => {
-                self.published.update(|published| published.status = status.clone());
+                self.published.update(|published| published.status.clone_from(&status));
                 if let Some(StatusObserver(observe)) = &mut self.observer {
                     observe(&status);
                 }
