@@ -12,7 +12,7 @@
 //!
 //! Numbers are little-endian. The checksum comes last because a state may be larger than the
 //! memory, so we stream it in both directions. A reader therefore learns only at the end that the
-//! file is corrupt, and must not use what it has loaded before [`read`] returns.
+//! file is corrupt, and must not use what it has loaded before `read` returns.
 
 use crate::codec::encoding::encoded;
 use crate::codec::values::Changed;

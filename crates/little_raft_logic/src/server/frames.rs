@@ -24,7 +24,7 @@ pub struct Received {
     /// So many are used. If that is more than there were, skip the rest when it arrives.
     pub used: usize,
     /// Read more only while the rest has fewer bytes than this. With 0, wait for
-    /// [`Action::Resume`].
+    /// [`Action::Resume`](super::Action::Resume).
     pub limit: usize,
     /// The other side has sent its handshake.
     pub is_known: bool,

@@ -73,7 +73,7 @@ impl<S: Service> Node<S> {
 impl<S: Service> NodeBuilder<S> {
     /// This node has this ID, and these are the nodes of the cluster, with their addresses.
     ///
-    /// An empty node waits until you [bootstrap](Node::bootstrap) a cluster, or [add](Client::add_node)
+    /// An empty node waits until you [bootstrap](Node::bootstrap) a cluster, or [add](crate::Client::add_node)
     /// it to one. From then on, the log says who the members are and where, and the list is only a
     /// fallback for addresses that fail.
     pub fn member(
