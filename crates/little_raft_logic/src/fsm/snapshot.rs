@@ -18,12 +18,11 @@ use crate::codec::encoding::encoded;
 use crate::codec::values::Changed;
 use crate::fsm::program::Program;
 use crate::fsm::state::Capture;
+pub use crate::fsm::system::StateHeader;
 use crate::fsm::system::System;
 use crate::proto::log::{ClusterID, FOUNDING, NodeSnapshot, SnapshotFile};
 use crate::proto::message::Backup;
 use little_raft::LogId;
-use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
 use std::io::{self, BufReader, BufWriter, ErrorKind, Read, Seek, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -36,36 +35,6 @@ const MAGIC: &str = "little_raft snapshot ";
 const FORMAT: u32 = 1;
 /// The size of our buffers. It is arbitrary, but large enough to make system calls rare.
 const BUFFER: usize = 64 << 10;
-
-/// How many restores a state remembers. The list is in every handshake, so it needs some bound, and
-/// we do not expect a machine to boot that has slept through more of them.
-const MAX_PREDECESSORS: usize = 16;
-
-/// Says which state a file holds. It is a part of the replicated state.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StateHeader {
-    /// The cluster whose log made this state.
-    pub cluster: ClusterID,
-    /// The clusters from whose backups that one descends, the latest last.
-    pub(super) predecessors: Vec<ClusterID>,
-    /// The last entry of that log which the state contains.
-    pub last: LogId,
-    /// The cluster time of that entry, in microseconds since 1970.
-    pub time: u64,
-    /// The cluster version. A program with a lower version cannot load the state.
-    pub version: u32,
-    /// What the program of every member can do. Empty until the first leader has logged it.
-    pub(super) enabled: BTreeSet<String>,
-}
-
-impl StateHeader {
-    /// The predecessors of a cluster that is restored from this state.
-    pub(super) fn lineage(&self) -> Vec<ClusterID> {
-        let mut clusters = self.predecessors.clone();
-        clusters.push(self.cluster);
-        clusters.split_off(clusters.len().saturating_sub(MAX_PREDECESSORS))
-    }
-}
 
 /// Describes a file that is complete and has the right checksum.
 #[derive(Clone, Debug, PartialEq, Eq)]

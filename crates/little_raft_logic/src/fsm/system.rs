@@ -7,15 +7,47 @@ use crate::codec::encoding::encoded;
 use crate::fsm::keys::Keys;
 use crate::fsm::results::Results;
 use crate::fsm::sessions::Sessions;
-use crate::fsm::snapshot::StateHeader;
 use crate::fsm::state::Records;
+use crate::proto::log::ClusterID;
+use little_raft::LogId;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::io;
 
 /// The first byte of a record's key says what it is.
 const HEADER: u8 = b'h';
 const SESSION: u8 = b's';
 const KEY: u8 = b'k';
+
+/// How many restores a state remembers. The list is in every handshake, so it needs some bound, and
+/// we do not expect a machine to boot that has slept through more of them.
+const MAX_PREDECESSORS: usize = 16;
+
+/// Says which state a file holds. It is a part of the replicated state.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StateHeader {
+    /// The cluster whose log made this state.
+    pub cluster: ClusterID,
+    /// The clusters from whose backups that one descends, the latest last.
+    pub(super) predecessors: Vec<ClusterID>,
+    /// The last entry of that log which the state contains.
+    pub last: LogId,
+    /// The cluster time of that entry, in microseconds since 1970.
+    pub time: u64,
+    /// The cluster version. A program with a lower version cannot load the state.
+    pub version: u32,
+    /// What the program of every member can do. Empty until the first leader has logged it.
+    pub(super) enabled: BTreeSet<String>,
+}
+
+impl StateHeader {
+    /// The predecessors of a cluster that is restored from this state.
+    pub(super) fn lineage(&self) -> Vec<ClusterID> {
+        let mut clusters = self.predecessors.clone();
+        clusters.push(self.cluster);
+        clusters.split_off(clusters.len().saturating_sub(MAX_PREDECESSORS))
+    }
+}
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct System {

@@ -1404,7 +1404,7 @@ impl<T: Transport> Transport for SlowConnection<T> {
 }
 
 #[test]
-fn a_slow_node_gets_a_snapshot_although_newer_ones_are_written() {
+fn a_slow_node_gets_its_snapshot_although_newer_ones_are_due() {
     let directory = tempfile::tempdir().unwrap();
     let addresses = [free_address(), free_address()];
     let network = MemoryNetwork::default();
@@ -1444,8 +1444,9 @@ fn a_slow_node_gets_a_snapshot_although_newer_ones_are_written() {
     let added = page.client().add_node(2, &addresses[1]);
     wait_for("the first part", || (parts.load(Ordering::Relaxed) > 0).then_some(()));
     let before = of_node(1);
-    for _ in 0..4 {
-        write_snapshot();
+    // That is more than three intervals between snapshots, of up to 24 MB each.
+    for _ in 0..25 {
+        page.set(&text).wait().unwrap();
     }
     is_slow.store(false, Ordering::Relaxed);
     let fetched = wait_for("a snapshot on the new node", || of_node(2).pop_first());
