@@ -3,13 +3,10 @@
 //! A backup is a snapshot file like any other. We write one for each request, tell the client its
 //! name and size, and keep it for as long as that connection goes on fetching chunks of it.
 
-use super::Server;
 use super::io::{Action, Outbox, Purpose};
-use super::reads::Read;
 use crate::codec::encoding::encoded;
 use crate::proto::frame::{Code, ConnectionID, Origin};
 use crate::proto::log::SnapshotFile;
-use crate::proto::message::Consistency;
 use std::time::Duration;
 
 /// Each backup needs as much disk space as the state, and delays snapshots while it is written. We
@@ -76,21 +73,5 @@ impl Backups {
     /// Lets go of those whose client has gone, or has not fetched anything for `timeout`.
     pub(super) fn tick(&mut self, now: Duration, timeout: Duration, io: &Outbox) {
         self.written.retain(|backup| io.is_open(backup.client) && now - backup.used_at <= timeout);
-    }
-}
-
-impl Server {
-    pub(super) fn handle_backup(&mut self, origin: Origin) {
-        if !self.leads() && !self.publisher.status().is_current {
-            let text = "this node has not caught up since its start, so its data directory has \
-                        more than its state. If no quorum will come back, stop it, and `recover` \
-                        it";
-            return self.io.reply(origin, Code::Refused, text);
-        }
-        // While there is a leader, the backup has everything that was committed before the request,
-        // even at a follower, which may be the only node that the client can reach.
-        let consistency =
-            if self.leader().is_some() { Consistency::Local } else { Consistency::Stale };
-        self.add_read(consistency, Read::Backup(origin));
     }
 }

@@ -8,7 +8,6 @@
 use super::Server;
 use super::admission::{Need, Paused};
 use super::io::Party;
-use super::requests::MAX_CALL_HEADER;
 use crate::proto::frame::{
     Code, ConnectionID, FREE_INPUT, Frame, HEADER, Header, Kind, Malformed, Origin, check_length,
     is_tls, write_value,
@@ -17,6 +16,10 @@ use crate::proto::handshake::{Handshake, VERSION};
 use crate::proto::message::PeerMessage;
 use crate::time::Now;
 use little_raft::Hint;
+
+/// What we allow a call on top of its arguments: the name of its method, its idempotency key (up to
+/// 256 bytes) and a few numbers.
+pub(super) const MAX_CALL_HEADER: usize = 1 << 10;
 
 /// What [`Server::receive`] has done with the bytes of a connection.
 #[derive(Clone, Copy, Debug)]

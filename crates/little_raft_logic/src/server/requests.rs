@@ -7,7 +7,7 @@
 //! | once a quorum has answered | `Task::Apply` | `Task::Query` |
 
 use super::admission::Need;
-use super::frames::{Unhandled, malformed};
+use super::frames::{MAX_CALL_HEADER, Unhandled, malformed};
 use super::io::{Action, Party};
 use super::reads::Read;
 use super::{Server, proposals};
@@ -21,10 +21,6 @@ use bytes::Bytes;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::time::Duration;
-
-/// What we allow a call on top of its arguments: the name of its method, its idempotency key (up to
-/// 256 bytes) and a few numbers.
-pub(super) const MAX_CALL_HEADER: usize = 1 << 10;
 
 impl Server {
     pub(super) fn handle_command(
@@ -118,7 +114,21 @@ impl Server {
         (read.look)(Err(Error::new(ErrorKind::NotCurrent, refusal)));
     }
 
-    pub(super) fn add_read(&mut self, consistency: Consistency, read: Read) {
+    pub(super) fn handle_backup(&mut self, origin: Origin) {
+        if !self.leads() && !self.publisher.status().is_current {
+            let text = "this node has not caught up since its start, so its data directory has \
+                        more than its state. If no quorum will come back, stop it, and `recover` \
+                        it";
+            return self.io.reply(origin, Code::Refused, text);
+        }
+        // While there is a leader, the backup has everything that was committed before the request,
+        // even at a follower, which may be the only node that the client can reach.
+        let consistency =
+            if self.leader().is_some() { Consistency::Local } else { Consistency::Stale };
+        self.add_read(consistency, Read::Backup(origin));
+    }
+
+    fn add_read(&mut self, consistency: Consistency, read: Read) {
         let now = self.now.monotonic;
         let index = match consistency {
             Consistency::Leader | Consistency::Local => {
