@@ -60,6 +60,9 @@ pub struct Timeouts {
     pub min_backoff: Duration,
     /// The longest such pause.
     pub max_backoff: Duration,
+    /// How long an empty node runs before it can be bootstrapped. It is longer than `max_backoff`, so
+    /// a cluster that lists the node has dialed it by then.
+    pub first_contact: Duration,
     /// An address that does not answer for this long is given up.
     pub connect: Duration,
     /// Each connection between peers carries a message at least this often.
@@ -134,6 +137,7 @@ impl Timeouts {
         tick: Duration::from_millis(20),
         min_backoff: Duration::from_millis(2),
         max_backoff: Duration::from_secs(1),
+        first_contact: Duration::from_secs(2),
         connect: Duration::from_secs(2),
         keepalive: Duration::from_secs(1),
         peer_silence: Duration::from_secs(5),

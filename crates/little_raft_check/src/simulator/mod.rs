@@ -376,6 +376,8 @@ impl<'w> Cluster<'w> {
         config.timeouts.tick = self.scenario.tick;
         config.timeouts.compare = self.scenario.compare;
         config.timeouts.scrub = Duration::from_secs(10);
+        // A run of `check` lasts two or three seconds, which must not be spent waiting for a cluster.
+        config.timeouts.first_contact = Duration::ZERO;
         let mut host = Host::new(config, self.operator.binary(), max_fsync);
         host.clock_rate = self.random.random_range(0.95..1.05);
         self.schedule_within(Duration::from_millis(100), Due::Start(number));

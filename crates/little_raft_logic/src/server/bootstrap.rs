@@ -215,7 +215,7 @@ pub(super) fn first_update(now: Now, roster: Roster, backup: Option<&Backup>) ->
 /// their attempts to dial a node that was down. Nodes that bootstrap themselves are for development,
 /// where a quick start matters more.
 pub(super) fn has_just_started(now: Duration, config: &Config) -> bool {
-    now < 2 * config.timeouts.max_backoff && !config.bootstraps && !config.is_standalone
+    now < config.timeouts.first_contact && !config.bootstraps && !config.is_standalone
 }
 
 /// At an empty node: the cluster that has a member with its node ID and address, if one of that
