@@ -135,7 +135,8 @@ fn a_transition_that_is_not_persisted_is_not_applied() {
     let user = Arc::default();
     // The first call loads, and the others persist the vote and the no-op.
     let mut replica = Running::start(&user, new_replica_with_small_disk(&user, 3));
-    replica.wait_until("leadership", User::leads);
+    // A write that came sooner could be persisted together with the no-op.
+    replica.wait_until("the no-op", |user| user.written == [NOOP]);
     replica.write(7);
     assert_eq!(replica.join().expect_err("the disk is full").kind(), ErrorKind::StorageFull);
     assert_eq!(replica.user().written, [NOOP]);
