@@ -418,7 +418,7 @@ impl Machine {
             header.predecessors = header.lineage();
             header.cluster = import.cluster;
             header.last = import.last;
-            // The new nodes may run another program, so their first leader decides anew which
+            // The new nodes may run another program, so their first leader decides again which
             // methods can be called. The version stays, because it says what the data means.
             header.enabled.clear();
             machine.system.results = Results::default();

@@ -203,10 +203,10 @@ impl NodeStatus {
         if self.leader.is_none() {
             return Err("knows no leader".into());
         }
-        let Some(own) = self.members.get(&self.id).filter(|_| self.is_caught_up) else {
+        if !self.is_caught_up || !self.members.contains_key(&self.id) {
             return Err("is still catching up with the leader".into());
-        };
-        if own.awaits_vote {
+        }
+        if self.members[&self.id].awaits_vote {
             return Err("does not vote yet: the leader promotes it once it has caught up".into());
         }
         Ok(())
@@ -240,8 +240,8 @@ impl ClusterStatus {
     }
 
     /// The node whose view of the cluster counts: the latest leader, or the node with the latest
-    /// term if none leads. Nodes that have missed a restore or a move do not count. Nothing if no
-    /// node has answered.
+    /// term if none leads. Nodes that have missed a restore or a move do not count. Returns `None`
+    /// if no node has answered.
     pub fn best(&self) -> Option<&NodeStatus> {
         let leads = |status: &NodeStatus| status.leader == Some(status.id);
         let is_superseded = |status: &NodeStatus| {

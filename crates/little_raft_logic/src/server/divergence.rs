@@ -132,7 +132,7 @@ impl Divergence {
         self.dispute.take_if(|disputed| *disputed <= self.settled);
     }
 
-    /// The process of a replica has ended. If the operator has stopped it to settle a dispute, the
+    /// Called when a replica's process exits. If the operator stopped it to settle a dispute, the
     /// others may need an export before they can commit again, so the dispute must not outlive it.
     pub(super) fn forget(&mut self, replica: ReplicaID) {
         for reports in self.reports.values_mut() {

@@ -172,7 +172,7 @@ impl Download {
         None
     }
 
-    /// Gives up if a request has had no reply for `timeout`. Otherwise we would wait for ever, and
+    /// Gives up if a request has had no reply for `timeout`. Otherwise we would wait forever, and
     /// take each new offer of the file for a repetition. If the connection was lost, we need not
     /// wait that long: the next offer comes with a new connection, and so begins a new download.
     pub(super) fn tick(&mut self, now: Duration, timeout: Duration) {

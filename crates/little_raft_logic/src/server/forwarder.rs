@@ -52,7 +52,7 @@ impl Forwarder {
         reservations: Vec<Reservation>, io: &mut Outbox,
     ) {
         // A request takes one hop at most. Two nodes that each take the other for the leader would
-        // otherwise pass it back and forth for ever.
+        // otherwise pass it back and forth forever.
         let is_from_client = io.party(origin.connection) == Party::Client;
         let through = match through {
             Some(through) if is_from_client && !io.is_congested(through) => through,

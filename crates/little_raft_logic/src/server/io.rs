@@ -38,7 +38,8 @@ pub enum Event {
     MetadataPersisted,
     /// The applier reports this.
     Report(Report),
-    /// [`Action::WriteSnapshot`] has ended, with the last entry in the state and the file.
+    /// [`Action::WriteSnapshot`] finished. On success, we get the last entry in the snapshot, and
+    /// its file.
     SnapshotWritten { purpose: Purpose, result: Result<(LogId, SnapshotFile), String> },
     /// [`Action::VerifySnapshot`] has found that the file with this name is corrupt or missing.
     SnapshotCorrupt(String),

@@ -15,7 +15,7 @@
 //! from it. A follower that had to switch to each newer file might never finish any.
 //!
 //! An export may hold results that no quorum has confirmed yet, so it waits for the divergence
-//! check. It cannot wait for ever, because its receiver may be the one that would complete the
+//! check. It cannot wait forever, because its receiver may be the one that would complete the
 //! quorum. But we never offer a state whose results another voter has contradicted.
 //!
 //! Until a transfer is done, it keeps its file on disk and defers compaction. We do not throttle
