@@ -15,8 +15,7 @@ const SUSPICION_SPEEDUP: u32 = 32;
 
 impl<T: Clone, D: Clone> Raft<T, D> {
     /// Takes in what the transport knows about another replica.
-    pub fn hint(&mut self, now: Duration, hint: Hint) {
-        self.now = now.max(self.now);
+    pub fn hint(&mut self, hint: Hint) {
         match (hint, &mut self.role) {
             (Hint::Streaming(id), Role::Leader { peers, .. }) => {
                 peers.entry(id).and_modify(|peer| peer.active_at = self.now);
@@ -60,15 +59,18 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         self.lease_until = Duration::ZERO;
     }
 
-    /// When the election timer has run out, asks whether this replica would win an election. Only
+    /// Acts on the timers, and lets a leader send what has been proposed since the last call.
+    ///
+    /// When the election timer runs out, a replica first asks whether it would win an election. Only
     /// then does it raise its term (thesis §9.6).
-    pub(crate) fn campaign_if_due(&mut self) {
+    pub fn tick(&mut self) {
         if !matches!(self.role, Role::Leader { .. }) && self.now >= self.election_at {
             self.follow(None);
             self.request_votes(true, self.suspects());
             // A pre-vote promises nothing, so its own one counts at once.
             self.on_vote(self.id, true);
         }
+        self.lead();
     }
 
     /// Starts a new term, and asks for votes (§5.2). Its own vote counts when it is durable, see

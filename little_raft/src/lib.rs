@@ -145,6 +145,19 @@
 //!
 //! `docs/design.md` explains the decisions behind it.
 //!
+//! # What later releases may change
+//!
+//! The types that the library hands to you are `#[non_exhaustive]`, so a new field or variant does
+//! not break your program. There are three kinds of exception, and in each of them an addition
+//! *should* break the build:
+//!
+//! * A [`Storage`] has to keep all of a [`LogUpdate`], with each [`Entry`], [`Snapshot`] and
+//!   [`LogId`] in it. If it overlooked a new field, it would lose data.
+//! * A state machine has to know what each [`TransitionState`], [`TransitionAbandonedReason`] and
+//!   [`ReadState`] means. A catch-all arm cannot tell whether a transition is safe to repeat.
+//! * A [`Request`] and the [`Body`] of a message are written out field by field, so they grow by
+//!   new variants, and the existing ones keep their fields.
+//!
 //! # Features
 //!
 //! `serde`: messages, and what a storage persists, implement `Serialize` and `Deserialize`.
@@ -152,15 +165,21 @@
 mod election;
 mod log;
 mod members;
+mod raft;
 mod replication;
 mod storage;
 
 pub mod cluster;
 pub mod message;
-#[doc(hidden)]
-pub mod raft;
 pub mod replica;
 pub mod state_machine;
 
 #[doc(inline)]
 pub use {cluster::*, message::*, replica::*, state_machine::*, storage::*};
+
+/// **Not part of the public API.** `little_raft_protocol` and the simulators are built on these
+/// types, which may change in any release.
+#[doc(hidden)]
+pub mod __private {
+    pub use crate::{log::Log, raft::Raft, raft::ReadIndex};
+}

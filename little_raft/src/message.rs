@@ -27,6 +27,9 @@ pub struct LogId {
 }
 
 /// One entry of the log. Its index is its position there.
+///
+/// This struct is exhaustive on purpose. A storage that has its own encoding for `T` takes entries
+/// apart and puts them together again, and it would lose data if it overlooked a new field.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Entry<T> {
@@ -39,8 +42,12 @@ pub struct Entry<T> {
 }
 
 /// The configuration of a cluster (§6): which replicas vote, and which only receive the log.
+///
+/// Later releases may add fields, so persist it as a whole, with the feature `serde`. To make one,
+/// start from the default, which has no members.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[non_exhaustive]
 pub struct Membership {
     /// The replicas whose votes and acknowledgements count.
     pub voters: BTreeSet<ReplicaID>,
@@ -78,8 +85,12 @@ impl Membership {
 }
 
 /// What a [`Cluster`](crate::Cluster) carries from one replica to another.
+///
+/// Later releases may add fields, so send it as a whole: through a channel or, with the feature
+/// `serde`, over a network.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[non_exhaustive]
 pub struct Message<T, D = Vec<u8>> {
     /// The sender.
     pub from_id: ReplicaID,
@@ -89,6 +100,13 @@ pub struct Message<T, D = Vec<u8>> {
     pub term: Term,
     /// What the message says.
     pub body: Body<T, D>,
+}
+
+impl<T, D> Message<T, D> {
+    /// Makes a message by hand, for example to test a transport.
+    pub fn new(from_id: ReplicaID, to_id: ReplicaID, term: Term, body: Body<T, D>) -> Self {
+        Message { from_id, to_id, term, body }
+    }
 }
 
 /// What a message says. A transport has no need to look inside, and later releases may add kinds.
@@ -162,6 +180,7 @@ pub enum Role {
     Follower,
     /// Its election timer has run out. If it is a voter, it asks for votes or, with `pre_vote`,
     /// whether it would get them (thesis §9.6). A learner only waits.
+    #[non_exhaustive]
     Candidate { pre_vote: bool, votes: BTreeSet<ReplicaID> },
     /// It leads its term, whose first entry has the index `since`. `peers` are the other members.
     /// If there is a `transferee`, the leadership is being handed over to it (thesis §3.10).

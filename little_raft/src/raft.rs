@@ -8,9 +8,8 @@
 //! drive the protocol from an event loop of your own, use the package `little_raft_protocol`. It
 //! keeps these fields out of reach, and adds what it takes to persist in the background.
 
-pub use crate::log::Log;
 use crate::{Body, Entry, Index, LogId, LogUpdate, Membership, Message};
-use crate::{ReplicaID, Role, Snapshot, Status, Term};
+use crate::{ReplicaID, Role, Snapshot, Status, Term, log::Log};
 use rand::{RngExt, SeedableRng, rngs::Xoshiro256PlusPlus};
 use std::{collections::BTreeSet, io, ops::RangeInclusive, sync::Arc, time::Duration};
 
@@ -25,14 +24,14 @@ pub struct ReadIndex {
     /// The commit index when the read was asked for.
     pub commit: Index,
     /// When the read was asked for.
-    pub asked_at: Duration,
+    pub(crate) asked_at: Duration,
 }
 
 /// The state of one replica. Whoever drives it repeats these steps:
 ///
-/// 1. Pass in what has arrived, with [`step`](Self::step), [`hint`](Self::hint),
+/// 1. Advance `now`, and pass in what has arrived, with [`step`](Self::step), [`hint`](Self::hint),
 ///    [`propose`](Self::propose), [`read_index`](Self::read_index) and [`request`](Self::request).
-/// 2. Call [`tick`](Self::tick), and send the messages in `before_persist`.
+/// 2. Advance `now` again, call [`tick`](Self::tick), and send the messages in `before_persist`.
 /// 3. Persist what [`take_update`](Self::take_update) returns, send the messages in
 ///    `after_persist`, and call [`persisted`](Self::persisted).
 /// 4. Load the snapshot of [`take_restore`](Self::take_restore) into the state machine, if there is
@@ -56,7 +55,7 @@ pub struct Raft<T, D = Vec<u8>> {
     pub max_inflight: usize,
     /// The source of random numbers.
     pub random: Xoshiro256PlusPlus,
-    /// The time since the replica was started.
+    /// The time since the replica was started. Whoever drives it sets this, but never backwards.
     pub now: Duration,
     /// The current term.
     pub term: Term,
@@ -159,8 +158,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     }
 
     /// Takes in a message.
-    pub fn step(&mut self, now: Duration, message: Message<T, D>) {
-        self.now = now.max(self.now);
+    pub fn step(&mut self, message: Message<T, D>) {
         // Adopting an absurd term from a corrupt message would leave no room for later elections.
         let is_corrupt = message.term.saturating_sub(self.term) > Term::MAX / 4;
         let is_led = self.leader == Some(self.id) || self.now < self.lease_until;
@@ -214,13 +212,6 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         self.heartbeat_at.min(self.announce_commit_at)
     }
 
-    /// Acts on the timers, and lets a leader send what has been proposed since the last call.
-    pub fn tick(&mut self, now: Duration) {
-        self.now = now.max(self.now);
-        self.campaign_if_due();
-        self.lead();
-    }
-
     /// Takes everything that has changed since the previous update, if anything has.
     pub fn take_update(&mut self) -> Option<LogUpdate<T, D>> {
         let Raft { term, voted_for, log: Log { base, durable, .. }, .. } = *self;
@@ -236,14 +227,12 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         Some(LogUpdate { term, voted_for, base, membership, first, entries, snapshot })
     }
 
-    /// Call this when the update is durable, and with it the log up to the index `durable`.
+    /// Call this when the current term and vote are durable, and the log up to the index `durable`.
     pub fn persisted(&mut self, durable: Index) {
         self.log.durable = durable;
         // A candidate's own vote only counts once it is durable, like that of any other voter.
         // Otherwise a lone voter could lead a term, crash, forget it, and lead the same term again.
-        if self.prev_hard_state == (self.term, Some(self.id)) {
-            self.on_vote(self.id, false);
-        }
+        self.on_vote(self.id, false);
         self.advance_commit();
     }
 
@@ -260,11 +249,11 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     }
 
     /// The next entry to apply. Call [`entry_applied`](Self::entry_applied) afterwards.
+    ///
+    /// Persist first. A state machine that keeps its state on disk could otherwise be newer than the
+    /// log after a crash.
     pub fn next_to_apply(&self) -> Option<&Entry<T>> {
-        // It must be durable here as well. A state machine that keeps its state on disk could
-        // otherwise be newer than the log after a crash.
-        let last = self.commit.min(self.log.durable);
-        if self.applied < last { self.log.entry(self.applied + 1) } else { None }
+        if self.applied < self.commit { self.log.entry(self.applied + 1) } else { None }
     }
 
     /// Reports that the next entry has been applied, and returns its term and index. Call this
@@ -286,6 +275,6 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     /// newer leader truncates entries meanwhile, a response that acknowledges them still has the
     /// old term. It is as harmless as one that the network has delayed.
     pub(crate) fn send(&mut self, to_id: ReplicaID, body: Body<T, D>) {
-        self.after_persist.push(Message { from_id: self.id, to_id, term: self.term, body });
+        self.after_persist.push(Message::new(self.id, to_id, self.term, body));
     }
 }

@@ -2,8 +2,8 @@
 
 use crate::TransitionAbandonedReason::{ConflictWithLeader, NotLeader, OutcomeUnknown};
 use crate::TransitionState::{self, Abandoned, Applied, Committed, Queued};
-use crate::raft::{Log, Raft, ReadIndex};
-use crate::{Cluster, LogId, Role, StateMachine, StateMachineTransition, Storage};
+use crate::{Cluster, LogId, Role, StateMachine, StateMachineTransition as Transition, Storage};
+use crate::{log::Log, raft::Raft, raft::ReadIndex};
 use crossbeam_channel::{Receiver, Select, TryRecvError, bounded, never};
 use std::{collections::BTreeMap, mem::take, ops::RangeBounds, time::Duration, time::Instant};
 use std::{io::Error, io::Result, sync::Arc, sync::Mutex, sync::MutexGuard, thread};
@@ -47,7 +47,7 @@ const SLICES_PER_HEARTBEAT: u32 = 4;
 /// });
 /// # }
 /// ```
-pub struct Replica<S, T: StateMachineTransition, C, D = Vec<u8>> {
+pub struct Replica<S, T: Transition, C, D = Vec<u8>> {
     raft: Raft<T, D>,
     cluster: Arc<Mutex<C>>,
     state_machine: Arc<Mutex<S>>,
@@ -69,9 +69,7 @@ pub struct Replica<S, T: StateMachineTransition, C, D = Vec<u8>> {
     alarm: Receiver<()>,
 }
 
-impl<S: StateMachine<T, D>, T: StateMachineTransition, C: Cluster<T, D>, D: Clone>
-    Replica<S, T, C, D>
-{
+impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S, T, C, D> {
     /// A replica that keeps its log in memory.
     ///
     /// * `id` identifies this replica in the cluster.
@@ -225,11 +223,12 @@ impl<S: StateMachine<T, D>, T: StateMachineTransition, C: Cluster<T, D>, D: Clon
 
     /// Takes in messages, hints and requests.
     fn receive(&mut self, cluster: &mut C, now: Duration) {
+        self.raft.now = now;
         for message in cluster.receive_messages() {
-            self.raft.step(now, message);
+            self.raft.step(message);
         }
         for hint in cluster.get_pending_hints() {
-            self.raft.hint(now, hint);
+            self.raft.hint(hint);
         }
         for request in cluster.get_pending_requests() {
             cluster.register_request_result(self.raft.request(request));
@@ -256,7 +255,8 @@ impl<S: StateMachine<T, D>, T: StateMachineTransition, C: Cluster<T, D>, D: Clon
     /// Does what the protocol asks for: sends, persists, and sends what had to wait for that.
     fn send_and_persist(&mut self) -> Result<()> {
         // We read the clock again, because only a message that is newer than a read confirms it.
-        self.raft.tick(self.began.elapsed());
+        self.raft.now = self.began.elapsed();
+        self.raft.tick();
         for message in self.raft.before_persist.drain(..) {
             lock(&self.cluster)?.send_message(message.to_id, message);
         }

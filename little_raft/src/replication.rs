@@ -2,7 +2,7 @@
 //! still leads.
 
 use crate::{Body, Entry, Index, LogId, Membership, Message, Progress, ReadState, ReplicaID};
-use crate::{Role, Snapshot, raft::Log, raft::Raft, raft::ReadIndex};
+use crate::{Role, Snapshot, log::Log, raft::Raft, raft::ReadIndex};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 /// How long a new commit index waits for new entries to carry it, before a heartbeat does. So a
@@ -118,8 +118,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
                 peer.next = prev.index + entries.len() + 1;
                 let body = Body::Append { prev, entries, commit: self.commit, sent_at: self.now };
                 // Entries may leave while this replica persists them (thesis §10.2.1).
-                let message = Message { from_id: self.id, to_id, term: self.term, body };
-                self.before_persist.push(message);
+                self.before_persist.push(Message::new(self.id, to_id, self.term, body));
             }
         }
     }

@@ -38,6 +38,9 @@ pub trait StateMachineTransition: Clone + std::fmt::Debug {
 ///
 /// Every replica reports `Committed` and `Applied` when it applies a transition. After
 /// `Abandoned(OutcomeUnknown)` this can still happen.
+///
+/// This enum and [`TransitionAbandonedReason`] are exhaustive on purpose: you have to know what
+/// each variant means in order to tell whether a transition is safe to repeat.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TransitionState {
     /// The leader has appended the transition to its log. It can still be lost.

@@ -6,6 +6,9 @@ use std::{io, sync::Arc};
 
 /// An update of the persistent state, to be written atomically: the hard state (term and vote),
 /// entries to append, and how far the log is compacted.
+///
+/// This struct is exhaustive on purpose. A storage has to act on every field and give it back in
+/// [`Storage::load`], so a new field must break its build rather than be lost in the next crash.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct LogUpdate<T, D = Vec<u8>> {

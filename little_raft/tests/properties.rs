@@ -3,7 +3,7 @@
 mod common;
 
 use common::{NOOP, Write};
-use little_raft::raft::Log;
+use little_raft::__private::Log;
 use little_raft::{Body, Entry, Index, LogId, LogUpdate, Membership, Message, Snapshot};
 use little_raft_protocol::Protocol;
 use little_raft_protocol::append;
@@ -17,11 +17,19 @@ type Replica = Protocol<Write, ()>;
 
 fn entry(term: usize, numbers: &[usize], learner: Option<usize>) -> Entry<Write> {
     let transitions = Arc::new(numbers.iter().copied().map(Write).collect());
-    let membership = learner.map(|id| {
-        let voters = BTreeSet::from([1, 2, 3]);
-        Arc::new(Membership { voters, learners: [id].into(), ..Membership::default() })
-    });
+    let membership =
+        learner.map(|id| Arc::new(membership_of([1, 2, 3].into(), BTreeSet::new(), [id].into())));
     Entry { term, transitions, membership }
+}
+
+fn membership_of(
+    voters: BTreeSet<usize>, outgoing: BTreeSet<usize>, learners: BTreeSet<usize>,
+) -> Membership {
+    let mut membership = Membership::default();
+    membership.voters = voters;
+    membership.outgoing = outgoing;
+    membership.learners = learners;
+    membership
 }
 
 fn snapshot(last: LogId) -> Snapshot<()> {
@@ -49,7 +57,7 @@ proptest! {
         let expected = (0..9).rev().find(|value| is_reached(*value));
         let learners = (0..12).collect();
         let membership =
-            Membership { voters: voters.clone(), outgoing: outgoing.clone(), learners };
+            membership_of(voters.clone(), outgoing.clone(), learners);
         prop_assert_eq!(Some(membership.reached_by_quorum(|id| values[id])), expected);
     }
 }
@@ -158,7 +166,7 @@ impl Driver {
     /// Takes in a message and ends the iteration, like the loop in `Replica`. Returns what is sent.
     fn step(&mut self, from_id: usize, term: usize, body: Body<Write, ()>) -> Vec<Body<Write, ()>> {
         let commit = self.raft.commit;
-        self.raft.step(self.now, Message { from_id, to_id: 3, term, body });
+        self.raft.step(self.now, Message::new(from_id, 3, term, body));
         let ready = self.raft.ready(self.now);
         if let Some(change) = ready.update {
             append(&mut self.persisted, change);
@@ -293,7 +301,7 @@ fn any_id() -> impl Strategy<Value = LogId> {
 fn any_members() -> impl Strategy<Value = Arc<Membership>> {
     let ids = || btree_set(1_usize..5, 0..4);
     (ids(), ids(), ids()).prop_map(|(voters, outgoing, learners)| {
-        Arc::new(Membership { voters, outgoing, learners })
+        Arc::new(membership_of(voters, outgoing, learners))
     })
 }
 

@@ -116,7 +116,7 @@ impl Iterations {
 
     /// Takes in a message from replica 2.
     fn receive(&mut self, term: usize, body: Body<&'static str>) {
-        self.raft.step(self.now, Message { from_id: 2, to_id: 1, term, body });
+        self.raft.step(self.now, Message::new(2, 1, term, body));
     }
 
     fn end(&mut self) {

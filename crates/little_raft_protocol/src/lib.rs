@@ -5,12 +5,12 @@ mod split;
 mod updates;
 
 pub use identity::{ClusterID, Identity};
-pub use little_raft::raft::ReadIndex;
+pub use little_raft::__private::ReadIndex;
 pub use split::split_message;
 pub use updates::{append, append_to};
 
-use little_raft::raft::Raft;
-use little_raft::{Body, Entry, Hint, Index, LogId, LogUpdate, Message, ReadState};
+use little_raft::__private::Raft;
+use little_raft::{Body, Entry, Hint, Index, LogId, LogUpdate, Membership, Message, ReadState};
 use little_raft::{RejectionReason, ReplicaID, Request, Role, Snapshot, Status};
 use std::collections::BTreeSet;
 use std::io;
@@ -18,6 +18,13 @@ use std::mem::take;
 use std::ops::{Deref, RangeInclusive};
 use std::sync::Arc;
 use std::time::Duration;
+
+/// The membership of a new cluster, which has these voters and no learners.
+pub fn founding_membership(voters: impl IntoIterator<Item = ReplicaID>) -> Membership {
+    let mut membership = Membership::default();
+    membership.voters.extend(voters);
+    membership
+}
 
 /// What to do at the end of an iteration, in the order of the fields.
 #[derive(Clone, Debug)]
@@ -104,7 +111,8 @@ impl<T: Clone, D: Clone> Protocol<T, D> {
             body => matches!(body, Body::InstallSnapshot { .. }),
         };
         let waiting = self.raft.after_persist.len();
-        self.raft.step(now, message);
+        self.advance_clock(now);
+        self.raft.step(message);
         if is_heartbeat && self.raft.after_persist.len() > waiting {
             self.respond_before_fsync();
         }
@@ -131,7 +139,14 @@ impl<T: Clone, D: Clone> Protocol<T, D> {
 
     /// Takes in what the transport knows about another replica.
     pub fn hint(&mut self, now: Duration, hint: Hint) {
-        self.raft.hint(now, hint);
+        self.advance_clock(now);
+        self.raft.hint(hint);
+    }
+
+    /// The protocol subtracts earlier times from the present one, so its clock must not go back,
+    /// even if the caller's does.
+    fn advance_clock(&mut self, now: Duration) {
+        self.raft.now = now.max(self.raft.now);
     }
 
     /// Proposes transitions, which become one entry. They are applied if, and only if, the entry
@@ -174,14 +189,14 @@ impl<T: Clone, D: Clone> Protocol<T, D> {
     /// you have called [`persisted`](Self::persisted). If the disk hangs, stop calling it, so that
     /// another replica can take over.
     pub fn ready(&mut self, now: Duration) -> Ready<T, D> {
+        self.advance_clock(now);
         let raft = &mut self.raft;
         if self.persisting.is_some() {
-            raft.now = now.max(raft.now);
             raft.lead();
             let before_persist = take(&mut raft.before_persist);
             return Ready { before_persist, update: None, after_persist: Vec::new() };
         }
-        raft.tick(now);
+        raft.tick();
         let update = raft.take_update();
         if update.is_some() {
             self.persisting = Some(raft.log.last());
@@ -195,7 +210,14 @@ impl<T: Clone, D: Clone> Protocol<T, D> {
         let log = &self.raft.log;
         // A new leader may have replaced those entries while they were being written.
         let written = self.persisting.take().filter(|last| log.contains(*last));
-        self.raft.persisted(written.map_or(log.durable, |last| last.index));
+        let durable = written.map_or(log.durable, |last| last.index);
+        if self.raft.prev_hard_state == (self.raft.term, self.raft.voted_for) {
+            self.raft.persisted(durable);
+        } else {
+            // The term or the vote changed during the write. If we have just voted for ourselves,
+            // that vote is not durable yet, and must not count until the next update is.
+            self.raft.log.durable = durable;
+        }
     }
 
     /// A snapshot that is newer than your state machine, either from the leader or, after a start,
@@ -206,7 +228,10 @@ impl<T: Clone, D: Clone> Protocol<T, D> {
 
     /// The next entry to apply. Call [`entry_applied`](Self::entry_applied) afterwards.
     pub fn next_to_apply(&self) -> Option<&Entry<T>> {
-        self.raft.next_to_apply()
+        // The others may commit an entry while we are still writing it. It has to wait for that,
+        // or a state machine that keeps its state on disk could be newer than the log after a crash.
+        let is_durable = self.raft.applied < self.raft.log.durable;
+        if is_durable { self.raft.next_to_apply() } else { None }
     }
 
     /// Reports that the next entry has been applied, and returns its term and index. Call this

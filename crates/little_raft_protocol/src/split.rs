@@ -14,8 +14,8 @@ use std::mem::take;
 pub fn split_message<T, D>(
     message: Message<T, D>, max_bytes: usize, size_of: impl Fn(&Entry<T>) -> usize,
 ) -> Vec<Message<T, D>> {
-    let Message { from_id, to_id, term, body } = message;
-    let with_body = |body| Message { from_id, to_id, term, body };
+    let Message { from_id, to_id, term, body, .. } = message;
+    let with_body = |body| Message::new(from_id, to_id, term, body);
     match body {
         // Nearly all messages have one entry or none, and we need not measure those.
         Body::Append { mut prev, entries, commit, sent_at } if entries.len() > 1 => {
@@ -67,7 +67,7 @@ mod tests {
             commit: 9,
             sent_at: Duration::ZERO,
         };
-        Message { from_id: 1, to_id: 2, term: 4, body }
+        Message::new(1, 2, 4, body)
     }
 
     #[test]

@@ -266,11 +266,11 @@ impl Writer {
     }
 
     fn membership(&mut self) -> Arc<Membership> {
-        Arc::new(Membership {
-            voters: self.replicas(1),
-            outgoing: self.replicas(0),
-            learners: self.replicas(0),
-        })
+        let mut membership = Membership::default();
+        membership.voters = self.replicas(1);
+        membership.outgoing = self.replicas(0);
+        membership.learners = self.replicas(0);
+        Arc::new(membership)
     }
 
     fn replicas(&mut self, least: usize) -> BTreeSet<ReplicaID> {

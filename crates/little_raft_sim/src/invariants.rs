@@ -7,7 +7,7 @@
 //! the Raft paper.
 
 use crate::durable::{Digest, Durable, Map, Summary, digest_of};
-use little_raft::raft::Log;
+use little_raft::__private::Log;
 use little_raft::{
     Body, Entry, Index, LogId, LogUpdate, Membership, Message, ReplicaID, Request, Role, Term,
 };
@@ -727,7 +727,8 @@ impl Invariants {
             return violation(JOINT_CONSENSUS, detail);
         }
         if !from.outgoing.is_empty() {
-            let completed = Membership { outgoing: BTreeSet::new(), ..from.clone() };
+            let mut completed = from.clone();
+            completed.outgoing.clear();
             if *to == completed {
                 return Ok(());
             }

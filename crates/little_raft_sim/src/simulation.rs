@@ -9,10 +9,10 @@ use crate::record::Recording;
 use crate::subject::{ProposalOutcome, Subject};
 use crate::{Faults, Random};
 use little_raft::{
-    Hint, Index, LogId, LogUpdate, Membership, Message, ReadState, ReplicaID, Request, Snapshot,
-    StateMachine, Storage,
+    Hint, Index, LogId, LogUpdate, Message, ReadState, ReplicaID, Request, Snapshot, StateMachine,
+    Storage,
 };
-use little_raft_protocol::{Protocol, ReadIndex, Ready};
+use little_raft_protocol::{Protocol, ReadIndex, Ready, founding_membership};
 use rand::{RngExt, SeedableRng};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -211,8 +211,7 @@ impl<S: Subject> Simulation<S> {
     pub fn with_faults(mut subject: S, faults: Faults, seed: u64) -> Self {
         subject.begin(&faults);
         let replicas = faults.voters + faults.joining;
-        let membership =
-            Membership { voters: (0..faults.voters).collect(), ..Membership::default() };
+        let membership = founding_membership(0..faults.voters);
         let mut base = LogId::default();
         if let Some(snapshot) = subject.machine(0).get_snapshot() {
             base.index = snapshot.last_included_index;
@@ -463,8 +462,7 @@ impl<S: Subject> Simulation<S> {
     ) -> Result<Option<UpdateOf<S>>, Violation> {
         let Some(mut snapshot) = machine.get_snapshot() else { return Ok(None) };
         snapshot.last_included_term = 0;
-        let voters = (0..self.faults.voters).collect();
-        let membership = Membership { voters, ..Membership::default() };
+        let membership = founding_membership(0..self.faults.voters);
         let update = LogUpdate {
             term: 0,
             voted_for: None,

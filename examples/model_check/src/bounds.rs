@@ -101,8 +101,10 @@ impl Bounds {
         }
         let voters: BTreeSet<ReplicaID> = (0..self.servers.into()).collect();
         let next_voters = BTreeSet::from_iter(self.change_to.iter().copied());
-        let learners = &next_voters - &voters;
-        Membership { voters, outgoing: BTreeSet::new(), learners }
+        let mut membership = Membership::default();
+        membership.learners = &next_voters - &voters;
+        membership.voters = voters;
+        membership
     }
 }
 

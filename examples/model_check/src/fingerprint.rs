@@ -244,7 +244,7 @@ impl Edges {
 
 /// Everything that a crash destroys. Names all fields, so that a new one is not forgotten.
 fn describe_running(running: &Running, edges: &mut Edges) -> u64 {
-    let little_raft::raft::Raft {
+    let little_raft::__private::Raft {
         // These never change.
         id: _,
         noop: _,
@@ -279,7 +279,7 @@ fn describe_running(running: &Running, edges: &mut Edges) -> u64 {
     let mut term_start = None;
     let role = match role {
         Role::Follower => "follower",
-        Role::Candidate { pre_vote, votes } => {
+        Role::Candidate { pre_vote, votes, .. } => {
             for id in votes {
                 edges.add("has vote", Some(*id));
             }

@@ -124,10 +124,12 @@ impl Debug for Replica {
                     Some(leader) => write!(f, "follows {leader}")?,
                     None => write!(f, "waits for a leader")?,
                 },
-                Role::Candidate { pre_vote: true, votes } => {
+                Role::Candidate { pre_vote: true, votes, .. } => {
                     write!(f, "has pre-votes of {votes:?}")?
                 }
-                Role::Candidate { pre_vote: false, votes } => write!(f, "has votes of {votes:?}")?,
+                Role::Candidate { pre_vote: false, votes, .. } => {
+                    write!(f, "has votes of {votes:?}")?
+                }
                 Role::Leader { transferee: None, .. } => write!(f, "leads")?,
                 Role::Leader { transferee: Some(to), .. } => write!(f, "leads, transfers to {to}")?,
                 role => write!(f, "{role:?}")?,

@@ -33,7 +33,7 @@ pub type Entry = little_raft::Entry<Transition>;
 /// The state of the state machine: all entries that it has applied.
 pub(crate) type Applied = Vec<Entry>;
 pub(crate) type Raft = little_raft_protocol::Protocol<Transition, Applied>;
-pub(crate) type Log = little_raft::raft::Log<Transition, Applied>;
+pub(crate) type Log = little_raft::__private::Log<Transition, Applied>;
 pub(crate) type LogUpdate = little_raft::LogUpdate<Transition, Applied>;
 pub(crate) type Message = little_raft::Message<Transition, Applied>;
 

@@ -17,8 +17,7 @@ fn one_notification_is_enough_for_any_number_of_transitions() {
 fn one_notification_is_enough_for_any_number_of_messages() {
     let replica = Running::follower();
     for index in 0..1000 {
-        let message =
-            Message { from_id: 2, to_id: 1, term: 1, body: append(1, index, &[index], index + 1) };
+        let message = Message::new(2, 1, 1, append(1, index, &[index], index + 1));
         replica.user().inbox.push(message);
     }
     replica.notify_message.send(()).unwrap();
@@ -72,7 +71,7 @@ fn a_notification_during_a_call_is_not_lost() {
     replica.wait_until("both numbers", |user| user.written == [NOOP, 7, 8]);
 
     let replica = Running::follower();
-    let second = Message { from_id: 2, to_id: 1, term: 1, body: append(1, 1, &[8], 2) };
+    let second = Message::new(2, 1, 1, append(1, 1, &[8], 2));
     let notify = replica.notify_message.clone();
     let event = Event::Arrive { pending: vec![], inbox: vec![second], notify };
     replica.user().event = Some(("receive_messages", event));

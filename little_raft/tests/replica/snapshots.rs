@@ -1,7 +1,8 @@
 //! Snapshots, and what a replica begins with.
 
 use crate::support::*;
-use little_raft::{LogId, LogUpdate, Membership, Snapshot, StateMachine, Storage};
+use little_raft::{LogId, LogUpdate, Snapshot, StateMachine, Storage};
+use little_raft_protocol::founding_membership;
 use std::sync::{Arc, Mutex};
 
 /// Runs the only voter of a cluster until it has written a number. Returns the whole state.
@@ -28,10 +29,7 @@ fn a_state_to_begin_with_survives_restarts() {
                     term: 3,
                     voted_for: Some(2),
                     base: LogId::default(),
-                    membership: Arc::new(Membership {
-                        voters: [1].into(),
-                        ..Membership::default()
-                    }),
+                    membership: Arc::new(founding_membership([1])),
                     first: 1,
                     entries: vec![],
                     snapshot: None,

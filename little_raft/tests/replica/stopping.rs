@@ -2,7 +2,8 @@
 
 use crate::support::*;
 use crossbeam_channel::never;
-use little_raft::{Body, Entry, LogId, LogUpdate, Membership, Replica, Snapshot, Storage};
+use little_raft::{Body, Entry, LogId, LogUpdate, Replica, Snapshot, Storage};
+use little_raft_protocol::founding_membership;
 use std::io::{self, ErrorKind};
 use std::sync::{Arc, Mutex};
 use std::thread;
@@ -77,7 +78,7 @@ fn stored_state() -> LogUpdate<Write, Data> {
         term: 1,
         voted_for: Some(1),
         base: LogId::default(),
-        membership: Arc::new(Membership { voters: [1].into(), ..Membership::default() }),
+        membership: Arc::new(founding_membership([1])),
         first: 1,
         entries: vec![entry.clone(), entry],
         snapshot: None,

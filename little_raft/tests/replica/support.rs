@@ -307,7 +307,7 @@ impl Running {
     }
 
     pub(crate) fn receive(&self, from_id: usize, term: usize, body: TestBody) {
-        self.user().inbox.push(Message { from_id, to_id: 1, term, body });
+        self.user().inbox.push(Message::new(from_id, 1, term, body));
         let _ = self.notify_message.try_send(());
     }
 

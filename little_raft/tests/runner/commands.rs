@@ -47,6 +47,7 @@
 
 use super::{Cluster, Disk, Envelope, LogUpdate, Logger, Message, Node, require, text::*};
 use little_raft::{Hint, LogId, Membership, ReplicaID, Request, Role, Snapshot};
+use little_raft_protocol::founding_membership;
 use std::{collections::*, mem::take, sync::Arc, time::Duration};
 
 impl Cluster {
@@ -180,7 +181,7 @@ impl Cluster {
         let mut ids = vec![LogId::default()];
         ids.extend(entries.iter().map(|(id, _)| *id));
         let voters = self.node(id).voters.clone();
-        let mut membership = Arc::new(Membership { voters, ..Membership::default() });
+        let mut membership = Arc::new(founding_membership(voters));
         let mut committed = Vec::new();
         let mut state = Vec::new();
         for (id, entry) in &entries[..snapshot] {
@@ -344,7 +345,7 @@ impl Cluster {
         let (from, term) = from.split_once('@').expect("a message needs a term: n3@5->n1");
         let to = parse_replica(to);
         let body = words.body(2, self.node(to).clock);
-        let message = Message { from_id: parse_replica(from), to_id: to, term: parse(term), body };
+        let message = Message::new(parse_replica(from), to, parse(term), body);
         self.invariants().tamper();
         self.receive(to, message);
     }

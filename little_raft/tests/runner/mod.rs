@@ -7,8 +7,8 @@ mod record;
 mod text;
 
 use disk::Disk;
-use little_raft::{Index, LogId, Membership, ReadState, ReplicaID, Role};
-use little_raft_protocol::{Protocol, ReadIndex};
+use little_raft::{Index, LogId, ReadState, ReplicaID, Role};
+use little_raft_protocol::{Protocol, ReadIndex, founding_membership};
 use little_raft_sim::invariants::{Invariants, Violation};
 use little_raft_sim::trace::Recorder;
 use std::{cell::RefCell, collections::*, mem::take, time::Duration};
@@ -102,7 +102,7 @@ impl Cluster {
 
     /// Begins the history of a cluster with these voters.
     fn begin_history(&mut self, voters: BTreeSet<ReplicaID>) {
-        let membership = Membership { voters, ..Membership::default() };
+        let membership = founding_membership(voters);
         self.invariants = Some(Invariants::new(MAX_ID + 1, membership, LogId::default()));
     }
 

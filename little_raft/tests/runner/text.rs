@@ -202,7 +202,7 @@ fn show_range(ids: &[String]) -> Option<String> {
 
 pub(crate) fn show_membership(membership: &Membership) -> String {
     let mut words = Vec::new();
-    let Membership { voters, outgoing, learners } = membership;
+    let Membership { voters, outgoing, learners, .. } = membership;
     for (name, group) in [("", voters), ("outgoing", outgoing), ("learners", learners)] {
         if !group.is_empty() && !name.is_empty() {
             words.push(name.to_string());

@@ -36,7 +36,7 @@ fn append(index: usize, levels: usize) -> Vec<u8> {
     let entries = vec![Entry { term: 1, transitions, membership: None }];
     let prev = LogId { term: usize::from(index > 1), index: index - 1 };
     let body = Body::Append { prev, entries, commit: index, sent_at: Duration::ZERO };
-    let message: Message<_> = Message { from_id: 2, to_id: 1, term: 1, body };
+    let message: Message<_> = Message::new(2, 1, 1, body);
     let mut bytes = postcard::to_stdvec(&message).unwrap();
     // We could not even drop such a deep value, so we insert the tags of `Not` into the bytes.
     let after_filter = postcard::to_stdvec(&(None::<()>, index, Duration::ZERO)).unwrap();

@@ -24,7 +24,7 @@ pub(crate) fn message(from_id: usize, to_id: usize, length: usize) -> Message<By
     let entry = Entry { term: 1, transitions: Arc::new(vec![vec![7; length]]), membership: None };
     let prev = LogId::default();
     let body = Body::Append { prev, entries: vec![entry], commit: 0, sent_at: Duration::ZERO };
-    Message { from_id, to_id, term: 1, body }
+    Message::new(from_id, to_id, 1, body)
 }
 
 /// Sends short messages until one arrives. Those before the connection are dropped.

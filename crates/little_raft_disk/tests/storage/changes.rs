@@ -1,7 +1,7 @@
 //! A series with all kinds of updates.
 
-use little_raft::{Entry, LogId, LogUpdate, Membership, Snapshot, Term};
-use little_raft_protocol::append;
+use little_raft::{Entry, LogId, LogUpdate, Snapshot, Term};
+use little_raft_protocol::{append, founding_membership};
 use little_raft_sim::conformance::Write;
 use std::sync::Arc;
 
@@ -57,8 +57,7 @@ pub(crate) fn next_update(persisted: &Option<Update>) -> Update {
 /// Replaces the whole log by a snapshot.
 fn take_snapshot(update: &mut Update) {
     update.base = LogId { term: update.term, index: update.first - 1 };
-    let voters = [1, 2, update.term].into();
-    update.membership = Arc::new(Membership { voters, ..Membership::default() });
+    update.membership = Arc::new(founding_membership([1, 2, update.term]));
     update.snapshot = Some(Snapshot {
         last_included_index: update.base.index,
         last_included_term: update.base.term,

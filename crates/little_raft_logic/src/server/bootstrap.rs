@@ -31,7 +31,8 @@ use crate::proto::log::{
 };
 use crate::proto::message::{Backup, BootstrapRequest};
 use crate::time::Now;
-use little_raft::{Entry, Membership, Term};
+use little_raft::{Entry, Term};
+use little_raft_protocol::founding_membership;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -189,8 +190,7 @@ fn first_roster(
 
 /// What the founder writes to its WAL: the first entry, or the backup in its place.
 pub(super) fn first_update(now: Now, roster: Roster, backup: Option<&Backup>) -> NodeUpdate {
-    let voters = roster.replicas.keys().copied().collect();
-    let membership = Arc::new(Membership { voters, ..Membership::default() });
+    let membership = Arc::new(founding_membership(roster.replicas.keys().copied()));
     let roster = Arc::new(roster);
     let term = FOUNDING.term;
     let Some(backup) = backup else {

@@ -100,7 +100,7 @@ impl Windows {
                 is_heartbeat_due = false;
                 let entries = sent.filter_map(|index| raft.log.entry(index).cloned()).collect();
                 let body = Body::Append { prev, entries, commit: raft.commit, sent_at: raft.now };
-                messages.push(Message { from_id: raft.id, to_id, term: raft.term, body });
+                messages.push(Message::new(raft.id, to_id, raft.term, body));
             }
         }
     }

@@ -94,7 +94,7 @@ impl Packet {
             _ => unreachable!("traces must cover every kind of message"),
         };
         let Message { from_id, to_id, term, .. } = *message;
-        Packet { message: Message { from_id, to_id, term, body } }
+        Packet { message: Message::new(from_id, to_id, term, body) }
     }
 }
 

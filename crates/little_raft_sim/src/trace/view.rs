@@ -125,7 +125,7 @@ impl ReplicaView {
             view.entries.push(EntryView::of(&entry, &text));
         }
         match &raft.role {
-            Role::Candidate { pre_vote, votes } => {
+            Role::Candidate { pre_vote, votes, .. } => {
                 view.role = if *pre_vote { RoleView::PreCandidate } else { RoleView::Candidate };
                 view.votes = votes.clone();
             }

@@ -50,7 +50,7 @@ fn content<T>(entry: &Entry<T>, text: impl Fn(&T) -> String) -> String {
 
 /// Explains a message.
 pub fn explain<T, D>(message: &Message<T, D>, text: impl Fn(&T) -> String) -> Explanation {
-    let Message { from_id: from, to_id: to, term, body } = message;
+    let Message { from_id: from, to_id: to, term, body, .. } = message;
     let (title, says, why, section) = match body {
         Body::RequestVote { last, pre_vote: true, .. } => (
             "Would you vote for me?",

@@ -191,7 +191,7 @@ pub static LESSONS: &[Lesson] = &[
                 actions: nothing,
                 until: |world| {
                     let votes = |id| match raft(world, id).map(|raft| &raft.role) {
-                        Some(Role::Candidate { pre_vote: false, votes }) => votes.len(),
+                        Some(Role::Candidate { pre_vote: false, votes, .. }) => votes.len(),
                         _ => 0,
                     };
                     votes(1) == 2 && votes(2) == 2

@@ -84,6 +84,8 @@ impl Effects<'_> {
 #[derive(Clone, Copy, Debug)]
 struct PendingRead {
     read: ReadIndex,
+    /// When the read began, on the replica's clock.
+    asked_at: Duration,
     /// What was committed anywhere when it began.
     committed: Index,
 }
@@ -234,10 +236,10 @@ impl Node {
             return Vec::new();
         };
         let mut waiting = Vec::new();
-        for PendingRead { read, .. } in &self.reads {
+        for PendingRead { asked_at, .. } in &self.reads {
             let mut confirmed = BTreeSet::from([self.id]);
             for (id, peer) in peers {
-                if peer.acked_at > read.asked_at {
+                if peer.acked_at > *asked_at {
                     confirmed.insert(*id);
                 }
             }
@@ -302,8 +304,9 @@ impl Node {
             Input::Write(letter) => self.write(letter, effects),
             Input::Read => {
                 let read = raft.read_index();
+                let asked_at = raft.now;
                 let committed = effects.monitor.invariants.commit();
-                self.reads.push(PendingRead { read, committed });
+                self.reads.push(PendingRead { read, asked_at, committed });
             }
             Input::Request(request) => match raft.request(request.clone()) {
                 Ok(()) => effects.monitor.invariants.requested(raft.term, &request),

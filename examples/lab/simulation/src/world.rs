@@ -8,6 +8,7 @@ use crate::lessons::{self, Lesson};
 use crate::node::{Effects, Input, Letter, Node, Text};
 use crate::{warnings, why};
 use little_raft::{LogId, Membership, Message, ReplicaID, Request, Role};
+use little_raft_protocol::founding_membership;
 use little_raft_sim::invariants::{Invariants, Monitor};
 use rand::{RngExt, SeedableRng, rngs::Xoshiro256PlusPlus};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -113,7 +114,7 @@ impl World {
     pub fn new(setup: &Setup) -> World {
         warnings::install();
         let voters: BTreeSet<ReplicaID> = (1..=setup.replicas).collect();
-        let membership = Membership { voters: voters.clone(), ..Membership::default() };
+        let membership = founding_membership(voters.clone());
         let invariants = Invariants::new(MAX_MACHINES + 1, membership, LogId::default());
         let mut world = World {
             now: 0,
