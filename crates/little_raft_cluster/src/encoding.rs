@@ -28,8 +28,8 @@ pub(crate) const STACK_BYTES: usize = MAX_DEPTH * (64 << 10);
 /// Returns the size of a transition in bytes, or why it must not enter the log.
 pub(crate) type Measure<T> = fn(&T) -> Result<usize, Error>;
 
-/// The [`Measure`] of a transport that serializes its messages. We would much rather find a problem
-/// while the caller is still waiting than at a follower, or after the next restart.
+/// The [`Measure`] of every handle. A storage that cannot write a transition has to stop the
+/// replica, so we must find the problem earlier, while there is still a caller to report it to.
 pub(crate) fn measure<T: Serialize + DeserializeOwned>(transition: &T) -> Result<usize, Error> {
     match round_trip(transition, MAX_TRANSITION_DEPTH) {
         Ok((bytes, _)) if bytes.len() > MAX_TRANSITION_BYTES => Err(Error::TooLarge),

@@ -1,11 +1,9 @@
 //! The [`Cluster`] that all networks of this package share.
 
 use crate::Error;
-use crate::encoding::{Measure, measure};
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use little_raft::{Cluster, Hint, Message, RejectionReason, ReplicaID, Request, Status};
 use parking_lot::{Condvar, Mutex};
-use serde::{Serialize, de::DeserializeOwned};
 use std::collections::VecDeque;
 use std::fmt;
 use std::mem::{replace, take};
@@ -29,7 +27,6 @@ pub struct Endpoint<T, D = Vec<u8>> {
     remote: Remote<T, D>,
     send: Box<dyn FnMut(Message<T, D>) + Send>,
     notifications: Receiver<()>,
-    pub(crate) measure: Measure<T>,
     /// The hints that came with the messages of this iteration. A later hint must not overtake the
     /// last message of a replica that is down.
     hints: Vec<Hint>,
@@ -92,23 +89,10 @@ impl<T, D> Endpoint<T, D> {
             send: Box::new(connect(remote.clone())),
             remote,
             notifications,
-            measure: |_| Ok(0),
             hints: Vec::new(),
             requesters: VecDeque::new(),
             results: Vec::new(),
         }
-    }
-
-    /// Tells a [`Handle`](crate::Handle) that transitions are going to be serialized, whether by
-    /// the transport or by the storage. The handle then refuses those that could not be read back,
-    /// and limits each entry to about 1 MiB. The endpoints of a [`TcpNetwork`](crate::TcpNetwork)
-    /// do this already.
-    pub fn serializing(mut self) -> Self
-    where
-        T: Serialize + DeserializeOwned,
-    {
-        self.measure = measure;
-        self
     }
 
     /// Passes each message through a function before it is sent.

@@ -1,6 +1,6 @@
 //! A replica in a thread, and the calls that wait for it.
 
-use crate::encoding::STACK_BYTES;
+use crate::encoding::{STACK_BYTES, measure};
 use crate::endpoint::receive;
 use crate::founders::check_founders;
 use crate::hosted::{Hosted, Shared};
@@ -152,17 +152,25 @@ where
     /// Starts a replica on any network and any storage, and returns once it has loaded the storage.
     /// `noop` is the transition that changes nothing, as for [`Replica::new`].
     ///
+    /// Transitions must be serializable, even if this network and this storage never serialize them.
+    /// The handle cannot tell whether they do, so it tries each transition out before proposing it,
+    /// refuses those that cannot be read back, and limits each entry to about 1 MiB. If your
+    /// transitions cannot be serialized at all, give the endpoint to a [`Replica`] of your own.
+    ///
     /// # Errors
     /// If the replica cannot start, for the reasons that [`Replica::start`] lists.
     pub fn start(
         config: Config, endpoint: Endpoint<T, D>, storage: impl Storage<T, D> + 'static,
         machine: S, noop: T,
-    ) -> io::Result<Self> {
+    ) -> io::Result<Self>
+    where
+        T: Serialize + DeserializeOwned,
+    {
         let id = endpoint.id();
         let remote = endpoint.remote();
         let recv_msg = endpoint.notifications();
         let (notify, recv_transition) = bounded(1);
-        let shared = Arc::new(Shared::new(machine, endpoint.measure, notify));
+        let shared = Arc::new(Shared::new(machine, measure, notify));
         let mut replica = Replica::new(
             id,
             config.founders.iter().copied().filter(|founder| *founder != id).collect(),

@@ -245,7 +245,7 @@ where
     /// Crashes a replica if it runs, and starts it from its storage with a new state machine.
     pub fn restart(&mut self, id: ReplicaID) {
         self.crash(id);
-        let mut endpoint = self.network.endpoint(id).serializing();
+        let mut endpoint = self.network.endpoint(id);
         // If a message cannot be read back, we leave it to the storage to say so.
         endpoint.map_messages(|message| {
             round_trip(&message, MAX_DEPTH).map_or(message, |(_, copy)| copy)

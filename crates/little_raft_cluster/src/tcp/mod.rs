@@ -109,7 +109,7 @@ where
             let connections = Connections { peers: peers.clone(), _listener };
             move |message| connections.send(message)
         });
-        Ok((TcpNetwork { address, peers }, endpoint.serializing()))
+        Ok((TcpNetwork { address, peers }, endpoint))
     }
 
     /// The address at which this replica listens.

@@ -1,15 +1,17 @@
 //! Nothing fails silently, and no caller can stop a replica.
 
 use crate::{Add, Outbox, Replica, Sum, alone, keep_warnings, wait_until, warnings_with};
-use little_raft::{LogUpdate, RejectionReason, StateMachineTransition, Storage};
+use little_raft::{LogUpdate, RejectionReason, StateMachine, StateMachineTransition, Storage};
 use little_raft::{TransitionAbandonedReason, TransitionState};
 use little_raft_cluster::{ChannelNetwork, Command, Config, Error, Handle};
 use little_raft_cluster::{MemoryStorage, Plain, State, TestCluster};
+use little_raft_disk::{ClusterID, DiskStorage, Identity};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Barrier;
-use std::sync::mpsc::channel;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 use std::{io, thread};
 
@@ -191,6 +193,31 @@ fn a_command_that_cannot_be_read_back_is_refused_and_the_replica_carries_on() {
 }
 
 #[test]
+fn a_command_that_cannot_be_read_back_never_reaches_a_disk_behind_a_network_of_channels() {
+    let dir = tempfile::tempdir().unwrap();
+    let identity = Identity { cluster: ClusterID::random(), replica: 1 };
+    little_raft_disk::create(&dir, identity.cluster, identity.replica).unwrap();
+    let start = || {
+        let endpoint = ChannelNetwork::default().endpoint(1);
+        let storage = DiskStorage::open(&dir, identity).unwrap();
+        let machine = Plain(Documents::default());
+        let config = Config::new([1], 0);
+        let replica =
+            Handle::start(config, endpoint, storage, machine, Command::default()).unwrap();
+        replica.wait_for(|status| status.leader == Some(1)).unwrap();
+        replica
+    };
+    let replica = start();
+    assert_eq!(replica.submit(Change::Text("before".into())), Ok(()));
+    assert_eq!(replica.submit(Change::Value(7.into())), Err(Error::Unreadable));
+    assert_eq!(replica.submit(Change::Text("after".into())), Ok(()));
+    replica.stop().unwrap();
+
+    let documents = start().read(|Plain(Documents(documents))| documents.clone()).unwrap();
+    assert_eq!(documents, ["before", "after"]);
+}
+
+#[test]
 fn a_state_machine_that_queues_an_unreadable_transition_is_told_so_and_the_replica_carries_on() {
     keep_warnings();
     let config = Config::new([1], 0);
@@ -230,6 +257,75 @@ fn a_call_that_times_out_before_the_replica_has_picked_it_up_has_no_effect() {
     wait_until("a later command", || replica.submit(0).is_ok());
     assert_eq!(replica.read_stale(|sum| sum.value), 1);
     assert_eq!(replica.status().unwrap().membership.members(), [1].into());
+}
+
+/// How often the ID of [`Step::Noop`] was asked for. A handle passes reads to its replica under
+/// that ID, which is the only trace that a read leaves once its caller has given up.
+static NOOP_IDS: AtomicUsize = AtomicUsize::new(0);
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+enum Step {
+    Noop,
+    Block,
+    Pass,
+}
+
+impl StateMachineTransition for Step {
+    type TransitionID = Step;
+
+    fn get_id(&self) -> Step {
+        if *self == Step::Noop {
+            NOOP_IDS.fetch_add(1, Ordering::SeqCst);
+        }
+        self.clone()
+    }
+}
+
+/// Stays in [`Step::Block`] until the other end of `released` is dropped.
+struct Gate {
+    enter: Sender<()>,
+    released: Receiver<()>,
+}
+
+impl StateMachine<Step> for Gate {
+    fn register_transition_state(&mut self, _: Step, _: TransitionState) {}
+
+    fn apply_transition(&mut self, step: Step) {
+        if step == Step::Block {
+            let _ = self.enter.send(());
+            let _ = self.released.recv();
+        }
+    }
+
+    fn get_pending_transitions(&mut self) -> Vec<Step> {
+        Vec::new()
+    }
+}
+
+#[test]
+fn a_read_that_times_out_before_the_replica_has_picked_it_up_is_withdrawn() {
+    let config = Config { call_timeout: Duration::from_millis(50), ..Config::new([1], 0) };
+    let endpoint = ChannelNetwork::default().endpoint(1);
+    let (enter, entered) = channel();
+    let (release, released) = channel();
+    let gate = Gate { enter, released };
+    let storage = MemoryStorage::default();
+    let replica = Handle::start(config, endpoint, storage, gate, Step::Noop).unwrap();
+    wait_until("a leader", || replica.propose(Step::Pass).is_ok());
+    wait_until("a stuck replica", || {
+        replica.propose(Step::Block).is_err() && entered.try_recv().is_ok()
+    });
+    let noop_ids = || NOOP_IDS.load(Ordering::SeqCst);
+    let before = noop_ids();
+
+    let result = replica.read(|_| ());
+    drop(release);
+    assert_eq!(result, Err(Error::Timeout));
+    // The replica picks up the waiting reads together with the transitions.
+    wait_until("a later transition", || replica.propose(Step::Pass).is_ok());
+    assert_eq!(noop_ids(), before, "the replica picked up a read that nobody was waiting for");
+    wait_until("a later read", || replica.read(|_| ()).is_ok());
+    assert!(noop_ids() > before, "this test cannot see reads any more");
 }
 
 #[test]
