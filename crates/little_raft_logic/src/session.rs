@@ -846,6 +846,22 @@ mod tests {
     }
 
     #[test]
+    fn a_client_asks_to_be_polled_every_tick_although_nobody_waits_for_its_calls() {
+        // The driver sends the output after each poll, and nothing else sends such a call.
+        let mut client = client();
+        connect(&mut client, ZERO);
+        command(&mut client, 0);
+        client.poll(ZERO);
+        sent(&mut client);
+        let second = command(&mut client, 0);
+        let tick = client.timeouts.client_tick;
+        assert_eq!(client.deadline(), Some(tick));
+        client.poll(tick);
+        assert_eq!(sent(&mut client), [second]);
+        assert_eq!(client.deadline(), Some(2 * tick));
+    }
+
+    #[test]
     fn a_call_goes_on_after_a_wait_has_run_out() {
         let mut client = client();
         let tag = command(&mut client, 0);

@@ -26,14 +26,21 @@ use std::time::Duration;
 /// Snapshots are sent in chunks of this size, so that there are several.
 const CHUNK: usize = 700;
 
+/// A snapshot that is being fetched.
+#[derive(Clone, Debug)]
+struct PartialFile {
+    name: String,
+    /// What has arrived so far.
+    bytes: Vec<u8>,
+}
+
 /// A data directory.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Disk {
     pub(super) stored: Stored,
     files: BTreeMap<String, Rc<[u8]>>,
     pub(super) checkpoint: Option<Checkpoint>,
-    /// The name of a snapshot that is being fetched, and what has arrived.
-    part: (String, Vec<u8>),
+    part: Option<PartialFile>,
     /// The commit position before the latest one, which was not synced.
     earlier_commit: LogId,
     /// The greatest position that a process with this directory has shown to a local read.
@@ -91,7 +98,7 @@ impl Disk {
 
     /// The names of all files, including one of which only a part is here.
     pub(super) fn file_names(&self) -> BTreeSet<String> {
-        let part = Some(&self.part.0).filter(|name| !name.is_empty());
+        let part = self.part.as_ref().map(|part| &part.name);
         self.files.keys().chain(part).cloned().collect()
     }
 
@@ -117,17 +124,18 @@ impl Disk {
         if self.read(file).is_some() {
             return Ok(file.size);
         }
-        if self.part.0 != file.name {
-            self.part = (file.name.clone(), Vec::new());
-        }
-        self.part.1.extend(chunk);
-        let size = self.part.1.len() as u64;
-        if size >= file.size {
-            let (name, bytes) = std::mem::take(&mut self.part);
-            if !is_sound(&bytes, file) {
-                return Err(io::ErrorKind::InvalidData);
-            }
-            self.files.insert(name, bytes.into());
+        let mut part = match self.part.take() {
+            Some(part) if part.name == file.name => part,
+            _ => PartialFile { name: file.name.clone(), bytes: Vec::new() },
+        };
+        part.bytes.extend(chunk);
+        let size = part.bytes.len() as u64;
+        if size < file.size {
+            self.part = Some(part);
+        } else if is_sound(&part.bytes, file) {
+            self.files.insert(part.name, part.bytes.into());
+        } else {
+            return Err(io::ErrorKind::InvalidData);
         }
         Ok(size)
     }
@@ -315,7 +323,7 @@ impl Host {
             let is_torn = random.random_ratio(1, 4);
             self.disk.stored.commit =
                 if is_torn { LogId::default() } else { self.disk.earlier_commit };
-            self.disk.part = Default::default();
+            self.disk.part = None;
         }
         Some(process)
     }
@@ -440,9 +448,7 @@ impl Host {
                 }
                 Action::DeleteFile(name) => {
                     disk.files.remove(&name);
-                    if disk.part.0 == name {
-                        disk.part = Default::default();
-                    }
+                    disk.part.take_if(|part| part.name == name);
                 }
                 _ => {}
             }

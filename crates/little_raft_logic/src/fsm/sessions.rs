@@ -207,7 +207,6 @@ fn is_large(reply: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::time::Duration;
 
     const RESULT: Bytes = Bytes::from_static(&[Code::Done as u8; 1000]);
     const LIMIT: usize = 2000;
@@ -277,22 +276,34 @@ mod tests {
     }
 
     #[test]
-    #[allow(clippy::disallowed_types)] // The deadline ends the test if eviction is quadratic.
     fn opening_a_session_evicts_the_least_recently_used_without_a_scan() {
-        // This takes a second or two. With a scan for each new session, it takes many minutes.
-        let deadline = std::time::Instant::now() + Duration::from_secs(60);
+        // A scan would make each new session cost as much as all the others together. To notice one,
+        // we plant a session that looks ancient in the table, but is the newest in `by_use`.
+        let plant_decoy = |sessions: &mut Sessions, now| {
+            let decoy = sessions.open(now);
+            sessions.sessions.get_mut(&decoy).unwrap().used_at = 0;
+            decoy
+        };
+        let mut sessions = Sessions::default();
+        let decoy = plant_decoy(&mut sessions, LIFETIME);
+        sessions.open(LIFETIME + 1);
+        assert!(sessions.sessions.contains_key(&decoy), "a scan for expired sessions found it");
+
         let mut sessions = Sessions::default();
         let used = sessions.open(1);
         let unused = sessions.open(2);
-        let end = 2 * MAX_SESSIONS as u64;
-        for now in 3..end {
-            assert!(touch(&mut sessions, used, now));
+        let full_at = MAX_SESSIONS as u64;
+        for now in 3..full_at {
             sessions.open(now);
-            assert!(std::time::Instant::now() < deadline, "only {now} sessions were opened");
         }
+        assert!(touch(&mut sessions, used, full_at));
+        let decoy = plant_decoy(&mut sessions, full_at);
+        sessions.open(full_at + 1);
+        assert!(sessions.sessions.contains_key(&decoy), "a scan for the oldest session found it");
         assert_eq!(sessions.sessions.len(), MAX_SESSIONS);
         assert_eq!(sessions.by_use.len(), MAX_SESSIONS);
-        assert!(!touch(&mut sessions, unused, end));
+        assert!(touch(&mut sessions, used, full_at + 2));
+        assert!(!touch(&mut sessions, unused, full_at + 2));
     }
 
     #[test]

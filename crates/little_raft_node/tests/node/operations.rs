@@ -24,7 +24,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, RwLock, mpsc};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 use test_support::free_address;
 
 #[test]
@@ -143,10 +143,8 @@ fn a_call_is_done_although_no_caller_waits_for_it() {
     // While this waits, no reply arrives after which the client would send the next call anyway.
     let owner = tickets.wait_for_owner(1);
     let call = tickets.draw("Ann");
-    let called_at = Instant::now();
-    while cluster.client().count().wait().unwrap() == 0 {
-        assert!(called_at.elapsed() < Duration::from_secs(5), "the call was not sent");
-    }
+    let observer = cluster.client();
+    wait_for("the call is sent", || (observer.count().wait().unwrap() == 1).then_some(()));
     assert_eq!(owner.wait().unwrap(), "Ann");
     assert_eq!(call.wait().unwrap(), 1);
 }

@@ -1,10 +1,11 @@
 //! What a leader does with commands and upgrades, and how it leaves office.
 
 use super::rig::{Rig, SECOND};
+use crate::codec::values::pack_untyped;
 use crate::error::{Error, ErrorKind};
 use crate::proto::frame::{Code, Kind};
 use crate::proto::handshake::PeerInfo;
-use crate::proto::log::{Command, RaftMessage};
+use crate::proto::log::{Command, RaftMessage, SessionCall};
 use crate::proto::message::{AdminRequest, BootstrapRequest};
 use crate::server::io::{Action, Event};
 use little_raft::Body;
@@ -73,6 +74,35 @@ fn a_new_method_is_enabled_when_the_last_member_has_it() {
         assert_eq!(rig.admin(host, &AdminRequest::Transfer { to: 1 }).code, Code::Done);
     }
     rig.until(|rig| is_enabled(rig));
+}
+
+#[test]
+fn a_leader_that_still_loads_its_state_allows_no_new_methods() {
+    let mut rig = Rig::cluster(2);
+    let session = rig.open_session(1);
+    // Node 1 gets the longer log, so that it wins the next election, and the newer program.
+    rig.crash(2);
+    rig.begin_write(1, session, 1);
+    rig.crash(1);
+    rig.host(1).program.capabilities.insert("subtract".into());
+    for host in [1, 2] {
+        rig.start(host);
+        rig.host(host).hold(|action| matches!(action, Action::Apply(_)));
+    }
+    rig.until(|rig| rig.leads(1));
+
+    // Until its state is loaded, nothing seems to be enabled, just as in a new cluster.
+    let first_entry = rig.server(1).raft().log.last();
+    rig.advance(3 * SECOND);
+    assert_eq!(rig.server(1).raft().log.last(), first_entry, "it tried to enable methods");
+
+    rig.host(1).release();
+    rig.advance(3 * SECOND);
+    let session = rig.open_session(1);
+    let arguments = &pack_untyped(&(1_u64,)).unwrap();
+    let call = SessionCall { session, number: 1, answered: 0, method: "subtract", arguments };
+    let sent = rig.ask(1, Kind::Command, &Command::Call(call));
+    assert_eq!(rig.wait(sent).code, Code::Refused);
 }
 
 #[test]
