@@ -2,14 +2,16 @@
 
 use crate::Command;
 use little_raft::{Snapshot, StateMachine, TransitionState};
+use serde::{Serialize, de::DeserializeOwned};
 use std::fmt::Debug;
 use std::ops::Deref;
 
 /// A value that commands change. [`Plain`] turns it into a [`StateMachine`] whose snapshots are
 /// clones of the value. The front page has an example.
 pub trait State: Clone + Send + 'static {
-    /// What changes the value.
-    type Command: Clone + Debug + Send + Sync + 'static;
+    /// What changes the value. A [`Handle`](crate::Handle) serializes each command and reads it back
+    /// before it proposes it.
+    type Command: Clone + Debug + Serialize + DeserializeOwned + Send + Sync + 'static;
 
     /// What [`Handle::submit`](crate::Handle::submit) returns to the caller.
     type Outcome: Send + 'static;

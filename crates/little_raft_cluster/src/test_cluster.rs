@@ -31,7 +31,7 @@ pub struct TestCluster<S, T: StateMachineTransition, D = Vec<u8>> {
 
 impl<S> TestCluster<Plain<S>, Command<S::Command, S::Outcome>, S>
 where
-    S: State<Command: Serialize + DeserializeOwned> + Serialize + DeserializeOwned + Sync,
+    S: State + Serialize + DeserializeOwned + Sync,
 {
     /// Starts the replicas 1 to `voters`, each with a clone of this state, and with
     /// [`Config::for_tests`].
