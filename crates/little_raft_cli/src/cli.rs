@@ -6,7 +6,7 @@ use crate::signals::{request_shutdown, shutdown_signal};
 use clap::{Args, Parser, Subcommand};
 use crossbeam_channel::{Receiver, bounded, never, select};
 use little_raft_node::{Bootstrap, Client, Inspection, Node, NodeBuilder, NodeID, Service, Tls};
-use little_raft_node::{inspect, recover};
+use little_raft_node::{Call, inspect, recover};
 use signal_hook::consts::TERM_SIGNALS;
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -21,6 +21,8 @@ use std::{env, fmt, thread};
 const FIRST_REPLICAS: [NodeID; 3] = [0, 1, 2];
 /// How often the command `wait` asks the nodes.
 const ASK_AGAIN: Duration = Duration::from_millis(100);
+/// How often `add` prints its progress.
+const REPORT_PERIOD: Duration = Duration::from_secs(2);
 /// What runs beside a node may need this long to end.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 /// So long, the process waits for a method or a snapshot of a node that has stopped.
@@ -417,11 +419,13 @@ fn administer<S: Service>(command: &Command, arguments: &Arguments) -> Result<St
             }
         }
         Command::Add { node: (id, address) } => {
-            arguments.client()?.add_node(*id, address).wait()?;
+            let client = arguments.client()?;
+            wait_for_member(&client, *id, client.add_node(*id, address))?;
             format!("node {id} has the data, and votes")
         }
         Command::AddLearner { node: (id, address) } => {
-            arguments.client()?.add_learner(*id, address).wait()?;
+            let client = arguments.client()?;
+            wait_for_member(&client, *id, client.add_learner(*id, address))?;
             format!("node {id} has the data, and does not vote")
         }
         Command::Remove { ids } => {
@@ -455,6 +459,30 @@ fn administer<S: Service>(command: &Command, arguments: &Arguments) -> Result<St
             format!("wrote the backup {} from {summary}", file.display())
         }
     })
+}
+
+/// Waits for a call that adds a member, and meanwhile says how far that member has come. Gives up
+/// if the member cannot get any further without the operator.
+fn wait_for_member(client: &Client, id: NodeID, add: Call<()>) -> Result<(), AnyError> {
+    let result = in_thread(move || add.wait());
+    loop {
+        match result.recv_timeout(REPORT_PERIOD) {
+            Err(error) if error.is_timeout() => {}
+            result => return Ok(result??),
+        }
+        let status = client.status().wait().unwrap_or_default();
+        if let Some(member) = status.best().and_then(|best| best.members.get(&id)) {
+            eprintln!("node {id}: {}", member.state);
+        }
+        for (other, node) in &status.nodes {
+            if let Some(error) = &node.transfer_error
+                && (*other == id || status.leader() == Some(*other))
+            {
+                let outlook = "stays a member, and catches up by itself once that is mended";
+                return Err(format!("node {other} {error}. Node {id} {outlook}").into());
+            }
+        }
+    }
 }
 
 fn wait_until_ready(client: &Client, seconds: u64) -> Result<String, AnyError> {

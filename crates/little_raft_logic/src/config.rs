@@ -39,8 +39,12 @@ pub struct Config {
     /// The log grows by this many bytes before the next snapshot, or by the size of the latest
     /// snapshot if that is more. So snapshots cost no more than the log does.
     pub snapshot_growth: u64,
-    /// The size of the latest snapshot does not count for that.
+    /// If true, take a snapshot every `snapshot_growth` bytes even when the state is larger. This
+    /// bounds the log's memory at the cost of write amplification.
     pub is_log_bounded: bool,
+    /// The bytes of free disk space that exports, backups and the archive leave for the WAL and for
+    /// checkpoints.
+    pub disk_reserve: u64,
     /// All timeouts.
     pub timeouts: Timeouts,
 }
@@ -89,6 +93,8 @@ pub struct Timeouts {
     pub stuck: Duration,
     /// How often a durable state that changes gets a checkpoint.
     pub checkpoint: Duration,
+    /// How often the free disk space is measured.
+    pub measure_disk: Duration,
     /// How often the checksum of the latest snapshot is verified.
     pub scrub: Duration,
     /// The transfer of a snapshot or a backup is given up when it has made no progress for this long.
@@ -150,6 +156,7 @@ impl Timeouts {
         max_loading: Duration::from_secs(1),
         stuck: Duration::from_secs(5),
         checkpoint: Duration::from_secs(1),
+        measure_disk: Duration::from_secs(1),
         scrub: Duration::from_secs(600),
         chunk: Duration::from_secs(30),
         compare: Duration::from_secs(1),
@@ -186,6 +193,8 @@ impl Default for Config {
             idempotency_cache: 64 << 20,
             snapshot_growth: 16 << 20,
             is_log_bounded: false,
+            // Enough for a log of the usual size and three segments of the WAL.
+            disk_reserve: 256 << 20,
             timeouts: Timeouts::DEFAULT,
         }
     }

@@ -23,6 +23,7 @@ pub mod codec;
 pub mod config;
 pub mod error;
 pub mod fsm;
+pub mod meter;
 pub mod metrics;
 pub mod proto;
 pub mod server;

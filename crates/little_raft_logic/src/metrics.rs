@@ -27,6 +27,10 @@ pub struct Metrics {
     pub(crate) clock_skew: Gauge,
     pub(crate) key_bytes: Gauge,
     pub(crate) snapshot_bytes: Gauge,
+    pub(crate) log_bytes: Gauge,
+    pub(crate) archive_bytes: Gauge,
+    pub(crate) disk_free_bytes: Gauge,
+    pub(crate) disk_needed_bytes: Gauge,
     pub(crate) commands: Counter,
     pub(crate) queries: Counter,
     /// How long each write of the WAL takes.
@@ -73,6 +77,10 @@ impl Metrics {
             clock_skew: gauge("little_raft_clock_skew_seconds"),
             key_bytes: gauge("little_raft_idempotency_cache_bytes"),
             snapshot_bytes: gauge("little_raft_snapshot_bytes"),
+            log_bytes: gauge("little_raft_log_bytes"),
+            archive_bytes: gauge("little_raft_archive_bytes"),
+            disk_free_bytes: gauge("little_raft_disk_free_bytes"),
+            disk_needed_bytes: gauge("little_raft_disk_needed_bytes"),
             commands: counter!("little_raft_commands_applied_total", labels.clone()),
             queries: counter!("little_raft_reads_total", labels.clone()),
             fsync_seconds: histogram!("little_raft_wal_fsync_duration_seconds", labels.clone()),
@@ -102,7 +110,7 @@ impl Metrics {
         let unreachable = members.filter(|member| is_unreachable(member.state)).count();
         let own_state = status.members.get(&status.id).map(|member| member.state);
         let loaded = match own_state {
-            Some(MemberState::LoadingState { percent }) => percent,
+            Some(MemberState::LoadingState { progress }) => progress.percent(),
             _ => 100,
         };
         self.loaded.set(loaded);

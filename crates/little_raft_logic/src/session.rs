@@ -91,7 +91,13 @@ pub struct BackupDownload {
 }
 
 impl BackupDownload {
-    /// What to ask next. Nothing if the backup is complete.
+    /// The bytes that have arrived and those that are still to come, once the node has the file.
+    pub fn position(&self) -> Option<(u64, u64)> {
+        let (_, size) = self.file.as_ref()?;
+        Some((self.offset, size.saturating_sub(self.offset)))
+    }
+
+    /// What to ask next, or `None` if the backup is complete.
     pub fn request(&self) -> Option<Request> {
         let Some((name, size)) = &self.file else { return Some(Request::Backup) };
         (self.offset < *size).then(|| Request::Fetch { name: name.clone(), offset: self.offset })

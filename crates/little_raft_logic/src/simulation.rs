@@ -10,12 +10,12 @@ pub use crate::fsm::timers::try_timers;
 pub use crate::proto::frame::{Code, Origin};
 pub use crate::proto::handshake::Metadata;
 pub use crate::proto::log::{
-    Batch, Command, FOUNDING, IdempotencyKey, NodeRaft, NodeSnapshot, NodeUpdate, SessionCall,
-    SnapshotFile, SnapshotHeader,
+    Batch, Command, FOUNDING, IdempotencyKey, NodeEntry, NodeRaft, NodeSnapshot, NodeUpdate,
+    SessionCall, SnapshotFile, SnapshotHeader,
 };
 pub use crate::proto::message::{AdminRequest, Backup, BootstrapRequest};
 pub use crate::server::identity::Stored;
-pub use crate::server::io::{Action, Event, Purpose};
+pub use crate::server::io::{Action, DiskUsage, Event, Purpose};
 pub use crate::server::{Received, Server};
 pub use crate::session::{BackupDownload, Key, Outcome, Request, Response, Routing, Session};
 pub use crate::time::{Now, system_time};

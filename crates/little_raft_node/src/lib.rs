@@ -68,7 +68,7 @@ pub use little_raft_logic::fsm::timers::run_timers;
 pub use little_raft_logic::proto::frame::ConnectionID;
 pub use little_raft_logic::proto::message::Consistency;
 pub use little_raft_logic::proto::status::{
-    CallSite, ClusterStatus, Member, MemberState, NodeStatus,
+    CallSite, CatchUpStep, ClusterStatus, Member, MemberState, NodeStatus, Progress,
 };
 pub use little_raft_macros::replicated;
 #[cfg_attr(not(feature = "tls"), doc(hidden))]

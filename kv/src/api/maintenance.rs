@@ -17,16 +17,28 @@ use crate::store::{Allowance, Span, Store};
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::{Bytes, BytesMut};
 use futures_util::stream::{self, StreamExt};
+use little_raft_node::{Member, MemberState, NodeStatus};
 use prost::Message;
 use std::collections::BTreeSet;
 use std::io;
 use std::mem::take;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
 use tempfile::TempDir;
 use tokio::fs::File;
 use tokio::io::AsyncReadExt;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
 use tonic::{Code, Request, Response, Status};
 
+/// Each backup needs as much disk space as the data. We allow two, so that a slow scheduled backup
+/// does not lock the operator out.
+pub(super) const MAX_BACKUPS: usize = 2;
+/// A backup is given up when its client has read nothing for this long.
+const BACKUP_STALL: Duration = Duration::from_secs(30);
+/// How often a backup that is waiting for its client looks whether the disk needs its space.
+const DISK_CHECK: Duration = Duration::from_millis(200);
 /// Bytes of a snapshot in one message.
 const PIECE: usize = 32 << 10;
 
@@ -114,6 +126,64 @@ impl Backup {
     }
 }
 
+impl Server {
+    /// Sends a backup piece by piece. This runs in a task of its own, because a stream is not polled
+    /// while its client is not reading, and so could never give the disk space back.
+    async fn send_backup(
+        &self, mut backup: Backup, client: &Client, to: &mpsc::Sender<SnapshotResponse>,
+    ) -> Result<(), Status> {
+        loop {
+            let began = Instant::now();
+            let room = loop {
+                if self.is_disk_short.load(Ordering::Relaxed) {
+                    let text = "the backup was given up, because the disk is running short";
+                    return Err(Status::resource_exhausted(text));
+                }
+                if began.elapsed() > BACKUP_STALL {
+                    let text = "the backup was given up, because the client stopped reading it";
+                    return Err(Status::deadline_exceeded(text));
+                }
+                if let Ok(room) = timeout(DISK_CHECK, to.reserve()).await {
+                    break room.map_err(|_| Status::cancelled("the client has left"))?;
+                }
+            };
+            self.database.store()?.access().check_root(&client.caller)?;
+            let blob = backup.next().await.map_err(backup_failed)?;
+            if blob.is_empty() {
+                let blob = Bytes::copy_from_slice(backup.context.finish().as_ref());
+                room.send(SnapshotResponse { blob, ..SnapshotResponse::default() });
+                return Ok(());
+            }
+            room.send(SnapshotResponse { header: None, remaining_bytes: backup.remaining, blob });
+        }
+    }
+}
+
+/// What the operator should know about long work and disk space.
+fn notes(node: &NodeStatus) -> Vec<String> {
+    let mut notes = Vec::new();
+    for (id, Member { state, .. }) in &node.members {
+        let is_busy =
+            matches!(state, MemberState::CatchingUp { .. } | MemberState::LoadingState { .. });
+        if is_busy && node.leader == Some(node.id) {
+            notes.push(format!("member {id} is {state}"));
+        }
+    }
+    if let Some(alert) = &node.disk_alert {
+        notes.push(format!("the disk is running short: {alert}"));
+    }
+    notes.extend(node.transfer_error.clone());
+    notes
+}
+
+fn backup_failed(error: io::Error) -> Status {
+    let code = match error.kind() {
+        io::ErrorKind::StorageFull => Code::ResourceExhausted,
+        _ => Code::Internal,
+    };
+    Status::new(code, format!("the backup was not written: {error}"))
+}
+
 #[tonic::async_trait]
 impl Maintenance for Arc<Server> {
     async fn alarm(&self, request: Request<AlarmRequest>) -> RpcResult<AlarmResponse> {
@@ -163,7 +233,10 @@ impl Maintenance for Arc<Server> {
         }
         errors.extend(report.notice);
         errors.extend(alarms.iter().map(|member| format!("memberID:{member} alarm:NOSPACE ")));
+        let node = self.database.node_status().unwrap_or_default();
         Ok(Response::new(StatusResponse {
+            notes: notes(&node),
+            transfer_error: node.transfer_error.unwrap_or_default(),
             header: self.header(report.revision),
             version: config.etcd_version.clone(),
             db_size: size as i64,
@@ -211,25 +284,24 @@ impl Maintenance for Arc<Server> {
         let client = client_of(&request)?;
         // After this, the node has everything that was acknowledged before.
         self.store_for_root(&client.caller).await?;
-        let failed =
-            |error: io::Error| Status::internal(format!("the backup was not written: {error}"));
-        let backup = Backup::open(self).await.map_err(failed)?;
-        let database = self.database.clone();
-        let pieces = stream::try_unfold(Some(backup), move |backup| {
-            let database = database.clone();
-            let client = client.clone();
-            async move {
-                let Some(mut backup) = backup else { return Ok(None) };
-                database.store()?.access().check_root(&client.caller)?;
-                let blob = backup.next().await.map_err(failed)?;
-                if blob.is_empty() {
-                    let blob = Bytes::copy_from_slice(backup.context.finish().as_ref());
-                    return Ok(Some((SnapshotResponse { blob, ..Default::default() }, None)));
-                }
-                let remaining_bytes = backup.remaining;
-                Ok(Some((SnapshotResponse { header: None, remaining_bytes, blob }, Some(backup))))
-            }
+        let permit = self.backups.clone().try_acquire_owned().map_err(|_| {
+            Status::resource_exhausted("other backups are in progress: try again later")
+        })?;
+        // In a task, so that the permit is held until the file is gone, even if the client leaves.
+        let server = self.clone();
+        let opened = tokio::spawn(async move { (Backup::open(&server).await, permit) });
+        let (backup, permit) = opened.await.map_err(|error| backup_failed(error.into()))?;
+        let backup = backup.map_err(backup_failed)?;
+
+        let server = self.clone();
+        let (sender, mut receiver) = mpsc::channel(1);
+        let sending = tokio::spawn(async move {
+            let _permit = permit;
+            server.send_backup(backup, &client, &sender).await
         });
+        let failure = stream::once(sending).filter_map(async |sent| sent.ok()?.err().map(Err));
+        let pieces = stream::poll_fn(move |context| receiver.poll_recv(context));
+        let pieces = pieces.map(Ok).chain(failure);
         Ok(Response::new(pieces.boxed()))
     }
 

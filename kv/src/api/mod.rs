@@ -67,6 +67,10 @@ pub(crate) struct Server {
     hashing: Arc<Semaphore>,
     /// For the threads that read much from the disk.
     reading: Arc<Semaphore>,
+    /// For the backups that are being written or sent.
+    backups: Arc<Semaphore>,
+    /// The disk will soon be full, so backups have to give their space back.
+    pub(crate) is_disk_short: AtomicBool,
     /// The disk has hardly any space left.
     pub(crate) is_disk_full: AtomicBool,
     pub(crate) is_stopping: channel::Sender<bool>,
@@ -146,6 +150,8 @@ impl Server {
             database,
             status,
             reading: Arc::new(Semaphore::new(READING_THREADS)),
+            backups: Arc::new(Semaphore::new(maintenance::MAX_BACKUPS)),
+            is_disk_short: AtomicBool::new(false),
             is_disk_full: AtomicBool::new(false),
             is_stopping,
         });

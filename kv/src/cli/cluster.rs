@@ -20,6 +20,8 @@ use tempfile::NamedTempFile;
 
 /// How long a node may take to report its status.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often `members add` prints its progress.
+const REPORT_PERIOD: Duration = Duration::from_secs(2);
 /// A new member has to get all data first.
 pub(super) const CHANGE_TIMEOUT: Duration = Duration::from_secs(3600);
 
@@ -96,12 +98,13 @@ pub(crate) async fn status(client: &Client, output: Output) -> Result<(), Failur
             row.push(if status.is_some() { number.to_string() } else { String::new() });
         }
         let [term, applied, behind, revision] = numbers;
+        let notes = status.as_ref().map_or(&[][..], |status| &status.notes);
         report.push(json!({
             "name": member.name, "id": member.id, "role": role, "term": term, "applied": applied,
             "behind": behind, "revision": revision, "address": member.client_ur_ls.first(),
-            "notice": notice,
+            "notice": notice, "notes": notes,
         }));
-        if let Some(notice) = notice {
+        for notice in notice.into_iter().chain(notes) {
             notices += &format!("\n{}: {notice}", member.name);
         }
         row.push(member.client_ur_ls.first().cloned().unwrap_or_default());
@@ -194,7 +197,7 @@ struct NewNode {
 /// The member with this name or id.
 fn find(members: Vec<Member>, name: &str) -> Result<Member, Failure> {
     let mut members = members.into_iter();
-    let found = members.find(|member| member.name == name || member.id.to_string() == name);
+    let found = members.find(|member| member.id == id || member.id.to_string() == name);
     found.ok_or_else(|| Failure::usage(format!("{name} is not a member; see `kv members`")))
 }
 
@@ -208,12 +211,34 @@ async fn add(client: &Client, node: &NewNode, is_learner: bool) -> Result<u64, F
         }
     };
     let request = MemberAddRequest { peer_ur_ls, is_learner, id };
-    let progress = spinner("{spinner} {msg}");
-    progress.set_message(format!("{} gets the data", node.name));
-    let added =
-        client.call(Repeat::No, request, ClusterClient::new, ClusterClient::member_add).await;
-    progress.finish_and_clear();
-    added.map(|_| id)
+    let adding = client.call(Repeat::No, request, ClusterClient::new, ClusterClient::member_add);
+    tokio::select! {
+        added = adding => added.map(|_| id),
+        obstacle = report_progress(client, id, &node.name) => Err(obstacle),
+    }
+}
+
+/// Prints how far a new member has come, until something stops it that needs the operator.
+async fn report_progress(client: &Client, id: u64, name: &str) -> Failure {
+    loop {
+        tokio::time::sleep(REPORT_PERIOD).await;
+        for (member, status) in ask(client).await.unwrap_or_default() {
+            let Some(StatusResponse { notes, transfer_error, leader, .. }) = status else {
+                continue;
+            };
+            let matters = member.name == name || member.id == leader;
+            if matters && !transfer_error.is_empty() {
+                return Failure::other(format!(
+                    "{} {transfer_error}. {name} stays a member, and catches up by itself once \
+                     that is mended",
+                    member.name
+                ));
+            }
+            for note in notes {
+                eprintln!("{}: {note}", member.name);
+            }
+        }
+    }
 }
 
 async fn remove(client: &Client, name: &str) -> Result<MembersResponse, Failure> {
@@ -280,7 +305,7 @@ pub(crate) async fn backup(client: &Client, output: Output, backup: Backup) -> R
     // The file appears when it is complete.
     let dir = backup.file.parent().filter(|dir| !dir.as_os_str().is_empty());
     let mut file = NamedTempFile::new_in(dir.unwrap_or(Path::new("."))).map_err(failed)?;
-    let progress = spinner("{spinner} {bytes} {bytes_per_sec}");
+    let progress = spinner("{spinner} {bytes} of {total_bytes}, {bytes_per_sec}, {eta} left");
     let mut context = Context::new(&SHA256);
     let mut is_complete = false;
     while let Some(piece) = pieces.message().await.map_err(|_| cut())? {
@@ -289,6 +314,7 @@ pub(crate) async fn backup(client: &Client, output: Output, backup: Backup) -> R
         context.update(&piece.blob);
         file.write_all(&piece.blob).map_err(failed)?;
         progress.inc(piece.blob.len() as u64);
+        progress.set_length(progress.position() + piece.remaining_bytes);
     }
     if !is_complete {
         return Err(cut());

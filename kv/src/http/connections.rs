@@ -37,6 +37,9 @@ const LAST_REQUESTS: Duration = Duration::from_secs(2);
 const TICK: Duration = Duration::from_millis(50);
 /// With less free space than this, puts are refused: the log and the store need some to go on.
 const FREE_SPACE: u64 = 192 << 20;
+/// With less than this, backups are given up before they cost anybody a put. It is below the node's
+/// reserve of 256 MB, at which it stops writing one, so a backup that just fits can still be sent.
+const BACKUP_SPACE: u64 = 224 << 20;
 
 /// All connections of clients.
 struct Connections {
@@ -294,7 +297,7 @@ fn check_files(server: &Server) {
     }
     if let Ok(disk) = rustix::fs::statvfs(&database.config().data_directory) {
         let free = disk.f_bavail * disk.f_frsize;
-
+        server.is_disk_short.store(free < BACKUP_SPACE, Ordering::Relaxed);
         server.is_disk_full.store(free < FREE_SPACE, Ordering::Relaxed);
     }
 }

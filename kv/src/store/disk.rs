@@ -25,6 +25,7 @@ use redb::{
 };
 use std::fs::File;
 use std::ops::Bound;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, OnceLock};
@@ -120,6 +121,11 @@ fn start_write_back(path: &Path) -> Result<SyncSender<()>, DiskError> {
     thread::Builder::new().name("write-back".into()).spawn(move || {
         for () in requests {
             let _ = file.sync_data();
+        }
+        // The database is closed. If the node has deleted it, an import needs its space, but any
+        // reader that is still around would keep the file open.
+        if file.metadata().is_ok_and(|file| file.nlink() == 0) {
+            let _ = file.set_len(0);
         }
     })?;
     Ok(sender)

@@ -4,6 +4,7 @@ use crate::cli::{program, run};
 use crate::common::processes::Processes;
 use crate::common::{TIMEOUT, eventually, send, try_send};
 use serde_json::{Value, json};
+use std::io::{Read, Write};
 use std::process::Stdio;
 use test_support::free_address;
 
@@ -129,4 +130,30 @@ async fn replicas_with_one_command_line_found_grow_and_heal() {
     // The quorum needs it now.
     cluster.kill(1);
     run(&cluster.http[0], &["get", "fruit"]).prints("apple");
+}
+
+#[tokio::test]
+async fn clients_that_do_not_read_hold_two_backups_at_most() {
+    let cluster = Processes::start(1, "").await;
+    // More than the buffers of a connection take.
+    for number in 0..24 {
+        let path = format!("/kv/{number}");
+        send(&cluster.http[0], "PUT", &path, &[], "x".repeat(1_000_000)).await.ok();
+    }
+    let request =
+        "POST /v3/maintenance/snapshot HTTP/1.1\r\nHost: kv\r\nContent-Length: 2\r\n\r\n{}";
+    let mut stalled = Vec::new();
+    for _ in 0..2 {
+        let mut connection = std::net::TcpStream::connect(&cluster.http[0]).unwrap();
+        connection.write_all(request.as_bytes()).unwrap();
+        connection.read_exact(&mut [0; 1000]).unwrap();
+        stalled.push(connection);
+    }
+    let backup = cluster.dir.path().join("backup");
+    let arguments = ["backup", backup.to_str().unwrap()];
+    let refused = run(&cluster.addresses(), &arguments);
+    assert!(refused.err.contains("other backups are in progress"), "{refused:?}");
+    stalled.pop();
+    eventually("there is room again", async || run(&cluster.addresses(), &arguments).code == 0)
+        .await;
 }

@@ -9,8 +9,8 @@ use super::traced::{
 use little_raft::LogId;
 use little_raft_logic::fsm::snapshot::{Captured, describe};
 use little_raft_logic::simulation::{
-    Action, Applier, Config, Event, Now, Purpose, Report, Server, Shared, SnapshotFile, Stored,
-    Task,
+    Action, Applier, Batch, Config, DiskUsage, Event, NodeEntry, Now, Purpose, Report, Server,
+    Shared, SnapshotFile, Stored, Task,
 };
 use little_raft_node::{ConnectionID, Error};
 use little_raft_protocol::append;
@@ -25,6 +25,8 @@ use std::time::Duration;
 
 /// Snapshots are sent in chunks of this size, so that there are several.
 const CHUNK: usize = 700;
+/// What an entry takes on the disk beside its commands.
+const ENTRY_HEADER: u64 = 32;
 
 /// A snapshot that is being fetched.
 #[derive(Clone, Debug)]
@@ -39,12 +41,23 @@ struct PartialFile {
 pub(super) struct Disk {
     pub(super) stored: Stored,
     files: BTreeMap<String, Rc<[u8]>>,
+    /// The files of the archive.
+    segments: BTreeMap<String, Vec<NodeEntry>>,
     pub(super) checkpoint: Option<Checkpoint>,
     part: Option<PartialFile>,
     /// The commit position before the latest one, which was not synced.
     earlier_commit: LogId,
     /// The greatest position that a process with this directory has shown to a local read.
     pub(super) shown: u64,
+}
+
+/// The bytes of the commands in some entries, plus `overhead` for each entry.
+pub(super) fn size_of<'a>(entries: impl IntoIterator<Item = &'a NodeEntry>, overhead: u64) -> u64 {
+    let size = |entry: &NodeEntry| {
+        let commands = entry.transitions.iter().flat_map(Batch::commands);
+        overhead + commands.map(|command| command.len() as u64).sum::<u64>()
+    };
+    entries.into_iter().map(size).sum()
 }
 
 /// Whether these bytes are that file, undamaged.
@@ -99,7 +112,26 @@ impl Disk {
     /// The names of all files, including one of which only a part is here.
     pub(super) fn file_names(&self) -> BTreeSet<String> {
         let part = self.part.as_ref().map(|part| &part.name);
-        self.files.keys().chain(part).cloned().collect()
+        self.files.keys().chain(self.segments.keys()).chain(part).cloned().collect()
+    }
+
+    /// How many snapshots there are, in whole or in part.
+    pub(super) fn snapshots(&self) -> usize {
+        self.file_names().len() - self.segments.len()
+    }
+
+    /// The size of the largest of them.
+    pub(super) fn largest_snapshot(&self) -> u64 {
+        self.files.values().map(|bytes| bytes.len() as u64).max().unwrap_or(0)
+    }
+
+    /// The bytes that the WAL and the files take. We do not count a durable state's store.
+    fn used(&self) -> u64 {
+        let log = self.stored.log.iter().flat_map(|log| &log.entries);
+        let entries = size_of(log.chain(self.segments.values().flatten()), ENTRY_HEADER);
+        let files = self.files.values().map(|bytes| bytes.len());
+        let part = self.part.as_ref().map(|part| part.bytes.len());
+        entries + files.chain(part).sum::<usize>() as u64
     }
 
     pub(super) fn add_file(&mut self, name: String, bytes: Vec<u8>) {
@@ -160,6 +192,10 @@ pub(super) enum Output {
     SnapshotFailed(String),
     SnapshotFetched,
     SnapshotLoaded,
+    /// Something else has happened that is worth counting.
+    Count(&'static str),
+    /// The WAL found the disk full, although nobody else was using it.
+    OutOfSpace,
     /// A local read shows an older state than an earlier one: this position, after that one.
     WentBack(u64, u64),
     Stopped(Result<(), Error>),
@@ -201,6 +237,7 @@ pub(super) struct Process {
     /// What has arrived through each open connection, and was not used yet.
     pub(super) inputs: BTreeMap<ConnectionID, Buffer>,
     began: Duration,
+    shared: Shared,
     reports: Rc<RefCell<Vec<Report>>>,
     /// The position that a watch has last seen.
     shown: Rc<Cell<Option<u64>>>,
@@ -226,6 +263,8 @@ pub(super) struct Host {
     pub(super) max_apply: Duration,
     pub(super) disk_hangs_until: Duration,
     pub(super) disk_full_until: Duration,
+    /// The size of the disk in bytes, if it is small enough to matter.
+    pub(super) disk_size: Option<u64>,
     /// How far the wall clock is ahead, in microseconds, and how fast the monotonic one runs.
     pub(super) clock_offset: i64,
     pub(super) clock_rate: f64,
@@ -252,6 +291,7 @@ impl Host {
             max_apply: Duration::from_micros(100),
             disk_hangs_until: Duration::ZERO,
             disk_full_until: Duration::ZERO,
+            disk_size: None,
             clock_offset: 0,
             clock_rate: 1.0,
             diverges: false,
@@ -283,7 +323,7 @@ impl Host {
             report,
         )?;
         let stored = Stored { checkpoint: fsm.last(), files, ..stored.clone() };
-        let server = Server::new(config, program, stored, shared, random.random())?;
+        let server = Server::new(config, program, stored, shared.clone(), random.random())?;
         let shown = Rc::<Cell<Option<u64>>>::default();
         let watched = shown.clone();
         let position = self.binary.position;
@@ -298,6 +338,7 @@ impl Host {
             inbox: Vec::new(),
             inputs: BTreeMap::new(),
             began: now,
+            shared,
             reports,
             shown,
             wal: Queue { jobs: VecDeque::new() },
@@ -390,27 +431,41 @@ impl Host {
             return;
         }
         let disk = &mut self.disk;
-        let has_space =
-            if now < self.disk_full_until { Err(io::ErrorKind::StorageFull) } else { Ok(()) };
+        let is_filled = now < self.disk_full_until;
+        let size = self.disk_size;
+        let free = |disk: &Disk| match size {
+            _ if is_filled => 0,
+            Some(size) => size.saturating_sub(disk.used()),
+            None => u64::MAX,
+        };
+        let reserve = process.shared.disk.reserve();
         let mut events = Vec::new();
         while let Some(write) = process.wal.pop(now) {
+            if !is_filled && free(disk) == 0 {
+                outputs.push(Output::OutOfSpace);
+            }
             // A WAL writes over old segments, so it may go on for a while.
-            if let Err(full) = has_space
-                && random.random_ratio(1, 20)
-            {
+            if is_filled && random.random_ratio(1, 20) {
                 process.wal.jobs.clear();
-                events.push(Event::Failed(io::Error::from(full).into()));
+                events.push(Event::Failed(io::Error::from(io::ErrorKind::StorageFull).into()));
             } else {
                 events.extend(disk.write(write));
             }
         }
         while let Some((purpose, captured)) = process.captures.pop(now) {
             let mut file = Cursor::new(Vec::new());
-            let written = match has_space {
-                Ok(()) => captured.write(&mut file),
+            let room =
+                free(disk).saturating_sub(if purpose == Purpose::Checkpoint { 0 } else { reserve });
+            let mut written = match is_filled {
+                false => captured.write(&mut file),
                 // A file that has room for a few bytes only.
-                Err(_) => captured.write(&mut Cursor::new([0; 32])),
+                true => captured.write(&mut Cursor::new([0; 32])),
             };
+            let fits = !is_filled && file.get_ref().len() as u64 <= room;
+            if !fits && !is_filled {
+                outputs.push(Output::Count("files that did not fit"));
+                written = Err(io::ErrorKind::StorageFull.into());
+            }
             let Some(written) = written.map_err(|error| error.to_string()).transpose() else {
                 process.apply.push(now, Action::WriteSnapshot(purpose));
                 continue;
@@ -423,7 +478,7 @@ impl Host {
                     disk.add_file(written.name.clone(), file.into_inner());
                     outputs.push(Output::SnapshotWritten);
                 }
-                Err(_) if has_space.is_err() => {}
+                Err(_) if !fits => {}
                 Err(error) => outputs.push(Output::SnapshotFailed(error.clone())),
             }
             events.push(Event::SnapshotWritten { purpose, result });
@@ -439,14 +494,36 @@ impl Host {
                     events.push(Event::ChunkRead { origin, chunk });
                 }
                 Action::StoreChunk { file, chunk, .. } => {
-                    let stored = has_space.and_then(|()| disk.store_chunk(&file, &chunk));
+                    let stored = match free(disk) > chunk.len() as u64 {
+                        true => disk.store_chunk(&file, &chunk),
+                        false => Err(io::ErrorKind::StorageFull),
+                    };
                     outputs.extend((stored == Ok(file.size)).then_some(Output::SnapshotFetched));
                     events.push(Event::ChunkStored(stored.map_err(|error| error.to_string())));
                 }
                 Action::VerifySnapshot(file) if disk.read(&file).is_none() => {
                     events.push(Event::SnapshotCorrupt(file.name));
                 }
+                Action::WriteEntries { name, entries } => {
+                    let mut result = Err("the disk is full".to_string());
+                    if free(disk).saturating_sub(reserve) >= size_of(&entries, ENTRY_HEADER) {
+                        disk.segments.insert(name, entries);
+                        result = Ok(());
+                    }
+                    events.push(Event::EntriesWritten(result));
+                }
+                Action::ReadEntries(name) => {
+                    outputs.push(Output::Count("archived entries read"));
+                    let result = disk.segments.get(&name).cloned().ok_or("it is missing".into());
+                    events.push(Event::EntriesRead { name, result });
+                }
+                Action::MeasureDisk => {
+                    let usage =
+                        DiskUsage { free: free(disk), size: size.unwrap_or(u64::MAX), store: 0 };
+                    events.push(Event::DiskMeasured(Some(usage)));
+                }
                 Action::DeleteFile(name) => {
+                    disk.segments.remove(&name);
                     disk.files.remove(&name);
                     disk.part.take_if(|part| part.name == name);
                 }

@@ -24,6 +24,8 @@
 //! | healthy nodes run | a node stops itself, or does not start, only if its disk or its program is at fault, whichever old machines boot |
 //! | ready means safe | when `wait` passes, every node that the operator added as a voter votes |
 //! | lost entries are noticed | a node does not start with a WAL that ends before its commit position |
+//! | the log is bounded | no log takes more memory than `limits.md` allows |
+//! | disks do not fill | a node keeps only a few snapshots, and never leaves its WAL without space |
 //! | clients keep addresses | no handshake makes a client forget all nodes |
 //! | liveness | when the faults end, the operator's change completes, calls succeed, and all members catch up and delete the files that they do not need |
 
@@ -32,6 +34,7 @@ mod bootstrap;
 pub(crate) mod held;
 mod history;
 mod host;
+mod limits;
 mod nemesis;
 mod network;
 mod operator;
@@ -195,6 +198,8 @@ pub struct Cluster<'w> {
     /// The first call that was made after the last fault, and whether such a call has succeeded.
     first_calm_call: Option<usize>,
     has_recovered: bool,
+    /// The size of the largest snapshot that any node has had.
+    largest_snapshot: u64,
     history: History,
     coverage: Coverage,
     trace: Vec<String>,
@@ -228,6 +233,7 @@ impl<'w> Cluster<'w> {
             keyed_call: None,
             first_calm_call: None,
             has_recovered: false,
+            largest_snapshot: 0,
             history: History::default(),
             coverage: Coverage::default(),
             trace: Vec::new(),
@@ -279,6 +285,7 @@ impl<'w> Cluster<'w> {
                 Due::Heal => self.network.heal(at),
                 Due::Operator => {
                     self.operate()?;
+                    self.check_limits()?;
                     match self.obstacle() {
                         None => return Ok(()),
                         Some(why) if at > self.scenario.duration + RECOVERY => {
@@ -379,6 +386,8 @@ impl<'w> Cluster<'w> {
         // A run of `check` lasts two or three seconds, which must not be spent waiting for a cluster.
         config.timeouts.first_contact = Duration::ZERO;
         let mut host = Host::new(config, self.operator.binary(), max_fsync);
+        host.max_apply = self.scenario.max_apply_of(number);
+        host.disk_size = self.scenario.disk_size;
         host.clock_rate = self.random.random_range(0.95..1.05);
         self.schedule_within(Duration::from_millis(100), Due::Start(number));
         host
@@ -583,6 +592,11 @@ impl<'w> Cluster<'w> {
                 Output::SnapshotWritten => self.coverage.count("snapshots written"),
                 Output::SnapshotLoaded => self.coverage.count("snapshots loaded"),
                 Output::SnapshotFetched => self.coverage.count("snapshots fetched"),
+                Output::Count(event) => self.coverage.count(event),
+                Output::OutOfSpace => {
+                    let files = self.hosts[number].disk.file_names();
+                    return violation("disks do not fill", format!("node {node} has {files:?}"));
+                }
                 Output::WentBack(shown, before) => {
                     let detail = format!("node {node} shows position {shown}, after {before}");
                     return violation("local reads", detail);

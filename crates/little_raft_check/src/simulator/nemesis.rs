@@ -116,7 +116,7 @@ impl Cluster<'_> {
         for number in self.hosts_in_use() {
             let host = &mut self.hosts[number];
             host.max_fsync = self.scenario.max_fsync;
-            host.max_apply = Duration::from_micros(100);
+            host.max_apply = self.scenario.max_apply_of(number);
             host.paused_until = self.now;
             host.disk_hangs_until = self.now;
             host.disk_full_until = self.now;

@@ -22,9 +22,7 @@ use std::io;
 use std::time::Duration;
 
 /// The cluster grows no further.
-const MAX_MEMBERS: usize = 6;
-/// With this growth between snapshots, the log holds all writes during the transfer of one.
-const LARGE_LOG: u64 = 1 << 20;
+pub(super) const MAX_MEMBERS: usize = 6;
 
 /// What a machine is to the operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -456,31 +454,8 @@ impl Cluster<'_> {
         }
     }
 
-    /// Restarts the members with a greater `--max-log`, if the leader still advises that long after
-    /// the faults have ended.
-    fn raise_max_log(&mut self) {
-        let Some(status) = self.leader().and_then(|leader| self.status(leader)) else { return };
-        let is_outpaced = |member: &Member| {
-            matches!(member.state, MemberState::CatchingUp { is_outpaced: true, .. })
-        };
-        if self.now < self.scenario.duration + RECOVERY / 6
-            || self.scenario.snapshot_growth >= LARGE_LOG
-            || !status.members.values().any(is_outpaced)
-        {
-            return;
-        }
-        self.note(format_args!("the operator raises --max-log"));
-        self.coverage.count("logs enlarged");
-        self.scenario.snapshot_growth = LARGE_LOG;
-        for host in self.members() {
-            self.hosts[host].config.snapshot_growth = LARGE_LOG;
-            self.crash(host, false, self.now);
-        }
-    }
-
     /// Takes the next step of the present change.
     pub(super) fn operate(&mut self) -> Result<(), Violation> {
-        self.raise_max_log();
         self.mount_again();
         let is_ready = self.is_ready();
         self.operator.can_spare_a_node |=

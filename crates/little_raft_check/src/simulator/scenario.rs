@@ -6,6 +6,9 @@ use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use std::time::Duration;
 
+/// The longest that the applier of an ordinary machine takes for a task.
+const FAST_APPLIER: Duration = Duration::from_micros(100);
+
 /// Something that goes wrong, or that an operator does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fault {
@@ -140,6 +143,11 @@ pub struct Scenario {
     pub bandwidth: Option<u64>,
     /// The longest fsync of a healthy disk.
     pub max_fsync: Duration,
+    /// The longest that each node's applier takes for a task, by machine. Machines beyond the list
+    /// begin it again. Unlike [`Fault::SlowNode`], this lasts after the faults have ended.
+    pub max_apply: Vec<Duration>,
+    /// The size of each disk in bytes, if it is small enough to matter. Half of it is the reserve.
+    pub disk_size: Option<u64>,
     /// The bytes of log between two snapshots.
     pub snapshot_growth: u64,
     /// The memory budget of a node, in bytes.
@@ -174,6 +182,8 @@ impl Scenario {
             max_latency: Duration::from_millis(1),
             bandwidth: None,
             max_fsync: Duration::from_millis(2),
+            max_apply: vec![FAST_APPLIER],
+            disk_size: None,
             snapshot_growth: 1_000,
             memory_budget: 128 << 20,
             auto_joins: false,
@@ -192,6 +202,11 @@ impl Scenario {
         let millis =
             |choices: &[u64], random: &mut Random| Duration::from_millis(pick(choices, random));
         let is_durable = random.random();
+        let snapshot_growth = pick(&[1_500, 20_000, 1 << 20], random);
+        let memory_budget = pick(&[8_000, 128 << 20, 128 << 20], random);
+        let slow_applier = millis(&[0, 0, 20, 300], random).max(FAST_APPLIER);
+        // Half of this holds the log at its limit, and the other half a few snapshots.
+        let is_log_small = memory_budget == 8_000 && snapshot_growth < 1 << 20;
         Scenario {
             founders: pick(&[1, 2, 3, 3, 3, 3, 4, 5], random),
             clients: random.random_range(1..=3),
@@ -200,16 +215,23 @@ impl Scenario {
             faults,
             fault_interval: millis(&[200, 700, 2_000], random),
             max_outage: millis(&[100, 1_000, 3_000, 12_000], random),
-            max_latency: millis(&[1, 1, 5, 30], random),
+            max_latency: millis(&[1, 1, 5, 30, 100], random),
             bandwidth: pick(&[None, None, None, Some(100_000)], random),
             max_fsync: millis(&[1, 1, 10, 40], random),
-            snapshot_growth: pick(&[1_500, 20_000, 1 << 20], random),
-            memory_budget: pick(&[8_000, 128 << 20, 128 << 20], random),
+            max_apply: vec![FAST_APPLIER, slow_applier, slow_applier],
+            disk_size: is_log_small.then_some(12 * snapshot_growth + 200_000),
+            snapshot_growth,
+            memory_budget,
             auto_joins: random.random_ratio(1, 3),
             is_durable,
             compare: Duration::from_secs(1),
             tick: Duration::from_millis(20),
         }
+    }
+
+    /// The longest that the applier of this machine takes for a task.
+    pub(super) fn max_apply_of(&self, host: usize) -> Duration {
+        self.max_apply.iter().cycle().nth(host).copied().unwrap_or(FAST_APPLIER)
     }
 }
 

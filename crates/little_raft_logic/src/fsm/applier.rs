@@ -284,6 +284,17 @@ impl Applier {
         Ok(())
     }
 
+    /// Frees the memory and the files of a state that is about to be replaced, by opening an empty
+    /// one in `dir`. Nothing but [`import`](Self::import) may follow.
+    ///
+    /// # Errors
+    /// If a durable state cannot be opened.
+    pub fn discard(&mut self, dir: &Path) -> Result<(), Error> {
+        self.shared.activity.end();
+        self.machine = Machine::open(&self.machine.program, dir)?;
+        Ok(())
+    }
+
     /// Replaces the state by that of a snapshot. A durable state goes into `dir`, which must be
     /// empty, and is durable afterwards.
     ///

@@ -28,6 +28,8 @@ pub struct Shared {
     pub(crate) limits: Limits,
     /// How far the state has come.
     pub progress: Progress,
+    /// What the threads that write files need to know, and have done.
+    pub disk: DiskCounters,
     /// The handles of the node's metrics.
     pub metrics: Metrics,
 }
@@ -45,12 +47,41 @@ impl Shared {
         };
         let metrics = Metrics::new(config, budget.clone());
         let activity = Activity::default();
-        Shared { budget, activity, limits, progress: Progress::default(), metrics }
+        let disk = DiskCounters::default();
+        disk.set_reserve(config.disk_reserve);
+        Shared { budget, activity, limits, progress: Progress::default(), disk, metrics }
     }
 
     /// Whether the state is no older than any that this node has shown before its restart.
     pub fn is_current(&self) -> bool {
         self.progress.is_current()
+    }
+}
+
+/// What the server shares with the threads that write files.
+#[derive(Clone, Debug, Default)]
+pub struct DiskCounters {
+    reserve: Arc<AtomicU64>,
+    written: Arc<AtomicU64>,
+}
+
+impl DiskCounters {
+    /// The bytes of free space that exports, backups and the archive must leave.
+    pub fn reserve(&self) -> u64 {
+        self.reserve.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_reserve(&self, bytes: u64) {
+        self.reserve.store(bytes, Ordering::Relaxed);
+    }
+
+    pub(crate) fn written(&self) -> u64 {
+        self.written.load(Ordering::Relaxed)
+    }
+
+    /// Reports how many bytes of the snapshot file in progress are written. Set it to 0 afterwards.
+    pub fn set_written(&self, bytes: u64) {
+        self.written.store(bytes, Ordering::Relaxed);
     }
 }
 

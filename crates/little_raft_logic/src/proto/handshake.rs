@@ -4,13 +4,14 @@ use super::status::Lineage;
 use crate::config::NodeID;
 use crate::proto::frame::{Frame, Kind, Malformed, write_value};
 use crate::proto::log::{ClusterID, RosterEntry};
+use crate::proto::status::Progress;
 use little_raft::ReplicaID;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The protocol version. It is the first value of a handshake in every version, and peers whose
 /// versions differ refuse each other.
-pub(crate) const VERSION: u16 = 5;
+pub(crate) const VERSION: u16 = 6;
 
 /// What the sender says about itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,7 +57,7 @@ pub(crate) struct PeerInfo {
     /// The methods and the cluster versions that its program has.
     pub(crate) capabilities: BTreeSet<String>,
     /// While it loads its state: how much it has, from 0 to 99.
-    pub(crate) loading: Option<u8>,
+    pub(crate) loading: Option<Progress>,
     /// Its state has caught up since its start.
     pub(crate) is_current: bool,
     /// A call of its state does not return.

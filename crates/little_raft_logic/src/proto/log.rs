@@ -3,7 +3,7 @@
 use crate::codec::encoding::encoded;
 use crate::config::NodeID;
 use bytes::Bytes;
-use little_raft::{Index, LogId, LogUpdate, Message, ReplicaID, Snapshot, Term};
+use little_raft::{Entry, Index, LogId, LogUpdate, Message, ReplicaID, Snapshot, Term};
 use little_raft_protocol::Protocol;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,6 +26,8 @@ pub const FOUNDING: LogId = LogId { term: 1, index: 1 };
 
 /// The core, as a node uses it.
 pub type NodeRaft = Protocol<Batch, SnapshotHeader>;
+/// An entry of a node's log.
+pub type NodeEntry = Entry<Batch>;
 /// An update of a node's WAL.
 pub type NodeUpdate = LogUpdate<Batch, SnapshotHeader>;
 /// A snapshot, as the log and the messages refer to it.

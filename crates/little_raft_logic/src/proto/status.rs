@@ -37,8 +37,16 @@ pub struct NodeStatus {
     /// Why this node takes no part in a cluster, and what to do about it: it is empty, it was
     /// removed, or its cluster was restored elsewhere. The text completes "node 1 ...".
     pub notice: Option<String>,
-    /// Why this node could write no snapshot that can be loaded again. Meanwhile its log grows.
+    /// Why this node cannot compact its log. Once the log has reached its limit, writes wait.
     pub snapshot_error: Option<String>,
+    /// Why this node cannot export its state for a follower, or store a snapshot from the leader.
+    /// It keeps trying. The text completes "node 1 ...".
+    pub transfer_error: Option<String>,
+    /// Set while the disk has too little free space for another copy of the state. The text says how
+    /// much it has and needs.
+    pub disk_alert: Option<String>,
+    /// How far this node is with an export or a backup that it is writing.
+    pub writing: Option<Progress>,
     /// The call that has run for longer than `NodeBuilder::stuck_after`.
     pub stuck_in: Option<CallSite>,
     /// The call in which the previous process of this node has ended, until the state is past it.
@@ -118,13 +126,12 @@ pub enum MemberState {
     Leader,
     /// It follows the leader. Only the leader knows how closely.
     Follower,
-    /// It is catching up with the leader, and has this much of the data.
+    /// It is catching up with the leader.
     CatchingUp {
-        /// From 0 to 99.
-        percent: u8,
-        /// The leader's log has reached its bound (`NodeBuilder::max_log`) during the
-        /// transfer of a snapshot. If that lasts, the member never catches up.
-        is_outpaced: bool,
+        /// What it is doing for that.
+        step: CatchUpStep,
+        /// How far that step is.
+        progress: Progress,
     },
     /// It does not answer, or cannot be reached.
     Unreachable {
@@ -134,12 +141,64 @@ pub enum MemberState {
     /// It has missed the move of another node, and has talked to an old copy of that node. Its log
     /// may have forked from this node's, so the two do not talk to each other.
     Forked,
-    /// It loads its state after a start, and has this much of it. Until it has all, it answers no
-    /// calls, even if it [leads](NodeStatus::leader).
+    /// It is loading its state, after a start or from a snapshot that it has fetched. Until that is
+    /// done, it answers no calls, even if it [leads](NodeStatus::leader).
     LoadingState {
-        /// From 0 to 99.
-        percent: u8,
+        /// How much of the snapshot and the log it has taken in.
+        progress: Progress,
     },
+}
+
+/// The steps by which a member catches up, in their order. One that is not far behind skips the
+/// first two. Between the last two, it is [loading its state](MemberState::LoadingState).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum CatchUpStep {
+    /// It is waiting for the leader to export its state to a file.
+    Export,
+    /// It is fetching that file.
+    Download,
+    /// It is receiving the entries that it lacks.
+    Log,
+}
+
+/// How far some long piece of work has come, as measured once a second.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Progress {
+    /// The bytes that are done.
+    pub done: u64,
+    /// The bytes that are still to do. An export does not know that in advance.
+    pub left: Option<u64>,
+    /// Bytes a second, over the last five seconds.
+    pub rate: u64,
+    /// When the work ends if it goes on like that. `None` if we cannot tell, or if it never would.
+    pub time_left: Option<Duration>,
+    /// Whether new work arrives faster than it is done.
+    pub is_falling_behind: bool,
+}
+
+impl Progress {
+    /// The part that is done, from 0 to 99. It is 0 if the rest is unknown.
+    pub fn percent(&self) -> u8 {
+        let Some(left) = self.left else { return 0 };
+        let total = self.done.saturating_add(left).max(1);
+        (self.done.saturating_mul(100) / total).min(99) as u8
+    }
+}
+
+impl fmt::Display for Progress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} done at {}/s", in_bytes(self.done), in_bytes(self.rate))?;
+        if let Some(left) = self.left {
+            write!(f, ", {} to go", in_bytes(left))?;
+        }
+        match self.time_left {
+            Some(time) => write!(f, ", about {}", in_words(time)),
+            None if self.is_falling_behind => f.write_str(", and falling further behind"),
+            None => Ok(()),
+        }
+    }
 }
 
 impl fmt::Display for MemberState {
@@ -147,18 +206,27 @@ impl fmt::Display for MemberState {
         match self {
             MemberState::Leader => f.write_str("leader"),
             MemberState::Follower => f.write_str("follower"),
-            MemberState::CatchingUp { percent, is_outpaced: false } => {
-                write!(f, "catches up: {percent} %")
-            }
-            MemberState::CatchingUp { percent, is_outpaced: true } => {
-                write!(f, "catches up: {percent} %, but writes outpace it: raise --max-log")
-            }
-            MemberState::LoadingState { percent } => write!(f, "loads its state: {percent} %"),
+            MemberState::CatchingUp { step, progress } => match step {
+                CatchUpStep::Export => write!(f, "waiting for the leader's export: {progress}"),
+                CatchUpStep::Download => write!(f, "fetching a snapshot: {progress}"),
+                CatchUpStep::Log => write!(f, "catching up on the log: {progress}"),
+            },
+            MemberState::LoadingState { progress } => write!(f, "loading its state: {progress}"),
             MemberState::Forked => f.write_str("forked: it has met the old copy of a moved node"),
             MemberState::Unreachable { duration } => {
                 write!(f, "not reachable for {}", in_words(*duration))
             }
         }
+    }
+}
+
+/// A number of bytes in a unit that suits it. As everywhere in the node, 1 KB is 1,024 bytes.
+pub fn in_bytes(bytes: u64) -> String {
+    let kilobytes = bytes as f64 / 1024.0;
+    match bytes.checked_ilog2() {
+        None | Some(..20) => format!("{kilobytes:.0} KB"),
+        Some(20..30) => format!("{:.1} MB", kilobytes / 1024.0),
+        Some(30..) => format!("{:.2} GB", kilobytes / 1024.0 / 1024.0),
     }
 }
 
@@ -313,6 +381,15 @@ impl fmt::Display for ClusterStatus {
             }
             if let Some(error) = &status.snapshot_error {
                 writeln!(f, "log compaction is suspended at node {id}: {error}")?;
+            }
+            if let Some(error) = &status.transfer_error {
+                writeln!(f, "node {id} {error}")?;
+            }
+            if let Some(alert) = &status.disk_alert {
+                writeln!(f, "the disk of node {id} is running short: {alert}")?;
+            }
+            if let Some(progress) = &status.writing {
+                writeln!(f, "node {id} is writing an export or a backup: {progress}")?;
             }
         }
         if let Some(ahead) = best.time_ahead {

@@ -7,6 +7,7 @@ use super::io::{Action, Outbox, Purpose};
 use crate::codec::encoding::encoded;
 use crate::proto::frame::{Code, ConnectionID, Origin};
 use crate::proto::log::SnapshotFile;
+use crate::proto::status::in_bytes;
 use std::time::Duration;
 
 /// Each backup needs as much disk space as the state, and delays snapshots while it is written. We
@@ -33,6 +34,19 @@ impl Backups {
         self.written.iter().map(|backup| &backup.file)
     }
 
+    pub(super) fn is_writing(&self) -> bool {
+        self.writing > 0
+    }
+
+    /// Gives up the backups that are written, to free their space. Returns whether there were any.
+    pub(super) fn abandon(&mut self) -> bool {
+        let had_any = !self.written.is_empty();
+        for backup in self.written.drain(..) {
+            warn!("deleting the backup {}, because the disk is running short", backup.file.name);
+        }
+        had_any
+    }
+
     /// Writes a backup of the state after the tasks so far, unless there are too many.
     pub(super) fn begin(&mut self, origin: Origin, io: &mut Outbox) {
         // A client that has just finished one may already be back for the next, before any tick.
@@ -41,6 +55,7 @@ impl Backups {
             let text = "other backups are in progress: try again later";
             return io.reply(origin, Code::Refused, text);
         }
+        info!("writing a backup");
         self.writing += 1;
         io.push(Action::WriteSnapshot(Purpose::Backup(origin)));
     }
@@ -53,10 +68,14 @@ impl Backups {
         self.writing -= 1;
         match result {
             Ok(file) => {
+                info!("wrote a backup of {}", in_bytes(file.size));
                 io.reply(origin, Code::Done, encoded(&(&file.name, file.size)));
                 self.written.push(Backup { client: origin.connection, file, used_at: now });
             }
-            Err(error) => io.reply(origin, Code::Refused, error),
+            Err(error) => {
+                warn!("cannot write a backup: {error}");
+                io.reply(origin, Code::Refused, error);
+            }
         }
     }
 

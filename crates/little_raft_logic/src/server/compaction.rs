@@ -8,43 +8,49 @@
 //! Dropping entries is the one step that we cannot undo, so a checkpoint has to earn our trust:
 //!
 //! ```text
-//!   ┌──► Idle ──► Writing ──► Unconfirmed ──► Deferred ──┐
-//!   │     ▲          │                                   │
-//!   │     └─ failed ─┘                                   │
-//!   └──────────────── the log is compacted ◄─────────────┘
+//!   ┌──► Idle ──► Writing ──► Unconfirmed ──► Confirmed ──┐
+//!   │     ▲          │                                    │
+//!   │     └─ failed ─┘                                    │
+//!   └──────────────── the log is compacted ◄──────────────┘
 //! ```
 //!
 //! * `Writing`: the applier takes the checkpoint. A file is also loaded on trial, which catches
 //!   types that serialize but do not deserialize while we still have the log.
 //! * `Unconfirmed`: we wait until a quorum has had the same results up to its last entry. Otherwise
 //!   a node that has diverged would bake its mistake into a snapshot, and pass it on.
-//! * `Deferred`: a follower that is catching up still needs the entries that we would drop. If we
-//!   compacted now, it would have to start over. The log is in memory, so our patience is bounded.
+//! * `Confirmed`: we only wait if the entries that the previous compaction moved to the archive are
+//!   not on the disk yet. We never wait for a follower.
 //!
 //! The core then compacts its log up to the *previous* checkpoint, so that followers which are a
-//! little slow still find their entries.
+//! little slow still find their entries in memory. Those that are slower get them from `archive.rs`.
 //!
 //! A new checkpoint begins once the log has grown by the size of the last file, which keeps the
 //! cost of snapshots proportional to the cost of the log. One also begins if that file turns out
 //! to be corrupt, since we could not restart from it. We verify it now and then to find out.
+//!
+//! The log is in memory, so it has a limit. Beyond it, a node takes no more entries while it is
+//! waiting for its own applier or disk: a leader makes writes wait, and a follower falls behind. In
+//! `Unconfirmed` it has to go on, because the confirmation is itself an entry. The divergence check
+//! has its own limit for that stage.
 
 use super::Server;
 use super::io::{Action, Outbox, Purpose};
+use super::replication::memory_size;
 use crate::config::Config;
 use crate::fsm::tasks::Task;
 use crate::proto::log::{ENTRY_OVERHEAD, NodeRaft, NodeSnapshot, SnapshotFile, SnapshotHeader};
 use crate::time::Interval;
-use little_raft::LogId;
+use little_raft::{Index, LogId};
 use rand::{Rng, RngExt};
 use std::mem::take;
 use std::time::Duration;
 
-/// Compaction is deferred until the log has grown by this many times `threshold`. It is arbitrary,
-/// and trades the leader's memory against the write rate at which a follower can still catch up.
-const MAX_DEFERRAL: u64 = 8;
-/// The pause between attempts to replace a corrupt file. A disk that has corrupted it may well
-/// refuse the new one, and each attempt serializes the whole state.
-const REWRITE_PAUSE: Duration = Duration::from_secs(5);
+/// The limit of the log is this many times the nominal growth between two checkpoints. The log spans
+/// two intervals of up to 1.5 times that each, and we allow as much again before writes wait.
+const LIMIT: u64 = 6;
+/// The pause between attempts to replace a corrupt file, or to get a full log compacted. The next
+/// attempt may well fail too, and each one serializes the whole state.
+const RETRY_PAUSE: Duration = Duration::from_secs(5);
 
 /// How far the next checkpoint has come. See the top of this file.
 #[derive(Debug, Default)]
@@ -53,7 +59,7 @@ enum Stage {
     Idle,
     Writing,
     Unconfirmed(NodeSnapshot),
-    Deferred(NodeSnapshot),
+    Confirmed(NodeSnapshot),
 }
 
 #[derive(Debug, Default)]
@@ -63,10 +69,15 @@ pub(super) struct Compaction {
     growth: u64,
     /// The next checkpoint begins at this growth.
     threshold: u64,
+    /// The memory that the applied entries in the log take.
+    bytes: u64,
+    /// The log is full at this many bytes.
+    limit: u64,
+    is_durable: bool,
     /// The name of a file of the log that has turned out to be corrupt.
     corrupt: Option<String>,
     scrubs: Interval,
-    rewrites: Interval,
+    retries: Interval,
     /// Why the latest checkpoint failed.
     error: Option<String>,
 }
@@ -77,10 +88,43 @@ pub(super) fn latest_file(raft: &NodeRaft) -> Option<&SnapshotFile> {
 }
 
 impl Compaction {
-    pub(super) fn new(config: &Config, random: &mut impl Rng) -> Compaction {
-        let mut compaction = Compaction::default();
-        compaction.set_threshold(0, config, random);
+    pub(super) fn new(
+        config: &Config, is_durable: bool, raft: &NodeRaft, random: &mut impl Rng,
+    ) -> Compaction {
+        let mut compaction = Compaction { is_durable, ..Compaction::default() };
+        compaction.set_threshold(raft, config, random);
         compaction
+    }
+
+    pub(super) fn limit(&self) -> u64 {
+        self.limit
+    }
+
+    /// Whether the node must take no more entries for now. See the top of this file.
+    pub(super) fn is_full(&self) -> bool {
+        let waits_for_itself = match self.stage {
+            Stage::Writing | Stage::Confirmed(_) => true,
+            Stage::Idle => self.error.is_some(),
+            Stage::Unconfirmed(_) => false,
+        };
+        waits_for_itself && self.bytes >= self.limit
+    }
+
+    /// Why the log is not compacted, for the operator.
+    pub(super) fn alert(&self) -> Option<String> {
+        let error = self.error.clone()?;
+        if !self.is_full() {
+            return Some(error);
+        }
+        Some(format!("{error}. The log is full, so this node takes no more writes"))
+    }
+
+    /// The size of the file that the next checkpoint will need, judging by the latest one.
+    pub(super) fn snapshot_size(&self, raft: &NodeRaft) -> u64 {
+        match latest_file(raft) {
+            Some(file) if !self.is_durable => file.size,
+            _ => 0,
+        }
     }
 
     pub(super) fn error(&self) -> Option<&String> {
@@ -90,22 +134,30 @@ impl Compaction {
     /// The file of a checkpoint that the log does not know yet.
     pub(super) fn file(&self) -> Option<&SnapshotFile> {
         match &self.stage {
-            Stage::Unconfirmed(next) | Stage::Deferred(next) => next.data.file.as_ref(),
+            Stage::Unconfirmed(next) | Stage::Confirmed(next) => next.data.file.as_ref(),
             Stage::Idle | Stage::Writing => None,
         }
     }
 
     /// The threshold is random, so that the nodes do not all write a snapshot at the same moment.
-    fn set_threshold(&mut self, file_size: u64, config: &Config, random: &mut impl Rng) {
-        let size = if config.is_log_bounded { 0 } else { file_size };
-        // The cap keeps the arithmetic here and in `MAX_DEFERRAL` from overflowing.
+    fn set_threshold(&mut self, raft: &NodeRaft, config: &Config, random: &mut impl Rng) {
+        let size = if config.is_log_bounded { 0 } else { self.snapshot_size(raft) };
+        // The cap keeps the arithmetic here from overflowing.
         let growth = config.snapshot_growth.max(size).min(u64::MAX / 16);
         self.threshold = growth + random.random_range(0..=growth / 2);
+        self.limit = LIMIT * growth;
     }
 
     /// Counts a committed entry whose commands have this many bytes.
     pub(super) fn count(&mut self, bytes: usize) {
         self.growth += bytes as u64 + ENTRY_OVERHEAD;
+        self.bytes += bytes as u64 + ENTRY_OVERHEAD;
+    }
+
+    /// Call this when the log has a new base. The entries after `applied` are counted later.
+    pub(super) fn recount(&mut self, applied: Index, raft: &NodeRaft) {
+        let entries = (raft.log.base.index + 1..=applied).filter_map(|index| raft.log.entry(index));
+        self.bytes = entries.map(memory_size).sum();
     }
 
     pub(super) fn set_corrupt(&mut self, name: &str, raft: &NodeRaft) {
@@ -132,10 +184,15 @@ impl Compaction {
     fn begin(&mut self, now: Duration, raft: &NodeRaft, io: &mut Outbox) -> Stage {
         // The core takes a checkpoint only if it ends after the latest one.
         let is_possible = raft.applied > raft.log.snapshot_last().index;
-        let is_due = is_possible
-            && (self.growth >= self.threshold
-                || (self.is_corrupt(raft) && self.rewrites.is_due(now, REWRITE_PAUSE)));
-        if !is_due {
+        let is_over_limit = self.bytes >= self.limit;
+        // After an import, only a checkpoint of its own lets a durable state delete the file.
+        let has_spare_file = self.is_durable && latest_file(raft).is_some();
+        let is_urgent = is_over_limit || has_spare_file || self.is_corrupt(raft);
+        let must_pause = self.error.is_some() || self.is_corrupt(raft);
+        if !is_possible || (self.growth < self.threshold && !is_urgent) {
+            return Stage::Idle;
+        }
+        if self.growth < self.threshold && must_pause && !self.retries.is_due(now, RETRY_PAUSE) {
             return Stage::Idle;
         }
         self.growth = 0;
@@ -174,31 +231,37 @@ impl Server {
     /// Takes the next step of the diagram at the top of this file, if it is due.
     pub(super) fn tick_compaction(&mut self) {
         let now = self.now.monotonic;
-        let Server { compaction, raft, transfers, config, shared, io, .. } = self;
+        let position = self.oldest_position();
+        let Server { compaction, raft, archive, config, shared, io, .. } = self;
         compaction.scrub(now, config.timeouts.scrub, raft, io);
         let latest = raft.log.snapshot_last();
-        let is_patient = compaction.growth < MAX_DEFERRAL * compaction.threshold;
         compaction.stage = match take(&mut compaction.stage) {
             Stage::Idle => compaction.begin(now, raft, io),
             // The leader has sent us a newer one meanwhile.
-            Stage::Unconfirmed(next) | Stage::Deferred(next)
+            Stage::Unconfirmed(next) | Stage::Confirmed(next)
                 if next.last().index <= latest.index =>
             {
                 Stage::Idle
             }
             Stage::Unconfirmed(next) if next.last().index <= shared.progress.agreed() => {
-                Stage::Deferred(next)
+                Stage::Confirmed(next)
             }
-            Stage::Deferred(next) if !is_patient || !transfers.need_entries_up_to(latest.index) => {
+            Stage::Confirmed(next) if !archive.is_writing() => {
                 debug_assert!(raft.log.contains(next.last()) && next.last().index <= raft.applied);
-                transfers.lose_entries_up_to(now, latest.index);
                 shared.metrics.snapshot_bytes.set(next.data.size() as f64);
-                compaction.set_threshold(next.data.size(), config, &mut self.random);
+                archive.add(position, latest.index, raft, io);
+                for name in archive.files() {
+                    self.files.add(name);
+                }
                 raft.compact(next);
-                Stage::Idle
+                compaction.recount(raft.applied, raft);
+                compaction.set_threshold(raft, config, &mut self.random);
+                // If the log is still full, no entry may slip in before the next checkpoint begins.
+                compaction.begin(now, raft, io)
             }
             waiting => waiting,
         };
+        shared.metrics.log_bytes.set(compaction.bytes as f64);
         // On an idle cluster, a corrupt file could never be replaced by one that ends later.
         if self.leads() && self.compaction.is_corrupt(&self.raft) && self.raft.log.last() == latest
         {

@@ -66,17 +66,23 @@ impl Server {
             return Ok(());
         }
         let Some(mut message) = self.hold_back_snapshot(message)? else { return Ok(()) };
-        let share = &self.shared.budget.replication;
-        if !self.leads() && share.used() + replication::unpersisted(&self.raft) > share.limit {
-            replication::drop_entries(&self.raft, &mut message);
+        if !self.held_appends.is_empty() || !self.has_room_for_entries() {
+            self.held_appends.hold(&mut message, self.windows.limit(), &self.raft);
         }
         self.step(message);
         Ok(())
     }
 
+    /// Whether our applier, our disk and compaction keep up with what a leader sends.
+    fn has_room_for_entries(&self) -> bool {
+        let share = &self.shared.budget.replication;
+        let waiting = || share.used() + replication::unpersisted(&self.raft);
+        self.leads() || (waiting() <= share.limit && !self.compaction.is_full())
+    }
+
     pub(super) fn step(&mut self, message: RaftMessage) {
         self.recovery.observe(&message);
-        self.windows.observe(&message, &self.raft);
+        self.windows.observe(&message, &self.raft, &self.archive);
         self.catch_up.observe(&message);
         self.raft.step(self.now.monotonic, message);
         self.rosters.scan(&self.raft);
@@ -123,6 +129,12 @@ impl Server {
     /// One iteration of the core: proposes, sends, persists and applies.
     pub(super) fn replicate(&mut self) {
         let now = self.now.monotonic;
+        while !self.held_appends.is_empty()
+            && self.has_room_for_entries()
+            && let Some(message) = self.held_appends.pop()
+        {
+            self.step(message);
+        }
         // New reads wait for the WAL write in flight too, for `slow_fsync` at most.
         if self.wal.admits_entries(now) {
             self.schedule.is_busy = self.proposals.is_growing();
@@ -139,12 +151,13 @@ impl Server {
             self.import();
         }
         if let Some(mut messages) = self.wal.poll(now, &mut self.raft, &mut self.io) {
-            self.windows.fill(&mut messages, &self.raft);
+            self.windows.fill(&mut messages, &self.raft, &self.archive);
+            self.archive.load(&self.windows.next_in_archive(&self.raft), &mut self.io);
             self.route(messages);
         }
         self.rosters.scan(&self.raft);
         self.handle_leader_change();
-        let is_loading = self.recovery.loading_percent(&self.raft).is_some();
+        let is_loading = self.recovery.is_loading(&self.raft);
         // `raft.applied` is what the applier has been given, and `progress.applied()` what it has
         // done.
         while self.raft.next_to_apply().is_some() {
@@ -196,7 +209,7 @@ impl Server {
     /// What only the leader does periodically.
     pub(super) fn tick_leader(&mut self) {
         let now = self.now.monotonic;
-        if self.recovery.loading_percent(&self.raft).is_none() {
+        if !self.recovery.is_loading(&self.raft) {
             self.schedule.loaded_at = now;
         }
         if !self.leads() {
@@ -215,7 +228,12 @@ impl Server {
         }
         // A leader answers nothing while it is stuck, or before its state is loaded.
         let is_loading = now - self.schedule.loaded_at > timeouts.max_loading;
-        if (is_loading || self.watchdog.stuck_in().is_some())
+        // Nor does it take writes while its log is full and its snapshots fail. The next leader's
+        // may fail too, so we pass the leadership on only now and then.
+        let cannot_compact = self.compaction.is_full()
+            && self.compaction.error().is_some()
+            && self.schedule.handovers.is_due(now, timeouts.chunk);
+        if (is_loading || cannot_compact || self.watchdog.stuck_in().is_some())
             && let Some(next) = successor(raft, peers).and_then(|next| peers.info(next))
             && next.loading.is_none()
         {

@@ -9,9 +9,9 @@
 //! leader's next `InstallSnapshot` sets us going again.
 //!
 //! On a long link, waiting for each chunk before we ask for the next would leave the link idle most
-//! of the time, so several requests are in flight. Too many are harmful as well, because the
-//! leader's heartbeats queue up behind the chunks. We therefore widen the window while replies take
-//! less than twice as long as the fastest one did, and narrow it otherwise (like TCP Vegas).
+//! of the time, so several requests are in flight. Too many are harmful as well, because everything
+//! else that the leader sends queues up behind the chunks. We therefore widen the window while a
+//! reply takes not much longer than the fastest one did, and narrow it otherwise (like TCP Vegas).
 
 use super::Server;
 use super::frames::{Unhandled, malformed};
@@ -19,6 +19,7 @@ use super::io::{Action, Outbox};
 use crate::proto::frame::{Code, ConnectionID, Frame, Kind, write_value};
 use crate::proto::log::{NodeRaft, RaftMessage, SnapshotFile};
 use crate::proto::message::Fetch;
+use crate::proto::status::in_bytes;
 use crate::time::Warning;
 use little_raft::Body;
 use std::collections::{BTreeSet, VecDeque};
@@ -30,6 +31,9 @@ pub(super) const FETCH_TAG: u64 = 1 << 63;
 /// The most chunks that a follower may ask for at once. With chunks of 1 MB, this fills a link of
 /// 1 Gbit/s at a round trip of 100 ms.
 pub(super) const MAX_CHUNKS: usize = 16;
+/// A reply may be this much later still before we take it for a sign of a queue. Otherwise a busy
+/// disk or an unsteady link would keep the window shut. The value is arbitrary.
+const JITTER: Duration = Duration::from_millis(200);
 
 #[derive(Debug)]
 pub(super) struct Download {
@@ -41,6 +45,8 @@ pub(super) struct Download {
     /// The most bytes that we have asked for and not yet handed to the disk.
     max_bytes: u64,
     fetches: u64,
+    /// Why the disk refused the latest chunk.
+    error: Option<String>,
     failures: Warning,
 }
 
@@ -60,6 +66,8 @@ struct Active {
     requests: VecDeque<(u64, Duration)>,
     /// The size of the leader's chunks, which we learn from the first one.
     chunk_size: u64,
+    /// When bytes of a reply last arrived. On a thin link, a whole chunk takes long.
+    heard_at: Duration,
     /// How many requests may be in flight.
     window: usize,
     fastest_reply: Duration,
@@ -74,6 +82,7 @@ impl Download {
             is_storing: false,
             max_bytes: max_bytes as u64,
             fetches: 0,
+            error: None,
             failures: Warning::default(),
         }
     }
@@ -82,6 +91,20 @@ impl Download {
     pub(super) fn file(&self, raft: &NodeRaft) -> Option<&str> {
         let is_ahead = |name: &&str| SnapshotFile::index_in(name) > Some(raft.commit);
         self.latest.as_deref().filter(|name| self.active.is_some() || is_ahead(name))
+    }
+
+    /// Why we cannot store the file, unless the log has overtaken it. The text completes "node 1 ...".
+    pub(super) fn error(&self, raft: &NodeRaft) -> Option<&String> {
+        self.file(raft).and(self.error.as_ref())
+    }
+
+    /// A part of a reply has arrived through this connection.
+    pub(super) fn heard(&mut self, now: Duration, connection: ConnectionID) {
+        if let Some(active) = &mut self.active
+            && active.connection == connection
+        {
+            active.heard_at = now;
+        }
     }
 
     fn begin(&mut self, message: RaftMessage, file: SnapshotFile, connection: ConnectionID) {
@@ -93,6 +116,9 @@ impl Download {
             active.message = message;
             return;
         }
+        if self.latest.as_ref() != Some(&file.name) {
+            info!("fetching a snapshot of {} from the leader", in_bytes(file.size));
+        }
         self.latest = Some(file.name.clone());
         self.active = Some(Active {
             message,
@@ -103,6 +129,7 @@ impl Download {
             unstored: Vec::new(),
             requests: VecDeque::new(),
             chunk_size: 0,
+            heard_at: Duration::ZERO,
             window: 1,
             fastest_reply: Duration::MAX,
         });
@@ -159,11 +186,17 @@ impl Download {
         debug_assert!(self.is_storing, "nobody asked the disk to store a chunk");
         self.is_storing = false;
         if let Some(active) = self.active.as_mut().filter(|active| active.has_begun) {
+            self.error = None;
             match result {
-                Ok(size) if size >= active.file.size => return Some(self.active.take()?.message),
+                Ok(size) if size >= active.file.size => {
+                    info!("fetched the snapshot");
+                    return Some(self.active.take()?.message);
+                }
                 Ok(size) => active.offset = active.offset.or(Some(size)),
                 Err(error) => {
-                    self.failures.warn(now, &format!("cannot store a snapshot: {error}"));
+                    let error = format!("cannot store the leader's snapshot: {error}");
+                    self.failures.warn(now, &error);
+                    self.error = Some(error);
                     self.active = None;
                 }
             }
@@ -176,8 +209,10 @@ impl Download {
     /// take each new offer of the file for a repetition. If the connection was lost, we need not
     /// wait that long: the next offer comes with a new connection, and so begins a new download.
     pub(super) fn tick(&mut self, now: Duration, timeout: Duration) {
-        let is_overdue = |(_, asked_at): &(u64, Duration)| now - *asked_at > timeout;
-        self.active.take_if(|active| active.requests.front().is_some_and(is_overdue));
+        self.active.take_if(|active| {
+            let asked_at = active.requests.front().map(|(_, asked_at)| *asked_at);
+            asked_at.is_some_and(|at| now - at.max(active.heard_at) > timeout)
+        });
     }
 }
 
@@ -185,12 +220,13 @@ impl Active {
     /// Takes the reply to the oldest request.
     fn receive(&mut self, now: Duration, chunk: &[u8]) {
         let Some((_, asked_at)) = self.requests.pop_front() else { return };
+        self.heard_at = now;
         self.chunk_size = chunk.len() as u64;
         self.offset = self.offset.map(|offset| offset + self.chunk_size);
         self.unstored.extend_from_slice(chunk);
         let delay = now - asked_at;
         self.fastest_reply = self.fastest_reply.min(delay);
-        let is_queueing = delay > 2 * self.fastest_reply;
+        let is_queueing = delay > 2 * self.fastest_reply + JITTER;
         let window = if is_queueing { self.window - 1 } else { self.window + 1 };
         // With two, the leader reads the next chunk while this one travels.
         self.window = window.clamp(2, MAX_CHUNKS);
@@ -215,8 +251,12 @@ impl Server {
             Some(file) if SnapshotFile::index_in(&file.name) == index => file.clone(),
             file => return malformed(format!("a snapshot with the file {file:?}")),
         };
+        // We need the file of the previous snapshot until it is imported, and have room for one.
+        if self.shared.progress.applied() < self.raft.log.snapshot_last().index {
+            return Ok(None);
+        }
         if let Some(connection) = self.peers.connection_to(message.from_id) {
-            self.files.add(&file);
+            self.files.add(&file.name);
             self.download.begin(message, file, connection);
             self.download.advance(self.now.monotonic, &mut self.io);
         }

@@ -33,15 +33,17 @@ impl Files {
     }
 
     /// Takes note of a file that may exist from now on.
-    pub(super) fn add(&mut self, file: &SnapshotFile) {
-        self.known.insert(file.name.clone());
+    pub(super) fn add(&mut self, name: &str) {
+        if !self.known.contains(name) {
+            self.known.insert(name.into());
+        }
     }
 
     /// Call this before the log's snapshot may go to the WAL or to the applier.
     pub(super) fn observe(&mut self, raft: &NodeRaft) {
         if let Some(file) = latest_file(raft).filter(|file| !self.of_log.contains(&file.name)) {
             self.of_log.insert(file.name.clone());
-            self.add(file);
+            self.add(&file.name);
         }
     }
 
@@ -69,8 +71,9 @@ impl Server {
             self.transfers.files().chain(self.compaction.file()).chain(self.backups.files());
         let in_use = in_use.chain(self.upload.file());
         let partial = self.download.file(&self.raft);
-        let needed: Vec<&str> = in_use.map(|file| file.name.as_str()).chain(partial).collect();
-        self.files.delete_unless(|name| needed.contains(&name), &mut self.io);
+        let in_use = in_use.map(|file| file.name.as_str()).chain(partial);
+        let needed: BTreeSet<&str> = in_use.chain(self.archive.files()).collect();
+        self.files.delete_unless(|name| needed.contains(name), &mut self.io);
     }
 
     pub(super) fn handle_snapshot_written(
@@ -78,12 +81,12 @@ impl Server {
     ) {
         let now = self.now.monotonic;
         if let Ok((_, file)) = &result {
-            self.files.add(file);
+            self.files.add(&file.name);
         }
         let snapshot = result.clone().map(|(last, file)| self.snapshot(last, Some(file)));
         match purpose {
             Purpose::Checkpoint => self.compaction.written(snapshot),
-            Purpose::Export => self.transfers.exported(now, snapshot),
+            Purpose::Export => self.transfers.exported(now, snapshot, &self.config.timeouts),
             Purpose::Backup(origin) => {
                 self.backups.written(now, origin, result.map(|(_, file)| file), &mut self.io);
             }
@@ -100,6 +103,8 @@ impl Server {
     pub(super) fn handle_fetch(&mut self, origin: Origin, fetch: &Fetch<'_>) {
         let now = self.now.monotonic;
         let follower = self.peers.sender(origin.connection);
+        let starts_over =
+            follower.is_some_and(|id| self.transfers.has_fetched(id)) && fetch.offset == 0;
         let file = match follower {
             Some(follower) => self.transfers.fetch(now, follower, fetch),
             None => self.backups.fetch(now, origin.connection, fetch.name),
@@ -110,8 +115,8 @@ impl Server {
         if !self.io.begin_fetch(origin.connection, limit) {
             return self.io.reply(origin, Code::Refused, "fetch one chunk at a time");
         }
-        // The follower notices corruption too, but only we can replace the file.
-        if follower.is_some() && fetch.offset == 0 {
+        // A follower starts over if the file arrived corrupt, but only we can replace it.
+        if starts_over {
             self.io.push(Action::VerifySnapshot(file.clone()));
         }
         self.io.push(Action::ReadChunk { origin, name: file.name, offset: fetch.offset });
@@ -124,7 +129,9 @@ impl Server {
 
     fn send_chunk(&mut self, origin: Origin, chunk: Option<Vec<u8>>) {
         let Some(chunk) = chunk else {
-            return self.io.reply(origin, Code::Refused, "the file is gone: begin again");
+            let text = "the node has deleted the file, because its disk is running short or nobody \
+                        was fetching it: begin again";
+            return self.io.reply(origin, Code::Refused, text);
         };
         let mut frame = Vec::new();
         write_frame(&mut frame, Kind::Reply, origin.tag, |to| {

@@ -7,7 +7,7 @@ use crate::fsm::snapshot::Import;
 use crate::fsm::tasks::{InProcessRead, Report, Task};
 use crate::proto::frame::{Code, ConnectionID, Frame, Kind, Origin, append, write_frame};
 use crate::proto::handshake::Metadata;
-use crate::proto::log::{NodeUpdate, SnapshotFile};
+use crate::proto::log::{NodeEntry, NodeUpdate, SnapshotFile};
 use crate::proto::message::Consistency;
 use crate::proto::status::NodeStatus;
 use foldhash::fast::FixedState;
@@ -47,6 +47,12 @@ pub enum Event {
     ChunkRead { origin: Origin, chunk: Option<Vec<u8>> },
     /// [`Action::StoreChunk`] has ended, with how many bytes of the file are here.
     ChunkStored(Result<u64, String>),
+    /// [`Action::WriteEntries`] finished.
+    EntriesWritten(Result<(), String>),
+    /// [`Action::ReadEntries`] finished.
+    EntriesRead { name: String, result: Result<Vec<NodeEntry>, String> },
+    /// [`Action::MeasureDisk`] finished. It is `None` if the system could not tell.
+    DiskMeasured(Option<DiskUsage>),
     /// The WAL or the applier has failed, so the node must stop.
     Failed(Error),
     /// The node is to stop. If it leads, it transfers the leadership first.
@@ -76,7 +82,8 @@ pub enum Action {
     Apply(Task),
     /// Have the applier load a snapshot.
     Restore(Import),
-    /// Have the applier capture its state, write that durably, and check that it can be loaded.
+    /// Have the applier capture its state, write that durably, and check that it can be loaded. Only
+    /// a checkpoint may use the [reserve](crate::fsm::shared::DiskCounters::reserve).
     WriteSnapshot(Purpose),
     /// Read a snapshot, and check its checksum.
     VerifySnapshot(SnapshotFile),
@@ -86,13 +93,31 @@ pub enum Action {
     /// complete, make it durable, and check that it can be loaded. A backup may be of any program,
     /// so it must be loaded on trial even if the state is a durable one, for which that takes long.
     StoreChunk { file: SnapshotFile, chunk: Vec<u8>, is_backup: bool },
-    /// Delete a snapshot, or the part of it that was stored. This must not be overtaken by a later
-    /// `StoreChunk`.
+    /// Write entries to a file beside the snapshots, unless that would use the reserve. The file
+    /// need not survive a crash.
+    WriteEntries { name: String, entries: Vec<NodeEntry> },
+    /// Read such a file, and check that it is what was written.
+    ReadEntries(String),
+    /// Find out how full the disk is.
+    MeasureDisk,
+    /// Delete a file, or the part of it that was stored. This action, `StoreChunk`, `WriteEntries`
+    /// and `ReadEntries` must not overtake each other.
     DeleteFile(String),
     /// The status has changed.
     Publish(Box<NodeStatus>),
     /// Stop the node, when the actions before this one are done.
     Stop(Result<(), Error>),
+}
+
+/// How full the disk of the data directory is, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DiskUsage {
+    /// What this process can still write.
+    pub free: u64,
+    /// The size of the file system.
+    pub size: u64,
+    /// What the store of a durable state takes. It is 0 for a state in memory.
+    pub store: u64,
 }
 
 /// What a snapshot file is written for. The file is the same in each case.

@@ -132,7 +132,7 @@ impl Server {
             Phase::Empty(_) => {
                 self.upload.handle_chunk(self.now.monotonic, origin, chunk, &mut self.io);
                 if let Some(file) = self.upload.file() {
-                    self.files.add(file);
+                    self.files.add(&file.name);
                 }
             }
             _ => self.io.reply(origin, Code::Refused, bootstrap::has_data(self.config.node)),

@@ -13,6 +13,7 @@
 
 mod admin;
 mod admission;
+mod archive;
 mod backups;
 mod bootstrap;
 mod catch_up;
@@ -36,6 +37,7 @@ mod recovery;
 mod replication;
 mod requests;
 mod rosters;
+mod space;
 mod status;
 #[cfg(test)]
 mod tests;
@@ -46,6 +48,7 @@ mod wal;
 mod watchdog;
 mod window;
 
+pub use archive::SEGMENT_SUFFIX;
 pub use frames::Received;
 
 use crate::config::{Config, NodeID};
@@ -59,6 +62,7 @@ use crate::proto::message::PeerMessage;
 use crate::proto::status::NodeStatus;
 use crate::time::{Interval, Now, Warning};
 use admission::Admission;
+use archive::Archive;
 use backups::Backups;
 use bootstrap::Bootstrap;
 use catch_up::CatchUp;
@@ -79,8 +83,10 @@ use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 use reads::{READ_TAG, Read, Reads};
 use recovery::Recovery;
+use replication::HeldAppends;
 use rosters::Rosters;
-use status::Publisher;
+use space::Space;
+use status::{Meters, Publisher};
 use std::cmp::max_by_key;
 use std::sync::Arc;
 use std::time::Duration;
@@ -103,6 +109,7 @@ pub struct Server {
     raft: NodeRaft,
     wal: Wal,
     windows: Windows,
+    held_appends: HeldAppends,
     /// The file `node`: this replica's identity, and the incarnations of its peers.
     metadata: MetadataKeeper,
     rosters: Rosters,
@@ -118,12 +125,15 @@ pub struct Server {
     compaction: Compaction,
     download: Download,
     transfers: Transfers,
+    archive: Archive,
+    space: Space,
     files: Files,
     backups: Backups,
     divergence: Divergence,
     upgrade: Upgrade,
     clock: Clock,
     watchdog: Watchdog,
+    meters: Meters,
     publisher: Publisher,
     schedule: Schedule,
 }
@@ -162,6 +172,8 @@ struct Schedule {
     timer_entries: Interval,
     /// When the state was last seen not to be loading.
     loaded_at: Duration,
+    /// Spaces the transfers of a leader that cannot compact its log.
+    handovers: Interval,
     shutdown_at: Option<Duration>,
     /// Spaces the signs of life while a long Append arrives.
     receiving: Interval,
@@ -204,6 +216,7 @@ impl Server {
             wal: Wal::new(config.timeouts),
             // Half of what a follower accepts, so that it can apply one half while the other arrives.
             windows: Windows::new(shared.budget.replication.limit / 2),
+            held_appends: HeldAppends::default(),
             metadata,
             rosters,
             peers: Peers::new(config.timeouts),
@@ -215,15 +228,18 @@ impl Server {
             reads: Reads::default(),
             forwarder: Forwarder::default(),
             recovery: Recovery::new(&raft, shared.progress.clone()),
-            compaction: Compaction::new(&config, &mut random),
+            compaction: Compaction::new(&config, program.is_durable, &raft, &mut random),
             download: Download::new(&stored.files, shared.budget.replication.limit / 2),
             transfers: Transfers::default(),
+            archive: Archive::default(),
+            space: Space::default(),
             files: Files::new(stored.files, &raft),
             backups: Backups::default(),
             divergence: Divergence::new(&config, shared.progress.clone()),
             upgrade: Upgrade::new(program),
             clock: Clock::default(),
             watchdog: Watchdog::new(stored.crashed_in),
+            meters: Meters::default(),
             publisher: Publisher::default(),
             schedule: Schedule::default(),
             random,
@@ -296,6 +312,9 @@ impl Server {
                 self.upload.stored(now, result, &mut self.io);
             }
             Event::ChunkStored(result) => self.handle_chunk_stored(result),
+            Event::EntriesWritten(result) => self.archive.written(now, result),
+            Event::EntriesRead { name, result } => self.archive.read(now, &name, result),
+            Event::DiskMeasured(usage) => self.handle_disk_usage(usage),
             Event::Failed(error) => self.handle_failure(error),
             Event::Shutdown => drop(self.schedule.shutdown_at.get_or_insert(now)),
         }
@@ -423,8 +442,11 @@ impl Server {
         self.tick_membership();
         self.windows.tick(now, self.config.timeouts.max_election, &mut self.raft);
         self.tick_divergence();
+        self.tick_space();
+        self.tick_archive();
         self.tick_compaction();
         self.tick_transfers();
+        self.tick_progress();
         self.tick_files();
         self.tick_leader();
         self.tick_clients();

@@ -9,7 +9,7 @@ use crate::budget::{Budget, REQUEST_OVERHEAD, Reservation};
 use crate::fsm::tasks::Task;
 use crate::metrics::Metrics;
 use crate::proto::frame::Origin;
-use crate::proto::log::{Batch, Command, NodeRaft};
+use crate::proto::log::{Batch, Command, ENTRY_OVERHEAD, NodeRaft};
 use little_raft::LogId;
 use std::collections::BTreeMap;
 use std::mem::{replace, take};
@@ -126,7 +126,7 @@ impl Proposals {
         &mut self, now: Duration, id: LogId, batch: Batch, is_replay: bool, metrics: &Metrics,
         io: &mut Outbox,
     ) {
-        let bytes = if is_replay { 0 } else { batch.commands.len() };
+        let bytes = if is_replay { 0 } else { batch.commands.len() + ENTRY_OVERHEAD as usize };
         let (origins, reservations) = match self.in_flight.remove(&id) {
             Some(Proposed { at, origins, reservations }) => {
                 metrics.commit_seconds.record(now - at);

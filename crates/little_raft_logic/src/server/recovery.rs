@@ -13,8 +13,11 @@ use crate::error::{Error, ErrorKind};
 use crate::fsm::shared::Progress;
 use crate::fsm::snapshot::Import;
 use crate::fsm::tasks::Task;
+use crate::meter::Meter;
 use crate::proto::log::{NodeRaft, RaftMessage};
+use crate::proto::status;
 use little_raft::{Body, Index, Term};
+use std::time::Duration;
 
 #[derive(Debug)]
 pub(super) struct Recovery {
@@ -31,6 +34,7 @@ pub(super) struct Recovery {
     size: u64,
     /// The bytes that the state had taken in before.
     earlier: u64,
+    meter: Meter,
 }
 
 impl Recovery {
@@ -46,6 +50,7 @@ impl Recovery {
             last: 0,
             size: 0,
             earlier: 0,
+            meter: Meter::default(),
         };
         recovery.begin_loading(raft);
         recovery
@@ -55,6 +60,7 @@ impl Recovery {
     fn begin_loading(&mut self, raft: &NodeRaft) {
         let log = &raft.log;
         self.last = log.last().index;
+        self.meter = Meter::default();
         self.earlier = self.progress.bytes();
         self.size = log.snapshot.as_ref().map_or(0, |snapshot| snapshot.data.size());
         for index in log.snapshot_last().index + 1..=self.last {
@@ -62,13 +68,20 @@ impl Recovery {
         }
     }
 
-    /// While the state is loading: how much it has, from 0 to 99.
-    pub(super) fn loading_percent(&self, raft: &NodeRaft) -> Option<u8> {
-        if self.progress.applied() >= self.last.min(raft.commit) {
-            return None;
+    pub(super) fn is_loading(&self, raft: &NodeRaft) -> bool {
+        self.progress.applied() < self.last.min(raft.commit)
+    }
+
+    /// How far the state is, while it is loading.
+    pub(super) fn loading(&self, raft: &NodeRaft) -> Option<status::Progress> {
+        self.is_loading(raft).then(|| self.meter.progress())
+    }
+
+    pub(super) fn measure(&mut self, now: Duration, raft: &NodeRaft) {
+        if self.is_loading(raft) {
+            let done = self.progress.bytes() - self.earlier;
+            self.meter.record(now, done, Some(self.size.saturating_sub(done)));
         }
-        let done = self.progress.bytes() - self.earlier;
-        Some((100 * done / self.size.max(1)).min(99) as u8)
     }
 
     /// Whether the state is current for all tasks that the applier gets from now on.
@@ -120,6 +133,7 @@ impl Server {
         if checkpoint < last && self.raft.applied >= last {
             self.import();
         }
+        self.compaction.recount(last, &self.raft);
         for index in last + 1..=self.raft.applied {
             if index > checkpoint {
                 self.apply(index, true);
@@ -137,6 +151,7 @@ impl Server {
         let Some(import) = import else { return };
         self.shared.metrics.snapshot_bytes.set(import.file.size as f64);
         self.recovery.begin_loading(&self.raft);
+        self.compaction.recount(import.last.index, &self.raft);
         self.io.push(Action::Restore(import));
     }
 }

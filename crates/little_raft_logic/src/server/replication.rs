@@ -2,10 +2,14 @@
 
 use super::io::Outbox;
 use crate::proto::frame::{ConnectionID, Kind, write_value};
-use crate::proto::log::{NodeRaft, RaftMessage};
+use crate::proto::log::{ENTRY_OVERHEAD, NodeEntry, NodeRaft, RaftMessage};
 use crate::proto::message::PeerMessage;
 use little_raft::{Body, Index, LogId, Progress, Role};
+use std::collections::VecDeque;
 use std::iter::once;
+
+/// Roughly what an entry adds to a message beside its commands: a term, a time and some lengths.
+const ENTRY_HEADER: u64 = 32;
 
 /// Sends a message, after the clock of this node.
 pub(super) fn send(
@@ -19,10 +23,23 @@ pub(super) fn send(
     }
 }
 
-/// The bytes of the commands in an entry.
+fn command_bytes(entry: &NodeEntry) -> usize {
+    entry.transitions.first().map_or(0, |batch| batch.commands.len())
+}
+
+/// The bytes of the commands in the entry at an index.
 pub(super) fn bytes_at(raft: &NodeRaft, index: Index) -> usize {
-    let batch = raft.log.entry(index).and_then(|entry| entry.transitions.first());
-    batch.map_or(0, |batch| batch.commands.len())
+    raft.log.entry(index).map_or(0, command_bytes)
+}
+
+/// Roughly the bytes that an entry takes in a message or a file.
+pub(super) fn wire_size(entry: &NodeEntry) -> u64 {
+    command_bytes(entry) as u64 + ENTRY_HEADER
+}
+
+/// Roughly the bytes that an entry takes in memory.
+pub(super) fn memory_size(entry: &NodeEntry) -> u64 {
+    command_bytes(entry) as u64 + ENTRY_OVERHEAD
 }
 
 /// The bytes of the entries that wait for the disk.
@@ -30,22 +47,61 @@ pub(super) fn unpersisted(raft: &NodeRaft) -> usize {
     (raft.log.durable + 1..=raft.log.last().index).map(|index| bytes_at(raft, index)).sum()
 }
 
-/// Backpressure: makes a heartbeat of an Append. The leader later finds that the entries are
-/// missing, and sends them again.
-pub(super) fn drop_entries(raft: &NodeRaft, message: &mut RaftMessage) {
-    // A leader has all entries of its own term (§5.3), so it could have sent this heartbeat.
-    let last = raft.log.last();
-    if let Body::Append { prev, entries, .. } = &mut message.body
-        && last.term == message.term
-    {
-        *prev = last;
+/// Backpressure at a follower: the Appends that it has no room for yet.
+///
+/// We cannot simply stop reading, because we have to go on answering heartbeats. And if we dropped
+/// the entries, the leader would send its whole window again, which a thin link cannot afford. So we
+/// let them wait here, unacknowledged. The leader stops when its window is full, and to the core they
+/// are messages that the network has delayed.
+#[derive(Debug, Default)]
+pub(super) struct HeldAppends {
+    messages: VecDeque<RaftMessage>,
+    /// The size of their entries.
+    bytes: u64,
+}
+
+impl HeldAppends {
+    pub(super) fn is_empty(&self) -> bool {
+        self.messages.is_empty()
+    }
+
+    /// Takes the entries out of an Append, and leaves a heartbeat. Once we hold `limit` bytes, we
+    /// drop them after all. The leader finds that out later, and sends them again.
+    pub(super) fn hold(&mut self, message: &mut RaftMessage, limit: usize, raft: &NodeRaft) {
+        let original = message.clone();
+        let Body::Append { prev, entries, .. } = &mut message.body else { return };
+        if self.messages.front().is_some_and(|held| held.term < message.term) {
+            *self = HeldAppends::default();
+        }
+        let last = raft.log.last();
+        let is_new_leader = last.term != message.term;
+        // A new leader cannot even serve reads until its no-op is committed, so we make room.
+        if is_new_leader && self.is_empty() && entries.iter().all(|it| command_bytes(it) == 0) {
+            return;
+        }
+        if !entries.is_empty() && self.bytes < limit as u64 {
+            self.bytes += entries.iter().map(wire_size).sum::<u64>();
+            self.messages.push_back(original);
+        }
+        // A leader has all entries of its own term (§5.3) and all committed ones (§5.4.3), so it
+        // could have sent this heartbeat.
+        *prev = if is_new_leader { raft.log.id(raft.commit).unwrap_or(*prev) } else { last };
         entries.clear();
+    }
+
+    pub(super) fn pop(&mut self) -> Option<RaftMessage> {
+        let message = self.messages.pop_front()?;
+        if let Body::Append { entries, .. } = &message.body {
+            self.bytes -= entries.iter().map(wire_size).sum::<u64>();
+        }
+        debug_assert!(self.bytes == 0 || !self.is_empty());
+        Some(message)
     }
 }
 
 /// At the leader: if this is a follower's rejection of an Append, returns where its log ends.
 /// Ignores a rejection that may be older than what we have learned about that follower since.
-pub(super) fn rejection(raft: &NodeRaft, message: &RaftMessage) -> Option<Index> {
+fn rejection(raft: &NodeRaft, message: &RaftMessage) -> Option<Index> {
     let Body::AppendResponse { success: false, last, sent_at, .. } = message.body else {
         return None;
     };

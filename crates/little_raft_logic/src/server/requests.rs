@@ -38,6 +38,7 @@ impl Server {
         }
         // Peers are always read, so what they forward beyond their share is refused.
         let is_excess = party == Party::Peer && !self.shared.budget.replication.has_capacity();
+        let is_log_full = self.divergence.is_full() || self.compaction.is_full();
         let mut checked = check_length(frame.body.len().saturating_sub(MAX_CALL_HEADER));
         if let Command::KeyedCall { key, .. } = &command {
             checked = checked.and(check_key(key.text, Duration::from_micros(key.ttl)));
@@ -49,8 +50,7 @@ impl Server {
             let bytes = frame.body.len();
             proposals::reserve(&self.shared.budget, party, bytes, result_bytes, &mut reservations);
             self.forwarder.forward(origin, frame, reservations, &mut self.io);
-        } else if !self.upgrade.has_enabled_capabilities() || is_excess || self.divergence.is_full()
-        {
+        } else if !self.upgrade.has_enabled_capabilities() || is_excess || is_log_full {
             self.io.retry([origin]);
         } else {
             let refusal = call.and_then(|call| self.upgrade.program.refusal(call, previous));

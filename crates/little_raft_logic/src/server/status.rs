@@ -4,18 +4,19 @@ use super::catch_up::CatchUp;
 use super::io::{Action, Outbox};
 use super::peers::Peers;
 use super::rosters::Rosters;
-use super::transfers::Transfers;
 use super::{Phase, Server, bootstrap};
 use crate::codec::encoding::encoded;
 use crate::config::NodeID;
+use crate::meter::Meter;
 use crate::metrics::Metrics;
 use crate::proto::frame::{Code, ConnectionID, Frame, Origin};
 use crate::proto::handshake::PeerInfo;
 use crate::proto::handshake::{Handshake, ServerInfo};
 use crate::proto::log::NodeRaft;
-use crate::proto::status::{Lineage, Member, MemberState, NodeStatus};
+use crate::proto::status::{CatchUpStep, Lineage, Member, MemberState, NodeStatus};
 use little_raft::{ReplicaID, Role};
 use std::collections::BTreeMap;
+use std::mem::take;
 use std::time::Duration;
 
 /// What was last published to the program and to the clients.
@@ -84,6 +85,25 @@ impl Publisher {
     }
 }
 
+/// Measures the long work that the status reports.
+#[derive(Debug, Default)]
+pub(super) struct Meters {
+    /// The export or the backup that this node is writing.
+    writing: Option<Meter>,
+    /// At the leader: the followers that are catching up.
+    followers: BTreeMap<ReplicaID, FollowerMeter>,
+}
+
+#[derive(Debug)]
+struct FollowerMeter {
+    step: CatchUpStep,
+    meter: Meter,
+    /// The bytes that the follower had acknowledged when this step began.
+    acknowledged: u64,
+    /// When it fell behind, if it needed a snapshot for that. Otherwise it is not worth logging.
+    since: Option<Duration>,
+}
+
 /// What the states of the members are derived from.
 pub(super) struct Members<'a> {
     pub(super) now: Duration,
@@ -91,7 +111,7 @@ pub(super) struct Members<'a> {
     pub(super) rosters: &'a Rosters,
     pub(super) peers: &'a Peers,
     pub(super) catch_up: &'a CatchUp,
-    pub(super) transfers: &'a Transfers,
+    pub(super) meters: &'a Meters,
 }
 
 impl Members<'_> {
@@ -140,28 +160,84 @@ impl Members<'_> {
         }
         let info =
             if replica == raft.id { Some(self.peers.own()) } else { self.peers.info(replica) };
-        if let Some(percent) = info.and_then(|info| info.loading) {
-            return MemberState::LoadingState { percent: percent.min(99) };
+        if let Some(progress) = info.and_then(|info| info.loading) {
+            return MemberState::LoadingState { progress };
         }
         if raft.leader == Some(replica) {
             return MemberState::Leader;
         }
-        let Some(progress) = progress else { return MemberState::Follower };
-        if self.catch_up.has_caught_up(self.now, raft, replica) {
+        if progress.is_none() || self.catch_up.has_caught_up(self.now, raft, replica) {
             return MemberState::Follower;
         }
-        let transfer = self.transfers.get(replica);
-        let (part, whole) = match transfer.and_then(|it| Some((it.offset, it.file()?.size))) {
-            Some(fetched) => fetched,
-            None if progress.matched < raft.log.base.index => (0, 1),
-            _ => (progress.matched as u64, raft.commit as u64),
-        };
-        let percent = (part.saturating_mul(100) / whole.max(1)).min(99) as u8;
-        MemberState::CatchingUp { percent, is_outpaced: transfer.is_some_and(|it| it.is_outpaced) }
+        let measured = self.meters.followers.get(&replica);
+        MemberState::CatchingUp {
+            step: measured.map_or(CatchUpStep::Log, |it| it.step),
+            progress: measured.map(|it| it.meter.progress()).unwrap_or_default(),
+        }
     }
 }
 
 impl Server {
+    /// Samples the progress of loading, of exports and backups, and of followers that are behind.
+    pub(super) fn tick_progress(&mut self) {
+        let now = self.now.monotonic;
+        self.recovery.measure(now, &self.raft);
+        if self.transfers.is_exporting() || self.backups.is_writing() {
+            let meter = self.meters.writing.get_or_insert_default();
+            meter.record(now, self.shared.disk.written(), None);
+        } else {
+            self.meters.writing = None;
+        }
+
+        let mut earlier = take(&mut self.meters.followers);
+        let Role::Leader { peers, .. } = &self.raft.role else { return };
+        for &replica in peers.keys() {
+            let earlier = earlier.remove(&replica);
+            let is_loading = self.peers.info(replica).is_some_and(|info| info.loading.is_some());
+            if is_loading || !self.catch_up.has_caught_up(now, &self.raft, replica) {
+                self.meters.followers.insert(replica, self.measure(replica, earlier));
+            } else if let Some(since) = earlier.and_then(|it| it.since)
+                && let Some(member) = self.rosters.get(replica)
+            {
+                info!("node {} has caught up, after {:.1?}", member.node, now - since);
+            }
+        }
+    }
+
+    fn measure(&self, replica: ReplicaID, earlier: Option<FollowerMeter>) -> FollowerMeter {
+        let now = self.now.monotonic;
+        let matched = self.windows.matched(replica);
+        let acknowledged = self.windows.acknowledged(replica);
+        let download = self.transfers.download(replica);
+        let needs_snapshot = self.transfers.needs_snapshot(replica);
+        let step = match download {
+            Some(_) => CatchUpStep::Download,
+            None if needs_snapshot => CatchUpStep::Export,
+            None => CatchUpStep::Log,
+        };
+        let mut since = earlier.as_ref().and_then(|it| it.since);
+        if since.is_none()
+            && needs_snapshot
+            && let Some(member) = self.rosters.get(replica)
+        {
+            info!("node {} needs a snapshot to catch up", member.node);
+            since = Some(now);
+        }
+        let mut measured = match earlier {
+            Some(earlier) if earlier.step == step => FollowerMeter { since, ..earlier },
+            _ => FollowerMeter { step, meter: Meter::default(), acknowledged, since },
+        };
+        if let Some((file, offset)) = download {
+            measured.meter.record(now, offset, Some(file.size.saturating_sub(offset)));
+        } else if needs_snapshot {
+            measured.meter.record(now, self.shared.disk.written(), None);
+        } else if measured.meter.is_due(now) && self.peers.connection_to(replica).is_some() {
+            let done = acknowledged.saturating_sub(measured.acknowledged);
+            measured.meter.record(now, done, Some(self.archive.bytes_after(matched, &self.raft)));
+        }
+        measured
+    }
+
     /// Answers a request for the status of this node, or passes it on to the member that it names.
     /// A client behind NAT may be able to reach only one node.
     pub(super) fn handle_status(&mut self, origin: Origin, frame: Frame<'_>, of: Option<NodeID>) {
@@ -202,7 +278,7 @@ impl Server {
             listed_by: is_empty.then(|| bootstrap::listed_by(&self.config, &self.peers)).flatten(),
             identity,
             capabilities: self.upgrade.program.capabilities.clone(),
-            loading: self.recovery.loading_percent(&self.raft),
+            loading: self.recovery.loading(&self.raft),
             is_current: self.shared.is_current(),
             is_stuck: self.watchdog.stuck_in().is_some(),
             join: self.config.auto_joins.then(|| self.metadata.join_request()),
@@ -220,7 +296,7 @@ impl Server {
     }
 
     fn current_status(&self) -> NodeStatus {
-        let Server { raft, rosters, peers, catch_up, compaction, transfers, .. } = self;
+        let Server { raft, rosters, peers, catch_up, compaction, meters, .. } = self;
         let now = self.now.monotonic;
         let leader = self.leader().and_then(|leader| match rosters.get(leader) {
             Some(member) => Some(member.node),
@@ -242,6 +318,9 @@ impl Server {
             _ => None,
         };
         let committed = rosters.at(raft.commit).cloned().unwrap_or_default();
+        let max_skew = self.config.timeouts.max_clock_skew;
+        let time_ahead =
+            if self.leads() { self.clock.ahead(self.now, raft, max_skew) } else { None };
         NodeStatus {
             id: self.config.node,
             lineage: Lineage {
@@ -251,21 +330,21 @@ impl Server {
             },
             leader,
             term: raft.term,
-            members: Members { now, raft, rosters, peers, catch_up, transfers }.describe(),
+            members: Members { now, raft, rosters, peers, catch_up, meters }.describe(),
             committed: raft.commit,
             applied: self.shared.progress.applied(),
             is_current: self.shared.is_current() && self.is_member(),
             is_caught_up: catch_up.is_close(now, raft),
             notice,
             // If the nodes disagree about results, no snapshot counts either.
-            snapshot_error: compaction.error().cloned().or_else(|| self.divergence.alert()),
+            snapshot_error: compaction.alert().or_else(|| self.divergence.alert()),
+            transfer_error: self.transfers.error().or(self.download.error(raft)).cloned(),
+            disk_alert: self.space.alert().cloned(),
+            writing: meters.writing.as_ref().map(Meter::progress),
             stuck_in: self.watchdog.stuck_in().cloned(),
             crashed_in: self.watchdog.crashed_in().cloned(),
             stopped: self.publisher.stopped().clone(),
-            time_ahead: self
-                .clock
-                .ahead(self.now, raft, self.config.timeouts.max_clock_skew)
-                .filter(|_| self.leads()),
+            time_ahead,
             old_programs: self.upgrade.old_programs().clone(),
         }
     }

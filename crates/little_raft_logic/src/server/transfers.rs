@@ -6,7 +6,7 @@
 //! ```text
 //!   waiting for a file ──► fetching it ──► catching up on the log ──► done
 //!           ▲                   │                    │
-//!           └─ file is corrupt ─┴─ log is compacted ─┘
+//!           └─ file is corrupt ─┴─ entries are lost ─┘
 //! ```
 //!
 //! If the log's own checkpoint is a sound file, we offer that. Otherwise, because the state keeps
@@ -18,34 +18,49 @@
 //! check. It cannot wait forever, because its receiver may be the one that would complete the
 //! quorum. But we never offer a state whose results another voter has contradicted.
 //!
-//! Until a transfer is done, it keeps its file on disk and defers compaction. We do not throttle
-//! writes for it: if they outpace it, it starts over, and the status tells the operator.
+//! Until a transfer is done, it keeps its file on the disk, and `archive.rs` keeps the entries that
+//! come after the file. So we never throttle writes for a transfer, and it ends as long as the link
+//! is faster than they are.
 
 use super::Server;
+use super::archive::Archive;
 use super::compaction::latest_file;
 use super::io::{Action, Outbox, Purpose};
+use super::window::Windows;
 use crate::config::Timeouts;
+use crate::fsm::shared::Progress;
 use crate::proto::log::{NodeRaft, NodeSnapshot, RaftMessage, SnapshotFile};
 use crate::proto::message::Fetch;
-use crate::time::{Interval, Warning};
+use crate::proto::status::in_bytes;
 use little_raft::{Body, Index, ReplicaID, Role};
 use std::collections::BTreeMap;
 use std::time::Duration;
+
+/// After an export has failed, we pause for this many times as long as it took. The usual cause is a
+/// disk without room for it, which should not be kept busy with further attempts.
+const PAUSE: u32 = 10;
 
 #[derive(Debug, Default)]
 pub(super) struct Transfers {
     followers: BTreeMap<ReplicaID, Transfer>,
     export: Export,
-    /// Spaces the attempts to export, in case they fail.
-    attempts: Interval,
-    overruns: Warning,
+    /// Why the latest export failed, while a follower is waiting for one.
+    error: Option<String>,
+    /// We begin no export before this time.
+    paused_until: Duration,
+    /// The size of the largest file that we have offered or are writing.
+    state_size: u64,
 }
 
 #[derive(Debug, Default)]
 enum Export {
     #[default]
     None,
-    Writing,
+    Writing {
+        /// The state had at least this entry when it was captured.
+        from: Index,
+        began_at: Duration,
+    },
     Written {
         snapshot: NodeSnapshot,
         at: Duration,
@@ -54,29 +69,22 @@ enum Export {
 
 /// How far one follower has come.
 #[derive(Debug, Default)]
-pub(super) struct Transfer {
+struct Transfer {
     /// The core's `InstallSnapshot`, while we hold it back.
     request: Option<RaftMessage>,
     /// What we have offered, until the follower has installed it.
     offer: Option<NodeSnapshot>,
+    /// It has installed a snapshot, or for another reason lacks only entries that we can send.
+    is_past_snapshot: bool,
     /// The offset of the latest chunk that it has asked for.
-    pub(super) offset: u64,
-    /// Its log matches ours up to here.
-    matched: Index,
-    /// When it last asked for something or made progress.
+    offset: Option<u64>,
+    /// When it last responded or asked for a chunk.
     active_at: Duration,
-    /// We have compacted entries that it needed, so it had to start over.
-    pub(super) is_outpaced: bool,
 }
 
 impl Transfer {
-    pub(super) fn file(&self) -> Option<&SnapshotFile> {
+    fn file(&self) -> Option<&SnapshotFile> {
         self.offer.as_ref()?.data.file.as_ref()
-    }
-
-    /// The follower needs all entries after this index.
-    fn position(&self) -> Index {
-        self.offer.as_ref().map_or(self.matched, |offer| offer.last_included_index)
     }
 
     fn is_waiting(&self) -> bool {
@@ -85,8 +93,48 @@ impl Transfer {
 }
 
 impl Transfers {
-    pub(super) fn get(&self, follower: ReplicaID) -> Option<&Transfer> {
-        self.followers.get(&follower)
+    /// Whether a follower has needed a snapshot, and has not caught up since.
+    pub(super) fn includes(&self, follower: ReplicaID) -> bool {
+        self.followers.contains_key(&follower)
+    }
+
+    pub(super) fn needs_snapshot(&self, follower: ReplicaID) -> bool {
+        self.followers.get(&follower).is_some_and(|transfer| !transfer.is_past_snapshot)
+    }
+
+    /// Whether a follower has asked for a chunk of the file that we offer it.
+    pub(super) fn has_fetched(&self, follower: ReplicaID) -> bool {
+        self.followers.get(&follower).is_some_and(|transfer| transfer.offset.is_some())
+    }
+
+    /// The file that we offer a follower, and how many bytes of it the follower has.
+    pub(super) fn download(&self, follower: ReplicaID) -> Option<(&SnapshotFile, u64)> {
+        let transfer = self.followers.get(&follower)?;
+        Some((transfer.file()?, transfer.offset.unwrap_or(0)))
+    }
+
+    pub(super) fn is_exporting(&self) -> bool {
+        matches!(self.export, Export::Writing { .. })
+    }
+
+    /// The text completes "node 1 ...".
+    pub(super) fn error(&self) -> Option<&String> {
+        self.error.as_ref()
+    }
+
+    pub(super) fn state_size(&self) -> u64 {
+        self.state_size
+    }
+
+    /// The last index of each snapshot that is on its way. Its followers need what comes after it.
+    pub(super) fn positions(&self) -> impl Iterator<Item = Index> {
+        let export = match &self.export {
+            Export::None => None,
+            Export::Writing { from, .. } => Some(*from),
+            Export::Written { snapshot, .. } => Some(snapshot.last_included_index),
+        };
+        let offers = self.followers.values().filter_map(|transfer| transfer.offer.as_ref());
+        offers.map(|offer| offer.last_included_index).chain(export)
     }
 
     /// The files that followers are fetching, or are about to be offered.
@@ -112,23 +160,50 @@ impl Transfers {
     ) -> Option<SnapshotFile> {
         let transfer = self.followers.get_mut(&follower)?;
         let file = transfer.file().filter(|file| file.name == fetch.name)?.clone();
-        transfer.offset = fetch.offset;
+        transfer.offset = Some(fetch.offset);
         transfer.active_at = now;
         Some(file)
     }
 
-    pub(super) fn exported(&mut self, now: Duration, result: Result<NodeSnapshot, String>) {
-        debug_assert!(matches!(self.export, Export::Writing), "nobody asked for this export");
-        self.export = match result {
-            Ok(snapshot) => Export::Written { snapshot, at: now },
-            Err(error) => {
-                error!("the state cannot be exported for a follower: {error}");
-                Export::None
+    pub(super) fn exported(
+        &mut self, now: Duration, result: Result<NodeSnapshot, String>, timeouts: &Timeouts,
+    ) {
+        debug_assert!(self.is_exporting(), "nobody asked for this export");
+        let Export::Writing { began_at, .. } = self.export else { return };
+        let duration = now - began_at;
+        match result {
+            Ok(snapshot) => {
+                info!("exported {} in {duration:.1?}", in_bytes(snapshot.data.size()));
+                self.state_size = self.state_size.max(snapshot.data.size());
+                self.error = None;
+                self.export = Export::Written { snapshot, at: now };
             }
-        };
+            Err(error) => {
+                self.export = Export::None;
+                let pause = (PAUSE * duration).clamp(timeouts.propose_again, timeouts.chunk);
+                self.fail(&error, now + pause);
+            }
+        }
     }
 
-    /// Stops offering a file that is corrupt.
+    fn fail(&mut self, reason: &str, paused_until: Duration) {
+        let error = format!("cannot export its state for a follower: {reason}");
+        if self.error.is_none() {
+            error!("this node {error}");
+        }
+        self.error = Some(error);
+        self.paused_until = paused_until;
+    }
+
+    /// Gives up the export, to free its space.
+    pub(super) fn abandon_export(&mut self, now: Duration, timeouts: &Timeouts) {
+        if let Some(file) = self.exported_file().cloned() {
+            self.withdraw(&file.name);
+            self.fail("the disk is running short", now + timeouts.chunk);
+        }
+    }
+
+    /// Stops offering a file.
     pub(super) fn withdraw(&mut self, name: &str) {
         for transfer in self.followers.values_mut() {
             if transfer.file().is_some_and(|file| file.name == name) {
@@ -140,39 +215,31 @@ impl Transfers {
         }
     }
 
-    /// Whether a follower would have to start over if the log were compacted up to `index`.
-    pub(super) fn need_entries_up_to(&self, index: Index) -> bool {
-        self.followers.values().any(|transfer| transfer.position() < index)
-    }
-
-    /// The log is compacted up to `index`, whoever needs it.
-    pub(super) fn lose_entries_up_to(&mut self, now: Duration, index: Index) {
-        for transfer in self.followers.values_mut().filter(|it| it.position() < index) {
-            transfer.offer = None;
-            transfer.is_outpaced = true;
-            let text = "the log was compacted while a follower was catching up, so it has to start \
-                        over. If it never catches up, raise --max-log";
-            self.overruns.warn(now, text);
-        }
-    }
-
     /// Notes the followers' progress, and forgets those that are done or have gone silent.
-    fn update(&mut self, now: Duration, raft: &NodeRaft, timeouts: &Timeouts) {
+    fn update(
+        &mut self, now: Duration, raft: &NodeRaft, archive: &Archive, windows: &Windows,
+        timeouts: &Timeouts,
+    ) {
         self.followers.retain(|follower, transfer| {
             let Role::Leader { peers, .. } = &raft.role else { return false };
             let Some(peer) = peers.get(follower) else { return false };
-            if peer.matched > transfer.matched {
-                transfer.matched = peer.matched;
-                transfer.active_at = now;
+            transfer.active_at = transfer.active_at.max(peer.active_at);
+            transfer.is_past_snapshot = windows.matched(*follower) >= archive.base(raft);
+            // The core keeps asking for as long as the follower is in the archive.
+            if transfer.is_past_snapshot {
+                transfer.request = None;
+                transfer.offer = None;
             }
-            transfer.offer.take_if(|offer| offer.last_included_index <= peer.matched);
-            // From here on, the next compaction leaves it the entries that it needs.
+            transfer.offer.take_if(|offer| !archive.contains(offer.last(), raft));
             let is_done = peer.matched >= raft.log.snapshot_last().index;
-            !is_done && now - transfer.active_at < timeouts.chunk
+            !is_done && now.saturating_sub(transfer.active_at) < timeouts.chunk
         });
+        if self.followers.values().all(|transfer| transfer.is_past_snapshot) {
+            self.error = None;
+        }
         if let Export::Written { snapshot, .. } = &self.export {
             let wants_it = |it: &Transfer| it.is_waiting() || it.offer.as_ref() == Some(snapshot);
-            if !self.followers.values().any(wants_it) || !raft.log.contains(snapshot.last()) {
+            if !self.followers.values().any(wants_it) || !archive.contains(snapshot.last(), raft) {
                 self.export = Export::None;
             }
         }
@@ -180,41 +247,44 @@ impl Transfers {
 
     /// The export, once it may be offered. Begins one if a follower is waiting for it.
     fn export(
-        &mut self, now: Duration, agreed: Index, is_disputed: bool, timeouts: &Timeouts,
+        &mut self, now: Duration, state: &Progress, is_disputed: bool, timeouts: &Timeouts,
         io: &mut Outbox,
     ) -> Option<NodeSnapshot> {
         let is_needed = self.followers.values().any(Transfer::is_waiting);
         match &self.export {
-            Export::None if is_needed => {
-                if self.attempts.is_due(now, timeouts.propose_again) {
-                    self.export = Export::Writing;
-                    io.push(Action::WriteSnapshot(Purpose::Export));
-                }
+            Export::None if is_needed && now >= self.paused_until => {
+                info!("exporting the state for a follower");
+                self.export = Export::Writing { from: state.applied(), began_at: now };
+                io.push(Action::WriteSnapshot(Purpose::Export));
                 None
             }
-            Export::None | Export::Writing => None,
+            Export::None | Export::Writing { .. } => None,
             Export::Written { snapshot, at } => {
                 let has_waited = now - *at > timeouts.digests && !is_disputed;
-                (snapshot.last_included_index <= agreed || has_waited).then(|| snapshot.clone())
+                let is_confirmed = snapshot.last_included_index <= state.agreed();
+                (is_confirmed || has_waited).then(|| snapshot.clone())
             }
         }
     }
 
     /// Returns the messages that we have held back and can now put an offer into. Followers that
     /// have no offer yet get `available`.
-    fn offer(&mut self, available: Option<NodeSnapshot>, raft: &NodeRaft) -> Vec<RaftMessage> {
+    fn offer(
+        &mut self, available: Option<NodeSnapshot>, raft: &NodeRaft, archive: &Archive,
+    ) -> Vec<RaftMessage> {
         let mut messages = Vec::new();
         for transfer in self.followers.values_mut() {
             if transfer.is_waiting() {
                 transfer.offer.clone_from(&available);
-                transfer.offset = 0;
+                transfer.offset = None;
             }
             let Some(offer) = &transfer.offer else { continue };
-            debug_assert!(raft.log.contains(offer.last()), "the log must go on from an offer");
+            debug_assert!(archive.contains(offer.last(), raft), "we have what follows an offer");
+            self.state_size = self.state_size.max(offer.data.size());
             let Some(mut message) = transfer.request.take() else { continue };
             if let Body::InstallSnapshot { snapshot, membership, .. } = &mut message.body {
                 *snapshot = offer.clone();
-                *membership = raft.log.membership_at(offer.last_included_index).clone();
+                *membership = archive.membership_at(offer.last_included_index, raft);
             }
             messages.push(message);
         }
@@ -225,15 +295,16 @@ impl Transfers {
 impl Server {
     pub(super) fn tick_transfers(&mut self) {
         let now = self.now.monotonic;
-        let Server { raft, transfers, config, io, .. } = self;
-        transfers.update(now, raft, &config.timeouts);
+        let Server { raft, transfers, archive, config, shared, io, .. } = self;
+        transfers.update(now, raft, archive, &self.windows, &config.timeouts);
+        transfers.state_size = transfers.state_size.max(shared.disk.written());
         let available = if latest_file(raft).is_some() && !self.compaction.is_corrupt(raft) {
             raft.log.snapshot.clone()
         } else {
-            let agreed = self.shared.progress.agreed();
-            transfers.export(now, agreed, self.divergence.is_disputed(), &config.timeouts, io)
+            let is_disputed = self.divergence.is_disputed();
+            transfers.export(now, &shared.progress, is_disputed, &config.timeouts, io)
         };
-        for message in transfers.offer(available, raft) {
+        for message in transfers.offer(available, raft, archive) {
             self.send_to_peer(message);
         }
     }

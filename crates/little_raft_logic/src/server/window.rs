@@ -4,9 +4,9 @@
 //! number. No number suits everybody: 64 entries of 4 MB are too much for the memory, while 64 small
 //! ones let a follower that is 100 ms away take 640 writes a second, however fast its link is.
 //!
-//! So we have the core send only heartbeats, and build each Append here. The core still reads the
-//! responses: it decides what is committed, where a follower's log ends after a rejection, and when
-//! the follower needs a snapshot.
+//! So we have the core send only heartbeats, and build each Append here, from the log or from the
+//! archive. The core still reads the responses: it decides what is committed, and when a follower
+//! needs a snapshot. We read them too, because the core ignores those about archived entries.
 //!
 //! ```text
 //!              matched                  next
@@ -14,19 +14,18 @@
 //! ```
 //!
 //! A heartbeat names the last entry that we have sent. If anything before it was lost, the follower
-//! rejects the heartbeat, and we go back to where the core says (§5.3).
+//! rejects the heartbeat, and we go back to the last entry that we know it to have (§5.3).
 
+use super::archive::Archive;
 use super::proposals::MAX_ENTRY;
-use super::replication::{bytes_at, rejection};
+use super::replication::wire_size;
 use crate::proto::log::{NodeRaft, RaftMessage};
 use crate::time::Interval;
-use little_raft::{Body, Index, Message, Progress, ReplicaID, Role, Term};
-use std::collections::{BTreeMap, VecDeque};
+use little_raft::{Body, Index, Message, ReplicaID, Role, Term};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
-/// Roughly what an entry adds to a message beside its commands: a term, a time and some lengths.
-const ENTRY_HEADER: usize = 32;
 /// However small the memory budget is, a window has room for a few dozen small entries.
 const MIN_WINDOW: usize = 8 << 10;
 /// A follower that lacks no more entries than this is close enough, however idle the cluster is. The
@@ -47,6 +46,12 @@ pub(super) struct Windows {
 
 #[derive(Debug, Default)]
 struct Window {
+    /// The follower's log matches ours up to here.
+    matched: Index,
+    /// When we last learned that. A rejection of something that we sent earlier is old news.
+    updated_at: Duration,
+    /// The bytes that the follower has acknowledged in this term.
+    acknowledged: u64,
     /// The next entry to send.
     next: Index,
     /// The last index and the size of each Append that is not acknowledged yet.
@@ -60,6 +65,10 @@ impl Windows {
         Windows { limit: limit.max(MIN_WINDOW), ..Windows::default() }
     }
 
+    pub(super) fn limit(&self) -> usize {
+        self.limit
+    }
+
     /// The core refuses changes that depend on a follower which lacks too many entries. A healthy
     /// follower lacks whatever is in flight, so we allow what is committed in one `period`.
     pub(super) fn tick(&mut self, now: Duration, period: Duration, raft: &mut NodeRaft) {
@@ -70,16 +79,45 @@ impl Windows {
         }
     }
 
-    /// Sees a message before the core does. After a rejection, we go on from the core's position.
-    pub(super) fn observe(&mut self, message: &RaftMessage, raft: &NodeRaft) {
-        if rejection(raft, message).is_some() {
-            self.followers.remove(&message.from_id);
+    /// The index up to which a follower is known to have our entries.
+    pub(super) fn matched(&self, follower: ReplicaID) -> Index {
+        self.followers.get(&follower).map_or(0, |window| window.matched)
+    }
+
+    /// The bytes of entries that a follower has acknowledged in this term.
+    pub(super) fn acknowledged(&self, follower: ReplicaID) -> u64 {
+        self.followers.get(&follower).map_or(0, |window| window.acknowledged)
+    }
+
+    /// The compacted entries that we would like to send next.
+    pub(super) fn next_in_archive(&self, raft: &NodeRaft) -> BTreeSet<Index> {
+        let next = self.followers.values().map(|window| window.next);
+        next.filter(|next| *next <= raft.log.base.index).collect()
+    }
+
+    /// Sees a message before the core does.
+    pub(super) fn observe(&mut self, message: &RaftMessage, raft: &NodeRaft, archive: &Archive) {
+        let Body::AppendResponse { success, last, commit, sent_at } = message.body else { return };
+        let Some(window) = self.followers.get_mut(&message.from_id) else { return };
+        if message.term != self.term || (!success && sent_at <= window.updated_at) {
+            return;
+        }
+        window.updated_at = raft.now;
+        // A rejection names the follower's last entry. If we have it too, the logs match (§5.3).
+        let shared = archive.contains(last, raft).then_some(last.index);
+        if success {
+            window.acknowledge(shared.unwrap_or(0));
+        } else {
+            let committed = commit.min(raft.log.last().index);
+            window.rewind(shared.unwrap_or(committed.max(window.matched.min(last.index))));
         }
     }
 
     /// Replaces the core's heartbeats among `messages` by ours, and adds the entries for which
     /// there is room.
-    pub(super) fn fill(&mut self, messages: &mut Vec<RaftMessage>, raft: &NodeRaft) {
+    pub(super) fn fill(
+        &mut self, messages: &mut Vec<RaftMessage>, raft: &NodeRaft, archive: &Archive,
+    ) {
         let Role::Leader { peers, .. } = &raft.role else { return };
         self.followers.retain(|id, _| self.term == raft.term && peers.contains_key(id));
         self.term = raft.term;
@@ -89,16 +127,16 @@ impl Windows {
             let mut is_heartbeat_due = messages.len() < count;
             let opened = || Window { next: peer.next, ..Window::default() };
             let window = self.followers.entry(to_id).or_insert_with(opened);
-            window.acknowledge(peer.matched);
             loop {
                 // A follower that lacks the base rejects this, and gets a snapshot.
-                let prev = raft.log.id(window.next - 1).unwrap_or(raft.log.base);
-                let sent = window.take(self.limit, peer, raft);
+                let prev = archive.id(window.next - 1, raft).unwrap_or(raft.log.base);
+                let sent = window.take(self.limit, raft, archive);
                 if sent.is_empty() && !is_heartbeat_due {
                     break;
                 }
                 is_heartbeat_due = false;
-                let entries = sent.filter_map(|index| raft.log.entry(index).cloned()).collect();
+                let entries =
+                    sent.filter_map(|index| archive.entry(index, raft).cloned()).collect();
                 let body = Body::Append { prev, entries, commit: raft.commit, sent_at: raft.now };
                 messages.push(Message::new(raft.id, to_id, raft.term, body));
             }
@@ -108,25 +146,34 @@ impl Windows {
 
 impl Window {
     fn acknowledge(&mut self, matched: Index) {
+        self.matched = self.matched.max(matched);
         self.next = self.next.max(matched + 1);
         while let Some(&(last, bytes)) = self.in_flight.front()
             && last <= matched
         {
             self.in_flight.pop_front();
             self.bytes -= bytes;
+            self.acknowledged += bytes as u64;
         }
         debug_assert!(self.bytes == 0 || !self.in_flight.is_empty());
     }
 
+    /// Forgets what is in flight, and goes on after the last entry that the follower has.
+    fn rewind(&mut self, matched: Index) {
+        self.matched = matched;
+        self.next = matched + 1;
+        self.in_flight.clear();
+        self.bytes = 0;
+    }
+
     /// The indices of the entries for the next Append, which count as in flight from now on.
-    fn take(&mut self, limit: usize, peer: &Progress, raft: &NodeRaft) -> Range<Index> {
+    fn take(&mut self, limit: usize, raft: &NodeRaft, archive: &Archive) -> Range<Index> {
         let first = self.next;
         let mut bytes = 0;
-        while peer.snapshot_sent_at.is_none()
-            && self.bytes + bytes < limit
-            && raft.log.entry(self.next).is_some()
+        while self.bytes + bytes < limit
+            && let Some(entry) = archive.entry(self.next, raft)
         {
-            let size = ENTRY_HEADER + bytes_at(raft, self.next);
+            let size = wire_size(entry) as usize;
             // A follower does nothing else while it decodes a message, so none may be too long.
             if bytes > 0 && bytes + size > MAX_ENTRY {
                 break;

@@ -6,6 +6,7 @@ use crate::storage::files::write_file;
 use little_raft_logic::config::{NodeID, Timeouts};
 use little_raft_logic::error::CallError;
 use little_raft_logic::fsm::snapshot::describe;
+use little_raft_logic::meter::Meter;
 use little_raft_logic::proto::status::{ClusterStatus, MemberState, NodeStatus};
 use little_raft_logic::session::{BackupDownload, Outcome, Request, Routing};
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,6 +15,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{io, thread};
+
+/// How often a backup logs its progress. One that is quicker than this logs nothing.
+const REPORT_PERIOD: Duration = Duration::from_secs(2);
 
 /// Makes a request of one node, and waits for its result.
 pub(super) fn ask(node: &Arc<Handle>, request: Request, timeout: Duration) -> Outcome {
@@ -130,13 +134,44 @@ impl Cluster {
         Ok(())
     }
 
+    /// Runs `wait`, and meanwhile logs how far a node is with the backup that it is writing.
+    fn while_reporting_writes<R>(&self, address: &str, wait: impl FnOnce() -> R) -> R {
+        let (_is_waiting, has_finished) = crossbeam_channel::bounded::<()>(0);
+        let cluster = self.clone();
+        let address = address.to_string();
+        thread::spawn(move || {
+            while has_finished.recv_timeout(REPORT_PERIOD).is_err_and(|error| error.is_timeout()) {
+                if let Ok(NodeStatus { writing: Some(progress), .. }) =
+                    cluster.node_status(&address)
+                {
+                    info!("the node is writing the backup: {progress}");
+                }
+            }
+        });
+        wait()
+    }
+
     /// Fetches a backup of the node at an address, and writes it to a file.
     pub(super) fn fetch_backup(&self, address: &str, path: &Path) -> io::Result<()> {
         let node = self.connect(address);
+        let began = Instant::now();
+        let mut meter = Meter::default();
+        let mut reported_at = began;
         write_file(path, |to| {
             let mut download = BackupDownload::default();
             while let Some(request) = download.request() {
-                to.write_all(&download.advance(fetch(&node, request)?).map_err(io::Error::other)?)?;
+                let result = match download.position() {
+                    None => self.while_reporting_writes(address, || fetch(&node, request))?,
+                    Some((done, left)) => {
+                        meter.record(began.elapsed(), done, Some(left));
+                        if reported_at.elapsed() >= REPORT_PERIOD {
+                            reported_at = Instant::now();
+                            info!("fetching the backup: {}", meter.progress());
+                        }
+                        fetch(&node, request)?
+                    }
+                };
+                to.write_all(&download.advance(result).map_err(io::Error::other)?)?;
             }
             to.rewind()?;
             describe(to).map(drop)

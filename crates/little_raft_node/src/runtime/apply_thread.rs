@@ -11,6 +11,7 @@ use little_raft_logic::fsm::applier::Applier;
 use little_raft_logic::fsm::machine::check_host_failure;
 use little_raft_logic::fsm::snapshot::{Captured, Import};
 use little_raft_logic::fsm::tasks::Task;
+use little_raft_logic::proto::status::in_bytes;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
@@ -137,6 +138,17 @@ impl ApplyThread {
     }
 
     fn restore(&self, fsm: &mut Applier, import: &Import) -> Result<(), Error> {
+        let began = Instant::now();
+        info!("loading a snapshot of {}", in_bytes(import.file.size));
+        // The disk need not hold both the old store and the new one. The WAL already begins with
+        // the snapshot, so if we crash now, we find an empty store and import again.
+        let empty = self.dirs.create()?;
+        // We delete the files first, so that a store which is dropped can tell that they are not
+        // needed any more. Windows refuses that while they are open, so we try again afterwards.
+        let _ = self.dirs.keep_only(&empty);
+        fsm.discard(&empty)?;
+        self.dirs.keep_only(&empty)?;
+
         let dir = self.dirs.create()?;
         let path = self.snapshots.path(&import.file.name);
         fsm.import(import, &dir, &mut snapshots::open(&path)?).map_err(|error| {
@@ -146,6 +158,8 @@ impl ApplyThread {
                 format!("the state cannot be loaded from {}: {error}{advice}", path.display());
             Error::new(error.kind(), text)
         })?;
-        Ok(self.dirs.keep_only(&dir)?)
+        self.dirs.keep_only(&dir)?;
+        info!("loaded the snapshot in {:.1?}", began.elapsed());
+        Ok(())
     }
 }

@@ -169,9 +169,10 @@ impl<S: Service> NodeBuilder<S> {
         self
     }
 
-    /// The bytes of commands that the log keeps in memory. A follower that misses more than a third
-    /// of them may need a snapshot. The default is 48 MB, or for a state in memory three times its
-    /// size if that is more. See the [guide](crate::guide::limits).
+    /// How many bytes of log the node aims to keep in memory. At twice as many, writes wait for the
+    /// next snapshot. A follower that is down for more than a third of them may need a snapshot.
+    /// The default is 48 MB, or three times the size of a state in memory if that is more. See the
+    /// [guide](crate::guide::limits).
     pub fn max_log(mut self, bytes: usize) -> Self {
         // The log spans two snapshot intervals, each of up to 1.5 times `snapshot_growth`.
         self.setup.config.snapshot_growth = bytes as u64 / 3;
@@ -220,7 +221,8 @@ impl Setup {
         if read_metadata(&self.config.data_dir)?.is_none() {
             socket.map(TcpListener::bind).transpose().map_err(cannot_listen)?;
         }
-        let (mut stored, wal, snapshots) = self.open_data_dir()?;
+        let mut shared = Shared::new(&self.config, self.program.commands);
+        let (mut stored, wal, snapshots) = self.open_data_dir(&shared)?;
         let mut network = Network::open(socket, self.host.tls.clone()).map_err(cannot_listen)?;
         let Setup { program, config, host, transport, observer, .. } = self;
         let address = network.local_address().map_or(config.address().into(), |at| at.to_string());
@@ -233,7 +235,6 @@ impl Setup {
             transport.start(Arrivals { ids: network.accepted_ids.clone(), take });
             network.transport = Some(transport);
         }
-        let mut shared = Shared::new(&config, program.commands);
         shared.activity.journal = Some(Arc::new(call_recorder(&config.data_dir)?));
         let snapshot = stored.log.as_ref().and_then(|log| log.snapshot.as_ref());
         let must_load = snapshot.map_or(0, |snapshot| snapshot.last_included_index);
@@ -284,7 +285,7 @@ impl Setup {
         if uses_tcp {
             info!("listening at {address}");
         }
-        let inner = Inner { address, pipes, inputs, published, apply };
+        let inner = Inner { address, pipes, inputs, published, apply, disk: shared.disk.clone() };
         let node = Node::<()> { inner: Arc::new(inner), service: PhantomData };
 
         while node.is_running() {
@@ -306,7 +307,7 @@ impl Setup {
     }
 
     /// Opens the data directory, and makes the next incarnation durable.
-    fn open_data_dir(&self) -> Result<(Stored, Wal, Snapshots), Error> {
+    fn open_data_dir(&self, shared: &Shared) -> Result<(Stored, Wal, Snapshots), Error> {
         let config = &self.config;
         let dir = &config.data_dir;
         little_raft_disk::create_dir(dir)?;
@@ -316,7 +317,8 @@ impl Setup {
         }
         // This fails if the node runs already, so it comes before all that changes existing files.
         let mut wal = open_wal(config)?;
-        let snapshots = Snapshots::open(dir.join("snapshots"), self.program.clone())?;
+        let snapshots =
+            Snapshots::open(dir.join("snapshots"), self.program.clone(), shared.disk.clone())?;
         let mut stored = Stored {
             metadata: read_metadata(dir)?,
             log: wal.load()?,

@@ -7,7 +7,7 @@ use crate::net::connection::connect;
 use crate::net::network::{Change, Network};
 use crate::net::tls::Tls;
 use crate::net::transport::Arrival;
-use crate::storage::data_dir::{Wal, write_commit, write_metadata};
+use crate::storage::data_dir::{Wal, disk_usage, write_commit, write_metadata};
 use crate::storage::files::{PLAIN_STACK, STATE_STACK};
 use crate::storage::snapshots::Snapshots;
 use crossbeam_channel::{Receiver, Sender, unbounded};
@@ -110,11 +110,11 @@ impl fmt::Debug for StatusObserver {
 pub(super) struct Disk {
     /// Writes the WAL and the metadata.
     wal: Worker<Wal>,
-    /// Does what is short: reads chunks, and records the commit position.
+    /// Does what is short: reads chunks, measures the disk, and records the commit position.
     files: Worker<Snapshots>,
     /// Writes and checks snapshots and backups.
     captures: Worker<Snapshots>,
-    /// Stores and checks snapshots from peers, and deletes files.
+    /// Stores and checks snapshots from peers, writes and reads the archive, and deletes files.
     downloads: Worker<Snapshots>,
 }
 
@@ -293,7 +293,8 @@ impl EventLoop {
                 files.run(move |_| drop(write_commit(&dir, position)))
             }
             Action::WriteSnapshot(purpose) => captures.run(move |snapshots| {
-                let result = snapshots.write(|| apply.capture()).map_err(|error| error.to_string());
+                let result = snapshots.write(purpose, || apply.capture());
+                let result = result.map_err(|error| error.to_string());
                 inputs.event(Event::SnapshotWritten { purpose, result });
             }),
             Action::VerifySnapshot(file) => captures.run(move |snapshots| {
@@ -309,6 +310,17 @@ impl EventLoop {
                 let result = snapshots.store_chunk(&file, &chunk, is_backup);
                 inputs.event(Event::ChunkStored(result.map_err(|error| error.to_string())));
             }),
+            Action::WriteEntries { name, entries } => downloads.run(move |snapshots| {
+                let result = snapshots.write_entries(&name, &entries);
+                inputs.event(Event::EntriesWritten(result.map_err(|error| error.to_string())));
+            }),
+            Action::ReadEntries(name) => downloads.run(move |snapshots| {
+                let result = snapshots.read_entries(&name).map_err(|error| error.to_string());
+                inputs.event(Event::EntriesRead { name, result });
+            }),
+            Action::MeasureDisk => {
+                files.run(move |_| inputs.event(Event::DiskMeasured(disk_usage(&dir))))
+            }
             Action::DeleteFile(name) => downloads.run(move |snapshots| snapshots.delete(&name)),
             _ => {}
         }

@@ -8,10 +8,12 @@ use super::pending::{Pending, pending, stopped};
 use crate::client::{Bootstrap, Call, Client, Connect};
 use crate::net::pipe::PipeDialer;
 use crate::storage::files::is_node_thread;
+use crate::storage::files::{STEP, check_room};
 use crate::storage::snapshots::write_state;
 use little_raft_logic::config::NodeID;
 use little_raft_logic::error::{Error, ErrorKind};
 use little_raft_logic::fsm::service::Service;
+use little_raft_logic::fsm::shared::DiskCounters;
 use little_raft_logic::fsm::tasks::InProcessRead;
 use little_raft_logic::proto::message::Consistency;
 use little_raft_logic::proto::status::NodeStatus;
@@ -21,7 +23,7 @@ use std::io;
 use std::marker::PhantomData;
 use std::ops::ControlFlow;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::path::{Path, PathBuf};
+use std::path::{Path, PathBuf, absolute};
 use std::sync::Arc;
 
 /// A running node of a cluster that replicates a state of type `S`.
@@ -31,7 +33,7 @@ use std::sync::Arc;
 ///
 /// Dropping the last handle [stops](Self::stop) the node, and blocks until its data directory and
 /// its port are free again. In async code, await [`shutdown`](Self::shutdown) first. The drop does
-/// not wait if that might be for ever: on a node's own thread, such as in a watcher, while the node
+/// not wait if that might be forever: on a node's own thread, such as in a watcher, while the node
 /// is [stuck](NodeStatus::stuck_in), or during a panic.
 #[derive(Debug)]
 pub struct Node<S> {
@@ -47,12 +49,20 @@ pub(super) struct Inner {
     pub(super) inputs: Inputs,
     pub(super) published: Arc<Observed<Published>>,
     pub(super) apply: ApplyQueue,
+    pub(super) disk: DiskCounters,
 }
 
 impl Inner {
     fn backup(&self, path: PathBuf) -> io::Result<()> {
         let apply = self.apply.clone();
-        with_large_stack(move || Ok(write_state(&path, || apply.capture())?))?;
+        let counters = self.disk.clone();
+        with_large_stack(move || {
+            let path = absolute(path)?;
+            // The file may well be on the disk of the data directory.
+            let dir = path.parent().unwrap_or(&path);
+            let before_step = |_| check_room(dir, STEP, counters.reserve());
+            Ok(write_state(&path, &before_step, || apply.capture())?)
+        })?;
         Ok(())
     }
 }

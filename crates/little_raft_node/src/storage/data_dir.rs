@@ -1,7 +1,7 @@
 //! The small files of the data directory, which `docs/node.md` describes. Each holds postcard and a
 //! CRC-32. The file `node` has a header line before them.
 
-use crate::storage::files::{FORMAT, explained, invalid, read_file, write_file};
+use crate::storage::files::{FORMAT, explained, invalid, read_file, size_of_dir, write_file};
 use little_raft::LogId;
 use little_raft_disk::{DiskStorage, Identity};
 use little_raft_logic::codec::encoding::encoded;
@@ -9,6 +9,7 @@ use little_raft_logic::config::Config;
 use little_raft_logic::proto::handshake::Metadata;
 use little_raft_logic::proto::log::{Batch, SnapshotHeader};
 use little_raft_logic::proto::status::CallSite;
+use little_raft_logic::server::io::DiskUsage;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::fs::File;
@@ -35,24 +36,31 @@ pub(crate) fn open_wal(config: &Config) -> io::Result<Wal> {
     }
 }
 
+/// How full the disk of a data directory is, or `None` if the system cannot tell.
+pub(crate) fn disk_usage(dir: &Path) -> Option<DiskUsage> {
+    let disk = fs4::statvfs(dir).ok()?;
+    let store = size_of_dir(&dir.join("state"));
+    Some(DiskUsage { free: disk.available_space(), size: disk.total_space(), store })
+}
+
 /// The first line of the file `node`. It names the format of the whole directory.
 fn header_line() -> String {
     format!("little_raft_node data {FORMAT}\n")
 }
 
-fn with_checksum(mut bytes: Vec<u8>) -> Vec<u8> {
+pub(super) fn with_checksum(mut bytes: Vec<u8>) -> Vec<u8> {
     bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
     bytes
 }
 
 /// Reads a value and its checksum. Anything may follow them.
-fn checked<V: DeserializeOwned>(bytes: &[u8]) -> Option<V> {
+pub(super) fn checked<V: DeserializeOwned>(bytes: &[u8]) -> Option<V> {
     let (value, rest) = postcard::take_from_bytes(bytes).ok()?;
     let checksum = crc32fast::hash(&bytes[..bytes.len() - rest.len()]);
     rest.starts_with(&checksum.to_le_bytes()).then_some(value)
 }
 
-/// Nothing if the directory is new.
+/// Returns `None` if the directory is new.
 pub(crate) fn read_metadata(dir: &Path) -> io::Result<Option<Metadata>> {
     let path = dir.join("node");
     let Some(bytes) = read_file(&path)? else { return Ok(None) };

@@ -2,6 +2,7 @@
 
 use little_raft_disk::write_atomically;
 use little_raft_logic::logging::{label, with_label};
+use little_raft_logic::proto::status::in_bytes;
 use std::cell::Cell;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
@@ -11,25 +12,40 @@ use std::thread::{self, JoinHandle};
 /// The format version of data directories, with their logs. Any other version is refused.
 pub(crate) const FORMAT: u32 = 6;
 
+/// We sync a large file after each this many bytes. If the system had to sync all of it at once, the
+/// WAL would have to wait for that. It takes a slow disk about a tenth of a second.
+pub(crate) const STEP: u64 = 8 << 20;
+
 /// Writes a file that appears under its name when it is complete and durable. If `write` fails,
 /// an older file with this name stays as it is.
 pub(crate) fn write_file<R>(
     path: &Path, write: impl FnOnce(&mut NewFile<'_>) -> io::Result<R>,
 ) -> io::Result<R> {
-    write_atomically(path, |file, _| write(&mut NewFile { file, unsynced: 0 }))
+    write_file_in_steps(path, &|_| Ok(()), write)
+}
+
+/// Sees how many bytes of a file are written, before each further [`STEP`]. An error ends the file.
+pub(crate) type BeforeStep<'a> = &'a dyn Fn(u64) -> io::Result<()>;
+
+/// Like [`write_file`], for a file that may be large.
+pub(crate) fn write_file_in_steps<R>(
+    path: &Path, before_step: BeforeStep<'_>, write: impl FnOnce(&mut NewFile<'_>) -> io::Result<R>,
+) -> io::Result<R> {
+    write_atomically(path, |file, _| write(&mut NewFile { file, written: 0, before_step }))
         .map_err(|error| explained(&error, format!("cannot write {}", path.display())))
 }
 
-/// A file that is being written, and can be read back to check it. We sync it as it grows: if the
-/// system had to sync all of a large file at once, the WAL would have to wait for that.
+/// A file that is being written, and can be read back to check it.
 pub(crate) struct NewFile<'a> {
     file: &'a mut File,
-    unsynced: usize,
+    written: u64,
+    before_step: BeforeStep<'a>,
 }
 
 impl NewFile<'_> {
     /// Starts over with an empty file.
     pub(crate) fn clear(&mut self) -> io::Result<()> {
+        self.written = 0;
         self.file.set_len(0)?;
         self.file.rewind()
     }
@@ -49,10 +65,13 @@ impl Seek for NewFile<'_> {
 
 impl Write for NewFile<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let written = self.file.write(bytes)?;
-        self.unsynced += written;
-        if self.unsynced >= 8 << 20 {
-            self.unsynced = 0;
+        if self.written.is_multiple_of(STEP) {
+            (self.before_step)(self.written)?;
+        }
+        let rest_of_step = (STEP - self.written % STEP) as usize;
+        let written = self.file.write(&bytes[..bytes.len().min(rest_of_step)])?;
+        self.written += written as u64;
+        if self.written.is_multiple_of(STEP) {
             self.file.sync_data()?;
         }
         Ok(written)
@@ -61,6 +80,31 @@ impl Write for NewFile<'_> {
     fn flush(&mut self) -> io::Result<()> {
         self.file.flush()
     }
+}
+
+/// Fails unless the disk of `dir` has room for `bytes` more, on top of `reserve`.
+pub(crate) fn check_room(dir: &Path, bytes: u64, reserve: u64) -> io::Result<()> {
+    // If the system cannot tell, we find out when we write.
+    let Ok(free) = fs4::available_space(dir) else { return Ok(()) };
+    if free >= reserve.saturating_add(bytes) {
+        return Ok(());
+    }
+    let text = format!(
+        "the disk has {} free, of which {} are reserved for the log and the state. Enlarge it",
+        in_bytes(free),
+        in_bytes(reserve.min(free))
+    );
+    Err(io::Error::new(ErrorKind::StorageFull, text))
+}
+
+/// The size of all files in a directory and below it. What cannot be read counts as empty.
+pub(crate) fn size_of_dir(dir: &Path) -> u64 {
+    let size = |entry: fs::DirEntry| match entry.metadata() {
+        Ok(found) if found.is_dir() => size_of_dir(&entry.path()),
+        Ok(found) => found.len(),
+        Err(_) => 0,
+    };
+    fs::read_dir(dir).into_iter().flatten().flatten().map(size).sum()
 }
 
 /// The stack of a thread that clones, writes, loads or drops states. Each level of a nested state

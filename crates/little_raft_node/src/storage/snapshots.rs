@@ -1,13 +1,22 @@
 //! Snapshots and backups as files: they are written, verified, sent in chunks, and deleted. Their
-//! format is in `little_raft_logic::fsm::snapshot`.
+//! format is in `little_raft_logic::fsm::snapshot`. The segments of the leader's archive share their
+//! directory, and hold a list of entries in postcard and a CRC-32.
 
-use crate::storage::files::{explained, write_file};
+use crate::storage::data_dir::{checked, with_checksum};
+use crate::storage::files::{
+    BeforeStep, STEP, check_room, explained, invalid, write_file, write_file_in_steps,
+};
 use little_raft::LogId;
-use little_raft_disk::sync_dir;
+use little_raft_disk::{private_file, sync_dir};
+use little_raft_logic::codec::encoding::encoded;
 use little_raft_logic::fsm::machine::Machine;
 use little_raft_logic::fsm::program::Program;
+use little_raft_logic::fsm::shared::DiskCounters;
 use little_raft_logic::fsm::snapshot::{self, Captured, Description, check_loadable};
-use little_raft_logic::proto::log::SnapshotFile;
+use little_raft_logic::proto::log::{NodeEntry, SnapshotFile};
+use little_raft_logic::proto::status::in_bytes;
+use little_raft_logic::server::SEGMENT_SUFFIX;
+use little_raft_logic::server::io::Purpose;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
@@ -34,9 +43,9 @@ pub(crate) fn describe(path: &Path) -> io::Result<Description> {
 
 /// Writes a state to a file. An older file with this name stays unless the new one can be loaded.
 pub(crate) fn write_state(
-    path: &Path, mut capture: impl FnMut() -> io::Result<Captured>,
+    path: &Path, before_step: BeforeStep<'_>, mut capture: impl FnMut() -> io::Result<Captured>,
 ) -> io::Result<Description> {
-    write_file(path, |file| {
+    write_file_in_steps(path, before_step, |file| {
         loop {
             match capture()?.write(file)? {
                 Some(description) => return Ok(description),
@@ -51,13 +60,16 @@ pub(crate) fn write_state(
 pub(crate) struct Snapshots {
     dir: PathBuf,
     program: Program,
+    counters: DiskCounters,
 }
 
 impl Snapshots {
-    pub(crate) fn open(dir: PathBuf, program: Program) -> io::Result<Snapshots> {
+    pub(crate) fn open(
+        dir: PathBuf, program: Program, counters: DiskCounters,
+    ) -> io::Result<Snapshots> {
         little_raft_disk::create_dir(&dir)?;
         let _ = fs::remove_dir_all(dir.join(TRIAL));
-        let snapshots = Snapshots { dir, program };
+        let snapshots = Snapshots { dir, program, counters };
         // A crash has interrupted the writing of these.
         snapshots.delete_if(|name| name.ends_with(".new"));
         Ok(snapshots)
@@ -69,16 +81,41 @@ impl Snapshots {
 
     /// Writes a snapshot, and returns the last entry that it contains.
     pub(crate) fn write(
-        &self, capture: impl FnMut() -> io::Result<Captured>,
+        &self, purpose: Purpose, capture: impl FnMut() -> io::Result<Captured>,
     ) -> io::Result<(LogId, SnapshotFile)> {
         // The name has the last entry in it, which we know only afterwards.
         let unnamed = self.path("snapshot.new");
-        let description = write_state(&unnamed, capture)?;
+        let before_step = |written| {
+            self.counters.set_written(written);
+            match purpose {
+                Purpose::Checkpoint => Ok(()),
+                Purpose::Export | Purpose::Backup(_) => {
+                    check_room(&self.dir, STEP, self.counters.reserve())
+                }
+            }
+        };
+        let description = write_state(&unnamed, &before_step, capture);
+        self.counters.set_written(0);
+        let description = description?;
         let last = description.header.last;
         let file = description.file(SnapshotFile::name(last, rand::random()));
         fs::rename(unnamed, self.path(&file.name))?;
         sync_dir(&self.dir)?;
         Ok((last, file))
+    }
+
+    /// Writes a segment of the archive.
+    pub(crate) fn write_entries(&self, name: &str, entries: &[NodeEntry]) -> io::Result<()> {
+        let bytes = with_checksum(encoded(&entries));
+        check_room(&self.dir, bytes.len() as u64, self.counters.reserve())?;
+        write_file(&self.path(name), |to| to.write_all(&bytes))
+    }
+
+    pub(crate) fn read_entries(&self, name: &str) -> io::Result<Vec<NodeEntry>> {
+        let path = self.path(name);
+        let cannot_read = |error| explained(&error, format!("cannot read {}", path.display()));
+        let bytes = fs::read(&path).map_err(cannot_read)?;
+        checked(&bytes).ok_or_else(|| invalid(format!("{} is corrupt", path.display())))
     }
 
     /// Whether a snapshot is missing, or not what was written.
@@ -95,8 +132,8 @@ impl Snapshots {
         Some(chunk)
     }
 
-    /// Appends a chunk to a snapshot from a peer or a backup from a client, and returns how many bytes of it are here. With
-    /// the last one, the file is synced, checked and given its name, which may take long.
+    /// Appends a chunk to a snapshot from a peer or a backup from a client, and returns how many
+    /// bytes of it are here. The last one gets the file checked and named, which may take long.
     pub(crate) fn store_chunk(
         &self, file: &SnapshotFile, chunk: &[u8], is_backup: bool,
     ) -> io::Result<u64> {
@@ -109,10 +146,19 @@ impl Snapshots {
             self.delete_if(|name| name.ends_with(".part") && name != part);
         }
         let path = self.dir.join(&part);
-        let mut to = File::options().create(true).append(true).open(&path)?;
+        let mut to = private_file().create(true).append(true).open(&path)?;
+        let before = to.metadata()?.len();
+        // The node cannot go on without this file, so it may use most of the reserve. What is left
+        // is for a vote or a checkpoint, either of which would otherwise stop the node.
+        let missing = file.size.saturating_sub(before);
+        check_room(&self.dir, missing, self.counters.reserve().min(2 * STEP))
+            .map_err(|error| explained(&error, format!("it takes {} more", in_bytes(missing))))?;
         to.write_all(chunk)?;
-        let size = to.metadata()?.len();
+        let size = before + chunk.len() as u64;
         if size < file.size {
+            if size / STEP > before / STEP {
+                to.sync_data()?;
+            }
             return Ok(size);
         }
         // After a failed sync, another one would succeed, although the disk may lack something.
@@ -120,8 +166,9 @@ impl Snapshots {
             self.delete(&file.name);
             return Err(io::Error::new(error.kind(), "it arrived corrupt, and is fetched again"));
         }
-        check_loadable(&self.program, &mut open(&path)?)?;
-        if is_backup && self.program.is_durable {
+        if !self.program.is_durable {
+            check_loadable(&self.program, &mut open(&path)?)?;
+        } else if is_backup {
             self.import_on_trial(&path)?;
         }
         fs::rename(&path, self.dir.join(&file.name))?;
@@ -145,19 +192,22 @@ impl Snapshots {
         Err(io::Error::other(format!("this program cannot import the backup: {reason}")))
     }
 
-    /// The names of all snapshots, including those of which only a part is here.
+    /// The names of all segments and snapshots, including those of which only a part is here.
     pub(crate) fn list(&self) -> io::Result<BTreeSet<String>> {
         let mut names = BTreeSet::new();
         for file in fs::read_dir(&self.dir)? {
             names.insert(file?.file_name().to_string_lossy().trim_end_matches(".part").to_string());
         }
-        names.retain(|name| SnapshotFile::index_in(name).is_some());
+        names.retain(|name| {
+            SnapshotFile::index_in(name).is_some() || name.ends_with(SEGMENT_SUFFIX)
+        });
         Ok(names)
     }
 
-    /// Deletes a snapshot, or the part of it that is here.
+    /// Deletes a file, or the part of it that is here.
     pub(crate) fn delete(&self, name: &str) {
-        self.delete_if(|other| other.trim_end_matches(".part") == name);
+        let _ = fs::remove_file(self.path(name));
+        let _ = fs::remove_file(self.path(&format!("{name}.part")));
     }
 
     fn delete_if(&self, is_unused: impl Fn(&str) -> bool) {

@@ -1,7 +1,7 @@
 //! The directories of a durable state: `state/NAME/`, and the file `state/current` with that name.
 //!
-//! A snapshot is imported into a new directory, which counts only when it is complete. All others
-//! are deleted then, and at each start. No name is used twice, because an export may still have the
+//! A snapshot is imported into a new directory, which counts only when it is complete. Until then,
+//! an empty store counts. All other directories are deleted, also at each start. No name is used twice, because an export may still have the
 //! files of the old one open.
 
 use crate::storage::files::{invalid, read_file, write_file};
@@ -14,7 +14,7 @@ const CURRENT: &str = "current";
 
 #[derive(Clone, Debug)]
 pub(crate) struct StateDirs {
-    /// Nothing for a state in memory. Its directories are empty paths.
+    /// `None` for a state in memory. Its directories are empty paths.
     root: Option<PathBuf>,
 }
 

@@ -155,7 +155,7 @@ fn state_of(id: NodeID, asked: &Node<Counter>) -> Option<MemberState> {
 }
 
 fn is_half_loaded(state: MemberState) -> bool {
-    matches!(state, MemberState::LoadingState { percent: 40..=60 })
+    matches!(state, MemberState::LoadingState { progress } if (40..=60).contains(&progress.percent()))
 }
 
 fn is_ready(state: &MemberState) -> bool {
@@ -168,7 +168,7 @@ fn the_status_says_how_much_of_its_state_a_node_has_loaded() {
     let (gate, start) = nodes.start_slowly(1);
     wait_for("the only node says it", || nodes.state(1).filter(|state| is_half_loaded(*state)));
     let text = nodes.status(1).to_string();
-    assert!(text.contains("loads its state: "), "{text}");
+    assert!(text.contains("loading its state: "), "{text}");
 
     let others = [nodes.builder(2).start().unwrap(), nodes.builder(3).start().unwrap()];
     wait_for("another node says it", || {
@@ -187,7 +187,7 @@ fn the_status_says_how_much_of_its_state_a_node_has_loaded() {
 
     gate.send(()).unwrap();
     wait_for("another node says how it goes on", || {
-        let is_further = |state| matches!(state, MemberState::LoadingState { percent: 65..=85 });
+        let is_further = |state| matches!(state, MemberState::LoadingState { progress } if (65..=85).contains(&progress.percent()));
         state_of(1, &others[0]).filter(|state| is_further(*state))
     });
     drop(gate);

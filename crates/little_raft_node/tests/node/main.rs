@@ -17,6 +17,8 @@ mod operations;
 #[cfg(target_os = "linux")]
 mod process;
 mod replicas;
+#[cfg(target_os = "linux")]
+mod small_disks;
 mod snapshots;
 mod states;
 mod support;

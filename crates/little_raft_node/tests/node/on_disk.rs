@@ -99,6 +99,8 @@ fn survives_crashes_and_is_exported_only_for_others<S: Service<Client: Connect>>
     }
     // A crash in the middle of an import has left this.
     fs::create_dir(cluster.directory(1).join("state/0123")).unwrap();
+    let store = || fs::read(cluster.directory(3).join("state/current")).unwrap();
+    let old_store = store();
     nodes = [start(1), start(2), start(3)];
     // The key is in the checkpoint, and its call is not in the log any more.
     add(&once, 1);
@@ -106,7 +108,7 @@ fn survives_crashes_and_is_exported_only_for_others<S: Service<Client: Connect>>
     for node in &nodes {
         assert_has(node, count + 1);
     }
-    assert!(!files(&cluster.directory(3).join("snapshots")).is_empty(), "it needed an export");
+    assert_ne!(store(), old_store, "it needed an export");
     for id in 1..=3 {
         assert_eq!(files(&cluster.directory(id).join("state")).len(), 2, "the state, and its name");
     }

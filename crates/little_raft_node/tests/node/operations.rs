@@ -659,7 +659,7 @@ fn a_call_that_is_too_large_is_not_sent() {
 }
 
 /// The handshake of a client: the protocol version and its variant.
-const CLIENT_HELLO: &[u8] = &[5, 0];
+const CLIENT_HELLO: &[u8] = &[6, 0];
 
 /// Sends a frame: its length, kind and tag, and the body.
 fn send_frame(to: &mut impl Write, kind: u8, body: &[u8]) {
@@ -722,7 +722,7 @@ fn a_peer_of_another_protocol_version_is_refused_and_told_the_version() {
     send_frame(&mut stream, 1, &[1, 0xff]);
     assert_eq!(read_frame(&mut stream)[9..], CLIENT_HELLO[..1]);
     assert_eq!(stream.read(&mut [0]).unwrap(), 0, "the connection is closed");
-    wait_for("a warning", || warning_with("protocol version 1, but this program speaks version 5"));
+    wait_for("a warning", || warning_with("protocol version 1, but this program speaks version 6"));
     assert_eq!(cluster.client().draw("a").wait(), Ok(1));
 }
 
@@ -732,9 +732,9 @@ fn a_client_says_that_a_node_has_another_protocol_version() {
     let client = Client::connect([listener.local_addr().unwrap().to_string()]);
     let status = client.status();
     let (mut stream, _) = listener.accept().unwrap();
-    send_frame(&mut stream, 1, &[6]);
+    send_frame(&mut stream, 1, &[7]);
     let status = status.wait().unwrap().to_string();
-    assert!(status.contains("protocol version 6, but this program speaks version 5"), "{status}");
+    assert!(status.contains("protocol version 7, but this program speaks version 6"), "{status}");
 }
 
 /// All files below a directory, with their contents.

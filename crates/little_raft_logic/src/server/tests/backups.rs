@@ -4,7 +4,7 @@ use super::rig::{Rig, SECOND, Sent};
 use crate::fsm::snapshot::describe;
 use crate::proto::frame::{Code, Kind};
 use crate::proto::message::Fetch;
-use crate::server::io::Action;
+use crate::server::io::{Action, DiskUsage};
 
 /// Has node 1 write a backup. Returns the request, and the name of the file.
 fn begin(rig: &mut Rig) -> (Sent, String) {
@@ -75,4 +75,15 @@ fn a_client_can_only_fetch_its_own_backup_and_one_chunk_at_a_time() {
     rig.request(sent.client, Kind::Fetch, &fetch);
     let second = rig.request(sent.client, Kind::Fetch, &fetch);
     assert_eq!(rig.wait(second).code, Code::Refused);
+}
+
+#[test]
+fn a_backup_is_deleted_when_the_log_needs_its_space() {
+    let mut rig = Rig::cluster(1);
+    let (sent, name) = begin(&mut rig);
+    rig.host(1).disk.usage = Some(DiskUsage { free: 200 << 20, size: 1 << 30, store: 0 });
+    rig.advance(2 * SECOND);
+    assert!(rig.file_names(1).is_empty());
+    let chunk = rig.request(sent.client, Kind::Fetch, &Fetch { name: &name, offset: 0 });
+    assert_eq!(rig.wait(chunk).code, Code::Refused);
 }

@@ -2,8 +2,11 @@
 
 use super::rig::{Rig, SECOND};
 use super::snapshots::{is_digest, small_log};
-use crate::proto::log::{FOUNDING, SnapshotFile};
-use crate::server::io::{Action, Event, Purpose};
+use crate::proto::frame::{Code, Frame, Kind};
+use crate::proto::log::{FOUNDING, RaftMessage, SnapshotFile};
+use crate::proto::message::AdminRequest;
+use crate::server::io::{Action, DiskUsage, Event, Purpose};
+use little_raft::Body;
 
 #[test]
 fn the_log_is_compacted_up_to_the_previous_snapshot_whose_file_is_deleted() {
@@ -84,7 +87,7 @@ fn the_previous_snapshot_stays_until_the_wal_has_the_next() {
 }
 
 #[test]
-fn a_snapshot_stays_until_the_applier_has_imported_it() {
+fn a_snapshot_stays_and_no_other_is_fetched_until_the_applier_has_imported_it() {
     let mut rig = Rig::with_follower_left_behind();
     rig.start(3);
     rig.host(3).hold(|action| matches!(action, Action::Restore(_) | Action::Apply(_)));
@@ -94,9 +97,8 @@ fn a_snapshot_stays_until_the_applier_has_imported_it() {
     rig.isolate(3);
     rig.compact_all_so_far();
     rig.heal();
-    rig.until(|rig| rig.snapshot_name(3) != first);
-    rig.advance(SECOND);
-    assert!(rig.file_names(3).contains(&first));
+    rig.advance(20 * SECOND);
+    assert_eq!(rig.file_names(3), [first.as_str()]);
     rig.host(3).release();
     rig.until(|rig| rig.has_caught_up(3) && !rig.file_names(3).contains(&first));
 }
@@ -145,4 +147,122 @@ fn a_snapshot_that_rots_is_replaced_even_if_nobody_writes() {
     }
     rig.restart(1);
     rig.until(|rig| rig.is_ready(1));
+}
+
+fn entries(rig: &Rig, host: usize) -> usize {
+    rig.server(host).raft().log.last().index - rig.base(host)
+}
+
+/// With `small_log`, about a hundred entries reach the limit.
+const MAX_ENTRIES: usize = 120;
+
+/// Writes at node 1 until a write is turned away. Returns whether that happens.
+fn fill_log(rig: &mut Rig) -> bool {
+    let session = rig.open_session(1);
+    (0..3 * MAX_ENTRIES).any(|_| {
+        let sent = rig.begin_write(1, session, 1);
+        rig.advance(SECOND / 25);
+        rig.reply(sent).is_some_and(|reply| reply.code == Code::Retry)
+    })
+}
+
+#[test]
+fn writes_wait_while_the_log_is_full_and_a_snapshot_is_being_written() {
+    let mut rig = Rig::cluster_with(1, small_log);
+    rig.host(1).hold(|action| matches!(action, Action::WriteSnapshot(_)));
+    assert!(fill_log(&mut rig));
+    assert!(entries(&rig, 1) < MAX_ENTRIES);
+    rig.host(1).release();
+    rig.advance(3 * SECOND);
+    assert!(entries(&rig, 1) < MAX_ENTRIES / 2);
+    rig.write(1, 1);
+}
+
+#[test]
+fn a_follower_with_a_full_log_falls_behind_and_holds_nobody_up() {
+    let mut rig = Rig::cluster_with(3, |config| {
+        if config.node == 3 {
+            small_log(config);
+        }
+    });
+    rig.host(3).hold(|action| matches!(action, Action::WriteSnapshot(_)));
+    assert!(!fill_log(&mut rig));
+    assert!(entries(&rig, 3) < MAX_ENTRIES);
+
+    // A new leader's entries are held back as well, and it sends none of them twice.
+    assert_eq!(rig.admin(1, &AdminRequest::Transfer { to: 2 }).code, Code::Done);
+    rig.write_for(2);
+    assert!(entries(&rig, 3) < MAX_ENTRIES);
+    rig.advance(3 * SECOND);
+    rig.hold_frames(|_, to, frame| to == 3 && has_entries(frame));
+    rig.host(3).release();
+    rig.until(|rig| rig.has_caught_up(3));
+}
+
+fn has_entries(frame: Frame<'_>) -> bool {
+    let Ok(RaftMessage { body, .. }) = frame.decode() else { return false };
+    frame.kind == Kind::Raft && matches!(body, Body::Append { entries, .. } if !entries.is_empty())
+}
+
+/// Lets the snapshots that a node has begun fail.
+fn fail_snapshots(rig: &mut Rig, host: usize) -> usize {
+    let failed = rig.host(host).held.drain(..).count();
+    for _ in 0..failed {
+        let result = Err("the disk is full".into());
+        rig.event(host, Event::SnapshotWritten { purpose: Purpose::Checkpoint, result });
+    }
+    failed
+}
+
+#[test]
+fn a_full_log_stays_full_while_snapshots_fail_and_they_are_tried_again_now_and_then() {
+    let mut rig = Rig::cluster_with(1, small_log);
+    rig.host(1).hold(|action| matches!(action, Action::WriteSnapshot(_)));
+    let session = rig.open_session(1);
+    assert!(fill_log(&mut rig));
+    let mut attempts = 0;
+    for _ in 0..200 {
+        attempts += fail_snapshots(&mut rig, 1);
+        rig.advance(SECOND / 10);
+    }
+    assert!((3..=7).contains(&attempts), "{attempts}");
+    let sent = rig.begin_write(1, session, 1);
+    assert_eq!(rig.wait(sent).code, Code::Retry);
+    rig.host(1).release();
+    rig.until(|rig| rig.snapshot_index(1) > 0);
+    rig.write_until(|rig| rig.base(1) > 0);
+}
+
+#[test]
+fn a_leader_that_cannot_compact_its_full_log_hands_over() {
+    let mut rig = Rig::cluster_with(3, small_log);
+    rig.host(1).hold(|action| matches!(action, Action::WriteSnapshot(_)));
+    assert!(fill_log(&mut rig));
+    assert!(rig.leads(1));
+    fail_snapshots(&mut rig, 1);
+    rig.until(|rig| rig.leads(2) || rig.leads(3));
+}
+
+#[test]
+fn the_status_warns_as_soon_as_another_copy_of_the_state_would_not_fit() {
+    let mut rig = Rig::cluster(1);
+    let mut alert = |free: u64, size: u64, store: u64| {
+        let usage = DiskUsage { free: free << 20, size: size << 20, store: store << 20 };
+        rig.host(1).disk.usage = Some(usage);
+        rig.advance(2 * SECOND);
+        rig.status(1).disk_alert.is_some()
+    };
+    assert!(!alert(1_300, 10_000, 1_000));
+    assert!(alert(1_200, 10_000, 1_000));
+    assert!(!alert(60, 100, 1), "a small disk has a smaller reserve");
+}
+
+#[test]
+fn the_reserve_has_room_for_the_next_snapshot_of_a_state_in_memory() {
+    let mut rig = Rig::cluster_with(1, small_log);
+    rig.host(1).disk.usage = Some(DiskUsage { free: 1 << 40, size: 1 << 40, store: 0 });
+    rig.compact_all_so_far();
+    let name = rig.snapshot_name(1);
+    let size = rig.host(1).disk.files[&name].len() as u64;
+    assert_eq!(rig.server(1).shared.disk.reserve(), (256 << 20) + size);
 }

@@ -4,6 +4,7 @@
 //! holding back particular frames ([`Rig::hold_frames`]) or actions ([`Host::hold`]), and lets time
 //! pass with [`Rig::advance`]. Machines are numbered from 1, and machine `n` has the address `hostn`.
 
+use crate::codec::encoding::encoded;
 use crate::codec::values::{pack_untyped, unpack};
 use crate::config::{Config, NodeID};
 use crate::error::Error;
@@ -20,7 +21,7 @@ use crate::proto::message::{AdminRequest, BootstrapRequest, Chunk, Consistency, 
 use crate::proto::status::NodeStatus;
 use crate::server::Server;
 use crate::server::identity::Stored;
-use crate::server::io::{Action, Event};
+use crate::server::io::{Action, DiskUsage, Event};
 use crate::time::Now;
 use little_raft_protocol::append;
 use rand::rngs::Xoshiro256PlusPlus;
@@ -78,6 +79,8 @@ pub(super) fn address(host: usize) -> String {
 pub(super) struct Disk {
     pub(super) stored: Stored,
     pub(super) files: BTreeMap<String, Vec<u8>>,
+    /// What the server is told about it. Writes always succeed.
+    pub(super) usage: Option<DiskUsage>,
 }
 
 pub(super) struct Host {
@@ -567,6 +570,15 @@ impl Host {
             Action::StoreChunk { file, chunk, .. } => {
                 return Ok(Some(Event::ChunkStored(disk.store_chunk(program, &file, &chunk))));
             }
+            Action::WriteEntries { name, entries } => {
+                disk.files.insert(name, encoded(&entries));
+                return Ok(Some(Event::EntriesWritten(Ok(()))));
+            }
+            Action::ReadEntries(name) => {
+                let result = postcard::from_bytes(&disk.files[&name]).map_err(|it| it.to_string());
+                return Ok(Some(Event::EntriesRead { name, result }));
+            }
+            Action::MeasureDisk => return Ok(Some(Event::DiskMeasured(disk.usage))),
             Action::DeleteFile(name) => {
                 disk.files.retain(|it, _| it.trim_end_matches(".part") != name)
             }

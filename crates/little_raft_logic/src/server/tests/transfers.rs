@@ -1,11 +1,12 @@
 //! A follower needs compacted entries: the leader offers a file, and the follower fetches it.
 
 use super::rig::{Rig, SECOND};
-use super::snapshots::{UNLUCKY, fetched_offset, is_digest};
+use super::snapshots::{UNLUCKY, fetched_offset, is_digest, small_log};
 use crate::proto::frame::{Frame, Kind, write_value};
-use crate::proto::log::RaftMessage;
-use crate::proto::status::MemberState;
-use crate::server::io::{Action, Event, Purpose};
+use crate::proto::log::{Command, RaftMessage};
+use crate::proto::status::{CatchUpStep, MemberState, Progress};
+use crate::server::SEGMENT_SUFFIX;
+use crate::server::io::{Action, DiskUsage, Event, Purpose};
 use little_raft::Body;
 
 fn is_offer(frame: Frame<'_>) -> bool {
@@ -27,8 +28,46 @@ fn held_offsets(rig: &Rig) -> Vec<u64> {
     frames.filter_map(fetched_offset).collect()
 }
 
-fn is_outpaced(rig: &Rig) -> bool {
-    matches!(rig.status(1).members[&3].state, MemberState::CatchingUp { is_outpaced: true, .. })
+fn catching_up(rig: &Rig) -> Option<(CatchUpStep, Progress)> {
+    match rig.status(1).members[&3].state {
+        MemberState::CatchingUp { step, progress } => Some((step, progress)),
+        _ => None,
+    }
+}
+
+fn archive(rig: &mut Rig) -> Vec<String> {
+    let mut names = rig.file_names(1);
+    names.retain(|name| name.ends_with(SEGMENT_SUFFIX));
+    names
+}
+
+/// The leader has compacted the entries that follow the snapshot which node 3 is fetching. Also
+/// returns the name of that snapshot.
+fn download_behind_the_log() -> (Rig, String) {
+    let mut rig = stalled_download();
+    let offered = rig.snapshot_name(1);
+    let index = rig.snapshot_index(1);
+    rig.write_until(|rig| rig.base(1) > index);
+    rig.write_for(4);
+    assert!(archive(&mut rig).len() > 1);
+    (rig, offered)
+}
+
+/// Lets node 3 catch up. Returns how many snapshots it imports for that.
+fn imports_until_caught_up(rig: &mut Rig) -> usize {
+    let mut imports = 0;
+    rig.host(3).hold(|action| matches!(action, Action::Restore(_) | Action::Apply(_)));
+    rig.release_frames();
+    rig.until(|rig| {
+        let host = rig.host(3);
+        imports += host.held.iter().filter(|it| matches!(it, Action::Restore(_))).count();
+        host.release();
+        rig.settle();
+        rig.host(3).hold(|action| matches!(action, Action::Restore(_) | Action::Apply(_)));
+        rig.has_caught_up(3)
+    });
+    rig.host(3).release();
+    imports
 }
 
 /// The leader's snapshot is corrupt, and it does not get round to a new one. So it has to export
@@ -36,6 +75,15 @@ fn is_outpaced(rig: &Rig) -> bool {
 fn prepare_export(rig: &mut Rig) {
     rig.host(1).hold(|action| matches!(action, Action::WriteSnapshot(Purpose::Checkpoint)));
     rig.rot(1);
+    rig.event(1, Event::SnapshotCorrupt(rig.snapshot_name(1)));
+}
+
+#[test]
+fn the_leader_verifies_its_file_when_a_follower_starts_over() {
+    let mut rig = Rig::with_follower_left_behind();
+    rig.rot(1);
+    rig.start(3);
+    rig.until(|rig| rig.has_caught_up(3));
 }
 
 #[test]
@@ -82,8 +130,11 @@ fn a_download_goes_on_after_the_disk_has_refused_a_chunk() {
     rig.host(3).held.clear();
     rig.host(3).release();
     rig.event(3, Event::ChunkStored(Err("the disk is full".into())));
+    rig.advance(SECOND / 10);
+    assert!(rig.status(3).transfer_error.is_some());
     rig.advance(6 * SECOND);
     assert!(rig.has_caught_up(3));
+    assert_eq!(rig.status(3).transfer_error, None);
 }
 
 #[test]
@@ -105,30 +156,170 @@ fn an_offer_cannot_name_a_file_outside_the_directory() {
 }
 
 #[test]
-fn the_leader_keeps_the_file_and_the_log_for_a_slow_follower() {
-    let mut rig = stalled_download();
-    let offered = rig.snapshot_name(1);
-    let index = rig.snapshot_index(1);
-    // Long enough for several snapshots, and for the offer to be repeated.
-    rig.write_for(7);
-    assert_ne!(rig.snapshot_name(1), offered);
-    assert_eq!(rig.base(1), index);
-    rig.release_frames();
-    assert_eq!(rig.snapshot_name(3), offered);
-    rig.until(|rig| rig.base(1) > index && !rig.file_names(1).contains(&offered));
+fn a_slow_follower_gets_compacted_entries_from_the_archive_which_is_deleted_afterwards() {
+    let (mut rig, offered) = download_behind_the_log();
+    assert!(rig.file_names(1).contains(&offered));
+    assert_eq!(imports_until_caught_up(&mut rig), 1);
+    assert_eq!(rig.read(3), rig.read(1));
+    rig.advance(3 * SECOND);
+    assert_eq!(rig.file_names(1), [rig.snapshot_name(1)]);
 }
 
 #[test]
-fn the_leader_keeps_the_log_only_up_to_a_bound_and_the_follower_starts_over() {
-    let mut rig = stalled_download();
+fn archived_entries_that_get_lost_on_the_way_are_sent_again_even_after_a_restart() {
+    let (mut rig, offered) = download_behind_the_log();
+    rig.host(1).hold(|action| matches!(action, Action::ReadEntries(_)));
+    rig.release_frames();
+    assert_eq!(rig.snapshot_name(3), offered);
+    rig.crash(3);
+    rig.host(1).release();
+    rig.write_for(3);
+    rig.hold_frames(|_, _, frame| is_offer(frame));
+    rig.start(3);
+    rig.until(|rig| rig.has_caught_up(3));
+    assert!(rig.held.is_empty(), "it needs no further snapshot");
+}
+
+#[test]
+fn a_follower_that_is_connected_but_slow_needs_no_snapshot() {
+    let mut rig = Rig::cluster_with(3, small_log);
+    let last = rig.server(3).raft().log.last().index;
+    rig.hold_frames(|_, to, frame| to == 3 && frame.kind == Kind::Raft);
+    rig.write_until(|rig| rig.base(1) > last);
+    rig.held.clear();
+    assert_eq!(imports_until_caught_up(&mut rig), 0);
+}
+
+#[test]
+fn nothing_is_archived_for_a_follower_that_is_down() {
+    let mut rig = Rig::cluster_with(3, small_log);
+    rig.crash(3);
+    rig.host(1).hold(|action| matches!(action, Action::WriteEntries { .. }));
+    rig.compact_all_so_far();
+    assert!(rig.host(1).held.is_empty());
+}
+
+#[test]
+fn the_archive_has_a_limit_and_the_follower_then_starts_over() {
+    let (mut rig, offered) = download_behind_the_log();
     let began = rig.now;
-    let index = rig.snapshot_index(1);
-    rig.write_until(|rig| rig.base(1) > index);
-    assert!(rig.now - began < 25 * SECOND && is_outpaced(&rig));
+    rig.until(|rig| {
+        // Whatever follows a command goes into the log with it.
+        rig.ask(1, Kind::Command, &(Command::Open, 0, vec![0_u8; 20_000]));
+        rig.advance(SECOND / 5);
+        !rig.file_names(1).contains(&offered)
+    });
+    assert!(rig.now - began < 15 * SECOND, "it must not be the timeout that ends the transfer");
     rig.release_frames();
     rig.until(|rig| rig.has_caught_up(3));
-    rig.advance(3 * SECOND);
-    assert_eq!(rig.file_names(3), [rig.snapshot_name(3)]);
+}
+
+#[test]
+fn a_follower_starts_over_if_the_archive_fails_or_the_disk_runs_short() {
+    let faults = [
+        |rig: &mut Rig| {
+            let name = archive(rig).remove(0);
+            rig.host(1).disk.files.insert(name, Vec::new());
+            rig.release_frames();
+        },
+        |rig: &mut Rig| {
+            rig.host(1).hold(|action| matches!(action, Action::WriteEntries { .. }));
+            rig.write_until(|rig| !rig.host(1).held.is_empty());
+            rig.host(1).held.clear();
+            rig.host(1).release();
+            rig.event(1, Event::EntriesWritten(Err("the disk is full".into())));
+        },
+        |rig: &mut Rig| {
+            let usage = DiskUsage { free: 1 << 20, size: 1 << 30, store: 0 };
+            rig.event(1, Event::DiskMeasured(Some(usage)));
+        },
+    ];
+    for fault in faults {
+        let (mut rig, _) = download_behind_the_log();
+        fault(&mut rig);
+        rig.advance(SECOND / 10);
+        assert!(archive(&mut rig).is_empty());
+        rig.release_frames();
+        rig.until(|rig| rig.has_caught_up(3));
+    }
+}
+
+#[test]
+fn the_log_is_not_compacted_again_until_the_archive_is_on_the_disk() {
+    let (mut rig, _) = download_behind_the_log();
+    rig.host(1).hold(|action| matches!(action, Action::WriteEntries { .. }));
+    rig.write_until(|rig| !rig.host(1).held.is_empty());
+    let base = rig.base(1);
+    rig.write_for(3);
+    assert_eq!(rig.base(1), base);
+    rig.host(1).release();
+    rig.until(|rig| rig.base(1) > base);
+}
+
+#[test]
+fn an_export_is_offered_although_the_log_was_compacted_while_it_was_written() {
+    let mut rig = Rig::with_follower_left_behind();
+    prepare_export(&mut rig);
+    rig.hold_frames(|_, _, frame| is_offer(frame));
+    rig.start(3);
+    rig.until(|rig| rig.server(1).transfers.positions().count() == 2);
+    let index = rig.server(1).transfers.positions().min().unwrap();
+    rig.host(1).release();
+    rig.write_until(|rig| rig.base(1) > index);
+    rig.held.clear();
+    rig.host(1).hold(|action| matches!(action, Action::ReadEntries(_)));
+    rig.release_frames();
+    rig.until(|rig| rig.snapshot_index(3) == index);
+    rig.host(1).release();
+    rig.until(|rig| rig.has_caught_up(3));
+}
+
+#[test]
+fn the_status_follows_a_transfer_through_its_steps() {
+    let (mut rig, _) = download_behind_the_log();
+    let (step, progress) = catching_up(&rig).unwrap();
+    assert_eq!((step, progress.done), (CatchUpStep::Download, 0));
+    rig.host(1).hold(|action| matches!(action, Action::ReadEntries(_)));
+    rig.release_frames();
+    rig.write_for(3);
+    let (step, progress) = catching_up(&rig).unwrap();
+    assert_eq!(step, CatchUpStep::Log);
+    assert!(progress.is_falling_behind && progress.left > Some(0), "{progress}");
+}
+
+#[test]
+fn a_failed_export_shows_in_the_status_and_is_tried_again_after_a_pause() {
+    let mut rig = Rig::with_follower_left_behind();
+    prepare_export(&mut rig);
+    rig.host(1).hold(|action| matches!(action, Action::WriteSnapshot(_)));
+    rig.start(3);
+    let exports = |rig: &mut Rig| {
+        let held = rig.host(1).held.iter();
+        held.filter(|it| matches!(it, Action::WriteSnapshot(Purpose::Export))).count()
+    };
+    rig.until(|rig| exports(rig) == 1);
+    rig.advance(SECOND);
+    assert!(rig.status(1).writing.is_some());
+    assert_eq!(catching_up(&rig).unwrap().0, CatchUpStep::Export);
+    let result = Err("no room".into());
+    rig.event(1, Event::SnapshotWritten { purpose: Purpose::Export, result });
+    rig.advance(9 * SECOND);
+    assert!(rig.status(1).transfer_error.is_some());
+    assert_eq!(exports(&mut rig), 1);
+    rig.until(|rig| exports(rig) == 2);
+}
+
+#[test]
+fn an_export_is_deleted_when_the_disk_runs_short() {
+    let mut rig = Rig::with_follower_left_behind();
+    prepare_export(&mut rig);
+    rig.hold_frames(|_, _, frame| is_offer(frame));
+    rig.start(3);
+    rig.until(|rig| rig.file_names(1).len() == 2);
+    rig.host(1).disk.usage = Some(DiskUsage { free: 1 << 20, size: 1 << 30, store: 0 });
+    rig.advance(2 * SECOND);
+    assert_eq!(rig.file_names(1), [rig.snapshot_name(1)]);
+    assert!(rig.status(1).transfer_error.is_some());
 }
 
 #[test]

@@ -1,0 +1,73 @@
+//! The budget for disk space.
+//!
+//! A node stops when its WAL or a checkpoint meets a full disk. Exports, backups and the archive can
+//! all wait or be done again, so they must never be the reason. We therefore keep a *reserve* of
+//! free space that only the WAL and checkpoints may use:
+//!
+//! * Whoever writes a file that can wait stops when the free space is down to the reserve.
+//! * If the free space then falls below the reserve, because the state has grown or somebody else is
+//!   using the disk, we delete such files: backups first, and then whatever we keep for followers.
+//! * The status says that the disk is short as soon as another copy of the state would not fit. That
+//!   is well before the node is in danger, and it is when replacing a node stops being possible.
+
+use super::Server;
+use super::io::{Action, DiskUsage};
+use crate::proto::status::in_bytes;
+use crate::time::{Interval, Warning};
+
+#[derive(Debug, Default)]
+pub(super) struct Space {
+    measurements: Interval,
+    /// An [`Action::MeasureDisk`] is in flight. A disk that hangs must not collect more of them.
+    is_measuring: bool,
+    alert: Option<String>,
+    warnings: Warning,
+}
+
+impl Space {
+    pub(super) fn alert(&self) -> Option<&String> {
+        self.alert.as_ref()
+    }
+}
+
+impl Server {
+    pub(super) fn tick_space(&mut self) {
+        let period = self.config.timeouts.measure_disk;
+        if !self.space.is_measuring && self.space.measurements.is_due(self.now.monotonic, period) {
+            self.space.is_measuring = true;
+            self.io.push(Action::MeasureDisk);
+        }
+    }
+
+    pub(super) fn handle_disk_usage(&mut self, usage: Option<DiskUsage>) {
+        self.space.is_measuring = false;
+        let Some(DiskUsage { free, size, store }) = usage else { return };
+        let now = self.now.monotonic;
+        // Otherwise a small disk could never hold a backup, however small the state is.
+        let for_log = self.config.disk_reserve.min(size / 2);
+        // The next checkpoint of a state in memory is a whole new file.
+        let snapshot = self.compaction.snapshot_size(&self.raft);
+        let reserve = for_log.saturating_add(snapshot);
+        self.shared.disk.set_reserve(reserve);
+
+        let needed = reserve.saturating_add(store.max(snapshot));
+        self.space.alert = (free < needed).then(|| {
+            format!(
+                "only {} are free, and it needs {} to write an export or a backup safely. Enlarge \
+                 the disk, or the node will stop when it is full",
+                in_bytes(free),
+                in_bytes(needed)
+            )
+        });
+        if let Some(alert) = &self.space.alert {
+            self.space.warnings.remind(now, &format!("the disk is running short: {alert}"));
+        }
+        self.shared.metrics.disk_free_bytes.set(free as f64);
+        self.shared.metrics.disk_needed_bytes.set(needed as f64);
+
+        if free < for_log && !self.backups.abandon() {
+            self.archive.abandon(now, "the disk is running short");
+            self.transfers.abandon_export(now, &self.config.timeouts);
+        }
+    }
+}
