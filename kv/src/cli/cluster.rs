@@ -197,7 +197,7 @@ struct NewNode {
 /// The member with this name or id.
 fn find(members: Vec<Member>, name: &str) -> Result<Member, Failure> {
     let mut members = members.into_iter();
-    let found = members.find(|member| member.id == id || member.id.to_string() == name);
+    let found = members.find(|member| member.name == name || member.id.to_string() == name);
     found.ok_or_else(|| Failure::usage(format!("{name} is not a member; see `kv members`")))
 }
 
@@ -226,7 +226,7 @@ async fn report_progress(client: &Client, id: u64, name: &str) -> Failure {
             let Some(StatusResponse { notes, transfer_error, leader, .. }) = status else {
                 continue;
             };
-            let matters = member.name == name || member.id == leader;
+            let matters = member.id == id || member.id == leader;
             if matters && !transfer_error.is_empty() {
                 return Failure::other(format!(
                     "{} {transfer_error}. {name} stays a member, and catches up by itself once \

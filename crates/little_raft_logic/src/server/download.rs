@@ -100,9 +100,7 @@ impl Download {
 
     /// A part of a reply has arrived through this connection.
     pub(super) fn heard(&mut self, now: Duration, connection: ConnectionID) {
-        if let Some(active) = &mut self.active
-            && active.connection == connection
-        {
+        if let Some(active) = self.active.as_mut().filter(|it| it.connection == connection) {
             active.heard_at = now;
         }
     }

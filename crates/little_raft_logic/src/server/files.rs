@@ -106,7 +106,7 @@ impl Server {
         let starts_over =
             follower.is_some_and(|id| self.transfers.has_fetched(id)) && fetch.offset == 0;
         let file = match follower {
-            Some(follower) => self.transfers.fetch(now, follower, fetch),
+            Some(follower) => self.transfers.fetch(follower, fetch),
             None => self.backups.fetch(now, origin.connection, fetch.name),
         };
         let Some(file) = file else { return self.send_chunk(origin, None) };

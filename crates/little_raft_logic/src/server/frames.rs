@@ -7,7 +7,6 @@
 
 use super::Server;
 use super::admission::{Need, Paused};
-use super::download::FETCH_TAG;
 use super::io::Party;
 use crate::proto::frame::{
     Code, ConnectionID, FREE_INPUT, Frame, HEADER, Header, Kind, Malformed, Origin, check_length,
@@ -129,7 +128,7 @@ impl Server {
         } else if length > FREE_INPUT && !self.peers.is_route(connection) {
             return malformed(format!("a frame of {length} bytes, although it is no member"));
         }
-        if kind == Some(Kind::Reply) && tag & FETCH_TAG != 0 {
+        if kind == Some(Kind::Reply) {
             self.download.heard(now, connection);
         }
         // A long Append is a sign of life, in both directions. Its tag is its term, which is so

@@ -26,6 +26,7 @@ use super::Server;
 use super::archive::Archive;
 use super::compaction::latest_file;
 use super::io::{Action, Outbox, Purpose};
+use super::peers::Peers;
 use super::window::Windows;
 use crate::config::Timeouts;
 use crate::fsm::shared::Progress;
@@ -78,8 +79,8 @@ struct Transfer {
     is_past_snapshot: bool,
     /// The offset of the latest chunk that it has asked for.
     offset: Option<u64>,
-    /// When it last responded or asked for a chunk.
-    active_at: Duration,
+    /// When we were last connected to it.
+    connected_at: Duration,
 }
 
 impl Transfer {
@@ -151,17 +152,14 @@ impl Transfers {
     pub(super) fn request(&mut self, now: Duration, message: RaftMessage) {
         let transfer = self.followers.entry(message.to_id).or_default();
         transfer.request = Some(message);
-        transfer.active_at = now;
+        transfer.connected_at = now;
     }
 
     /// A follower asks for a chunk. Returns the file, unless it is not the one that we offer.
-    pub(super) fn fetch(
-        &mut self, now: Duration, follower: ReplicaID, fetch: &Fetch<'_>,
-    ) -> Option<SnapshotFile> {
+    pub(super) fn fetch(&mut self, follower: ReplicaID, fetch: &Fetch<'_>) -> Option<SnapshotFile> {
         let transfer = self.followers.get_mut(&follower)?;
         let file = transfer.file().filter(|file| file.name == fetch.name)?.clone();
         transfer.offset = Some(fetch.offset);
-        transfer.active_at = now;
         Some(file)
     }
 
@@ -215,15 +213,18 @@ impl Transfers {
         }
     }
 
-    /// Notes the followers' progress, and forgets those that are done or have gone silent.
+    /// Notes the followers' progress, and forgets those that are done or have been gone for long.
     fn update(
         &mut self, now: Duration, raft: &NodeRaft, archive: &Archive, windows: &Windows,
-        timeouts: &Timeouts,
+        connections: &Peers, timeouts: &Timeouts,
     ) {
         self.followers.retain(|follower, transfer| {
             let Role::Leader { peers, .. } = &raft.role else { return false };
             let Some(peer) = peers.get(follower) else { return false };
-            transfer.active_at = transfer.active_at.max(peer.active_at);
+            // On a thin link, it may take long to respond, because heartbeats wait behind chunks.
+            if connections.connection_to(*follower).is_some() {
+                transfer.connected_at = now;
+            }
             transfer.is_past_snapshot = windows.matched(*follower) >= archive.base(raft);
             // The core keeps asking for as long as the follower is in the archive.
             if transfer.is_past_snapshot {
@@ -232,7 +233,7 @@ impl Transfers {
             }
             transfer.offer.take_if(|offer| !archive.contains(offer.last(), raft));
             let is_done = peer.matched >= raft.log.snapshot_last().index;
-            !is_done && now.saturating_sub(transfer.active_at) < timeouts.chunk
+            !is_done && now.saturating_sub(transfer.connected_at) < timeouts.chunk
         });
         if self.followers.values().all(|transfer| transfer.is_past_snapshot) {
             self.error = None;
@@ -296,7 +297,7 @@ impl Server {
     pub(super) fn tick_transfers(&mut self) {
         let now = self.now.monotonic;
         let Server { raft, transfers, archive, config, shared, io, .. } = self;
-        transfers.update(now, raft, archive, &self.windows, &config.timeouts);
+        transfers.update(now, raft, archive, &self.windows, &self.peers, &config.timeouts);
         transfers.state_size = transfers.state_size.max(shared.disk.written());
         let available = if latest_file(raft).is_some() && !self.compaction.is_corrupt(raft) {
             raft.log.snapshot.clone()

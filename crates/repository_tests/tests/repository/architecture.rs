@@ -18,7 +18,7 @@ const PACKAGES: [(&str, &[&[&str]]); 2] = [
             &["server"],
             &["fsm"],
             &["session"],
-            &["metrics"],
+            &["metrics", "meter"],
             &["proto", "codec", "budget"],
             &["config", "error", "time", "logging"],
         ],

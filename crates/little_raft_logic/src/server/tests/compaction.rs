@@ -1,12 +1,12 @@
 //! When the log is compacted, and which files stay on the disk.
 
+use super::log::has_entries;
 use super::rig::{Rig, SECOND};
 use super::snapshots::{is_digest, small_log};
-use crate::proto::frame::{Code, Frame, Kind};
-use crate::proto::log::{FOUNDING, RaftMessage, SnapshotFile};
+use crate::proto::frame::Code;
+use crate::proto::log::{FOUNDING, SnapshotFile};
 use crate::proto::message::AdminRequest;
 use crate::server::io::{Action, DiskUsage, Event, Purpose};
-use little_raft::Body;
 
 #[test]
 fn the_log_is_compacted_up_to_the_previous_snapshot_whose_file_is_deleted() {
@@ -197,11 +197,6 @@ fn a_follower_with_a_full_log_falls_behind_and_holds_nobody_up() {
     rig.hold_frames(|_, to, frame| to == 3 && has_entries(frame));
     rig.host(3).release();
     rig.until(|rig| rig.has_caught_up(3));
-}
-
-fn has_entries(frame: Frame<'_>) -> bool {
-    let Ok(RaftMessage { body, .. }) = frame.decode() else { return false };
-    frame.kind == Kind::Raft && matches!(body, Body::Append { entries, .. } if !entries.is_empty())
 }
 
 /// Lets the snapshots that a node has begun fail.

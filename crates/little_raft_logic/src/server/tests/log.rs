@@ -2,8 +2,9 @@
 
 use super::rig::{Rig, SECOND};
 use crate::error::{Error, ErrorKind};
-use crate::proto::frame::{Code, Frame, Kind};
+use crate::proto::frame::{Code, Frame, Kind, write_value};
 use crate::proto::log::RaftMessage;
+use crate::proto::status::CallSite;
 use crate::server::io::Action;
 use little_raft::{Body, Index};
 
@@ -11,7 +12,7 @@ fn is_wal_write(action: &Action) -> bool {
     matches!(action, Action::PersistLog(_))
 }
 
-fn has_entries(frame: Frame<'_>) -> bool {
+pub(super) fn has_entries(frame: Frame<'_>) -> bool {
     let message = frame.decode::<RaftMessage>().ok().filter(|_| frame.kind == Kind::Raft);
     message.is_some_and(|it| matches!(it.body, Body::Append { entries, .. } if !entries.is_empty()))
 }
@@ -171,4 +172,49 @@ fn a_node_does_not_start_if_its_store_is_older_than_its_log() {
     log.snapshot.as_mut().unwrap().data.file = None;
     rig.start(2);
     assert_eq!(rig.host(2).error.as_ref().map(Error::kind), Some(ErrorKind::Corrupt));
+}
+
+#[test]
+fn under_load_a_follower_may_lack_what_is_in_flight_and_still_count_as_caught_up() {
+    let mut rig = Rig::cluster(3);
+    for _ in 0..7 {
+        append(&mut rig, 30);
+        rig.advance(SECOND / 10);
+    }
+    rig.hold_frames(|_, to, frame| to == 3 && has_entries(frame));
+    append(&mut rig, 80);
+    let follower = rig.server(3).raft().id;
+    assert!(rig.server(1).raft().is_caught_up(follower));
+}
+
+#[test]
+fn a_node_stops_if_the_leader_contradicts_a_committed_entry() {
+    let mut rig = Rig::cluster(3);
+    rig.write(1, 1);
+    rig.advance(3 * SECOND);
+    rig.hold_frames(|_, to, frame| to == 2 && frame.kind == Kind::Raft);
+    rig.until(|rig| !rig.held.is_empty());
+    let heartbeat = rig.held.remove(0);
+    let frame = Frame::read(&heartbeat.bytes).unwrap().unwrap();
+    let mut message: RaftMessage = frame.decode().unwrap();
+    let Body::Append { prev, .. } = &mut message.body else { unreachable!() };
+    prev.term -= 1;
+    let mut bytes = Vec::new();
+    write_value(&mut bytes, Kind::Raft, frame.tag, &message);
+    rig.deliver(heartbeat.to, &bytes);
+    rig.advance(SECOND);
+    assert_eq!(rig.host(2).error.as_ref().map(Error::kind), Some(ErrorKind::LogConflict));
+}
+
+#[test]
+fn the_call_in_which_a_node_crashed_is_named_until_the_state_is_past_it() {
+    let mut rig = Rig::cluster(1);
+    let call = CallSite { method: "add".into(), index: last_index(&rig, 1) + 10, is_write: true };
+    rig.host(1).disk.stored.crashed_in = Some(call.clone());
+    rig.restart(1);
+    rig.until(|rig| rig.is_ready(1));
+    assert_eq!(rig.status(1).crashed_in, Some(call));
+    append(&mut rig, 11);
+    rig.advance(SECOND / 10);
+    assert_eq!(rig.status(1).crashed_in, None);
 }

@@ -8,6 +8,8 @@ use crate::proto::status::{CatchUpStep, MemberState, Progress};
 use crate::server::SEGMENT_SUFFIX;
 use crate::server::io::{Action, DiskUsage, Event, Purpose};
 use little_raft::Body;
+use std::mem::take;
+use std::time::Duration;
 
 fn is_offer(frame: Frame<'_>) -> bool {
     let message = frame.decode::<RaftMessage>().ok().filter(|_| frame.kind == Kind::Raft);
@@ -95,6 +97,55 @@ fn a_follower_fetches_the_latest_snapshot_with_several_chunks_in_flight() {
     rig.advance(SECOND / 10);
     assert_eq!(rig.snapshot_name(3), rig.snapshot_name(1));
     assert_eq!(rig.read(3), rig.read(1));
+}
+
+#[test]
+fn the_window_widens_while_replies_are_quick_and_narrows_when_they_queue_up() {
+    let mut rig = Rig::cluster_with(3, small_log);
+    rig.crash(3);
+    // Each session adds a dozen bytes to the state.
+    for _ in 0..60 {
+        for _ in 0..5 {
+            rig.open_session(1);
+        }
+        rig.advance(SECOND / 4);
+    }
+    rig.hold_frames(|_, _, frame| fetched_offset(frame).is_some());
+    rig.start(3);
+    rig.until(|rig| !rig.held.is_empty());
+    let mut next_round_after = |delay| {
+        rig.advance(delay);
+        for request in take(&mut rig.held) {
+            rig.deliver(request.to, &request.bytes);
+        }
+        rig.settle();
+        rig.held.len()
+    };
+    let quick = [0, 0, 100].map(|millis| next_round_after(Duration::from_millis(millis)));
+    assert_eq!(quick, [2, 4, 8], "a little jitter is no queue");
+    assert_eq!(next_round_after(SECOND), 2);
+}
+
+#[test]
+fn a_chunk_may_take_any_time_as_long_as_its_bytes_keep_arriving() {
+    let mut rig = Rig::with_follower_left_behind();
+    rig.hold_frames(|_, to, frame| to == 3 && frame.kind == Kind::Reply);
+    rig.start(3);
+    rig.until(|rig| !rig.held.is_empty());
+    let reply = rig.held.remove(0);
+    // Nothing can overtake the reply on its connection.
+    rig.hold_frames(|from, to, frame| (from, to) == (1, 3) || fetched_offset(frame).is_some());
+    for piece in reply.bytes.chunks(2) {
+        rig.advance(SECOND);
+        rig.deliver(reply.to, piece);
+        // The keepalives on the other connection do arrive.
+        for other in take(&mut rig.held).into_iter().filter(|held| held.to != reply.to) {
+            rig.deliver(other.to, &other.bytes);
+        }
+    }
+    rig.settle();
+    assert!(rig.server(1).transfers.download(rig.server(3).raft().id).is_some());
+    assert_eq!(held_offsets(&rig), [64, 128]);
 }
 
 #[test]
