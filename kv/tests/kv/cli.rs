@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 pub(crate) struct Ran {
     pub(crate) code: i32,
     pub(crate) out: String,
-    pub err: String,
+    pub(crate) err: String,
 }
 
 pub(crate) fn program(nodes: &str) -> Command {
