@@ -34,7 +34,10 @@ pub(super) fn proves_stale(witness: &PeerInfo, own: &PeerInfo) -> bool {
 /// nodes may still have the old address.
 pub(super) fn has_moved_away(peer: &PeerInfo, address: &str, own: &PeerInfo) -> bool {
     let replica = &peer.identity.replica;
-    let Some(listed) = own.members.get(replica) else { return false };
+    let Some(listed) = own.members.get(replica) else {
+        // It was removed since, so we cannot tell which of its copies this is.
+        return peer.moves < own.moves;
+    };
     let knows_its_address =
         peer.members.get(replica).is_some_and(|it| it.address == listed.address);
     peer.moves < own.moves && address != listed.address && !knows_its_address

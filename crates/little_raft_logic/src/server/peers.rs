@@ -505,6 +505,15 @@ impl Peers {
         leads
     }
 
+    /// A leader that knows of more moves than we do. While we are catching up, our roster is an old
+    /// one, and leads us straight to the copies that were left behind.
+    fn better_informed_leader(&self) -> Option<&PeerInfo> {
+        self.inbound().find(|peer| {
+            let is_ours = peer.identity.cluster == self.own.identity.cluster;
+            is_ours && peer.leader == Some(peer.identity.replica) && peer.moves > self.own.moves
+        })
+    }
+
     fn find_forks(&mut self) {
         let mut forked = BTreeSet::new();
         for (address, link) in &self.links {
@@ -526,10 +535,12 @@ impl Peers {
         self.is_dirty = false;
         self.find_forks();
         let mut wanted = self.leads_for_joining(config);
+        let leader = self.better_informed_leader().cloned();
         self.routes.clear();
         for (replica, (node, addresses)) in self.candidates(config) {
             for address in addresses {
-                let keeps_address = self.try_route(replica, &address, metadata, io);
+                let keeps_address =
+                    self.try_route(replica, &address, leader.as_ref(), metadata, io);
                 wanted.insert(address, node);
                 if keeps_address {
                     break;
@@ -555,9 +566,10 @@ impl Peers {
 
     /// Makes an address the route to a replica, if that answers there. Returns false if the address
     /// has failed, so that the next one is tried. True is also for one that is still being dialed.
+    /// `leader` is given if it knows of more moves than we do.
     fn try_route(
-        &mut self, replica: ReplicaID, address: &str, metadata: &mut MetadataKeeper,
-        io: &mut Outbox,
+        &mut self, replica: ReplicaID, address: &str, leader: Option<&PeerInfo>,
+        metadata: &mut MetadataKeeper, io: &mut Outbox,
     ) -> bool {
         let Some(link) = self.links.get_mut(address) else { return true };
         let (Some(receive), Some(peer)) = (link.connection, &link.peer) else {
@@ -566,8 +578,9 @@ impl Peers {
         let identity = &peer.identity;
         let is_member =
             identity.replica == replica && identity.cluster == self.own.identity.cluster;
+        let best_informed = leader.unwrap_or(&self.own);
         let is_outdated =
-            metadata.finds_stale(identity) || forks::has_moved_away(peer, address, &self.own);
+            metadata.finds_stale(identity) || forks::has_moved_away(peer, address, best_informed);
         if !is_member || is_outdated || self.forked.contains(address) {
             return false;
         }

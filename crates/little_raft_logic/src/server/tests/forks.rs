@@ -3,10 +3,12 @@
 use super::members::add;
 use super::rig::{Rig, SECOND, address};
 use crate::error::ErrorKind;
-use crate::proto::frame::Code;
+use crate::proto::frame::{Code, Kind};
+use crate::proto::log::RaftMessage;
 use crate::proto::message::{AdminRequest, BootstrapRequest, Consistency};
 use crate::proto::status::{ClusterStatus, MemberState};
 use crate::server::io::Action;
+use little_raft::Body;
 
 /// Copies the directories of these stopped nodes to the machines 11, 12 and so on, and starts them
 /// there with a list of the new addresses.
@@ -240,6 +242,37 @@ fn a_new_member_does_not_mistake_the_old_copy_for_a_node_that_is_down() {
     rig.advance(5 * SECOND);
     assert!(rig.is_ready(13));
     assert_eq!(rig.status(2).members[&3].state, MemberState::Follower);
+}
+
+#[test]
+fn a_new_member_that_has_only_the_start_of_the_log_stays_away_from_the_old_copies() {
+    let mut rig = Rig::cluster_with(3, |config| config.memory_budget = 1);
+    // More than one window, so that the move comes in a later message.
+    for _ in 0..300 {
+        rig.open_session(1);
+    }
+    rig.crash(3);
+    move_nodes(&mut rig, &[3]);
+    assert_eq!(rig.admin(1, &add(3, 13)).code, Code::Done);
+    for witness in [1, 2, 13] {
+        rig.cut(3, witness);
+    }
+    rig.start(3);
+    rig.add_host(4, 4, &[(4, 4)]);
+    rig.start(4);
+    rig.hold_frames(|_, to, frame| {
+        let message = frame.decode::<RaftMessage>().ok();
+        let is_late =
+            |it: RaftMessage| matches!(it.body, Body::Append { prev, entries, .. } if prev.index > 0 && !entries.is_empty());
+        to == 4 && frame.kind == Kind::Raft && message.is_some_and(is_late)
+    });
+    rig.until(|rig| {
+        rig.admin_once(1, &add(4, 4));
+        rig.server(4).raft().commit > 0
+    });
+    rig.advance(SECOND);
+    let old_copy = rig.server(3).raft().id;
+    assert_ne!(rig.server(4).peers.address(old_copy).map(String::as_str), Some("host3"));
 }
 
 #[test]
