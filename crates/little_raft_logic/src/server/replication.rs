@@ -73,6 +73,10 @@ impl HeldAppends {
         if self.messages.front().is_some_and(|held| held.term < message.term) {
             *self = HeldAppends::default();
         }
+        // The core rejects this one, and the sooner the leader learns where our log ends, the better.
+        if self.is_empty() && !raft.log.contains_or_compacted(*prev) {
+            return;
+        }
         let last = raft.log.last();
         let is_new_leader = last.term != message.term;
         // A new leader cannot even serve reads until its no-op is committed, so we make room.
