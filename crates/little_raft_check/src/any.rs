@@ -5,10 +5,12 @@ use crate::generator::short_name;
 use crate::methods::{AllMethods, Call};
 use crate::simulator::Binary;
 use crate::simulator::held::Held;
-use little_raft_logic::simulation;
+use little_raft_logic::fsm::machine::check_host_failure;
+use little_raft_logic::simulation::{self, Program};
 use little_raft_node::{Capture, NoResult, Records, Service};
 use std::any::type_name;
 use std::io::{Read, Result};
+use std::ops::RangeInclusive;
 
 /// A service that is tested.
 pub(crate) trait AnyService: Sync {
@@ -23,6 +25,7 @@ pub(crate) trait AnyService: Sync {
     fn create(&self) -> Box<dyn AnyState>;
     fn load(&self, from: &mut dyn Read) -> Result<Box<dyn AnyState>>;
     fn binary(&self) -> Binary;
+    fn program(&self) -> Program;
 }
 
 /// See [`Service`].
@@ -33,6 +36,10 @@ pub(crate) trait AnyState {
     fn query(
         &self, method: &str, arguments: &[u8], reply: &mut Vec<u8>,
     ) -> std::result::Result<(), NoResult>;
+    /// Migrates to these versions. A leader first tries the migration, and undoes it again.
+    fn migrate(
+        &mut self, versions: RangeInclusive<u32>, is_leader: bool,
+    ) -> std::result::Result<(), String>;
     /// See [`simulation::try_timers`].
     fn call_timers(
         &mut self, known: &[&'static str],
@@ -79,6 +86,10 @@ impl<S: Service> AnyService for Check<S> {
     fn binary(&self) -> Binary {
         Binary::of::<S>()
     }
+
+    fn program(&self) -> Program {
+        Program::of::<S>()
+    }
 }
 
 impl<S: Service> AnyState for Held<S> {
@@ -92,6 +103,20 @@ impl<S: Service> AnyState for Held<S> {
         &self, method: &str, arguments: &[u8], reply: &mut Vec<u8>,
     ) -> std::result::Result<(), NoResult> {
         self.state.borrow().query(method, arguments, reply)
+    }
+
+    fn migrate(
+        &mut self, versions: RangeInclusive<u32>, is_leader: bool,
+    ) -> std::result::Result<(), String> {
+        // An `or_stop` of an earlier run on this thread must not be blamed on the migration.
+        let _ = check_host_failure("", 0);
+        if is_leader && S::MIGRATE.is_some() {
+            let text = |error: std::io::Error| error.to_string();
+            Held::checkpoint(self, &Records::new(), &[]).map_err(text)?;
+            simulation::migrate_on_trial(self.state.get_mut(), versions.clone())
+                .map_err(text)??;
+        }
+        simulation::migrate(self.state.get_mut(), versions)
     }
 
     fn call_timers(

@@ -4,7 +4,7 @@
 use crate::any::{AnyService, AnyState};
 use crate::methods::Call;
 use crate::panics::caught;
-use crate::simulator::term_at;
+use crate::simulator::{BEGIN, term_at};
 use little_raft_logic::simulation::{Code, system_time as time_of};
 use little_raft_node::{NoResult, Records, at, at_term, at_version};
 
@@ -49,6 +49,8 @@ pub(crate) enum Defect {
     DifferentStates,
     /// A method with `&self` changes the state.
     QueryWrites,
+    /// The migration returns an error, or panics.
+    MigrationFails,
 }
 
 /// A defect, and where it shows.
@@ -82,29 +84,40 @@ pub(crate) struct Instance<'s> {
 
 impl<'s> Instance<'s> {
     pub(crate) fn new(service: &'s dyn AnyService) -> Instance<'s> {
-        Instance {
-            service,
-            state: service.create(),
-            version_of: service,
-            replies: Vec::new(),
-            called_timers: Vec::new(),
-        }
+        Instance::with_version_of(service, service)
     }
 
-    /// A node of a cluster that has the version of another program.
+    /// A node of a new cluster that has the version of another program.
+    ///
+    /// # Panics
+    /// If the migration fails on a new state. No cluster could be created then.
     pub(crate) fn with_version_of(
         service: &'s dyn AnyService, version_of: &'s dyn AnyService,
     ) -> Instance<'s> {
-        Instance { version_of, ..Instance::new(service) }
+        let mut state = service.create();
+        if let Err(error) = at_time(BEGIN, || state.migrate(2..=version_of.version(), false)) {
+            panic!("a new cluster begins at version 1 and is migrated, but {error}");
+        }
+        Instance { service, state, version_of, replies: Vec::new(), called_timers: Vec::new() }
     }
 
     /// Stops, and goes on with another program.
     pub(crate) fn restart(
-        &mut self, index: usize, service: &'s dyn AnyService, version_of: &'s dyn AnyService,
+        &mut self, index: usize, service: &'s dyn AnyService,
     ) -> Result<(), Failure> {
         self.service = service;
-        self.version_of = version_of;
         self.snapshot_and_restore(index, &[])
+    }
+
+    /// The cluster raises its version to that of this node's program, and migrates.
+    pub(crate) fn raise_version(
+        &mut self, index: usize, time: u64, is_leader: bool,
+    ) -> Result<(), Failure> {
+        let versions = self.version_of.version() + 1..=self.service.version();
+        self.version_of = self.service;
+        let migrated =
+            at_time(time, || caught(|| self.state.migrate(versions, is_leader))).flatten();
+        migrated.map_err(|error| Failure::new(Defect::MigrationFails, index, error))
     }
 
     /// Runs these steps. Skips the snapshots, unless `takes_snapshots`.

@@ -86,6 +86,7 @@ fn headline(name: &str, diagnosis: &Diagnosis) -> String {
     let failing = method(diagnosis.failure.at);
     match diagnosis.failure.defect {
         Defect::Panics => format!("`{failing}` panics."),
+        Defect::MigrationFails => format!("`{name}` cannot be migrated."),
         Defect::StaysDue => format!("`{name}` has a timer that never ends."),
         Defect::UnreadableArguments => {
             format!("`{failing}` cannot be called: nodes cannot read its arguments.")
@@ -108,7 +109,7 @@ fn headline(name: &str, diagnosis: &Diagnosis) -> String {
 
 fn advice(defect: Defect) -> &'static str {
     match defect {
-        Defect::Panics => PANIC_ADVICE,
+        Defect::Panics | Defect::MigrationFails => PANIC_ADVICE,
         Defect::StaysDue => TIMER_ADVICE,
         Defect::QueryWrites => QUERY_ADVICE,
         Defect::NotAtCheckpoint => CHECKPOINT_ADVICE,
@@ -198,6 +199,7 @@ pub(crate) fn failing_results(failure: &Failure) -> Vec<String> {
         | Defect::CannotBeLoaded
         | Defect::NotAtCheckpoint
         | Defect::StaysDue
+        | Defect::MigrationFails
         | Defect::UnreadableArguments
         | Defect::UnreadableResult => vec![format!("fails: {what}")],
         Defect::LostInSnapshot => {

@@ -2,18 +2,24 @@
 //!
 //! This needs no whole cluster. After a restart, a node loads a state that some program has
 //! serialized, and replays the calls after it. So each node applies all calls, in their order, with
-//! one program or the other.
+//! one program or the other. Only the log entry that raises the version is also applied by a node's
+//! real state machine, because what goes wrong there is a matter of order within that entry.
 
 use crate::BEGIN;
 use crate::any::AnyService;
 use crate::corpus::Corpus;
 use crate::coverage::MethodCoverage;
 use crate::methods::{Call, Method};
+use crate::panics::caught;
 use crate::reference::{Defect, Failure, Instance, Step, different_states, shorten};
 use crate::report::{BEGINNING, failing_results, repeat, states, table};
 use crate::simulator::Random;
+use little_raft::LogId;
+use little_raft_logic::fsm::machine::Machine;
+use little_raft_logic::simulation::{Code, Command, Program, SessionCall, batch_of_all};
 use rand::{RngExt, SeedableRng};
 use std::sync::atomic::{AtomicBool, Ordering};
+use tempfile::TempDir;
 
 /// How many calls and restarts there are with one seed.
 const EVENTS: usize = 60;
@@ -25,6 +31,12 @@ const LOADING_ADVICE: &str = "\
 Each program must be able to load what the other one has serialized:
 - a new field needs `#[serde(default)]`;
 - a new variant of an enum may be written only when all nodes have the new program, see below.
+
+";
+
+const MIGRATION_ADVICE: &str = "\
+A cluster with this data would stay at the old version. Let the migration cope with everything that
+the old program can store, or repair the data first, with a method of an earlier release.
 
 ";
 
@@ -55,8 +67,8 @@ enum Event {
     Call { call: Call, time: u64, needs: Stage },
     /// One of the nodes restarts with the other program.
     Restart,
-    /// Both nodes restart with the new program, for this stage.
-    Enter(Stage),
+    /// Both nodes restart with the new program, for this stage. The time is the migration's.
+    Enter { stage: Stage, time: u64 },
 }
 
 /// Two nodes of a cluster.
@@ -69,7 +81,7 @@ struct Nodes<'s> {
     stage: Stage,
 }
 
-impl Upgrade<'_> {
+impl<'s> Upgrade<'s> {
     /// Runs two nodes.
     ///
     /// # Errors
@@ -132,8 +144,8 @@ impl Upgrade<'_> {
         for index in 0..EVENTS {
             if index + EVENTS_WITH_OLD_VERSION == complete_at || index == complete_at {
                 stage = if index == complete_at { Stage::Complete } else { Stage::OldVersion };
-                events.push(Event::Enter(stage));
-                let _ = learning.restart(0, self.new, self.version_of(stage));
+                events.push(Event::Enter { stage, time });
+                let _ = self.enter(&mut learning, 0, stage, time, false);
             } else if stage == Stage::Mixed && random.random_ratio(1, 4) {
                 events.push(Event::Restart);
             } else if let Some(call) = self.draw_call(stage, &mut random, &mut corpus) {
@@ -173,9 +185,15 @@ impl Upgrade<'_> {
         is_done.then_some(call)
     }
 
-    /// The program whose version is the cluster version.
-    fn version_of(&self, stage: Stage) -> &dyn AnyService {
-        if stage == Stage::Complete { self.new } else { self.old }
+    /// Restarts a node with the new program, and migrates it if the upgrade is complete.
+    fn enter(
+        &self, node: &mut Instance<'s>, index: usize, stage: Stage, time: u64, is_leader: bool,
+    ) -> Result<(), Failure> {
+        node.restart(index, self.new)?;
+        if stage == Stage::Complete {
+            node.raise_version(index, time, is_leader)?;
+        }
+        Ok(())
     }
 
     /// Returns how the two nodes differ.
@@ -195,15 +213,15 @@ impl Upgrade<'_> {
                     if is_empty {
                         // It has serialized nothing yet.
                         nodes.changing = Instance::with_version_of(program, self.old);
-                    } else if let Err(failure) = nodes.changing.restart(index, program, self.old) {
+                    } else if let Err(failure) = nodes.changing.restart(index, program) {
                         return Some(failure);
                     }
                 }
-                Event::Enter(stage) => {
+                Event::Enter { stage, time } => {
                     nodes.stage = *stage;
-                    for node in [&mut nodes.old, &mut nodes.changing] {
-                        if let Err(failure) = node.restart(index, self.new, self.version_of(*stage))
-                        {
+                    for (node, is_leader) in [(&mut nodes.old, true), (&mut nodes.changing, false)]
+                    {
+                        if let Err(failure) = self.enter(node, index, *stage, *time, is_leader) {
                             return Some(failure);
                         }
                     }
@@ -219,6 +237,55 @@ impl Upgrade<'_> {
                         return Some(failure);
                     }
                 }
+            }
+        }
+        self.run_shared_entry(events)
+    }
+
+    /// The leader batches whatever arrives, so a call may share its log entry with the command that
+    /// raises the version. It must still find the state migrated, and due timers called.
+    fn run_shared_entry(&self, events: &[Event]) -> Option<Failure> {
+        let dir = TempDir::new().ok()?;
+        let mut machine = Machine::open(&self.new.program(), dir.path()).ok()?;
+        let mut apply = |time, commands: &[Command<'_>]| {
+            let id = LogId { term: 1, index: machine.last().index + 1 };
+            let mut last = Vec::new();
+            let keep = |reply| last = Vec::from(reply);
+            let applied = caught(|| machine.apply(id, &batch_of_all(time, commands), keep))?;
+            applied.map(|_| last).map_err(|error| error.to_string())
+        };
+        let [old, new] = [self.old.program(), self.new.program()];
+        let opened = apply(BEGIN, &[enable(&old), Command::Open]).ok()?;
+        let session = postcard::from_bytes(opened.get(1..)?).ok()?;
+        let mut stage = Stage::Mixed;
+        for (index, event) in events.iter().enumerate() {
+            match event {
+                Event::Enter { stage: next, .. } => stage = *next,
+                Event::Call { call, time, needs }
+                    if call.method.changes_state && stage >= *needs =>
+                {
+                    let number = index as u64 + 1;
+                    let method = call.method.name;
+                    let arguments = &call.arguments.bytes;
+                    let call = Command::Call(SessionCall {
+                        session,
+                        number,
+                        answered: number,
+                        method,
+                        arguments,
+                    });
+                    if stage < Stage::Complete {
+                        apply(*time, &[call]).ok()?;
+                        continue;
+                    }
+                    let what = match apply(*time, &[enable(&new), call]) {
+                        Ok(reply) if reply != [Code::Panicked as u8] => return None,
+                        Ok(_) => "only in the log entry that raises the version".into(),
+                        Err(error) => error,
+                    };
+                    return Some(Failure::new(Defect::Panics, index, what));
+                }
+                _ => {}
             }
         }
         None
@@ -267,10 +334,10 @@ impl Upgrade<'_> {
         for event in events {
             let text = match event {
                 Event::Call { call, .. } => call.to_string(),
-                Event::Enter(Stage::OldVersion) => {
+                Event::Enter { stage: Stage::OldVersion, .. } => {
                     "(both nodes have the new program, but the old cluster version)".into()
                 }
-                Event::Enter(_) => "(both nodes have the new program)".into(),
+                Event::Enter { .. } => "(both nodes have the new program)".into(),
                 Event::Restart => {
                     has_new = !has_new;
                     let program = if has_new { "new" } else { "old" };
@@ -290,6 +357,7 @@ impl Upgrade<'_> {
             Defect::CannotBeSerialized => "cannot be serialized during the upgrade",
             Defect::CannotBeLoaded => "cannot be loaded by the other program",
             Defect::Panics => "panics after the upgrade",
+            Defect::MigrationFails => "cannot be migrated",
             Defect::StaysDue => "is called again and again after the upgrade",
             _ => "cannot be called after the upgrade",
         };
@@ -302,6 +370,12 @@ impl Upgrade<'_> {
             };
         }
         let events = table(&rows) + &states(failure);
+        if *defect == Defect::MigrationFails {
+            return format!(
+                "`{method}` {headline}.\n\n{events}\n{MIGRATION_ADVICE}{}",
+                repeat(seed)
+            );
+        }
         let loading = if *defect == Defect::CannotBeLoaded { LOADING_ADVICE } else { "" };
         let version = self.old.version() + 1;
         format!(
@@ -317,6 +391,10 @@ impl Upgrade<'_> {
             repeat(seed)
         )
     }
+}
+
+fn enable(program: &Program) -> Command<'_> {
+    Command::Enable { capabilities: program.capabilities.iter().map(String::as_str).collect() }
 }
 
 /// Both nodes call the methods whose time has come, as at each entry of the log.

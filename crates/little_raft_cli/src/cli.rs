@@ -6,7 +6,7 @@ use crate::signals::{request_shutdown, shutdown_signal};
 use clap::{Args, Parser, Subcommand};
 use crossbeam_channel::{Receiver, bounded, never, select};
 use little_raft_node::{Bootstrap, Client, Inspection, Node, NodeBuilder, NodeID, Service, Tls};
-use little_raft_node::{Call, inspect, recover};
+use little_raft_node::{Call, inspect, recover, try_migration};
 use signal_hook::consts::TERM_SIGNALS;
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -130,6 +130,10 @@ enum Command {
     MakeLeader { id: NodeID },
     /// Sets the cluster time back to the clocks, if `status` says that it is ahead of them
     ResetTime,
+    /// Tries a migration again, if `status` says that it has failed
+    Migrate,
+    /// Runs the migration of this program on a backup, to see whether it fits. Changes nothing
+    TryMigration { backup: PathBuf },
     /// Writes the state of the cluster to a file on this machine
     Backup { file: PathBuf },
     /// Verifies a backup, or the data directory of a node that does not run. Changes nothing
@@ -444,6 +448,19 @@ fn administer<S: Service>(command: &Command, arguments: &Arguments) -> Result<St
             arguments.client()?.reset_time().wait()?;
             "the cluster time agrees with the clocks".into()
         }
+        Command::Migrate => {
+            arguments.client()?.migrate().wait()?;
+            "the cluster has the version of its nodes' program".into()
+        }
+        Command::TryMigration { backup } => match try_migration::<S>(backup)? {
+            (version, _) if version == S::VERSION => {
+                format!("the backup has version {version} already")
+            }
+            (version, time) => format!(
+                "the migration from version {version} to {} succeeded in {time:.1?}",
+                S::VERSION
+            ),
+        },
         Command::Backup { file } => {
             arguments.client()?.backup(file).wait()?;
             format!("wrote the backup {}", file.display())

@@ -109,6 +109,9 @@ pub struct Timeouts {
     pub query_again: Duration,
     /// Its client must ask again after this time. So queries of clients that are gone end.
     pub blocking_query: Duration,
+    /// A query that has run on a view for this long is told to stop. It is well above the time for
+    /// which clients wait by default, so that a report with a longer timeout can finish.
+    pub view: Duration,
     /// How often a node tells clients which it throttles that it is still there.
     pub throttled: Duration,
     /// A client's pause before it sends a call again, or dials the next node.
@@ -164,6 +167,7 @@ impl Timeouts {
         max_clock_skew: Duration::from_secs(5),
         query_again: Duration::from_secs(1),
         blocking_query: Duration::from_secs(10),
+        view: Duration::from_secs(60),
         throttled: Duration::from_millis(200),
         retry: Duration::from_millis(10),
         client_tick: Duration::from_millis(100),

@@ -22,6 +22,8 @@ pub struct Metrics {
     unreachable: Gauge,
     connections: Gauge,
     snapshot_failed: Gauge,
+    version: Gauge,
+    migration_failed: Gauge,
     loaded: Gauge,
     time_ahead: Gauge,
     pub(crate) clock_skew: Gauge,
@@ -72,6 +74,8 @@ impl Metrics {
             unreachable: gauge("little_raft_unreachable_members"),
             connections: gauge("little_raft_connections"),
             snapshot_failed: gauge("little_raft_snapshot_failed"),
+            version: gauge("little_raft_cluster_version"),
+            migration_failed: gauge("little_raft_migration_failed"),
             loaded: gauge("little_raft_loaded_percent"),
             time_ahead: gauge("little_raft_cluster_time_ahead_seconds"),
             clock_skew: gauge("little_raft_clock_skew_seconds"),
@@ -117,6 +121,8 @@ impl Metrics {
         self.is_leader.set(u8::from(status.leader == Some(status.id)));
         self.is_healthy.set(u8::from(status.health().is_ok()));
         self.time_ahead.set(status.time_ahead.unwrap_or_default());
+        self.version.set(status.version);
+        self.migration_failed.set(u8::from(status.migration_error.is_some()));
         self.term.set(status.term as f64);
         self.committed.set(status.committed as f64);
         self.applied.set(status.applied as f64);

@@ -3,6 +3,7 @@
 pub use crate::budget::Reservation;
 pub use crate::config::{Config, Timeouts};
 pub use crate::fsm::applier::{Applier, Reporter, Watch};
+pub use crate::fsm::migration::{migrate, migrate_on_trial};
 pub use crate::fsm::program::Program;
 pub use crate::fsm::shared::Shared;
 pub use crate::fsm::tasks::{InProcessRead, PendingQuery, Report, Task};
@@ -41,9 +42,16 @@ pub fn untyped_arguments(arguments: &impl Serialize) -> Vec<u8> {
 
 /// The content of a log entry that has one command, at this cluster time.
 pub fn batch_of(time: u64, command: &Command<'_>) -> Batch {
-    let mut commands = Vec::new();
-    Batch::push(&mut commands, &command.to_bytes(None));
-    Batch { time, commands: commands.into(), roster: None }
+    batch_of_all(time, std::slice::from_ref(command))
+}
+
+/// The content of a log entry that has these commands, at this cluster time.
+pub fn batch_of_all(time: u64, commands: &[Command<'_>]) -> Batch {
+    let mut bytes = Vec::new();
+    for command in commands {
+        Batch::push(&mut bytes, &command.to_bytes(None));
+    }
+    Batch { time, commands: bytes.into(), roster: None }
 }
 
 /// Reads the result of a call as a client does.

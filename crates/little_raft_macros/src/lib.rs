@@ -6,7 +6,7 @@ use quote::{ToTokens, format_ident, quote, quote_spanned};
 use syn::parse::Parser;
 use syn::spanned::Spanned;
 use syn::{
-    Attribute, Error, FnArg, GenericArgument, ImplItem, ImplItemFn, ItemImpl, LitInt, Pat,
+    Attribute, Error, Expr, FnArg, GenericArgument, ImplItem, ImplItemFn, ItemImpl, LitInt, Pat,
     PathArguments, ReceiverKind, Result, ReturnType, Type, Visibility,
 };
 
@@ -21,7 +21,8 @@ use syn::{
 ///
 /// `#[replicated(version = 2)]` says that some method behaves differently than in an earlier
 /// version of your program, and asks for `little_raft_node::version()`. The cluster version changes
-/// when every node supports it.
+/// when every node supports it. With `#[replicated(version = 2, migrate = Self::migrate)]`, the
+/// private method `fn migrate(&mut self, version: u32) -> StoreResult<()>` changes the data then.
 ///
 /// `#[replicated(durable)]` is for a state that implements `Durable`, and keeps its own data.
 ///
@@ -42,21 +43,24 @@ pub fn replicated(arguments: TokenStream, item: TokenStream) -> TokenStream {
 }
 
 /// What is in the brackets of `#[replicated(durable, version = 2)]`.
-#[derive(Clone, Copy)]
 struct Options {
     version: u32,
+    migrate: Option<Expr>,
     is_durable: bool,
 }
 
 fn read_options(arguments: Tokens) -> Result<Options> {
-    let mut options = Options { version: 1, is_durable: false };
+    let mut options = Options { version: 1, migrate: None, is_durable: false };
     let parser = syn::meta::parser(|option| {
         if option.path.is_ident("durable") {
             options.is_durable = true;
         } else if option.path.is_ident("version") {
             options.version = option.value()?.parse::<LitInt>()?.base10_parse()?;
+        } else if option.path.is_ident("migrate") {
+            options.migrate = Some(option.value()?.parse()?);
         } else {
-            return Err(option.error("write `version = 2`, `durable`, or both"));
+            let known = "the options are `durable`, `version = 2` and `migrate = Self::migrate`";
+            return Err(option.error(known));
         }
         // Nodes tell each other every version that they have.
         match options.version {
@@ -65,6 +69,14 @@ fn read_options(arguments: Tokens) -> Result<Options> {
         }
     });
     parser.parse2(arguments)?;
+    if let Some(migrate) = &options.migrate
+        && options.version == 1
+    {
+        return Err(Error::new(
+            migrate.span(),
+            "a migration leads to a new version: add `version = 2`",
+        ));
+    }
     Ok(options)
 }
 
@@ -135,7 +147,7 @@ fn generate(block: &ItemImpl, timers: &[(Ident, Ident)], options: Options) -> Re
         }
     }
     let client = format_ident!("{}Client", segment.ident);
-    let service = service(state, &client, &methods, options.version);
+    let service = service(state, &client, &methods, &options);
     let storable = options.is_durable.then(|| {
         quote! {
             impl ::little_raft_node::Storable for #state {
@@ -318,10 +330,18 @@ fn in_poll(ty: &Type) -> Option<&Type> {
 }
 
 /// The implementation of `Service`: finds the method by its name.
-fn service(state: &Type, client: &Ident, methods: &[Method], version: u32) -> Tokens {
+fn service(state: &Type, client: &Ident, methods: &[Method], options: &Options) -> Tokens {
+    let version = &options.version;
+    let migrate = options.migrate.as_ref().map(|migrate| {
+        quote! {
+            const MIGRATE: ::std::option::Option<::little_raft_node::Migrate<Self>> =
+                ::std::option::Option::Some(#migrate);
+        }
+    });
     let commands: Vec<_> = methods.iter().filter(|method| method.changes_state).collect();
     let queries: Vec<_> = methods.iter().filter(|method| !method.changes_state).collect();
     let names = commands.iter().map(|method| method.name.to_string());
+    let query_names = queries.iter().map(|method| method.name.to_string());
     let apply = commands.iter().map(|method| arm(method));
     let query = queries.iter().map(|method| arm(method));
     let check = commands.iter().map(|method| {
@@ -353,7 +373,9 @@ fn service(state: &Type, client: &Ident, methods: &[Method], version: u32) -> To
     quote! {
         impl ::little_raft_node::Service for #state {
             const COMMANDS: &'static [&'static str] = &[#(#names),*];
+            const QUERIES: &'static [&'static str] = &[#(#query_names),*];
             const VERSION: u32 = #version;
+            #migrate
             type Client = #client;
 
             fn apply(

@@ -59,8 +59,10 @@ pub use client::{Bootstrap, Call, Client, Connect};
 pub use little_raft::ReplicaID;
 pub use little_raft_logic::config::NodeID;
 pub use little_raft_logic::error::{CallError, Error, ErrorKind};
-pub use little_raft_logic::fsm::context::{OrStop, at, at_term, at_version, now, term, version};
-pub use little_raft_logic::fsm::service::{Methods, NoResult, Service, answer, decode};
+pub use little_raft_logic::fsm::context::{
+    OrStop, at, at_term, at_version, now, should_yield, term, version, yield_to_writes,
+};
+pub use little_raft_logic::fsm::service::{Methods, Migrate, NoResult, Service, answer, decode};
 pub use little_raft_logic::fsm::state::{
     Capture, Durable, Export, Records, State, Storable, StoreResult,
 };
@@ -76,7 +78,7 @@ pub use net::tls::Tls;
 pub use net::transport::{Arrivals, Transport};
 pub use runtime::builder::NodeBuilder;
 pub use runtime::node::{Leadership, Node};
-pub use runtime::offline::{DataDirSummary, Inspection, inspect, recover};
+pub use runtime::offline::{DataDirSummary, Inspection, inspect, recover, try_migration};
 pub use runtime::pending::Pending;
 // For `little_raft_check`, which copies the store of a durable state to simulate a crash.
 #[doc(hidden)]

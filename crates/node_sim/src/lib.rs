@@ -16,7 +16,7 @@ use little_raft_logic::simulation::untyped_arguments;
 use rand::RngExt;
 
 macro_rules! ledger {
-    ($module:ident, $version:literal, $fee:expr) => {
+    ($module:ident, $version:literal, $($migrate:tt)*) => {
         #[allow(unreachable_pub)] // Only public methods can be called over the network.
         mod $module {
             use little_raft_node::{now, replicated};
@@ -28,12 +28,14 @@ macro_rules! ledger {
             pub struct Ledger {
                 balance: u64,
                 audit_at: Option<SystemTime>,
+                /// The migration raises it. A node that skips or repeats that has other results.
+                fee: u64,
             }
 
-            #[replicated(version = $version)]
+            #[replicated(version = $version, $($migrate)*)]
             impl Ledger {
                 pub fn deposit(&mut self, amount: u64, _memo: String) -> u64 {
-                    self.balance = self.balance.wrapping_mul(31).wrapping_add(amount + $fee);
+                    self.balance = self.balance.wrapping_mul(31).wrapping_add(amount + self.fee);
                     self.audit_at.get_or_insert(now() + Duration::from_millis(amount));
                     self.balance
                 }
@@ -60,8 +62,15 @@ macro_rules! ledger {
     };
 }
 
-ledger!(old, 1, 0);
-ledger!(new, 2, u64::from(little_raft_node::version() >= 2));
+ledger!(old, 1,);
+ledger!(
+    new,
+    2,
+    migrate = |ledger, _| {
+        ledger.fee += 1 + ledger.balance % 7;
+        Ok(())
+    }
+);
 
 /// Deposits into an account, and reads it.
 #[derive(Clone, Copy, Debug, Default)]

@@ -28,6 +28,11 @@ impl<S: Storable> Held<S> {
         Held::new(|dir| (S::KIND.load)(dir, from))
     }
 
+    /// A copy of a state in memory.
+    pub(crate) fn view(&self) -> io::Result<Held<S>> {
+        Held::new(|_| (S::KIND.view)(&self.state.borrow()))
+    }
+
     pub(crate) fn checkpoint(&self, changed: &Records, removed: &[Vec<u8>]) -> io::Result<()> {
         (S::KIND.checkpoint)(&mut self.state.borrow_mut(), changed, removed)
     }

@@ -580,7 +580,7 @@ impl Host {
             }
         }
         if !process.has_halted {
-            let result = process.fsm.flush(monotonic);
+            let result = process.flush(monotonic);
             process.check(result);
         }
         self.disk.sync_state();
@@ -597,6 +597,16 @@ impl Host {
 }
 
 impl Process {
+    /// Queries on views take no time here.
+    fn flush(&mut self, now: Duration) -> Result<(), Error> {
+        self.fsm.flush(now)?;
+        for query in self.fsm.take_view_queries() {
+            self.fsm.finish(now, query.run())?;
+            self.flush(now)?;
+        }
+        Ok(())
+    }
+
     /// The apply thread ends at an error.
     fn check(&mut self, result: Result<(), Error>) {
         if let Err(error) = result {

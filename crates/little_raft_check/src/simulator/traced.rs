@@ -5,11 +5,11 @@
 
 use super::held::Held;
 use little_raft::Term;
-use little_raft_logic::simulation::Program;
+use little_raft_logic::simulation::{Program, system_time};
 use little_raft_node::macros::Kind;
 use little_raft_node::{
-    Capture, Client, Durable, Export, NoResult, OrStop, Records, Service, State, Storable,
-    StoreResult, answer, at_term, now,
+    Capture, Client, Durable, Export, Migrate, NoResult, OrStop, Records, Service, State, Storable,
+    StoreResult, answer, at, at_term, now,
 };
 use std::any::Any;
 use std::cell::{Cell, RefCell};
@@ -95,17 +95,36 @@ struct Traced<S, const IS_DURABLE: bool> {
     state: Held<S>,
     position: u64,
     records: Records,
+    /// What [`Durable::roll_back`] returns to. It is empty for a new state.
+    checkpointed: Vec<u8>,
 }
 
 impl<S: Service, const IS_DURABLE: bool> Traced<S, IS_DURABLE> {
     fn new() -> Self {
-        Traced { state: Held::create(), position: 0, records: Records::new() }
+        Traced {
+            state: Held::create(),
+            position: 0,
+            records: Records::new(),
+            checkpointed: Vec::new(),
+        }
     }
 
     fn read(from: &mut dyn Read) -> io::Result<Self> {
         let position = read_position(from)?;
         LOADED.set(position);
-        Ok(Traced { state: Held::load(from)?, position, records: Records::new() })
+        Ok(Traced {
+            state: Held::load(from)?,
+            position,
+            records: Records::new(),
+            checkpointed: Vec::new(),
+        })
+    }
+
+    /// The reference model migrates a new state at the beginning of time, and so must we.
+    fn migrate(&mut self, version: u32) -> StoreResult<()> {
+        let Some(migrate) = S::MIGRATE else { return Ok(()) };
+        let run = || migrate(self.state.state.get_mut(), version);
+        at(system_time(super::BEGIN), || at_term(term_at(super::BEGIN), run))
     }
 
     /// Writes what comes before a result. Returns the cluster time.
@@ -156,6 +175,10 @@ impl<S: Service> State for Traced<S, false> {
         Traced::read(from)
     }
 
+    fn view(&self) -> io::Result<Self> {
+        Ok(Traced { state: self.state.view()?, position: self.position, ..Traced::new() })
+    }
+
     fn try_load(from: &mut dyn Read) -> io::Result<()> {
         read_position(from)?;
         (S::KIND.try_load)(from)
@@ -170,7 +193,8 @@ impl<S: Service> Durable for Traced<S, true> {
     fn open(dir: &Path) -> StoreResult<Self> {
         match CHECKPOINT.take() {
             Some(Checkpoint { state, records }) if dir == Path::new(CURRENT) => {
-                Ok(Traced { records, ..Traced::read(&mut &state[..])? })
+                let opened = Traced::read(&mut &state[..])?;
+                Ok(Traced { records, checkpointed: state, ..opened })
             }
             _ => Ok(Traced::new()),
         }
@@ -188,6 +212,7 @@ impl<S: Service> Durable for Traced<S, true> {
         self.records.retain(|key, _| !removed.contains(key));
         let mut state = Vec::new();
         self.write(false)(&mut state)?;
+        self.checkpointed.clone_from(&state);
         CHECKPOINT.set(Some(Checkpoint { state, records: self.records.clone() }));
         Ok(())
     }
@@ -200,6 +225,18 @@ impl<S: Service> Durable for Traced<S, true> {
     fn import(&mut self, from: &mut dyn Read) -> StoreResult<()> {
         *self = Traced::read(from)?;
         Ok(())
+    }
+
+    fn roll_back(&mut self) -> StoreResult<()> {
+        self.state = Durable::view(self)?.state;
+        Ok(())
+    }
+
+    fn view(&self) -> StoreResult<Self> {
+        if self.checkpointed.is_empty() {
+            return Ok(Traced::new());
+        }
+        Ok(Traced::read(&mut &self.checkpointed[..])?)
     }
 
     fn restored(&mut self) {
@@ -216,7 +253,12 @@ where
     Self: Storable,
 {
     const COMMANDS: &'static [&'static str] = S::COMMANDS;
+    const QUERIES: &'static [&'static str] = S::QUERIES;
     const VERSION: u32 = S::VERSION;
+    const MIGRATE: Option<Migrate<Self>> = match S::MIGRATE {
+        Some(_) => Some(Self::migrate),
+        None => None,
+    };
     type Client = Client;
 
     fn apply(

@@ -474,3 +474,166 @@ fn a_state_with_its_parts_in_another_order_is_found() {
     finds::<twelve::Keeps, twenty_one::Keeps>(&[headline]);
     finds::<list::Keeps, reversed_list::Keeps>(&[headline]);
 }
+
+/// Notes, to which the second release adds a column of stars. Using that too early panics.
+macro_rules! notes {
+    ($module:ident, [$($option:tt)*], $has_stars:expr, $($item:tt)*) => {
+        mod $module {
+            use super::*;
+
+            #[derive(Clone, Default, Serialize, Deserialize)]
+            pub struct Notes {
+                texts: Vec<String>,
+                stars: Option<Vec<u8>>,
+            }
+
+            #[replicated($($option)*)]
+            impl Notes {
+                pub fn add(&mut self, text: &str) {
+                    self.texts.push(text.into());
+                    if $has_stars {
+                        self.stars.as_mut().expect("no such column").push(1);
+                    }
+                }
+
+                $($item)*
+            }
+        }
+    };
+}
+
+macro_rules! migrated_notes {
+    ($module:ident, $has_stars:expr, $limit:expr) => {
+        notes! {
+            $module, [version = 2, migrate = Self::migrate], $has_stars,
+
+            pub fn stars(&self) -> usize {
+                self.stars.as_ref().expect("no such column").len()
+            }
+
+            fn migrate(&mut self, _version: u32) -> little_raft_node::StoreResult<()> {
+                if self.texts.len() > $limit {
+                    return Err("there are too many notes".into());
+                }
+                self.stars = Some(vec![0; self.texts.len()]);
+                Ok(())
+            }
+        }
+    };
+}
+
+notes!(plain, [], false,);
+migrated_notes!(starred, version() >= 2, 1_000);
+migrated_notes!(starred_too_early, true, 1_000);
+migrated_notes!(starred_if_few, version() >= 2, 2);
+notes! {
+    starred_by_timer, [version = 2], version() >= 2,
+
+    fn next_column(&self) -> Option<SystemTime> {
+        (version() >= 2 && self.stars.is_none()).then_some(SystemTime::UNIX_EPOCH)
+    }
+
+    #[call_at(next_column)]
+    fn add_column(&mut self) {
+        self.stars = Some(vec![0; self.texts.len()]);
+    }
+}
+
+#[test]
+fn a_migration_runs_before_the_methods_that_need_it() {
+    check_upgrade::<plain::Notes, starred::Notes>(0..100);
+    check::<starred::Notes>(0..10);
+}
+
+/// This fails if the node lets a call overtake a timer that the new version has made due.
+#[test]
+fn a_timer_of_the_new_version_runs_before_a_call_in_the_same_entry() {
+    check_upgrade::<plain::Notes, starred_by_timer::Notes>(0..100);
+}
+
+#[test]
+fn a_method_that_needs_the_migration_too_early_is_found() {
+    finds::<plain::Notes, starred_too_early::Notes>(&["`Notes::add`", "no such column"]);
+}
+
+#[test]
+fn a_migration_that_fails_on_old_data_is_found() {
+    finds::<plain::Notes, starred_if_few::Notes>(&["cannot be migrated", "too many notes"]);
+}
+
+/// Doubles its sum at version 2. Its `roll_back` does nothing, so its leader doubles it twice.
+macro_rules! sums {
+    ($module:ident, $($option:tt)*) => {
+        mod $module {
+            use little_raft_node::{Durable, Export, Records, StoreResult, replicated};
+            use std::io::Read;
+            use std::path::{Path, PathBuf};
+
+            pub struct Sum {
+                sum: u64,
+                records: Records,
+                file: PathBuf,
+            }
+
+            #[replicated(durable, $($option)*)]
+            impl Sum {
+                pub fn add(&mut self, number: u8) {
+                    self.sum += u64::from(number);
+                }
+            }
+
+            impl Durable for Sum {
+                fn open(dir: &Path) -> StoreResult<Sum> {
+                    let file = dir.join("sum");
+                    let (sum, records) = match std::fs::read(&file) {
+                        Ok(bytes) => postcard::from_bytes(&bytes)?,
+                        Err(_) => (0, Records::new()),
+                    };
+                    Ok(Sum { sum, records, file })
+                }
+
+                fn records(&self) -> StoreResult<Records> {
+                    Ok(self.records.clone())
+                }
+
+                fn checkpoint(&mut self, changed: &Records, removed: &[Vec<u8>]) -> StoreResult<()> {
+                    self.records.extend(changed.clone());
+                    self.records.retain(|key, _| !removed.contains(key));
+                    let bytes = postcard::to_stdvec(&(self.sum, &self.records))?;
+                    Ok(std::fs::write(&self.file, bytes)?)
+                }
+
+                fn export(&self) -> StoreResult<Export> {
+                    let bytes = self.sum.to_le_bytes();
+                    Ok(Box::new(move |to| Ok(to.write_all(&bytes)?)))
+                }
+
+                fn import(&mut self, from: &mut dyn Read) -> StoreResult<()> {
+                    let mut bytes = [0; 8];
+                    from.read_exact(&mut bytes)?;
+                    self.sum = u64::from_le_bytes(bytes);
+                    Ok(())
+                }
+
+                fn roll_back(&mut self) -> StoreResult<()> {
+                    Ok(())
+                }
+            }
+        }
+    };
+}
+
+sums!(single, version = 1);
+sums!(
+    doubled,
+    version = 2,
+    migrate = |state, _| {
+        state.sum *= 2;
+        Ok(())
+    }
+);
+
+#[test]
+fn a_trial_that_is_not_undone_is_found() {
+    finds::<single::Sum, doubled::Sum>(&["`Sum` has diverged after the upgrade."]);
+}

@@ -5,6 +5,7 @@ use crate::proto::frame::Origin;
 use crate::proto::status::CallSite;
 use little_raft::Index;
 use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// Keeps a call site where the next process finds it.
@@ -14,6 +15,7 @@ pub(crate) type Journal = Arc<dyn Fn(&CallSite) + Send + Sync>;
 #[derive(Clone, Default)]
 pub struct Activity {
     running: Arc<Mutex<Running>>,
+    is_migrating: Arc<AtomicBool>,
     pub journal: Option<Journal>,
 }
 
@@ -32,9 +34,20 @@ impl Activity {
         self.running.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// The call that is running. A migration does not count: it may take as long as it likes, and
+    /// a liveness probe that killed the node would only make it start over.
     pub(crate) fn running(&self) -> Option<Running> {
         let running = self.lock();
-        (!running.site.method.is_empty()).then(|| running.clone())
+        let counts = !running.site.method.is_empty() && !self.is_migrating();
+        counts.then(|| running.clone())
+    }
+
+    pub(crate) fn is_migrating(&self) -> bool {
+        self.is_migrating.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_migrating(&self, is_migrating: bool) {
+        self.is_migrating.store(is_migrating, Ordering::Relaxed);
     }
 
     /// A call that changes nothing begins.

@@ -10,10 +10,11 @@ use crate::fsm::program::Program;
 use crate::fsm::shared::Shared;
 use crate::fsm::snapshot::{Captured, Import};
 use crate::fsm::tasks::{PendingQuery, Report, Task};
+use crate::fsm::views::{ViewQuery, ViewReply, Views};
 use crate::proto::frame::{Code, ConnectionID, HEADER, Kind, MAX_FRAME, Origin, write_frame};
 use crate::proto::log::Batch;
-use crate::proto::message::Query;
 use crate::time::Interval;
+use bytes::Bytes;
 use little_raft::{Index, LogId};
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -28,6 +29,8 @@ use std::time::Duration;
 const REPLY_BATCH: usize = 64 << 10;
 /// The same in the middle of an entry, whose results may be larger than the memory.
 const ENTRY_REPLIES: usize = 1 << 20;
+const TOO_MANY_QUERIES: &str =
+    "too many queries wait at the node: make fewer, or raise --memory-budget";
 
 /// Looks at the user's state after each change, until it returns `Break`.
 pub type Watch = Box<dyn FnMut(&dyn Any) -> ControlFlow<()>>;
@@ -42,7 +45,9 @@ pub struct Applier {
     checkpointed: LogId,
     checkpoints: Interval,
     watches: Vec<Watch>,
-    /// Blocking queries, and queries of clients that have not read their earlier replies.
+    views: Views,
+    /// Blocking queries, queries that wait for a view, and queries of clients that have not read
+    /// their earlier replies.
     parked: Vec<PendingQuery>,
     /// Something has changed since these were last run.
     has_news: bool,
@@ -95,6 +100,7 @@ impl Applier {
             checkpointed: LogId::default(),
             checkpoints: Interval::default(),
             watches: Vec::new(),
+            views: Views::default(),
             parked: Vec::new(),
             has_news: false,
             reruns: Interval::default(),
@@ -132,6 +138,11 @@ impl Applier {
             }
             self.replies.flush_above(ENTRY_REPLIES);
         })?;
+        // Committing a migration can take as long as running it, so the two count as one.
+        if self.shared.activity.is_migrating() {
+            self.checkpoint()?;
+            self.shared.activity.set_migrating(false);
+        }
         self.shared.metrics.commands.increment(count);
         if let Some(digest) = digest {
             (self.replies.report)(Report::Digest(digest));
@@ -141,26 +152,71 @@ impl Applier {
         check_host_failure("Node::watch", id.index)
     }
 
-    /// Answers a query, or parks it.
-    fn answer(&mut self, now: Duration, query: PendingQuery) -> Result<(), Error> {
+    fn try_migration(&mut self) -> Result<(), Error> {
+        self.shared.activity.set_migrating(true);
+        self.checkpoint()?;
+        if let Some(verdict) = self.machine.try_migration()? {
+            (self.replies.report)(Report::Verdict(verdict));
+        }
+        self.shared.activity.set_migrating(false);
+        Ok(())
+    }
+
+    /// Answers a query, parks it, or gives it a view.
+    fn answer(&mut self, now: Duration, mut query: PendingQuery) -> Result<(), Error> {
         let index = self.machine.last().index;
         if self.shared.limits.backlogged.contains(query.origin.connection) {
             self.park(query, &[Code::Retry as u8]);
             return Ok(());
         }
-        let Ok(call) = postcard::from_bytes::<Query<'_>>(&query.body) else { return Ok(()) };
         let time = query.time.saturating_add(now.saturating_sub(query.since).as_micros() as u64);
-        self.shared.activity.begin(call.method, index, Some(query.origin));
-        let reply = self.machine.query(&call, time);
-        check_host_failure(call.method, index)?;
-        if reply[..] == [Code::NotYet as u8] {
-            let text = "too many queries wait at the node: make fewer, or raise --memory-budget";
-            self.park(query, &Code::Refused.with(text));
+        if !query.needs_view {
+            let call = query.call();
+            self.shared.activity.begin(call.method, index, Some(query.origin));
+            let reply = self.machine.query(&call, time);
+            let reply = check_host_failure(call.method, index).map(|()| reply);
+            if let Some(reply) = reply.transpose() {
+                return self.conclude(query, index, reply);
+            }
+            query.needs_view = true;
+        }
+        if self.views.is_full() {
+            self.park(query, &Code::Refused.with(TOO_MANY_QUERIES));
             return Ok(());
         }
-        self.shared.metrics.queries.increment(1);
-        self.replies.add(query.origin, index, &reply);
-        self.replies.flush_above(REPLY_BATCH);
+        self.checkpoint()?;
+        match self.machine.view(time) {
+            Ok(view) => self.views.start(now, query, view),
+            Err(error) => {
+                let text = format!("the query is slow, and cannot get a view: {error}");
+                self.replies.add(query.origin, index, &Code::Refused.with(&text));
+            }
+        }
+        Ok(())
+    }
+
+    /// Acts on what a query has returned at this log index.
+    fn conclude(
+        &mut self, query: PendingQuery, index: Index, reply: Result<Bytes, Error>,
+    ) -> Result<(), Error> {
+        match reply {
+            Ok(reply) if reply[..] == [Code::NotYet as u8] => {
+                self.park(query, &Code::Refused.with(TOO_MANY_QUERIES));
+            }
+            Ok(reply) => {
+                self.shared.metrics.queries.increment(1);
+                self.replies.add(query.origin, index, &reply);
+                self.replies.flush_above(REPLY_BATCH);
+            }
+            // The query itself may be to blame. Without a reply, its client would ask the next
+            // node, and stop that one too.
+            Err(error) => {
+                let text = format!("the query has stopped its node: {error}");
+                self.replies.add(query.origin, index, &Code::Refused.with(&text));
+                self.replies.flush_above(0);
+                return Err(error);
+            }
+        }
         Ok(())
     }
 
@@ -180,8 +236,8 @@ impl Applier {
         let key_bytes = self.machine.key_bytes();
         self.shared.metrics.key_bytes.set(key_bytes as f64);
         self.shared.limits.set_key_bytes(key_bytes);
-        if let Some(enabled) = self.machine.take_enabled() {
-            (self.replies.report)(Report::Enabled(enabled));
+        if let Some(header) = self.machine.take_upgraded() {
+            (self.replies.report)(Report::Upgraded(header));
         }
 
         if self.machine.take_has_changed() {
@@ -236,6 +292,7 @@ impl Applier {
             Task::Barrier { term } => {
                 (self.replies.report)(Report::Barrier { term, time: self.machine.time() });
             }
+            Task::TryMigration => self.try_migration()?,
             Task::MarkCurrent => {
                 self.shared.progress.mark_current();
                 self.call_watches();
@@ -268,6 +325,7 @@ impl Applier {
             }
         }
         self.replies.flush_above(0);
+        self.views.abandon_older_than(now, self.timeouts.view);
         let method = self.machine.next_timer().map(|(time, _)| time);
         // Keys expire only when an entry is applied, and until then the leader refuses new ones.
         let key = self.machine.next_key_expiry().filter(|_| self.shared.limits.keys_are_full());
@@ -282,6 +340,32 @@ impl Applier {
         }
         self.shared.activity.end();
         Ok(())
+    }
+
+    /// The queries that have got a view since the last call. Run each in a thread of its own, and
+    /// pass its outcome to [`finish`](Self::finish). Dropping the applier tells them to stop.
+    pub fn take_view_queries(&mut self) -> Vec<ViewQuery> {
+        self.views.take_new()
+    }
+
+    /// Takes the outcome of a query that has run on a view.
+    ///
+    /// # Errors
+    /// If the machine has failed.
+    pub fn finish(&mut self, now: Duration, outcome: ViewReply) -> Result<(), Error> {
+        let ViewReply { mut query, index, reply } = outcome;
+        self.views.end(query.origin);
+        // A blocking query has not seen what was applied while it ran.
+        self.has_news |= index != self.last().index;
+        query.needs_view = false;
+        self.conclude(query, index, reply)?;
+        match self.parked.iter().position(|query| query.needs_view) {
+            Some(next) => {
+                let query = self.parked.remove(next);
+                self.answer(now, query)
+            }
+            None => Ok(()),
+        }
     }
 
     /// Frees the memory and the files of a state that is about to be replaced, by opening an empty

@@ -1,9 +1,12 @@
 //! What replicated methods may ask for: the time, the term and the cluster version, which are the
-//! same on every node. And what they tell the node: their result, or that the machine has failed.
+//! same on every node. And what they tell the node: their result, that the machine has failed, or
+//! that a query is slow.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::fmt::Display;
 use std::panic::{Location, resume_unwind};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::LocalKey;
 use std::time::SystemTime;
 
@@ -14,6 +17,8 @@ thread_local! {
     static FAILURE: Cell<Option<String>> = const { Cell::new(None) };
     static WANTS_DIGEST: Cell<bool> = const { Cell::new(false) };
     static DIGEST: Cell<Option<u64>> = const { Cell::new(None) };
+    static MUST_YIELD: RefCell<Option<Arc<AtomicBool>>> = const { RefCell::new(None) };
+    static HAS_YIELDED: Cell<bool> = const { Cell::new(false) };
 }
 
 /// The time of the cluster. In a call that changes the state, it is the same on every node.
@@ -123,6 +128,43 @@ impl<T, E: Display> OrStop<T> for Result<T, E> {
 /// The error of an [`OrStop`] on this thread since the last call.
 pub(crate) fn take_failure() -> Option<String> {
     FAILURE.take()
+}
+
+/// Tells the node that this query is slow, and asks whether it should stop. If the answer is `true`,
+/// return as soon as you can: the node discards the result.
+///
+/// A query begins on the thread that applies the writes, where the answer is always `true`. The
+/// node then starts it again on a *view* of the state, in a thread of its own. There the answer is
+/// `false`, until the query has run for a minute or the node stops. In any other code, such as a
+/// method with `&mut self`, it is always `false`. See the guide (`guide::reads`).
+///
+/// This never unwinds, so it can be called from a callback of a C library.
+pub fn should_yield() -> bool {
+    let must_yield =
+        MUST_YIELD.with_borrow(|flag| flag.as_ref().is_some_and(|it| it.load(Ordering::Relaxed)));
+    if must_yield {
+        HAS_YIELDED.set(true);
+    }
+    must_yield
+}
+
+/// Ends this query by unwinding if it [should yield](should_yield). Call it at the top of a slow
+/// query, and again now and then if the query could go on for a long time.
+pub fn yield_to_writes() {
+    if should_yield() {
+        resume_unwind(Box::new("the query has yielded"));
+    }
+}
+
+/// Runs a query, which must not unwind, with this answer for [`should_yield`]. Returns `None` if
+/// it has yielded.
+pub(crate) fn unless_yielded<R>(
+    must_yield: &Arc<AtomicBool>, run: impl FnOnce() -> R,
+) -> Option<R> {
+    MUST_YIELD.set(Some(must_yield.clone()));
+    let result = run();
+    MUST_YIELD.set(None);
+    if HAS_YIELDED.take() { None } else { Some(result) }
 }
 
 /// Runs a method. Returns also the digest of its result, to compare it with the other nodes. There

@@ -6,11 +6,11 @@ use crate::codec::structure::mix_bytes;
 use crate::codec::values::packed_unit;
 use crate::error::{Error, ErrorKind};
 use crate::fsm::activity::Activity;
-use crate::fsm::context::{at, at_term, at_version, take_failure, with_digest};
-
+use crate::fsm::context::{at, at_term, at_version, take_failure, unless_yielded, with_digest};
+use crate::fsm::migration::Attempt;
 use crate::fsm::program::{AnyState, Program};
 use crate::fsm::results::{Difference, Results};
-use crate::fsm::service::{NoResult, version_capability};
+use crate::fsm::service::{NoResult, query_capability, version_in};
 use crate::fsm::shared::Limits;
 use crate::fsm::snapshot::{self, Captured, Description, Import};
 use crate::fsm::system::{StateHeader, System};
@@ -23,7 +23,6 @@ use bytes::Bytes;
 use little_raft::{Index, LogId, Term};
 use serde::Serialize;
 use std::any::Any;
-use std::collections::BTreeSet;
 use std::io::{self, Read};
 use std::mem::{replace, take};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -32,6 +31,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+/// What the status calls the migration, if a process has ended in it.
+const MIGRATION: &str = "Service::MIGRATE";
+
 /// The replicated state of a cluster.
 pub struct Machine {
     pub(crate) program: Program,
@@ -39,8 +41,12 @@ pub struct Machine {
     system: System,
     /// The state does not survive MessagePack. See [`Captured::write`].
     needs_ron: Arc<AtomicBool>,
-    /// Capabilities were enabled since they were last taken.
-    has_enabled: bool,
+    /// The queries of this program that are not enabled yet. There are usually none.
+    held_back: Vec<&'static str>,
+    /// Always true: a query that yields must make way for the writes.
+    must_yield: Arc<AtomicBool>,
+    /// See [`take_upgraded`](Self::take_upgraded).
+    has_upgraded: bool,
     /// A method was called that may have changed the state, since this was last taken.
     has_changed: bool,
     stays_due_warning: Warning,
@@ -74,8 +80,10 @@ impl Machine {
             program: program.clone(),
             state,
             needs_ron: Arc::default(),
+            held_back: held_back(program, &system.header),
+            must_yield: Arc::new(AtomicBool::new(true)),
             system,
-            has_enabled: true,
+            has_upgraded: true,
             has_changed: true,
             stays_due_warning: Warning::default(),
             keys_are_full_warning: Warning::default(),
@@ -85,9 +93,10 @@ impl Machine {
         })
     }
 
-    /// The capabilities that are enabled, if they have changed since the last call.
-    pub(crate) fn take_enabled(&mut self) -> Option<BTreeSet<String>> {
-        take(&mut self.has_enabled).then(|| self.system.header.enabled.clone())
+    /// The header, if the capabilities, the version or the attempt to migrate have changed since
+    /// the last call.
+    pub(crate) fn take_upgraded(&mut self) -> Option<Box<StateHeader>> {
+        take(&mut self.has_upgraded).then(|| Box::new(self.system.header.clone()))
     }
 
     /// Whether the state may have changed since the last call.
@@ -115,7 +124,10 @@ impl Machine {
         &mut self, id: LogId, batch: &Batch, mut reply: impl FnMut(Bytes),
     ) -> Result<Option<Digest>, Error> {
         let index = id.index;
-        self.system.header.last = id;
+        let previous = replace(&mut self.system.header.last, id);
+        if id.term != previous.term {
+            self.interrupt_migration();
+        }
         if let Some(roster) = &batch.roster {
             self.system.header.cluster = roster.cluster;
         }
@@ -123,7 +135,6 @@ impl Machine {
         self.system.header.time = self.system.header.time.max(batch.time);
         self.system.keys.forget_old(self.system.header.time);
         self.call_timers(index)?;
-        check_host_failure("Service::next_timer", index)?;
         let mut has_marker = false;
         for command in batch.commands() {
             let (command, previous) = Command::read(command).map_err(|error| {
@@ -185,13 +196,15 @@ impl Machine {
                 self.system.sessions.set_time_back(step);
                 self.system.keys.set_time_back(step);
             }
+            Command::Prepare { request, capabilities } => self.prepare(request, &capabilities),
+            // After these two, timers may be due that the calls in the same entry must not overtake.
             Command::Enable { capabilities } => {
-                self.system.header.enabled.extend(capabilities.into_iter().map(str::to_string));
-                let version = usable_version(&self.program, &self.system.header)?;
-                if replace(&mut self.system.header.version, version) != version {
-                    info!("the cluster version is {version} since log index {index}");
-                }
-                self.has_enabled = true;
+                self.enable(index, &capabilities)?;
+                self.call_timers(index)?;
+            }
+            Command::Abort { error } => {
+                self.abort_migration(error);
+                self.call_timers(index)?;
             }
         }
         Ok(done(&()))
@@ -205,8 +218,8 @@ impl Machine {
         if let Some(reply) = self.system.sessions.deduplicate(call, self.system.header.time) {
             return Ok(reply);
         }
-        // The previous call got lost, so the client sends both again.
-        if self.must_wait(call.session, previous) {
+        // If the previous call got lost, the client sends both again.
+        if self.is_frozen() || self.must_wait(call.session, previous) {
             return Ok(Bytes::from_static(&[Code::Retry as u8]));
         }
         let reply = run(self)?;
@@ -233,12 +246,15 @@ impl Machine {
         if let Some(method) = call_due(self, due, call)? {
             self.stays_due_warning.remind(self.clock(), &stays_due(method));
         }
-        Ok(())
+        check_host_failure("Service::next_timer", index)
     }
 
     /// The next time at which the cluster calls a method by itself, in microseconds since 1970, and
     /// its name. A timer counts when the log says that all nodes have it.
     pub(crate) fn next_timer(&self) -> Option<(u64, &'static str)> {
+        if self.is_frozen() {
+            return None;
+        }
         let enabled = &self.system.header.enabled;
         let is_enabled = |method: &str| enabled.contains(method);
         let ask = || catch_unwind(AssertUnwindSafe(|| self.state.next_timer(&is_enabled)));
@@ -337,22 +353,30 @@ impl Machine {
         &*self.state
     }
 
-    /// Answers a query with the present state. `now` is the time of the cluster.
-    pub fn query(&self, query: &Query<'_>, now: u64) -> Bytes {
-        let Query { method, arguments, .. } = query;
-        let mut result = vec![Code::Done as u8];
-        let query = || self.state.query(method, arguments, &mut result);
-        // A query must not see an earlier time than a call that was applied before it.
-        let context = Context { time: now.max(self.system.header.time), ..self.context() };
-        let called = context.run(|| with_new_arguments(query));
-        let Ok(called) = called else { return Code::Refused.with(&format!("`{method}` panicked")) };
-        match called {
-            Ok(()) => result.into(),
-            Err(NoResult::Arguments(error)) => Code::Refused.with(&other_arguments(method, &error)),
-            Err(NoResult::NotYet) => Bytes::from_static(&[Code::NotYet as u8]),
-            Err(NoResult::Method) => Code::Refused
-                .with(&format!("the node runs a version of the program without `{method}`")),
+    /// Answers a query with the present state. `now` is the time of the cluster. Returns `None` if
+    /// the query has yielded.
+    pub(super) fn query(&self, query: &Query<'_>, now: u64) -> Option<Bytes> {
+        if !self.held_back.contains(&query.method) {
+            return run_query(&*self.state, query, self.query_context(now), &self.must_yield);
         }
+        // The first leader of a new cluster is about to enable its methods.
+        if self.system.header.enabled.is_empty() {
+            return Some(Bytes::from_static(&[Code::Retry as u8]));
+        }
+        Some(Code::Refused.with(&not_yet_callable(query.method)))
+    }
+
+    /// A view for a query at the cluster time `now`. A durable state must have just had a
+    /// checkpoint.
+    pub(super) fn view(&self, now: u64) -> io::Result<View> {
+        let index = self.last().index;
+        self.activity.begin("State::view", index, None);
+        Ok(View { state: self.state.view()?, index, context: self.query_context(now) })
+    }
+
+    /// A query must not see an earlier time than a call that was applied before it.
+    fn query_context(&self, now: u64) -> Context {
+        Context { time: now.max(self.system.header.time), ..self.context() }
     }
 
     /// Makes a durable state durable as it is now.
@@ -421,6 +445,8 @@ impl Machine {
             // The new nodes may run another program, so their first leader decides again which
             // methods can be called. The version stays, because it says what the data means.
             header.enabled.clear();
+            header.migration = None;
+            machine.held_back = program.queries.to_vec();
             machine.system.results = Results::default();
             machine.state.restored();
         }
@@ -429,9 +455,128 @@ impl Machine {
     }
 }
 
+/// Upgrades. `server/upgrade.rs` explains the entries, and why they are safe.
+impl Machine {
+    /// Whether calls and timers must wait, so that the migration finds the very state on which it
+    /// was tried.
+    fn is_frozen(&self) -> bool {
+        self.system.header.pending_migration().is_some()
+    }
+
+    fn prepare(&mut self, request: Option<u64>, capabilities: &[&str]) {
+        let header = &mut self.system.header;
+        // A leader repeats a proposal until it sees the effect.
+        if header.pending_migration().is_none() {
+            let capabilities = capabilities.iter().map(ToString::to_string).collect();
+            header.migration =
+                Some(Attempt { request, time: header.time, capabilities, error: None });
+            self.has_upgraded = true;
+        }
+    }
+
+    /// Tries the migration that is pending. Returns `None` if there is none. A durable state must
+    /// have just had a checkpoint.
+    ///
+    /// # Errors
+    /// If the trial cannot be undone. The node must stop then.
+    pub fn try_migration(&mut self) -> Result<Option<Result<(), String>>, Error> {
+        let header = &self.system.header;
+        let Some(attempt) = header.pending_migration() else { return Ok(None) };
+        let target = version_in(&attempt.capabilities);
+        info!("trying the migration to version {target}; writes wait meanwhile");
+        let versions = header.version + 1..=target;
+        let context = Context { time: attempt.time, ..self.context() };
+        self.activity.begin(MIGRATION, header.last.index, None);
+        let verdict = context.run(|| self.state.migrate_on_trial(versions));
+        verdict.map(Some).map_err(|error| store_failed("roll_back", &error))
+    }
+
+    fn enable(&mut self, index: Index, capabilities: &[&str]) -> Result<(), Error> {
+        self.system.header.enabled.extend(capabilities.iter().map(ToString::to_string));
+        self.held_back = held_back(&self.program, &self.system.header);
+        self.has_upgraded = true;
+        let version = usable_version(&self.program, &self.system.header)?;
+        if version == self.system.header.version {
+            return Ok(());
+        }
+        self.migrate_to(version).map_err(|error| {
+            let text = format!(
+                "{error}. It had succeeded on the leader, so either this machine has failed, or \
+                 this node runs another build, or the migration is not deterministic. Nothing is \
+                 lost: repair that, and start the node again"
+            );
+            Error::new(ErrorKind::MachineFailed, text)
+        })?;
+        info!("the cluster version is {version} since log index {index}");
+        Ok(())
+    }
+
+    /// Migrates the state, and raises its version.
+    ///
+    /// # Errors
+    /// What went wrong. The state may be half migrated then, and must be dropped.
+    pub fn migrate_to(&mut self, version: u32) -> Result<(), String> {
+        let header = &self.system.header;
+        let time = header.pending_migration().map_or(header.time, |attempt| attempt.time);
+        let versions = header.version + 1..=version;
+        self.activity.set_migrating(true);
+        self.activity.begin_write(MIGRATION, header.last.index);
+        Context { time, ..self.context() }.run(|| self.state.migrate(versions))?;
+        self.system.header.version = version;
+        self.system.header.migration = None;
+        self.has_changed = true;
+        Ok(())
+    }
+
+    fn abort_migration(&mut self, error: &str) {
+        if let Some(attempt) = &mut self.system.header.migration
+            && attempt.error.is_none()
+        {
+            error!("{error}. The cluster stays at version {}", self.system.header.version);
+            attempt.error = Some(error.into());
+            self.has_upgraded = true;
+        }
+    }
+
+    /// A new term has begun, and the verdict of a pending trial is lost with the old leader.
+    fn interrupt_migration(&mut self) {
+        let header = &mut self.system.header;
+        // A new cluster serves no calls yet, so its next leader may as well try again.
+        if header.enabled.is_empty() && header.pending_migration().is_some() {
+            header.migration = None;
+            self.has_upgraded = true;
+        }
+        self.abort_migration("the leader changed while it was trying the migration");
+    }
+}
+
+/// Runs a query on the state or on a view of it. Returns `None` if it has yielded.
+pub(super) fn run_query(
+    state: &dyn AnyState, query: &Query<'_>, context: Context, must_yield: &Arc<AtomicBool>,
+) -> Option<Bytes> {
+    let Query { method, arguments, .. } = query;
+    let mut result = vec![Code::Done as u8];
+    let query = || with_new_arguments(|| state.query(method, arguments, &mut result));
+    Some(match unless_yielded(must_yield, || context.run(query))? {
+        Ok(Ok(())) => result.into(),
+        Ok(Err(NoResult::Arguments(error))) => Code::Refused.with(&other_arguments(method, &error)),
+        Ok(Err(NoResult::NotYet)) => Bytes::from_static(&[Code::NotYet as u8]),
+        Ok(Err(NoResult::Method)) => Code::Refused
+            .with(&format!("the node runs a version of the program without `{method}`")),
+        Err(_) => Code::Refused.with(&format!("`{method}` panicked")),
+    })
+}
+
+/// The state as of one log index, and what its methods may ask for.
+pub(super) struct View {
+    pub(super) state: Box<dyn AnyState>,
+    pub(super) index: Index,
+    pub(super) context: Context,
+}
+
 /// What a method may ask for.
 #[derive(Clone, Copy)]
-struct Context {
+pub(super) struct Context {
     time: u64,
     term: Term,
     version: u32,
@@ -458,8 +603,7 @@ pub fn check_host_failure(method: &str, index: Index) -> Result<(), Error> {
 /// # Errors
 /// If this program does not have it.
 fn usable_version(program: &Program, header: &StateHeader) -> Result<u32, Error> {
-    let is_enabled = |version: &u32| header.enabled.contains(&version_capability(*version));
-    let version = (2..).take_while(is_enabled).last().unwrap_or(1).max(header.version);
+    let version = version_in(&header.enabled).max(header.version);
     if version > program.version {
         return Err(incompatible(format!(
             "the cluster version is {version}, and this program has only version {}: run a \
@@ -468,6 +612,11 @@ fn usable_version(program: &Program, header: &StateHeader) -> Result<u32, Error>
         )));
     }
     Ok(version)
+}
+
+fn held_back(program: &Program, header: &StateHeader) -> Vec<&'static str> {
+    let is_enabled = |method: &str| header.enabled.contains(&query_capability(method));
+    program.queries.iter().copied().filter(|method| !is_enabled(method)).collect()
 }
 
 fn incompatible(text: String) -> Error {
@@ -495,5 +644,8 @@ pub(crate) fn other_arguments(method: &str, error: &str) -> String {
 
 /// Why a method was not called: not all nodes have it.
 pub(crate) fn not_yet_callable(method: &str) -> String {
-    format!("`{method}` cannot be called yet: a node runs a version of the program without it")
+    format!(
+        "`{method}` cannot be called yet: a node runs a version of the program without it, or the \
+         migration has not succeeded"
+    )
 }

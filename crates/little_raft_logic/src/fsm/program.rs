@@ -5,11 +5,13 @@
 //! replicated struct. So this file is the only one that is instantiated per type, at the price of a
 //! virtual call for each command.
 
+use crate::fsm::migration::{migrate, migrate_on_trial};
 use crate::fsm::service::{NoResult, Service, capabilities};
 use crate::fsm::state::{Capture, Records};
 use std::any::Any;
 use std::collections::BTreeSet;
 use std::io::{self, Read};
+use std::ops::RangeInclusive;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::time::SystemTime;
@@ -22,8 +24,11 @@ pub struct Program {
     /// Whether the state keeps its own data on disk.
     pub is_durable: bool,
     try_load: fn(&mut dyn Read) -> io::Result<()>,
+    pub(crate) queries: &'static [&'static str],
     pub(crate) version: u32,
-    pub(crate) capabilities: BTreeSet<String>,
+    pub(crate) has_migration: bool,
+    /// Its methods, and its cluster versions.
+    pub capabilities: BTreeSet<String>,
     pub(crate) check: fn(method: &str, arguments: &[u8]) -> Result<(), NoResult>,
     pub(crate) open: fn(&Path) -> io::Result<Box<dyn AnyState>>,
     pub(crate) load: fn(&Path, &mut dyn Read) -> io::Result<Box<dyn AnyState>>,
@@ -36,8 +41,10 @@ impl Program {
             commands: S::COMMANDS,
             is_durable: S::KIND.is_durable,
             try_load: S::KIND.try_load,
+            queries: S::QUERIES,
             version: S::VERSION,
-            capabilities: capabilities(S::COMMANDS, S::VERSION),
+            has_migration: S::MIGRATE.is_some(),
+            capabilities: capabilities::<S>(),
             check: S::check,
             open: |dir| Ok(Box::new((S::KIND.open)(dir)?)),
             load: |dir, from| Ok(Box::new((S::KIND.load)(dir, from)?)),
@@ -62,6 +69,10 @@ pub(crate) trait AnyState: Any + Send {
     fn records(&self) -> io::Result<Records>;
     fn checkpoint(&mut self, changed: &Records, removed: &[Vec<u8>]) -> io::Result<()>;
     fn capture(&self, as_ron: bool) -> Capture;
+    fn view(&self) -> io::Result<Box<dyn AnyState>>;
+    fn migrate(&mut self, versions: RangeInclusive<u32>) -> Result<(), String>;
+    fn migrate_on_trial(&mut self, versions: RangeInclusive<u32>)
+    -> io::Result<Result<(), String>>;
     fn restored(&mut self);
 }
 
@@ -90,6 +101,20 @@ impl<S: Service> AnyState for S {
 
     fn capture(&self, as_ron: bool) -> Capture {
         (S::KIND.capture)(self, as_ron)
+    }
+
+    fn view(&self) -> io::Result<Box<dyn AnyState>> {
+        Ok(Box::new((S::KIND.view)(self)?))
+    }
+
+    fn migrate(&mut self, versions: RangeInclusive<u32>) -> Result<(), String> {
+        migrate(self, versions)
+    }
+
+    fn migrate_on_trial(
+        &mut self, versions: RangeInclusive<u32>,
+    ) -> io::Result<Result<(), String>> {
+        migrate_on_trial(self, versions)
     }
 
     fn restored(&mut self) {

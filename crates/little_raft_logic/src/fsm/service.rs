@@ -2,7 +2,7 @@
 
 use crate::codec::values::{as_bytes, or_failed, pack, read_back, unpack, value_digest};
 use crate::fsm::context::record_digest;
-use crate::fsm::state::Storable;
+use crate::fsm::state::{Storable, StoreResult};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -19,9 +19,16 @@ pub trait Service: Storable {
     /// the cluster runs a version that has it.
     const COMMANDS: &'static [&'static str];
 
+    /// The names of the methods that only read. A new one waits for all nodes too, because it may
+    /// depend on a migration. A method that is not listed here can be called at any time.
+    const QUERIES: &'static [&'static str] = &[];
+
     /// The latest cluster version that the methods have, see [`version`](crate::fsm::context::version). Count in
     /// steps of one.
     const VERSION: u32 = 1;
+
+    /// Changes the data when the cluster raises its version. See the guide (`guide::upgrading`).
+    const MIGRATE: Option<Migrate<Self>> = None;
 
     /// The client with typed methods. Without the attribute, this can be `Client`.
     ///
@@ -68,10 +75,28 @@ pub trait Service: Storable {
     fn list_methods(_methods: &mut impl Methods) {}
 }
 
+/// Takes a state from the cluster version before `version` to `version`, which is 2 or more. It
+/// must be deterministic. After an error or a panic, the cluster stays at its old version, and
+/// whatever the function had changed is undone.
+pub type Migrate<S> = fn(state: &mut S, version: u32) -> StoreResult<()>;
+
 /// What a program can do: its methods, and each cluster version up to its own.
-pub(crate) fn capabilities(commands: &[&str], version: u32) -> BTreeSet<String> {
-    let methods = commands.iter().map(ToString::to_string);
-    methods.chain((1..=version).map(version_capability)).collect()
+pub(crate) fn capabilities<S: Service>() -> BTreeSet<String> {
+    let commands = S::COMMANDS.iter().map(ToString::to_string);
+    let queries = S::QUERIES.iter().map(|method| query_capability(method));
+    commands.chain(queries).chain((1..=S::VERSION).map(version_capability)).collect()
+}
+
+/// The capability of a program that has this query. It differs from that of a command with the same
+/// name, which a later release may turn the query into.
+pub(crate) fn query_capability(method: &str) -> String {
+    format!("{method}(&self)")
+}
+
+/// The highest cluster version among these capabilities.
+pub(crate) fn version_in(capabilities: &BTreeSet<String>) -> u32 {
+    let is_there = |version: &u32| capabilities.contains(&version_capability(*version));
+    (2..).take_while(is_there).last().unwrap_or(1)
 }
 
 /// The capability of a program that has this cluster version.

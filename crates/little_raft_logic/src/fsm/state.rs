@@ -55,6 +55,20 @@ pub trait State: Send + 'static {
         Self::load(from).map(drop)
     }
 
+    /// A copy of the state, on which a slow query runs beside the writes, or a migration is tried.
+    /// By default, this captures the state and loads it again.
+    ///
+    /// # Errors
+    /// If no copy can be made. The query is refused then, or the migration aborted.
+    fn view(&self) -> io::Result<Self>
+    where
+        Self: Sized,
+    {
+        let mut bytes = Vec::new();
+        self.capture()(&mut bytes)?;
+        Self::load(&mut &bytes[..])
+    }
+
     /// A number that is the same for equal states, and almost never for others. Without it,
     /// `little_raft_check::check` compares the bytes that [`capture`](Self::capture) writes.
     fn digest(&self) -> Option<u64> {
@@ -92,6 +106,10 @@ impl<S: Clone + Default + Serialize + DeserializeOwned + Send + 'static> State f
 
     fn try_load(from: &mut dyn Read) -> io::Result<()> {
         read_state::<S>(from, true).map(drop)
+    }
+
+    fn view(&self) -> io::Result<S> {
+        Ok(self.clone())
     }
 
     fn digest(&self) -> Option<u64> {
@@ -138,6 +156,20 @@ pub trait Durable: Sized + Send + 'static {
     /// Reads what [`export`](Self::export) has written into a new state. A checkpoint follows.
     fn import(&mut self, from: &mut dyn Read) -> StoreResult<()>;
 
+    /// Discards all changes since the latest checkpoint. Only a state with a migration needs this:
+    /// the leader tries the migration first, and then undoes it.
+    fn roll_back(&mut self) -> StoreResult<()> {
+        Err("the state does not implement `Durable::roll_back`".into())
+    }
+
+    /// Returns a state that stays as this one is now, right after a checkpoint. Only a state whose
+    /// queries [yield](crate::fsm::context::should_yield) needs this. The node calls one method
+    /// with `&self` on the view, in another thread, and then drops it. An error refuses that query,
+    /// and does not stop the node.
+    fn view(&self) -> StoreResult<Self> {
+        Err("the state does not implement `Durable::view`".into())
+    }
+
     /// See [`State::restored`].
     fn restored(&mut self) {}
 }
@@ -154,6 +186,9 @@ pub struct Kind<S> {
     pub capture: fn(&S, bool) -> Capture,
     pub load: fn(&Path, &mut dyn Read) -> io::Result<S>,
     pub try_load: fn(&mut dyn Read) -> io::Result<()>,
+    pub view: fn(&S) -> io::Result<S>,
+    /// `None` for a state in memory, whose views may be changed instead.
+    pub roll_back: Option<fn(&mut S) -> io::Result<()>>,
     pub restored: fn(&mut S),
     pub digest: fn(&S) -> Option<u64>,
 }
@@ -177,6 +212,8 @@ impl<S: State> Storable for S {
         capture: |state, as_ron| if as_ron { state.capture_as_ron() } else { state.capture() },
         load: |_, from| S::load(from),
         try_load: S::try_load,
+        view: S::view,
+        roll_back: None,
         restored: S::restored,
         digest: S::digest,
     };
@@ -202,6 +239,8 @@ impl<S: Durable> Kind<S> {
         },
         // Loading it on trial would take too long. The checksum of the file is still verified.
         try_load: |_| Ok(()),
+        view: |state| state.view().map_err(io::Error::other),
+        roll_back: Some(|state| state.roll_back().map_err(io::Error::other)),
         restored: S::restored,
         digest: |_| None,
     };

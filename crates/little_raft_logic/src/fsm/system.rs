@@ -5,6 +5,7 @@
 
 use crate::codec::encoding::encoded;
 use crate::fsm::keys::Keys;
+use crate::fsm::migration::Attempt;
 use crate::fsm::results::Results;
 use crate::fsm::sessions::Sessions;
 use crate::fsm::state::Records;
@@ -37,10 +38,17 @@ pub struct StateHeader {
     /// The cluster version. A program with a lower version cannot load the state.
     pub version: u32,
     /// What the program of every member can do. Empty until the first leader has logged it.
-    pub(super) enabled: BTreeSet<String>,
+    pub(crate) enabled: BTreeSet<String>,
+    pub(crate) migration: Option<Attempt>,
 }
 
 impl StateHeader {
+    /// The attempt to migrate that waits for the verdict of its trial. No call and no timer runs
+    /// while there is one.
+    pub(crate) fn pending_migration(&self) -> Option<&Attempt> {
+        self.migration.as_ref().filter(|attempt| attempt.error.is_none())
+    }
+
     /// The predecessors of a cluster that is restored from this state.
     pub(super) fn lineage(&self) -> Vec<ClusterID> {
         let mut clusters = self.predecessors.clone();

@@ -2,12 +2,14 @@
 
 use crate::budget::Reservation;
 use crate::error::Error;
+use crate::fsm::system::StateHeader;
 use crate::proto::frame::{ConnectionID, Origin};
 use crate::proto::log::{Batch, Digest};
+use crate::proto::message::Query;
 use bytes::Bytes;
 use little_raft::{LogId, Term};
 use std::any::Any;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
@@ -31,6 +33,8 @@ pub enum Task {
     RetryQueries,
     /// Report when all earlier tasks are done. This node leads this term.
     Barrier { term: Term },
+    /// Try the migration that is pending, if it still is, and answer with [`Report::Verdict`].
+    TryMigration,
     /// From here on, the state is no older than any that this node has shown before its restart.
     MarkCurrent,
 }
@@ -45,6 +49,22 @@ pub struct PendingQuery {
     pub(crate) since: Duration,
     /// What it takes of the budget while it is parked.
     pub(crate) parked: Option<Reservation>,
+    /// It has yielded, so its next run is on a view.
+    pub(crate) needs_view: bool,
+}
+
+impl PendingQuery {
+    pub(crate) fn new(origin: Origin, body: &[u8]) -> PendingQuery {
+        let body = Bytes::copy_from_slice(body);
+        let since = Duration::ZERO;
+        PendingQuery { origin, body, time: 0, since, parked: None, needs_view: false }
+    }
+
+    pub(crate) fn call(&self) -> Query<'_> {
+        let call = postcard::from_bytes(&self.body);
+        debug_assert!(call.is_ok(), "the server only admits queries that it can read");
+        call.unwrap_or_default()
+    }
 }
 
 type Look = dyn FnOnce(Result<&dyn Any, Error>) + Send;
@@ -76,8 +96,10 @@ pub enum Report {
     /// The state's own store is durable up to this entry. `None` means that the state has no store,
     /// so its checkpoint has to be a snapshot file.
     Checkpoint(Option<LogId>),
-    /// The capabilities that are enabled have changed.
-    Enabled(BTreeSet<String>),
+    /// The enabled capabilities, the cluster version or the attempt to migrate have changed.
+    Upgraded(Box<StateHeader>),
+    /// The outcome of [`Task::TryMigration`].
+    Verdict(Result<(), String>),
     /// The [`Task::Barrier`] of this term is reached. The latest entry has this cluster time.
     Barrier { term: Term, time: u64 },
     /// The next cluster time at which the state needs an entry has changed.

@@ -133,7 +133,8 @@ pub enum Command<'a> {
         #[serde(borrow)]
         call: SessionCall<'a>,
     },
-    /// The program of every member has these capabilities, so they may be used from now on.
+    /// The program of every member has these capabilities, so they may be used from now on. If
+    /// they raise the cluster version, the migration runs first.
     Enable {
         /// Names of methods, and each cluster [`version`](crate::fsm::context::version).
         capabilities: Vec<&'a str>,
@@ -156,6 +157,19 @@ pub enum Command<'a> {
     ResetTime {
         /// The new time, in microseconds since 1970.
         to: u64,
+    },
+    /// Freezes the state, so that the leader can try the migration that these capabilities call
+    /// for. An `Enable`, an `Abort` or a new term follows.
+    Prepare {
+        /// The ID of the operator's request, or `None` if the leader began by itself.
+        request: Option<u64>,
+        /// What is enabled if the trial succeeds.
+        capabilities: Vec<&'a str>,
+    },
+    /// Gives up the migration that is pending, so that calls go on at the old version.
+    Abort {
+        /// Why, for the operator.
+        error: &'a str,
     },
 }
 

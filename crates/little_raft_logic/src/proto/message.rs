@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// A call of a method that reads the state.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Query<'a> {
     pub(crate) method: &'a str,
     #[serde(with = "serde_bytes")]
@@ -53,6 +53,9 @@ pub enum AdminRequest {
     Transfer { to: NodeID },
     /// The cluster time is not far ahead of the clocks of a quorum.
     ResetTime,
+    /// The cluster has the version of its members' program, or the migration has been tried for the
+    /// request with this ID, a random number.
+    Migrate { id: u64 },
     /// This cluster exists, and all its nodes have its data. The node that is asked answers itself.
     Bootstrap(BootstrapRequest),
 }

@@ -56,6 +56,13 @@ pub struct NodeStatus {
     /// At the leader: how far the cluster time is ahead of the clocks of a quorum, if that is more
     /// than five seconds. `Client::reset_time` sets it back.
     pub time_ahead: Option<Duration>,
+    /// The cluster version of this node's state. It is 0 until the state is open.
+    pub version: u32,
+    /// Whether this node runs a migration, or waits for the leader to try one. Writes wait too.
+    pub is_migrating: bool,
+    /// Why the latest attempt to migrate has failed. The cluster stays at its version until
+    /// `Client::migrate` succeeds.
+    pub migration_error: Option<String>,
     /// At the leader: nodes whose program lacks a method or a cluster version, and which. That
     /// is enabled when all nodes have it.
     pub old_programs: BTreeMap<NodeID, String>,
@@ -324,13 +331,14 @@ impl ClusterStatus {
         self.best().filter(|status| status.leader == Some(status.id)).map(|status| status.id)
     }
 
-    /// Whether a node leads, and all members are [ready](NodeStatus::health). Then it is safe to
-    /// take one of them down, provided that at least three vote.
+    /// Whether a node leads, and all members are [ready](NodeStatus::health) and not migrating.
+    /// Then it is safe to take one of them down, provided that at least three vote.
     pub fn is_ready(&self) -> bool {
         let Some(leader) = self.leader().and_then(|id| self.nodes.get(&id)) else { return false };
         leader.members.iter().all(|(id, member)| {
             let follows = self.nodes.get(id).is_some_and(|node| node.leader == leader.leader);
-            let is_healthy = self.nodes.get(id).is_some_and(|node| node.health().is_ok());
+            let is_healthy =
+                self.nodes.get(id).is_some_and(|node| node.health().is_ok() && !node.is_migrating);
             follows
                 && is_healthy
                 && !member.awaits_vote
@@ -361,6 +369,12 @@ impl fmt::Display for ClusterStatus {
             let next = if member.awaits_vote { " (votes once it has caught up)" } else { "" };
             writeln!(f, "{id:<4}  {address:width$}  {votes:5}  {applied:>7}  {state}{next}")?;
         }
+        if best.lineage.cluster.is_some() {
+            writeln!(f, "the cluster version is {}", best.version)?;
+        }
+        if let Some(error) = &best.migration_error {
+            writeln!(f, "it was not raised, because {error}. Run `migrate` to try again")?;
+        }
         for (id, status) in &self.nodes {
             if let Some(notice) = &status.notice {
                 writeln!(f, "node {id} {notice}")?;
@@ -373,6 +387,9 @@ impl fmt::Display for ClusterStatus {
             }
         }
         for (id, status) in &self.nodes {
+            if status.is_migrating {
+                writeln!(f, "node {id} is migrating to the next version")?;
+            }
             if let Some(call) = &status.stuck_in {
                 writeln!(f, "node {id} is stuck in {call}")?;
             }

@@ -24,6 +24,7 @@ use super::peers::{Peers, Probe};
 use super::rosters::Rosters;
 use super::upgrade::Upgrade;
 use crate::config::{Config, NodeID};
+use crate::fsm::service::version_capability;
 use crate::proto::frame::Code;
 use crate::proto::handshake::{Join, PeerInfo};
 use crate::proto::log::{NodeRaft, RosterEntry, check_address};
@@ -43,9 +44,11 @@ pub(super) enum Incomplete {
     Unavailable(String),
     /// The next step is impossible.
     Refused(String),
+    /// The change was tried, has failed, and has left nothing behind.
+    Failed(String),
 }
 
-use Incomplete::{Blocked, InProgress, Refused, Unavailable};
+use Incomplete::{Blocked, Failed, InProgress, Refused, Unavailable};
 
 impl Incomplete {
     pub(super) fn code(&self) -> Code {
@@ -54,11 +57,13 @@ impl Incomplete {
             Blocked(_) => Code::Blocked,
             Unavailable(_) => Code::Unavailable,
             Refused(_) => Code::Refused,
+            Failed(_) => Code::Invalid,
         }
     }
 
     pub(super) fn reason(&self) -> &str {
-        let (InProgress(reason) | Blocked(reason) | Unavailable(reason) | Refused(reason)) = self;
+        let (InProgress(reason) | Blocked(reason) | Unavailable(reason) | Refused(reason)
+        | Failed(reason)) = self;
         reason
     }
 }
@@ -69,7 +74,7 @@ pub(super) struct Admin<'a> {
     pub(super) raft: &'a mut NodeRaft,
     pub(super) rosters: &'a mut Rosters,
     pub(super) peers: &'a mut Peers,
-    pub(super) upgrade: &'a Upgrade,
+    pub(super) upgrade: &'a mut Upgrade,
     pub(super) catch_up: &'a CatchUp,
     pub(super) config: &'a Config,
     /// The clocks of a quorum, if the cluster time is far ahead of them.
@@ -106,7 +111,34 @@ impl Admin<'_> {
             AdminRequest::Remove { node } => self.remove(*node),
             AdminRequest::Transfer { to } => self.transfer(*to),
             AdminRequest::ResetTime => self.reset_time(),
+            AdminRequest::Migrate { id } => self.migrate(*id),
         }
+    }
+
+    fn migrate(&mut self, id: u64) -> Result<(), Incomplete> {
+        if !self.upgrade.is_past_barrier(self.raft) {
+            return Err(Blocked("the leader is new".into()));
+        }
+        if self.upgrade.is_migration_pending() {
+            return Err(InProgress("the migration is running".into()));
+        }
+        let next = self.upgrade.version() + 1;
+        let capability = version_capability(next);
+        let mut members = self.raft.log.membership().members();
+        let has_next =
+            |id: &ReplicaID| self.info(*id).is_some_and(|it| it.capabilities.contains(&capability));
+        if !members.iter().any(has_next) {
+            return Ok(());
+        }
+        members.retain(|id| !has_next(id));
+        if !members.is_empty() {
+            let old = self.nodes(members.iter());
+            return Err(Unavailable(format!(
+                "the nodes {old:?} do not answer, or run a program without version {next}"
+            )));
+        }
+        self.upgrade.request_migration(id).map_err(Failed)?;
+        Err(InProgress("the migration is about to begin".into()))
     }
 
     fn reset_time(&mut self) -> Result<(), Incomplete> {

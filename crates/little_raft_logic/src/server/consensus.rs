@@ -3,6 +3,7 @@
 use super::admin::{successor, transfer_leadership};
 use super::frames::Unhandled;
 use super::io::Action;
+use super::upgrade::Cluster;
 use super::window::MIN_LAG;
 use super::{Server, identity, replication};
 use crate::config::Config;
@@ -216,7 +217,8 @@ impl Server {
             return;
         }
         let Server { raft, peers, rosters, proposals, config: Config { timeouts, .. }, .. } = self;
-        self.upgrade.enable(now, raft, peers, rosters, timeouts, proposals);
+        let cluster = Cluster { raft, peers, rosters };
+        self.upgrade.tick(now, cluster, timeouts, proposals, &mut self.io);
         let skew = self.clock.check(self.now, raft, rosters, timeouts.max_clock_skew);
         self.shared.metrics.clock_skew.set(skew.as_secs_f64());
         // The next leader goes on from the cluster time in the latest heartbeat.

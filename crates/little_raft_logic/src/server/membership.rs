@@ -10,7 +10,7 @@
 //! `bootstrap`, `admin` and `forks` have the rules. This file applies them to the server.
 
 use super::admin::Admin;
-use super::admin::Incomplete::{self, InProgress, Refused};
+use super::admin::Incomplete::{self, Failed, InProgress, Refused};
 use super::consensus::load_raft;
 use super::io::Action;
 use super::rosters::Rosters;
@@ -152,6 +152,12 @@ impl Server {
         };
         if cluster != Some(request.cluster) {
             return Err(Refused(bootstrap::has_data(self.config.node)));
+        }
+        if let Some(error) = self.upgrade.migration_error() {
+            return Err(Failed(format!(
+                "{error}. The cluster has its data, and serves it once the nodes run a program that \
+                 needs no migration, or a corrected one for which you run `migrate`"
+            )));
         }
         if self.leader().is_none() || !self.upgrade.has_enabled_capabilities() {
             return Err(InProgress("the new cluster has no leader yet".into()));

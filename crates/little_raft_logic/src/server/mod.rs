@@ -333,7 +333,8 @@ impl Server {
         match report {
             Report::Replies(replies) => self.deliver_replies(replies),
             Report::Checkpoint(stored) => self.handle_checkpoint(stored),
-            Report::Enabled(enabled) => self.upgrade.set_enabled(enabled),
+            Report::Upgraded(header) => self.upgrade.set_state(*header),
+            Report::Verdict(verdict) => self.upgrade.set_verdict(verdict),
             Report::Barrier { term, time } => self.handle_barrier(term, time),
             Report::Timer(timer) => {
                 self.schedule.timer = timer;

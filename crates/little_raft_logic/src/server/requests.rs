@@ -17,7 +17,6 @@ use crate::fsm::tasks::{InProcessRead, PendingQuery, Task};
 use crate::proto::frame::{Code, ConnectionID, Frame, Origin, check_length};
 use crate::proto::log::{Command, check_key};
 use crate::proto::message::{Consistency, Query, ReadPoint};
-use bytes::Bytes;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -96,8 +95,7 @@ impl Server {
             self.io.retry([origin]);
         } else {
             let reservation = share.reserve(frame.body.len() + REQUEST_OVERHEAD);
-            let body = Bytes::copy_from_slice(frame.body);
-            let query = PendingQuery { origin, body, time: 0, since: Duration::ZERO, parked: None };
+            let query = PendingQuery::new(origin, frame.body);
             self.add_read(consistency, Read::Query(query, reservation));
         }
         Ok(())

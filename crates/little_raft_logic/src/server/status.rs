@@ -345,6 +345,10 @@ impl Server {
             crashed_in: self.watchdog.crashed_in().cloned(),
             stopped: self.publisher.stopped().clone(),
             time_ahead,
+            version: self.upgrade.version(),
+            is_migrating: self.upgrade.is_migration_pending()
+                || self.shared.activity.is_migrating(),
+            migration_error: self.upgrade.migration_error().cloned(),
             old_programs: self.upgrade.old_programs().clone(),
         }
     }

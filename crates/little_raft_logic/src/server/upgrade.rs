@@ -1,7 +1,27 @@
-//! Rolling upgrades of the user's program. A capability is a method, or a cluster version. The
-//! leader enables it through the log when the program of every member has it.
+//! Rolling upgrades of the user's program, and migrations of its data.
 //!
-//! It also tracks a new leader's barrier, for which `admin` and `divergence` wait too.
+//! A *capability* is a method, or a cluster version. Nodes announce theirs in the handshake, and the
+//! leader enables a capability through the log once the program of every member has it.
+//!
+//! If that raises the version of a program with a migration, we cannot simply log `Enable`. The
+//! migration may not fit the data, and then no release could get past that entry: the new one fails
+//! at it, and the old one lacks the version. So the leader tries the migration first:
+//!
+//! ```text
+//!                                          ┌─► Enable: every node migrates, and the new version
+//!   Prepare ──► the leader migrates, and ──┤           and the new methods begin
+//!               undoes it again            └─► Abort(error), or a new term: nothing changes
+//! ```
+//!
+//! From `Prepare` on, the state runs no call and no timer, so the migration at `Enable` gets the same
+//! data and the same time as the trial, and has the same outcome. Neither `Prepare` nor `Abort` runs
+//! code of the user, so the old release can replay a failed attempt. The price is that writes wait
+//! for the migration twice.
+//!
+//! After a failure, only the operator begins another attempt. That includes a change of the leader,
+//! because the trial may be what killed the old one, and it must not kill one node after the other.
+//!
+//! This file also tracks a new leader's barrier, for which `admin` waits too.
 //!
 //! Invariant: a call enters the log only if the leader's program can read it.
 
@@ -12,18 +32,22 @@ use super::rosters::Rosters;
 use crate::codec::nesting::with_new_arguments;
 use crate::config::{NodeID, Timeouts};
 use crate::fsm::machine::{not_yet_callable, other_arguments};
+use crate::fsm::migration::Attempt;
 use crate::fsm::program::Program;
-use crate::fsm::service::NoResult;
+use crate::fsm::service::{NoResult, version_in};
+use crate::fsm::snapshot::StateHeader;
 use crate::fsm::tasks::Task;
 use crate::proto::handshake::PeerInfo;
 use crate::proto::log::{Command, NodeRaft, SessionCall};
 use crate::time::{Interval, Warning};
 use little_raft::{Role, Term};
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem::replace;
 use std::time::Duration;
 
-/// The reason for a refusal may quote the arguments. It is truncated after this many characters.
-const MAX_REASON: usize = 300;
+/// The reason for a refusal or an abort may quote the data, and goes into the log. It is truncated
+/// after this many characters.
+const MAX_REASON: usize = 500;
 
 impl Program {
     /// The command that takes the place of a call that it cannot read. A node has to stop at such a
@@ -44,11 +68,36 @@ impl Program {
     }
 }
 
+/// What the leader knows about the members and their programs.
+#[derive(Clone, Copy)]
+pub(super) struct Cluster<'a> {
+    pub(super) raft: &'a NodeRaft,
+    pub(super) peers: &'a Peers,
+    pub(super) rosters: &'a Rosters,
+}
+
+impl Cluster<'_> {
+    /// Fails if a member that answers lacks one of these capabilities.
+    fn all_have(self, capabilities: &BTreeSet<String>) -> Result<(), String> {
+        for member in self.raft.log.membership().members() {
+            if let Some(peer) = self.peers.info(member)
+                && let Some(missing) = capabilities.difference(&peer.capabilities).next()
+            {
+                return Err(format!("node {} {}", peer.identity.node, lacks(missing)));
+            }
+        }
+        Ok(())
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct Upgrade {
     pub(super) program: Program,
-    /// What the state has reported as enabled.
-    enabled: BTreeSet<String>,
+    /// What the state has last reported about its capabilities, its version and its migration.
+    state: StateHeader,
+    trial: Trial,
+    /// The operator's latest request to try the migration again, until the state has seen it.
+    request: Option<u64>,
     /// The latest term for which the applier has got a barrier,
     barrier_sent: Term,
     /// and has reached it. In that term, the state has all that earlier leaders have written.
@@ -59,11 +108,21 @@ pub(super) struct Upgrade {
     warning: Warning,
 }
 
+/// At the leader: how far the trial of the pending migration is.
+#[derive(Debug)]
+enum Trial {
+    NotBegun,
+    Running,
+    Over(Result<(), String>),
+}
+
 impl Upgrade {
     pub(super) fn new(program: Program) -> Upgrade {
         Upgrade {
             program,
-            enabled: BTreeSet::new(),
+            state: StateHeader::default(),
+            trial: Trial::NotBegun,
+            request: None,
             barrier_sent: 0,
             barrier_reached: 0,
             proposals: Interval::default(),
@@ -72,8 +131,17 @@ impl Upgrade {
         }
     }
 
-    pub(super) fn set_enabled(&mut self, enabled: BTreeSet<String>) {
-        self.enabled = enabled;
+    pub(super) fn set_state(&mut self, state: StateHeader) {
+        if state.migration != self.state.migration {
+            self.trial = Trial::NotBegun;
+            self.request = None;
+            self.proposals = Interval::default();
+        }
+        self.state = state;
+    }
+
+    pub(super) fn set_verdict(&mut self, verdict: Result<(), String>) {
+        self.trial = Trial::Over(verdict);
     }
 
     pub(super) fn reach_barrier(&mut self, term: Term) {
@@ -82,7 +150,20 @@ impl Upgrade {
 
     /// Whether any method can be called. The first leader of a cluster enables them.
     pub(super) fn has_enabled_capabilities(&self) -> bool {
-        !self.enabled.is_empty()
+        !self.state.enabled.is_empty()
+    }
+
+    pub(super) fn version(&self) -> u32 {
+        self.state.version
+    }
+
+    pub(super) fn is_migration_pending(&self) -> bool {
+        self.state.pending_migration().is_some()
+    }
+
+    /// Why the latest attempt to migrate was aborted.
+    pub(super) fn migration_error(&self) -> Option<&String> {
+        self.state.migration.as_ref()?.error.as_ref()
     }
 
     /// At the leader: whether the state has applied all earlier terms.
@@ -94,9 +175,11 @@ impl Upgrade {
         &self.old_programs
     }
 
-    /// What a peer's program lacks although it is in use. The text completes "node 1 ...".
+    /// What a peer's program lacks although it is in use. The text completes "node 1 ...". A method
+    /// stays enabled after a release has dropped it, so only those count that we have ourselves.
     pub(super) fn lack_of(&self, peer: &PeerInfo) -> Option<String> {
-        self.enabled.difference(&peer.capabilities).next().map(|missing| lacks(missing))
+        let mut in_use = self.state.enabled.intersection(&self.program.capabilities);
+        in_use.find(|it| !peer.capabilities.contains(*it)).map(|missing| lacks(missing))
     }
 
     /// At the leader: sends the barrier when the first entry of its term is committed.
@@ -108,26 +191,64 @@ impl Upgrade {
         }
     }
 
-    /// At the leader: enables what all members have.
-    pub(super) fn enable(
-        &mut self, now: Duration, raft: &NodeRaft, peers: &Peers, rosters: &Rosters,
-        timeouts: &Timeouts, proposals: &mut Proposals,
+    /// At the leader: takes the next step towards enabling what all members have.
+    pub(super) fn tick(
+        &mut self, now: Duration, cluster: Cluster<'_>, timeouts: &Timeouts,
+        proposals: &mut Proposals, io: &mut Outbox,
     ) {
         self.old_programs.clear();
-        if !self.is_past_barrier(raft) {
+        // The first entry of a term aborts the trial of an earlier leader. So past the barrier, a
+        // pending migration is one that this leader has prepared.
+        if !self.is_past_barrier(cluster.raft) {
             return;
         }
-        let mut capabilities = Vec::new();
-        for capability in self.program.capabilities.difference(&self.enabled) {
+        let common = self.common_capabilities(now, cluster);
+        let error: String;
+        let command = if let Some(attempt) = self.state.pending_migration() {
+            let Trial::Over(verdict) = &self.trial else {
+                if let Trial::NotBegun = replace(&mut self.trial, Trial::Running) {
+                    io.push(Action::Apply(Task::TryMigration));
+                }
+                return;
+            };
+            // A trial may take long enough for the operator to roll a node back.
+            match verdict.clone().and_then(|()| cluster.all_have(&attempt.capabilities)) {
+                Ok(()) => Command::Enable { capabilities: names(&attempt.capabilities) },
+                Err(reason) => {
+                    error = reason.chars().take(MAX_REASON).collect();
+                    Command::Abort { error: &error }
+                }
+            }
+        } else if common.is_subset(&self.state.enabled) {
+            self.proposals = Interval::default();
+            return;
+        } else if !self.program.has_migration || version_in(&common) <= self.state.version {
+            Command::Enable { capabilities: names(&common) }
+        } else if self.state.migration.is_none() || self.request.is_some() {
+            Command::Prepare { request: self.request, capabilities: names(&common) }
+        } else {
+            return;
+        };
+        if self.proposals.is_due(now, timeouts.propose_again) {
+            proposals.add_own(&command);
+        }
+    }
+
+    /// The capabilities of this program that are enabled, or that every member has. Also notes who
+    /// holds up the others.
+    fn common_capabilities(&mut self, now: Duration, cluster: Cluster<'_>) -> BTreeSet<String> {
+        let Cluster { raft, peers, rosters } = cluster;
+        let mut common = BTreeSet::new();
+        for capability in &self.program.capabilities {
             let has_it = |id| {
                 id == raft.id
                     || peers.info(id).is_some_and(|it| it.capabilities.contains(capability))
             };
             let old = raft.log.membership().members().into_iter().find(|id| !has_it(*id));
-            let all_had_it =
-                rosters.latest().is_some_and(|it| it.capabilities.contains(capability));
+            let all_had_it = self.state.enabled.contains(capability)
+                || rosters.latest().is_some_and(|it| it.capabilities.contains(capability));
             let Some(old) = old.filter(|_| !all_had_it) else {
-                capabilities.push(capability.as_str());
+                common.insert(capability.clone());
                 continue;
             };
             let node = rosters.get(old).map_or(0, |member| member.node);
@@ -139,17 +260,33 @@ impl Upgrade {
                 self.old_programs.insert(node, lack);
             }
         }
-        if capabilities.is_empty() {
-            self.proposals = Interval::default();
-        } else if self.proposals.is_due(now, timeouts.propose_again) {
-            proposals.add_own(&Command::Enable { capabilities });
+        common
+    }
+
+    /// Has the next tick try the migration again, unless the request with this ID has had its try.
+    ///
+    /// # Errors
+    /// Why that try has failed.
+    pub(super) fn request_migration(&mut self, id: u64) -> Result<(), String> {
+        match &self.state.migration {
+            Some(Attempt { request, error: Some(error), .. }) if *request == Some(id) => {
+                return Err(error.clone());
+            }
+            Some(Attempt { error: Some(_), .. }) => self.request = Some(id),
+            _ => {}
         }
+        Ok(())
     }
 
     /// This node has stopped leading.
     pub(super) fn abandon(&mut self) {
         self.old_programs.clear();
+        self.request = None;
     }
+}
+
+fn names(capabilities: &BTreeSet<String>) -> Vec<&str> {
+    capabilities.iter().map(String::as_str).collect()
 }
 
 fn lacks(capability: &str) -> String {

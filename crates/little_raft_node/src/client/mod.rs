@@ -299,6 +299,14 @@ impl Client {
         self.call(Request::Admin(AdminRequest::ResetTime), TIMEOUT)
     }
 
+    /// Tries a migration again that [has failed](crate::NodeStatus::migration_error). The call ends
+    /// when the cluster has the version of its nodes' program, or as `Invalid` with the error if the
+    /// migration fails again. The first attempt needs no call: see the
+    /// [guide](crate::guide::upgrading#migrations).
+    pub fn migrate(&self) -> Call<()> {
+        self.call(Request::Admin(AdminRequest::Migrate { id: rand::random() }), LONG_TIMEOUT)
+    }
+
     /// The status of the cluster, as each node that can be reached sees it. This works without a
     /// leader, too.
     pub fn status(&self) -> Call<ClusterStatus> {

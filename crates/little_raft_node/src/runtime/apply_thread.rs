@@ -1,4 +1,4 @@
-//! The apply thread, which owns the replicated state, and the threads that write captures of it.
+//! The apply thread, which owns the replicated state, and the threads that query views of it.
 
 use crate::storage::files::{STATE_STACK, spawn};
 use crate::storage::snapshots::{self, Snapshots};
@@ -11,12 +11,13 @@ use little_raft_logic::fsm::applier::Applier;
 use little_raft_logic::fsm::machine::check_host_failure;
 use little_raft_logic::fsm::snapshot::{Captured, Import};
 use little_raft_logic::fsm::tasks::Task;
+use little_raft_logic::fsm::views::ViewReply;
 use little_raft_logic::proto::status::in_bytes;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::Instant;
 
@@ -25,13 +26,14 @@ type Function = Box<dyn FnOnce(&mut Applier) -> Result<(), Error> + Send>;
 pub(super) enum Job {
     Task(Task),
     Restore(Import),
+    Finish(ViewReply),
     Run(Function),
 }
 
 /// The way to the apply thread.
 #[derive(Clone, Debug)]
 pub(super) struct ApplyQueue {
-    jobs: Sender<Job>,
+    jobs: Arc<Sender<Job>>,
     is_stopping: Arc<AtomicBool>,
 }
 
@@ -45,14 +47,28 @@ impl ApplyQueue {
     ) -> Result<(ApplyQueue, JoinHandle<()>, LogId), Error> {
         let (sender, jobs) = unbounded();
         let is_stopping = Arc::new(AtomicBool::new(false));
-        let queue = ApplyQueue { jobs: sender, is_stopping: is_stopping.clone() };
-        let thread = ApplyThread { jobs, is_stopping, dirs, snapshots, began, timeouts };
+        let queue = ApplyQueue { jobs: Arc::new(sender), is_stopping: is_stopping.clone() };
+        let mut thread = ApplyThread {
+            jobs,
+            own_queue: Arc::downgrade(&queue.jobs),
+            readers: Vec::new(),
+            is_stopping,
+            dirs,
+            snapshots,
+            began,
+            timeouts,
+        };
         let (opened_sender, opened) = unbounded();
         let thread =
             spawn("apply", STATE_STACK, move || match without_panic(|| thread.open(open)) {
                 Ok(mut fsm) => {
                     let _ = opened_sender.send(Ok(fsm.last()));
                     without_panic(|| thread.run(&mut fsm)).unwrap_or_else(fail);
+                    // This tells the queries on views to stop.
+                    drop(fsm);
+                    for reader in thread.readers {
+                        let _ = reader.join();
+                    }
                 }
                 Err(error) => drop(opened_sender.send(Err(error))),
             })?;
@@ -88,6 +104,10 @@ impl ApplyQueue {
 
 struct ApplyThread {
     jobs: Receiver<Job>,
+    /// It is weak so that the thread ends when all others have dropped the queue.
+    own_queue: Weak<Sender<Job>>,
+    /// The threads of the queries that run on views.
+    readers: Vec<JoinHandle<()>>,
     is_stopping: Arc<AtomicBool>,
     dirs: StateDirs,
     snapshots: Snapshots,
@@ -111,7 +131,7 @@ impl ApplyThread {
         Ok(fsm)
     }
 
-    fn run(self, fsm: &mut Applier) -> Result<(), Error> {
+    fn run(&mut self, fsm: &mut Applier) -> Result<(), Error> {
         loop {
             let mut next = match self.jobs.recv_timeout(self.timeouts.query_again) {
                 Ok(job) => Some(job),
@@ -128,13 +148,30 @@ impl ApplyThread {
                 match job {
                     Job::Task(task) => fsm.perform(now, task)?,
                     Job::Restore(import) => self.restore(fsm, &import)?,
+                    Job::Finish(reply) => fsm.finish(now, reply)?,
                     Job::Run(run) => run(fsm)?,
                 }
                 now = self.began.elapsed();
                 next = if now < end { self.jobs.try_recv().ok() } else { None };
             }
             fsm.flush(now)?;
+            self.start_readers(fsm)?;
         }
+    }
+
+    /// Only slow queries get a view, so a new thread for each of them costs little in comparison.
+    fn start_readers(&mut self, fsm: &mut Applier) -> io::Result<()> {
+        for query in fsm.take_view_queries() {
+            self.readers.retain(|reader| !reader.is_finished());
+            let queue = self.own_queue.clone();
+            self.readers.push(spawn("read", STATE_STACK, move || {
+                let reply = query.run();
+                if let Some(queue) = queue.upgrade() {
+                    let _ = queue.send(Job::Finish(reply));
+                }
+            })?);
+        }
+        Ok(())
     }
 
     fn restore(&self, fsm: &mut Applier, import: &Import) -> Result<(), Error> {

@@ -17,6 +17,7 @@ use little_raft_logic::proto::log::NodeUpdate;
 use little_raft_logic::proto::status::CallSite;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 use std::{fmt, fs};
 
 /// What a sound data directory or backup holds. As text, it is a report.
@@ -141,6 +142,35 @@ fn write_recovered(
     let machine = replay(program, log, before, &copy, &dirs.create()?, &mut snapshot)?;
     write_state(backup, &|_| Ok(()), || Ok(machine.capture()))?;
     Ok(machine.last())
+}
+
+/// Runs this program's migration on the state in a backup, to see whether it fits that data. The
+/// file is not changed. A durable state is loaded into a temporary directory beside it.
+///
+/// Returns the cluster version of the backup, and how long the migration took.
+///
+/// # Errors
+/// [`ErrorKind::IncompatibleProgram`] if the migration fails, and those of [`inspect`].
+pub fn try_migration<S: Service>(backup: impl AsRef<Path>) -> Result<(u32, Duration), Error> {
+    let program = Program::of::<S>();
+    let backup = backup.as_ref().to_path_buf();
+    with_large_stack(move || {
+        let scratch = backup.with_extension(format!("{:08x}", rand::random::<u32>()));
+        let result = migrate_backup(&program, S::VERSION, &backup, &scratch);
+        let _ = fs::remove_dir_all(scratch);
+        result
+    })
+}
+
+fn migrate_backup(
+    program: &Program, version: u32, backup: &Path, scratch: &Path,
+) -> Result<(u32, Duration), Error> {
+    let mut file = snapshots::open(backup)?;
+    let dir = StateDirs::new(scratch, program.is_durable).create()?;
+    let (mut machine, description) = Machine::load(program, &dir, &mut file)?;
+    let began = Instant::now();
+    machine.migrate_to(version).map_err(|text| Error::new(ErrorKind::IncompatibleProgram, text))?;
+    Ok((description.header.version, began.elapsed()))
 }
 
 pub(super) fn try_load(program: &Program, from: &mut dyn Read) -> Result<(), Error> {

@@ -11,11 +11,13 @@ mod forking;
 mod keys;
 mod loading;
 mod machine;
+mod migrations;
 mod monitoring;
 mod on_disk;
 mod operations;
 #[cfg(target_os = "linux")]
 mod process;
+mod queries;
 mod replicas;
 #[cfg(target_os = "linux")]
 mod small_disks;

@@ -14,15 +14,17 @@ use crate::fsm::service::{NoResult, Service, answer, decode};
 use crate::fsm::shared::Shared;
 use crate::fsm::snapshot::{check_loadable, describe};
 use crate::fsm::tasks::Report;
+use crate::fsm::views::ViewQuery;
 use crate::proto::frame::{Code, ConnectionID, Frame, Kind, write_value};
 use crate::proto::handshake::Handshake;
 use crate::proto::log::{Command, SessionCall, SnapshotFile};
 use crate::proto::message::{AdminRequest, BootstrapRequest, Chunk, Consistency, Fetch, Query};
 use crate::proto::status::NodeStatus;
-use crate::server::Server;
 use crate::server::identity::Stored;
 use crate::server::io::{Action, DiskUsage, Event};
+use crate::server::{Phase, Server};
 use crate::time::Now;
+use little_raft::Index;
 use little_raft_protocol::append;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
@@ -146,6 +148,8 @@ pub(super) struct Sent {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Reply {
+    /// The log index of the state that has answered, or 0.
+    pub(super) index: Index,
     pub(super) code: Code,
     pub(super) body: Vec<u8>,
 }
@@ -281,12 +285,34 @@ impl Rig {
         self.start(host);
     }
 
+    /// Restarts a process with another program.
+    pub(super) fn restart_with<S: Service>(&mut self, host: usize) {
+        self.host(host).program = Program::of::<S>();
+        self.restart(host);
+    }
+
     /// Restarts a process with an empty data directory. Returns the directory that it had.
     pub(super) fn wipe(&mut self, host: usize) -> Disk {
         self.crash(host);
         let disk = take(&mut self.host(host).disk);
         self.start(host);
         disk
+    }
+
+    /// The queries that have got a view. They do not run until the test says so.
+    pub(super) fn take_view_queries(&mut self, host: usize) -> Vec<ViewQuery> {
+        self.process(host).expect("it runs").1.applier.take_view_queries()
+    }
+
+    /// Runs a query on its view, and gives the outcome to the applier.
+    pub(super) fn finish(&mut self, host: usize, query: ViewQuery) {
+        let (now, process) = self.process(host).expect("it runs");
+        let result = process.applier.finish(now.monotonic, query.run());
+        self.report(host);
+        if let Err(error) = result {
+            self.event(host, Event::Failed(error));
+        }
+        self.settle();
     }
 
     pub(super) fn runs(&self, host: usize) -> bool {
@@ -492,17 +518,26 @@ impl Rig {
             if (self.host(host).holds)(&action) {
                 self.host(host).held.push(action);
             } else if let Err(error) = self.perform(host, action) {
+                self.report(host);
                 self.event(host, Event::Failed(error));
             }
         }
         let Some((now, process)) = self.process(host) else { return true };
-        process.applier.flush(now.monotonic).unwrap();
+        if !matches!(process.server.phase, Phase::Failed(_)) {
+            process.applier.flush(now.monotonic).unwrap();
+        }
+        self.report(host) || is_busy
+    }
+
+    /// Gives a server what its applier has reported. Returns whether there was anything.
+    fn report(&mut self, host: usize) -> bool {
+        let Some((now, process)) = self.process(host) else { return false };
         let reports = process.reports.take();
         let has_reports = !reports.is_empty();
         for report in reports {
             process.server.handle(now, Event::Report(report));
         }
-        is_busy || has_reports
+        has_reports
     }
 
     fn perform(&mut self, host: usize, action: Action) -> Result<(), Error> {
@@ -650,10 +685,10 @@ impl Rig {
     pub(super) fn reply(&self, sent: Sent) -> Option<Reply> {
         let mut input = &self.inputs.get(&sent.client)?[..];
         while let Some(frame) = Frame::read(input).unwrap() {
-            if let Some((_, code, body)) = frame.reply()
+            if let Some((index, code, body)) = frame.reply()
                 && frame.tag == sent.tag
             {
-                return Some(Reply { code, body: body.to_vec() });
+                return Some(Reply { index, code, body: body.to_vec() });
             }
             input = &input[frame.length()..];
         }
@@ -693,7 +728,14 @@ impl Rig {
 
     /// Calls `sum`, without waiting for the reply.
     pub(super) fn begin_read(&mut self, host: usize, consistency: Consistency) -> Sent {
-        self.ask(host, Kind::Query, &Query { method: "sum", arguments: &[], consistency })
+        self.begin_query(host, "sum", consistency)
+    }
+
+    /// Calls a query that takes no arguments, without waiting for the reply.
+    pub(super) fn begin_query(
+        &mut self, host: usize, method: &str, consistency: Consistency,
+    ) -> Sent {
+        self.ask(host, Kind::Query, &Query { method, arguments: &[], consistency })
     }
 
     /// Reads the sum linearizably, from the state of this machine.

@@ -1,0 +1,112 @@
+//! Runs slow queries beside the writes.
+//!
+//! Most queries take microseconds, and are cheapest right on the apply thread. A slow one would
+//! hold up every write there, so it can [yield](super::context::should_yield). The applier then
+//! takes a *view* of the state between two entries, and the query starts again on that view, in a
+//! thread of its own:
+//!
+//! ```text
+//!  apply thread:   query yields ─► checkpoint ─► view ─► more entries ... ─► reply
+//!  read thread:                                    └───► the query again ─────┘
+//! ```
+//!
+//! The view is at least as new as the state that the query was admitted to, and it is taken before
+//! the reply, so the read is as consistent as it would have been. The reply has the view's index.
+
+use crate::error::Error;
+use crate::fsm::machine::{View, check_host_failure, run_query};
+use crate::fsm::tasks::PendingQuery;
+use crate::proto::frame::{Code, Origin};
+use bytes::Bytes;
+use little_raft::Index;
+use std::mem::take;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+/// How many queries run on views at a time. Each has a thread, and keeps old data alive, so there
+/// has to be some bound. With four, a few reports do not have to wait for each other.
+const MAX_VIEWS: usize = 4;
+
+/// A query with its view, for another thread to run.
+pub struct ViewQuery {
+    query: PendingQuery,
+    view: View,
+    is_abandoned: Arc<AtomicBool>,
+}
+
+/// The outcome of a [`ViewQuery`], for [`Applier::finish`](super::applier::Applier::finish).
+pub struct ViewReply {
+    pub(super) query: PendingQuery,
+    pub(super) index: Index,
+    /// An error means that the machine has failed.
+    pub(super) reply: Result<Bytes, Error>,
+}
+
+impl ViewQuery {
+    /// Runs the query, and drops the view.
+    pub fn run(self) -> ViewReply {
+        let ViewQuery { query, view: View { state, index, context }, is_abandoned } = self;
+        let call = query.call();
+        let reply = run_query(&*state, &call, context, &is_abandoned).unwrap_or_else(|| {
+            Code::Refused.with(&format!("`{}` took too long, and was cancelled", call.method))
+        });
+        let reply = check_host_failure(call.method, index).map(|()| reply);
+        ViewReply { query, index, reply }
+    }
+}
+
+/// The queries that have a view. Dropping this tells them all to stop.
+#[derive(Default)]
+pub(super) struct Views {
+    /// Those that no thread has taken yet.
+    new: Vec<ViewQuery>,
+    running: Vec<Running>,
+}
+
+struct Running {
+    origin: Origin,
+    since: Duration,
+    is_abandoned: Arc<AtomicBool>,
+}
+
+impl Views {
+    pub(super) fn is_full(&self) -> bool {
+        self.running.len() >= MAX_VIEWS
+    }
+
+    pub(super) fn start(&mut self, now: Duration, query: PendingQuery, view: View) {
+        debug_assert!(!self.is_full(), "there is no room for another view");
+        let is_abandoned = Arc::<AtomicBool>::default();
+        let origin = query.origin;
+        self.running.push(Running { origin, since: now, is_abandoned: is_abandoned.clone() });
+        self.new.push(ViewQuery { query, view, is_abandoned });
+    }
+
+    pub(super) fn take_new(&mut self) -> Vec<ViewQuery> {
+        take(&mut self.new)
+    }
+
+    pub(super) fn end(&mut self, origin: Origin) {
+        if let Some(position) = self.running.iter().position(|it| it.origin == origin) {
+            self.running.remove(position);
+        }
+    }
+
+    /// A store cannot reuse the space that a view still sees, so no view may live indefinitely.
+    pub(super) fn abandon_older_than(&self, now: Duration, limit: Duration) {
+        for running in &self.running {
+            if now.saturating_sub(running.since) > limit {
+                running.is_abandoned.store(true, Ordering::Relaxed);
+            }
+        }
+    }
+}
+
+impl Drop for Views {
+    fn drop(&mut self) {
+        for running in &self.running {
+            running.is_abandoned.store(true, Ordering::Relaxed);
+        }
+    }
+}

@@ -1,0 +1,187 @@
+//! Queries that are slow, or that stop their node.
+
+use super::rig::{Counter, Rig, SECOND};
+use crate::error::ErrorKind;
+use crate::fsm::context::{OrStop, should_yield, yield_to_writes};
+use crate::fsm::service::{NoResult, Service};
+use crate::fsm::state::{Durable, Export, Kind, Records, Storable, StoreResult};
+use crate::fsm::views::ViewQuery;
+use crate::proto::frame::Code;
+use crate::proto::message::{AdminRequest, Consistency};
+use std::io::Read;
+use std::path::Path;
+
+/// A durable counter whose views, like those of a database, see only what is committed. It always
+/// opens empty, and has no views while the sum is 13.
+#[derive(Default)]
+struct Reports {
+    counter: Counter,
+    committed: u64,
+}
+
+impl Durable for Reports {
+    fn open(_: &Path) -> StoreResult<Self> {
+        Ok(Reports::default())
+    }
+
+    fn records(&self) -> StoreResult<Records> {
+        Ok(Records::new())
+    }
+
+    fn checkpoint(&mut self, _: &Records, _: &[Vec<u8>]) -> StoreResult<()> {
+        self.committed = self.counter.sum;
+        Ok(())
+    }
+
+    fn export(&self) -> StoreResult<Export> {
+        Err("these tests need no export".into())
+    }
+
+    fn import(&mut self, _: &mut dyn Read) -> StoreResult<()> {
+        Err("these tests need no import".into())
+    }
+
+    fn view(&self) -> StoreResult<Self> {
+        if self.committed == 13 {
+            return Err("too many open files".into());
+        }
+        Ok(Reports { counter: Counter { sum: self.committed }, committed: self.committed })
+    }
+}
+
+impl Storable for Reports {
+    const KIND: Kind<Self> = Kind::DURABLE;
+}
+
+impl Service for Reports {
+    const COMMANDS: &'static [&'static str] = Counter::COMMANDS;
+    type Client = ();
+
+    fn apply(
+        &mut self, method: &str, arguments: &[u8], reply: &mut Vec<u8>,
+    ) -> Result<(), NoResult> {
+        assert!(!should_yield(), "a write never yields");
+        self.counter.apply(method, arguments, reply)
+    }
+
+    fn check(method: &str, arguments: &[u8]) -> Result<(), NoResult> {
+        Counter::check(method, arguments)
+    }
+
+    /// The words in the name of the method say what it does before it returns the sum.
+    fn query(&self, method: &str, arguments: &[u8], reply: &mut Vec<u8>) -> Result<(), NoResult> {
+        for word in method.split(' ') {
+            match word {
+                "slow" => yield_to_writes(),
+                "polite" if should_yield() => return Ok(()),
+                "deadly" => Err::<(), _>("on purpose").or_stop(),
+                "positive" if self.counter.sum == 0 => return Err(NoResult::NotYet),
+                _ => {}
+            }
+        }
+        self.counter.query(method, arguments, reply)
+    }
+}
+
+fn cluster() -> Rig {
+    let mut rig = Rig::cluster(3);
+    for host in 1..=3 {
+        rig.restart_with::<Reports>(host);
+        rig.until(|rig| rig.is_ready(host));
+    }
+    assert_eq!(rig.admin(1, &AdminRequest::Transfer { to: 1 }).code, Code::Done);
+    rig.advance(2 * SECOND);
+    rig
+}
+
+#[track_caller]
+fn only_view_query(rig: &mut Rig) -> ViewQuery {
+    let mut queries = rig.take_view_queries(1);
+    assert_eq!(queries.len(), 1);
+    queries.remove(0)
+}
+
+#[test]
+fn a_slow_query_holds_up_no_write_and_has_the_index_of_its_view() {
+    let mut rig = cluster();
+    for method in ["slow", "polite"] {
+        let before = rig.write(1, 1);
+        let sent = rig.begin_query(1, method, Consistency::Leader);
+        let index = rig.server(1).shared.progress.applied();
+        let query = only_view_query(&mut rig);
+        assert_eq!(rig.write(1, 1), before + 1);
+        assert_eq!(rig.read(1), before + 1);
+        assert!(rig.take_view_queries(1).is_empty(), "a quick query needs no view");
+
+        assert_eq!(rig.reply(sent), None);
+        rig.finish(1, query);
+        let reply = rig.wait(sent);
+        assert_eq!((reply.sum(), reply.index), (before, index));
+    }
+}
+
+#[test]
+fn the_fifth_slow_query_gets_its_view_when_another_one_is_done() {
+    let mut rig = cluster();
+    rig.write(1, 7);
+    let sent = [(); 5].map(|()| rig.begin_query(1, "slow", Consistency::Leader));
+    let mut running = rig.take_view_queries(1);
+    assert_eq!(running.len(), 4);
+    rig.finish(1, running.remove(0));
+    let fifth = only_view_query(&mut rig);
+    rig.finish(1, fifth);
+    assert_eq!([rig.wait(sent[0]).sum(), rig.wait(sent[4]).sum()], [7, 7]);
+}
+
+#[test]
+fn a_query_is_cancelled_after_a_minute_on_its_view() {
+    let mut rig = cluster();
+    for (seconds, code) in [(59, Code::Done), (61, Code::Refused)] {
+        let sent = rig.begin_query(1, "slow", Consistency::Leader);
+        let query = only_view_query(&mut rig);
+        rig.advance(seconds * SECOND);
+        rig.finish(1, query);
+        assert_eq!(rig.wait(sent).code, code);
+    }
+}
+
+#[test]
+fn a_slow_query_that_gets_no_view_is_refused() {
+    let mut rig = cluster();
+    rig.write(1, 13);
+    let sent = rig.begin_query(1, "slow", Consistency::Leader);
+    assert_eq!(rig.wait(sent).code, Code::Refused);
+    assert_eq!(rig.write(1, 1), 14);
+}
+
+#[test]
+fn a_slow_blocking_query_runs_again_after_a_change_and_not_before() {
+    let mut rig = cluster();
+    let sent = rig.begin_query(1, "slow positive", Consistency::Leader);
+    let query = only_view_query(&mut rig);
+    rig.finish(1, query);
+    assert!(rig.take_view_queries(1).is_empty());
+
+    rig.write(1, 0);
+    let query = only_view_query(&mut rig);
+    rig.write(1, 5);
+    rig.finish(1, query);
+    let query = only_view_query(&mut rig);
+    rig.finish(1, query);
+    assert_eq!(rig.wait(sent).sum(), 5);
+}
+
+#[test]
+fn a_query_that_stops_its_node_is_refused_so_that_nobody_asks_the_next() {
+    for (method, asked) in [("deadly", 1), ("deadly", 2), ("slow deadly", 1), ("slow deadly", 2)] {
+        let mut rig = cluster();
+        let sent = rig.begin_query(asked, method, Consistency::Leader);
+        if method.contains("slow") {
+            let query = only_view_query(&mut rig);
+            rig.finish(1, query);
+        }
+        rig.until(|rig| !rig.runs(1));
+        assert_eq!(rig.host(1).error.as_ref().unwrap().kind(), ErrorKind::MachineFailed);
+        assert_eq!(rig.reply(sent).map(|reply| reply.code), Some(Code::Refused));
+    }
+}

@@ -1,0 +1,87 @@
+//! A migration as its user and its operator see it. The rules have scripted tests in the logic.
+
+use crate::support::wait_for;
+use little_raft_node::{
+    CallError, Connect, ErrorKind, Node, Service, StoreResult, replicated, try_migration,
+};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::path::Path;
+
+mod old {
+    use super::*;
+
+    #[derive(Clone, Default, Serialize, Deserialize)]
+    pub struct Users {
+        names: BTreeSet<String>,
+    }
+
+    #[replicated]
+    impl Users {
+        pub fn toggle(&mut self, name: &str) {
+            if !self.names.remove(name) {
+                self.names.insert(name.into());
+            }
+        }
+    }
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub struct Users {
+    names: BTreeSet<String>,
+}
+
+#[replicated(version = 2, migrate = Self::migrate)]
+impl Users {
+    pub fn toggle(&mut self, name: &str) {
+        if !self.names.remove(name) {
+            self.names.insert(name.into());
+        }
+    }
+
+    pub fn names(&self) -> Vec<String> {
+        self.names.iter().cloned().collect()
+    }
+
+    fn migrate(&mut self, _version: u32) -> StoreResult<()> {
+        for name in std::mem::take(&mut self.names) {
+            if !self.names.insert(name.to_lowercase()) {
+                return Err(format!("there are two users called {name}").into());
+            }
+        }
+        Ok(())
+    }
+}
+
+fn start<S: Service>(dir: &Path) -> Node<S> {
+    Node::open(dir.join("data")).member(1, [(1, "127.0.0.1:0")]).bootstrap().start().unwrap()
+}
+
+#[test]
+fn a_migration_fails_on_the_backup_and_in_the_cluster_until_the_data_is_repaired() {
+    let dir = tempfile::tempdir().unwrap();
+    let backup = dir.path().join("backup");
+    let node = start::<old::Users>(dir.path());
+    for name in ["Ann", "ann"] {
+        node.client().toggle(name).wait().unwrap();
+    }
+    node.backup(&backup).unwrap();
+    drop(node);
+    let error = try_migration::<Users>(&backup).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::IncompatibleProgram);
+
+    let node = start::<Users>(dir.path());
+    let users = node.client();
+    wait_for("the migration fails", || node.status().migration_error);
+    let table = users.client().status().wait().unwrap().to_string();
+    assert!(table.contains("version is 1") && table.contains("two users called ann"), "{table}");
+    assert!(matches!(users.names().wait(), Err(CallError::NotDone(_))));
+    assert!(matches!(users.client().migrate().wait(), Err(CallError::Invalid(_))));
+
+    users.toggle("ann").wait().unwrap();
+    node.backup(&backup).unwrap();
+    assert_eq!(try_migration::<Users>(&backup).unwrap().0, 1);
+    users.client().migrate().wait().unwrap();
+    assert_eq!(users.names().wait().unwrap(), ["ann"]);
+    wait_for("the status has the version", || (node.status().version == 2).then_some(()));
+}
