@@ -254,6 +254,10 @@ mod changed {
         pub fn label(&mut self) {}
         pub fn label_all(&mut self) {}
         pub fn measure(&mut self) {}
+        pub fn things(&self) {}
+        pub fn repeat(&self) {}
+        pub fn json(&self) {}
+        pub fn is_labelled(&self) {}
     }
 }
 
