@@ -491,6 +491,9 @@ fn wait_for_member(client: &Client, id: NodeID, add: Call<()>) -> Result<(), Any
         if let Some(member) = status.best().and_then(|best| best.members.get(&id)) {
             eprintln!("node {id}: {}", member.state);
         }
+        if let Some(error) = status.best().and_then(|best| best.stopped.get(&id)) {
+            return Err(format!("node {id} is a member, but has stopped: {error}").into());
+        }
         for (other, node) in &status.nodes {
             if let Some(error) = &node.transfer_error
                 && (*other == id || status.leader() == Some(*other))

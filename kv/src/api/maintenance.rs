@@ -17,7 +17,7 @@ use crate::store::{Allowance, Span, Store};
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::{Bytes, BytesMut};
 use futures_util::stream::{self, StreamExt};
-use little_raft_node::{Member, MemberState, NodeStatus};
+use little_raft_node::{CatchUpStep, Member, MemberState, NodeStatus};
 use prost::Message;
 use std::collections::BTreeSet;
 use std::io;
@@ -127,6 +127,18 @@ impl Backup {
 }
 
 impl Server {
+    /// Puts matter more than a backup, and so does bringing a follower back.
+    fn needs_space_of_backups(&self) -> bool {
+        let node = self.database.node_status().unwrap_or_default();
+        let needs_snapshot = |member: &Member| match member.state {
+            MemberState::CatchingUp { step, .. } => step != CatchUpStep::Log,
+            MemberState::LoadingState { .. } => node.leader == Some(node.id),
+            _ => false,
+        };
+        let is_crowded = node.disk_alert.is_some() && node.members.values().any(needs_snapshot);
+        is_crowded || self.is_disk_short.load(Ordering::Relaxed)
+    }
+
     /// Sends a backup piece by piece. This runs in a task of its own, because a stream is not polled
     /// while its client is not reading, and so could never give the disk space back.
     async fn send_backup(
@@ -135,7 +147,7 @@ impl Server {
         loop {
             let began = Instant::now();
             let room = loop {
-                if self.is_disk_short.load(Ordering::Relaxed) {
+                if self.needs_space_of_backups() {
                     let text = "the backup was given up, because the disk is running short";
                     return Err(Status::resource_exhausted(text));
                 }
@@ -168,6 +180,12 @@ fn notes(node: &NodeStatus) -> Vec<String> {
         if is_busy && node.leader == Some(node.id) {
             notes.push(format!("member {id} is {state}"));
         }
+    }
+    for (id, error) in &node.stopped {
+        notes.push(format!("member {id} has stopped: {error}"));
+    }
+    if let Some(progress) = &node.writing {
+        notes.push(format!("writing an export or a backup: {progress}"));
     }
     if let Some(alert) = &node.disk_alert {
         notes.push(format!("the disk is running short: {alert}"));

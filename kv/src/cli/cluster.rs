@@ -20,9 +20,9 @@ use tempfile::NamedTempFile;
 
 /// How long a node may take to report its status.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often `members add` prints its progress.
+/// How often `members add` and `backup` print their progress.
 const REPORT_PERIOD: Duration = Duration::from_secs(2);
-/// A new member has to get all data first.
+/// A new member has to get all data first, and a backup has to be written.
 pub(super) const CHANGE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 async fn list(client: &Client) -> Result<Vec<Member>, Failure> {
@@ -214,24 +214,27 @@ async fn add(client: &Client, node: &NewNode, is_learner: bool) -> Result<u64, F
     let adding = client.call(Repeat::No, request, ClusterClient::new, ClusterClient::member_add);
     tokio::select! {
         added = adding => added.map(|_| id),
-        obstacle = report_progress(client, id, &node.name) => Err(obstacle),
+        obstacle = report_progress(client, Some(id)) => Err(obstacle),
     }
 }
 
-/// Prints how far a new member has come, until something stops it that needs the operator.
-async fn report_progress(client: &Client, id: u64, name: &str) -> Failure {
+/// Prints how far the nodes' long work has come. Returns only if something stops `new_member` that
+/// needs the operator.
+async fn report_progress(client: &Client, new_member: Option<u64>) -> Failure {
     loop {
         tokio::time::sleep(REPORT_PERIOD).await;
         for (member, status) in ask(client).await.unwrap_or_default() {
             let Some(StatusResponse { notes, transfer_error, leader, .. }) = status else {
                 continue;
             };
-            let matters = member.id == id || member.id == leader;
-            if matters && !transfer_error.is_empty() {
+            if let Some(id) = new_member
+                && (member.id == id || member.id == leader)
+                && !transfer_error.is_empty()
+            {
                 return Failure::other(format!(
-                    "{} {transfer_error}. {name} stays a member, and catches up by itself once \
-                     that is mended",
-                    member.name
+                    "member {} {transfer_error}. Member {id} stays in the cluster, and catches up \
+                     by itself once that is mended",
+                    member.id
                 ));
             }
             for note in notes {
@@ -292,14 +295,21 @@ pub(crate) struct Backup {
 }
 
 pub(crate) async fn backup(client: &Client, output: Output, backup: Backup) -> Result<(), Failure> {
-    let mut pieces = client
-        .call(Repeat::Yes, Empty {}, MaintenanceClient::new, MaintenanceClient::snapshot)
-        .await?;
+    // A node answers only when it has written the whole backup, so we first find one that is alive.
+    let _ = list(client).await;
+    let mut patient = client.clone();
+    patient.timeout = patient.timeout.max(CHANGE_TIMEOUT);
+    let asking =
+        patient.call(Repeat::Yes, Empty {}, MaintenanceClient::new, MaintenanceClient::snapshot);
+    let mut pieces = tokio::select! {
+        pieces = asking => pieces?,
+        obstacle = report_progress(client, None) => return Err(obstacle),
+    };
     let failed = |error: std::io::Error| {
         Failure::other(format!("{} cannot be written: {error}", backup.file.display()))
     };
-    let cut = || {
-        let message = "the backup is truncated; begin again";
+    let cut = |reason: &str| {
+        let message = format!("the backup is truncated ({reason}); begin again");
         Failure::new(Kind::Unavailable, "backup_cut", message)
     };
     // The file appears when it is complete.
@@ -308,7 +318,7 @@ pub(crate) async fn backup(client: &Client, output: Output, backup: Backup) -> R
     let progress = spinner("{spinner} {bytes} of {total_bytes}, {bytes_per_sec}, {eta} left");
     let mut context = Context::new(&SHA256);
     let mut is_complete = false;
-    while let Some(piece) = pieces.message().await.map_err(|_| cut())? {
+    while let Some(piece) = pieces.message().await.map_err(|status| cut(status.message()))? {
         // The last one has the checksum of all others.
         is_complete = context.clone().finish().as_ref() == &piece.blob[..];
         context.update(&piece.blob);
@@ -317,7 +327,7 @@ pub(crate) async fn backup(client: &Client, output: Output, backup: Backup) -> R
         progress.set_length(progress.position() + piece.remaining_bytes);
     }
     if !is_complete {
-        return Err(cut());
+        return Err(cut("its checksum is missing"));
     }
     file.as_file().sync_all().map_err(failed)?;
     file.persist(&backup.file).map_err(|error| failed(error.error))?;

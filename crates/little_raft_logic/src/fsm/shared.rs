@@ -79,9 +79,14 @@ impl DiskCounters {
         self.written.load(Ordering::Relaxed)
     }
 
-    /// Reports how many bytes of the snapshot file in progress are written. Set it to 0 afterwards.
-    pub fn set_written(&self, bytes: u64) {
-        self.written.store(bytes, Ordering::Relaxed);
+    /// Counts bytes of an export or a backup that is being written.
+    pub fn add_written(&self, bytes: u64) {
+        self.written.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    /// Takes all the bytes of such a file back, once it is complete or has failed.
+    pub fn remove_written(&self, bytes: u64) {
+        self.written.fetch_sub(bytes, Ordering::Relaxed);
     }
 }
 

@@ -161,9 +161,9 @@ pub enum MemberState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum CatchUpStep {
-    /// It is waiting for the leader to export its state to a file.
+    /// It is waiting for the leader to offer it a file, which may have to be exported first.
     Export,
-    /// It is fetching that file.
+    /// It is fetching that file. What is left includes the entries that follow it.
     Download,
     /// It is receiving the entries that it lacks.
     Log,
@@ -214,6 +214,7 @@ impl fmt::Display for MemberState {
             MemberState::Leader => f.write_str("leader"),
             MemberState::Follower => f.write_str("follower"),
             MemberState::CatchingUp { step, progress } => match step {
+                CatchUpStep::Export if progress.done == 0 => f.write_str("waiting for a snapshot"),
                 CatchUpStep::Export => write!(f, "waiting for the leader's export: {progress}"),
                 CatchUpStep::Download => write!(f, "fetching a snapshot: {progress}"),
                 CatchUpStep::Log => write!(f, "catching up on the log: {progress}"),

@@ -93,6 +93,11 @@ impl Download {
         self.latest.as_deref().filter(|name| self.active.is_some() || is_ahead(name))
     }
 
+    /// The size of the file that we are fetching, or 0.
+    pub(super) fn size(&self) -> u64 {
+        self.active.as_ref().map_or(0, |active| active.file.size)
+    }
+
     /// Why we cannot store the file, unless the log has overtaken it. The text completes "node 1 ...".
     pub(super) fn error(&self, raft: &NodeRaft) -> Option<&String> {
         self.file(raft).and(self.error.as_ref())

@@ -50,10 +50,10 @@ impl Server {
         let reserve = for_log.saturating_add(snapshot);
         self.shared.disk.set_reserve(reserve);
 
-        let needed = reserve.saturating_add(store.max(snapshot));
+        let needed = reserve.saturating_add(store.max(snapshot).max(self.download.size()));
         self.space.alert = (free < needed).then(|| {
             format!(
-                "only {} are free, and it needs {} to write an export or a backup safely. Enlarge \
+                "only {} are free, and it needs {} for another copy of the state. Enlarge \
                  the disk, or the node will stop when it is full",
                 in_bytes(free),
                 in_bytes(needed)
@@ -65,7 +65,10 @@ impl Server {
         self.shared.metrics.disk_free_bytes.set(free as f64);
         self.shared.metrics.disk_needed_bytes.set(needed as f64);
 
-        if free < for_log && !self.backups.abandon() {
+        // Bringing a follower back matters more than a backup, and its archive is still growing.
+        let backups_must_go = free < for_log || (free < needed && self.transfers.is_active());
+        let has_freed_space = backups_must_go && self.backups.abandon();
+        if free < for_log && !has_freed_space {
             self.archive.abandon(now, "the disk is running short");
             self.transfers.abandon_export(now, &self.config.timeouts);
         }

@@ -182,9 +182,11 @@ impl Server {
     pub(super) fn tick_progress(&mut self) {
         let now = self.now.monotonic;
         self.recovery.measure(now, &self.raft);
-        if self.transfers.is_exporting() || self.backups.is_writing() {
+        // The program may write a backup too, which we learn of only through the counter.
+        let written = self.shared.disk.written();
+        if self.transfers.is_exporting() || self.backups.is_writing() || written > 0 {
             let meter = self.meters.writing.get_or_insert_default();
-            meter.record(now, self.shared.disk.written(), None);
+            meter.record(now, written, None);
         } else {
             self.meters.writing = None;
         }
@@ -227,13 +229,19 @@ impl Server {
             Some(earlier) if earlier.step == step => FollowerMeter { since, ..earlier },
             _ => FollowerMeter { step, meter: Meter::default(), acknowledged, since },
         };
-        if let Some((file, offset)) = download {
-            measured.meter.record(now, offset, Some(file.size.saturating_sub(offset)));
+        if !measured.meter.is_due(now) || self.peers.connection_to(replica).is_none() {
+            return measured;
+        }
+        let log_after = |index| self.archive.bytes_after(index, &self.raft);
+        if let Some((offer, offset)) = download {
+            // The writes that pile up meanwhile have to go through the same link.
+            let rest = offer.data.size().saturating_sub(offset);
+            measured.meter.record(now, offset, Some(rest + log_after(offer.last_included_index)));
         } else if needs_snapshot {
             measured.meter.record(now, self.shared.disk.written(), None);
-        } else if measured.meter.is_due(now) && self.peers.connection_to(replica).is_some() {
+        } else {
             let done = acknowledged.saturating_sub(measured.acknowledged);
-            measured.meter.record(now, done, Some(self.archive.bytes_after(matched, &self.raft)));
+            measured.meter.record(now, done, Some(log_after(matched)));
         }
         measured
     }

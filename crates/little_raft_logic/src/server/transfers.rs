@@ -94,6 +94,10 @@ impl Transfer {
 }
 
 impl Transfers {
+    pub(super) fn is_active(&self) -> bool {
+        !self.followers.is_empty()
+    }
+
     /// Whether a follower has needed a snapshot, and has not caught up since.
     pub(super) fn includes(&self, follower: ReplicaID) -> bool {
         self.followers.contains_key(&follower)
@@ -108,10 +112,10 @@ impl Transfers {
         self.followers.get(&follower).is_some_and(|transfer| transfer.offset.is_some())
     }
 
-    /// The file that we offer a follower, and how many bytes of it the follower has.
-    pub(super) fn download(&self, follower: ReplicaID) -> Option<(&SnapshotFile, u64)> {
+    /// The snapshot that we offer a follower, and how many bytes of it the follower has.
+    pub(super) fn download(&self, follower: ReplicaID) -> Option<(&NodeSnapshot, u64)> {
         let transfer = self.followers.get(&follower)?;
-        Some((transfer.file()?, transfer.offset.unwrap_or(0)))
+        Some((transfer.offer.as_ref()?, transfer.offset.unwrap_or(0)))
     }
 
     pub(super) fn is_exporting(&self) -> bool {

@@ -8,8 +8,7 @@ use super::pending::{Pending, pending, stopped};
 use crate::client::{Bootstrap, Call, Client, Connect};
 use crate::net::pipe::PipeDialer;
 use crate::storage::files::is_node_thread;
-use crate::storage::files::{STEP, check_room};
-use crate::storage::snapshots::write_state;
+use crate::storage::snapshots::write_copy;
 use little_raft_logic::config::NodeID;
 use little_raft_logic::error::{Error, ErrorKind};
 use little_raft_logic::fsm::service::Service;
@@ -17,13 +16,14 @@ use little_raft_logic::fsm::shared::DiskCounters;
 use little_raft_logic::fsm::tasks::InProcessRead;
 use little_raft_logic::proto::message::Consistency;
 use little_raft_logic::proto::status::NodeStatus;
+use little_raft_logic::proto::status::in_bytes;
 use little_raft_logic::server::io::Event;
 use std::any::Any;
 use std::io;
 use std::marker::PhantomData;
 use std::ops::ControlFlow;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::path::{Path, PathBuf, absolute};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// A running node of a cluster that replicates a state of type `S`.
@@ -56,13 +56,11 @@ impl Inner {
     fn backup(&self, path: PathBuf) -> io::Result<()> {
         let apply = self.apply.clone();
         let counters = self.disk.clone();
-        with_large_stack(move || {
-            let path = absolute(path)?;
-            // The file may well be on the disk of the data directory.
-            let dir = path.parent().unwrap_or(&path);
-            let before_step = |_| check_room(dir, STEP, counters.reserve());
-            Ok(write_state(&path, &before_step, || apply.capture())?)
-        })?;
+        info!("writing a backup");
+        // The file may well be on the disk of the data directory, so the reserve applies.
+        let written =
+            with_large_stack(move || Ok(write_copy(&path, &counters, || apply.capture())?))?;
+        info!("wrote a backup of {}", in_bytes(written.size));
         Ok(())
     }
 }

@@ -140,7 +140,7 @@ fn write_recovered(
     let mut snapshot = open_snapshot(dir, log)?.unwrap_or_else(|| Box::new(io::empty()));
     let before = before.unwrap_or(usize::MAX);
     let machine = replay(program, log, before, &copy, &dirs.create()?, &mut snapshot)?;
-    write_state(backup, &|_| Ok(()), || Ok(machine.capture()))?;
+    write_state(backup, &|| Ok(()), || Ok(machine.capture()))?;
     Ok(machine.last())
 }
 

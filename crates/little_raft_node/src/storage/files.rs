@@ -21,11 +21,11 @@ pub(crate) const STEP: u64 = 8 << 20;
 pub(crate) fn write_file<R>(
     path: &Path, write: impl FnOnce(&mut NewFile<'_>) -> io::Result<R>,
 ) -> io::Result<R> {
-    write_file_in_steps(path, &|_| Ok(()), write)
+    write_file_in_steps(path, &|| Ok(()), write)
 }
 
-/// Sees how many bytes of a file are written, before each further [`STEP`]. An error ends the file.
-pub(crate) type BeforeStep<'a> = &'a dyn Fn(u64) -> io::Result<()>;
+/// Is called before each [`STEP`] of a file. If it fails, so does the file.
+pub(crate) type BeforeStep<'a> = &'a dyn Fn() -> io::Result<()>;
 
 /// Like [`write_file`], for a file that may be large.
 pub(crate) fn write_file_in_steps<R>(
@@ -66,7 +66,7 @@ impl Seek for NewFile<'_> {
 impl Write for NewFile<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.written.is_multiple_of(STEP) {
-            (self.before_step)(self.written)?;
+            (self.before_step)()?;
         }
         let rest_of_step = (STEP - self.written % STEP) as usize;
         let written = self.file.write(&bytes[..bytes.len().min(rest_of_step)])?;

@@ -17,11 +17,12 @@ use little_raft_logic::proto::log::{NodeEntry, SnapshotFile};
 use little_raft_logic::proto::status::in_bytes;
 use little_raft_logic::server::SEGMENT_SUFFIX;
 use little_raft_logic::server::io::Purpose;
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::path::{Path, PathBuf};
+use std::path::{Path, PathBuf, absolute};
 
 /// Snapshots and backups are sent in chunks of this size.
 pub(crate) const CHUNK: u64 = 1 << 20;
@@ -55,6 +56,24 @@ pub(crate) fn write_state(
     })
 }
 
+/// Like [`write_state`], for an export or a backup. Reports its progress, and fails instead of using
+/// the reserve.
+pub(crate) fn write_copy(
+    path: &Path, counters: &DiskCounters, capture: impl FnMut() -> io::Result<Captured>,
+) -> io::Result<Description> {
+    let path = absolute(path)?;
+    let dir = path.parent().unwrap_or(&path);
+    let counted = Cell::new(0);
+    let before_step = || {
+        counters.add_written(STEP);
+        counted.set(counted.get() + STEP);
+        check_room(dir, STEP, counters.reserve())
+    };
+    let result = write_state(&path, &before_step, capture);
+    counters.remove_written(counted.get());
+    result
+}
+
 /// The directory `snapshots/` of a node.
 #[derive(Clone, Debug)]
 pub(crate) struct Snapshots {
@@ -85,18 +104,10 @@ impl Snapshots {
     ) -> io::Result<(LogId, SnapshotFile)> {
         // The name has the last entry in it, which we know only afterwards.
         let unnamed = self.path("snapshot.new");
-        let before_step = |written| {
-            self.counters.set_written(written);
-            match purpose {
-                Purpose::Checkpoint => Ok(()),
-                Purpose::Export | Purpose::Backup(_) => {
-                    check_room(&self.dir, STEP, self.counters.reserve())
-                }
-            }
+        let description = match purpose {
+            Purpose::Checkpoint => write_state(&unnamed, &|| Ok(()), capture)?,
+            Purpose::Export | Purpose::Backup(_) => write_copy(&unnamed, &self.counters, capture)?,
         };
-        let description = write_state(&unnamed, &before_step, capture);
-        self.counters.set_written(0);
-        let description = description?;
         let last = description.header.last;
         let file = description.file(SnapshotFile::name(last, rand::random()));
         fs::rename(unnamed, self.path(&file.name))?;

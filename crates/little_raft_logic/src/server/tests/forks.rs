@@ -275,6 +275,24 @@ fn a_new_member_that_has_only_the_start_of_the_log_stays_away_from_the_old_copie
     assert_ne!(rig.server(4).peers.address(old_copy).map(String::as_str), Some("host3"));
 }
 
+/// If they did, they would soon have as many moves as the real cluster, and pass for it.
+#[test]
+fn old_machines_do_not_record_the_address_of_a_node_that_has_moved_on() {
+    let mut rig = stopped_cluster();
+    move_nodes(&mut rig, &[1, 2, 3]);
+    until_ready(&mut rig, &[11, 12, 13]);
+    rig.advance(3 * SECOND);
+    for old in [1, 2] {
+        rig.host(old).config.seeds.insert(3, address(13));
+        rig.cut(old, 13);
+        rig.start(old);
+    }
+    until_ready(&mut rig, &[1, 2]);
+    rig.heal();
+    rig.advance(5 * SECOND);
+    assert_eq!(rig.status(1).lineage.moves, 0);
+}
+
 #[test]
 fn a_move_that_was_abandoned_does_not_stop_the_nodes_that_stayed() {
     let mut rig = stopped_cluster();

@@ -296,6 +296,17 @@ fn a_follower_starts_over_if_the_archive_fails_or_the_disk_runs_short() {
 }
 
 #[test]
+fn a_backup_gives_way_to_a_transfer_before_the_reserve_is_reached() {
+    let (mut rig, _) = download_behind_the_log();
+    let sent = rig.ask(1, Kind::Backup, &());
+    let (backup, _): (String, u64) = postcard::from_bytes(&rig.wait(sent).body).unwrap();
+    rig.host(1).disk.usage = Some(DiskUsage { free: 300 << 20, size: 1 << 30, store: 100 << 20 });
+    rig.advance(2 * SECOND);
+    assert!(!rig.file_names(1).contains(&backup));
+    assert!(!archive(&mut rig).is_empty());
+}
+
+#[test]
 fn the_log_is_not_compacted_again_until_the_archive_is_on_the_disk() {
     let (mut rig, _) = download_behind_the_log();
     rig.host(1).hold(|action| matches!(action, Action::WriteEntries { .. }));
@@ -330,6 +341,7 @@ fn the_status_follows_a_transfer_through_its_steps() {
     let (mut rig, _) = download_behind_the_log();
     let (step, progress) = catching_up(&rig).unwrap();
     assert_eq!((step, progress.done), (CatchUpStep::Download, 0));
+    assert!(progress.is_falling_behind, "{progress}");
     rig.host(1).hold(|action| matches!(action, Action::ReadEntries(_)));
     rig.release_frames();
     rig.write_for(3);
