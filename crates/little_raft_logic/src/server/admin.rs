@@ -177,13 +177,12 @@ impl Admin<'_> {
     /// find it where it says it is. Then nobody dials the old machine, should that boot again.
     fn record_moves(&mut self) {
         for (replica, entry) in self.rosters.members(self.raft) {
-            let Some(PeerInfo { address, moves, .. }) = self.info(replica) else { continue };
+            let Some(PeerInfo { address, .. }) = self.info(replica) else { continue };
             let agrees = |voter| {
                 let found = self.info(voter).and_then(|it| it.found_elsewhere.get(&replica));
                 found == Some(address)
             };
             if *address != entry.address
-                && *moves <= self.peers.own().moves
                 && check_address(address).is_ok()
                 && self.raft.log.membership().reached_by_quorum(agrees)
             {

@@ -17,7 +17,7 @@
 //! acknowledges an entry that is in memory.
 //!
 //! The archive is only a cache. We may drop it at any time, at the price of another snapshot, and we
-//! do so after a restart, when we stop leading, and when the disk runs short.
+//! do so after a restart, when another node leads, and when the disk runs short.
 //!
 //! Invariant: the segments have no gaps, and the last one ends at the base of the log.
 
@@ -26,7 +26,7 @@ use super::io::{Action, Outbox};
 use super::replication::{memory_size, wire_size};
 use crate::proto::log::{NodeEntry, NodeRaft};
 use crate::time::Warning;
-use little_raft::{Index, LogId, Membership, Role, Term};
+use little_raft::{Index, LogId, Membership, Term};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -261,12 +261,14 @@ impl Server {
     /// A follower that is down counts only in the middle of a transfer. Otherwise we would write
     /// every entry twice for a node that may never come back.
     pub(super) fn oldest_position(&self) -> Index {
-        let Role::Leader { peers, .. } = &self.raft.role else { return Index::MAX };
-        let is_there = |id| self.peers.connection_to(id).is_some() || self.transfers.includes(id);
-        let followers = peers.keys().copied().filter(|id| is_there(*id));
-        let positions = followers.map(|id| self.windows.matched(id));
-        let base = self.archive.base(&self.raft);
+        if self.raft.leader.is_some_and(|leader| leader != self.raft.id) {
+            return Index::MAX;
+        }
+        let members = self.raft.log.membership().members().into_iter();
+        let connected = members.filter(|id| self.peers.connection_to(*id).is_some());
+        let positions = connected.filter_map(|id| self.windows.matched(id));
         let positions = positions.chain(self.transfers.positions());
+        let base = self.archive.base(&self.raft);
         positions.filter(|position| *position >= base).min().unwrap_or(Index::MAX)
     }
 

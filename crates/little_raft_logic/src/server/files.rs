@@ -20,8 +20,7 @@ use std::collections::BTreeSet;
 pub(super) struct Files {
     /// The files that may be on the disk, in whole or in part.
     known: BTreeSet<String>,
-    /// The file with which the log begins, and the earlier ones that we cannot let go of yet: the
-    /// WAL may still begin with one of them, and the applier may have yet to import one.
+    /// The file with which the log begins, and the earlier ones with which the WAL may still begin.
     of_log: BTreeSet<String>,
 }
 
@@ -63,7 +62,7 @@ impl Server {
             return;
         }
         let latest = self.raft.log.snapshot_last().index;
-        if self.wal.snapshot() == latest && self.shared.progress.applied() >= latest {
+        if self.wal.snapshot() == latest {
             self.files.of_log.clear();
         }
         self.files.observe(&self.raft);

@@ -208,7 +208,7 @@ impl Server {
 
     fn measure(&self, replica: ReplicaID, earlier: Option<FollowerMeter>) -> FollowerMeter {
         let now = self.now.monotonic;
-        let matched = self.windows.matched(replica);
+        let matched = self.windows.matched(replica).unwrap_or(0);
         let acknowledged = self.windows.acknowledged(replica);
         let download = self.transfers.download(replica);
         let needs_snapshot = self.transfers.needs_snapshot(replica);

@@ -75,6 +75,8 @@ struct Transfer {
     request: Option<RaftMessage>,
     /// What we have offered, until the follower has installed it.
     offer: Option<NodeSnapshot>,
+    /// Its log matched ours up to here when we last heard from it.
+    matched: Index,
     /// It has installed a snapshot, or for another reason lacks only entries that we can send.
     is_past_snapshot: bool,
     /// The offset of the latest chunk that it has asked for.
@@ -96,11 +98,6 @@ impl Transfer {
 impl Transfers {
     pub(super) fn is_active(&self) -> bool {
         !self.followers.is_empty()
-    }
-
-    /// Whether a follower has needed a snapshot, and has not caught up since.
-    pub(super) fn includes(&self, follower: ReplicaID) -> bool {
-        self.followers.contains_key(&follower)
     }
 
     pub(super) fn needs_snapshot(&self, follower: ReplicaID) -> bool {
@@ -131,7 +128,8 @@ impl Transfers {
         self.state_size
     }
 
-    /// The last index of each snapshot that is on its way. Its followers need what comes after it.
+    /// The last index of each snapshot that is on its way, and of each follower's log. Somebody
+    /// needs the entries after each of them.
     pub(super) fn positions(&self) -> impl Iterator<Item = Index> {
         let export = match &self.export {
             Export::None => None,
@@ -139,7 +137,8 @@ impl Transfers {
             Export::Written { snapshot, .. } => Some(snapshot.last_included_index),
         };
         let offers = self.followers.values().filter_map(|transfer| transfer.offer.as_ref());
-        offers.map(|offer| offer.last_included_index).chain(export)
+        let logs = self.followers.values().map(|transfer| transfer.matched);
+        offers.map(|offer| offer.last_included_index).chain(logs).chain(export)
     }
 
     /// The files that followers are fetching, or are about to be offered.
@@ -223,20 +222,27 @@ impl Transfers {
         connections: &Peers, timeouts: &Timeouts,
     ) {
         self.followers.retain(|follower, transfer| {
-            let Role::Leader { peers, .. } = &raft.role else { return false };
-            let Some(peer) = peers.get(follower) else { return false };
+            let is_done = match &raft.role {
+                Role::Leader { peers, .. } => {
+                    let latest = raft.log.snapshot_last().index;
+                    peers.get(follower).is_none_or(|peer| peer.matched >= latest)
+                }
+                // If this follower is our quorum, any hiccup makes us step down, and then nobody
+                // else can be elected. All that we send is committed, so we can go on afterwards.
+                _ => raft.leader.is_some(),
+            };
             // On a thin link, it may take long to respond, because heartbeats wait behind chunks.
             if connections.connection_to(*follower).is_some() {
                 transfer.connected_at = now;
             }
-            transfer.is_past_snapshot = windows.matched(*follower) >= archive.base(raft);
+            transfer.matched = windows.matched(*follower).unwrap_or(transfer.matched);
+            transfer.is_past_snapshot = transfer.matched >= archive.base(raft);
             // The core keeps asking for as long as the follower is in the archive.
             if transfer.is_past_snapshot {
                 transfer.request = None;
                 transfer.offer = None;
             }
             transfer.offer.take_if(|offer| !archive.contains(offer.last(), raft));
-            let is_done = peer.matched >= raft.log.snapshot_last().index;
             !is_done && now.saturating_sub(transfer.connected_at) < timeouts.chunk
         });
         if self.followers.values().all(|transfer| transfer.is_past_snapshot) {

@@ -46,8 +46,8 @@ pub(super) struct Windows {
 
 #[derive(Debug, Default)]
 struct Window {
-    /// The follower's log matches ours up to here.
-    matched: Index,
+    /// The follower's log matches ours up to here. It is `None` until the follower responds.
+    matched: Option<Index>,
     /// When we last learned that. A rejection of something that we sent earlier is old news.
     updated_at: Duration,
     /// The bytes that the follower has acknowledged in this term.
@@ -79,9 +79,9 @@ impl Windows {
         }
     }
 
-    /// The index up to which a follower is known to have our entries.
-    pub(super) fn matched(&self, follower: ReplicaID) -> Index {
-        self.followers.get(&follower).map_or(0, |window| window.matched)
+    /// The index up to which a follower has our entries, once it has told us.
+    pub(super) fn matched(&self, follower: ReplicaID) -> Option<Index> {
+        self.followers.get(&follower)?.matched
     }
 
     /// The bytes of entries that a follower has acknowledged in this term.
@@ -109,7 +109,8 @@ impl Windows {
             window.acknowledge(shared.unwrap_or(0));
         } else {
             let committed = commit.min(raft.log.last().index);
-            window.rewind(shared.unwrap_or(committed.max(window.matched.min(last.index))));
+            let acknowledged = window.matched.unwrap_or(0).min(last.index);
+            window.rewind(shared.unwrap_or(committed.max(acknowledged)));
         }
     }
 
@@ -146,7 +147,7 @@ impl Windows {
 
 impl Window {
     fn acknowledge(&mut self, matched: Index) {
-        self.matched = self.matched.max(matched);
+        self.matched = self.matched.max(Some(matched));
         self.next = self.next.max(matched + 1);
         while let Some(&(last, bytes)) = self.in_flight.front()
             && last <= matched
@@ -160,7 +161,7 @@ impl Window {
 
     /// Forgets what is in flight, and goes on after the last entry that the follower has.
     fn rewind(&mut self, matched: Index) {
-        self.matched = matched;
+        self.matched = Some(matched);
         self.next = matched + 1;
         self.in_flight.clear();
         self.bytes = 0;

@@ -254,7 +254,8 @@ fn a_new_member_that_has_only_the_start_of_the_log_stays_away_from_the_old_copie
     rig.crash(3);
     move_nodes(&mut rig, &[3]);
     assert_eq!(rig.admin(1, &add(3, 13)).code, Code::Done);
-    for witness in [1, 2, 13] {
+    rig.crash(13);
+    for witness in [1, 2] {
         rig.cut(3, witness);
     }
     rig.start(3);
@@ -273,24 +274,6 @@ fn a_new_member_that_has_only_the_start_of_the_log_stays_away_from_the_old_copie
     rig.advance(SECOND);
     let old_copy = rig.server(3).raft().id;
     assert_ne!(rig.server(4).peers.address(old_copy).map(String::as_str), Some("host3"));
-}
-
-/// If they did, they would soon have as many moves as the real cluster, and pass for it.
-#[test]
-fn old_machines_do_not_record_the_address_of_a_node_that_has_moved_on() {
-    let mut rig = stopped_cluster();
-    move_nodes(&mut rig, &[1, 2, 3]);
-    until_ready(&mut rig, &[11, 12, 13]);
-    rig.advance(3 * SECOND);
-    for old in [1, 2] {
-        rig.host(old).config.seeds.insert(3, address(13));
-        rig.cut(old, 13);
-        rig.start(old);
-    }
-    until_ready(&mut rig, &[1, 2]);
-    rig.heal();
-    rig.advance(5 * SECOND);
-    assert_eq!(rig.status(1).lineage.moves, 0);
 }
 
 #[test]

@@ -2,8 +2,9 @@
 
 use super::rig::{Rig, SECOND};
 use super::snapshots::{UNLUCKY, fetched_offset, is_digest, small_log};
-use crate::proto::frame::{Frame, Kind, write_value};
+use crate::proto::frame::{Code, Frame, Kind, write_value};
 use crate::proto::log::{Command, RaftMessage};
+use crate::proto::message::AdminRequest;
 use crate::proto::status::{CatchUpStep, MemberState, Progress};
 use crate::server::SEGMENT_SUFFIX;
 use crate::server::io::{Action, DiskUsage, Event, Purpose};
@@ -232,6 +233,28 @@ fn archived_entries_that_get_lost_on_the_way_are_sent_again_even_after_a_restart
 }
 
 #[test]
+fn a_transfer_goes_on_when_its_leader_steps_down_and_is_elected_again() {
+    let (mut rig, offered) = download_behind_the_log();
+    rig.crash(2);
+    rig.cut(1, 3);
+    rig.until(|rig| !rig.leads(1));
+    rig.advance(3 * SECOND);
+    rig.heal();
+    rig.release_frames();
+    rig.until(|rig| rig.snapshot_index(3) > 0);
+    assert_eq!(rig.snapshot_name(3), offered);
+    assert_eq!(imports_until_caught_up(&mut rig), 0);
+}
+
+#[test]
+fn the_files_of_a_transfer_are_deleted_when_another_node_leads() {
+    let (mut rig, _) = download_behind_the_log();
+    assert_eq!(rig.admin(1, &AdminRequest::Transfer { to: 2 }).code, Code::Done);
+    rig.advance(3 * SECOND);
+    assert_eq!(rig.file_names(1), [rig.snapshot_name(1)]);
+}
+
+#[test]
 fn a_follower_that_is_connected_but_slow_needs_no_snapshot() {
     let mut rig = Rig::cluster_with(3, small_log);
     let last = rig.server(3).raft().log.last().index;
@@ -324,8 +347,8 @@ fn an_export_is_offered_although_the_log_was_compacted_while_it_was_written() {
     prepare_export(&mut rig);
     rig.hold_frames(|_, _, frame| is_offer(frame));
     rig.start(3);
-    rig.until(|rig| rig.server(1).transfers.positions().count() == 2);
-    let index = rig.server(1).transfers.positions().min().unwrap();
+    rig.until(|rig| rig.server(1).transfers.positions().count() == 3);
+    let index = rig.server(1).transfers.positions().max().unwrap();
     rig.host(1).release();
     rig.write_until(|rig| rig.base(1) > index);
     rig.held.clear();
