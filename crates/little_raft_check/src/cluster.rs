@@ -103,7 +103,7 @@ impl<'s> Calls<'s> {
         }
         if self.service.is_durable() && forgets(self.service, &with_snapshots(&steps, 7)).is_some()
         {
-            return Err("the state is not as of its checkpoint after a crash".into());
+            return Err("the state does not survive a crash or an export".into());
         }
         if query_writes(self.service, &steps).is_some() {
             return Err("a method with `&self` changes the state".into());

@@ -9,8 +9,19 @@ thread_local! {
     static LATEST: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
+/// Why a function did not return. The text says what happened, and where.
+pub(crate) enum Unwinding {
+    Panic(String),
+    OrStop(String),
+}
+
 /// Runs a function. A panic is not printed. It becomes an error that says what happened, and where.
 pub(crate) fn caught<R>(run: impl FnOnce() -> R) -> Result<R, String> {
+    unwinding_of(run).map_err(|(Unwinding::Panic(text) | Unwinding::OrStop(text))| text)
+}
+
+/// Like [`caught`], but tells a panic from a call of `or_stop`.
+pub(crate) fn unwinding_of<R>(run: impl FnOnce() -> R) -> Result<R, Unwinding> {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
         let usual = take_hook();
@@ -22,8 +33,12 @@ pub(crate) fn caught<R>(run: impl FnOnce() -> R) -> Result<R, String> {
     });
     let before = LATEST.replace(Some(String::new()));
     let result = catch_unwind(AssertUnwindSafe(run));
-    let text = LATEST.replace(before);
-    result.map_err(|_| text.unwrap_or_default())
+    let text = LATEST.replace(before).unwrap_or_default();
+    // `or_stop` unwinds without calling the hook, and has its error as the payload.
+    result.map_err(|payload| match payload.downcast::<String>() {
+        Ok(error) if text.is_empty() => Unwinding::OrStop(*error),
+        _ => Unwinding::Panic(text),
+    })
 }
 
 /// Records a panic. Returns false if this thread does not keep its panics quiet.

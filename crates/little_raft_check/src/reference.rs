@@ -3,7 +3,7 @@
 
 use crate::any::{AnyService, AnyState};
 use crate::methods::Call;
-use crate::panics::caught;
+use crate::panics::{Unwinding, caught, unwinding_of};
 use crate::simulator::{BEGIN, term_at};
 use little_raft_logic::simulation::{Code, system_time as time_of};
 use little_raft_node::{NoResult, Records, at, at_term, at_version};
@@ -29,6 +29,8 @@ pub(crate) enum Step {
 pub(crate) enum Defect {
     /// A method panics.
     Panics,
+    /// A method calls `or_stop` although the machine is sound.
+    StopsNodes,
     /// A method that the cluster calls by itself does not change the time of its next call.
     StaysDue,
     /// The arguments that a client sends cannot be read.
@@ -41,6 +43,8 @@ pub(crate) enum Defect {
     CannotBeLoaded,
     /// After a crash, a durable state is not as of its checkpoint.
     NotAtCheckpoint,
+    /// The export of a durable state has changes that were made after it began.
+    LateExport,
     /// A state that was restored from a snapshot leads to another result.
     LostInSnapshot,
     /// Two instances return different results for the same calls.
@@ -68,6 +72,13 @@ pub(crate) struct Failure {
 impl Failure {
     pub(crate) fn new(defect: Defect, at: usize, what: impl Into<String>) -> Failure {
         Failure { defect, at, what: what.into(), other: String::new() }
+    }
+
+    fn of_method(at: usize, unwinding: Unwinding) -> Failure {
+        match unwinding {
+            Unwinding::Panic(text) => Failure::new(Defect::Panics, at, text),
+            Unwinding::OrStop(text) => Failure::new(Defect::StopsNodes, at, text),
+        }
     }
 }
 
@@ -141,8 +152,8 @@ impl<'s> Instance<'s> {
     pub(crate) fn call_timers(&mut self, index: usize, time: u64) -> Result<Vec<u8>, Failure> {
         let Instance { state, version_of, .. } = self;
         let run = || state.call_timers(&version_of.methods().timers);
-        match at_time(time, || at_version(version_of.version(), || caught(run))) {
-            Err(panic) => Err(Failure::new(Defect::Panics, index, panic)),
+        match at_time(time, || at_version(version_of.version(), || unwinding_of(run))) {
+            Err(unwinding) => Err(Failure::of_method(index, unwinding)),
             Ok(Err(error)) => Err(Failure::new(Defect::StaysDue, index, error)),
             Ok(Ok(called)) => {
                 self.called_timers = called;
@@ -163,9 +174,9 @@ impl<'s> Instance<'s> {
                 self.state.query(name, &call.arguments.bytes, &mut reply)
             }
         };
-        let run = || at_version(self.version_of.version(), || caught(run));
+        let run = || at_version(self.version_of.version(), || unwinding_of(run));
         match at_time(time, run) {
-            Err(panic) => Err(Failure::new(Defect::Panics, index, panic)),
+            Err(unwinding) => Err(Failure::of_method(index, unwinding)),
             Ok(Err(NoResult::NotYet)) => Ok(vec![Code::NotYet as u8]),
             Ok(Err(NoResult::Method)) => {
                 Err(Failure::new(Defect::UnreadableArguments, index, "there is no such method"))
@@ -211,23 +222,39 @@ impl<'s> Instance<'s> {
                 crashed.map_err(|what| Failure::new(Defect::NotAtCheckpoint, index, what))?;
             }
         }
+        let undisturbed = self.service.is_durable().then(|| self.written());
         let mut bytes = Vec::new();
-        let serialize = || {
+        let mut serialize = || {
             let capture = self.state.capture();
-            // While the captured state is written, the original goes on changing.
+            // While the captured state is written, the original goes on changing. A store shows
+            // that to another reader only after its next checkpoint.
             if let Some(Step::Call { call, time }) = next.first() {
                 let _ = self.call(index, call, *time);
             }
-            capture(&mut bytes).map_err(|error| error.to_string())
+            self.state.checkpoint(&Records::new(), &[]).and_then(|()| capture(&mut bytes))
         };
-        if let Err(error) = caught(serialize).flatten() {
-            return Err(Failure::new(Defect::CannotBeSerialized, index, error));
+        caught(|| serialize().map_err(|error| error.to_string()))
+            .flatten()
+            .map_err(|error| Failure::new(Defect::CannotBeSerialized, index, error))?;
+        self.load(index, &bytes)?;
+        // Equal states may export different bytes, so only the loaded states can tell.
+        if let Some(undisturbed) = undisturbed
+            && undisturbed != bytes
+        {
+            let late = self.fingerprint();
+            self.load(index, &undisturbed)?;
+            if self.fingerprint() != late {
+                let what = "the export contains the next call";
+                return Err(Failure::new(Defect::LateExport, index, what));
+            }
         }
-        let load = || self.service.load(&mut bytes.as_slice()).map_err(|error| error.to_string());
-        match caught(load).flatten() {
-            Ok(state) => self.state = state,
-            Err(error) => return Err(Failure::new(Defect::CannotBeLoaded, index, error)),
-        }
+        Ok(())
+    }
+
+    fn load(&mut self, index: usize, bytes: &[u8]) -> Result<(), Failure> {
+        let load = || self.service.load(&mut &bytes[..]).map_err(|error| error.to_string());
+        let loaded = caught(load).flatten();
+        self.state = loaded.map_err(|error| Failure::new(Defect::CannotBeLoaded, index, error))?;
         Ok(())
     }
 
@@ -236,8 +263,15 @@ impl<'s> Instance<'s> {
         caught(|| self.state.text()).unwrap_or_default()
     }
 
-    /// The state as for a snapshot, which is faster. Empty if it cannot be serialized.
+    /// Bytes that change when the state does. Empty if it cannot be serialized.
     pub(crate) fn captured(&self) -> Vec<u8> {
+        // The export of a store may change with each checkpoint. For a state in memory, a snapshot
+        // is faster than a digest.
+        if self.service.is_durable() { self.fingerprint() } else { self.written() }
+    }
+
+    /// The state as in a snapshot. Empty if it cannot be serialized.
+    fn written(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         let _ = caught(|| self.state.capture()(&mut bytes));
         bytes
@@ -395,8 +429,8 @@ pub(crate) fn shorten<S: Clone>(
     let mut steps = steps.to_vec();
     let mut failure = failure;
     // A snapshot step looks at the call after it.
-    let length =
-        |failure: &Failure| failure.at + 1 + usize::from(failure.defect == Defect::NotAtCheckpoint);
+    let needs_next = matches!(failure.defect, Defect::NotAtCheckpoint | Defect::LateExport);
+    let length = |failure: &Failure| failure.at + 1 + usize::from(needs_next);
     steps.truncate(length(&failure));
     let mut size = steps.len() / 2;
     while size > 0 {

@@ -17,6 +17,26 @@ const PANIC_ADVICE: &str = "\
 It panics on every node, and what it has changed before stays changed.
 Return an `Option` or a `Result` instead.";
 
+const DURABLE_PANIC_ADVICE: &str = "\
+It panics on every node. Return an `Option` or a `Result` instead.";
+
+const STOP_ADVICE: &str = "\
+`or_stop()` is only for errors of the machine, such as a full disk. This error comes from the \
+arguments
+or the data, so every node would stop at it, and again after each restart. Return it to the caller.";
+
+const LATE_EXPORT_ADVICE: &str = "\
+`Durable::export` must take its view of the store before it returns, because the function that it
+returns runs later, in another thread. A node that imports this export would apply that call twice.";
+
+const EXPORT_ADVICE: &str = "\
+A node imports an export when it is new or has missed much, and a backup is an export too. \
+`Durable::import`
+must bring back all that the methods depend on. Look for
+- keys or IDs that the export leaves out, and that the import assigns again;
+- a counter of the store's own, such as that for the next ID;
+- a table that the export forgets, or a field beside the store.";
+
 const TIMER_ADVICE: &str = "\
 The cluster calls a method with `#[call_at(…)]` when its time has come. Then it must change the \
 state, so
@@ -50,6 +70,10 @@ for
 - a `PriorityQueue` with equal priorities, or a `HashMap` with a fixed hasher: their order is not \
 serialized.";
 
+const DURABLE_DETERMINISM_ADVICE: &str = "\
+That includes what the store does for them, such as a default value that reads the clock. If equal
+states may export different bytes, implement `Durable::digest`.";
+
 const DETERMINISM_ADVICE: &str = "\
 Every node runs the methods, so they must be deterministic. They may use only the state and their
 arguments:
@@ -71,8 +95,11 @@ pub(crate) fn service(
     if differs && let Some(divergence) = divergence {
         text += &format!("In the simulated cluster, {divergence}.\n\n");
     }
-    let advice = advice(failure.defect);
-    text += &format!("{advice}\n\n{}", repeat(seed));
+    text += advice(failure.defect, service.is_durable());
+    if differs && service.is_durable() {
+        text += &format!("\n{DURABLE_DETERMINISM_ADVICE}");
+    }
+    text += &format!("\n\n{}", repeat(seed));
     text
 }
 
@@ -87,6 +114,8 @@ fn headline(name: &str, diagnosis: &Diagnosis) -> String {
     match diagnosis.failure.defect {
         Defect::Panics => format!("`{failing}` panics."),
         Defect::MigrationFails => format!("`{name}` cannot be migrated."),
+        Defect::StopsNodes => format!("`{failing}` stops every node."),
+        Defect::LateExport => format!("`{name}::export` takes its view too late."),
         Defect::StaysDue => format!("`{name}` has a timer that never ends."),
         Defect::UnreadableArguments => {
             format!("`{failing}` cannot be called: nodes cannot read its arguments.")
@@ -107,8 +136,17 @@ fn headline(name: &str, diagnosis: &Diagnosis) -> String {
     }
 }
 
-fn advice(defect: Defect) -> &'static str {
+fn advice(defect: Defect, is_durable: bool) -> &'static str {
     match defect {
+        // Whether its changes stay depends on the store.
+        Defect::Panics if is_durable => DURABLE_PANIC_ADVICE,
+        Defect::CannotBeSerialized | Defect::CannotBeLoaded | Defect::LostInSnapshot
+            if is_durable =>
+        {
+            EXPORT_ADVICE
+        }
+        Defect::StopsNodes => STOP_ADVICE,
+        Defect::LateExport => LATE_EXPORT_ADVICE,
         Defect::Panics | Defect::MigrationFails => PANIC_ADVICE,
         Defect::StaysDue => TIMER_ADVICE,
         Defect::QueryWrites => QUERY_ADVICE,
@@ -155,7 +193,9 @@ fn calls(service: &dyn AnyService, diagnosis: &Diagnosis) -> String {
 /// If states differ, and are short: both.
 pub(crate) fn states(failure: &Failure) -> String {
     let Failure { defect, what, other, .. } = failure;
-    if *defect != Defect::DifferentStates || what.len().max(other.len()) >= MAX_STATE {
+    // A state whose format is not text has left both empty.
+    let is_legible = (1..MAX_STATE).contains(&what.len().max(other.len()));
+    if *defect != Defect::DifferentStates || !is_legible {
         return String::new();
     }
     format!("\n    The state is then  {what}\n    on another node    {other}\n")
@@ -195,8 +235,10 @@ pub(crate) fn failing_results(failure: &Failure) -> Vec<String> {
     let Failure { defect, what, other, .. } = failure;
     match defect {
         Defect::Panics => vec![format!("panics: {what}")],
+        Defect::StopsNodes => vec![format!("calls `or_stop`: {what}")],
         Defect::CannotBeSerialized
         | Defect::CannotBeLoaded
+        | Defect::LateExport
         | Defect::NotAtCheckpoint
         | Defect::StaysDue
         | Defect::MigrationFails

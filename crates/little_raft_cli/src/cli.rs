@@ -6,7 +6,7 @@ use crate::signals::{request_shutdown, shutdown_signal};
 use clap::{Args, Parser, Subcommand};
 use crossbeam_channel::{Receiver, bounded, never, select};
 use little_raft_node::{Bootstrap, Client, Inspection, Node, NodeBuilder, NodeID, Service, Tls};
-use little_raft_node::{Call, inspect, recover, try_migration};
+use little_raft_node::{Call, inspect, pack, recover, try_migration, unpack};
 use signal_hook::consts::TERM_SIGNALS;
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -94,7 +94,8 @@ enum Command {
         /// Takes only these nodes [default with a pattern: 0 1 2]
         #[arg(value_name = "ID")]
         ids: Vec<NodeID>,
-        /// Begins with the state of this backup, which is only needed here
+        /// Begins with the state of this backup, which is only needed here. `pack` makes one
+        /// from an existing database
         #[arg(long, value_name = "BACKUP")]
         from: Option<PathBuf>,
     },
@@ -136,6 +137,10 @@ enum Command {
     TryMigration { backup: PathBuf },
     /// Writes the state of the cluster to a file on this machine
     Backup { file: PathBuf },
+    /// Turns a backup into a file that the tools of its database can open, such as sqlite3
+    Unpack { backup: PathBuf, database: PathBuf },
+    /// Turns an existing database into a backup, for `bootstrap --from`
+    Pack { database: PathBuf, backup: PathBuf },
     /// Verifies a backup, or the data directory of a node that does not run. Changes nothing
     Inspect { path: PathBuf },
     /// Writes a backup with all that one data directory has, when no quorum will come back
@@ -464,6 +469,14 @@ fn administer<S: Service>(command: &Command, arguments: &Arguments) -> Result<St
         Command::Backup { file } => {
             arguments.client()?.backup(file).wait()?;
             format!("wrote the backup {}", file.display())
+        }
+        Command::Unpack { backup, database } => {
+            unpack::<S>(backup, database)?;
+            format!("wrote the database {}", database.display())
+        }
+        Command::Pack { database, backup } => {
+            pack::<S>(database, backup)?;
+            format!("wrote the backup {}", backup.display())
         }
         Command::Inspect { path } => match inspect::<S>(path)? {
             Inspection::DataDir(summary) if summary.defect.is_some() => {

@@ -97,8 +97,8 @@ pub enum CallError {
     /// or cannot be serialized, its key is too long, or its key was used before, for a call with
     /// other arguments. The text says which.
     Invalid(String),
-    /// The method was called, and has panicked. What it had changed before stays changed. The log
-    /// of the nodes shows the panic.
+    /// The method was called, and has panicked. What it had changed before stays changed, unless
+    /// the state undoes it, as a SQLite state does. The log of the nodes shows the panic.
     Panicked,
     /// The wait ran out before there was an answer, so the method may or may not have been called.
     /// The call goes on until you drop it: wait for it again to find out. This is the only error
@@ -128,7 +128,7 @@ impl fmt::Display for CallError {
                 write!(
                     f,
                     "the method has panicked, as the log of the nodes shows; what it had changed \
-                     before stays changed"
+                     before stays changed, unless its calls are transactions"
                 )
             }
             CallError::Unknown => {

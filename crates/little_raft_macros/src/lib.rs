@@ -1,5 +1,7 @@
 //! The attribute `#[replicated]`, which `little_raft_node` exports and documents.
 
+mod sqlite;
+
 use proc_macro::TokenStream;
 use proc_macro2::{Ident, Span, TokenStream as Tokens, TokenTree};
 use quote::{ToTokens, format_ident, quote, quote_spanned};
@@ -26,6 +28,10 @@ use syn::{
 ///
 /// `#[replicated(durable)]` is for a state that implements `Durable`, and keeps its own data.
 ///
+/// `#[replicated(sqlite = MIGRATIONS)]` is for a struct whose only field is
+/// `db: little_raft_sqlite::Database`. It implements `Durable`, makes each call a transaction, and
+/// takes the version from the number of migrations. That package says more.
+///
 /// A method with `&self` may return a `Poll`, to make a blocking query: it is called again whenever
 /// the state has changed, and each second, until it is `Ready`. The call of the client ends with
 /// what is in it.
@@ -37,7 +43,15 @@ pub fn replicated(arguments: TokenStream, item: TokenStream) -> TokenStream {
     let mut block = syn::parse_macro_input!(item as ItemImpl);
     let timers = take_timers(&mut block);
     let options = read_options(arguments.into());
-    let generated = options.and_then(|options| generate(&block, &timers?, options));
+    let generated = options.and_then(|options| {
+        let timers = timers?;
+        let is_sqlite = options.sqlite.is_some();
+        let generated = generate(&block, &timers, options)?;
+        if is_sqlite {
+            wrap_in_transactions(&mut block, &timers)?;
+        }
+        Ok(generated)
+    });
     let generated = generated.unwrap_or_else(|error| error.into_compile_error());
     quote!(#block #generated).into()
 }
@@ -47,10 +61,12 @@ struct Options {
     version: u32,
     migrate: Option<Expr>,
     is_durable: bool,
+    /// The list of migrations.
+    sqlite: Option<Expr>,
 }
 
 fn read_options(arguments: Tokens) -> Result<Options> {
-    let mut options = Options { version: 1, migrate: None, is_durable: false };
+    let mut options = Options { version: 1, migrate: None, is_durable: false, sqlite: None };
     let parser = syn::meta::parser(|option| {
         if option.path.is_ident("durable") {
             options.is_durable = true;
@@ -58,8 +74,11 @@ fn read_options(arguments: Tokens) -> Result<Options> {
             options.version = option.value()?.parse::<LitInt>()?.base10_parse()?;
         } else if option.path.is_ident("migrate") {
             options.migrate = Some(option.value()?.parse()?);
+        } else if option.path.is_ident("sqlite") {
+            options.sqlite = Some(option.value()?.parse()?);
         } else {
-            let known = "the options are `durable`, `version = 2` and `migrate = Self::migrate`";
+            let known = "the options are `durable`, `version = 2`, `migrate = Self::migrate` and \
+                         `sqlite = MIGRATIONS`";
             return Err(option.error(known));
         }
         // Nodes tell each other every version that they have.
@@ -77,7 +96,26 @@ fn read_options(arguments: Tokens) -> Result<Options> {
             "a migration leads to a new version: add `version = 2`",
         ));
     }
+    if let Some(migrations) = &options.sqlite {
+        if options.version > 1 {
+            let message = "the number of migrations is the version: for a new version that needs \
+                           no migration, add an empty one";
+            return Err(Error::new(migrations.span(), message));
+        }
+        options.is_durable = true;
+        options.migrate = Some(sqlite::migrate());
+    }
     Ok(options)
+}
+
+fn wrap_in_transactions(block: &mut ItemImpl, timers: &[(Ident, Ident)]) -> Result<()> {
+    for item in &mut block.items {
+        let ImplItem::Fn(item) = item else { continue };
+        if let Some(method) = replicated_method(item, timers)? {
+            item.block = sqlite::wrap(item, method.changes_state);
+        }
+    }
+    Ok(())
 }
 
 /// Removes each `#[call_at(next_end)]`, which only this attribute knows. Returns the names of the
@@ -139,12 +177,7 @@ fn generate(block: &ItemImpl, timers: &[(Ident, Ident)], options: Options) -> Re
     let mut methods = Vec::new();
     for item in &block.items {
         let ImplItem::Fn(item) = item else { continue };
-        let called_at = timers.iter().find(|(name, _)| *name == item.sig.ident);
-        let called_at = called_at.map(|(_, time)| time);
-        let is_public = matches!(item.vis, Visibility::Public(_));
-        if called_at.is_some() || (is_public && item.sig.receiver().is_some()) {
-            methods.push(method(item, called_at)?);
-        }
+        methods.extend(replicated_method(item, timers)?);
     }
     let client = format_ident!("{}Client", segment.ident);
     let service = service(state, &client, &methods, &options);
@@ -156,6 +189,7 @@ fn generate(block: &ItemImpl, timers: &[(Ident, Ident)], options: Options) -> Re
             }
         }
     });
+    let durable = options.sqlite.as_ref().map(|migrations| sqlite::durable(state, migrations));
     let calls = methods.iter().filter(|method| method.called_at.is_none()).map(call);
     let about = format!("Calls the methods of a replicated [`{}`].", segment.ident);
     // A macro cannot see other blocks. With a second one, this name is in the first error.
@@ -167,6 +201,7 @@ fn generate(block: &ItemImpl, timers: &[(Ident, Ident)], options: Options) -> Re
         #[allow(dead_code, non_camel_case_types)]
         struct #only_one {}
 
+        #durable
         #storable
         #service
 
@@ -195,6 +230,19 @@ fn generate(block: &ItemImpl, timers: &[(Ident, Ident)], options: Options) -> Re
             #(#calls)*
         }
     })
+}
+
+/// Returns `None` for a function that neither clients nor the cluster can call.
+fn replicated_method<'a>(
+    item: &'a ImplItemFn, timers: &'a [(Ident, Ident)],
+) -> Result<Option<Method<'a>>> {
+    let called_at = timers.iter().find(|(name, _)| *name == item.sig.ident);
+    let called_at = called_at.map(|(_, time)| time);
+    let is_public = matches!(item.vis, Visibility::Public(_));
+    if called_at.is_some() || (is_public && item.sig.receiver().is_some()) {
+        return method(item, called_at).map(Some);
+    }
+    Ok(None)
 }
 
 fn method<'a>(item: &'a ImplItemFn, called_at: Option<&'a Ident>) -> Result<Method<'a>> {
@@ -331,7 +379,8 @@ fn in_poll(ty: &Type) -> Option<&Type> {
 
 /// The implementation of `Service`: finds the method by its name.
 fn service(state: &Type, client: &Ident, methods: &[Method], options: &Options) -> Tokens {
-    let version = &options.version;
+    let version =
+        options.sqlite.as_ref().map_or_else(|| options.version.to_token_stream(), sqlite::version);
     let migrate = options.migrate.as_ref().map(|migrate| {
         quote! {
             const MIGRATE: ::std::option::Option<::little_raft_node::Migrate<Self>> =

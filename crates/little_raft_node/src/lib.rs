@@ -78,7 +78,9 @@ pub use net::tls::Tls;
 pub use net::transport::{Arrivals, Transport};
 pub use runtime::builder::NodeBuilder;
 pub use runtime::node::{Leadership, Node};
-pub use runtime::offline::{DataDirSummary, Inspection, inspect, recover, try_migration};
+pub use runtime::offline::{
+    DataDirSummary, Inspection, inspect, pack, recover, try_migration, unpack,
+};
 pub use runtime::pending::Pending;
 // For `little_raft_check`, which copies the store of a durable state to simulate a crash.
 #[doc(hidden)]
@@ -129,11 +131,6 @@ pub mod guide {
     #[doc = concat!(
         "## With redb\n```no_run\n",
         include_str!("../docs/on-disk/with_redb.rs"),
-        "```"
-    )]
-    #[doc = concat!(
-        "## With SQLite\n```no_run\n",
-        include_str!("../docs/on-disk/with_sqlite.rs"),
         "```"
     )]
     pub mod on_disk {}

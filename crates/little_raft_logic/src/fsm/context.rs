@@ -101,6 +101,9 @@ pub fn at_term<R>(term: usize, run: impl FnOnce() -> R) -> R {
 /// stops instead, with [`MachineFailed`](crate::error::ErrorKind::MachineFailed), and records nothing. The
 /// other nodes answer the call. After a restart, this node does it again.
 ///
+/// Never use it for an error that the arguments or the data can cause, such as a duplicate key or a
+/// value that is too large. Every node would stop at that call, and again after each restart.
+///
 /// ```
 /// use little_raft_node::OrStop;
 ///

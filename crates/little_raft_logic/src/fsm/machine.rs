@@ -300,7 +300,10 @@ impl Machine {
         let digest = if called.is_ok() {
             digest.unwrap_or_else(|| mix_bytes(&reply))
         } else {
-            error!("`{method}` has panicked, see above; what it had changed before stays changed");
+            error!(
+                "`{method}` has panicked, see above; what it had changed before stays changed, \
+                 unless its calls are transactions"
+            );
             reply = vec![Code::Panicked as u8];
             0
         };
@@ -408,6 +411,19 @@ impl Machine {
     pub fn load_on_trial(program: &Program, dir: &Path, file: &mut dyn Read) -> Result<(), Error> {
         let load = |_: System, from: &mut dyn Read| (program.load)(dir, from).map(drop);
         snapshot::read(file, load)?.0.map_err(|error| incompatible(error.to_string()))
+    }
+
+    /// The state in a file of the store's own format, which belongs to no cluster yet. It needs an
+    /// empty directory.
+    pub fn adopt(program: &Program, dir: &Path, file: &Path) -> Result<Machine, Error> {
+        let mut state = (program.open)(dir).map_err(|error| store_failed("open", &error))?;
+        let unusable = |error| incompatible(format!("cannot use {}: {error}", file.display()));
+        let mut system = System::default();
+        system.header.version = state.adopt(file).map_err(unusable)?;
+        system.track_changes();
+        let mut machine = Machine::with(program, state, system)?;
+        machine.checkpoint()?;
+        Ok(machine)
     }
 
     /// Loads a snapshot or a backup as it is. A durable state needs an empty directory.

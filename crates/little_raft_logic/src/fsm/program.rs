@@ -7,7 +7,7 @@
 
 use crate::fsm::migration::{migrate, migrate_on_trial};
 use crate::fsm::service::{NoResult, Service, capabilities};
-use crate::fsm::state::{Capture, Records};
+use crate::fsm::state::{Capture, Records, StoreResult};
 use std::any::Any;
 use std::collections::BTreeSet;
 use std::io::{self, Read};
@@ -29,6 +29,8 @@ pub struct Program {
     pub(crate) has_migration: bool,
     /// Its methods, and its cluster versions.
     pub capabilities: BTreeSet<String>,
+    pub(crate) engine: Option<&'static str>,
+    pub(crate) unpack: fn(&mut dyn Read, &Path) -> StoreResult<()>,
     pub(crate) check: fn(method: &str, arguments: &[u8]) -> Result<(), NoResult>,
     pub(crate) open: fn(&Path) -> io::Result<Box<dyn AnyState>>,
     pub(crate) load: fn(&Path, &mut dyn Read) -> io::Result<Box<dyn AnyState>>,
@@ -45,6 +47,8 @@ impl Program {
             version: S::VERSION,
             has_migration: S::MIGRATE.is_some(),
             capabilities: capabilities::<S>(),
+            engine: (S::KIND.engine)(),
+            unpack: S::KIND.unpack,
             check: S::check,
             open: |dir| Ok(Box::new((S::KIND.open)(dir)?)),
             load: |dir, from| Ok(Box::new((S::KIND.load)(dir, from)?)),
@@ -74,6 +78,7 @@ pub(crate) trait AnyState: Any + Send {
     fn migrate_on_trial(&mut self, versions: RangeInclusive<u32>)
     -> io::Result<Result<(), String>>;
     fn restored(&mut self);
+    fn adopt(&mut self, file: &Path) -> StoreResult<u32>;
 }
 
 impl<S: Service> AnyState for S {
@@ -119,5 +124,9 @@ impl<S: Service> AnyState for S {
 
     fn restored(&mut self) {
         (S::KIND.restored)(self);
+    }
+
+    fn adopt(&mut self, file: &Path) -> StoreResult<u32> {
+        (S::KIND.adopt)(self, file)
     }
 }

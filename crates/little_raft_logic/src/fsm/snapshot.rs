@@ -25,6 +25,7 @@ use crate::proto::message::Backup;
 use little_raft::LogId;
 use std::io::{self, BufReader, BufWriter, ErrorKind, Read, Seek, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -229,6 +230,15 @@ pub fn check_loadable(program: &Program, file: &mut dyn Read) -> io::Result<()> 
         )),
         _ => Ok(()),
     }
+}
+
+/// Writes the user's state in a backup to a file of the store's own format.
+///
+/// # Errors
+/// Those of [`describe`], and if the state has no such format. `to` may be incomplete then.
+pub fn unpack(program: &Program, backup: &mut dyn Read, to: &Path) -> io::Result<()> {
+    let (unpacked, _) = read(backup, |_, export| (program.unpack)(export, to))?;
+    unpacked.map_err(io::Error::other)
 }
 
 /// The length of the checksum, in bytes.

@@ -128,14 +128,16 @@ pub type Records = BTreeMap<Vec<u8>, Vec<u8>>;
 pub type Export = Box<dyn FnOnce(&mut dyn Write) -> StoreResult<()> + Send>;
 
 /// A state that keeps its own data in a directory, and may be larger than the memory. Its methods
-/// need `#[replicated(durable)]`. The guide (`guide::on_disk`) has two examples.
+/// need `#[replicated(durable)]`. The guide (`guide::on_disk`) has an example. For SQLite, the
+/// package `little_raft_sqlite` implements this trait for you.
 ///
 /// The contract: **only a checkpoint makes changes durable.** After a crash, and after the state
 /// was dropped, [`open`](Self::open) returns it exactly as of the last one. The node replays its
 /// log from there. With most stores, keep one transaction open from each checkpoint to the next.
 ///
-/// Any error stops this node, and loses nothing. In methods, use [`OrStop`](crate::fsm::context::OrStop) for
-/// that.
+/// An error of `open`, `records`, `checkpoint` or `import` stops this node, and loses nothing. In
+/// your methods, use [`OrStop`](crate::fsm::context::OrStop) for that, but only for errors of the
+/// machine.
 #[allow(clippy::missing_errors_doc)]
 pub trait Durable: Sized + Send + 'static {
     /// Opens the state in a directory that is its own. If that is empty, the state is new.
@@ -172,7 +174,34 @@ pub trait Durable: Sized + Send + 'static {
 
     /// See [`State::restored`].
     fn restored(&mut self) {}
+
+    /// A number that is the same for equal states, and almost never for others. Without it,
+    /// `little_raft_check::check` compares exports, so equal states must export the same bytes.
+    fn digest(&self) -> Option<u64> {
+        None
+    }
+
+    /// Names the software that executes the calls, such as `"SQLite 3.55.0"`, if another version of
+    /// it may return other results. Nodes with different engines say so in their logs and their
+    /// status, but go on working, because an upgrade has to pass through such a mix.
+    fn engine() -> Option<&'static str> {
+        None
+    }
+
+    /// Turns what [`export`](Self::export) has written into a new `file` that the store's own tools
+    /// can open. This is the command `unpack`.
+    fn unpack(_export: &mut dyn Read, _file: &Path) -> StoreResult<()> {
+        Err(NO_PLAIN_FILES.into())
+    }
+
+    /// Replaces a new state by the data in a `file` that the store's own tools have written, and
+    /// returns the cluster version to which that data belongs. This is the command `pack`.
+    fn adopt(&mut self, _file: &Path) -> StoreResult<u32> {
+        Err(NO_PLAIN_FILES.into())
+    }
 }
+
+const NO_PLAIN_FILES: &str = "the state of this program has no other file format than its backups";
 
 /// What a node can do with a state of either kind. One in memory ignores its directory.
 #[doc(hidden)]
@@ -191,6 +220,9 @@ pub struct Kind<S> {
     pub roll_back: Option<fn(&mut S) -> io::Result<()>>,
     pub restored: fn(&mut S),
     pub digest: fn(&S) -> Option<u64>,
+    pub engine: fn() -> Option<&'static str>,
+    pub unpack: fn(&mut dyn Read, &Path) -> StoreResult<()>,
+    pub adopt: fn(&mut S, &Path) -> StoreResult<u32>,
 }
 
 /// A [`State`], or a [`Durable`] one with `#[replicated(durable)]`.
@@ -216,6 +248,9 @@ impl<S: State> Storable for S {
         roll_back: None,
         restored: S::restored,
         digest: S::digest,
+        engine: || None,
+        unpack: |_, _| Err(NO_PLAIN_FILES.into()),
+        adopt: |_, _| Err(NO_PLAIN_FILES.into()),
     };
 }
 
@@ -242,6 +277,9 @@ impl<S: Durable> Kind<S> {
         view: |state| state.view().map_err(io::Error::other),
         roll_back: Some(|state| state.roll_back().map_err(io::Error::other)),
         restored: S::restored,
-        digest: |_| None,
+        digest: S::digest,
+        engine: S::engine,
+        unpack: S::unpack,
+        adopt: S::adopt,
     };
 }

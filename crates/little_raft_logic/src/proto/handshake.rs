@@ -56,6 +56,8 @@ pub(crate) struct PeerInfo {
     pub(crate) listed_by: Option<ListedBy>,
     /// The methods and the cluster versions that its program has.
     pub(crate) capabilities: BTreeSet<String>,
+    /// See `Durable::engine`.
+    pub(crate) engine: Option<String>,
     /// While it loads its state: how much it has, from 0 to 99.
     pub(crate) loading: Option<Progress>,
     /// Its state has caught up since its start.

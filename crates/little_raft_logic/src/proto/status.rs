@@ -37,6 +37,8 @@ pub struct NodeStatus {
     /// Why this node takes no part in a cluster, and what to do about it: it is empty, it was
     /// removed, or its cluster was restored elsewhere. The text completes "node 1 ...".
     pub notice: Option<String>,
+    /// The software that executes the calls, such as a version of SQLite. See `Durable::engine`.
+    pub engine: Option<String>,
     /// Why this node cannot compact its log. Once the log has reached its limit, writes wait.
     pub snapshot_error: Option<String>,
     /// Why this node cannot export its state for a follower, or store a snapshot from the leader.
@@ -258,6 +260,21 @@ pub(crate) fn describe_time_ahead(ahead: Duration) -> String {
     )
 }
 
+/// Says that two nodes have different [engines](NodeStatus::engine), for the log and for the status
+/// table. Returns `None` if they do not.
+pub(crate) fn describe_other_engine(
+    node: NodeID, engine: Option<&str>, reference: &NodeStatus,
+) -> Option<String> {
+    let (engine, expected) = engine.zip(reference.engine.as_deref())?;
+    (engine != expected).then(|| {
+        format!(
+            "node {node} runs {engine}, but node {} runs {expected}. They may compute different \
+             results, so give all nodes the same one",
+            reference.id
+        )
+    })
+}
+
 impl NodeStatus {
     /// Whether this node is ready: it serves calls, has caught up, and has the vote that it is meant
     /// to have. When all nodes are ready, and at least three vote, it is safe to take one down. Use
@@ -408,6 +425,9 @@ impl fmt::Display for ClusterStatus {
             }
             if let Some(progress) = &status.writing {
                 writeln!(f, "node {id} is writing an export or a backup: {progress}")?;
+            }
+            if let Some(text) = describe_other_engine(*id, status.engine.as_deref(), best) {
+                writeln!(f, "{text}")?;
             }
         }
         if let Some(ahead) = best.time_ahead {

@@ -13,7 +13,9 @@ use crate::proto::frame::{Code, ConnectionID, Frame, Origin};
 use crate::proto::handshake::PeerInfo;
 use crate::proto::handshake::{Handshake, ServerInfo};
 use crate::proto::log::NodeRaft;
-use crate::proto::status::{CatchUpStep, Lineage, Member, MemberState, NodeStatus};
+use crate::proto::status::{
+    CatchUpStep, Lineage, Member, MemberState, NodeStatus, describe_other_engine,
+};
 use little_raft::{ReplicaID, Role};
 use std::collections::BTreeMap;
 use std::mem::take;
@@ -286,6 +288,7 @@ impl Server {
             listed_by: is_empty.then(|| bootstrap::listed_by(&self.config, &self.peers)).flatten(),
             identity,
             capabilities: self.upgrade.program.capabilities.clone(),
+            engine: self.upgrade.program.engine.map(String::from),
             loading: self.recovery.loading(&self.raft),
             is_current: self.shared.is_current(),
             is_stuck: self.watchdog.stuck_in().is_some(),
@@ -344,6 +347,7 @@ impl Server {
             is_current: self.shared.is_current() && self.is_member(),
             is_caught_up: catch_up.is_close(now, raft),
             notice,
+            engine: self.upgrade.program.engine.map(String::from),
             // If the nodes disagree about results, no snapshot counts either.
             snapshot_error: compaction.alert().or_else(|| self.divergence.alert()),
             transfer_error: self.transfers.error().or(self.download.error(raft)).cloned(),
@@ -361,13 +365,22 @@ impl Server {
         }
     }
 
-    /// Logs why this node serves nothing, unless it has only just started.
+    /// Logs why this node serves nothing, unless it has only just started, and whether a peer has
+    /// another engine.
     pub(super) fn repeat_notice(&mut self) {
         let now = self.now.monotonic;
         if let Some(notice) = &self.publisher.status().notice
             && now > self.config.timeouts.peer_silence
         {
             self.schedule.notices.remind(now, &format!("this node {notice}"));
+        }
+        let status = self.publisher.status();
+        for peer in self.peers.inbound() {
+            if let Some(text) =
+                describe_other_engine(peer.identity.node, peer.engine.as_deref(), status)
+            {
+                self.schedule.notices.remind(now, &text);
+            }
         }
     }
 }

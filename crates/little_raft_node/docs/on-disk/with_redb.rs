@@ -1,6 +1,6 @@
 use little_raft_node::{Durable, Export, OrStop, Records, StoreResult, replicated};
-use redb::{Database, ReadableDatabase, ReadableTable, ReadableTableMetadata};
-use redb::{TableDefinition, WriteTransaction};
+use redb::{Database, ReadableDatabase, ReadableTable};
+use redb::{Table, TableDefinition, WriteTransaction};
 use std::io::Read;
 use std::path::Path;
 
@@ -18,23 +18,32 @@ impl Notes {
         Ok(self.transaction.as_ref().ok_or("a checkpoint has failed")?)
     }
 
-    fn insert(&mut self, text: &str) -> StoreResult<u64> {
-        let mut notes = self.transaction()?.open_table(NOTES)?;
-        let id = notes.len()? + 1;
-        notes.insert(id, text)?;
-        Ok(id)
+    fn notes(&self) -> Table<'_, u64, &'static str> {
+        self.transaction().or_stop().open_table(NOTES).or_stop()
     }
 }
 
+// Of redb's errors, a caller could only cause that for a value above 3 GiB, and no call is that
+// large. So all that remain are the machine's, and `or_stop` is right for them.
 #[replicated(durable)]
 impl Notes {
     pub fn add(&mut self, text: &str) -> u64 {
-        self.insert(text).or_stop()
+        let mut notes = self.notes();
+        let id = notes.last().or_stop().map_or(0, |(id, _)| id.value()) + 1;
+        notes.insert(id, text).or_stop();
+        id
+    }
+
+    /// A note that does not exist is the caller's mistake, so it is a result, and stops no node.
+    pub fn remove(&mut self, id: u64) -> Result<(), String> {
+        match self.notes().remove(id).or_stop() {
+            Some(_) => Ok(()),
+            None => Err(format!("there is no note {id}")),
+        }
     }
 
     pub fn get(&self, id: u64) -> Option<String> {
-        let notes = self.transaction().or_stop().open_table(NOTES).or_stop();
-        notes.get(id).or_stop().map(|text| text.value().to_string())
+        self.notes().get(id).or_stop().map(|text| text.value().to_string())
     }
 }
 
@@ -76,19 +85,22 @@ impl Durable for Notes {
     }
 
     fn export(&self) -> StoreResult<Export> {
+        // This must happen now. By the time the function below runs, there are later checkpoints.
         let view = self.database.begin_read()?;
         Ok(Box::new(move |to| {
             for note in view.open_table(NOTES)?.iter()? {
-                let (_, text) = note?;
-                rmp_serde::encode::write(to, &Some(text.value()))?;
+                // Callers know the IDs, so they are a part of the state.
+                let (id, text) = note?;
+                rmp_serde::encode::write(to, &Some((id.value(), text.value())))?;
             }
-            Ok(rmp_serde::encode::write(to, &None::<&str>)?)
+            Ok(rmp_serde::encode::write(to, &None::<(u64, &str)>)?)
         }))
     }
 
     fn import(&mut self, from: &mut dyn Read) -> StoreResult<()> {
-        while let Some(text) = rmp_serde::from_read::<_, Option<String>>(&mut *from)? {
-            self.insert(&text)?;
+        let mut notes = self.transaction()?.open_table(NOTES)?;
+        while let Some((id, text)) = rmp_serde::from_read::<_, Option<(u64, String)>>(&mut *from)? {
+            notes.insert(id, text.as_str())?;
         }
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! What can be done with the files of a node that does not run. None of it changes them.
 
 use crate::storage::data_dir::{Wal, read_call, read_commit, read_metadata};
-use crate::storage::files::{STATE_STACK, spawn};
+use crate::storage::files::{STATE_STACK, explained, spawn};
 use crate::storage::snapshots::{self, describe, write_state};
 use crate::storage::state_dir::{StateDirs, copy_dir};
 use little_raft::LogId;
@@ -11,7 +11,7 @@ use little_raft_logic::fsm::machine::Machine;
 use little_raft_logic::fsm::program::Program;
 use little_raft_logic::fsm::replay::replay;
 use little_raft_logic::fsm::service::Service;
-use little_raft_logic::fsm::snapshot::StateHeader;
+use little_raft_logic::fsm::snapshot::{self, StateHeader};
 use little_raft_logic::proto::handshake::Metadata;
 use little_raft_logic::proto::log::NodeUpdate;
 use little_raft_logic::proto::status::CallSite;
@@ -119,7 +119,7 @@ fn recover_with(
             return Err(Error::new(ErrorKind::InvalidConfig, text));
         }
         // A durable state is changed in a copy beside the backup.
-        let scratch = backup.with_extension(format!("{:08x}", rand::random::<u32>()));
+        let scratch = scratch_beside(&backup);
         let last = write_recovered(&program, &dir, &log, before, &scratch, &backup);
         let _ = fs::remove_dir_all(scratch);
         let LogId { term: last_term, index: last_index } = last?;
@@ -155,7 +155,7 @@ pub fn try_migration<S: Service>(backup: impl AsRef<Path>) -> Result<(u32, Durat
     let program = Program::of::<S>();
     let backup = backup.as_ref().to_path_buf();
     with_large_stack(move || {
-        let scratch = backup.with_extension(format!("{:08x}", rand::random::<u32>()));
+        let scratch = scratch_beside(&backup);
         let result = migrate_backup(&program, S::VERSION, &backup, &scratch);
         let _ = fs::remove_dir_all(scratch);
         result
@@ -171,6 +171,66 @@ fn migrate_backup(
     let began = Instant::now();
     machine.migrate_to(version).map_err(|text| Error::new(ErrorKind::IncompatibleProgram, text))?;
     Ok((description.header.version, began.elapsed()))
+}
+
+/// Writes the data in a backup to a new file that the store's own tools can open, such as a SQLite
+/// database. The file lacks the node's sessions and idempotency keys.
+///
+/// # Errors
+/// If `file` exists already or cannot be written, if the backup is corrupt, and if the state does
+/// not implement [`Durable::unpack`](crate::Durable::unpack).
+pub fn unpack<S: Service>(backup: impl AsRef<Path>, file: impl AsRef<Path>) -> Result<(), Error> {
+    unpack_with(&Program::of::<S>(), backup.as_ref(), file.as_ref())
+}
+
+fn unpack_with(program: &Program, backup: &Path, file: &Path) -> Result<(), Error> {
+    refuse_to_overwrite(file)?;
+    // We only know at the end whether the backup is sound, so the file gets its name last.
+    let scratch = scratch_beside(file);
+    let unpacked = snapshot::unpack(program, &mut snapshots::open(backup)?, &scratch)
+        .and_then(|()| fs::rename(&scratch, file));
+    let _ = fs::remove_file(scratch);
+    Ok(unpacked
+        .map_err(|error| explained(&error, format!("cannot unpack {}", backup.display())))?)
+}
+
+/// Writes a new backup with the data in a file of the store's own format, such as an existing SQLite
+/// database. [Restore](crate::Bootstrap::from_backup) it to begin a cluster with that data. The
+/// file is not changed.
+///
+/// # Errors
+/// [`ErrorKind::IncompatibleProgram`] if [`Durable::adopt`](crate::Durable::adopt) refuses the file,
+/// and if `backup` exists already or cannot be written.
+pub fn pack<S: Service>(file: impl AsRef<Path>, backup: impl AsRef<Path>) -> Result<(), Error> {
+    pack_with(&Program::of::<S>(), file.as_ref(), backup.as_ref())
+}
+
+fn pack_with(program: &Program, file: &Path, backup: &Path) -> Result<(), Error> {
+    refuse_to_overwrite(backup)?;
+    let scratch = scratch_beside(backup);
+    let write = || {
+        let dir = StateDirs::new(&scratch, program.is_durable).create()?;
+        let machine = Machine::adopt(program, &dir, file)?;
+        write_state(backup, &|_| Ok(()), || Ok(machine.capture()))?;
+        Ok(())
+    };
+    let written = write();
+    let _ = fs::remove_dir_all(&scratch);
+    written
+}
+
+/// Somebody who swaps the two arguments of `pack` or `unpack` must not lose their data.
+fn refuse_to_overwrite(path: &Path) -> Result<(), Error> {
+    if path.exists() {
+        let text = format!("{} exists already: name a new file", path.display());
+        return Err(Error::new(ErrorKind::InvalidConfig, text));
+    }
+    Ok(())
+}
+
+/// An unused name on the same disk, which has room for a state if the file has.
+fn scratch_beside(file: &Path) -> PathBuf {
+    file.with_extension(format!("{:08x}", rand::random::<u32>()))
 }
 
 pub(super) fn try_load(program: &Program, from: &mut dyn Read) -> Result<(), Error> {

@@ -1,22 +1,23 @@
-//! States that keep their own data: the two examples of the guide, and their mistakes.
+//! States that keep their own data: the example of the guide, and the usual mistakes.
 
 #[path = "../../docs/on-disk/with_redb.rs"]
 mod with_redb;
-#[path = "../../docs/on-disk/with_sqlite.rs"]
-mod with_sqlite;
 
-use crate::support::{Cluster, error_of, restore, wait_for};
+use crate::support::{Cluster, error_of, keep_warnings, restore, wait_for, warning_with};
 use little_raft_check::check;
 use little_raft_node::Inspection;
 use little_raft_node::{
-    Client, Connect, Consistency, Durable, ErrorKind, Export, Node, NodeBuilder, NodeID, Records,
-    Service, StoreResult, inspect, recover, replicated,
+    Client, Connect, Consistency, Durable, ErrorKind, Export, Node, NodeBuilder, NodeID, OrStop,
+    Records, Service, StoreResult, inspect, recover, replicated,
 };
+use std::cell::Cell;
 use std::fs;
 use std::io::Read;
 use std::panic::catch_unwind;
 use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
+use with_redb::Notes;
 
 const MAX_LOG: usize = 300_000;
 
@@ -68,9 +69,10 @@ fn add_many(notes: &Client, mut count: u64) -> u64 {
     count
 }
 
-fn survives_crashes_and_is_exported_only_for_others<S: Service<Client: Connect>>() {
+#[test]
+fn a_state_in_redb_survives_crashes_and_is_exported_only_for_others() {
     let cluster = Cluster::prepare(3, None);
-    let start = |id| open::<S>(&cluster, id).start().unwrap();
+    let start = |id| open::<Notes>(&cluster, id).start().unwrap();
     let mut nodes = [start(1), start(2), start(3)];
     let notes = client(&cluster);
     let once = notes.with_key("the first", Duration::from_secs(3600));
@@ -84,7 +86,7 @@ fn survives_crashes_and_is_exported_only_for_others<S: Service<Client: Connect>>
         let checkpoints = [1, 2].map(|id| {
             nodes[id - 1].halt().unwrap();
             assert!(files(&cluster.directory(id).join("snapshots")).is_empty());
-            match inspect::<S>(cluster.directory(id)).unwrap() {
+            match inspect::<Notes>(cluster.directory(id)).unwrap() {
                 Inspection::DataDir(summary) => summary.snapshot_index,
                 other => panic!("{other}"),
             }
@@ -116,26 +118,26 @@ fn survives_crashes_and_is_exported_only_for_others<S: Service<Client: Connect>>
     let backups = ["online", "offline"].map(|name| cluster.directory.path().join(name));
     notes.backup(&backups[0]).wait().unwrap();
     nodes[0].halt().unwrap();
-    recover::<S>(cluster.directory(1), &backups[1], None).unwrap();
+    recover::<Notes>(cluster.directory(1), &backups[1], None).unwrap();
     let other = Cluster::new(1, None);
     let foreign = other.directory.path().join("backup");
     other.client().draw("of another program").wait().unwrap();
     other.nodes[&1].backup(&foreign).unwrap();
     for backup in backups {
-        inspect::<S>(&backup).unwrap();
+        inspect::<Notes>(&backup).unwrap();
         let restored = Cluster::prepare(1, None);
-        let node = Node::<S>::open(restored.directory(1)).member(1, restored.addresses.clone());
+        let node = Node::<Notes>::open(restored.directory(1)).member(1, restored.addresses.clone());
         let node = node.start().unwrap();
         let refusal = restore(&node, &foreign).unwrap_err().to_string();
         assert!(refusal.contains("cannot import the backup"), "{refusal}");
         restore(&node, backup).unwrap();
         node.halt().unwrap();
-        assert_has(&open::<S>(&restored, 1).start().unwrap(), count + 1);
+        assert_has(&open::<Notes>(&restored, 1).start().unwrap(), count + 1);
     }
     assert_eq!(files(cluster.directory.path()).len(), 5, "three nodes, and two backups");
 
     let state = cluster.directory(1).join("state");
-    let error = || open::<S>(&cluster, 1).start().err().unwrap().to_string();
+    let error = || open::<Notes>(&cluster, 1).start().err().unwrap().to_string();
     fs::write(state.join("current"), "0123").unwrap();
     assert!(error().contains("current is missing or corrupt"));
     assert_eq!(files(&state).len(), 2, "the store is still there");
@@ -144,35 +146,22 @@ fn survives_crashes_and_is_exported_only_for_others<S: Service<Client: Connect>>
 }
 
 #[test]
-fn a_state_in_redb_survives_crashes_and_is_exported_only_for_others() {
-    survives_crashes_and_is_exported_only_for_others::<with_redb::Notes>();
-}
-
-#[test]
-fn a_state_in_sqlite_survives_crashes_and_is_exported_only_for_others() {
-    survives_crashes_and_is_exported_only_for_others::<with_sqlite::Notes>();
-}
-
-#[test]
 fn full_disks_under_the_store_stop_their_nodes_and_lose_nothing() {
     for full in [1..=1, 1..=2, 1..=3] {
         let cluster = Cluster::prepare(3, None);
-        let start = |id| open::<with_sqlite::Notes>(&cluster, id).start().unwrap();
+        let start = |id| open::<Fillable>(&cluster, id).start().unwrap();
         let nodes = [start(1), start(2), start(3)];
         let notes = client(&cluster);
         add(&notes, 1);
         notes.make_leader(1).wait().unwrap();
         for id in full.clone() {
             assert_has(&nodes[id - 1], 1);
-            let fill = |notes: &with_sqlite::Notes| {
-                notes.database.query_row("PRAGMA max_page_count = 1", [], |_| Ok(()))
-            };
-            nodes[id - 1].read(fill).unwrap().unwrap();
+            nodes[id - 1].read(|notes| notes.is_full.set(true)).unwrap();
         }
         let call = notes.command::<u64>("add", &(note(2),));
         let error = error_of(Ok(nodes[0].clone()));
         assert_eq!(error.kind(), ErrorKind::MachineFailed);
-        assert!(error.to_string().contains("database or disk is full"), "{error}");
+        assert!(error.to_string().contains("the disk is full"), "{error}");
         for node in nodes {
             let _ = node.halt();
         }
@@ -185,16 +174,23 @@ fn full_disks_under_the_store_stop_their_nodes_and_lose_nothing() {
 }
 
 #[test]
-fn both_examples_pass_the_check() {
-    check::<with_redb::Notes>(0..2);
-    check::<with_sqlite::Notes>(0..2);
+fn the_example_passes_the_check() {
+    check::<Notes>(0..2);
 }
 
-/// The example with SQLite, and a mistake.
-macro_rules! mistaken {
-    ($name:ident { $($methods:tt)* }) => {
+/// The example with other methods. `exports_late` and `engine` change how it is stored.
+macro_rules! variant {
+    ($name:ident, exports_late: $exports_late:expr, engine: $engine:expr, { $($methods:tt)* }) => {
         struct $name {
-            notes: with_sqlite::Notes,
+            notes: Arc<Mutex<Notes>>,
+            #[allow(dead_code)] // Only one variant looks at it.
+            is_full: Cell<bool>,
+        }
+
+        impl $name {
+            fn notes(&self) -> MutexGuard<'_, Notes> {
+                self.notes.lock().unwrap()
+            }
         }
 
         #[replicated(durable)]
@@ -204,46 +200,110 @@ macro_rules! mistaken {
 
         impl Durable for $name {
             fn open(dir: &Path) -> StoreResult<Self> {
-                Ok($name { notes: Durable::open(dir)? })
+                Ok($name { notes: Arc::new(Notes::open(dir)?.into()), is_full: false.into() })
             }
             fn records(&self) -> StoreResult<Records> {
-                self.notes.records()
+                self.notes().records()
             }
             fn checkpoint(&mut self, changed: &Records, removed: &[Vec<u8>]) -> StoreResult<()> {
-                self.notes.checkpoint(changed, removed)
+                self.notes().checkpoint(changed, removed)
             }
             fn export(&self) -> StoreResult<Export> {
-                self.notes.export()
+                if !$exports_late {
+                    return self.notes().export();
+                }
+                let notes = self.notes.clone();
+                Ok(Box::new(move |to| notes.lock().unwrap().export()?(to)))
             }
             fn import(&mut self, from: &mut dyn Read) -> StoreResult<()> {
-                self.notes.import(from)
+                self.notes().import(from)
+            }
+            fn engine() -> Option<&'static str> {
+                Some($engine)
             }
         }
     };
+    ($name:ident { $($methods:tt)* }) => {
+        variant!($name, exports_late: false, engine: "redb 5", { $($methods)* });
+    };
 }
 
-mistaken!(Commits {
-    pub fn add(&mut self, text: &str) {
-        self.notes.add(text);
-        self.notes.database.execute_batch("COMMIT; BEGIN").unwrap();
+variant!(Fillable {
+    pub fn add(&mut self, text: &str) -> u64 {
+        if self.is_full.get() {
+            return Err("the disk is full").or_stop();
+        }
+        self.notes().add(text)
+    }
+
+    pub fn get(&self, id: u64) -> Option<String> {
+        self.notes().get(id)
     }
 });
 
-mistaken!(LacksMut {
+variant!(Commits {
     pub fn add(&mut self, text: &str) {
-        self.notes.add(text);
+        self.notes().add(text);
+        self.notes().checkpoint(&Records::new(), &[]).unwrap();
+    }
+});
+
+variant!(LacksMut {
+    pub fn add(&mut self, text: &str) {
+        self.notes().add(text);
     }
 
     pub fn add_without_mut(&self, text: &str) {
-        self.notes.database.execute("INSERT INTO notes (text) VALUES (?)", [text]).unwrap();
+        self.notes().add(text);
     }
 });
 
+variant!(StopsAtData {
+    pub fn remove(&mut self, id: u64) {
+        let removed = self.notes().remove(id);
+        removed.or_stop();
+    }
+});
+
+variant!(ExportsLate, exports_late: true, engine: "redb 6", {
+    pub fn add(&mut self, text: &str) -> u64 {
+        self.notes().add(text)
+    }
+});
+
+fn finding(test: fn()) -> String {
+    *catch_unwind(test).unwrap_err().downcast::<String>().unwrap()
+}
+
 #[test]
 fn the_check_finds_a_commit_between_checkpoints_and_a_write_without_mut() {
-    let finding = |test: fn()| *catch_unwind(test).unwrap_err().downcast::<String>().unwrap();
     let text = finding(|| check::<Commits>(0..1));
     assert!(text.contains("`Commits` is not as of its checkpoint after a crash"), "{text}");
     let text = finding(|| check::<LacksMut>(0..1));
     assert!(text.contains("`LacksMut::add_without_mut` takes `&self`, but changes"), "{text}");
+}
+
+#[test]
+fn the_check_finds_a_late_export_and_an_or_stop_for_an_error_of_the_data() {
+    let text = finding(|| check::<ExportsLate>(0..1));
+    assert!(text.contains("`ExportsLate::export` takes its view too late"), "{text}");
+    let text = finding(|| check::<StopsAtData>(0..1));
+    assert!(text.contains("`StopsAtData::remove` stops every node"), "{text}");
+    assert!(text.contains("there is no note"), "{text}");
+}
+
+#[test]
+fn nodes_with_different_engines_say_so_and_go_on() {
+    keep_warnings();
+    let cluster = Cluster::prepare(2, None);
+    let _first = open::<Fillable>(&cluster, 1).start().unwrap();
+    let _second = open::<ExportsLate>(&cluster, 2).start().unwrap();
+    let notes = client(&cluster);
+    add(&notes, 1);
+    notes.make_leader(1).wait().unwrap();
+    let mix = "node 2 runs redb 6, but node 1 runs redb 5";
+    wait_for("the status", || {
+        notes.status().wait().unwrap().to_string().contains(mix).then_some(())
+    });
+    wait_for("the warning", || warning_with(mix));
 }

@@ -1,0 +1,89 @@
+#![doc = include_str!("../README.md")]
+
+// From the top: `store` is what the node calls, and `database` is what the user's methods call.
+// Both run their SQL in a `sandbox`, which applies the `rules` and has our `functions`.
+mod database;
+mod error;
+mod functions;
+mod redo;
+mod rules;
+mod sandbox;
+mod schema;
+mod store;
+
+pub use database::Database;
+pub use error::{Error, ErrorKind, Result};
+pub use rusqlite::{self, Row, named_params, params};
+
+/// For the code that `#[replicated(sqlite = …)]` writes.
+#[doc(hidden)]
+pub mod macros {
+    pub use crate::database::{Outcome, Savepoint};
+    pub use crate::store::{
+        adopt, checkpoint, digest, engine, export, import, migrate, open, records, roll_back,
+        unpack, view,
+    };
+    pub use little_raft_node::{Durable, Export, Records, StoreResult};
+}
+
+/// Implements `Durable` for a struct whose only field is `db`. Any other field would be neither
+/// replicated nor rolled back, so it is a compile error.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! durable {
+    ($state:ty, $migrations:expr) => {
+        const _: () = {
+            use ::std::{io::Read, path::Path, vec::Vec};
+            use $crate::macros::{self as store, Durable, Export, Records, StoreResult};
+
+            // Nodes tell each other every version that they have, hence the upper limit.
+            assert!(matches!($migrations.len(), 1..=1000), "list between 1 and 1000 migrations");
+
+            impl Durable for $state {
+                fn open(dir: &Path) -> StoreResult<Self> {
+                    Ok(Self { db: store::open(dir, &$migrations)? })
+                }
+
+                fn records(&self) -> StoreResult<Records> {
+                    store::records(&self.db)
+                }
+
+                fn checkpoint(&mut self, changed: &Records, gone: &[Vec<u8>]) -> StoreResult<()> {
+                    store::checkpoint(&mut self.db, changed, gone)
+                }
+
+                fn export(&self) -> StoreResult<Export> {
+                    store::export(&self.db)
+                }
+
+                fn import(&mut self, from: &mut dyn Read) -> StoreResult<()> {
+                    store::import(&mut self.db, from)
+                }
+
+                fn roll_back(&mut self) -> StoreResult<()> {
+                    store::roll_back(&mut self.db)
+                }
+
+                fn view(&self) -> StoreResult<Self> {
+                    Ok(Self { db: store::view(&self.db)? })
+                }
+
+                fn digest(&self) -> Option<u64> {
+                    store::digest(&self.db)
+                }
+
+                fn engine() -> Option<&'static str> {
+                    Some(store::engine())
+                }
+
+                fn unpack(export: &mut dyn Read, file: &Path) -> StoreResult<()> {
+                    store::unpack(export, file)
+                }
+
+                fn adopt(&mut self, file: &Path) -> StoreResult<u32> {
+                    store::adopt(&mut self.db, file)
+                }
+            }
+        };
+    };
+}

@@ -1,0 +1,165 @@
+//! Remembers the writes since the last checkpoint, in case SQLite throws them away.
+//!
+//! All calls between two checkpoints share one transaction, in which each has a savepoint. But some
+//! errors make SQLite roll back the *whole* transaction: a value that is too big, a table that has
+//! run out of keys, or a constraint with `ON CONFLICT ROLLBACK`. That takes with it calls whose
+//! clients already have their answers, and on each node different ones, because nodes make their
+//! checkpoints at different times. No list of such errors stays complete from one version of
+//! SQLite to the next, so we do not try to prevent them. We look whether the transaction is still
+//! there, and if it is not, we run its steps again.
+//!
+//! That repeats at most the work since the last checkpoint, which is about a second's.
+
+use crate::error::is_of_machine;
+use crate::functions::Inputs;
+use crate::rules::Author;
+use crate::sandbox::{Sandbox, run_to_end};
+use little_raft_node::StoreResult;
+use rusqlite::types::Value;
+use rusqlite::{Connection, ErrorCode, Params, Statement};
+use std::fmt::Write;
+
+/// Something that has changed the open transaction.
+#[derive(Debug)]
+pub(crate) enum Step {
+    /// A call begins.
+    Begin,
+    /// The innermost call ends.
+    End {
+        keeps_changes: bool,
+    },
+    /// A statement of a call. One that failed counts too, because `OR FAIL` keeps earlier rows.
+    Write {
+        write: Written,
+        has_failed: bool,
+    },
+    Migrate {
+        version: u32,
+        sql: &'static str,
+        inputs: Inputs,
+    },
+}
+
+/// All that it takes to run a statement again.
+#[derive(Debug)]
+pub(crate) struct Written {
+    pub(crate) sql: String,
+    pub(crate) values: Vec<Value>,
+    pub(crate) inputs: Inputs,
+}
+
+impl Step {
+    pub(crate) fn run(&self, sandbox: &Sandbox) -> StoreResult<()> {
+        match self {
+            Step::Begin => {
+                sandbox.execute_own("SAVEPOINT little_raft_call", [])?;
+                reset_counters(sandbox)?;
+            }
+            Step::End { keeps_changes } => {
+                if !keeps_changes {
+                    sandbox.execute_own("ROLLBACK TO little_raft_call", [])?;
+                }
+                sandbox.execute_own("RELEASE little_raft_call", [])?;
+            }
+            Step::Write { write, has_failed } => match write.run(sandbox) {
+                Ok(()) if *has_failed => {
+                    return Err(format!("a statement failed only once: {}", write.sql).into());
+                }
+                Err(error) if !has_failed || is_of_machine(&error) => return Err(error.into()),
+                _ => {}
+            },
+            Step::Migrate { version, sql, inputs } => {
+                sandbox.set_inputs(*inputs);
+                reset_counters(sandbox)?;
+                sandbox.migrate(sql)?;
+                sandbox.connection.pragma_update(None, "user_version", version)?;
+                record_migration(&sandbox.connection, *version, sql)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// `last_insert_rowid()` and `changes()` belong to the connection, so they would be 0 on a node
+/// that has just restarted, and something else on the others. The only way to reset them without
+/// unsafe code is to run statements that leave them at 0.
+fn reset_counters(sandbox: &Sandbox) -> rusqlite::Result<()> {
+    if sandbox.connection.last_insert_rowid() != 0 {
+        sandbox.execute_own("REPLACE INTO little_raft_scratch (rowid) VALUES (0)", [])?;
+    }
+    if sandbox.connection.changes() != 0 {
+        sandbox.execute_own("DELETE FROM little_raft_scratch WHERE false", [])?;
+    }
+    Ok(())
+}
+
+/// Keeps the text of a migration, so that we notice if a later release has edited it.
+pub(crate) fn record_migration(
+    connection: &Connection, version: u32, sql: &str,
+) -> rusqlite::Result<()> {
+    connection.execute("INSERT INTO little_raft_migrations VALUES (?, ?)", (version, sql)).map(drop)
+}
+
+impl Written {
+    fn run(&self, sandbox: &Sandbox) -> rusqlite::Result<()> {
+        sandbox.set_inputs(self.inputs);
+        sandbox.reset_ticks();
+        let mut statement = sandbox.prepare(&self.sql)?;
+        self.bind(&mut statement)?;
+        sandbox.run_as(Author::Replay, |_| run_to_end(&mut statement))
+    }
+
+    pub(crate) fn bind(&self, statement: &mut Statement<'_>) -> rusqlite::Result<()> {
+        for (position, value) in (1_usize..).zip(&self.values) {
+            statement.raw_bind_parameter(position, value)?;
+        }
+        Ok(())
+    }
+}
+
+/// The values that `params` would bind to a statement. rusqlite hands them only to SQLite, so we
+/// bind them to a statement with the same parameters that returns them.
+pub(crate) fn values_of(
+    connection: &Connection, statement: &Statement<'_>, params: impl Params,
+) -> rusqlite::Result<Vec<Value>> {
+    // The first row keeps the statement valid if there are no parameters.
+    let mut sql = String::from("VALUES (NULL)");
+    for position in 1..=statement.parameter_count() {
+        let _ = write!(sql, ", ({})", statement.parameter_name(position).unwrap_or("?"));
+    }
+    connection.prepare_cached(&sql)?.query_map(params, |row| row.get(0))?.skip(1).collect()
+}
+
+/// Begins a new transaction, and runs these steps in it.
+pub(crate) fn replay(sandbox: &Sandbox, steps: &[Step]) -> StoreResult<()> {
+    debug_assert!(sandbox.connection.is_autocommit());
+    sandbox.connection.execute_batch("BEGIN IMMEDIATE")?;
+    steps.iter().try_for_each(|step| step.run(sandbox))
+}
+
+/// Whether a write that failed with `SQLITE_FULL` after these steps did so because of the disk.
+/// This ends the transaction.
+///
+/// SQLite has the same code and the same message for a table that has run out of `AUTOINCREMENT`
+/// keys. That happens on every node, so it must not stop them. To tell the two apart, we repeat
+/// everything with settings under which SQLite does not write to any file before a commit.
+pub(crate) fn is_disk_full(
+    sandbox: &Sandbox, steps: &[Step], write: &Written,
+) -> StoreResult<bool> {
+    let connection = &sandbox.connection;
+    end_transaction(connection)?;
+    connection.execute_batch("PRAGMA cache_spill = OFF; PRAGMA temp_store = MEMORY")?;
+    replay(sandbox, steps)?;
+    let code = write.run(sandbox).err().and_then(|error| error.sqlite_error_code());
+    end_transaction(connection)?;
+    connection.execute_batch("PRAGMA cache_spill = ON; PRAGMA temp_store = DEFAULT")?;
+    Ok(code != Some(ErrorCode::DiskFull))
+}
+
+/// Rolls back the transaction, unless SQLite has done so by itself.
+pub(crate) fn end_transaction(connection: &Connection) -> rusqlite::Result<()> {
+    if connection.is_autocommit() {
+        return Ok(());
+    }
+    connection.execute_batch("ROLLBACK")
+}

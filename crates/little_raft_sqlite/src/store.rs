@@ -1,0 +1,381 @@
+//! The database as a [`Durable`](little_raft_node::Durable) state: its file, its checkpoints, its
+//! migrations, and its copies. The free functions here are what `durable!` forwards to.
+//!
+//! A copy is always made of pages, never of SQL text. A dump would create indexes and triggers in
+//! another order, which changes the order in which they fire, and it would lose the rowids.
+
+use crate::database::{Database, Place};
+use crate::functions::Inputs;
+use crate::redo::{self, Step};
+use crate::rules::Author;
+use crate::sandbox::Sandbox;
+use crate::schema;
+use little_raft_node::{Export, Records, StoreResult};
+use rusqlite::backup::{Backup, StepResult};
+use rusqlite::{Connection, OpenFlags};
+use std::fs::{self, File};
+use std::hash::Hasher;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+
+const FILE: &str = "db.sqlite";
+/// How the names of the temporary files of exports begin.
+const EXPORT_PREFIX: &str = "export-";
+
+/// The oldest SQLite that we have tested. In older ones, a setting of a full-text index stays in
+/// force after its call was rolled back.
+const OLDEST_SQLITE: i32 = 3_055_000;
+
+/// `FULL` makes a commit durable before it returns. A cache of 32 MB holds what a busy second
+/// changes, so that no page is written twice, and a log that a large migration has blown up shrinks
+/// back to twice that.
+const SETTINGS: &str = "
+    PRAGMA journal_mode = WAL;
+    PRAGMA synchronous = FULL;
+    PRAGMA cache_size = -32768;
+    PRAGMA journal_size_limit = 67108864;";
+
+/// `little_raft_scratch` only serves to reset the counters of the connection before each call.
+const CREATE_OWN_TABLES: &str = "
+    CREATE TABLE little_raft_records (key BLOB PRIMARY KEY, value BLOB NOT NULL) WITHOUT ROWID;
+    CREATE TABLE little_raft_migrations (version INTEGER PRIMARY KEY, sql TEXT NOT NULL);
+    CREATE TABLE little_raft_state (engine TEXT NOT NULL, draws INTEGER NOT NULL);
+    CREATE TABLE little_raft_scratch (unused);
+    INSERT INTO little_raft_state VALUES ('', 0);";
+
+const DROP_OWN_TABLES: &str = "
+    DROP TABLE IF EXISTS little_raft_records;
+    DROP TABLE IF EXISTS little_raft_migrations;
+    DROP TABLE IF EXISTS little_raft_state;
+    DROP TABLE IF EXISTS little_raft_scratch;";
+
+type Migrations = &'static [&'static str];
+
+impl Database {
+    /// A database in memory on which all these migrations have run, to test your methods without a
+    /// cluster. Each call is a transaction here too.
+    ///
+    /// ```
+    /// # use little_raft_sqlite::Database;
+    /// # struct Notes { db: Database }
+    /// # const MIGRATIONS: &[&str] = &["CREATE TABLE notes (text)"];
+    /// let notes = Notes { db: Database::in_memory(MIGRATIONS)? };
+    /// # Ok::<(), Box<dyn std::error::Error + Send + Sync>>(())
+    /// ```
+    ///
+    /// # Errors
+    /// If a migration fails.
+    pub fn in_memory(migrations: &'static [&'static str]) -> StoreResult<Database> {
+        let mut database = Database::connect(Place::Memory, migrations)?;
+        database.create()?;
+        for version in (2..).take(migrations.len().saturating_sub(1)) {
+            migrate(&mut database, version)?;
+        }
+        checkpoint(&mut database, &Records::new(), &[])?;
+        Ok(database)
+    }
+
+    fn connect(place: Place, migrations: Migrations) -> StoreResult<Database> {
+        if rusqlite::version_number() < OLDEST_SQLITE {
+            let version = rusqlite::version();
+            return Err(format!("SQLite {version} is too old: use the one in rusqlite").into());
+        }
+        let connection = match &place {
+            Place::Directory(dir) => Connection::open(dir.join(FILE))?,
+            Place::Memory | Place::View => Connection::open_in_memory()?,
+        };
+        let sandbox = Sandbox::new(connection)?;
+        sandbox.connection.execute_batch(SETTINGS)?;
+        sandbox.connection.execute_batch("BEGIN IMMEDIATE")?;
+        Ok(Database::new(sandbox, place, migrations, 0))
+    }
+
+    fn has_own_tables(&self) -> rusqlite::Result<bool> {
+        self.sandbox.connection.table_exists(None, "little_raft_state")
+    }
+
+    /// Turns an empty database into one of version 1.
+    fn create(&mut self) -> StoreResult<()> {
+        self.sandbox.connection.execute_batch(CREATE_OWN_TABLES)?;
+        // Each node does this by itself, before there is a cluster time, so the clock says 1970.
+        let result = self.run_migration(1, Inputs::default());
+        result.map_err(|error| format!("the first migration failed: {error}").into())
+    }
+
+    /// Begins to use a database that this node or another one has written.
+    fn resume(&mut self) -> StoreResult<()> {
+        self.check_migrations()?;
+        self.sandbox.reload_schema()?;
+        let connection = &self.sandbox.connection;
+        let query = "SELECT engine, draws FROM little_raft_state";
+        let (written_by, draws): (String, u64) =
+            connection.query_row(query, [], |row| row.try_into())?;
+        self.draws = draws;
+        if written_by != engine() {
+            // An index on `round(price, 2)` holds what the other version computed. If ours rounds
+            // differently, it misses rows, or reports the file as corrupt.
+            log::info!("rebuilding all indexes, because {written_by} wrote them");
+            connection.execute_batch("REINDEX")?;
+        }
+        Ok(())
+    }
+
+    /// Fails if the program has another text for a migration than the one that ran. A new node
+    /// replays the log from its start, and would end up with another schema than this one.
+    fn check_migrations(&self) -> StoreResult<()> {
+        let query = "SELECT sql FROM little_raft_migrations ORDER BY version";
+        let mut statement = self.sandbox.connection.prepare(query)?;
+        let applied = statement.query_map([], |row| row.get::<_, String>(0))?;
+        for (index, (applied, listed)) in applied.zip(self.migrations).enumerate() {
+            let applied = applied?;
+            if !applied.split_whitespace().eq(listed.split_whitespace()) {
+                return Err(format!(
+                    "migration {} was edited after it ran. Put the change into a new migration, \
+                     and restore this one to: {applied}",
+                    index + 1
+                )
+                .into());
+            }
+        }
+        Ok(())
+    }
+
+    fn run_migration(&mut self, version: u32, inputs: Inputs) -> StoreResult<()> {
+        let sql = version.checked_sub(1).and_then(|index| self.migrations.get(index as usize));
+        let sql = sql.ok_or_else(|| format!("the program has no migration {version}"))?;
+        let step = Step::Migrate { version, sql, inputs };
+        step.run(&self.sandbox)?;
+        self.draws = self.sandbox.inputs().draws;
+        self.steps.get_mut().push(step);
+        Ok(())
+    }
+
+    fn dir(&self) -> StoreResult<&PathBuf> {
+        match &self.place {
+            Place::Directory(dir) => Ok(dir),
+            Place::View | Place::Memory => Err("this database has no file of its own".into()),
+        }
+    }
+
+    /// Closes the database, lets `write` create a new file in its place, and opens that.
+    fn replace_file(&mut self, write: impl FnOnce(&Path) -> StoreResult<()>) -> StoreResult<()> {
+        let dir = self.dir()?.clone();
+        // Closing the only connection also removes SQLite's own log.
+        *self = Database::connect(Place::Memory, self.migrations)?;
+        fs::remove_file(dir.join(FILE))?;
+        write(&dir.join(FILE))?;
+        *self = Database::connect(Place::Directory(dir), self.migrations)?;
+        Ok(())
+    }
+
+    /// A second connection that keeps seeing the last checkpoint, whatever this one does next.
+    fn snapshot(&self) -> StoreResult<Sandbox> {
+        let sandbox = Sandbox::new(open_read_only(&self.dir()?.join(FILE))?)?;
+        sandbox.connection.execute_batch("BEGIN")?;
+        // A transaction takes its snapshot at its first read, not at `BEGIN`.
+        sandbox.connection.query_row("SELECT count(*) FROM sqlite_schema", [], |_| Ok(()))?;
+        Ok(sandbox)
+    }
+}
+
+fn open_read_only(file: &Path) -> rusqlite::Result<Connection> {
+    let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+    Connection::open_with_flags(file, flags)
+}
+
+fn copy_pages(from: &Connection, to: &mut Connection) -> StoreResult<()> {
+    const ALL_PAGES: i32 = -1;
+    match Backup::new(from, to)?.step(ALL_PAGES)? {
+        StepResult::Done => Ok(()),
+        _ => Err("another program has locked the database".into()),
+    }
+}
+
+/// Opens the database in this directory, or creates it with the first migration.
+pub fn open(dir: &Path, migrations: Migrations) -> StoreResult<Database> {
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        // A crash during an export left this behind.
+        if entry.file_name().to_string_lossy().starts_with(EXPORT_PREFIX) {
+            fs::remove_file(entry.path())?;
+        }
+    }
+    let mut database = Database::connect(Place::Directory(dir.into()), migrations)?;
+    match database.has_own_tables()? {
+        true => database.resume()?,
+        false => database.create()?,
+    }
+    checkpoint(&mut database, &Records::new(), &[])?;
+    Ok(database)
+}
+
+/// See `Durable::records`.
+pub fn records(database: &Database) -> StoreResult<Records> {
+    let query = "SELECT key, value FROM little_raft_records";
+    let mut statement = database.sandbox.connection.prepare(query)?;
+    let records = statement.query_map([], |row| row.try_into())?;
+    Ok(records.collect::<rusqlite::Result<_>>()?)
+}
+
+/// Commits the open transaction together with the node's records, and begins the next.
+pub fn checkpoint(
+    database: &mut Database, changed: &Records, removed: &[Vec<u8>],
+) -> StoreResult<()> {
+    database.restore_transaction()?;
+    let sandbox = &database.sandbox;
+    for record in changed {
+        sandbox.execute_own("REPLACE INTO little_raft_records VALUES (?, ?)", record)?;
+    }
+    for key in removed {
+        sandbox.execute_own("DELETE FROM little_raft_records WHERE key = ?", [key])?;
+    }
+    let update = "UPDATE little_raft_state SET engine = ?, draws = ?";
+    sandbox.execute_own(update, (engine(), database.draws))?;
+    sandbox.connection.execute_batch("COMMIT; BEGIN IMMEDIATE")?;
+    database.steps.get_mut().clear();
+    Ok(())
+}
+
+/// The export is a SQLite file. SQLite can only copy pages to another database, so they take a
+/// detour through a temporary file.
+pub fn export(database: &Database) -> StoreResult<Export> {
+    let snapshot = database.snapshot()?;
+    // We open all files now, because the node may delete the directory before the export has run.
+    let mut file = tempfile::Builder::new().prefix(EXPORT_PREFIX).tempfile_in(database.dir()?)?;
+    let mut copy = Connection::open(file.path())?;
+    copy.execute_batch("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")?;
+    Ok(Box::new(move |to| {
+        copy_pages(&snapshot.connection, &mut copy)?;
+        // SQLite's log cannot start over while a snapshot is open.
+        drop((snapshot, copy));
+        io::copy(&mut file, to)?;
+        Ok(())
+    }))
+}
+
+/// Replaces the database by an export.
+pub fn import(database: &mut Database, from: &mut dyn Read) -> StoreResult<()> {
+    database.replace_file(|path| Ok(write_durably(path, from)?))?;
+    if !database.has_own_tables()? {
+        return Err("it is not the export of a replicated SQLite database".into());
+    }
+    // These came along with the pages, and belong to the node that made the export.
+    database.sandbox.connection.execute("DELETE FROM little_raft_records", [])?;
+    database.resume()?;
+    // The redo log has none of this, so it must not stay in the open transaction.
+    checkpoint(database, &Records::new(), &[])
+}
+
+fn write_durably(path: &Path, from: &mut dyn Read) -> io::Result<()> {
+    let mut file = File::create(path)?;
+    io::copy(from, &mut file)?;
+    file.sync_all()
+}
+
+/// Runs one migration in the open transaction. After an error, [`roll_back`] must follow.
+pub fn migrate(database: &mut Database, version: u32) -> StoreResult<()> {
+    database.restore_transaction()?;
+    database.run_migration(version, database.inputs_now())
+}
+
+/// Discards everything since the last checkpoint.
+pub fn roll_back(database: &mut Database) -> StoreResult<()> {
+    let connection = &database.sandbox.connection;
+    redo::end_transaction(connection)?;
+    connection.execute_batch("BEGIN IMMEDIATE")?;
+    database.steps.get_mut().clear();
+    database.draws =
+        connection.query_row("SELECT draws FROM little_raft_state", [], |row| row.get(0))?;
+    // The statistics of an `ANALYZE` would survive the rollback.
+    Ok(database.sandbox.reload_schema()?)
+}
+
+/// A read-only database that stays at the last checkpoint.
+pub fn view(database: &Database) -> StoreResult<Database> {
+    Ok(Database::new(database.snapshot()?, Place::View, database.migrations, database.draws))
+}
+
+/// A hash of all that methods can see, or `None` if the database cannot be read.
+pub fn digest(database: &Database) -> Option<u64> {
+    database.restore_transaction().ok()?;
+    let mut hasher = schema::digest(&database.sandbox.connection).ok()?;
+    hasher.write_u64(database.draws);
+    Some(hasher.finish())
+}
+
+/// Names the version of SQLite, and the options with which it was built.
+pub fn engine() -> &'static str {
+    static ENGINE: OnceLock<String> = OnceLock::new();
+    ENGINE.get_or_init(|| {
+        // The options that we leave out describe the compiler and the platform, not the SQL.
+        let query = "SELECT sqlite_source_id() || group_concat(compile_options)
+            FROM pragma_compile_options
+            WHERE compile_options NOT GLOB 'COMPILER=*' AND compile_options NOT GLOB 'MUTEX_*'
+                AND compile_options NOT GLOB 'ATOMIC_*' AND compile_options NOT GLOB '*MMAP*'";
+        let build = Connection::open_in_memory()
+            .and_then(|connection| connection.query_row(query, [], |row| row.get::<_, String>(0)));
+        let checksum = crc32fast::hash(build.unwrap_or_default().as_bytes());
+        format!("SQLite {} (build {checksum:08x})", rusqlite::version())
+    })
+}
+
+/// Writes an export to a file, without our own tables.
+pub fn unpack(export: &mut dyn Read, file: &Path) -> StoreResult<()> {
+    write_durably(file, export)?;
+    let connection = Connection::open(file)?;
+    // In WAL mode, even a reader would have to create files beside it.
+    connection.execute_batch("PRAGMA journal_mode = DELETE")?;
+    Ok(connection.execute_batch(DROP_OWN_TABLES)?)
+}
+
+/// Replaces the database by a copy of a plain one, and returns the version of that.
+pub fn adopt(database: &mut Database, file: &Path) -> StoreResult<u32> {
+    let source = open_read_only(file)?;
+    let user_version: i64 = source.pragma_query_value(None, "user_version", |row| row.get(0))?;
+    let version = u32::try_from(user_version.max(1))?;
+    let Some(applied) = database.migrations.get(..version as usize) else {
+        return Err(format!(
+            "its user_version is {version}, but the program has no such migration. Set PRAGMA \
+             user_version to the number of migrations that the database already has"
+        )
+        .into());
+    };
+    database.replace_file(|path| copy_pages(&source, &mut Connection::open(path)?))?;
+    let expected = Database::in_memory(applied)?;
+    let sandbox = &database.sandbox;
+    let connection = &sandbox.connection;
+    if let Some(missing) = schema::first_missing(&expected.sandbox.connection, connection)? {
+        return Err(format!(
+            "it lacks {missing}, which the migrations up to number {version} create. Its PRAGMA \
+             user_version must be the number of migrations that it already has, where 0 counts as 1"
+        )
+        .into());
+    }
+    connection.execute_batch(DROP_OWN_TABLES)?;
+    connection.execute_batch(CREATE_OWN_TABLES)?;
+    connection.pragma_update(None, "user_version", version)?;
+    for (version, sql) in (1..).zip(applied) {
+        redo::record_migration(connection, version, sql)?;
+    }
+    check_foreign_file(sandbox)?;
+    database.draws = 0;
+    checkpoint(database, &Records::new(), &[])?;
+    Ok(version)
+}
+
+/// Holds a database from elsewhere to the rules that our own have followed from the start.
+fn check_foreign_file(sandbox: &Sandbox) -> StoreResult<()> {
+    let connection = &sandbox.connection;
+    // Damage in the file would be copied to all nodes, and stop them all at the same call.
+    let verdict: String = connection.query_row("PRAGMA quick_check(1)", [], |row| row.get(0))?;
+    if verdict != "ok" {
+        return Err(format!("it is damaged: {verdict}").into());
+    }
+    // We do not know which version of SQLite wrote the indexes.
+    let reindexed =
+        sandbox.run_as(Author::Migration, |connection| connection.execute("REINDEX", []));
+    reindexed.map_err(|error| sandbox.explain(&error))?;
+    schema::check_rowids(connection)?;
+    sandbox.accept_schema()
+}

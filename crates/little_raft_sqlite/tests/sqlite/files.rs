@@ -1,0 +1,109 @@
+//! Exports, and the way between a backup and a plain database.
+
+use crate::cluster::{Cluster, v1, v2};
+use crate::replicas::{Replica, Sql, statements};
+use little_raft_node::{Bootstrap, Durable, Node, Records, pack, unpack};
+use little_raft_sqlite::rusqlite::Connection;
+use little_raft_sqlite::{ErrorKind, macros};
+use std::fs;
+use std::path::Path;
+use tempfile::TempDir;
+
+#[test]
+fn an_export_and_a_view_stay_at_their_checkpoint_even_if_the_directory_is_deleted() {
+    let mut replica = Replica::new(&["CREATE TABLE t (a)"]);
+    replica.sql.run(statements("INSERT INTO t VALUES (1)")).unwrap();
+    replica.sql.checkpoint(&Records::from([(vec![1], vec![2])]), &[]).unwrap();
+    let export = replica.sql.export().unwrap();
+    let view = replica.sql.view().unwrap();
+    replica.sql.run(statements("INSERT INTO t VALUES (2)")).unwrap();
+    replica.checkpoint();
+    drop(replica);
+
+    assert_eq!(view.query("SELECT * FROM t").unwrap(), "1");
+    assert_eq!(view.query("DELETE FROM t").unwrap_err().kind(), ErrorKind::Refused);
+    let mut bytes = Vec::new();
+    export(&mut bytes).unwrap();
+    let mut copy = Replica::new(&["CREATE TABLE t (a)"]);
+    copy.sql.import(&mut &bytes[..]).unwrap();
+    assert_eq!(copy.sql.query("SELECT * FROM t").unwrap(), "1");
+    assert_eq!(copy.sql.records().unwrap(), Records::new());
+}
+
+#[test]
+fn what_is_not_an_export_is_not_imported() {
+    for bytes in [&b""[..], b"the state of another program"] {
+        let dir = TempDir::new().unwrap();
+        assert!(Sql::open(dir.path()).unwrap().import(&mut &bytes[..]).is_err());
+    }
+}
+
+#[test]
+fn a_release_that_has_edited_a_migration_does_not_start() {
+    let dir = TempDir::new().unwrap();
+    macros::open(dir.path(), &["CREATE TABLE t (a)"]).unwrap();
+    macros::open(dir.path(), &["\n    CREATE TABLE t\n        (a)", "DROP TABLE t"]).unwrap();
+    let error = macros::open(dir.path(), &["CREATE TABLE t (a, b)"]).unwrap_err().to_string();
+    assert!(error.contains("migration 1 was edited"), "{error}");
+}
+
+fn create(file: &Path, sql: &str) {
+    let connection = Connection::open(file).unwrap();
+    connection.execute_batch(&format!("PRAGMA foreign_keys = OFF; {sql}")).unwrap();
+}
+
+#[test]
+fn an_existing_database_becomes_a_cluster_whose_backup_becomes_a_database() {
+    let cluster = Cluster::new(1);
+    let path = |name: &str| cluster.dir.path().join(name);
+    create(&path("old.sqlite"), &format!("{}; INSERT INTO notes VALUES (7, 'milk')", v1::SCHEMA));
+    pack::<v2::Notes>(path("old.sqlite"), path("first.backup")).unwrap();
+
+    let node = Node::<v2::Notes>::open(path("1")).member(1, cluster.addresses.clone());
+    let node = node.start().unwrap();
+    node.bootstrap(Bootstrap::new().from_backup(path("first.backup"))).wait().unwrap();
+    assert_eq!(node.client().add("eggs").wait(), Ok(Ok(8)));
+    node.backup(path("second.backup")).unwrap();
+    unpack::<v2::Notes>(path("second.backup"), path("new.sqlite")).unwrap();
+
+    let plain = Connection::open(path("new.sqlite")).unwrap();
+    let text = |sql| plain.query_row(sql, [], |row| row.get::<_, String>(0)).unwrap();
+    assert_eq!(text("SELECT group_concat(id || text || stars) FROM notes"), "7milk0,8eggs1");
+    assert_eq!(text("SELECT group_concat(name) FROM sqlite_schema WHERE type = 'table'"), "notes");
+    assert_eq!(text("PRAGMA integrity_check"), "ok");
+    // It remembers its version, so its migration does not run a second time.
+    pack::<v2::Notes>(path("new.sqlite"), path("third.backup")).unwrap();
+    let error = pack::<v1::Notes>(path("new.sqlite"), path("fourth.backup")).unwrap_err();
+    assert!(error.to_string().contains("its user_version is 2"), "{error}");
+
+    assert!(unpack::<v2::Notes>(path("second.backup"), path("old.sqlite")).is_err());
+    let mut damaged = fs::read(path("second.backup")).unwrap();
+    *damaged.last_mut().unwrap() ^= 1;
+    fs::write(path("second.backup"), damaged).unwrap();
+    assert!(unpack::<v2::Notes>(path("second.backup"), path("damaged.sqlite")).is_err());
+    assert_eq!(fs::read_dir(path("")).unwrap().count(), 6, "a node, two databases, three backups");
+}
+
+#[test]
+fn a_database_that_would_cause_trouble_later_is_not_packed() {
+    for (change, reason) in [
+        ("DROP TABLE notes", "it lacks the table notes"),
+        ("ALTER TABLE notes RENAME text TO body", "it lacks the column notes.text"),
+        ("PRAGMA user_version = 2", "it lacks the index once"),
+        ("CREATE TABLE c (n REFERENCES notes); INSERT INTO c VALUES (1)", "refers to no row"),
+        ("CREATE TABLE c (n REFERENCES notes DEFERRABLE INITIALLY DEFERRED)", "deferred"),
+        ("INSERT INTO notes VALUES (9223372036854775807, '')", "at random"),
+        (
+            "CREATE TABLE c (n CHECK (n)); PRAGMA ignore_check_constraints = ON;
+             INSERT INTO c VALUES (0)",
+            "it is damaged",
+        ),
+    ] {
+        let dir = TempDir::new().unwrap();
+        create(&dir.path().join("old.sqlite"), &format!("{}; {change}", v1::SCHEMA));
+        let packed = pack::<v2::Notes>(dir.path().join("old.sqlite"), dir.path().join("backup"));
+        let error = packed.unwrap_err().to_string();
+        assert!(error.contains(reason), "{error}");
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+    }
+}

@@ -1,0 +1,12 @@
+//! All tests of this package, in one binary so that SQLite and the node are linked only once.
+
+// Only public methods can be called over the network.
+#![allow(unreachable_pub)]
+
+mod calls;
+mod cluster;
+mod files;
+#[path = "../../../../examples/ledger/src/ledger.rs"]
+mod ledger;
+mod replicas;
+mod traps;
