@@ -33,7 +33,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 const MAGIC: &str = "little_raft snapshot ";
 /// The format version. It is separate from that of the data directory, because backups outlive
 /// the directories that they came from.
-const FORMAT: u32 = 1;
+const FORMAT: u32 = 2;
 /// The size of our buffers. It is arbitrary, but large enough to make system calls rare.
 const BUFFER: usize = 64 << 10;
 

@@ -10,7 +10,7 @@ use std::path::Path;
 use std::thread::{self, JoinHandle};
 
 /// The format version of data directories, with their logs. Any other version is refused.
-pub(crate) const FORMAT: u32 = 6;
+pub(crate) const FORMAT: u32 = 7;
 
 /// We sync a large file after each this many bytes. If the system had to sync all of it at once, the
 /// WAL would have to wait for that. It takes a slow disk about a tenth of a second.
