@@ -758,12 +758,12 @@ fn a_data_directory_of_another_format_version_is_refused_and_unchanged() {
     cluster.halt(1);
     let path = cluster.directory(1).join("node");
     let metadata = fs::read(&path).unwrap();
-    let without_title = metadata.strip_prefix(b"little_raft_node data 6\n").unwrap();
+    let without_title = metadata.strip_prefix(b"little_raft_node data 7\n").unwrap();
     for title in ["", "little_raft_node data 2\n"] {
         fs::write(&path, [title.as_bytes(), without_title].concat()).unwrap();
         let before = files_in(&cluster.directory(1));
         let error = cluster.builder(1).start().err().unwrap().to_string();
-        assert!(error.contains("is not a data directory of format version 6"), "{error}");
+        assert!(error.contains("is not a data directory of format version 7"), "{error}");
         assert_eq!(files_in(&cluster.directory(1)), before);
     }
 }
@@ -776,7 +776,7 @@ fn a_backup_of_another_format_version_is_refused_and_leaves_nothing() {
     let error = restore(&Cluster::prepare(1, None).waiting(1).start().unwrap(), &backup)
         .unwrap_err()
         .to_string();
-    assert!(error.contains("is not a backup or a snapshot of format version 1"), "{error}");
+    assert!(error.contains("is not a backup or a snapshot of format version 2"), "{error}");
     assert!(!cluster.directory(1).exists());
 }
 
