@@ -98,6 +98,8 @@ impl Cluster<'_> {
         let Some(founding) = &mut self.founding else { return };
         let step = std::mem::replace(&mut founding.step, Step::Idle);
         let exists = match outcome {
+            // The operator has given up on this request already.
+            _ if step == Step::Idle => return,
             Ok(response) if step == Step::Uploading => {
                 return self.continue_bootstrap(response.uploaded().map(|size| size as usize));
             }

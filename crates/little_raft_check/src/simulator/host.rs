@@ -504,9 +504,10 @@ impl Host {
                 Action::VerifySnapshot(file) if disk.read(&file).is_none() => {
                     events.push(Event::SnapshotCorrupt(file.name));
                 }
-                Action::WriteEntries { name, entries } => {
+                Action::WriteEntries { name, entries, freed } => {
                     let mut result = Err("the disk is full".to_string());
-                    if free(disk).saturating_sub(reserve) >= size_of(&entries, ENTRY_HEADER) {
+                    let room = free(disk).saturating_sub(reserve.saturating_sub(freed));
+                    if room >= size_of(&entries, ENTRY_HEADER) {
                         disk.segments.insert(name, entries);
                         result = Ok(());
                     }

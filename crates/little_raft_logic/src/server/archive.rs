@@ -145,8 +145,10 @@ impl Archive {
     }
 
     /// Writes the entries of the log that come after `position`, up to `last`. The caller must
-    /// compact the log up to `last` next.
-    pub(super) fn add(&mut self, position: Index, last: Index, raft: &NodeRaft, io: &mut Outbox) {
+    /// compact the log up to `last` next, which deletes a checkpoint of `freed` bytes.
+    pub(super) fn add(
+        &mut self, position: Index, last: Index, freed: u64, raft: &NodeRaft, io: &mut Outbox,
+    ) {
         if position >= raft.log.base.index {
             self.segments.clear();
             self.contexts.clear();
@@ -174,7 +176,7 @@ impl Archive {
             self.segments.insert(first, segment);
             self.bytes += bytes;
             self.writes += 1;
-            io.push(Action::WriteEntries { name, entries });
+            io.push(Action::WriteEntries { name, entries, freed });
         }
     }
 

@@ -30,8 +30,9 @@
 //!
 //! The log is in memory, so it has a limit. Beyond it, a node takes no more entries while it is
 //! waiting for its own applier or disk: a leader makes writes wait, and a follower falls behind. In
-//! `Unconfirmed` it has to go on, because the confirmation is itself an entry. The divergence check
-//! has its own limit for that stage.
+//! `Unconfirmed` it has to go on, because the confirmation is itself an entry. A follower then takes
+//! one Append at a time, so that it gets no more than it needs, and the leader's divergence check
+//! limits how much that can be.
 
 use super::Server;
 use super::io::{Action, Outbox, Purpose};
@@ -100,6 +101,10 @@ impl Compaction {
         self.limit
     }
 
+    pub(super) fn is_over_limit(&self) -> bool {
+        self.bytes >= self.limit
+    }
+
     /// Whether the node must take no more entries for now. See the top of this file.
     pub(super) fn is_full(&self) -> bool {
         let waits_for_itself = match self.stage {
@@ -107,7 +112,7 @@ impl Compaction {
             Stage::Idle => self.error.is_some(),
             Stage::Unconfirmed(_) => false,
         };
-        waits_for_itself && self.bytes >= self.limit
+        waits_for_itself && self.is_over_limit()
     }
 
     /// Why the log is not compacted, for the operator.
@@ -184,10 +189,9 @@ impl Compaction {
     fn begin(&mut self, now: Duration, raft: &NodeRaft, io: &mut Outbox) -> Stage {
         // The core takes a checkpoint only if it ends after the latest one.
         let is_possible = raft.applied > raft.log.snapshot_last().index;
-        let is_over_limit = self.bytes >= self.limit;
         // After an import, only a checkpoint of its own lets a durable state delete the file.
         let has_spare_file = self.is_durable && latest_file(raft).is_some();
-        let is_urgent = is_over_limit || has_spare_file || self.is_corrupt(raft);
+        let is_urgent = self.is_over_limit() || has_spare_file || self.is_corrupt(raft);
         let must_pause = self.error.is_some() || self.is_corrupt(raft);
         if !is_possible || (self.growth < self.threshold && !is_urgent) {
             return Stage::Idle;
@@ -249,7 +253,9 @@ impl Server {
             Stage::Confirmed(next) if !archive.is_writing() => {
                 debug_assert!(raft.log.contains(next.last()) && next.last().index <= raft.applied);
                 shared.metrics.snapshot_bytes.set(next.data.size() as f64);
-                archive.add(position, latest.index, raft, io);
+                let is_offered = self.transfers.files().any(|it| Some(it) == latest_file(raft));
+                let freed = if is_offered { 0 } else { compaction.snapshot_size(raft) };
+                archive.add(position, latest.index, freed, raft, io);
                 for name in archive.files() {
                     self.files.add(name);
                 }

@@ -78,7 +78,8 @@ impl Server {
     fn has_room_for_entries(&self) -> bool {
         let share = &self.shared.budget.replication;
         let waiting = || share.used() + replication::unpersisted(&self.raft);
-        self.leads() || (waiting() <= share.limit && !self.compaction.is_full())
+        let limit = if self.compaction.is_over_limit() { 0 } else { share.limit };
+        self.leads() || (waiting() <= limit && !self.compaction.is_full())
     }
 
     pub(super) fn step(&mut self, message: RaftMessage) {

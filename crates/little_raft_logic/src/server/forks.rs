@@ -29,6 +29,17 @@ pub(super) fn proves_stale(witness: &PeerInfo, own: &PeerInfo) -> bool {
     is_credible && own.identity.is_stale_to(&witness.identity)
 }
 
+/// Whether this node is a clone that must give way to `peer`, which answers at its address.
+///
+/// Finding another copy there is not enough, because we may be the one that has moved, and the old
+/// machine has booted again. So we wait until a quorum has accepted the other copy, which it shows by
+/// having a leader. Until then we do no harm, unless we are a quorum all by ourselves.
+pub(super) fn is_original(peer: &PeerInfo, own: &PeerInfo, is_only_voter: bool) -> bool {
+    peer.identity.is_clone_of(&own.identity)
+        && peer.moves >= own.moves
+        && (peer.leader.is_some() || is_only_voter)
+}
+
 /// Whether `peer`, which answers at `address`, is the copy that stayed behind when its replica moved.
 /// A node that is new to the cluster has met no incarnation of that replica yet, and its list of
 /// nodes may still have the old address.

@@ -94,8 +94,8 @@ pub enum Action {
     /// so it must be loaded on trial even if the state is a durable one, for which that takes long.
     StoreChunk { file: SnapshotFile, chunk: Vec<u8>, is_backup: bool },
     /// Write entries to a file beside the snapshots, unless that would use the reserve. The file
-    /// need not survive a crash.
-    WriteEntries { name: String, entries: Vec<NodeEntry> },
+    /// need not survive a crash. `freed` bytes count as free, because they are about to be deleted.
+    WriteEntries { name: String, entries: Vec<NodeEntry>, freed: u64 },
     /// Read such a file, and check that it is what was written.
     ReadEntries(String),
     /// Find out how full the disk is.

@@ -36,8 +36,10 @@ impl Server {
                 let node = peer.identity.node;
                 return self.stop_as_stale(&format!("node {node} has met a later start of it"));
             }
+            let is_only_voter =
+                self.raft.log.membership().reached_by_quorum(|voter| voter == self.raft.id);
             // Once we have had a leader, a quorum has chosen us over the other process.
-            if peer.identity.is_clone_of(&own.identity) && !self.schedule.has_had_leader {
+            if forks::is_original(&peer, own, is_only_voter) && !self.schedule.has_had_leader {
                 return self.stop_as_clone();
             }
             self.publisher.clear_stopped(peer.identity.node, &self.shared.metrics);

@@ -402,6 +402,11 @@ impl Peers {
         self.broadcast(&PeerMessage::Keepalive, io);
         self.warn_of_outages(now, metadata);
         self.warn_of_clones(now);
+        // An old address may have led to us for a while after a move. If members no longer find us
+        // there, we have to notice too, or the move would never be recorded.
+        if !self.reaches_all() {
+            self.found_itself_at.take_if(|address| *address != self.own.address);
+        }
         // A link to anybody but a member counts as silent. The address may lead elsewhere next
         // time.
         let heard_at = |link: &Link| if link.is_subscribed { link.heard_at } else { link.dial_at };

@@ -315,6 +315,10 @@ impl Server {
         });
         // Only the leader knows the present members for certain.
         let is_removed = peers.leader().is_some_and(|it| !it.members.contains_key(&raft.id));
+        // A leader introduced itself, and then lost the entry that would have made us a member.
+        let is_forgotten = self.is_member()
+            && raft.log.last().index == 0
+            && !peers.inbound().any(|peer| peer.members.contains_key(&raft.id));
         let notice = match &self.phase {
             Phase::Empty(notice) => Some(notice.clone()),
             Phase::Superseded(node) => Some(format!(
@@ -326,6 +330,12 @@ impl Server {
             _ if is_removed && leader.is_none() && raft.term > 0 => {
                 Some("was removed from the cluster, or replaced: stop it, or `add` it again".into())
             }
+            _ if is_forgotten => Some(format!(
+                "has no data yet, and no member is looking for it. If the cluster is running, run \
+                 `add {}={}` again",
+                self.config.node,
+                self.config.address()
+            )),
             _ => None,
         };
         let committed = rosters.at(raft.commit).cloned().unwrap_or_default();

@@ -81,6 +81,7 @@ struct Transfer {
     is_past_snapshot: bool,
     /// The offset of the latest chunk that it has asked for.
     offset: Option<u64>,
+    began_at: Duration,
     /// When we were last connected to it.
     connected_at: Duration,
 }
@@ -153,7 +154,8 @@ impl Transfers {
 
     /// Takes an `InstallSnapshot` of the core. A later tick sends it.
     pub(super) fn request(&mut self, now: Duration, message: RaftMessage) {
-        let transfer = self.followers.entry(message.to_id).or_default();
+        let new = Transfer { began_at: now, ..Transfer::default() };
+        let transfer = self.followers.entry(message.to_id).or_insert(new);
         transfer.request = Some(message);
         transfer.connected_at = now;
     }
@@ -243,7 +245,9 @@ impl Transfers {
                 transfer.offer = None;
             }
             transfer.offer.take_if(|offer| !archive.contains(offer.last(), raft));
-            !is_done && now.saturating_sub(transfer.connected_at) < timeouts.chunk
+            // The longer a transfer has run, the more it would cost to start over.
+            let patience = (transfer.connected_at - transfer.began_at).max(timeouts.chunk);
+            !is_done && now.saturating_sub(transfer.connected_at) < patience
         });
         if self.followers.values().all(|transfer| transfer.is_past_snapshot) {
             self.error = None;

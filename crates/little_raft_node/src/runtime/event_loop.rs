@@ -310,8 +310,8 @@ impl EventLoop {
                 let result = snapshots.store_chunk(&file, &chunk, is_backup);
                 inputs.event(Event::ChunkStored(result.map_err(|error| error.to_string())));
             }),
-            Action::WriteEntries { name, entries } => downloads.run(move |snapshots| {
-                let result = snapshots.write_entries(&name, &entries);
+            Action::WriteEntries { name, entries, freed } => downloads.run(move |snapshots| {
+                let result = snapshots.write_entries(&name, &entries, freed);
                 inputs.event(Event::EntriesWritten(result.map_err(|error| error.to_string())));
             }),
             Action::ReadEntries(name) => downloads.run(move |snapshots| {

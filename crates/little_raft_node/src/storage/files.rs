@@ -97,14 +97,26 @@ pub(crate) fn check_room(dir: &Path, bytes: u64, reserve: u64) -> io::Result<()>
     Err(io::Error::new(ErrorKind::StorageFull, text))
 }
 
-/// The size of all files in a directory and below it. What cannot be read counts as empty.
+/// The space that the files in a directory and below it take. What cannot be read counts as empty.
 pub(crate) fn size_of_dir(dir: &Path) -> u64 {
     let size = |entry: fs::DirEntry| match entry.metadata() {
         Ok(found) if found.is_dir() => size_of_dir(&entry.path()),
-        Ok(found) => found.len(),
+        Ok(found) => allocated(&found),
         Err(_) => 0,
     };
     fs::read_dir(dir).into_iter().flatten().flatten().map(size).sum()
+}
+
+/// A store may grow its file in large steps, and leave most of it as a hole that takes no space.
+#[cfg(unix)]
+fn allocated(file: &fs::Metadata) -> u64 {
+    // The unit is 512 bytes on every file system.
+    std::os::unix::fs::MetadataExt::blocks(file) * 512
+}
+
+#[cfg(not(unix))]
+fn allocated(file: &fs::Metadata) -> u64 {
+    file.len()
 }
 
 /// The stack of a thread that clones, writes, loads or drops states. Each level of a nested state

@@ -115,10 +115,12 @@ impl Snapshots {
         Ok((last, file))
     }
 
-    /// Writes a segment of the archive.
-    pub(crate) fn write_entries(&self, name: &str, entries: &[NodeEntry]) -> io::Result<()> {
+    /// Writes a segment of the archive. `freed` bytes of the disk are about to become free.
+    pub(crate) fn write_entries(
+        &self, name: &str, entries: &[NodeEntry], freed: u64,
+    ) -> io::Result<()> {
         let bytes = with_checksum(encoded(&entries));
-        check_room(&self.dir, bytes.len() as u64, self.counters.reserve())?;
+        check_room(&self.dir, bytes.len() as u64, self.counters.reserve().saturating_sub(freed))?;
         write_file(&self.path(name), |to| to.write_all(&bytes))
     }
 

@@ -199,6 +199,24 @@ fn a_follower_with_a_full_log_falls_behind_and_holds_nobody_up() {
     rig.until(|rig| rig.has_caught_up(3));
 }
 
+#[test]
+fn a_follower_with_a_full_log_takes_only_what_it_needs_to_get_its_snapshot_confirmed() {
+    let mut rig = Rig::cluster_with(3, |config| {
+        if config.node == 3 {
+            small_log(config);
+        }
+    });
+    rig.host(3).hold(|action| matches!(action, Action::WriteSnapshot(_)));
+    assert!(!fill_log(&mut rig));
+    let last = rig.server(3).raft().log.last().index;
+    let backlog = rig.server(1).raft().log.last().index - last;
+    rig.host(3).release();
+    rig.host(3).hold(|action| matches!(action, Action::Apply(_)));
+    rig.advance(SECOND);
+    let taken = rig.server(3).raft().log.last().index - last;
+    assert!(0 < taken && taken < backlog / 10, "{taken} of {backlog}");
+}
+
 /// Lets the snapshots that a node has begun fail.
 fn fail_snapshots(rig: &mut Rig, host: usize) -> usize {
     let failed = rig.host(host).held.drain(..).count();

@@ -91,6 +91,52 @@ fn a_clone_stops_and_its_original_goes_on() {
 }
 
 #[test]
+fn the_clone_of_the_only_node_stops_although_the_original_has_no_leader_yet() {
+    let mut rig = Rig::cluster(1);
+    rig.host(1).hold(|action| matches!(action, Action::PersistLog(_)));
+    rig.restart(1);
+    assert_eq!(rig.status(1).leader, None);
+    move_nodes(&mut rig, &[1]);
+    rig.advance(2 * SECOND);
+    assert_eq!(error_kind(&mut rig, 11), Some(ErrorKind::StaleData));
+}
+
+#[test]
+fn a_node_that_has_just_moved_does_not_stop_for_an_old_copy_that_runs_alone() {
+    let mut rig = stopped_cluster();
+    rig.start(3);
+    move_nodes(&mut rig, &[3]);
+    rig.advance(5 * SECOND);
+    assert!(rig.runs(13));
+}
+
+#[test]
+fn a_node_does_not_stop_for_an_old_copy_to_which_its_new_address_leads_by_mistake() {
+    let mut rig = Rig::cluster(1);
+    rig.crash(1);
+    move_nodes(&mut rig, &[1]);
+    rig.until(|rig| rig.status(11).lineage.moves == 1);
+    rig.start(1);
+    until_ready(&mut rig, &[1]);
+    rig.aliases.insert(11, 1);
+    rig.restart(11);
+    until_ready(&mut rig, &[11]);
+}
+
+#[test]
+fn a_move_is_recorded_once_the_old_address_stops_leading_to_the_node() {
+    let mut rig = Rig::cluster(1);
+    rig.crash(1);
+    rig.aliases.insert(1, 11);
+    move_nodes(&mut rig, &[1]);
+    until_ready(&mut rig, &[11]);
+    rig.aliases.clear();
+    rig.add_host(2, 2, &[(2, 2)]);
+    rig.start(2);
+    assert_eq!(rig.admin(11, &add(2, 2)).code, Code::Done);
+}
+
+#[test]
 fn a_clone_does_not_take_the_place_of_an_original_that_is_down() {
     let mut rig = Rig::cluster(3);
     rig.crash(3);

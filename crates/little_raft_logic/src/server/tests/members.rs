@@ -319,3 +319,21 @@ fn a_node_that_slept_through_a_replacement_follows_the_new_member() {
     rig.start(3);
     rig.until(|rig| rig.is_ready(3) && rig.status(3).leader == Some(4));
 }
+
+#[test]
+fn a_new_node_asks_to_be_added_again_if_the_leader_loses_the_entry_that_added_it() {
+    let mut rig = Rig::cluster(1);
+    start_new(&mut rig, 2);
+    hold_log(&mut rig, 1);
+    rig.hold_frames(|_, _, frame| frame.kind == Kind::Raft);
+    rig.until(|rig| rig.admin_once(1, &add(2, 2)).code == Code::InProgress);
+    rig.until(|rig| rig.status(2).notice.is_none());
+    rig.crash(1);
+    rig.held.clear();
+    rig.release_frames();
+    rig.start(1);
+    rig.host(1).release();
+    rig.advance(2 * SECOND);
+    assert!(rig.status(2).notice.as_ref().is_some_and(|notice| notice.contains("`add 2=host2`")));
+    assert_eq!(rig.admin(1, &add(2, 2)).code, Code::Done);
+}

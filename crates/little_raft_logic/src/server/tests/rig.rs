@@ -175,6 +175,8 @@ pub(super) struct Rig {
     holds: FrameFilter,
     /// The frames that [`hold_frames`](Self::hold_frames) has caught.
     pub(super) held: Vec<HeldFrame>,
+    /// The address of each of these machines leads to another one for now.
+    pub(super) aliases: BTreeMap<usize, usize>,
     counter: u64,
     random: Xoshiro256PlusPlus,
 }
@@ -196,6 +198,7 @@ impl Rig {
             ends: BTreeMap::new(),
             inputs: BTreeMap::new(),
             cuts: Vec::new(),
+            aliases: BTreeMap::new(),
             holds: Box::new(|_, _, _| false),
             held: Vec::new(),
             counter: 0,
@@ -544,7 +547,8 @@ impl Rig {
         let end = |connection| End { host, connection };
         match action {
             Action::Dial { connection, address, .. } => {
-                self.dial(end(connection), address.trim_start_matches("host").parse().unwrap());
+                let host = address.trim_start_matches("host").parse().unwrap();
+                self.dial(end(connection), *self.aliases.get(&host).unwrap_or(&host));
             }
             Action::Send { connection, bytes } => self.send(end(connection), &bytes),
             Action::Resume(connection) => self.deliver(end(connection), &[]),
@@ -605,7 +609,7 @@ impl Host {
             Action::StoreChunk { file, chunk, .. } => {
                 return Ok(Some(Event::ChunkStored(disk.store_chunk(program, &file, &chunk))));
             }
-            Action::WriteEntries { name, entries } => {
+            Action::WriteEntries { name, entries, .. } => {
                 disk.files.insert(name, encoded(&entries));
                 return Ok(Some(Event::EntriesWritten(Ok(()))));
             }

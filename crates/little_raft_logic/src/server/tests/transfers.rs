@@ -419,6 +419,37 @@ fn the_leader_forgets_a_follower_that_dies_during_a_transfer() {
 }
 
 #[test]
+fn the_longer_a_transfer_has_run_the_longer_the_leader_waits_for_its_follower() {
+    let mut rig = stalled_download();
+    let offered = rig.snapshot_name(1);
+    rig.write_until(|rig| rig.snapshot_name(1) != offered);
+    rig.advance(50 * SECOND);
+    rig.crash(3);
+    rig.advance(45 * SECOND);
+    assert!(rig.file_names(1).contains(&offered));
+    rig.advance(15 * SECOND);
+    assert!(!rig.file_names(1).contains(&offered));
+}
+
+#[test]
+fn the_archive_may_use_the_space_of_a_checkpoint_that_is_about_to_be_deleted() {
+    let mut rig = Rig::cluster_with(3, small_log);
+    rig.compact_all_so_far();
+    rig.hold_frames(|_, to, frame| to == 3 && frame.kind == Kind::Raft);
+    rig.host(1).hold(|action| matches!(action, Action::WriteEntries { .. }));
+    rig.write_until(|rig| !rig.host(1).held.is_empty());
+    assert!(matches!(rig.host(1).held[0], Action::WriteEntries { freed: 1.., .. }));
+
+    // The checkpoint that a follower is fetching stays.
+    let mut rig = stalled_download();
+    let index = rig.snapshot_index(1);
+    rig.host(1).hold(|action| matches!(action, Action::WriteEntries { .. }));
+    rig.write_until(|rig| rig.base(1) >= index);
+    let frees_space = |action: &Action| matches!(action, Action::WriteEntries { freed: 1.., .. });
+    assert!(!rig.host(1).held.iter().any(frees_space));
+}
+
+#[test]
 fn an_export_takes_the_place_of_a_corrupt_snapshot_and_is_deleted_afterwards() {
     let mut rig = Rig::with_follower_left_behind();
     prepare_export(&mut rig);
