@@ -2,6 +2,7 @@ use little_raft_node::{Durable, Export, OrStop, Records, StoreResult, replicated
 use redb::{Database, ReadableDatabase, ReadableTable};
 use redb::{Table, TableDefinition, WriteTransaction};
 use std::io::Read;
+use std::ops::Bound;
 use std::path::Path;
 
 const NOTES: TableDefinition<u64, &str> = TableDefinition::new("notes");
@@ -99,9 +100,11 @@ impl Durable for Notes {
 
     fn import(&mut self, from: &mut dyn Read) -> StoreResult<()> {
         let mut notes = self.transaction()?.open_table(NOTES)?;
+        // The notes arrive in their order, and a cursor appends them much faster than `insert`.
+        let mut end = notes.upper_bound_mut(Bound::<u64>::Unbounded)?;
         while let Some((id, text)) = rmp_serde::from_read::<_, Option<(u64, String)>>(&mut *from)? {
-            notes.insert(id, text.as_str())?;
+            end.insert_before(id, text.as_str())?;
         }
-        Ok(())
+        Ok(end.close()?)
     }
 }

@@ -432,21 +432,26 @@ fn the_longer_a_transfer_has_run_the_longer_the_leader_waits_for_its_follower() 
 }
 
 #[test]
-fn the_archive_may_use_the_space_of_a_checkpoint_that_is_about_to_be_deleted() {
-    let mut rig = Rig::cluster_with(3, small_log);
-    rig.compact_all_so_far();
-    rig.hold_frames(|_, to, frame| to == 3 && frame.kind == Kind::Raft);
-    rig.host(1).hold(|action| matches!(action, Action::WriteEntries { .. }));
-    rig.write_until(|rig| !rig.host(1).held.is_empty());
-    assert!(matches!(rig.host(1).held[0], Action::WriteEntries { freed: 1.., .. }));
-
-    // The checkpoint that a follower is fetching stays.
-    let mut rig = stalled_download();
-    let index = rig.snapshot_index(1);
-    rig.host(1).hold(|action| matches!(action, Action::WriteEntries { .. }));
-    rig.write_until(|rig| rig.base(1) >= index);
-    let frees_space = |action: &Action| matches!(action, Action::WriteEntries { freed: 1.., .. });
-    assert!(!rig.host(1).held.iter().any(frees_space));
+fn the_archive_may_use_the_space_of_a_checkpoint_unless_a_follower_is_fetching_it() {
+    for is_fetched in [false, true] {
+        let mut rig = Rig::cluster_with(5, small_log);
+        rig.crash(3);
+        rig.compact_all_so_far();
+        // Node 2 is slow, and needs entries from before the latest checkpoint.
+        rig.hold_frames(|_, to, frame| {
+            (to == 2 && frame.kind == Kind::Raft) || fetched_offset(frame).is_some()
+        });
+        let index = rig.snapshot_index(1);
+        rig.write_until(|rig| rig.snapshot_index(1) > index);
+        if is_fetched {
+            rig.start(3);
+            rig.until(|rig| rig.server(1).transfers.files().count() == 1);
+        }
+        rig.host(1).hold(|action| matches!(action, Action::WriteEntries { .. }));
+        rig.write_until(|rig| !rig.host(1).held.is_empty());
+        let Action::WriteEntries { freed, .. } = rig.host(1).held[0] else { unreachable!() };
+        assert_eq!(freed == 0, is_fetched);
+    }
 }
 
 #[test]
