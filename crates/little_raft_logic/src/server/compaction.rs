@@ -30,9 +30,8 @@
 //!
 //! The log is in memory, so it has a limit. Beyond it, a node takes no more entries while it is
 //! waiting for its own applier or disk: a leader makes writes wait, and a follower falls behind. In
-//! `Unconfirmed` it has to go on, because the confirmation is itself an entry. A follower then takes
-//! one Append at a time, so that it gets no more than it needs, and the leader's divergence check
-//! limits how much that can be.
+//! `Unconfirmed` it has to go on, because the confirmation is itself an entry. The divergence check
+//! has its own limit for that stage.
 
 use super::Server;
 use super::io::{Action, Outbox, Purpose};

@@ -78,8 +78,7 @@ impl Server {
     fn has_room_for_entries(&self) -> bool {
         let share = &self.shared.budget.replication;
         let waiting = || share.used() + replication::unpersisted(&self.raft);
-        let limit = if self.compaction.is_over_limit() { 0 } else { share.limit };
-        self.leads() || (waiting() <= limit && !self.compaction.is_full())
+        self.leads() || (waiting() <= share.limit && !self.compaction.is_full())
     }
 
     pub(super) fn step(&mut self, message: RaftMessage) {
@@ -165,6 +164,10 @@ impl Server {
         while self.raft.next_to_apply().is_some() {
             let id = self.raft.entry_applied();
             self.apply(id.index, is_loading);
+        }
+        // This cannot wait for the next tick, by which time a fast link has delivered many windows.
+        if self.compaction.is_over_limit() {
+            self.tick_compaction();
         }
         self.recovery.poll(&self.raft, &mut self.io);
         if self.leads() {

@@ -3,7 +3,7 @@
 use super::log::has_entries;
 use super::rig::{Rig, SECOND};
 use super::snapshots::{is_digest, small_log};
-use crate::proto::frame::Code;
+use crate::proto::frame::{Code, Kind};
 use crate::proto::log::{FOUNDING, SnapshotFile};
 use crate::proto::message::AdminRequest;
 use crate::server::io::{Action, DiskUsage, Event, Purpose};
@@ -200,21 +200,24 @@ fn a_follower_with_a_full_log_falls_behind_and_holds_nobody_up() {
 }
 
 #[test]
-fn a_follower_with_a_full_log_takes_only_what_it_needs_to_get_its_snapshot_confirmed() {
-    let mut rig = Rig::cluster_with(3, |config| {
-        if config.node == 3 {
-            small_log(config);
-        }
+fn a_follower_stops_at_the_limit_of_its_log_however_fast_the_entries_arrive() {
+    let mut rig = Rig::cluster_with(3, |config| match config.node {
+        // The leader's window then holds about 150 entries.
+        1 => config.memory_budget = 64_000,
+        3 => small_log(config),
+        _ => {}
     });
+    rig.hold_frames(|_, to, frame| to == 3 && frame.kind == Kind::Raft);
     rig.host(3).hold(|action| matches!(action, Action::WriteSnapshot(_)));
-    assert!(!fill_log(&mut rig));
-    let last = rig.server(3).raft().log.last().index;
-    let backlog = rig.server(1).raft().log.last().index - last;
-    rig.host(3).release();
-    rig.host(3).hold(|action| matches!(action, Action::Apply(_)));
-    rig.advance(SECOND);
-    let taken = rig.server(3).raft().log.last().index - last;
-    assert!(0 < taken && taken < backlog / 10, "{taken} of {backlog}");
+    for _ in 0..50 {
+        for _ in 0..10 {
+            rig.write(1, 1);
+        }
+        rig.advance(SECOND / 10);
+    }
+    // No time passes here, so there is no tick.
+    rig.release_frames();
+    assert!(entries(&rig, 3) < 400, "{} of {}", entries(&rig, 3), entries(&rig, 1));
 }
 
 /// Lets the snapshots that a node has begun fail.
