@@ -10,7 +10,7 @@
 //! `bootstrap`, `admin` and `forks` have the rules. This file applies them to the server.
 
 use super::admin::Admin;
-use super::admin::Incomplete::{self, Failed, InProgress, Refused};
+use super::admin::Incomplete::{self, Blocked, Failed, InProgress, Refused};
 use super::consensus::load_raft;
 use super::io::Action;
 use super::rosters::Rosters;
@@ -24,6 +24,10 @@ use crate::proto::message::{AdminRequest, BootstrapRequest, Chunk};
 use little_raft::LogId;
 use rand::RngExt;
 use std::collections::BTreeSet;
+
+/// We must not say that the cluster exists before that is durable. The operator would stop asking,
+/// and after a crash all nodes would be empty again.
+const STILL_FOUNDING: &str = "an earlier `bootstrap` has not finished yet: try again in a moment";
 
 impl Server {
     pub(super) fn handle_peer_info(
@@ -137,6 +141,7 @@ impl Server {
                     self.files.add(&file.name);
                 }
             }
+            Phase::Founding { .. } => self.io.reply(origin, Code::Refused, STILL_FOUNDING),
             _ => self.io.reply(origin, Code::Refused, bootstrap::has_data(self.config.node)),
         }
     }
@@ -148,6 +153,9 @@ impl Server {
             Phase::Empty(_) => {
                 self.found(request)?;
                 Some(request.cluster)
+            }
+            Phase::Founding { cluster, .. } if *cluster != request.cluster => {
+                return Err(Blocked(STILL_FOUNDING.into()));
             }
             Phase::Founding { cluster, .. } => Some(*cluster),
             _ => self.metadata.cluster(),

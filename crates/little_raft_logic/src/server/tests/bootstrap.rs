@@ -267,3 +267,14 @@ fn a_node_takes_one_upload_at_a_time_and_only_while_it_is_empty() {
     let late = rig.request(resumed.client, Kind::Upload, &chunk);
     assert_eq!(rig.wait(late).code, Code::Refused);
 }
+
+#[test]
+fn a_second_bootstrap_is_not_told_that_the_cluster_exists_before_that_is_durable() {
+    let mut rig = Rig::empty(1);
+    rig.host(1).hold(|action| matches!(action, Action::PersistLog(_)));
+    let [first, second] = [1, 2].map(|id| AdminRequest::Bootstrap(BootstrapRequest::new(id)));
+    rig.until(|rig| rig.admin_once(1, &first).code == Code::InProgress);
+    assert_eq!(rig.admin_once(1, &second).code, Code::Blocked);
+    rig.host(1).release();
+    assert_eq!(rig.admin(1, &second).code, Code::Refused);
+}
