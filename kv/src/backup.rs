@@ -77,16 +77,27 @@ pub(crate) fn unpack(copy: NamedTempFile) -> io::Result<NamedTempFile> {
 
 /// Verifies a backup, or the data directory of a node that does not run, without changing it.
 ///
+/// The only proof that data can be restored is to do it, so this loads all of it into a temporary
+/// directory, which needs room for the store and a backup.
+///
 /// # Errors
 /// If it is corrupt, is not a backup, or cannot be read.
 pub fn inspect(path: &Path) -> io::Result<Inspection> {
+    let scratch = TempDir::with_prefix("kv-inspect-")?;
     if path.is_dir() {
-        return Ok(little_raft_node::inspect::<DurableStore>(path)?);
+        let inspection = little_raft_node::inspect::<DurableStore>(path)?;
+        if matches!(&inspection, Inspection::DataDir(summary) if summary.last_index > 0) {
+            little_raft_node::recover::<DurableStore>(path, scratch.path().join("backup"), None)?;
+        }
+        return Ok(inspection);
     }
-    let mut copy = NamedTempFile::new()?;
+    let mut copy = NamedTempFile::new_in(&scratch)?;
     io::copy(&mut File::open(path)?, &mut copy)?;
     let plain = unpack(copy)?;
-    Ok(little_raft_node::inspect::<DurableStore>(plain.path())?)
+    let inspection = little_raft_node::inspect::<DurableStore>(plain.path())?;
+    // This loads the backup, and brings it to the version of this release.
+    little_raft_node::try_migration::<DurableStore>(plain.path())?;
+    Ok(inspection)
 }
 
 /// Makes a backup of keys and leases that come from elsewhere. It runs a node of its own for that,

@@ -5,11 +5,15 @@
 //! A request takes from these shares in the order requests, responses, writes, so waiting cannot
 //! deadlock. While others wait for a share, connections that move their large messages too slowly
 //! are closed. Small messages never wait: health checks, most reads, and renewals of leases go on.
+//!
+//! Responses wait in two lines, so that a value of 20 KB does not queue behind lists of 40 MB. A
+//! list may legitimately take a minute, so its deadline alone would let a client that has stopped
+//! reading hold up the line for that long. We therefore also watch whether its bytes are moving.
 
 use crate::lock;
 use bytes::Bytes;
 use std::mem::take;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
@@ -31,12 +35,21 @@ pub(crate) const REQUEST_OVERHEAD: usize = 2 << 10;
 const TRANSFER_GRACE: Duration = Duration::from_secs(2);
 /// In bytes a second.
 const MIN_RATE: f64 = 1_000_000.0;
+/// While others wait, a response is given up when this many checks in a row find that it has not
+/// moved, which takes two seconds. We count checks instead of time, because they run on the thread
+/// that sends the responses: when that is busy, it is not the client's fault.
+const MAX_IDLE_CHECKS: usize = 4;
+/// A huge response waits this many times as long as other things do, a minute by default. When many
+/// controllers list everything at once, each of them takes seconds, and all should be served.
+const HUGE_WAITS: u32 = 12;
 
 /// The memory of a node for its clients.
 pub(crate) struct Budget {
     requests: Share,
     writes: Share,
+    /// For responses of up to half its size.
     responses: Share,
+    huge_responses: Share,
     small_bytes: AtomicUsize,
     small_limit: usize,
     accounts: Mutex<Vec<Weak<Account>>>,
@@ -51,12 +64,16 @@ struct Share {
     /// others.
     max_charge: u32,
     transfers: Mutex<Vec<Weak<Transfer>>>,
+    /// Each request that waits holds a clone of this.
+    waiters: Arc<()>,
 }
 
 /// A large message that a connection must send or receive.
 struct Transfer {
     account: Arc<Account>,
     deadline: Instant,
+    /// For a response: the checks since the connection last took a piece of it.
+    idle_checks: Option<Arc<AtomicUsize>>,
 }
 
 /// Bytes of a [`Share`], until this is dropped.
@@ -85,6 +102,10 @@ pub(crate) struct RequestMemory {
     overhead: SmallCharge,
     /// For the next frame of the response.
     response: Mutex<Vec<Charge>>,
+    /// See [`Transfer::idle_checks`].
+    idle_checks: Arc<AtomicUsize>,
+    /// See [`RequestMemory::wait_without_timeout`].
+    is_patient: AtomicBool,
 }
 
 /// A part of a response. It stays charged until the connection has written it.
@@ -115,7 +136,8 @@ impl Budget {
         Arc::new(Budget {
             requests: Share::new(bytes / 8),
             writes: Share::new(bytes / 8),
-            responses: Share::new(bytes / 4),
+            responses: Share::new(bytes / 16),
+            huge_responses: Share::new(bytes / 16 * 3),
             small_bytes: AtomicUsize::new(0),
             small_limit: bytes / 4,
             accounts: Mutex::default(),
@@ -139,10 +161,20 @@ impl Budget {
         account
     }
 
-    /// Evicts the connections that keep others waiting. Call this several times a second.
+    /// Evicts the connections that keep others waiting. Call this twice a second.
     pub(crate) fn evict_slow_connections(&self) {
         self.requests.evict_overdue("it sends a large request too slowly");
-        self.responses.evict_overdue("it reads a large response too slowly");
+        for share in [&self.responses, &self.huge_responses] {
+            share.evict_overdue("it reads a large response too slowly");
+        }
+    }
+
+    fn is_huge(&self, response_bytes: usize) -> bool {
+        response_bytes > self.responses.max_charge as usize
+    }
+
+    fn share_for_response(&self, bytes: usize) -> &Share {
+        if self.is_huge(bytes) { &self.huge_responses } else { &self.responses }
     }
 
     /// An evicted connection stays the largest until it has ended, so no other one follows in vain.
@@ -160,7 +192,7 @@ impl Share {
     fn new(bytes: usize) -> Share {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
         let free = Arc::new(Semaphore::new(bytes as usize));
-        Share { free, max_charge: bytes / 2, transfers: Mutex::default() }
+        Share { free, max_charge: bytes / 2, transfers: Mutex::default(), waiters: Arc::default() }
     }
 
     fn permits(&self, bytes: usize) -> u32 {
@@ -173,6 +205,7 @@ impl Share {
     }
 
     async fn charge(&self, bytes: usize) -> Result<Charge, Status> {
+        let _waiting = self.waiters.clone();
         let permit = self.free.clone().acquire_many_owned(self.permits(bytes)).await;
         Ok(Charge { _permit: permit.map_err(|_| too_many_requests())?, bytes, transfer: None })
     }
@@ -183,22 +216,26 @@ impl Share {
 
     /// From now on, a connection has limited time to give the charge back: `extra`, and the time
     /// to move its bytes.
-    fn begin_transfer(&self, charge: &mut Charge, account: &Arc<Account>, extra: Duration) {
+    fn begin_transfer(
+        &self, charge: &mut Charge, account: &Arc<Account>, extra: Duration,
+        idle_checks: Option<Arc<AtomicUsize>>,
+    ) {
         let moving = Duration::from_secs_f64(charge.bytes as f64 / MIN_RATE);
         let deadline = Instant::now() + TRANSFER_GRACE + moving + extra;
-        let transfer = Arc::new(Transfer { account: account.clone(), deadline });
+        let transfer = Arc::new(Transfer { account: account.clone(), deadline, idle_checks });
         register(&self.transfers, &transfer);
         charge.transfer = Some(transfer);
     }
 
     fn evict_overdue(&self, reason: &str) {
-        // The first that waits takes whatever is free.
-        if self.free.available_permits() > 0 {
-            return;
-        }
+        let has_waiters = Arc::strong_count(&self.waiters) > 1;
         let now = Instant::now();
         for transfer in lock(&self.transfers).iter().filter_map(Weak::upgrade) {
-            if transfer.deadline <= now {
+            let mut is_stalled = false;
+            if let Some(checks) = &transfer.idle_checks {
+                is_stalled = checks.fetch_add(1, Ordering::Relaxed) >= MAX_IDLE_CHECKS;
+            }
+            if has_waiters && (is_stalled || transfer.deadline <= now) {
                 transfer.account.evict(reason);
             }
         }
@@ -230,7 +267,12 @@ impl Account {
     }
 
     pub(crate) fn begin_request(self: &Arc<Self>) -> RequestMemory {
-        RequestMemory { overhead: self.charge_small(REQUEST_OVERHEAD), response: Mutex::default() }
+        RequestMemory {
+            overhead: self.charge_small(REQUEST_OVERHEAD),
+            response: Mutex::default(),
+            idle_checks: Arc::default(),
+            is_patient: AtomicBool::new(false),
+        }
     }
 }
 
@@ -272,14 +314,14 @@ impl RequestMemory {
                 budget.requests.charge_within(bytes, budget.max_wait).await?
             }
         };
-        budget.requests.begin_transfer(&mut charge, self.account(), Duration::ZERO);
+        budget.requests.begin_transfer(&mut charge, self.account(), Duration::ZERO, None);
         Ok(charge)
     }
 
     /// A large request has arrived. It now has time to wait for memory, and to be carried out.
     pub(crate) fn request_has_arrived(&self, charge: &mut Charge) {
         let budget = self.budget();
-        budget.requests.begin_transfer(charge, self.account(), 4 * budget.max_wait);
+        budget.requests.begin_transfer(charge, self.account(), 4 * budget.max_wait, None);
     }
 
     /// Waits until a write may be proposed.
@@ -288,21 +330,41 @@ impl RequestMemory {
         budget.writes.charge_within(bytes + REQUEST_OVERHEAD, budget.max_wait).await
     }
 
-    /// Waits until a write may have a large response. Give the charge to [`Self::attach`] when the
-    /// response is there.
+    /// Lets the messages of this response wait for memory as long as it takes. That is for watches,
+    /// whose clients do not retry after "too many requests".
+    pub(crate) fn wait_without_timeout(&self) {
+        self.is_patient.store(true, Ordering::Relaxed);
+    }
+
+    /// Waits until there is memory for a large response. Give the charge to [`Self::attach`] when
+    /// the response is there.
     pub(crate) async fn charge_response(&self, bytes: usize) -> Result<Charge, Status> {
-        self.budget().responses.charge(bytes).await
+        let budget = self.budget();
+        let share = budget.share_for_response(bytes);
+        if self.is_patient.load(Ordering::Relaxed) {
+            return share.charge(bytes).await;
+        }
+        let waits = if budget.is_huge(bytes) { HUGE_WAITS } else { 1 };
+        share.charge_within(bytes, waits * budget.max_wait).await
+    }
+
+    /// Notes that the connection has taken a piece of the response.
+    pub(crate) fn note_progress(&self) {
+        self.idle_checks.store(0, Ordering::Relaxed);
     }
 
     /// Lets the next frame of the response carry a charge.
     pub(crate) fn attach(&self, mut charge: Charge) {
-        self.budget().responses.begin_transfer(&mut charge, self.account(), Duration::ZERO);
+        self.note_progress();
+        let share = self.budget().share_for_response(charge.bytes);
+        let idle_checks = Some(self.idle_checks.clone());
+        share.begin_transfer(&mut charge, self.account(), Duration::ZERO, idle_checks);
         lock(&self.response).push(charge);
     }
 
     /// Whether a response of this size would not have to wait now.
     pub(crate) fn has_capacity_for_response(&self, bytes: usize) -> bool {
-        self.budget().responses.free.available_permits() >= bytes
+        self.budget().share_for_response(bytes).free.available_permits() >= bytes
     }
 
     /// Builds the next message of the response. If the budget has no capacity for its `size`, the
@@ -310,7 +372,6 @@ impl RequestMemory {
     pub(crate) async fn build_response<T>(
         &self, size: impl Fn(&T) -> usize, mut build: impl FnMut() -> Result<T, Status>,
     ) -> Result<T, Status> {
-        let responses = &self.budget().responses;
         let mut reserved: Option<Charge> = None;
         loop {
             let message = build()?;
@@ -320,7 +381,7 @@ impl RequestMemory {
             }
             let charge = match reserved.take() {
                 Some(charge) if charge.bytes >= bytes => Some(charge),
-                _ => responses.try_charge(bytes),
+                _ => self.budget().share_for_response(bytes).try_charge(bytes),
             };
             if let Some(charge) = charge {
                 self.attach(charge);
@@ -328,7 +389,7 @@ impl RequestMemory {
             }
             drop(message);
             // It may grow a little meanwhile.
-            reserved = Some(responses.charge(bytes + bytes / 8).await?);
+            reserved = Some(self.charge_response(bytes + bytes / 8).await?);
         }
     }
 
@@ -390,6 +451,31 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn a_response_that_does_not_move_is_evicted_long_before_its_deadline() {
+        let budget = Budget::new(BYTES, TIMEOUT);
+        let [stalled, reading, waiting] = [(); 3].map(|()| budget.open_account().begin_request());
+        let _frames = [respond(&stalled, BYTES).await, respond(&reading, BYTES).await];
+        let mut huge = pin!(respond(&waiting, BYTES));
+        assert!(huge.as_mut().now_or_never().is_none());
+        assert!(respond(&waiting, 2 * SMALL).now_or_never().is_some(), "it has its own line");
+        for _ in 0..=MAX_IDLE_CHECKS {
+            reading.note_progress();
+            budget.evict_slow_connections();
+        }
+        assert!(is_evicted(stalled.account()) && !is_evicted(reading.account()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_watch_waits_for_memory_without_a_timeout() {
+        let budget = Budget::new(BYTES, TIMEOUT);
+        let request = budget.open_account().begin_request();
+        let _frames = [respond(&request, BYTES / 32).await, respond(&request, BYTES / 32).await];
+        assert!(request.charge_response(2 * SMALL).await.is_err());
+        request.wait_without_timeout();
+        assert!(timeout(100 * TIMEOUT, request.charge_response(2 * SMALL)).await.is_err());
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn a_request_that_has_arrived_is_not_slow() {
         let budget = Budget::new(BYTES, TIMEOUT);
         let unfinished = budget.open_account();
@@ -398,10 +484,12 @@ mod tests {
         let request = finished.begin_request();
         let mut charge = request.charge_request(BYTES / 16).await.unwrap();
         request.request_has_arrived(&mut charge);
-        let refusal = request.charge_request(2 * SMALL).await.err().unwrap();
-        assert_eq!(refusal.code(), tonic::Code::ResourceExhausted);
+        let mut waiting = pin!(request.charge_request(2 * SMALL));
+        assert!(waiting.as_mut().now_or_never().is_none());
+        advance(TIMEOUT).await;
         budget.evict_slow_connections();
         assert!(is_evicted(&unfinished) && !is_evicted(&finished));
+        assert_eq!(waiting.await.err().unwrap().code(), tonic::Code::ResourceExhausted);
     }
 
     #[test]

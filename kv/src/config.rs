@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 use serde_saphyr::{Location, Spanned};
 use std::collections::HashMap;
 use std::fmt::{Display, Formatter};
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -12,14 +13,13 @@ const HEARTBEAT: u64 = 100;
 const ELECTION: [u64; 2] = [500, 1000];
 const REQUEST: u64 = 5000;
 const WATCH_PROGRESS: u64 = 5000;
-const HISTORY_SECONDS: u64 = 600;
 /// The release of etcd from which the responses in `conformance` were recorded.
 const ETCD_VERSION: &str = "3.5.30";
 const MAX_FOUNDERS: usize = 9;
 /// The least `memory_bytes`. Each share of the budget must hold the largest request or response.
 const MIN_MEMORY: usize = 32 << 20;
 /// The greatest `transaction_bytes`. Larger messages are not read.
-pub(crate) const MAX_TRANSACTION: usize = 2 << 20;
+pub const MAX_TRANSACTION: usize = 2 << 20;
 
 /// A cluster and its nodes, checked.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -45,8 +45,8 @@ pub struct Config {
     /// After this time a client is told that the outcome is unknown.
     pub request_timeout: Duration,
     /// How long a revision stays readable after the next one was written, unless a client compacts
-    /// it or the quota is near.
-    pub history: Duration,
+    /// it or the quota is near. With `None`, history does not end because of its age.
+    pub history: Option<Duration>,
     /// How often a watch that asks for it is told the current revision.
     pub watch_progress: Duration,
     /// The version of etcd that nodes report, as `major.minor.patch`. Clients choose features by
@@ -119,6 +119,8 @@ impl Replicas {
 pub struct Limits {
     /// Bytes of a transaction. Each write is one.
     pub transaction_bytes: usize,
+    /// Bytes of a key that is put. Every node keeps all keys in memory, and searches them often.
+    pub key_bytes: usize,
     /// Compares of a transaction, and operations in each of its branches.
     pub transaction_steps: usize,
     /// The memory budget: bytes that a node spends on requests, responses and replication.
@@ -132,6 +134,7 @@ impl Default for Limits {
     fn default() -> Self {
         Limits {
             transaction_bytes: 3 << 19,
+            key_bytes: 32 << 10,
             transaction_steps: 128,
             memory_bytes: 256 << 20,
             quota_bytes: 2 << 30,
@@ -215,8 +218,8 @@ struct File {
     election_timeout_milliseconds: Spanned<(u64, u64)>,
     #[serde(default = "default_request")]
     request_timeout_milliseconds: Spanned<u64>,
-    #[serde(default = "default_history")]
-    history_seconds: u64,
+    #[serde(default)]
+    history_seconds: Option<u64>,
     #[serde(default = "default_watch_progress")]
     watch_progress_milliseconds: Spanned<u64>,
     #[serde(default = "default_etcd_version")]
@@ -254,10 +257,6 @@ fn default_request() -> Spanned<u64> {
     without_line(REQUEST)
 }
 
-fn default_history() -> u64 {
-    HISTORY_SECONDS
-}
-
 fn default_watch_progress() -> Spanned<u64> {
     without_line(WATCH_PROGRESS)
 }
@@ -283,7 +282,7 @@ impl Config {
             heartbeat: Duration::from_millis(HEARTBEAT),
             election_timeout: ELECTION.map(Duration::from_millis).into(),
             request_timeout: Duration::from_millis(REQUEST),
-            history: Duration::from_secs(HISTORY_SECONDS),
+            history: None,
             watch_progress: Duration::from_millis(WATCH_PROGRESS),
             etcd_version: ETCD_VERSION.to_string(),
             limits: Limits::default(),
@@ -369,6 +368,15 @@ impl Config {
             _ => address.to_string(),
         }
     }
+
+    /// Where a node listens whose `metrics` is this address. The port has neither TLS nor users, so
+    /// if it is on the loopback interface, `listen` does not open it to the network.
+    pub fn monitoring_address(&self, address: &str) -> String {
+        let host = without_port(address).trim_matches(['[', ']']);
+        let is_loopback =
+            host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+        if is_loopback { address.to_string() } else { self.listen_address(address) }
+    }
 }
 
 /// Removes the line number from the message of the parser, because [`ConfigError`] shows it in
@@ -416,6 +424,9 @@ fn check_node(spanned: &Spanned<NodeConfig>) -> Result<(), ConfigError> {
             spanned,
             format!("{name:?} cannot be the name of a node; use letters, digits, - and _"),
         );
+    }
+    if node.id == 0 {
+        return refuse(spanned, "in etcd's API, the id 0 means \"no member\"; begin with 1");
     }
     for address in [&node.raft, &node.http].into_iter().chain(&node.metrics) {
         if !is_address(address) {
@@ -468,7 +479,7 @@ impl File {
             heartbeat: milliseconds(self.heartbeat_milliseconds.value),
             election_timeout: (milliseconds(least), milliseconds(greatest)),
             request_timeout: milliseconds(self.request_timeout_milliseconds.value),
-            history: Duration::from_secs(self.history_seconds),
+            history: self.history_seconds.map(Duration::from_secs),
             watch_progress: milliseconds(self.watch_progress_milliseconds.value),
             etcd_version: self.etcd_version.value,
             limits: self.limits.value,
@@ -556,8 +567,8 @@ impl File {
 
     fn check_limits(&self) -> Result<(), ConfigError> {
         let limits = &self.limits.value;
-        if limits.transaction_bytes == 0 || limits.transaction_steps == 0 || limits.quota_bytes == 0
-        {
+        let sizes = [limits.transaction_bytes, limits.transaction_steps, limits.key_bytes];
+        if sizes.contains(&0) || limits.quota_bytes == 0 {
             return refuse(&self.limits, "a limit of 0 would refuse everything");
         }
         if limits.memory_bytes < MIN_MEMORY {

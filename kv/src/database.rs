@@ -18,6 +18,7 @@ use crate::transport::{Grpc, GrpcTransport, ReportStatus};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use little_raft_node::{Call, CallError, Client, Connect, Node, NodeBuilder, NodeID, NodeStatus};
+use little_raft_node::{Consistency, OrStop};
 use metrics::{Counter, Gauge, counter, gauge};
 use prost::Message;
 use std::io;
@@ -37,6 +38,10 @@ const MAX_BATCH: usize = 1 << 20;
 const TICK: Duration = Duration::from_millis(100);
 /// The leader looks at the leases at least this often. No new one expires sooner.
 const LEASE_CHECK: Duration = Duration::from_secs(1);
+/// If the cluster time gains more than this on the monotonic clock between two looks, the clocks
+/// were set ahead. It is twice what the node itself tolerates as jitter, and a tenth of the shortest
+/// lease.
+const MAX_CLOCK_GAIN: Duration = Duration::from_millis(200);
 /// How long the leader waits for a member that has not started, before it tries the next one.
 const ADD_ATTEMPT: Duration = Duration::from_secs(2);
 
@@ -80,6 +85,8 @@ struct Role {
     since: Instant,
     /// The node takes no part in a cluster, so its store must not be shown.
     is_sidelined: bool,
+    /// The node is empty, was removed, or belongs to a cluster that was restored elsewhere.
+    is_outsider: bool,
 }
 
 /// Keeps the [`Role`] up to date. The node drops it when it stops.
@@ -92,11 +99,15 @@ struct RolePublisher {
 impl RolePublisher {
     fn publish(&self, status: &NodeStatus) {
         let is_sidelined = !status.is_current && status.notice.is_some();
-        let has_new_leader = self.role.send_if_modified(|role| {
-            let has_new_leader = role.leader != status.leader;
+        let is_outsider = status.notice.is_some();
+        let mut has_new_leader = false;
+        self.role.send_if_modified(|role| {
+            has_new_leader = role.leader != status.leader;
+            let is_news = has_new_leader || role.is_outsider != is_outsider;
             let since = if has_new_leader { Instant::now() } else { role.since };
-            *role = Role { leader: status.leader, term: status.term as u64, since, is_sidelined };
-            has_new_leader
+            let term = status.term as u64;
+            *role = Role { leader: status.leader, term, since, is_sidelined, is_outsider };
+            is_news
         });
         if has_new_leader && status.leader.is_some() {
             self.leader_changes.increment(1);
@@ -188,7 +199,13 @@ impl Database {
             GrpcTransport::listen(&config, &own, certificates.clone(), metrics.clone())?;
         let grpc = transport.grpc();
         let (publish, store) = watch::channel(None);
-        let unknown = Role { leader: None, term: 0, since: Instant::now(), is_sidelined: false };
+        let unknown = Role {
+            leader: None,
+            term: 0,
+            since: Instant::now(),
+            is_sidelined: false,
+            is_outsider: false,
+        };
         let (publish_role, role) = watch::channel(unknown);
         let leader_changes = metrics.scope(|| counter!("etcd_server_leader_changes_seen_total"));
         let publisher =
@@ -238,7 +255,9 @@ impl Database {
         });
         let _ = std::fs::remove_dir_all(database.scratch_dir());
         tokio::spawn(announce(database.clone()));
+        tokio::spawn(stop_if_damaged(database.clone()));
         tokio::spawn(expire_leases(database.clone()));
+        tokio::spawn(forget_former_members(database.clone()));
         tokio::spawn(add_unstarted_members(database.clone()));
         Ok(database)
     }
@@ -255,7 +274,12 @@ impl Database {
 
     /// A directory for backups that are being sent or received. It is deleted at each start.
     pub(crate) fn scratch_dir(&self) -> PathBuf {
-        self.config.data_directory.join(&self.own.name).join("scratch")
+        self.dir().join("scratch")
+    }
+
+    /// The data directory of this node.
+    pub(crate) fn dir(&self) -> PathBuf {
+        self.config.data_directory.join(&self.own.name)
     }
 
     /// The client for changes of the cluster.
@@ -284,12 +308,14 @@ impl Database {
     /// The latest store of this node. It may be a little older than that of the cluster.
     ///
     /// # Errors
-    /// If the state of the node is not [current](NodeStatus::is_current).
+    /// If the state of the node is not [current](NodeStatus::is_current), or its file has failed.
     pub fn store(&self) -> Result<Arc<Store>, Failure> {
         if self.role.borrow().is_sidelined {
             return Err(Failure::NotCurrent);
         }
-        self.store.borrow().clone().ok_or(Failure::NotCurrent)
+        let store = self.store.borrow().clone().ok_or(Failure::NotCurrent)?;
+        store.check().map_err(|_| Failure::NotCurrent)?;
+        Ok(store)
     }
 
     /// Like [`store`](Self::store), but gives a node that has just started time to catch up.
@@ -375,22 +401,26 @@ impl Database {
         let response_limit = command.response_limit as usize;
         let command = command.encode_to_vec().into();
         let _ = queue.send(Write { command, response_limit, outcome: reply, _charge: charge });
-        let outcome = outcome.await.unwrap_or(Err(Failure::Stopped))?;
+        let outcome = match outcome.await.unwrap_or(Err(Failure::Stopped)) {
+            // Clients of etcd know this error by its text.
+            Err(Failure::NotDone(_)) if self.leader().is_none() => return Err(Failure::NoLeader),
+            outcome => outcome?,
+        };
         let outcome = Outcome::decode(outcome).map_err(|_| Failure::OutcomeUnknown)?;
         self.answered.fetch_max(outcome.position, Ordering::Relaxed);
         outcome.result.ok_or(Failure::OutcomeUnknown)
     }
 
-    /// Carries out a command of the node itself, past all queues. The store shows whether it was
-    /// done.
-    async fn make_own_call(&self, action: Action) {
+    /// Carries out a command of the node itself, past all queues. Returns whether it is known to be
+    /// applied.
+    pub(crate) async fn make_own_call(&self, action: Action) -> bool {
         let command = own_command(action).encode_to_vec().into();
-        let _ = self.client.apply(vec![command], retention(&self.config)).await;
+        self.client.apply(vec![command], retention(&self.config)).await.is_ok()
     }
 
     /// Waits while an election may be in progress. If there has been no leader for longer than
     /// that, clients learn at once that nothing was done, and can ask another node.
-    async fn wait_for_leader(&self) -> Result<(), Failure> {
+    pub(crate) async fn wait_for_leader(&self) -> Result<(), Failure> {
         let Role { leader, since, .. } = *self.role.borrow();
         if leader.is_some() {
             return Ok(());
@@ -431,6 +461,23 @@ impl Database {
         }
         // The node has stopped, which callers learn in other ways.
         std::future::pending().await
+    }
+
+    /// Whether this node is no member of a cluster: it is empty, was removed, or was superseded by a
+    /// restore. Only an operator can change that, so its clients should go elsewhere.
+    pub(crate) fn is_outsider(&self) -> bool {
+        self.role.borrow().is_outsider
+    }
+
+    /// Resolves once this node is an [outsider](Self::is_outsider), or once it is none.
+    pub(crate) fn until_outsider(&self, wanted: bool) -> impl Future<Output = ()> + Send + use<> {
+        let mut role = self.role.clone();
+        async move {
+            if role.wait_for(|role| role.is_outsider == wanted).await.is_err() {
+                // The node has stopped, which callers learn in other ways.
+                std::future::pending().await
+            }
+        }
     }
 
     /// Whether the node runs.
@@ -481,11 +528,12 @@ fn open(config: &Config, own: &NodeConfig) -> NodeBuilder<DurableStore> {
 /// A command of the node itself, which may do everything.
 pub(crate) fn own_command(action: Action) -> Command {
     let caller = Caller { credential: Some(Credential::Root(true)), requires_user: false };
-    Command { caller: Some(caller), response_limit: 0, action: Some(action) }
+    Command { caller: Some(caller), action: Some(action), ..Command::default() }
 }
 
 fn retention(config: &Config) -> Retention {
-    let milliseconds = u64::try_from(config.history.as_millis()).unwrap_or(u64::MAX);
+    let age = config.history.and_then(|age| u64::try_from(age.as_millis()).ok());
+    let milliseconds = age.unwrap_or(Retention::ANY_AGE);
     Retention { milliseconds, quota_bytes: config.limits.quota_bytes }
 }
 
@@ -590,7 +638,22 @@ async fn reach(store: &mut Stores, position: u64) -> Result<Arc<Store>, Failure>
     let has_position =
         |store: &Option<Arc<Store>>| store.as_ref().is_some_and(|it| it.position() >= position);
     let latest = store.wait_for(has_position).await.map_err(|_| Failure::Stopped)?;
-    latest.clone().ok_or(Failure::NotCurrent)
+    latest.clone().filter(|store| store.check().is_ok()).ok_or(Failure::NotCurrent)
+}
+
+/// Stops the node when a reader finds its file damaged. A write would do that too, but an idle
+/// cluster has none, and the node would go on leading and passing its liveness probe.
+async fn stop_if_damaged(database: Arc<Database>) {
+    while database.is_running() {
+        tokio::time::sleep(TICK).await;
+        let has_failed = database.store.borrow().as_ref().is_some_and(|it| it.check().is_err());
+        if has_failed {
+            // Our copy also fails if the node closed its file to load a snapshot. So the store on
+            // the apply thread decides.
+            let check = |state: &DurableStore| state.store().check().or_stop();
+            let _ = database.node.read_with(Consistency::Stale, check).await;
+        }
+    }
 }
 
 /// While the node runs, keeps its name and its address for clients in the store.
@@ -605,12 +668,32 @@ async fn announce(database: Arc<Database>) {
         let Ok(known) = database.store().map(|store| store.nodes().get(&id).cloned()) else {
             continue;
         };
-        // A voter stays unstarted until it votes, or the leader would not finish adding it.
+        // The announcement replaces what was planned for this node, so it has to wait until the leader
+        // has carried all of that out.
         let unstarted = known.as_ref().and_then(|known| known.unstarted.as_ref());
-        let is_added = unstarted.is_none_or(|planned| planned.is_learner || member.is_voter);
+        let is_added = unstarted.is_none_or(|planned| {
+            planned.raft == member.address && (planned.is_learner || member.is_voter)
+        });
         if status.leader.is_some() && is_added && known.as_ref() != Some(&record) {
             database.make_own_call(Action::Announce(record.clone())).await;
         }
+    }
+}
+
+/// The cluster time as the leader of a term saw it, no earlier than `asked_at`.
+#[derive(Clone, Copy)]
+struct ClockReading {
+    term: u64,
+    /// In milliseconds since 1970.
+    time: u64,
+    asked_at: Instant,
+}
+
+impl ClockReading {
+    /// Whether the cluster time has kept pace with our monotonic clock since an `earlier` reading.
+    fn follows(&self, earlier: &ClockReading) -> bool {
+        let passed = Duration::from_millis(self.time.saturating_sub(earlier.time));
+        self.term == earlier.term && passed <= earlier.asked_at.elapsed() + MAX_CLOCK_GAIN
     }
 }
 
@@ -619,19 +702,32 @@ async fn announce(database: Arc<Database>) {
 /// The time of a log entry will not do for that: a leader that has lost its quorum goes on writing
 /// entries for a while, in which no renewal succeeds, and they may be committed later. The time of
 /// a linearizable read is one at which there was a quorum.
+///
+/// The cluster time follows the wall clocks, though. If NTP sets them a minute ahead, every lease
+/// would end while its holder still relies on it. So unless we have watched the time pass on our own
+/// monotonic clock, we renew all leases instead. That also covers the beginning of a term.
 async fn expire_leases(database: Arc<Database>) {
     let mut pause = TICK;
+    let mut trusted: Option<ClockReading> = None;
     while database.is_running() {
         tokio::time::sleep(replace(&mut pause, TICK)).await;
         let next_expiry = || database.store().ok()?.next_expiry();
         if database.leader() != Some(database.own.id) || next_expiry().is_none() {
             continue;
         }
+        let term = database.term();
+        let asked_at = Instant::now();
         let Ok(now) = database.cluster_time().await else { continue };
+        let reading = ClockReading { term, time: now, asked_at };
+        if !trusted.is_some_and(|earlier| reading.follows(&earlier)) {
+            if database.make_own_call(Action::RenewLeases(true)).await {
+                trusted = Some(reading);
+            }
+            continue;
+        }
+        trusted = Some(reading);
         let Some(next) = next_expiry() else { continue };
-        // The first call of a term renews all leases, so it should come early.
-        let is_new_term = database.store().is_ok_and(|store| store.term() < database.term());
-        if next <= now || is_new_term {
+        if next <= now {
             database.make_own_call(Action::ExpireLeases(now)).await;
         } else {
             pause = Duration::from_millis(next - now).clamp(TICK, LEASE_CHECK);
@@ -639,7 +735,26 @@ async fn expire_leases(database: Arc<Database>) {
     }
 }
 
-/// While this node leads, adds the members that were added before they ran, as soon as they answer.
+/// While this node leads, deletes what the store still has about former members. Whoever removes a
+/// member usually does that, but it may have crashed, or have been that member.
+async fn forget_former_members(database: Arc<Database>) {
+    while let Some(status) = database.node_status() {
+        if status.leader == Some(status.id)
+            && let Ok(store) = database.store()
+        {
+            let is_former = |id: &u64| !status.members.contains_key(&(*id as NodeID));
+            let former = store.members_heard_from().find(is_former);
+            drop(store);
+            if let Some(id) = former {
+                database.make_own_call(Action::Forget(id)).await;
+            }
+        }
+        tokio::time::sleep(TICK).await;
+    }
+}
+
+/// While this node leads, adds or moves the members that did not run at their address yet, as soon
+/// as they answer there.
 async fn add_unstarted_members(database: Arc<Database>) {
     let cluster = database.cluster.with_timeout(ADD_ATTEMPT);
     while database.is_running() {
@@ -668,5 +783,48 @@ async fn add_unstarted_members(database: Arc<Database>) {
                 _ = timeout(2 * ADD_ATTEMPT, withdrawn) => {}
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use little_raft_node::ErrorKind;
+    use test_support::free_address;
+
+    #[tokio::test]
+    async fn an_idle_node_stops_when_a_reader_finds_its_file_damaged() {
+        let dir = tempfile::TempDir::new().unwrap();
+        let own = NodeConfig {
+            name: "node1".into(),
+            id: 1,
+            raft: free_address(),
+            http: free_address(),
+            metrics: None,
+            joining: false,
+        };
+        let config = Config { bootstraps: true, ..Config::new("test", vec![own], dir.path()) };
+        let database = Database::start(config, "node1").await.unwrap();
+        // The announcement is the last write of an idle node.
+        let mut changes = database.follow();
+        while !database.store().is_ok_and(|store| store.nodes().contains_key(&1)) {
+            changes.changed().await.unwrap();
+        }
+        let store = database.store().unwrap();
+        store.inject_panic();
+        assert!(store.used_file_bytes().is_err());
+        assert!(database.store().is_err());
+        let stopped = timeout(Duration::from_secs(60), database.node.stopped()).await.unwrap();
+        assert_eq!(stopped.unwrap_err().kind(), ErrorKind::MachineFailed);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_step_of_the_clocks_or_a_new_term_breaks_the_trust_in_the_time() {
+        let earlier = ClockReading { term: 1, time: 5000, asked_at: Instant::now() };
+        tokio::time::advance(Duration::from_secs(1)).await;
+        let later = |term, time| ClockReading { term, time, asked_at: Instant::now() };
+        assert!(later(1, 6100).follows(&earlier));
+        assert!(!later(1, 66_000).follows(&earlier));
+        assert!(!later(2, 6000).follows(&earlier));
     }
 }

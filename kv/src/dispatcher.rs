@@ -87,6 +87,11 @@ impl Dispatcher {
         dispatcher
     }
 
+    /// The number of watches, counting those of locks and elections.
+    pub(crate) fn watches(&self) -> usize {
+        lock(&self.state).index.watches.values().map(HashSet::len).sum()
+    }
+
     pub(crate) fn subscribe(self: &Arc<Self>) -> Subscription {
         let wake = Arc::new(Notify::new());
         let mut state = lock(&self.state);

@@ -7,7 +7,7 @@
 //! 3. `transport`: how nodes reach each other;
 //! 4. [`api`]: the services of etcd;
 //! 5. [`http`]: the port for clients, JSON and the page;
-//! 6. `budget` and `dispatcher`: what bounds the memory, and the cost of watches.
+//! 6. `budget`, `space` and `dispatcher`: what bounds the memory, the disk, and the cost of watches.
 
 pub mod api;
 pub mod backup;
@@ -19,6 +19,7 @@ mod dispatcher;
 pub mod http;
 mod metrics;
 pub mod proto;
+mod space;
 pub mod status;
 pub mod store;
 mod tls;

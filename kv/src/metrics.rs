@@ -12,6 +12,9 @@ use std::sync::Arc;
 const BUCKETS: [f64; 15] =
     [0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.15, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
 
+/// etcd calls a request slow if it takes longer than this, in seconds.
+const SLOW: f64 = 0.1;
+
 /// The registry of one node. Several nodes in a process each have their own.
 #[derive(Clone)]
 pub(crate) struct Metrics {
@@ -22,6 +25,8 @@ pub(crate) struct Metrics {
 struct Aliased {
     original: Histogram,
     alias: Histogram,
+    /// Counts the samples above [`SLOW`].
+    slow: Counter,
 }
 
 impl Metrics {
@@ -78,8 +83,13 @@ impl Recorder for Metrics {
             "little_raft_commit_duration_seconds" => "etcd_disk_backend_commit_duration_seconds",
             _ => return original,
         };
+        let slow = match key.name() {
+            "little_raft_commit_duration_seconds" => self
+                .register_counter(&Key::from_static_name("etcd_server_slow_apply_total"), metadata),
+            _ => Counter::noop(),
+        };
         let alias = self.registry.register_histogram(&Key::from_static_name(alias), metadata);
-        Histogram::from_arc(Arc::new(Aliased { original, alias }))
+        Histogram::from_arc(Arc::new(Aliased { original, alias, slow }))
     }
 }
 
@@ -87,5 +97,6 @@ impl HistogramFn for Aliased {
     fn record(&self, value: f64) {
         self.original.record(value);
         self.alias.record(value);
+        self.slow.increment(u64::from(value > SLOW));
     }
 }

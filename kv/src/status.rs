@@ -190,7 +190,7 @@ impl Status {
         }
         let store = database.store().ok();
         match store.as_ref().and_then(|store| store.nodes().get(&(id as u64))) {
-            Some(node) if node.unstarted.is_none() => (node.name.clone(), node.http.clone()),
+            Some(node) if !node.name.is_empty() => (node.name.clone(), node.http.clone()),
             _ => (format!("node{id}"), String::new()),
         }
     }

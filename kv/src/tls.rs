@@ -19,7 +19,8 @@ use tokio_rustls::server::TlsStream;
 use tonic::transport::{Certificate, ClientTlsConfig, Identity};
 use x509_cert::der::Decode;
 use x509_cert::der::oid::db::rfc5280::ID_KP_SERVER_AUTH;
-use x509_cert::ext::pkix::ExtendedKeyUsage;
+use x509_cert::ext::pkix::name::GeneralName;
+use x509_cert::ext::pkix::{ExtendedKeyUsage, SubjectAltName};
 
 const DAY: Duration = Duration::from_secs(86_400);
 /// The log announces an expiry this long before it.
@@ -59,8 +60,9 @@ struct Warned {
 pub(crate) struct Subject {
     pub(crate) common_name: Option<String>,
     pub(crate) expires_at: SystemTime,
-    /// It may be used by a server. Only such a certificate opens the port for other nodes, so a
-    /// client of the same CA cannot pretend to be one.
+    /// The CA issued it for a server: it says so, and names a host. Only such a certificate opens the
+    /// port for nodes. One that names no usage at all does not count, although TLS would let a server
+    /// use it, because that is how `openssl` makes the certificates of users by default.
     pub(crate) is_node: bool,
 }
 
@@ -70,14 +72,17 @@ impl Subject {
         let fields = parsed.tbs_certificate();
         let common_name = fields.subject().common_name().map_err(io::Error::other)?;
         let usage = fields.get_extension::<ExtendedKeyUsage>().map_err(io::Error::other)?;
-        let is_node = match usage {
-            Some((_, ExtendedKeyUsage(purposes))) => purposes.contains(&ID_KP_SERVER_AUTH),
-            None => true,
+        let is_for_server =
+            usage.is_some_and(|(_, ExtendedKeyUsage(usages))| usages.contains(&ID_KP_SERVER_AUTH));
+        let names = fields.get_extension::<SubjectAltName>().map_err(io::Error::other)?;
+        let is_host = |name: &GeneralName| {
+            matches!(name, GeneralName::DnsName(_) | GeneralName::IpAddress(_))
         };
+        let names_host = names.is_some_and(|(_, SubjectAltName(names))| names.iter().any(is_host));
         Ok(Subject {
             common_name: common_name.map(|name| name.value().into_owned()),
             expires_at: UNIX_EPOCH + fields.validity().not_after.to_unix_duration(),
-            is_node,
+            is_node: is_for_server && names_host,
         })
     }
 
@@ -192,7 +197,7 @@ impl Loaded {
         let subject = Subject::read(own).map_err(|error| unusable(&files.certificate, error))?;
         if !subject.is_node {
             let reason =
-                "it is for a client, and a node needs the usages serverAuth and clientAuth";
+                "a node's certificate must name its host, and the usages serverAuth and clientAuth";
             return Err(unusable(&files.certificate, reason));
         }
 

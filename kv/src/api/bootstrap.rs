@@ -1,8 +1,8 @@
-//! Creates the cluster, for `kv bootstrap`.
+//! What kv's own commands need from a node that cannot serve: `kv bootstrap` and `kv status`.
 
 use crate::api::{RpcResult, Server, client_of};
 use crate::backup::unpack;
-use crate::proto::etcdserverpb::Empty;
+use crate::proto::etcdserverpb::{Empty, StatusResponse};
 use crate::proto::kv::BackupPiece;
 use crate::proto::kv::operator_server::Operator;
 use crate::store::Access;
@@ -40,6 +40,10 @@ impl Server {
 
 #[tonic::async_trait]
 impl Operator for Arc<Server> {
+    async fn status(&self, request: Request<Empty>) -> RpcResult<StatusResponse> {
+        self.report_status(request).await
+    }
+
     async fn bootstrap(&self, request: Request<Streaming<BackupPiece>>) -> RpcResult<Empty> {
         // An empty node has no users, so only the root token can count.
         Access::default().check_root(&client_of(&request)?.caller)?;

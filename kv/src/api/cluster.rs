@@ -1,7 +1,8 @@
 //! The members of the cluster.
 //!
-//! A change runs only while its client waits for it. The exception is a member that is added before
-//! it runs: that is a record in the store, which is listed and can be removed.
+//! A change runs only while its client waits for it. The exception is etcd's order of doing things,
+//! in which a member is added, or given a new address, before it runs there. That is a record in the
+//! store, which is listed at once, and which the leader carries out when the member answers.
 
 use crate::api::{Client, RpcResult, Server, client_of};
 use crate::database::own_command;
@@ -12,9 +13,9 @@ use crate::proto::etcdserverpb::{
 use crate::proto::kv::command::Action;
 use crate::proto::kv::{Caller, NodeRecord, UnstartedMember};
 use crate::store::Store;
-use little_raft_node::{CallError, MemberState, NodeID};
+use little_raft_node::{CallError, MemberState};
 use std::sync::Arc;
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
 const NOT_IN_SYNC: &str =
     "etcdserver: can only promote a learner member which is in sync with leader";
@@ -47,13 +48,20 @@ impl Server {
         }
         let Ok(store) = self.database.store() else { return members };
         for node in store.nodes().values() {
-            if let Some(UnstartedMember { raft, is_learner }) = &node.unstarted
-                && members.iter().all(|member| member.id != node.id)
-            {
-                // etcd's tools take a member without a name for one that has not started.
-                let peer_ur_ls = vec![format!("{raft_scheme}://{raft}")];
-                let is_learner = *is_learner;
-                members.push(Member { id: node.id, peer_ur_ls, is_learner, ..Member::default() });
+            let Some(UnstartedMember { raft, is_learner }) = &node.unstarted else { continue };
+            let peer_ur_ls = vec![format!("{raft_scheme}://{raft}")];
+            match members.iter_mut().find(|member| member.id == node.id) {
+                Some(moving) => moving.peer_ur_ls = peer_ur_ls,
+                None => {
+                    // etcd's tools take a member without a name for one that has not started.
+                    let is_learner = *is_learner;
+                    members.push(Member {
+                        id: node.id,
+                        peer_ur_ls,
+                        is_learner,
+                        ..Member::default()
+                    });
+                }
             }
         }
         members
@@ -69,23 +77,40 @@ impl Server {
         member.ok_or_else(|| Status::not_found("etcdserver: member not found"))
     }
 
-    /// Records a member that does not run yet. The leader adds it as soon as it answers.
-    async fn plan_member(
-        &self, client: &Client, id: u64, unstarted: UnstartedMember,
-    ) -> Result<(), Status> {
-        let record = NodeRecord { id, unstarted: Some(unstarted), ..NodeRecord::default() };
-        self.change_only(client, Action::Announce(record)).await?;
-        self.database.read().await?;
+    /// Records a new member that does not run yet, and returns its id. The leader adds it as soon as
+    /// it answers.
+    async fn plan_member(&self, client: &Client, planned: UnstartedMember) -> Result<u64, Status> {
+        loop {
+            let id = self.id_for(&planned.raft)?;
+            let record =
+                NodeRecord { id, unstarted: Some(planned.clone()), ..NodeRecord::default() };
+            let added = self.change_only(client, Action::AddMember(record)).await;
+            match added {
+                // Another request took the id first. After the read below, we know of its member.
+                Err(status) if status.code() == Code::AlreadyExists => {}
+                Err(status) => return Err(status),
+                Ok(_) => {
+                    self.database.read().await?;
+                    return Ok(id);
+                }
+            }
+            self.database.read().await?;
+        }
+    }
+
+    /// Refuses an address that another member has.
+    fn check_unused(&self, raft: &str, except: Option<u64>) -> Result<(), Status> {
+        let is_there = |member: &Member| address(&member.peer_ur_ls).is_ok_and(|own| own == raft);
+        if self.members().iter().any(|member| Some(member.id) != except && is_there(member)) {
+            return Err(Status::failed_precondition("etcdserver: Peer URLs already exists"));
+        }
         Ok(())
     }
 
     /// The id of a new member at an address: that of the configuration, or else the next free one.
     fn id_for(&self, raft: &str) -> Result<u64, Status> {
+        self.check_unused(raft, None)?;
         let members = self.members();
-        let is_there = |member: &Member| address(&member.peer_ur_ls).is_ok_and(|own| own == raft);
-        if members.iter().any(is_there) {
-            return Err(Status::failed_precondition("etcdserver: Peer URLs already exists"));
-        }
         let nodes = &self.database.config().nodes;
         let Some(node) = nodes.iter().find(|node| node.raft == raft) else {
             let configured = nodes.iter().map(|node| node.id as u64);
@@ -98,15 +123,13 @@ impl Server {
         Ok(node.id as u64)
     }
 
-    /// Whether a member is only a record in the store so far.
-    fn is_unstarted(&self, id: u64) -> bool {
-        let status = self.database.node_status();
-        status.is_some_and(|status| !status.members.contains_key(&(id as usize)))
-    }
-
     /// Adds a node that runs, or changes its address or whether it votes.
     async fn set_member(&self, id: u64, urls: &[String], is_learner: bool) -> Result<(), Status> {
         let raft = address(urls)?;
+        if self.planned(id)?.is_some_and(|planned| planned.raft != raft) {
+            // Otherwise the leader would go on looking for the member at that other address.
+            self.database.write(&own_command(Action::Forget(id)), None).await?;
+        }
         let cluster = self.database.cluster();
         let change = match is_learner {
             true => cluster.add_learner(id as usize, &raft),
@@ -118,28 +141,36 @@ impl Server {
         Ok(())
     }
 
-    /// Another member that answers.
-    fn reachable_peer(&self) -> Option<NodeID> {
-        let status = self.database.node_status()?;
-        let peer = status.members.iter().find(|(id, member)| {
-            **id != status.id && matches!(member.state, MemberState::Leader | MemberState::Follower)
-        });
-        peer.map(|(id, _)| *id)
+    /// The change that the leader has yet to make for a member.
+    fn planned(&self, id: u64) -> Result<Option<UnstartedMember>, Status> {
+        Ok(self.database.store()?.nodes().get(&id).and_then(|node| node.unstarted.clone()))
     }
 
-    /// Removes another member, for a caller that has been checked.
-    pub(super) async fn remove_member(&self, id: u64) -> Result<MembersResponse, Status> {
+    /// Removes a member, for a caller that has been checked.
+    async fn remove_member(&self, id: u64) -> Result<MembersResponse, Status> {
         let forget = own_command(Action::Forget(id));
-        let store = self.database.store()?;
-        if store.nodes().get(&id).is_some_and(|node| node.unstarted.is_some()) {
+        if self.planned(id)?.is_some() {
             // Otherwise the leader would add it again.
             self.database.write(&forget, None).await?;
         }
         let cluster = self.database.cluster().with_timeout(self.database.config().request_timeout);
-        cluster.remove_node(id as usize).await.map_err(change_error)?;
-        self.database.write(&forget, None).await?;
-        self.database.read().await?;
-        Ok(self.members_response())
+        let removal = cluster.remove_node(id as usize);
+        if id != self.database.own().id as u64 {
+            removal.await.map_err(change_error)?;
+            self.database.write(&forget, None).await?;
+            self.database.read().await?;
+            return Ok(self.members_response());
+        }
+        // The leader answers only members, so we may never get its reply. But we do learn that we
+        // are no member any more.
+        let mut response = self.members_response();
+        response.members.retain(|member| member.id != id);
+        tokio::select! {
+            biased;
+            () = self.database.until_outsider(true) => {}
+            removed = removal => removed.map_err(change_error)?,
+        }
+        Ok(response)
     }
 }
 
@@ -194,8 +225,7 @@ impl Cluster for Arc<Server> {
         let MemberAddRequest { peer_ur_ls, is_learner, mut id } = request.into_inner();
         if id == 0 {
             let raft = address(&peer_ur_ls)?;
-            id = self.id_for(&raft)?;
-            self.plan_member(&client, id, UnstartedMember { raft, is_learner }).await?;
+            id = self.plan_member(&client, UnstartedMember { raft, is_learner }).await?;
         } else {
             self.set_member(id, &peer_ur_ls, is_learner).await?;
         }
@@ -208,13 +238,7 @@ impl Cluster for Arc<Server> {
         self.store_for_root(&client_of(&request)?.caller).await?;
         let id = request.into_inner().id;
         self.member(id)?;
-        let is_own = id == self.database.own().id as u64;
-        let helper = if is_own { self.reachable_peer() } else { None };
-        let response = match helper {
-            Some(helper) => self.database.grpc().leave(id, helper).await?,
-            None => self.remove_member(id).await?,
-        };
-        Ok(Response::new(MembersResponse { header: self.header(0), ..response }))
+        self.remove_member(id).await.map(Response::new)
     }
 
     async fn member_update(&self, request: Request<MemberChange>) -> RpcResult<MembersResponse> {
@@ -222,12 +246,15 @@ impl Cluster for Arc<Server> {
         self.store_for_root(&client.caller).await?;
         let MemberChange { id, peer_ur_ls } = request.into_inner();
         let is_learner = self.member(id)?.is_learner;
-        if self.is_unstarted(id) {
-            let raft = address(&peer_ur_ls)?;
-            self.plan_member(&client, id, UnstartedMember { raft, is_learner }).await?;
-        } else {
-            self.set_member(id, &peer_ur_ls, is_learner).await?;
-        }
+        let raft = address(&peer_ur_ls)?;
+        self.check_unused(&raft, Some(id))?;
+        // A new voter is a learner until it has caught up, and moving it must not make that final.
+        let status = self.database.node_status().unwrap_or_default();
+        let awaits_vote = status.members.get(&(id as usize)).is_some_and(|it| it.awaits_vote);
+        let unstarted = Some(UnstartedMember { raft, is_learner: is_learner && !awaits_vote });
+        let known = self.database.store()?.nodes().get(&id).cloned().unwrap_or_default();
+        self.change_only(&client, Action::Announce(NodeRecord { id, unstarted, ..known })).await?;
+        self.database.read().await?;
         Ok(Response::new(self.members_response()))
     }
 

@@ -1,6 +1,8 @@
 //! Keys: ranges, puts, deletions, transactions and compaction.
 
-use crate::api::{Client, ResponseStream, RpcResult, Server, client_of, mismatched_response};
+use crate::api::{
+    Client, ResponseStream, RpcResult, Server, client_of, mismatched_response, until,
+};
 use crate::budget::SMALL;
 use crate::proto::etcdserverpb::kv_server::Kv;
 use crate::proto::etcdserverpb::permission::Type;
@@ -17,7 +19,7 @@ use crate::proto::kv::outcome::Result as Outcome;
 use crate::proto::kv::{Caller, Command, Refusal};
 use crate::store::{self, Allowance, Span, Store, check_transaction, only_reads, puts};
 use bytes::Bytes;
-use futures_util::stream::{self, StreamExt};
+use futures_util::stream;
 use prost::Message;
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
@@ -107,7 +109,8 @@ impl Server {
     ) -> Result<TxnResponse, Status> {
         self.status.count_request();
         let limits = &self.database.config().limits;
-        if txn.encoded_len() > limits.transaction_bytes {
+        let has_long_key = puts(&txn).iter().any(|put| put.key.len() > limits.key_bytes);
+        if has_long_key || txn.encoded_len() > limits.transaction_bytes {
             return Err(Status::invalid_argument("etcdserver: request is too large"));
         }
         check_transaction(&txn, limits.transaction_steps)?;
@@ -132,13 +135,13 @@ impl Server {
         &self, client: &Client, txn: TxnRequest,
     ) -> Result<TxnResponse, Status> {
         let store = self.store_for_user(&client.caller).await?;
-        if puts(&txn) {
-            self.check_space(&store)?;
-        }
         let mut limit = expected_response_bytes(&txn, &store);
         drop(store);
+        if !puts(&txn).is_empty() {
+            self.check_space().await?;
+        }
         let caller = Some(client.caller.clone());
-        let mut command = Command { caller, response_limit: 0, action: Some(Action::Txn(txn)) };
+        let mut command = Command { caller, action: Some(Action::Txn(txn)), ..Command::default() };
         loop {
             command.response_limit = limit as u64;
             let charge = match limit > SMALL {
@@ -256,13 +259,7 @@ impl Kv for Arc<Server> {
         let mut request = request.into_inner();
         let is_sorted =
             request.sort_target() != SortTarget::Key || request.sort_order() == SortOrder::Descend;
-        let filters = [
-            request.min_mod_revision,
-            request.max_mod_revision,
-            request.min_create_revision,
-            request.max_create_revision,
-        ];
-        if is_sorted || filters != [0; 4] {
+        if is_sorted || request.has_filter() {
             let message = "RangeStream neither sorts nor filters by revision; use Range for that";
             return Err(Status::unimplemented(message));
         }
@@ -271,13 +268,14 @@ impl Kv for Arc<Server> {
         if request.revision <= 0 {
             request.revision = header_revision;
         }
+        let interrupted = self.interrupted(&client);
         let cursor =
             RangeCursor { server: self.clone(), client, request, sent: 0, header_revision };
         let chunks = stream::try_unfold(Some(cursor), |cursor| async move {
             let Some(cursor) = cursor else { return Ok(None) };
             cursor.next().await.map(Some)
         });
-        Ok(Response::new(chunks.boxed()))
+        Ok(Response::new(until(interrupted, chunks)))
     }
 
     async fn put(&self, request: Request<PutRequest>) -> RpcResult<PutResponse> {

@@ -1,7 +1,10 @@
 //! Leases.
 
-use crate::api::{Client, ResponseStream, RpcResult, Server, client_of, mismatched_response};
+use crate::api::{
+    Client, ResponseStream, RpcResult, Server, client_of, mismatched_response, until,
+};
 use crate::budget::REQUEST_OVERHEAD;
+use crate::database::Failure;
 use crate::proto::etcdserverpb::lease_server::Lease;
 use crate::proto::etcdserverpb::permission::Type;
 use crate::proto::etcdserverpb::{
@@ -11,8 +14,9 @@ use crate::proto::etcdserverpb::{
 use crate::proto::kv::command::Action;
 use crate::proto::kv::outcome::Result as Outcome;
 use bytes::Bytes;
-use futures_util::stream::{self, StreamExt, TryStreamExt};
+use futures_util::stream::TryStreamExt;
 use std::sync::Arc;
+use tokio::time::timeout;
 use tonic::{Request, Response, Status, Streaming};
 
 /// So many renewals of one stream are carried out at the same time. A client sends those of all its
@@ -23,7 +27,8 @@ impl Server {
     pub(crate) async fn grant(
         &self, client: &Client, mut request: LeaseGrantRequest,
     ) -> Result<LeaseGrantResponse, Status> {
-        self.check_space(&*self.store_for_user(&client.caller).await?)?;
+        self.store_for_user(&client.caller).await?;
+        self.check_space().await?;
         if request.id == 0 {
             request.id = rand::random::<i64>() & i64::MAX | 1;
         }
@@ -47,6 +52,22 @@ impl Server {
         self.complete(&mut response.header);
         Ok(response)
     }
+
+    /// Renews a lease, but gives up after one election timeout if the client requires a leader.
+    ///
+    /// A leader that is cut off takes three election timeouts to step down. Meanwhile the others have
+    /// elected a new one, and a lease of five seconds would run out while its client waits here. The
+    /// error sends the client to another node, and renewing twice does no harm.
+    async fn keep_alive_promptly(
+        &self, client: &Client, lease: LeaseId,
+    ) -> Result<LeaseKeepAliveResponse, Status> {
+        let renewal = self.keep_alive(client, lease);
+        if !client.requires_leader {
+            return renewal.await;
+        }
+        let (_, longest_election) = self.database.config().election_timeout;
+        timeout(longest_election, renewal).await.map_err(|_| Failure::OutcomeUnknown)?
+    }
 }
 
 #[tonic::async_trait]
@@ -69,24 +90,19 @@ impl Lease for Arc<Server> {
         &self, request: Request<Streaming<LeaseId>>,
     ) -> RpcResult<Self::LeaseKeepAliveStream> {
         let client = client_of(&request)?;
+        if client.requires_leader && self.database.leader().is_none() {
+            // Other requests wait for an election to end, but a short lease has no time for that.
+            return Err(Failure::NoLeader.into());
+        }
+        let interrupted = self.interrupted(&client);
         let server = self.clone();
         let renew = move |lease| {
             let server = server.clone();
             let client = client.clone();
-            async move { server.keep_alive(&client, lease).await }
+            async move { server.keep_alive_promptly(&client, lease).await }
         };
         let renewals = request.into_inner().map_ok(renew).try_buffered(RENEWALS_AT_ONCE);
-        let server = self.clone();
-        let responses = stream::try_unfold(renewals, move |mut renewals| {
-            let stopped = server.stopped();
-            async move {
-                tokio::select! {
-                    next = renewals.try_next() => Ok(next?.map(|renewal| (renewal, renewals))),
-                    status = stopped => Err(status),
-                }
-            }
-        });
-        Ok(Response::new(responses.boxed()))
+        Ok(Response::new(until(interrupted, renewals)))
     }
 
     async fn lease_time_to_live(

@@ -179,13 +179,13 @@ impl Server {
     }
 
     /// Waits until no key with this name is older than that of the caller.
-    async fn wait_for_turn(&self, place: &Place) -> Result<(), Status> {
+    async fn wait_for_turn(self: &Arc<Self>, place: &Place) -> Result<(), Status> {
         let Place { client, name, key, .. } = place;
         let created = place.created;
         let is_own = |entry: &&Entry| entry.created == created;
         let (start, end) = range(name);
         let changes = self.dispatcher.follow(Span::new(&start, &end), &*self.database.store()?);
-        let mut stopped = pin!(self.stopped());
+        let mut stopped = pin!(self.interrupted(client));
         // The youngest of the older keys. As long as it exists, nothing else needs to be looked at.
         let mut before: Option<(Key, i64)> = None;
         loop {
@@ -239,7 +239,7 @@ impl Server {
     async fn renew_while_connected(&self, client: &Client, id: i64) {
         loop {
             sleep(Duration::from_secs(OWN_TTL as u64 / 4)).await;
-            let is_connected = client.connection.keep_open();
+            let is_connected = (client.keep_open)();
             if !is_connected || !self.database.is_running() {
                 return;
             }
@@ -340,6 +340,7 @@ impl Election for Arc<Server> {
                 format!("an election to observe has a name of {MAX_OBSERVED_NAME} bytes at most");
             return Err(Status::invalid_argument(text));
         }
+        client.memory.wait_without_timeout();
         // Otherwise the stream would keep the whole request.
         let name = Bytes::copy_from_slice(&name);
         let store = self.database.read().await?;
@@ -396,7 +397,7 @@ impl Observer {
                 drop(store);
                 tokio::select! {
                     () = self.changes.changed() => continue,
-                    status = self.server.stopped() => return Err(status),
+                    status = self.server.interrupted(&self.client) => return Err(status),
                 }
             };
             let Proclamation { key, entry, revision, unread } = news;

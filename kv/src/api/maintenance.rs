@@ -55,17 +55,24 @@ fn hash(store: &Store, revision: i64) -> Result<u32, Status> {
 }
 
 impl Server {
-    /// The members with the alarm NOSPACE: those for which an operator has raised it, and this one
-    /// while it is full.
+    /// The members with the alarm NOSPACE. At the configured quota all are full, and this one speaks
+    /// for them.
     pub(crate) fn alarms(&self, store: &Store) -> BTreeSet<u64> {
-        let mut members: BTreeSet<u64> = store.alarms().iter().copied().collect();
-        if self.is_full(store) {
+        let mut members = store.alarms();
+        if store.size() >= self.database.config().limits.quota_bytes {
             members.insert(self.database.own().id as u64);
         }
         members
     }
 
-    /// Clears an alarm. Returns whether there was one.
+    /// The quota in force, in bytes, as far as this node knows.
+    pub(crate) fn quota(&self) -> u64 {
+        let configured = self.database.config().limits.quota_bytes;
+        self.database.store().map_or(configured, |store| store.quota(configured))
+    }
+
+    /// Clears an alarm. Returns whether there was one. A member whose disk is still full raises it
+    /// again, unless that member is down.
     async fn deactivate_alarm(&self, client: &Client, member: u64) -> Result<bool, Status> {
         let store = self.store_for_root(&client.caller).await?;
         if store.alarms().contains(&member) {
@@ -78,6 +85,47 @@ impl Server {
             return Err(Status::failed_precondition(message));
         }
         Ok(false)
+    }
+
+    /// The status of this node, whether it can serve or not.
+    pub(super) async fn report_status(&self, request: Request<Empty>) -> RpcResult<StatusResponse> {
+        let caller = client_of(&request)?.caller.without_root_token();
+        let mut alarms = BTreeSet::new();
+        // A node that is not current tells everybody why, and nothing about the data.
+        if self.database.store().is_ok() {
+            let may_ask = |store: &Store| store.access().check_root(&caller);
+            let store = self.own_store_for(&caller, may_ask).await?;
+            may_ask(&store)?;
+            alarms = self.alarms(&store);
+        }
+        let config = self.database.config();
+        let report = self.status.report(None);
+        // Even an empty database has a size, and tools divide by it.
+        let size = report.size_bytes.max(1);
+        let mut errors = Vec::new();
+        if report.leader.is_none() {
+            errors.push(NO_LEADER.to_string());
+        }
+        errors.extend(report.notice);
+        errors.extend(alarms.iter().map(|member| format!("memberID:{member} alarm:NOSPACE ")));
+        let node = self.database.node_status().unwrap_or_default();
+        Ok(Response::new(StatusResponse {
+            notes: notes(&node),
+            transfer_error: node.transfer_error.unwrap_or_default(),
+            header: self.header(report.revision),
+            version: config.etcd_version.clone(),
+            db_size: size as i64,
+            leader: report.leader.unwrap_or_default() as u64,
+            raft_index: report.committed as u64,
+            raft_term: report.term as u64,
+            raft_applied_index: report.applied as u64,
+            errors,
+            db_size_in_use: size as i64,
+            is_learner: report.role == "learner",
+            storage_version: config.etcd_cluster_version(),
+            db_size_quota: i64::try_from(self.quota()).unwrap_or(i64::MAX),
+            downgrade_info: Some(DowngradeInfo::default()),
+        }))
     }
 
     async fn hash_at(&self, store: Arc<Store>, revision: i64) -> RpcResult<HashResponse> {
@@ -232,43 +280,12 @@ impl Maintenance for Arc<Server> {
     }
 
     async fn status(&self, request: Request<Empty>) -> RpcResult<StatusResponse> {
-        let caller = client_of(&request)?.caller.without_root_token();
-        let mut alarms = BTreeSet::new();
-        // A node that is not current tells everybody why, and nothing about the data.
-        if self.database.store().is_ok() {
-            let may_ask = |store: &Store| store.access().check_root(&caller);
-            let store = self.own_store_for(&caller, may_ask).await?;
-            may_ask(&store)?;
-            alarms = self.alarms(&store);
+        // Scripts take the revision for `compact` from here, so we must not answer without one.
+        let response = self.report_status(request).await?;
+        if response.get_ref().header.is_none_or(|header| header.revision == 0) {
+            return Err(self.cannot_serve());
         }
-        let config = self.database.config();
-        let report = self.status.report(None);
-        // Even an empty database has a size, and tools divide by it.
-        let size = report.size_bytes.max(1);
-        let mut errors = Vec::new();
-        if report.leader.is_none() {
-            errors.push(NO_LEADER.to_string());
-        }
-        errors.extend(report.notice);
-        errors.extend(alarms.iter().map(|member| format!("memberID:{member} alarm:NOSPACE ")));
-        let node = self.database.node_status().unwrap_or_default();
-        Ok(Response::new(StatusResponse {
-            notes: notes(&node),
-            transfer_error: node.transfer_error.unwrap_or_default(),
-            header: self.header(report.revision),
-            version: config.etcd_version.clone(),
-            db_size: size as i64,
-            leader: report.leader.unwrap_or_default() as u64,
-            raft_index: report.committed as u64,
-            raft_term: report.term as u64,
-            raft_applied_index: report.applied as u64,
-            errors,
-            db_size_in_use: size as i64,
-            is_learner: report.role == "learner",
-            storage_version: config.etcd_cluster_version(),
-            db_size_quota: i64::try_from(config.limits.quota_bytes).unwrap_or(i64::MAX),
-            downgrade_info: Some(DowngradeInfo::default()),
-        }))
+        Ok(response)
     }
 
     async fn defragment(&self, request: Request<Empty>) -> RpcResult<Done> {

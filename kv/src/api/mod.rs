@@ -14,7 +14,6 @@ pub use access::{new_token, sha256};
 use crate::budget::{Budget, RequestMemory, SMALL};
 use crate::database::{Database, Failure};
 use crate::dispatcher::Dispatcher;
-use crate::http::ClientConnection;
 use crate::proto::etcdserverpb::auth_server::AuthServer;
 use crate::proto::etcdserverpb::cluster_server::ClusterServer;
 use crate::proto::etcdserverpb::kv_server::KvServer;
@@ -29,12 +28,11 @@ use crate::proto::kv::{Caller, Command, Refusal};
 use crate::proto::v3electionpb::election_server::ElectionServer;
 use crate::proto::v3lockpb::lock_server::LockServer;
 use crate::status::Status as NodeStatus;
-use crate::store::{self, Allowance, DiskError, NO_SPACE, Store};
-use futures_util::FutureExt;
-use futures_util::stream::BoxStream;
+use crate::store::{self, Allowance, DiskError, Store};
+use futures_util::stream::{self, BoxStream, Stream, StreamExt};
 use prost::Message;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use tokio::sync::{Semaphore, watch as channel};
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
@@ -63,7 +61,7 @@ pub(crate) struct Server {
     pub(crate) database: Arc<Database>,
     pub(crate) status: Arc<NodeStatus>,
     pub(crate) budget: Arc<Budget>,
-    dispatcher: Arc<Dispatcher>,
+    pub(crate) dispatcher: Arc<Dispatcher>,
     hashing: Arc<Semaphore>,
     /// For the threads that read much from the disk.
     reading: Arc<Semaphore>,
@@ -71,8 +69,6 @@ pub(crate) struct Server {
     backups: Arc<Semaphore>,
     /// The disk will soon be full, so backups have to give their space back.
     pub(crate) is_disk_short: AtomicBool,
-    /// The disk has hardly any space left.
-    pub(crate) is_disk_full: AtomicBool,
     pub(crate) is_stopping: channel::Sender<bool>,
 }
 
@@ -80,7 +76,11 @@ pub(crate) struct Server {
 pub(crate) struct Client {
     pub(crate) caller: Caller,
     pub(crate) memory: RequestMemory,
-    pub(crate) connection: ClientConnection,
+    /// Counts this moment as a request, so that the port does not close the connection as idle.
+    /// Returns false if it is closed already.
+    pub(crate) keep_open: Box<dyn Fn() -> bool + Send + Sync>,
+    /// The request is only for a node that has a leader. See [`Server::unless_cut_off`].
+    pub(crate) requires_leader: bool,
 }
 
 fn client_of<T>(request: &Request<T>) -> Result<Arc<Client>, Status> {
@@ -133,6 +133,22 @@ async fn run_blocking<T: Send + 'static>(
     working.await.map_err(|error| Status::internal(error.to_string()))
 }
 
+/// Passes on the messages of a stream, and ends it with an error if `interrupted` resolves first.
+fn until<T: Send + 'static>(
+    interrupted: impl Future<Output = Status> + Send + 'static,
+    messages: impl Stream<Item = Result<T, Status>> + Send + 'static,
+) -> ResponseStream<T> {
+    let both = (Box::pin(interrupted), messages.boxed());
+    let messages = stream::try_unfold(both, |(mut interrupted, mut messages)| async move {
+        let next = tokio::select! {
+            next = messages.next() => next.transpose()?,
+            status = &mut interrupted => return Err(status),
+        };
+        Ok(next.map(|message| (message, (interrupted, messages))))
+    });
+    messages.boxed()
+}
+
 /// A response that does not fit its request.
 fn mismatched_response() -> Status {
     Status::internal("the response does not fit the request; please report this as a bug")
@@ -143,7 +159,7 @@ impl Server {
         let status = NodeStatus::of(&database);
         let is_stopping = channel::Sender::new(false);
         let config = database.config();
-        let server = Arc::new(Server {
+        Arc::new(Server {
             budget: Budget::new(config.limits.memory_bytes, config.request_timeout),
             dispatcher: Dispatcher::start(database.clone()),
             hashing: Arc::new(Semaphore::new(HASHING_THREADS)),
@@ -152,15 +168,8 @@ impl Server {
             reading: Arc::new(Semaphore::new(READING_THREADS)),
             backups: Arc::new(Semaphore::new(maintenance::MAX_BACKUPS)),
             is_disk_short: AtomicBool::new(false),
-            is_disk_full: AtomicBool::new(false),
             is_stopping,
-        });
-        let remover = Arc::downgrade(&server);
-        server.database.grpc().remove_members(Box::new(move |id| {
-            let server = remover.upgrade();
-            async move { server.ok_or(Failure::Stopped)?.remove_member(id).await }.boxed()
-        }));
-        server
+        })
     }
 
     /// Returns when the node is being stopped, which ends all streams.
@@ -169,10 +178,46 @@ impl Server {
         async move { drop(is_stopping.wait_for(|is_stopping| *is_stopping).await) }
     }
 
-    /// Returns the error with which a stream ends when the node is being stopped. After this error,
-    /// clients go on at another node. After a plain end, they give up.
-    fn stopped(&self) -> impl Future<Output = Status> + Send + use<> {
-        self.stopping().map(|()| Failure::Stopped.into())
+    /// Resolves with the error that ends a stream, when the node is being stopped, is no member any
+    /// more, or has lost the leader that the client requires. After this error, clients go on at
+    /// another node. After a plain end, they give up.
+    fn interrupted(
+        self: &Arc<Self>, client: &Client,
+    ) -> impl Future<Output = Status> + Send + use<> {
+        let server = self.clone();
+        let requires_leader = client.requires_leader;
+        async move {
+            tokio::select! {
+                () = server.stopping() => Failure::Stopped.into(),
+                () = server.database.until_outsider(true) => server.cannot_serve(),
+                () = server.database.lost_leader(), if requires_leader => Failure::NoLeader.into(),
+            }
+        }
+    }
+
+    /// The error of a node that cannot serve, with the reason and what to do about it.
+    pub(crate) fn cannot_serve(&self) -> Status {
+        Status::unavailable(self.status.report(None).notice.unwrap_or_else(|| NOT_CURRENT.into()))
+    }
+
+    /// Answers a request of etcd's API, unless this node is no member, or the client requires a leader
+    /// and this node has none. That is how a client learns that it should try another node.
+    pub(crate) async fn unless_cut_off<T>(
+        &self, client: &Client, answer: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Status> {
+        if self.database.is_outsider() {
+            return Err(self.cannot_serve());
+        }
+        if !client.requires_leader {
+            return answer.await;
+        }
+        self.database.wait_for_leader().await?;
+        tokio::select! {
+            biased;
+            answer = answer => answer,
+            // Not "no leader", which would promise that nothing was done.
+            () = self.database.lost_leader() => Err(Failure::OutcomeUnknown.into()),
+        }
     }
 
     /// The services for gRPC. The port limits the size of a request, but not of the messages in a
@@ -274,14 +319,14 @@ impl Server {
             (result, build) = if is_quick {
                 (build(&store, &mut Allowance::new(bytes, MAX_QUICK_READS)), build)
             } else {
-                let mut allowance = Allowance::new(bytes, usize::MAX);
+                let mut allowance = Allowance::new(bytes, store.max_reads());
                 run_blocking(&self.reading, move || (build(&store, &mut allowance), build)).await?
             };
-            is_quick = false;
+            let was_quick = std::mem::take(&mut is_quick);
             match result {
                 // It may grow meanwhile, and a transaction has counted only its first steps.
                 Err(store::Error::TooLarge(needed)) => bytes = (needed + needed / 8).max(2 * bytes),
-                Err(store::Error::TooSlow) => {}
+                Err(store::Error::TooSlow) if was_quick => {}
                 result => {
                     let response = result?;
                     if let Some(charge) = charge {
@@ -312,7 +357,7 @@ impl Server {
     async fn change(&self, client: &Client, action: Action) -> Result<Outcome, Status> {
         self.store_for_user(&client.caller).await?;
         let caller = Some(client.caller.clone());
-        self.propose(client, &Command { caller, response_limit: 0, action: Some(action) }).await
+        self.propose(client, &Command { caller, action: Some(action), ..Command::default() }).await
     }
 
     /// Carries out a change that has no result.
@@ -324,13 +369,15 @@ impl Server {
         Ok(Response::new(done))
     }
 
-    /// Whether the quota is reached, or the disk nearly full: a node cannot run without space.
-    pub(crate) fn is_full(&self, store: &Store) -> bool {
-        store.size() >= self.database.config().limits.quota_bytes
-            || self.is_disk_full.load(Ordering::Relaxed)
-    }
-
-    fn check_space(&self, store: &Store) -> Result<(), Status> {
-        if self.is_full(store) { Err(Status::resource_exhausted(NO_SPACE)) } else { Ok(()) }
+    /// Keeps puts out of the log that the store would refuse for lack of space. They would take disk
+    /// space there all the same.
+    async fn check_space(&self) -> Result<(), Status> {
+        let quota = self.database.config().limits.quota_bytes;
+        if self.database.store()?.check_space(quota).is_ok() {
+            return Ok(());
+        }
+        // The client may just have deleted keys, and this node may not have applied that yet. This
+        // is rare, and without the box it would enlarge the future of each request.
+        Ok(Box::pin(self.database.read()).await?.check_space(quota)?)
     }
 }

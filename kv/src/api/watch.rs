@@ -5,7 +5,6 @@
 
 use crate::api::{Client, Server, client_of};
 use crate::budget::{SMALL, SmallCharge};
-use crate::database::Failure;
 use crate::dispatcher::{Pending, Subscription};
 use crate::proto::etcdserverpb::event::EventType;
 use crate::proto::etcdserverpb::permission::Type;
@@ -124,9 +123,10 @@ impl Service<hyper::Request<Body>> for WatchService {
 impl WatchService {
     fn open(&self, request: hyper::Request<Body>) -> Result<hyper::Response<Body>, Status> {
         let server = self.server.clone();
-        let needs_leader = request.headers().get("hasleader").is_some_and(|value| value == "true");
         let request = tonic::Request::from_http(request);
         let client = client_of(&request)?;
+        client.memory.wait_without_timeout();
+        let interrupted = server.interrupted(&client);
         let decoder = SmallBuffers::<WatchResponse, WatchRequest>::default().decoder();
         let watches = WatchStream {
             server: server.clone(),
@@ -147,12 +147,6 @@ impl WatchService {
             access_revision: 0,
             is_progress_requested: false,
             next_progress: None,
-        };
-        let interrupted = async move {
-            tokio::select! {
-                status = server.stopped() => status,
-                () = server.database.lost_leader(), if needs_leader => Failure::NoLeader.into(),
-            }
         };
         let frames = stream::unfold(Some((watches, interrupted.boxed())), |open| async move {
             let (mut watches, mut interrupted) = open?;

@@ -119,6 +119,13 @@ impl Client {
         Ok(client)
     }
 
+    /// Prefers the next node from now on, after a pause. That is for a stream that has failed: its
+    /// node may well accept the next one too, and fail it again.
+    pub(crate) async fn move_on(&self) {
+        self.preferred.fetch_add(1, Ordering::Relaxed);
+        tokio::time::sleep(PAUSE).await;
+    }
+
     /// Calls a method of a service at one node after the other until one has answered, or time is
     /// up.
     pub(crate) async fn call<Q: Clone, A, S>(

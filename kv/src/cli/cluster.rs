@@ -12,6 +12,7 @@ use kv::proto::etcdserverpb::{
     Empty, Member, MemberAddRequest, MemberChange, MemberListRequest, MembersResponse,
     MoveLeaderRequest, StatusResponse,
 };
+use kv::proto::kv::operator_client::OperatorClient;
 use serde_json::json;
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -38,12 +39,8 @@ async fn ask(client: &Client) -> Result<Vec<(Member, Option<StatusResponse>)>, F
         let mut status = None;
         if let Ok(mut client) = client.only(&member.client_ur_ls) {
             client.timeout = client.timeout.min(STATUS_TIMEOUT);
-            let asking = client.call(
-                Repeat::Yes,
-                Empty {},
-                MaintenanceClient::new,
-                MaintenanceClient::status,
-            );
+            let asking =
+                client.call(Repeat::Yes, Empty {}, OperatorClient::new, OperatorClient::status);
             status = asking.await.ok();
         }
         responses.push((member, status));
@@ -55,8 +52,7 @@ async fn ask(client: &Client) -> Result<Vec<(Member, Option<StatusResponse>)>, F
 async fn first_notice(client: &Client) -> Option<String> {
     let mut client = client.clone();
     client.timeout = client.timeout.min(STATUS_TIMEOUT);
-    let asking =
-        client.call(Repeat::Yes, Empty {}, MaintenanceClient::new, MaintenanceClient::status);
+    let asking = client.call(Repeat::Yes, Empty {}, OperatorClient::new, OperatorClient::status);
     asking.await.ok()?.errors.into_iter().find(|error| error != NO_LEADER)
 }
 

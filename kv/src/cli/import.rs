@@ -2,16 +2,17 @@
 
 use crate::cli::client::{Client, Repeat};
 use crate::cli::failure::{Failure, Kind};
-use crate::cli::output::{Output, spinner};
+use crate::cli::output::{Output, preview, spinner};
 use bytes::Bytes;
 use clap::Args;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use kv::backup::BackupBuilder;
+use kv::config::{Limits, MAX_TRANSACTION};
 use kv::proto::etcdserverpb::auth_client::AuthClient;
 use kv::proto::etcdserverpb::kv_client::KvClient;
 use kv::proto::etcdserverpb::lease_client::LeaseClient;
 use kv::proto::etcdserverpb::{
-    Empty, LeaseGrantRequest, LeaseTimeToLiveRequest, RangeRequest, RangeResponse, User,
+    Empty, KeyValue, LeaseGrantRequest, LeaseTimeToLiveRequest, RangeRequest, RangeResponse, User,
 };
 use prost::Message;
 use serde_json::json;
@@ -25,6 +26,8 @@ const FIRST_PAGE: usize = 16;
 const MAX_PAGE: usize = 2000;
 /// So many leases are asked for at the same time.
 const LEASES_AT_ONCE: usize = 64;
+/// What a put needs beside its key and its value, in bytes: a lease, flags and framing.
+const PUT_OVERHEAD: usize = 64;
 
 #[derive(Args)]
 pub(crate) struct Import {
@@ -58,6 +61,22 @@ async fn read_lease(etcd: &Client, id: i64) -> Result<LeaseGrantRequest, Failure
     Ok(LeaseGrantRequest { id, ttl: asking.await?.granted_ttl })
 }
 
+/// Raises `limits` until a key could be put again. Fails if no configuration would allow that.
+fn make_writable(limits: &mut Limits, kv: &KeyValue) -> Result<(), Failure> {
+    // Kubernetes names the key three times: it compares its revision, puts it, or else reads it.
+    let bytes = 3 * kv.key.len() + kv.value.len() + PUT_OVERHEAD;
+    if bytes > MAX_TRANSACTION {
+        return Err(Failure::other(format!(
+            "writing the key {} takes {bytes} bytes, and kv accepts at most {MAX_TRANSACTION}, so \
+             nothing could ever update it. Shrink or delete it in etcd, and begin again",
+            preview(&kv.key)
+        )));
+    }
+    limits.transaction_bytes = limits.transaction_bytes.max(bytes);
+    limits.key_bytes = limits.key_bytes.max(kv.key.len());
+    Ok(())
+}
+
 /// Copies the leases that have not been copied yet.
 async fn copy_leases(
     etcd: &Client, backup: &BackupBuilder, copied: &mut BTreeSet<i64>, ids: BTreeSet<i64>,
@@ -87,6 +106,7 @@ pub(crate) async fn import(client: &Client, output: Output, import: Import) -> R
     let mut leases = BTreeSet::new();
     copy_leases(&etcd, &backup, &mut leases, listed).await?;
 
+    let mut limits = Limits::default();
     request.revision = revision;
     request.limit = FIRST_PAGE as i64;
     loop {
@@ -101,6 +121,7 @@ pub(crate) async fn import(client: &Client, output: Output, import: Import) -> R
         // A lease may have ended after the revision, and before the leases were listed.
         let attached = page.kvs.iter().map(|kv| kv.lease).collect();
         copy_leases(&etcd, &backup, &mut leases, attached).await?;
+        page.kvs.iter().try_for_each(|kv| make_writable(&mut limits, kv))?;
         progress.inc(page.kvs.len() as u64);
         backup.add_keys(page.kvs).await?;
         if !page.more {
@@ -109,6 +130,13 @@ pub(crate) async fn import(client: &Client, output: Output, import: Import) -> R
     }
     backup.finish().await?;
     progress.finish_and_clear();
+    if limits != Limits::default() {
+        let Limits { transaction_bytes, key_bytes, .. } = limits;
+        eprintln!(
+            "kv: some keys exceed the default limits. So that clients can write them again, \
+             configure `limits: {{ transaction_bytes: {transaction_bytes}, key_bytes: {key_bytes} }}`"
+        );
+    }
     let keys = progress.position();
     let leases = leases.len();
     let file = import.file.display();

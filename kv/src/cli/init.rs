@@ -14,6 +14,7 @@ use std::fs::OpenOptions;
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 #[derive(Args)]
 pub(crate) struct Init {
@@ -43,6 +44,12 @@ pub(crate) struct Init {
 const API_SERVER: &str = "apiserver";
 /// The same for the certificate that all replicas share.
 const REPLICA: &str = "replica";
+
+const DAY: Duration = Duration::from_secs(86_400);
+/// Nothing revokes a certificate, so one that leaks is valid until it expires. Like kubeadm, we give
+/// the CA ten years, and the others one.
+const CA_DAYS: u32 = 3650;
+const CERTIFICATE_DAYS: u32 = 365;
 
 /// A certificate that the directory must have.
 struct Wanted<'a> {
@@ -131,7 +138,8 @@ pub(crate) fn init(init: Init) -> Result<(), Failure> {
     let addresses: Vec<_> = config.nodes.iter().map(|node| node.http.as_str()).collect();
     print!(
         "{dir} has a configuration, certificates and the root token.\n\
-         Copy it to each machine without ca.key, and start the node there:\n\
+         Give each machine only cluster.yaml, ca.pem, and the .pem and .key of its own node.\n\
+         Keep the other files to yourself. Then start each node:\n\
          \n\
          \x20 kv serve --config {dir}/cluster.yaml --name {}\n\
          \n\
@@ -144,6 +152,7 @@ pub(crate) fn init(init: Init) -> Result<(), Failure> {
          \x20 kv bootstrap\n\
          \n\
          {API_SERVER}.pem is a client certificate of the user root, for Kubernetes.\n\
+         The certificates expire in a year. To renew one, delete its two files, and run `kv init {dir}`.\n\
          To add a node later, add it to cluster.yaml, and run `kv init {dir}` again.\n",
         names.first().unwrap_or(&"node1"),
         addresses.join(",")
@@ -211,6 +220,7 @@ impl Ca {
         }
         let key = KeyPair::generate().map_err(failed)?;
         write_new(&file, &key.serialize_pem(), true)?;
+        set_lifetime(&mut params, CA_DAYS);
         let certificate = params.self_signed(&key).map_err(failed)?;
         write_new(&dir.join("ca.pem"), &certificate.pem(), false)?;
         Ok(Ca { issuer: Issuer::new(params, key) })
@@ -227,11 +237,20 @@ impl Ca {
         params.distinguished_name = DistinguishedName::new();
         params.distinguished_name.push(DnType::CommonName, common_name);
         params.extended_key_usages = usages;
+        set_lifetime(&mut params, CERTIFICATE_DAYS);
         let key = KeyPair::generate().map_err(failed)?;
         let certificate = params.signed_by(&key, &self.issuer).map_err(failed)?;
         write_new(&dir.join(format!("{file}.key")), &key.serialize_pem(), true)?;
         write_new(&dir.join(format!("{file}.pem")), &certificate.pem(), false)
     }
+}
+
+/// Lets a certificate begin yesterday, in case a clock is behind, and end after `days`.
+fn set_lifetime(params: &mut CertificateParams, days: u32) {
+    let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let now = rcgen::date_time_ymd(1970, 1, 1) + since_1970;
+    params.not_before = now - DAY;
+    params.not_after = now + days * DAY;
 }
 
 fn failed(error: rcgen::Error) -> Failure {

@@ -256,8 +256,10 @@ pub(crate) async fn list(client: &Client, output: Output, list: List) -> Result<
         request.limit = PAGE.min(i64::try_from(left).unwrap_or(i64::MAX));
         let page = range(client, request.clone()).await?;
         left = left.saturating_sub(page.kvs.len());
-        // All pages show the same revision.
-        request.revision = page.header.map_or(0, |header| header.revision);
+        // All pages show the revision of the first. Their headers name the latest one instead.
+        if request.revision == 0 {
+            request.revision = page.header.map_or(0, |header| header.revision);
+        }
         if let Some(last) = page.kvs.last() {
             request.key = [&last.key[..], &[0]].concat().into();
         }

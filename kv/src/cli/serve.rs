@@ -9,7 +9,9 @@ use kv::http;
 use kv::store::DurableStore;
 use little_raft_node::{DataDirSummary, Inspection};
 use serde_json::{Value, json};
+use std::io;
 use std::net::SocketAddr;
+use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tokio::net::{TcpListener, lookup_host};
@@ -47,14 +49,37 @@ pub(crate) async fn serve(serve: Serve) -> Result<(), Failure> {
     let listener = listen(&config.listen_address(&http)).await?;
     let stop = stop_signal()?;
     little_raft_cli::raise_file_limit();
+    if config.root_token_sha256.is_some() && config.tls.is_none() {
+        log::warn!(
+            "the root token protects only the port for clients: without `tls`, anybody who reaches \
+             the port for nodes can act as a node"
+        );
+    }
     let database = Database::start(config, &name)
         .await
         .map_err(|error| Failure::other(format!("{name} cannot start: {error}")))?;
     // On standard output, so that scripts can wait for it.
     println!("{name} serves clients at {scheme}://{http}/; Ctrl-C ends it");
+    if let Err(error) = notify_systemd() {
+        log::warn!("cannot tell systemd that the node has started: {error}");
+    }
     http::serve(database, listener, stop)
         .await
         .map_err(|error| Failure::other(format!("{name} has failed: {error}")))
+}
+
+/// Tells systemd that the service has started, if it is of `Type=notify`. We do not wait for a leader,
+/// or the first node of a cluster would time out while the operator starts the others.
+fn notify_systemd() -> io::Result<()> {
+    let Some(path) = std::env::var_os("NOTIFY_SOCKET") else { return Ok(()) };
+    let socket = UnixDatagram::unbound()?;
+    #[cfg(target_os = "linux")]
+    if let Some(name) = path.as_encoded_bytes().strip_prefix(b"@") {
+        use std::os::linux::net::SocketAddrExt;
+        let address = std::os::unix::net::SocketAddr::from_abstract_name(name)?;
+        return socket.send_to_addr(b"READY=1", &address).map(drop);
+    }
+    socket.send_to(b"READY=1", path).map(drop)
 }
 
 /// The name of the node to run. A replica that is no founder is added to the configuration.

@@ -87,6 +87,7 @@ pub(crate) async fn watch(client: &Client, output: Output, watch: Watch) -> Resu
                 create.start_revision = latest.unwrap_or(header.revision) + 1;
             }
         }
+        client.move_on().await;
     }
     Ok(())
 }

@@ -134,6 +134,7 @@ impl HttpBody for Outgoing {
                 Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
             }
         }
+        self.client.memory.note_progress();
         let piece = match self.rest.len() > PIECE {
             true => self.rest.split_to(PIECE),
             false => std::mem::take(&mut self.rest),

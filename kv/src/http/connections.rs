@@ -5,7 +5,9 @@ use crate::budget::{Account, CONNECTION_WINDOW, REQUEST_WINDOW};
 use crate::database::Database;
 use crate::http::body::{Outgoing, PIECE};
 use crate::http::one_write::OneWrite;
+use crate::http::silence::wait_for_request;
 use crate::http::{Audience, Port};
+use crate::space::report_space;
 use crate::tls::Subject;
 use crate::transport::MAX_PEER_CONNECTIONS;
 use hyper::Version;
@@ -20,7 +22,7 @@ use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::{Duration, Instant, SystemTime};
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
@@ -35,9 +37,7 @@ const KEEP_ALIVE: Duration = Duration::from_secs(20);
 /// When the server stops, it waits for the last responses this much longer than a request may take.
 const LAST_REQUESTS: Duration = Duration::from_secs(2);
 const TICK: Duration = Duration::from_millis(50);
-/// With less free space than this, puts are refused: the log and the store need some to go on.
-const FREE_SPACE: u64 = 192 << 20;
-/// With less than this, backups are given up before they cost anybody a put. It is below the node's
+/// With less free space, backups are given up before they cost anybody a put. It is below the node's
 /// reserve of 256 MB, at which it stops writing one, so a backup that just fits can still be sent.
 const BACKUP_SPACE: u64 = 224 << 20;
 
@@ -65,15 +65,14 @@ struct Activity {
 }
 
 /// The connection that a request came from.
-#[derive(Clone)]
-pub(crate) struct ClientConnection {
+struct ClientConnection {
     activity: Weak<Activity>,
 }
 
 impl ClientConnection {
     /// Counts this moment as a request, so that this node does not close the connection. Returns
     /// false if it is closed.
-    pub(crate) fn keep_open(&self) -> bool {
+    fn keep_open(&self) -> bool {
         self.activity.upgrade().map(Busy::new).is_some()
     }
 }
@@ -110,6 +109,7 @@ pub async fn serve(
     let port = Arc::new(Port::new(server.clone()));
     let connections = Arc::new(Connections::new());
     let status = server.status.clone();
+    tokio::spawn(report_space(database.clone()));
     let recording = tokio::spawn(async move { status.record_requests().await });
     tokio::select! {
         () = stop => {}
@@ -133,7 +133,7 @@ pub async fn serve(
 
 async fn listen_for_monitoring(database: &Database) -> io::Result<Option<TcpListener>> {
     let Some(address) = &database.own().metrics else { return Ok(None) };
-    let address = database.config().listen_address(address);
+    let address = database.config().monitoring_address(address);
     TcpListener::bind(&address).await.map(Some).map_err(|error| {
         let reason = format!(
             "cannot listen at {address} for monitoring: {error}; stop the program that uses the \
@@ -196,6 +196,11 @@ async fn accept(
     }
 }
 
+/// A connection of any kind. With a box of this, the HTTP server is compiled only once.
+trait Socket: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> Socket for S {}
+
 /// What a connection needs to be served.
 struct Accepted {
     port: Arc<Port>,
@@ -224,9 +229,27 @@ impl Accepted {
     }
 
     async fn serve_requests(
-        &self, stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        &self, mut stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
         common_name: Option<&str>,
     ) -> io::Result<()> {
+        let database = &self.port.server.database;
+        let can_serve = || !database.is_outsider() && database.store().is_ok();
+        if can_serve() || self.audience == Audience::Monitoring {
+            return self.answer(Box::new(stream), common_name).await;
+        }
+        // After a restart, this takes only a moment, and the client need not dial again.
+        let caught_up = async {
+            while !can_serve() {
+                tokio::time::sleep(TICK).await;
+            }
+        };
+        let opening = wait_for_request(&mut stream, caught_up).await?;
+        let (incoming, outgoing) = tokio::io::split(stream);
+        let stream = tokio::io::join(io::Cursor::new(opening).chain(incoming), outgoing);
+        self.answer(Box::new(stream), common_name).await
+    }
+
+    async fn answer(&self, stream: Box<dyn Socket>, common_name: Option<&str>) -> io::Result<()> {
         let Accepted { port, activity, account, .. } = self;
         let audience = self.audience;
         let handler = |request: hyper::Request<hyper::body::Incoming>| {
@@ -234,10 +257,12 @@ impl Accepted {
             if request.version() == Version::HTTP_2 {
                 activity.speaks_http2.store(true, Ordering::Relaxed);
             }
+            let connection = ClientConnection { activity: Arc::downgrade(activity) };
             let client = Arc::new(Client {
                 caller: port.server.caller(request.headers(), common_name),
                 memory: account.begin_request(),
-                connection: ClientConnection { activity: Arc::downgrade(activity) },
+                keep_open: Box::new(move || connection.keep_open()),
+                requires_leader: requires_leader(request.headers()),
             });
             let port = port.clone();
             // The future is moved several times on its way to a task. In a box, that costs little.
@@ -247,7 +272,7 @@ impl Accepted {
             })
         };
         let mut builder = auto::Builder::new(TokioExecutor::new());
-        builder.http1().max_buf_size(PIECE);
+        builder.http1().max_buf_size(PIECE).keep_alive(!port.server.database.is_outsider());
         builder
             .http2()
             .timer(TokioTimer::new())
@@ -262,12 +287,31 @@ impl Accepted {
         let mut serving = pin!(builder.serve_connection(stream, service_fn(handler)));
         let served = tokio::select! {
             served = &mut serving => served,
-            () = port.server.stopping() => {
+            () = must_close(&port.server) => {
                 serving.as_mut().graceful_shutdown();
                 serving.await
             }
         };
         served.map_err(io::Error::other)
+    }
+}
+
+/// Whether a client has marked its request as only for a node with a leader. JSON requests name
+/// gRPC's metadata with a prefix.
+fn requires_leader(headers: &hyper::HeaderMap) -> bool {
+    let mark = headers.get("hasleader").or_else(|| headers.get("grpc-metadata-hasleader"));
+    mark.is_some_and(|value| value == "true")
+}
+
+/// Resolves when the node is being stopped, or ceases to be a member.
+async fn must_close(server: &Server) {
+    let left_cluster = async {
+        server.database.until_outsider(false).await;
+        server.database.until_outsider(true).await;
+    };
+    tokio::select! {
+        () = server.stopping() => {}
+        () = left_cluster => {}
     }
 }
 
@@ -295,10 +339,9 @@ fn check_files(server: &Server) {
     if let Some(certificates) = database.certificates() {
         certificates.refresh();
     }
-    if let Ok(disk) = rustix::fs::statvfs(&database.config().data_directory) {
+    if let Ok(disk) = rustix::fs::statvfs(database.dir()) {
         let free = disk.f_bavail * disk.f_frsize;
         server.is_disk_short.store(free < BACKUP_SPACE, Ordering::Relaxed);
-        server.is_disk_full.store(free < FREE_SPACE, Ordering::Relaxed);
     }
 }
 

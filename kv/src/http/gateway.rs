@@ -23,7 +23,7 @@ use tonic::{Code, Status};
 pub(super) const MAX_JSON: usize = 4 << 20;
 
 /// The paths after `/v3/`, with their services and methods.
-const PATHS: [(&str, &str); 49] = [
+const PATHS: [(&str, &str); 50] = [
     ("kv/range", "etcdserverpb.KV/Range"),
     ("kv/put", "etcdserverpb.KV/Put"),
     ("kv/deleterange", "etcdserverpb.KV/DeleteRange"),
@@ -46,7 +46,8 @@ const PATHS: [(&str, &str); 49] = [
     ("maintenance/alarm", "etcdserverpb.Maintenance/Alarm"),
     ("maintenance/status", "etcdserverpb.Maintenance/Status"),
     ("maintenance/defragment", "etcdserverpb.Maintenance/Defragment"),
-    ("maintenance/hash", "etcdserverpb.Maintenance/HashKV"),
+    ("maintenance/hash", "etcdserverpb.Maintenance/Hash"),
+    ("maintenance/hashkv", "etcdserverpb.Maintenance/HashKV"),
     ("maintenance/snapshot", "etcdserverpb.Maintenance/Snapshot"),
     ("maintenance/transfer-leadership", "etcdserverpb.Maintenance/MoveLeader"),
     ("auth/enable", "etcdserverpb.Auth/AuthEnable"),

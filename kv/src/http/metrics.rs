@@ -20,6 +20,7 @@ pub(super) struct GrpcMethod {
     pub(super) received_bytes: Counter,
     sent_bytes: Counter,
     started: Counter,
+    client_requests: Counter,
     succeeded: Counter,
     /// How a call counts that its client has given up.
     abandoned: Code,
@@ -60,6 +61,7 @@ impl GrpcMethod {
         // A stream usually ends so, and a lock may wait as long as it likes.
         let is_prompt = kind == "unary" && method.parent_service().package_name() == "etcdserverpb";
         let abandoned = if is_prompt { Code::DeadlineExceeded } else { Code::Cancelled };
+        let request_type = if kind == "unary" { "unary" } else { "stream" };
         // A rate does not show the first increment of a series that begins with it.
         for code in [Code::Unavailable, abandoned] {
             metrics.scope(|| handled(&labels, code)).increment(0);
@@ -70,6 +72,7 @@ impl GrpcMethod {
             received_bytes: counter!("etcd_network_client_grpc_received_bytes_total"),
             sent_bytes: counter!("etcd_network_client_grpc_sent_bytes_total"),
             started: counter!("grpc_server_started_total", labels.clone()),
+            client_requests: counter!("etcd_server_client_requests_total", "type" => request_type),
             succeeded: handled(&labels, Code::Ok),
             seconds: histogram!("grpc_server_handling_seconds", labels.clone()),
             labels,
@@ -79,6 +82,7 @@ impl GrpcMethod {
 
     pub(super) fn begin_call(self: &Arc<Self>) -> GrpcCall {
         self.started.increment(1);
+        self.client_requests.increment(1);
         GrpcCall { method: self.clone(), started: Instant::now(), code: self.abandoned }
     }
 }
@@ -132,6 +136,14 @@ pub(super) fn record_http(
     metrics.scope(|| histogram!("kv_http_request_duration_seconds", labels)).record(time);
 }
 
+/// Counts a request for `/health`.
+pub(super) fn count_health_check(metrics: &Metrics, is_healthy: bool) {
+    metrics.scope(|| {
+        counter!("etcd_server_health_success").increment(u64::from(is_healthy));
+        counter!("etcd_server_health_failures").increment(u64::from(!is_healthy));
+    });
+}
+
 /// `GET /metrics`
 pub(super) fn handle(server: &Server) -> Response {
     let metrics = server.database.metrics();
@@ -151,17 +163,32 @@ fn set_node_gauges(server: &Server) {
         ("etcd_server_is_learner", u64::from(report.role == "learner")),
         ("etcd_server_proposals_committed_total", report.committed as u64),
         ("etcd_server_proposals_applied_total", report.applied as u64),
-        ("etcd_server_quota_backend_bytes", config.limits.quota_bytes),
+        ("etcd_server_quota_backend_bytes", server.quota()),
         ("etcd_mvcc_db_total_size_in_bytes", report.size_bytes),
         ("etcd_mvcc_db_total_size_in_use_in_bytes", report.size_bytes),
         ("etcd_debugging_mvcc_current_revision", report.revision as u64),
         ("etcd_debugging_mvcc_keys_total", report.keys as u64),
+        ("etcd_debugging_mvcc_watcher_total", server.dispatcher.watches() as u64),
         ("kv_leases", report.leases as u64),
     ];
     for (name, value) in gauges {
         gauge!(name).set(value as f64);
     }
     gauge!("etcd_server_version", "server_version" => config.etcd_version.clone()).set(1);
+    gauge!("etcd_cluster_version", "cluster_version" => config.etcd_cluster_version()).set(1);
+    gauge!("etcd_server_id", "server_id" => format!("{:x}", report.id)).set(1);
+    if let Ok(store) = server.database.store() {
+        counter!("etcd_mvcc_put_total").absolute(store.puts());
+    }
+    // Dashboards expect these before anything has happened.
+    for name in [
+        "etcd_server_health_success",
+        "etcd_server_health_failures",
+        "etcd_server_slow_apply_total",
+        "etcd_server_heartbeat_send_failures_total",
+    ] {
+        counter!(name).increment(0);
+    }
     if let Some(certificates) = server.database.certificates() {
         let left = certificates.time_left().as_secs() as f64;
         gauge!("little_raft_certificate_seconds_left", "node" => report.id.to_string()).set(left);

@@ -8,8 +8,8 @@ mod keys;
 mod metrics;
 mod one_write;
 mod origin;
+mod silence;
 
-pub(crate) use connections::ClientConnection;
 pub use connections::serve;
 
 use crate::api::{Client, Server};
@@ -32,6 +32,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 use std::collections::HashMap;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Instant;
 use tonic::body::Body;
@@ -45,6 +46,8 @@ pub(crate) type Response = hyper::Response<Body>;
 const UNKNOWN: &str = "unknown";
 /// The gRPC methods for keys begin with this.
 const KEYS_ROUTES: &str = "/etcdserverpb.KV/";
+/// A node answers the gRPC methods that begin with these even if it is no member.
+const OPERATOR_ROUTES: [&str; 2] = ["/kv.Operator/", "/grpc.health."];
 /// The versions of the JSON API. Both are the same.
 const JSON_PATHS: [&str; 2] = ["/v3/", "/v3beta/"];
 /// The paths that need no user, and that the port for monitoring serves too.
@@ -96,7 +99,16 @@ impl Port {
             return (Status::unimplemented(message).into_http(), None);
         };
         let mut call = method.begin_call();
-        let response = self.handle_grpc(method, request, client).await;
+        let is_for_operator = OPERATOR_ROUTES.iter().any(|route| path.starts_with(route));
+        let response = {
+            // Pinned here, so that wrapping it does not copy this large future.
+            let answer = pin!(self.handle_grpc(method, request, client));
+            if is_for_operator {
+                answer.await
+            } else {
+                self.server.unless_cut_off(client, answer).await
+            }
+        };
         let response = response.unwrap_or_else(Status::into_http);
         call.observe_status(response.headers());
         (response, Some(call))
@@ -165,7 +177,11 @@ impl Port {
                 let versions = json!({ "etcdserver": config.etcd_version, "etcdcluster": cluster });
                 Ok(json_response(&versions))
             }
-            "/health" => health::health(server, parts.uri.query().unwrap_or_default()).await,
+            "/health" => {
+                let health = health::health(server, parts.uri.query().unwrap_or_default()).await;
+                metrics::count_health_check(server.database.metrics(), health.is_ok());
+                health
+            }
             "/readyz" => health::readiness(server),
             _ => health::liveness(server),
         }
@@ -184,8 +200,8 @@ impl Port {
             return (UNKNOWN, Err(status));
         }
         if let Some(key) = path.strip_prefix("/kv/") {
-            let response = keys::handle(&self.server, client, method, key, parts, body).await;
-            return ("/kv/{key}", response);
+            let answer = keys::handle(&self.server, client, method, key, parts, body);
+            return ("/kv/{key}", self.server.unless_cut_off(client, answer).await);
         }
         let (route, needed) = match path {
             "/" => ("/", "GET"),
@@ -201,7 +217,9 @@ impl Port {
         }
         let response = match route {
             "/" => Ok(page()),
-            "/command" => keys::command(&self.server, client, body).await,
+            "/command" => {
+                self.server.unless_cut_off(client, keys::command(&self.server, client, body)).await
+            }
             _ => self.cluster_status(parts, client).await,
         };
         (route, response)
@@ -215,16 +233,18 @@ impl Port {
             return Ok(wrong_method("POST"));
         }
         let received = receive(body, Framing::Http, gateway::MAX_JSON, &client.memory).await?;
-        self.gateway.handle(call, client, &received.bytes).await
+        self.server.unless_cut_off(client, self.gateway.handle(call, client, &received.bytes)).await
     }
 
     /// `GET /cluster/status`: the status of each member, as it reports it.
     async fn cluster_status(&self, parts: &Parts, client: &Client) -> Result<Response, Status> {
-        // The page must be able to say why a node serves nothing, so this waits for no store.
-        let access = self.server.database.store().map(|store| store.access().clone());
-        access.unwrap_or_default().check_user(&client.caller)?;
         let query = parts.uri.query().unwrap_or_default();
         let since = query.strip_prefix("since=").and_then(|since| since.parse().ok());
+        // Without a current store we cannot tell who may ask. The page then shows this error, which
+        // says why the node serves nothing.
+        let store = self.server.database.store().map_err(|_| self.server.cannot_serve())?;
+        store.access().check_user(&client.caller)?;
+        drop(store);
         let own = self.server.status.report(since);
         let ask = own.members.iter().map(|member| async {
             let response = match member.id == own.id {

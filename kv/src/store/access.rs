@@ -18,6 +18,12 @@ pub(crate) const ROOT: &str = "root";
 pub(crate) const WRONG_PASSWORD: &str =
     "etcdserver: authentication failed, invalid user ID or password";
 
+/// The most that users and roles may take together, in bytes. They are rewritten at each checkpoint,
+/// and must fit into one record of an export. This is room for about 100,000 permissions.
+const MAX_BYTES: usize = 16 << 20;
+/// What a user or a permission counts beside its names and keys: framing, and the hash of a token.
+const ITEM_BYTES: usize = 100;
+
 /// All users and roles.
 #[derive(Clone, Debug, Default)]
 pub struct Access {
@@ -167,6 +173,32 @@ impl Access {
 
     /// Changes users, roles, and whether they count. The caller has been checked.
     pub(crate) fn change(&mut self, action: Action) -> Result<(), Refusal> {
+        let mut changed = self.clone();
+        changed.carry_out(action)?;
+        if changed.revision != self.revision && changed.bytes() > MAX_BYTES {
+            let message = "users, roles and permissions may take 16 MB together, so nothing was \
+                           done; delete some first";
+            return refuse(Code::ResourceExhausted, message);
+        }
+        *self = changed;
+        Ok(())
+    }
+
+    /// At least as many bytes as the users and roles take in a summary.
+    fn bytes(&self) -> usize {
+        let mut bytes = 0;
+        for user in self.users.values() {
+            bytes += ITEM_BYTES + user.name.len() + user.password_hash.len();
+            bytes += user.roles.iter().map(|role| ITEM_BYTES + role.len()).sum::<usize>();
+        }
+        for (name, permissions) in &self.roles {
+            bytes += (ITEM_BYTES + name.len()) * (1 + permissions.len());
+            bytes += permissions.keys().map(|(key, end)| key.len() + end.len()).sum::<usize>();
+        }
+        bytes
+    }
+
+    fn carry_out(&mut self, action: Action) -> Result<(), Refusal> {
         match action {
             Action::EnableAccess(true) => self.enable()?,
             Action::EnableAccess(false) => self.is_enabled = false,

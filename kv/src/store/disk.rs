@@ -14,18 +14,37 @@
 //! Invariant: a commit between two checkpoints adds only changes after the latest checkpoint, and
 //! collects only changes that were compacted before it. So it does no harm if it becomes durable,
 //! which redb makes it when the file is closed: [`Disk::roll_back`] returns to the checkpoint.
+//!
+//! # Damage
+//!
+//! A damaged file must stop this node before it gives a wrong answer. redb verifies its page
+//! checksums only when it opens the file, so damage that happens later can surface in three ways:
+//!
+//! * **A row has changed.** Every row has a checksum of ours, which also covers its key.
+//! * **A row is missing,** because a pointer leads to the wrong page. Values and changes are looked
+//!   up by number, so we notice at once. The other tables are only read when the file is opened,
+//!   and by then a later commit may have given the bad pointer a valid checksum. So we compare them
+//!   with digests: the [state's](super::digest) for keys and leases, and one for the records.
+//! * **redb panics.** The node would take that for the result of the call, and carry on with half a
+//!   transaction applied. So every call into redb goes through [`Fuse::guard`], which turns a panic
+//!   into a [`DiskError`].
+//!
+//! The first error of any kind, on any thread, blows the [`Fuse`]. From then on nothing is read,
+//! committed or exported.
 
+use crate::store::digest::Digest;
 use crate::store::history::{Change, Sequence};
 use crate::store::{Entry, Key};
 use bytes::Bytes;
 use little_raft_node::Records;
 use redb::{
-    Database, Durability, ReadOnlyTable, ReadableDatabase, ReadableTable, TableDefinition,
-    WriteTransaction,
+    CompactionMode, Database, Durability, ReadOnlyTable, ReadableDatabase, ReadableTable,
+    ReadableTableMetadata, TableDefinition, WriteTransaction,
 };
 use std::fs::File;
 use std::ops::Bound;
 use std::os::unix::fs::MetadataExt;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, OnceLock};
@@ -37,21 +56,36 @@ const BASE: TableDefinition<&[u8], &[u8]> = TableDefinition::new("base");
 const LEASES: TableDefinition<i64, &[u8]> = TableDefinition::new("leases");
 const SUMMARY: TableDefinition<(), &[u8]> = TableDefinition::new("summary");
 const RECORDS: TableDefinition<&[u8], &[u8]> = TableDefinition::new("records");
+const RECORDS_DIGEST: TableDefinition<(), u64> = TableDefinition::new("records digest");
 
 /// redb's own cache. The page cache of the operating system holds the rest.
 const CACHE_BYTES: usize = 16 << 20;
 /// A chunk of changes with at most so many bytes fits into one page.
 const CHUNK_BYTES: usize = 4000;
+/// A chunk also ends once its changes count this many bytes towards the quota. Chunks are collected
+/// as a whole, so otherwise a single change that is still needed could pin a hundred large values.
+pub(super) const CHUNK_SPAN: u64 = 1 << 20;
+/// We shrink the file when we open it if more than half of it, and more than this many bytes, are
+/// unused. The number is arbitrary; it spares small stores the work.
+const WORTH_SHRINKING: u64 = 32 << 20;
 
 /// The file of the store cannot be read or written, or is corrupt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DiskError(String);
 
+/// Remembers the first failure of a file, for all threads that use it.
+#[derive(Clone, Default)]
+pub(super) struct Fuse {
+    failure: Arc<OnceLock<DiskError>>,
+    /// Tests set this to make the next operation panic.
+    #[cfg(test)]
+    pub(super) must_panic: Arc<std::sync::atomic::AtomicBool>,
+}
+
 /// The open file. Only the apply thread has it.
 pub(super) struct Disk {
     database: Database,
-    /// The first error of a reader.
-    failure: Arc<OnceLock<DiskError>>,
+    fuse: Fuse,
     write_back: SyncSender<()>,
 }
 
@@ -59,12 +93,15 @@ pub(super) struct Disk {
 pub(super) struct Reader {
     values: ReadOnlyTable<Sequence, &'static [u8]>,
     changes: ReadOnlyTable<Sequence, &'static [u8]>,
-    failure: Arc<OnceLock<DiskError>>,
+    base: ReadOnlyTable<&'static [u8], &'static [u8]>,
+    leases: ReadOnlyTable<i64, &'static [u8]>,
+    pub(super) fuse: Fuse,
 }
 
 /// One commit.
 pub(super) struct Writer {
     transaction: WriteTransaction,
+    fuse: Fuse,
 }
 
 /// Consecutive changes.
@@ -92,6 +129,26 @@ pub(super) fn corrupt(what: impl fmt::Display) -> DiskError {
     DiskError(format!("it is corrupt ({what}); replace this replica"))
 }
 
+impl Fuse {
+    /// Fails if any operation on the file has failed.
+    pub(super) fn check(&self) -> Result<(), DiskError> {
+        self.failure.get().cloned().map_or(Ok(()), Err)
+    }
+
+    /// Runs an operation on the file, unless an earlier one failed.
+    fn guard<T>(&self, operation: impl FnOnce() -> Result<T, DiskError>) -> Result<T, DiskError> {
+        self.check()?;
+        // Nobody sees what a panic leaves behind, because this is the last operation.
+        let result = catch_unwind(AssertUnwindSafe(|| {
+            #[cfg(test)]
+            assert!(!self.must_panic.swap(false, std::sync::atomic::Ordering::Relaxed));
+            operation()
+        }));
+        let result = result.unwrap_or_else(|_| Err(corrupt("the storage engine panicked")));
+        result.map_err(|error| self.failure.get_or_init(|| error).clone())
+    }
+}
+
 fn checksum(key: &[u8], row: &[u8]) -> [u8; 4] {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(key);
@@ -99,7 +156,7 @@ fn checksum(key: &[u8], row: &[u8]) -> [u8; 4] {
     hasher.finalize().to_le_bytes()
 }
 
-/// Appends a checksum. redb verifies its own ones only when it repairs a file.
+/// Appends a checksum. redb verifies its own only when it opens the file.
 fn append_checksum(key: &[u8], mut row: Vec<u8>) -> Vec<u8> {
     let checksum = checksum(key, &row);
     row.extend(checksum);
@@ -111,6 +168,15 @@ fn verify_checksum<'a>(key: &[u8], stored: &'a [u8]) -> Result<&'a [u8], DiskErr
         Some((row, expected)) if checksum(key, row) == *expected => Ok(row),
         _ => Err(corrupt("a row has a wrong checksum")),
     }
+}
+
+/// A stored row ends with a checksum of its key and its content, which serves as its hash.
+fn hash_of_row(stored: &[u8]) -> u32 {
+    stored.last_chunk().map_or(0, |checksum| u32::from_le_bytes(*checksum))
+}
+
+fn records_digest(table: &impl ReadableTable<(), u64>) -> Result<Digest, DiskError> {
+    Ok(Digest::from(table.get(())?.map_or(0, |row| row.value())))
 }
 
 /// Starts a thread that syncs the file when asked to, so that little is left for a checkpoint,
@@ -131,6 +197,27 @@ fn start_write_back(path: &Path) -> Result<SyncSender<()>, DiskError> {
     Ok(sender)
 }
 
+/// Gives unused pages back to the file system, if there are many. redb cannot do that while anybody
+/// reads, so this is our only chance.
+fn shrink(database: &mut Database, path: &Path) -> Result<(), DiskError> {
+    let on_disk = bytes_on_disk(&path.metadata()?);
+    if on_disk <= WORTH_SHRINKING {
+        return Ok(());
+    }
+    let stats = database.begin_write()?.stats()?;
+    let used = stats.allocated_pages() * stats.page_size() as u64;
+    if on_disk.saturating_sub(used) > used.max(WORTH_SHRINKING) {
+        database.compact(CompactionMode::Balanced)?;
+    }
+    Ok(())
+}
+
+/// The space that a file takes. redb's file is sparse, so that can be far less than its length.
+pub(crate) fn bytes_on_disk(file: &std::fs::Metadata) -> u64 {
+    // POSIX systems count in blocks of 512 bytes here, whatever the file system uses.
+    file.blocks() * 512
+}
+
 impl Disk {
     /// Opens the file in a directory, or creates it.
     pub(super) fn open(dir: &Path) -> Result<Disk, DiskError> {
@@ -143,88 +230,115 @@ impl Disk {
             std::fs::rename(new, &path)?;
             File::open(dir)?.sync_all()?;
         }
-        let database = Database::builder().set_cache_size(CACHE_BYTES).open(&path)?;
-        Ok(Disk { database, failure: Arc::default(), write_back: start_write_back(&path)? })
-    }
-
-    /// Fails if a reader has failed.
-    pub(super) fn check(&self) -> Result<(), DiskError> {
-        self.failure.get().cloned().map_or(Ok(()), Err)
+        let fuse = Fuse::default();
+        let database = fuse.guard(|| {
+            let mut builder = Database::builder();
+            builder.set_cache_size(CACHE_BYTES).set_check_integrity_on_open(true);
+            let mut database = builder.open(&path)?;
+            shrink(&mut database, &path)?;
+            Ok(database)
+        })?;
+        Ok(Disk { database, fuse, write_back: start_write_back(&path)? })
     }
 
     /// The summary of the latest checkpoint. None if the file is new.
     pub(super) fn summary(&self) -> Result<Option<Vec<u8>>, DiskError> {
-        let table = match self.database.begin_read()?.open_table(SUMMARY) {
-            Err(redb::TableError::TableDoesNotExist(_)) => return Ok(None),
-            table => table?,
-        };
-        let Some(row) = table.get(())? else { return Ok(None) };
-        Ok(Some(verify_checksum(&[], row.value())?.to_vec()))
+        self.fuse.guard(|| {
+            let table = match self.database.begin_read()?.open_table(SUMMARY) {
+                Err(redb::TableError::TableDoesNotExist(_)) => return Ok(None),
+                table => table?,
+            };
+            let Some(row) = table.get(())? else { return Ok(None) };
+            Ok(Some(verify_checksum(&[], row.value())?.to_vec()))
+        })
     }
 
     /// Removes the changes from this one on, with their values. Creates all tables.
     pub(super) fn roll_back(&self, end: Sequence) -> Result<Reader, DiskError> {
-        let writer = self.begin()?;
-        let transaction = &writer.transaction;
-        transaction.open_table(VALUES)?.retain_in(end.., |_, _| false)?;
-        transaction.open_table(CHANGES)?.retain_in(end.., |_, _| false)?;
-        transaction.open_table(BASE)?;
-        transaction.open_table(LEASES)?;
-        transaction.open_table(RECORDS)?;
-        self.commit(writer)
+        self.fuse.guard(|| {
+            let writer = self.begin()?;
+            let transaction = &writer.transaction;
+            transaction.open_table(VALUES)?.retain_in(end.., |_, _| false)?;
+            transaction.open_table(CHANGES)?.retain_in(end.., |_, _| false)?;
+            transaction.open_table(BASE)?;
+            transaction.open_table(LEASES)?;
+            transaction.open_table(RECORDS)?;
+            transaction.open_table(RECORDS_DIGEST)?;
+            self.commit(writer)
+        })
     }
 
     pub(super) fn read_base(&self, mut add: impl FnMut(Key, Entry)) -> Result<(), DiskError> {
-        for row in self.database.begin_read()?.open_table(BASE)?.iter()? {
-            let (key, entry) = row?;
-            let entry = postcard::from_bytes(verify_checksum(key.value(), entry.value())?);
-            add(Key::from(key.value()), entry.map_err(corrupt)?);
-        }
-        Ok(())
+        self.fuse.guard(|| {
+            for row in self.database.begin_read()?.open_table(BASE)?.iter()? {
+                let (key, entry) = row?;
+                let entry = postcard::from_bytes(verify_checksum(key.value(), entry.value())?);
+                add(Key::from(key.value()), entry.map_err(corrupt)?);
+            }
+            Ok(())
+        })
     }
 
     pub(super) fn leases(&self) -> Result<Vec<Vec<u8>>, DiskError> {
-        let mut leases = Vec::new();
-        for row in self.database.begin_read()?.open_table(LEASES)?.iter()? {
-            let (id, lease) = row?;
-            leases.push(verify_checksum(&id.value().to_le_bytes(), lease.value())?.to_vec());
-        }
-        Ok(leases)
+        self.fuse.guard(|| {
+            let mut leases = Vec::new();
+            for row in self.database.begin_read()?.open_table(LEASES)?.iter()? {
+                let (id, lease) = row?;
+                leases.push(verify_checksum(&id.value().to_le_bytes(), lease.value())?.to_vec());
+            }
+            Ok(leases)
+        })
     }
 
     pub(super) fn records(&self) -> Result<Records, DiskError> {
-        let mut records = Records::new();
-        for row in self.database.begin_read()?.open_table(RECORDS)?.iter()? {
-            let (key, record) = row?;
-            records.insert(
-                key.value().to_vec(),
-                verify_checksum(key.value(), record.value())?.to_vec(),
-            );
-        }
-        Ok(records)
+        self.fuse.guard(|| {
+            let transaction = self.database.begin_read()?;
+            let mut records = Records::new();
+            let mut digest = Digest::default();
+            for row in transaction.open_table(RECORDS)?.iter()? {
+                let (key, record) = row?;
+                digest.add(hash_of_row(record.value()));
+                let record = verify_checksum(key.value(), record.value())?;
+                records.insert(key.value().to_vec(), record.to_vec());
+            }
+            if digest != records_digest(&transaction.open_table(RECORDS_DIGEST)?)? {
+                return Err(corrupt("records of the node are missing"));
+            }
+            Ok(records)
+        })
     }
 
     pub(super) fn begin(&self) -> Result<Writer, DiskError> {
-        Ok(Writer { transaction: self.database.begin_write()? })
+        self.fuse.guard(|| {
+            Ok(Writer { transaction: self.database.begin_write()?, fuse: self.fuse.clone() })
+        })
     }
 
     /// Commits without waiting for the disk.
     pub(super) fn commit(&self, mut writer: Writer) -> Result<Reader, DiskError> {
-        writer.transaction.set_durability(Durability::None)?;
-        writer.transaction.commit()?;
-        let _ = self.write_back.try_send(());
-        self.reader()
+        self.fuse.guard(|| {
+            writer.transaction.set_durability(Durability::None)?;
+            writer.transaction.commit()?;
+            let _ = self.write_back.try_send(());
+            self.reader()
+        })
     }
 
     /// Commits durably, with a new summary.
     pub(super) fn checkpoint(
         &self, mut writer: Writer, summary: Vec<u8>,
     ) -> Result<Reader, DiskError> {
-        writer.transaction.open_table(SUMMARY)?.insert((), &append_checksum(&[], summary)[..])?;
-        // Otherwise the whole file is read after a crash.
-        writer.transaction.set_quick_repair(true);
-        writer.transaction.commit()?;
-        self.reader()
+        self.fuse.guard(|| {
+            writer
+                .transaction
+                .open_table(SUMMARY)?
+                .insert((), &append_checksum(&[], summary)[..])?;
+            // This commits in two phases, so redb can tell a damaged checkpoint from an interrupted
+            // one, and does not silently fall back to the one before.
+            writer.transaction.set_quick_repair(true);
+            writer.transaction.commit()?;
+            self.reader()
+        })
     }
 
     fn reader(&self) -> Result<Reader, DiskError> {
@@ -232,7 +346,9 @@ impl Disk {
         Ok(Reader {
             values: transaction.open_table(VALUES)?,
             changes: transaction.open_table(CHANGES)?,
-            failure: self.failure.clone(),
+            base: transaction.open_table(BASE)?,
+            leases: transaction.open_table(LEASES)?,
+            fuse: self.fuse.clone(),
         })
     }
 }
@@ -242,32 +358,37 @@ impl Writer {
     pub(super) fn append<'a>(
         &self, first: Sequence, changes: impl Iterator<Item = (&'a Change, Option<&'a Bytes>)>,
     ) -> Result<(), DiskError> {
-        let mut values = self.transaction.open_table(VALUES)?;
-        let mut chunks = self.transaction.open_table(CHANGES)?;
-        let mut insert_chunk = |start: Sequence, chunk| {
-            chunks.insert(start, &append_checksum(&start.to_le_bytes(), chunk)[..]).map(drop)
-        };
-        let mut end_of_values = values.upper_bound_mut(Bound::<Sequence>::Unbounded)?;
-        let mut chunk = Vec::new();
-        let mut chunk_start = first;
-        for (sequence, (change, value)) in (first..).zip(changes) {
-            if let Some(value) = value {
-                let row = append_checksum(&sequence.to_le_bytes(), lz4_flex::compress(value));
-                end_of_values.insert_before(sequence, &row[..])?;
+        self.fuse.guard(|| {
+            let mut values = self.transaction.open_table(VALUES)?;
+            let mut chunks = self.transaction.open_table(CHANGES)?;
+            let mut insert_chunk = |start: Sequence, chunk| {
+                chunks.insert(start, &append_checksum(&start.to_le_bytes(), chunk)[..]).map(drop)
+            };
+            let mut end_of_values = values.upper_bound_mut(Bound::<Sequence>::Unbounded)?;
+            let mut chunk = Vec::new();
+            let mut chunk_start = first;
+            let mut chunk_offset = None;
+            for (sequence, (change, value)) in (first..).zip(changes) {
+                if let Some(value) = value {
+                    let row = append_checksum(&sequence.to_le_bytes(), lz4_flex::compress(value));
+                    end_of_values.insert_before(sequence, &row[..])?;
+                }
+                let length = chunk.len();
+                chunk = postcard::to_extend(change, chunk).map_err(corrupt)?;
+                let span = change.offset - *chunk_offset.get_or_insert(change.offset);
+                if (chunk.len() > CHUNK_BYTES || span >= CHUNK_SPAN) && length > 0 {
+                    let next = chunk.split_off(length);
+                    insert_chunk(chunk_start, chunk)?;
+                    chunk = next;
+                    chunk_start = sequence;
+                    chunk_offset = Some(change.offset);
+                }
             }
-            let length = chunk.len();
-            chunk = postcard::to_extend(change, chunk).map_err(corrupt)?;
-            if chunk.len() > CHUNK_BYTES && length > 0 {
-                let next = chunk.split_off(length);
+            if !chunk.is_empty() {
                 insert_chunk(chunk_start, chunk)?;
-                chunk = next;
-                chunk_start = sequence;
             }
-        }
-        if !chunk.is_empty() {
-            insert_chunk(chunk_start, chunk)?;
-        }
-        Ok(end_of_values.close()?)
+            Ok(end_of_values.close()?)
+        })
     }
 
     /// Collects the oldest chunks, as long as `is_garbage` holds. It gets the changes of a chunk,
@@ -275,67 +396,85 @@ impl Writer {
     pub(super) fn collect(
         &self, mut is_garbage: impl FnMut(&[Change], Sequence) -> bool,
     ) -> Result<Sequence, DiskError> {
-        let mut values = self.transaction.open_table(VALUES)?;
-        let mut chunks = self.transaction.open_table(CHANGES)?;
-        let mut base = self.transaction.open_table(BASE)?;
-        let mut end = 0;
-        loop {
-            let oldest = chunks.first()?.map(|(start, row)| Chunk::new(start.value(), row.value()));
-            let Some(oldest) = oldest.transpose()? else { return Ok(end) };
-            let start = oldest.sequence;
-            let changes: Vec<Change> = oldest.collect::<Result<_, _>>()?;
-            let next = start + changes.len() as Sequence;
-            if !is_garbage(&changes, next) {
-                return Ok(end);
-            }
-            chunks.remove(start)?;
-            end = next;
-            for change in changes {
-                let Change { key, new, .. } = &change;
-                if let Some(entry) = new {
-                    let row = postcard::to_stdvec(entry).map_err(corrupt)?;
-                    base.insert(&key[..], &append_checksum(key, row)[..])?;
-                } else {
-                    base.remove(&key[..])?;
+        self.fuse.guard(|| {
+            let mut values = self.transaction.open_table(VALUES)?;
+            let mut chunks = self.transaction.open_table(CHANGES)?;
+            let mut base = self.transaction.open_table(BASE)?;
+            let mut end = 0;
+            loop {
+                let oldest =
+                    chunks.first()?.map(|(start, row)| Chunk::new(start.value(), row.value()));
+                let Some(oldest) = oldest.transpose()? else { return Ok(end) };
+                let start = oldest.sequence;
+                let changes: Vec<Change> = oldest.collect::<Result<_, _>>()?;
+                let next = start + changes.len() as Sequence;
+                if !is_garbage(&changes, next) {
+                    return Ok(end);
                 }
-                if let Some(old) = change.freed() {
-                    values.remove(old.value_id)?;
+                chunks.remove(start)?;
+                end = next;
+                for change in changes {
+                    let Change { key, new, .. } = &change;
+                    if let Some(entry) = new {
+                        let row = postcard::to_stdvec(entry).map_err(corrupt)?;
+                        base.insert(&key[..], &append_checksum(key, row)[..])?;
+                    } else {
+                        base.remove(&key[..])?;
+                    }
+                    if let Some(old) = change.freed() {
+                        values.remove(old.value_id)?;
+                    }
                 }
             }
-        }
+        })
     }
 
     /// Inserts or replaces a lease, or removes it.
     pub(super) fn set_leases(
         &self, leases: impl Iterator<Item = (i64, Option<Vec<u8>>)>,
     ) -> Result<(), DiskError> {
-        let mut table = self.transaction.open_table(LEASES)?;
-        for (id, lease) in leases {
-            match lease {
-                Some(lease) => table.insert(id, &append_checksum(&id.to_le_bytes(), lease)[..])?,
-                None => table.remove(id)?,
-            };
-        }
-        Ok(())
+        self.fuse.guard(|| {
+            let mut table = self.transaction.open_table(LEASES)?;
+            for (id, lease) in leases {
+                match lease {
+                    Some(lease) => {
+                        table.insert(id, &append_checksum(&id.to_le_bytes(), lease)[..])?
+                    }
+                    None => table.remove(id)?,
+                };
+            }
+            Ok(())
+        })
     }
 
     pub(super) fn set_records(
         &self, changed: &Records, removed: &[Vec<u8>],
     ) -> Result<(), DiskError> {
-        let mut table = self.transaction.open_table(RECORDS)?;
-        for (key, record) in changed {
-            table.insert(&key[..], &append_checksum(key, record.clone())[..])?;
-        }
-        for key in removed {
-            table.remove(&key[..])?;
-        }
-        Ok(())
+        self.fuse.guard(|| {
+            let mut table = self.transaction.open_table(RECORDS)?;
+            let mut digests = self.transaction.open_table(RECORDS_DIGEST)?;
+            let mut digest = records_digest(&digests)?;
+            for (key, record) in changed {
+                let row = append_checksum(key, record.clone());
+                digest.add(hash_of_row(&row));
+                if let Some(old) = table.insert(&key[..], &row[..])? {
+                    digest.remove(hash_of_row(old.value()));
+                }
+            }
+            for key in removed {
+                if let Some(old) = table.remove(&key[..])? {
+                    digest.remove(hash_of_row(old.value()));
+                }
+            }
+            digests.insert((), u64::from(digest))?;
+            Ok(())
+        })
     }
 }
 
 impl Reader {
     pub(super) fn value(&self, entry: &Entry) -> Result<Bytes, DiskError> {
-        self.noting_failure(|| {
+        self.fuse.guard(|| {
             let row = self.values.get(entry.value_id)?;
             let row = row.ok_or_else(|| corrupt("a value is missing"))?;
             let compressed = verify_checksum(&entry.value_id.to_le_bytes(), row.value())?;
@@ -345,12 +484,12 @@ impl Reader {
 
     /// The sequence number of the oldest change that was not collected, if there is one.
     pub(super) fn oldest(&self) -> Result<Option<Sequence>, DiskError> {
-        Ok(self.changes.first()?.map(|(start, _)| start.value()))
+        self.fuse.guard(|| Ok(self.changes.first()?.map(|(start, _)| start.value())))
     }
 
     /// This change, and those after it in its chunk.
     pub(super) fn chunk(&self, sequence: Sequence) -> Result<Chunk, DiskError> {
-        self.noting_failure(|| {
+        self.fuse.guard(|| {
             let missing = || corrupt("a change is missing");
             let (start, row) =
                 self.changes.range(..=sequence)?.next_back().ok_or_else(missing)??;
@@ -358,15 +497,25 @@ impl Reader {
             while chunk.sequence < sequence {
                 chunk.next().ok_or_else(missing)??;
             }
-            if chunk.rest.is_empty() { Err(missing()) } else { Ok(chunk) }
+            let is_found = chunk.sequence == sequence && !chunk.rest.is_empty();
+            if is_found { Ok(chunk) } else { Err(missing()) }
         })
     }
 
-    /// A failure on any thread stops the node at its next call.
-    fn noting_failure<T>(
-        &self, read: impl FnOnce() -> Result<T, DiskError>,
-    ) -> Result<T, DiskError> {
-        read().inspect_err(|error| drop(self.failure.set(error.clone())))
+    /// The bytes of the pages that are in use. This reads the whole file.
+    pub(super) fn used_bytes(&self) -> Result<u64, DiskError> {
+        self.fuse.guard(|| {
+            let tables = [
+                self.values.stats()?,
+                self.changes.stats()?,
+                self.base.stats()?,
+                self.leases.stats()?,
+            ];
+            let pages = |table: &redb::TableStats| {
+                table.stored_bytes() + table.metadata_bytes() + table.fragmented_bytes()
+            };
+            Ok(tables.iter().map(pages).sum())
+        })
     }
 }
 

@@ -1,4 +1,20 @@
 //! The store as the node sees it: its replicated methods, its checkpoints and its exports.
+//!
+//! # Changing the commands
+//!
+//! During a rolling upgrade, two releases apply the same log. The node cannot protect us, because to
+//! it every command is just bytes, and protocol buffers silently drop what they do not know. So a
+//! release that adds an action or a field, or changes what one does, has to follow these rules:
+//!
+//! 1. Raise `version` in the attribute `#[replicated]` below. The cluster moves to that version at
+//!    one index of its log, once all members run the new release.
+//! 2. Set `needed_version` in each command that uses something new. Until the cluster has that
+//!    version, old and new nodes alike refuse the command.
+//! 3. Ask for [`version()`] wherever an existing command behaves differently, and before writing
+//!    anything new into an outcome or an export.
+//!
+//! If a release forgets rule 2, an old node stops at the first command that it does not fully
+//! understand. It never acknowledges one, and catches up once it is upgraded.
 
 use crate::proto::kv::outcome::Result as CommandResult;
 use crate::proto::kv::{self, Command, Outcome};
@@ -7,7 +23,9 @@ use crate::store::history::History;
 use crate::store::keys::Keys;
 use crate::store::{DiskError, Error, Retention, Span, Store, export, refuse};
 use bytes::Bytes;
-use little_raft_node::{Durable, Export, OrStop, Records, StoreResult, now, replicated, term};
+use little_raft_node::{
+    Durable, Export, OrStop, Records, StoreResult, now, replicated, term, version,
+};
 use prost::Message;
 use std::io::Read;
 use std::path::Path;
@@ -28,7 +46,27 @@ fn cluster_time() -> u64 {
     now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
 }
 
-#[replicated(durable)]
+/// Decodes a command, or refuses it in the same way as all other nodes do. Stops this node if the
+/// others may understand more of the command than it does.
+fn decode(bytes: Bytes) -> Result<Command, Error> {
+    let length = bytes.len();
+    let command = match Command::decode(bytes) {
+        Ok(command) => command,
+        Err(error) => return refuse(Code::Internal, format!("the log has no command: {error}"))?,
+    };
+    if command.needed_version > version() {
+        let message = "this request needs a newer release of kv on all members, so nothing was \
+                       done; finish the upgrade first";
+        return refuse(Code::FailedPrecondition, message)?;
+    }
+    // Nodes encode commands with the same library, so one that shrinks has lost unknown fields.
+    if command.encoded_len() != length {
+        Err("the log has a command from a newer release of kv; upgrade this node").or_stop()
+    }
+    Ok(command)
+}
+
+#[replicated(durable, version = 1)]
 impl DurableStore {
     /// Carries out commands in order. Each is a `Command`, and each result an `Outcome`.
     pub fn apply(&mut self, commands: Vec<Bytes>, retention: Retention) -> Vec<Bytes> {
@@ -36,14 +74,11 @@ impl DurableStore {
         let store = &mut self.store;
         let mut outcomes = Vec::with_capacity(commands.len());
         for command in commands {
-            let result = match Command::decode(command) {
-                Ok(command) => store.carry_out(command),
-                Err(error) => refuse(Code::Internal, format!("the log has no command: {error}"))
-                    .map_err(Error::from),
-            };
+            let result = decode(command).and_then(|it| store.carry_out(it, retention.quota_bytes));
             let result =
                 Some(result.or_else(|it| it.into_refusal().map(CommandResult::Refusal)).or_stop());
-            outcomes.push(Outcome { position: store.calls, result }.encode_to_vec().into());
+            let outcome = Outcome { position: store.calls, result, digest: store.digest() };
+            outcomes.push(outcome.encode_to_vec().into());
         }
         store.retain(retention).or_stop();
         outcomes
@@ -62,6 +97,9 @@ impl DurableStore {
     fn next_compaction(&self) -> Option<SystemTime> {
         if self.store.is_restored {
             return Some(UNIX_EPOCH);
+        }
+        if self.store.history_milliseconds == Retention::ANY_AGE {
+            return None;
         }
         let retention = self.store.history_milliseconds.saturating_add(COMPACTION_DELAY);
         let next = self.store.history.superseded_at()?.saturating_add(retention);
@@ -84,7 +122,7 @@ impl DurableStore {
     }
 
     fn begin_call(&mut self) -> Result<(), DiskError> {
-        self.disk.check()?;
+        self.store.check()?;
         // Not at the end of a call: then watches find its changes in memory.
         self.store.history.flush_if_due(&self.disk, self.store.time)?;
         self.store.begin_call(cluster_time(), term() as u64)
@@ -104,7 +142,6 @@ impl Durable for DurableStore {
         let known = summary.history_start..summary.history_end;
         let mut store = Store::new(History::open(reader, known, |change| change.redo(&mut keys))?);
         store.history.compact(summary.compacted)?;
-        store.adopt_summary(summary);
         for row in disk.leases()? {
             store.leases.load(kv::Lease::decode(&row[..]).map_err(corrupt)?);
         }
@@ -113,6 +150,7 @@ impl Durable for DurableStore {
             store.add_traces(key, entry);
         }
         store.keys = keys;
+        store.adopt_summary(summary)?;
         Ok(DurableStore { store, disk })
     }
 
@@ -133,6 +171,7 @@ impl Durable for DurableStore {
     }
 
     fn export(&self) -> StoreResult<Export> {
+        self.store.check()?;
         let store = self.store.clone();
         Ok(Box::new(move |to| export::write(&store, to)))
     }
@@ -143,5 +182,93 @@ impl Durable for DurableStore {
 
     fn restored(&mut self) {
         self.store.is_restored = true;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::database::own_command;
+    use crate::proto::etcdserverpb::request_op::Request as Op;
+    use crate::proto::etcdserverpb::{LeaseGrantRequest, PutRequest, RequestOp, TxnRequest};
+    use crate::proto::kv::command::Action;
+    use std::panic::{AssertUnwindSafe, catch_unwind};
+    use tempfile::TempDir;
+
+    fn apply(store: &mut DurableStore, action: Action) {
+        let command = Command { response_limit: 1000, ..own_command(action) };
+        let retention = Retention { milliseconds: Retention::ANY_AGE, quota_bytes: 1 << 20 };
+        store.apply(vec![command.encode_to_vec().into()], retention);
+    }
+
+    /// A transaction that puts these keys, and reads what they had before.
+    fn swap(keys: &[&'static str]) -> Action {
+        let put = |key: &&'static str| {
+            let put = PutRequest { key: (*key).into(), prev_kv: true, ..PutRequest::default() };
+            RequestOp { request: Some(Op::RequestPut(put)) }
+        };
+        Action::Txn(TxnRequest { success: keys.iter().map(put).collect(), ..TxnRequest::default() })
+    }
+
+    /// A store whose next access to the file panics. The key `b` is on the disk.
+    fn about_to_panic(dir: &TempDir) -> DurableStore {
+        let mut store = DurableStore::open(dir.path()).unwrap();
+        apply(&mut store, swap(&["b"]));
+        store.checkpoint(&Records::new(), &[]).unwrap();
+        store.store().inject_panic();
+        store
+    }
+
+    #[test]
+    fn a_panic_in_the_middle_of_a_transaction_stops_the_node_and_leaves_nothing_of_it() {
+        let dir = TempDir::new().unwrap();
+        let mut store = about_to_panic(&dir);
+        let write = AssertUnwindSafe(|| apply(&mut store, swap(&["a", "b", "c"])));
+        let reason = catch_unwind(write).unwrap_err();
+        // `or_stop` unwinds with the error, while the injected panic has a `&str`.
+        assert!(reason.is::<String>());
+        assert!(store.store().get(b"a").is_none());
+        assert!(store.checkpoint(&Records::new(), &[]).is_err());
+        drop(store);
+        assert_eq!(DurableStore::open(dir.path()).unwrap().store().len(), 1);
+    }
+
+    #[test]
+    fn after_a_reader_has_panicked_nothing_is_checkpointed_or_exported() {
+        let dir = TempDir::new().unwrap();
+        let mut store = about_to_panic(&dir);
+        let earlier_export = store.export().unwrap();
+        let reader = store.store().clone();
+        assert!(reader.value(reader.get(b"b").unwrap()).is_err());
+        assert!(store.store().check().is_err());
+        assert!(earlier_export(&mut Vec::new()).is_err());
+        assert!(store.export().is_err());
+        assert!(store.checkpoint(&Records::new(), &[]).is_err());
+    }
+
+    #[test]
+    fn a_store_that_has_lost_a_key_is_not_imported() {
+        let dir = TempDir::new().unwrap();
+        let mut store = DurableStore::open(dir.path()).unwrap();
+        apply(&mut store, swap(&["a", "b"]));
+        apply(&mut store, swap(&["c"]));
+        store.store.history.compact(3).unwrap();
+        store.store.keys.remove(b"a");
+        let mut export = Vec::new();
+        store.export().unwrap()(&mut export).unwrap();
+        let other = TempDir::new().unwrap();
+        assert!(DurableStore::open(other.path()).unwrap().import(&mut &export[..]).is_err());
+    }
+
+    #[test]
+    fn a_file_that_has_lost_a_row_is_not_opened() {
+        let dir = TempDir::new().unwrap();
+        let mut store = DurableStore::open(dir.path()).unwrap();
+        apply(&mut store, Action::Grant(LeaseGrantRequest { id: 1, ttl: 60 }));
+        // The checkpoint will not write the lease.
+        store.store.leases.take_changed();
+        store.checkpoint(&Records::new(), &[]).unwrap();
+        drop(store);
+        assert!(DurableStore::open(dir.path()).is_err());
     }
 }

@@ -7,7 +7,7 @@ use crate::proto::etcdserverpb::permission::Type;
 use crate::proto::etcdserverpb::{GrantPermissionRequest, Permission};
 use crate::proto::kv::record::Content;
 use crate::proto::kv::{self, Record, Summary};
-use crate::store::disk::Disk;
+use crate::store::disk::{Disk, DiskError, corrupt};
 use crate::store::{Span, Store};
 use bytes::Bytes;
 use little_raft_node::StoreResult;
@@ -15,7 +15,7 @@ use prost::Message;
 use std::io::{self, Read, Write};
 
 /// Of the stream and of the file.
-const FORMAT_VERSION: u32 = 4;
+const FORMAT_VERSION: u32 = 5;
 /// No record is longer. Most have one key, which came in a request of some megabytes.
 const MAX_RECORD: usize = 64 << 20;
 
@@ -52,7 +52,7 @@ fn read_message(from: &mut dyn Read) -> StoreResult<Bytes> {
 pub(super) fn write(store: &Store, to: &mut dyn Write) -> StoreResult<()> {
     let history = &store.history;
     let mut keys = store.keys.clone();
-    history.undo(&mut keys, Span::ALL, history.first())?;
+    history.undo(&mut keys, Span::ALL, history.first(), |_| Ok::<(), DiskError>(()))?;
     let summary = Summary {
         history_start: history.first(),
         earlier_keys: keys.len() as u64,
@@ -76,6 +76,8 @@ pub(super) fn write(store: &Store, to: &mut dyn Write) -> StoreResult<()> {
             new: change.new.map(|entry| store.key_value(&[], &entry)).transpose()?,
         }))?;
     }
+    // Another thread may have found damage meanwhile. Without its end, nobody loads this export.
+    store.check()?;
     Ok(write(Content::End(true))?)
 }
 
@@ -99,8 +101,7 @@ pub(super) fn read(store: &mut Store, disk: &Disk, from: &mut dyn Read) -> Store
         }
     }
     store.history.compact(summary.compacted)?;
-    store.adopt_summary(summary);
-    Ok(())
+    Ok(store.adopt_summary(summary)?)
 }
 
 impl Store {
@@ -130,11 +131,18 @@ impl Store {
             access_revision: self.access.revision,
             users: self.access.users.values().cloned().collect(),
             roles,
+            digest: self.digest(),
+            space: self.space.values().copied().collect(),
         }
     }
 
-    /// Takes over a summary, but for what it says of the history.
-    pub(super) fn adopt_summary(&mut self, summary: Summary) {
+    /// Takes over a summary, except for what it says about the history. The keys and leases must be
+    /// loaded already, and this fails unless they are the ones that the summary was written for.
+    pub(super) fn adopt_summary(&mut self, summary: Summary) -> Result<(), DiskError> {
+        if self.digest() != summary.digest {
+            return Err(corrupt("keys or leases are missing or out of date"));
+        }
+        self.space = summary.space.into_iter().map(|report| (report.member, report)).collect();
         self.revision = summary.revision;
         self.calls = summary.calls;
         self.time = summary.time;
@@ -152,5 +160,6 @@ impl Store {
                 role.insert((key, range_end), Type::try_from(perm_type).unwrap_or(Type::Read));
             }
         }
+        Ok(())
     }
 }

@@ -4,7 +4,7 @@
 //! differs between the nodes, so no result may depend on it.
 
 use crate::store::Key;
-use crate::store::disk::{Chunk, Disk, DiskError, Reader, Writer, corrupt};
+use crate::store::disk::{CHUNK_SPAN, Chunk, Disk, DiskError, Reader, Writer, corrupt};
 use crate::store::keys::{Entry, Keys, Span};
 use bytes::Bytes;
 use imbl::Vector;
@@ -32,6 +32,9 @@ const FLUSH_SLICE: u64 = 2000;
 const COLLECTION_RATE: u64 = 3;
 /// A flush with fewer puts counts as one with so much work.
 const MIN_COLLECTION: u64 = 100 << 10;
+/// When a disk is short of space, a checkpoint collects at least this much work. Calls wait
+/// meanwhile, so this trades their latency for getting 2 GB back in about a minute.
+const URGENT_COLLECTION: u64 = 32 << 20;
 
 /// The number of changes before a change. It is the same at all nodes.
 pub(crate) type Sequence = u64;
@@ -78,7 +81,10 @@ pub(crate) struct History {
     first: Sequence,
     /// What `first` was at the latest checkpoint, or less. Only earlier changes may be collected.
     collectable: Sequence,
-    /// The offsets of the changes `first` and `end()`.
+    /// The next checkpoint collects a large slice, and keeps no [`GRACE_BYTES`].
+    pub(super) is_collection_urgent: bool,
+    /// The offsets of the oldest change on the disk, of `first`, and of `end()`.
+    oldest_offset: u64,
     first_offset: u64,
     end_offset: u64,
     /// The oldest revision that can be read. The changes that led to it are known, too.
@@ -135,10 +141,11 @@ impl History {
             flushed: end,
             unflushed: Vector::new(),
             put_work: 0,
-
             start: start.max(oldest),
             first: start.max(oldest),
             collectable: 0,
+            is_collection_urgent: false,
+            oldest_offset: 0,
             first_offset: 0,
             end_offset: 0,
             compacted: 0,
@@ -152,6 +159,7 @@ impl History {
             redo(change);
         }
         history.end_offset = end_offset;
+        history.oldest_offset = history.get(oldest)?.map_or(end_offset, |oldest| oldest.offset);
         Ok(history)
     }
 
@@ -171,6 +179,20 @@ impl History {
     /// The sizes of the changes that are not compacted.
     pub(super) fn bytes(&self) -> u64 {
         self.end_offset - self.first_offset
+    }
+
+    /// The sizes of the compacted changes that are still on the disk. This differs between nodes.
+    pub(crate) fn garbage_bytes(&self) -> u64 {
+        self.first_offset.saturating_sub(self.oldest_offset)
+    }
+
+    /// Whether there is more garbage than what may share a chunk with a change that is needed.
+    pub(crate) fn has_garbage(&self) -> bool {
+        self.garbage_bytes() >= CHUNK_SPAN
+    }
+
+    pub(super) fn disk(&self) -> &Reader {
+        &self.disk
     }
 
     pub(super) fn start(&self) -> Sequence {
@@ -297,12 +319,15 @@ impl History {
     }
 
     /// Takes back the changes of these keys, from this one on. Returns the number of their keys.
-    pub(super) fn undo(
+    /// `charge` gets each change that is read, and can end the work with an error.
+    pub(super) fn undo<E: From<DiskError>>(
         &self, keys: &mut Keys, span: Span, from: Sequence,
-    ) -> Result<usize, DiskError> {
+        mut charge: impl FnMut(&Change) -> Result<(), E>,
+    ) -> Result<usize, E> {
         let mut undone = HashSet::new();
         for change in self.changes(from..self.end()) {
             let change = change?;
+            charge(&change)?;
             // Only the first change of a key tells what it had.
             if span.contains(&change.key) && undone.insert(change.key.clone()) {
                 Change { new: change.old, ..change }.redo(keys);
@@ -331,33 +356,44 @@ impl History {
         self.flush(&writer, usize::MAX, now)?;
         self.disk = Arc::new(disk.checkpoint(writer, summary)?);
         self.collectable = self.first;
+        self.is_collection_urgent = false;
         Ok(())
     }
 
     /// Writes at most so many of the changes in memory, and collects a slice of the garbage. The
     /// caller commits that, and replaces the reader.
     fn flush(&mut self, writer: &Writer, max_changes: usize, now: u64) -> Result<(), DiskError> {
-        let mut work_left = COLLECTION_RATE * self.put_work.max(MIN_COLLECTION);
-        let collected = writer.collect(|changes, end| {
-            let is_past_grace = |last: &Change| {
-                last.time + GRACE_MILLISECONDS <= now
-                    && last.offset + GRACE_BYTES <= self.first_offset
-            };
-            let is_garbage = end <= self.collectable && changes.last().is_some_and(is_past_grace);
-            let has_time = work_left > 0;
-            let cost = changes
-                .iter()
-                .map(|it| work(&it.key, it.freed().map_or(0, |old| old.value_bytes)))
-                .sum();
-            work_left = work_left.saturating_sub(cost);
-            is_garbage && has_time
-        })?;
+        let collected = self.collect(writer, now)?;
         let slice: Vec<_> = from_fn(|| self.unflushed.pop_front()).take(max_changes).collect();
         writer.append(self.flushed, slice.iter().map(|it| (&it.change, it.value.as_ref())))?;
         self.start = self.start.max(collected);
         self.flushed += slice.len() as Sequence;
         self.put_work = 0;
         Ok(())
+    }
+
+    /// Collects a slice of the garbage. Returns the sequence number after it, or 0.
+    fn collect(&mut self, writer: &Writer, now: u64) -> Result<Sequence, DiskError> {
+        let mut work_left = COLLECTION_RATE * self.put_work.max(MIN_COLLECTION);
+        let mut grace_bytes = GRACE_BYTES;
+        if self.is_collection_urgent {
+            work_left = work_left.max(URGENT_COLLECTION);
+            grace_bytes = 0;
+        }
+        writer.collect(|changes, end| {
+            let Some(last) = changes.last() else { return false };
+            let is_past_grace = last.time + GRACE_MILLISECONDS <= now
+                && last.offset + grace_bytes <= self.first_offset;
+            if end > self.collectable || !is_past_grace || work_left == 0 {
+                return false;
+            }
+            for change in changes {
+                let freed_bytes = change.freed().map_or(0, |old| old.value_bytes);
+                work_left = work_left.saturating_sub(work(&change.key, freed_bytes));
+            }
+            self.oldest_offset = last.offset + last.size();
+            true
+        })
     }
 }
 

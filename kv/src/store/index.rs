@@ -27,7 +27,8 @@ enum Node<V> {
 
 #[derive(Clone, Debug)]
 struct Child<V> {
-    /// Smaller keys belong to earlier children. That of the first child means nothing.
+    /// Smaller keys belong to earlier children. That of the first child means nothing. It is never
+    /// a key that was removed, whose memory would count towards no quota.
     separator: Key,
     len: usize,
     node: Arc<Node<V>>,
@@ -139,6 +140,17 @@ impl<V: Clone> Node<V> {
         }
     }
 
+    /// The smallest key. Only the root can be without one.
+    fn first_key(&self) -> &Key {
+        match self {
+            Node::Leaf(entries) => {
+                let (key, _) = &entries[0];
+                key
+            }
+            Node::Branch(children) => children[0].node.first_key(),
+        }
+    }
+
     fn insert(&mut self, key: Key, value: V) -> Option<V> {
         match self {
             Node::Leaf(entries) => match entries.binary_search_by(|(own, _)| own.cmp(&key)) {
@@ -201,6 +213,7 @@ impl<V: Clone> Node<V> {
                     child.len -= own.len();
                     if child.len > 0 && !own.is_empty() {
                         Arc::make_mut(&mut child.node).remove(own);
+                        child.separator = child.node.first_key().clone();
                     }
                 }
                 children.retain(|child| child.len > 0);
@@ -252,6 +265,19 @@ mod tests {
     use rand::rngs::StdRng;
     use rand::{RngExt, SeedableRng};
     use std::collections::BTreeMap;
+
+    #[test]
+    fn a_removed_key_does_not_live_on_as_a_separator() {
+        let keys: Vec<Key> = (0..1000u16).map(|number| Key::from(number.to_be_bytes())).collect();
+        let mut index = Index::new();
+        for key in &keys {
+            index.insert(key.clone(), ());
+        }
+        for key in keys.iter().step_by(2) {
+            index.remove(key);
+            assert_eq!(Arc::strong_count(key), 1);
+        }
+    }
 
     #[test]
     fn it_behaves_like_an_ordered_map_and_its_clones_do_not_change() {

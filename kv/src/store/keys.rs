@@ -2,7 +2,8 @@
 
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::{KeyValue, RangeRequest, RangeResponse};
-use crate::store::history::Sequence;
+use crate::store::digest::hash;
+use crate::store::history::{Change, Sequence};
 use crate::store::index::{Index, Iter};
 use crate::store::{COMPACTED, DiskError, Error, FUTURE, Key, Store, refuse};
 use bytes::Bytes;
@@ -15,6 +16,9 @@ use tonic::Code;
 const CHANGE_BYTES: usize = 100;
 /// The same to find a value on the disk.
 const ROW_BYTES: usize = 1000;
+/// The same to look at a key in the index. It is an estimate for the slowest way to do so, which is
+/// a descending scan, and lets a write visit about a million keys.
+const VISIT_BYTES: usize = 64;
 /// A range of an old revision is worth caching if so many changes had to be read for it.
 const MIN_CACHED_CHANGES: u64 = 1000;
 
@@ -53,9 +57,16 @@ pub(crate) struct Allowance {
     max_response: usize,
     /// So many more bytes may be read that are not in the response.
     reads_left: usize,
+    /// A write must cost the same on all nodes, so it cannot use what only some have cached.
+    is_write: bool,
 }
 
 impl Entry {
+    /// The hash of this entry with its key. It is the same on all nodes.
+    pub(super) fn hash(&self, key: &[u8]) -> u32 {
+        hash(key, &[self.created, self.modified, self.version, self.lease, self.value_bytes as i64])
+    }
+
     /// The bytes of this entry with its key in a response, or a few more.
     pub(crate) fn response_bytes(&self, key: &[u8], with_value: bool) -> usize {
         let value_bytes = if with_value { self.value_bytes } else { 0 };
@@ -112,7 +123,12 @@ impl<'a> Span<'a> {
 impl Allowance {
     /// Allows a response of so many bytes, and reading so many others.
     pub(crate) fn new(max_response: usize, max_reads: usize) -> Allowance {
-        Allowance { response_bytes: 0, max_response, reads_left: max_reads }
+        Allowance { response_bytes: 0, max_response, reads_left: max_reads, is_write: false }
+    }
+
+    /// The same for a transaction that every node applies.
+    pub(super) fn for_write(max_response: usize, max_reads: usize) -> Allowance {
+        Allowance { is_write: true, ..Allowance::new(max_response, max_reads) }
     }
 
     /// Whether the response can have so many more bytes.
@@ -133,6 +149,10 @@ impl Allowance {
         Ok(())
     }
 
+    pub(super) fn visit_keys(&mut self, keys: usize) -> Result<(), Error> {
+        self.read(keys * VISIT_BYTES)
+    }
+
     pub(crate) fn read_value(&mut self, entry: &Entry) -> Result<(), Error> {
         self.read(ROW_BYTES + entry.value_bytes)
     }
@@ -150,6 +170,21 @@ fn is_between(number: i64, least: i64, greatest: i64) -> bool {
 fn passes(request: &RangeRequest, entry: &Entry) -> bool {
     is_between(entry.modified, request.min_mod_revision, request.max_mod_revision)
         && is_between(entry.created, request.min_create_revision, request.max_create_revision)
+}
+
+/// How many of the `count` keys in its range [`select`] may have to look at for a request.
+fn visits(request: &RangeRequest, count: usize, limit: usize) -> usize {
+    let can_stop_early = request.sort_target() == SortTarget::Key && !request.has_filter();
+    if can_stop_early { count.min(limit) } else { count }
+}
+
+impl RangeRequest {
+    /// Whether it leaves out keys because of their revisions.
+    pub(crate) fn has_filter(&self) -> bool {
+        let modified = [self.min_mod_revision, self.max_mod_revision];
+        let created = [self.min_create_revision, self.max_create_revision];
+        modified != [0, 0] || created != [0, 0]
+    }
 }
 
 /// Sorts stably, in the order that a request asks for.
@@ -235,6 +270,7 @@ impl Store {
             return Ok(RangeResponse { count, ..RangeResponse::default() });
         }
         let limit = if request.limit > 0 { request.limit as usize } else { usize::MAX };
+        allowance.visit_keys(visits(request, ranks.len(), limit))?;
         let mut found = select(&keys, ranks, request, limit);
         let more = found.len() > limit;
         if request.sort_target() != SortTarget::Value {
@@ -290,13 +326,15 @@ impl Store {
         }
         let first = self.history.sequence_of(revision + 1)?;
         let changes = self.history.end() - first;
-        // Also if it is cached: in a write, all nodes must count alike.
         allowance.read_changes(changes)?;
-        if let Some(keys) = self.old_keys.get(revision, span, self.time) {
+        if !allowance.is_write
+            && let Some(keys) = self.old_keys.get(revision, span, self.time)
+        {
             return Ok(keys);
         }
         let mut keys = self.keys.clone();
-        let undone = self.history.undo(&mut keys, span, first)?;
+        let charge = |change: &Change| allowance.read(change.key.len());
+        let undone = self.history.undo(&mut keys, span, first, charge)?;
         if changes >= MIN_CACHED_CHANGES && !span.end.is_empty() {
             self.old_keys.insert(revision, span, self.time, keys.clone(), undone);
         }

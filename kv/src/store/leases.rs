@@ -2,6 +2,7 @@
 
 use crate::proto::kv;
 use crate::store::Key;
+use crate::store::digest::{Digest, hash};
 use imbl::{OrdMap, OrdSet};
 
 /// All leases. Invariant: `deadlines` has one element for each of them.
@@ -11,6 +12,7 @@ pub(crate) struct Leases {
     deadlines: OrdSet<Deadline>,
     /// Those that were added, renewed or removed since the latest checkpoint.
     changed: OrdSet<i64>,
+    pub(super) digest: Digest,
 }
 
 /// A lease.
@@ -36,12 +38,17 @@ impl Lease {
         let milliseconds = u64::try_from(ttl).unwrap_or_default().saturating_mul(1000);
         Lease { ttl, expires_at: now.saturating_add(milliseconds), keys: OrdSet::new() }
     }
+
+    fn hash(&self, id: i64) -> u32 {
+        hash(&[], &[id, self.ttl, self.expires_at as i64])
+    }
 }
 
 impl Leases {
     /// Adds a lease whose id is not in use.
     pub(crate) fn insert(&mut self, id: i64, lease: Lease) {
         self.deadlines.insert(Deadline { time: lease.expires_at, lease: id });
+        self.digest.add(lease.hash(id));
         self.leases.insert(id, lease);
         self.changed.insert(id);
     }
@@ -62,6 +69,7 @@ impl Leases {
 
     pub(crate) fn remove(&mut self, id: i64) -> Option<Lease> {
         let lease = self.leases.remove(&id)?;
+        self.digest.remove(lease.hash(id));
         self.deadlines.remove(&Deadline { time: lease.expires_at, lease: id });
         self.changed.insert(id);
         Some(lease)

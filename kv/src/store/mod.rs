@@ -7,6 +7,7 @@
 //! The apply thread has the [`DurableStore`], and requests read from clones of its [`Store`].
 
 mod access;
+mod digest;
 mod disk;
 mod durable;
 mod export;
@@ -20,6 +21,7 @@ mod transaction;
 pub use access::Access;
 pub(crate) use access::{ROOT, WRONG_PASSWORD};
 pub use disk::DiskError;
+pub(crate) use disk::bytes_on_disk;
 pub use durable::{DurableStore, DurableStoreClient};
 pub use history::Change;
 pub(crate) use history::{History, Sequence};
@@ -31,20 +33,21 @@ pub use transaction::check_transaction;
 pub(crate) use transaction::{only_reads, puts};
 
 use crate::proto::etcdserverpb::permission::Type;
-use crate::proto::etcdserverpb::request_op::Request as Op;
 use crate::proto::etcdserverpb::{
     Done, KeyValue, LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveResponse, ResponseHeader,
     TxnRequest,
 };
 use crate::proto::kv::command::Action;
 use crate::proto::kv::outcome::Result as CommandResult;
-use crate::proto::kv::{Caller, Command, Import, NodeRecord, Refusal};
+use crate::proto::kv::{Caller, Command, Import, NodeRecord, Refusal, SpaceReport};
 use bytes::Bytes;
+use digest::Digest;
 use imbl::{OrdMap, OrdSet};
 use keys::Keys;
 use leases::Leases;
 use old_keys::OldKeys;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::mem::take;
 use tonic::Code;
 
@@ -53,10 +56,27 @@ use tonic::Code;
 const KEY_OVERHEAD: u64 = 200;
 /// The same for a lease.
 const LEASE_OVERHEAD: u64 = 200;
+/// How many times the bytes of a key count towards the quota. On the disk, a long key is in a leaf
+/// of the B-tree, in a branch above it, and once more in the history when it is deleted.
+const KEY_COPIES: u64 = 3;
+/// What a deletion writes beside its key, in bytes: a [`Change`] with numbers of the greatest length.
+const DELETION_BYTES: u64 = 90;
 /// The shortest time of a lease, in seconds.
 const MIN_TTL: i64 = 2;
 /// The longest one.
 const MAX_TTL: i64 = 9_000_000_000;
+
+/// After a restore, clients of the old cluster may know later revisions than the backup has. If we
+/// used those again, their watches would silently miss events. So the revision jumps to this many
+/// for each millisecond since [`REVISION_EPOCH`], which is more than any cluster has written, even
+/// one that began with a restore itself. It stays below 10^14 until the year 2056, which matters
+/// because Lua's cjson writes numbers with 14 digits.
+const REVISIONS_PER_MILLISECOND: i64 = 100;
+/// The beginning of 2025, in milliseconds since 1970.
+const REVISION_EPOCH: i64 = 1_735_689_600_000;
+/// The revision jumps by at least this much, in case the clocks are wrong. That is eleven days at a
+/// thousand writes a second.
+const MIN_REVISION_JUMP: i64 = 1_000_000_000;
 
 pub(crate) const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
 const FUTURE: &str = "etcdserver: mvcc: required revision is a future revision";
@@ -66,18 +86,24 @@ pub(crate) const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 const TOO_LARGE: &str = "the response to this transaction is too large, so nothing was done: one \
                          that may write can have 4 MB. Read large ranges with requests of their \
                          own";
-const TOO_SLOW: &str = "this transaction would read too many values or too much history, so \
-                        nothing was done: one that may write can read 64 MB. Do that with requests \
-                        that only read";
+const TOO_SLOW: &str = "this transaction would read too many values, keys or changes, so nothing \
+                        was done. Split it up, and read large ranges with requests of their own";
 
 /// How much history is kept if no client compacts it. It is an argument of each call, so that all
 /// nodes compact alike even while their configurations differ.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Retention {
-    /// How long a revision stays readable after the next one was written, in milliseconds.
+    /// How long a revision stays readable after the next one was written, in milliseconds, or
+    /// [`Retention::ANY_AGE`].
     pub milliseconds: u64,
-    /// History takes at most half of the bytes that keys and leases leave free of these.
+    /// The configured quota. Puts are refused once keys and leases take this many bytes, and history
+    /// takes at most half of what they leave free. A small disk [lowers](Store::quota) it.
     pub quota_bytes: u64,
+}
+
+impl Retention {
+    /// History does not end because of its age.
+    pub const ANY_AGE: u64 = u64::MAX;
 }
 
 /// The replicated state. Clones share their contents, so cloning takes no time.
@@ -86,6 +112,12 @@ pub struct Store {
     keys: Keys,
     /// The bytes of all keys and values.
     bytes: u64,
+    /// The bytes of the keys alone.
+    key_bytes: u64,
+    /// The digest of `keys`.
+    key_digest: Digest,
+    /// The puts that this node applied since it opened its file. Only the metrics use this.
+    puts: u64,
     /// The number of the latest write that changed keys. The first one has the number 2.
     revision: i64,
     history: History,
@@ -105,6 +137,8 @@ pub struct Store {
     nodes: OrdMap<u64, NodeRecord>,
     /// The members for which an operator has raised the alarm NOSPACE.
     alarms: OrdSet<u64>,
+    /// The latest reports of the members whose disks cannot hold the configured quota.
+    space: OrdMap<u64, SpaceReport>,
 }
 
 /// Why the store has no response.
@@ -153,6 +187,9 @@ impl Store {
         Store {
             keys: Keys::new(),
             bytes: 0,
+            key_bytes: 0,
+            key_digest: Digest::default(),
+            puts: 0,
             revision: 1,
             history,
             old_keys: OldKeys::default(),
@@ -165,6 +202,7 @@ impl Store {
             access: Access::default(),
             nodes: OrdMap::new(),
             alarms: OrdSet::new(),
+            space: OrdMap::new(),
         }
     }
 
@@ -180,12 +218,12 @@ impl Store {
             self.leases.renew_all(self.time);
         }
         if is_restored {
-            // Clients of the old cluster may know later revisions than the backup has. No cluster
-            // writes a thousand times in each millisecond since 1970.
-            self.revision = self.revision.max(self.time as i64 * 1000);
+            let by_time = (self.time as i64 - REVISION_EPOCH) * REVISIONS_PER_MILLISECOND;
+            self.revision = by_time.max(self.revision.saturating_add(MIN_REVISION_JUMP));
             self.history.compact(self.revision)?;
             self.nodes.clear();
             self.alarms.clear();
+            self.space.clear();
         }
         Ok(())
     }
@@ -193,27 +231,40 @@ impl Store {
     /// Compacts the history for which there is no space.
     fn retain(&mut self, retention: Retention) -> Result<(), DiskError> {
         self.history_milliseconds = retention.milliseconds;
-        let free = retention.quota_bytes.saturating_sub(self.size());
-        self.history.compact_to_size(free / 2, self.revision)
+        let limit = self.quota(retention.quota_bytes).saturating_sub(self.size()) / 2;
+        self.history.compact_to_size(limit, self.revision)?;
+        // Compaction keeps the changes of the current revision, for watches that start there. If
+        // that revision deleted everything, they hold all the space, and while a disk is full no put
+        // can supersede them. So we move on to a revision without changes.
+        let is_stuck = self.space.values().any(|report| report.is_full)
+            && self.history.bytes() > limit.max(disk::CHUNK_SPAN);
+        if is_stuck {
+            self.revision += 1;
+            self.history.compact(self.revision)?;
+        }
+        Ok(())
     }
 
-    fn carry_out(&mut self, command: Command) -> Result<CommandResult, Error> {
+    /// Carries out a command. `quota` is the configured one, in bytes.
+    fn carry_out(&mut self, command: Command, quota: u64) -> Result<CommandResult, Error> {
         let caller = &command.caller.unwrap_or_default();
-        let Some(action) = command.action else { return Ok(self.done()) };
+        let Some(action) = command.action else {
+            return refuse(Code::Internal, "the command has no action")?;
+        };
         match action {
             Action::Txn(txn) => {
                 self.access.check_transaction(caller, &txn)?;
                 if self.access.check_root(caller).is_err() {
                     self.check_leases(caller, &txn)?;
                 }
-                if puts(&txn) {
-                    self.check_alarms()?;
+                if !puts(&txn).is_empty() {
+                    self.check_space(quota)?;
                 }
                 self.write(txn, command.response_limit)
             }
             Action::Grant(request) => {
                 self.access.check_user(caller)?;
-                self.check_alarms()?;
+                self.check_space(quota)?;
                 Ok(CommandResult::Grant(self.grant(request)?))
             }
             Action::Revoke(lease) => {
@@ -239,9 +290,30 @@ impl Store {
         match action {
             Action::Compact(request) => self.compact(request.revision)?,
             Action::Announce(node) => drop(self.nodes.insert(node.id, node)),
-            Action::Forget(id) => drop(self.nodes.remove(&id)),
+            Action::AddMember(node) => {
+                if self.nodes.get(&node.id).is_some_and(|known| known.unstarted.is_some()) {
+                    return refuse(Code::AlreadyExists, "etcdserver: member ID already exist")?;
+                }
+                self.nodes.insert(node.id, node);
+            }
+            Action::RenewLeases(_) => self.leases.renew_all(self.time),
+            Action::Forget(id) => {
+                self.nodes.remove(&id);
+                self.space.remove(&id);
+            }
             Action::ActivateAlarm(member) => drop(self.alarms.insert(member)),
-            Action::DeactivateAlarm(member) => drop(self.alarms.remove(&member)),
+            Action::DeactivateAlarm(member) => {
+                self.alarms.remove(&member);
+                self.space.remove(&member);
+            }
+            Action::ReportSpace(report) => {
+                self.history.is_collection_urgent |= report.is_tight;
+                if report.quota_bytes.is_some() {
+                    self.space.insert(report.member, report);
+                } else {
+                    self.space.remove(&report.member);
+                }
+            }
             Action::ExpireLeases(time) => {
                 while let Some(lease) = self.leases.take_expired(time) {
                     self.delete_all(&lease);
@@ -267,8 +339,12 @@ impl Store {
         self.history.compact(import.revision)
     }
 
-    fn check_alarms(&self) -> Result<(), Refusal> {
-        if self.alarms.is_empty() { Ok(()) } else { refuse(Code::ResourceExhausted, NO_SPACE) }
+    /// Refuses a put or a new lease if there is no space for it. `quota` is the configured one.
+    pub(crate) fn check_space(&self, quota: u64) -> Result<(), Refusal> {
+        if self.size() >= quota || !self.alarms().is_empty() {
+            return refuse(Code::ResourceExhausted, NO_SPACE);
+        }
+        Ok(())
     }
 
     fn done(&self) -> CommandResult {
@@ -331,12 +407,10 @@ impl Store {
     /// The same for each lease to which a transaction adds a key. Its owner might not be able to
     /// revoke it afterwards.
     fn check_leases(&self, caller: &Caller, txn: &TxnRequest) -> Result<(), Refusal> {
-        for operation in txn.success.iter().chain(&txn.failure) {
-            match &operation.request {
-                Some(Op::RequestPut(put)) => self.check_lease(caller, put.lease, Type::Write)?,
-                Some(Op::RequestTxn(inner)) => self.check_leases(caller, inner)?,
-                _ => {}
-            }
+        // A check may walk all keys of its lease, so we make it only once for each.
+        let leases: BTreeSet<i64> = puts(txn).iter().map(|put| put.lease).collect();
+        for lease in leases {
+            self.check_lease(caller, lease, Type::Write)?;
         }
         Ok(())
     }
@@ -389,11 +463,15 @@ impl Store {
     /// Counts an entry, and attaches its key to its lease.
     fn add_traces(&mut self, key: &Key, entry: &Entry) {
         self.bytes += (key.len() + entry.value_bytes) as u64;
+        self.key_bytes += key.len() as u64;
+        self.key_digest.add(entry.hash(key));
         self.leases.attach(entry.lease, key);
     }
 
     fn remove_traces(&mut self, key: &[u8], old: &Entry) {
         self.bytes -= (key.len() + old.value_bytes) as u64;
+        self.key_bytes -= key.len() as u64;
+        self.key_digest.remove(old.hash(key));
         self.leases.detach(old.lease, key);
     }
 
@@ -409,6 +487,25 @@ impl Store {
     /// this one contains.
     pub fn position(&self) -> u64 {
         self.calls
+    }
+
+    /// Checks that no access to the file has failed, on any thread.
+    ///
+    /// # Errors
+    /// The first failure. The store must not be shown any more, and its node has to stop.
+    pub fn check(&self) -> Result<(), DiskError> {
+        self.history.disk().fuse.check()
+    }
+
+    /// Makes the next access to the file panic, as redb may when it meets a damaged page.
+    #[cfg(test)]
+    pub(crate) fn inject_panic(&self) {
+        self.history.disk().fuse.must_panic.store(true, std::sync::atomic::Ordering::Relaxed);
+    }
+
+    /// The digest of all keys and leases.
+    fn digest(&self) -> u64 {
+        u64::from(self.key_digest).wrapping_add(self.leases.digest.into())
     }
 
     /// It comes from a backup, and still has the revision of the old cluster. It must not be shown.
@@ -457,12 +554,44 @@ impl Store {
     pub fn size(&self) -> u64 {
         let keys = self.keys.len() as u64;
         let leases = self.leases.len() as u64;
-        self.bytes + keys * KEY_OVERHEAD + leases * LEASE_OVERHEAD
+        let copies = (KEY_COPIES - 1) * self.key_bytes;
+        self.bytes + copies + keys * KEY_OVERHEAD + leases * LEASE_OVERHEAD
+    }
+
+    /// The quota in force, in bytes: the `configured` one, or what the smallest disk can hold.
+    pub fn quota(&self, configured: u64) -> u64 {
+        self.space.values().filter_map(|report| report.quota_bytes).fold(configured, u64::min)
+    }
+
+    /// The ids of the nodes that have announced themselves or reported on their disks, some twice.
+    pub(crate) fn members_heard_from(&self) -> impl Iterator<Item = u64> {
+        let announced = self.nodes.values().filter(|node| node.unstarted.is_none());
+        announced.map(|node| node.id).chain(self.space.keys().copied())
+    }
+
+    /// What a member last reported about its disk. `None` if the configured quota fits on it.
+    pub(crate) fn space_report(&self, member: u64) -> Option<SpaceReport> {
+        self.space.get(&member).copied()
+    }
+
+    /// How much the file would grow if all keys were deleted, in bytes. Each deletion is a change
+    /// in the history, on pages that may be half empty.
+    pub(crate) fn deletion_bytes(&self) -> u64 {
+        2 * (self.key_bytes + self.keys.len() as u64 * DELETION_BYTES)
+    }
+
+    /// The bytes of the file that are in use. This reads all of it.
+    pub(crate) fn used_file_bytes(&self) -> Result<u64, DiskError> {
+        self.history.disk().used_bytes()
     }
 
     /// The same with the history.
     pub fn size_with_history(&self) -> u64 {
         self.size() + self.history.bytes()
+    }
+
+    pub(crate) fn puts(&self) -> u64 {
+        self.puts
     }
 
     /// The ids of the leases.
@@ -490,9 +619,13 @@ impl Store {
         self.term
     }
 
-    /// The members for which an operator has raised the alarm NOSPACE.
-    pub fn alarms(&self) -> &OrdSet<u64> {
-        &self.alarms
+    /// The members with the alarm NOSPACE, because an operator raised it or their disk is full.
+    pub fn alarms(&self) -> BTreeSet<u64> {
+        let is_full = |report: &&SpaceReport| {
+            report.is_full || report.quota_bytes.is_some_and(|quota| self.size() >= quota)
+        };
+        let full = self.space.values().filter(is_full).map(|report| report.member);
+        full.chain(self.alarms.iter().copied()).collect()
     }
 
     /// The users and their rights.

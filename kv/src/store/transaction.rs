@@ -20,12 +20,19 @@ const MAX_RESPONSE: usize = 4 << 20;
 /// A write reads at most so many bytes beside its response, because all other writes wait
 /// meanwhile.
 const MAX_READS: usize = 64 << 20;
+/// A request that only reads may also read this many times what the store holds. That is enough to
+/// sort all keys by their values, however small those are.
+const READS_OF_ALL: usize = 8;
 /// The response to a transaction that only reads may have so many bytes more than all keys and
 /// values.
 const MORE_THAN_ALL: usize = 64 << 20;
 /// With its inner transactions, a transaction may have this many times as many steps as one of its
 /// lists.
 const MAX_LISTS: usize = 10;
+/// How deep transactions may be nested. Each level is two messages, and the decoder gives up at 100,
+/// so without this limit a request could be decoded while the command or the outcome around it
+/// could not.
+const MAX_DEPTH: usize = 40;
 
 const TOO_MANY: &str = "etcdserver: too many operations in txn request";
 
@@ -43,6 +50,12 @@ enum Step {
 }
 
 impl Store {
+    /// How many bytes one request that only reads may read beside its response. Without a limit, a
+    /// few transactions of a thousand scans each would occupy all reading threads for minutes.
+    pub(crate) fn max_reads(&self) -> usize {
+        MAX_READS + READS_OF_ALL * self.size_with_history() as usize
+    }
+
     /// Answers a transaction that only reads.
     pub(crate) fn look(
         &self, txn: TxnRequest, allowance: &mut Allowance,
@@ -63,7 +76,7 @@ impl Store {
     pub(super) fn write(
         &mut self, txn: TxnRequest, response_limit: u64,
     ) -> Result<CommandResult, Error> {
-        let mut allowance = Allowance::new(MAX_RESPONSE, MAX_READS);
+        let mut allowance = Allowance::for_write(MAX_RESPONSE, MAX_READS);
         let plan = self.plan(txn, &mut allowance)?;
         // A single put has a short response, and is refused before it changes anything.
         let is_single_put =
@@ -112,6 +125,7 @@ impl Store {
         let mut is_empty = true;
         for (_, entry) in self.span(Span::new(&compare.key, &compare.range_end)) {
             is_empty = false;
+            allowance.visit_keys(1)?;
             if !self.fulfils(entry, compare, allowance)? {
                 return Ok(false);
             }
@@ -207,6 +221,7 @@ impl Store {
             entry.lease = put.lease;
         }
         self.put_key(key, entry, (!put.ignore_value).then_some(put.value), revision);
+        self.puts += 1;
         Ok(PutResponse { header: None, prev_kv })
     }
 
@@ -236,13 +251,17 @@ pub(crate) fn only_reads(txn: &TxnRequest) -> bool {
     })
 }
 
-/// Whether any branch of a transaction puts a key.
-pub(crate) fn puts(txn: &TxnRequest) -> bool {
-    operations(txn).any(|operation| match operation {
-        Op::RequestPut(_) => true,
-        Op::RequestTxn(txn) => puts(txn),
-        _ => false,
-    })
+/// The puts in all branches of a transaction, including those of inner ones.
+pub(crate) fn puts(txn: &TxnRequest) -> Vec<&PutRequest> {
+    let mut found = Vec::new();
+    for operation in operations(txn) {
+        match operation {
+            Op::RequestPut(put) => found.push(put),
+            Op::RequestTxn(inner) => found.extend(puts(inner)),
+            _ => {}
+        }
+    }
+    found
 }
 
 /// The keys that a list of operations writes.
@@ -280,10 +299,18 @@ impl<'a> Written<'a> {
 /// # Errors
 /// What is wrong with it.
 pub fn check_transaction(txn: &TxnRequest, max_steps: usize) -> Result<(), Refusal> {
-    if count_steps(txn) > max_steps.saturating_mul(MAX_LISTS) {
+    if count_steps(txn) > max_steps.saturating_mul(MAX_LISTS) || depth(txn) > MAX_DEPTH {
         return refuse(Code::InvalidArgument, TOO_MANY);
     }
     written_by(txn, max_steps).map(drop)
+}
+
+fn depth(txn: &TxnRequest) -> usize {
+    let depth_of = |operation: &Op| match operation {
+        Op::RequestTxn(inner) => depth(inner),
+        _ => 0,
+    };
+    1 + operations(txn).map(depth_of).max().unwrap_or(0)
 }
 
 /// The compares and operations of a transaction, and of its inner ones.

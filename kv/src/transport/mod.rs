@@ -10,14 +10,13 @@ pub(crate) use listener::MAX_PEER_CONNECTIONS;
 
 use crate::config::{Config, NodeConfig};
 use crate::metrics::Metrics;
-use crate::proto::etcdserverpb::{Empty, MemberChange, MembersResponse};
+use crate::proto::etcdserverpb::Empty;
 use crate::proto::kv::node_client::NodeClient;
 use crate::proto::kv::node_server::Node;
 use crate::proto::kv::{Envelope, StatusRequest, StatusResponse};
 use crate::tls::Certificates;
 use crate::{cause, lock};
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
 use futures_util::stream::{BoxStream, Stream, StreamExt};
 use listener::Streams;
 use little_raft_node::{Arrivals, ConnectionID, NodeID, Transport};
@@ -64,10 +63,6 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Returns the status of this node as JSON, with the history from the given second on.
 pub(crate) type ReportStatus = Arc<dyn Fn(Option<u64>) -> String + Send + Sync>;
 
-/// Removes the member with this id, and returns the others.
-pub(crate) type RemoveMember =
-    Box<dyn Fn(u64) -> BoxFuture<'static, Result<MembersResponse, Status>> + Send + Sync>;
-
 /// The connections to the other nodes. The thread of the node serves them between its iterations,
 /// so that heartbeats do not wait for clients, and no message waits for another thread.
 pub(crate) struct GrpcTransport {
@@ -91,7 +86,6 @@ pub(crate) struct Grpc {
     peers: Arc<Mutex<BTreeMap<NodeID, PeerMetrics>>>,
     arrivals: Arc<OnceLock<Arrivals>>,
     status: Arc<OnceLock<ReportStatus>>,
-    remove: Arc<OnceLock<RemoveMember>>,
 }
 
 /// When this is dropped, its stream ends after what is queued.
@@ -256,19 +250,6 @@ impl Grpc {
             Ok(Err(_)) => Err("There is no connection to it.".to_string()),
             Err(_) => Err(format!("It did not answer in {} s.", STATUS_TIMEOUT.as_secs())),
         }
-    }
-
-    /// Sets the function that answers when another node asks to be removed.
-    pub(crate) fn remove_members(&self, remove: RemoveMember) {
-        let _ = self.remove.set(remove);
-    }
-
-    /// Asks another node to remove this one from the cluster.
-    pub(crate) async fn leave(&self, own: u64, helper: NodeID) -> Result<MembersResponse, Status> {
-        let no_connection = || Status::unavailable(format!("node {helper} cannot be reached"));
-        let mut client = NodeClient::new(self.channel_to(helper).ok_or_else(no_connection)?);
-        let change = MemberChange { id: own, peer_ur_ls: Vec::new() };
-        Ok(client.leave(change).await?.into_inner())
     }
 
     fn channel_to(&self, node: NodeID) -> Option<Channel> {
@@ -489,13 +470,6 @@ impl Node for Grpc {
 
     async fn ping(&self, _: Request<Empty>) -> Result<Response<Empty>, Status> {
         Ok(Response::new(Empty {}))
-    }
-
-    async fn leave(
-        &self, request: Request<MemberChange>,
-    ) -> Result<Response<MembersResponse>, Status> {
-        let remove = self.remove.get().ok_or(Status::unavailable("the node is starting"))?;
-        remove(request.into_inner().id).await.map(Response::new)
     }
 
     async fn status(

@@ -2,8 +2,9 @@
 
 use crate::common::processes::Processes;
 use crate::common::{eventually, send};
+use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Value, json};
-use std::io::Write;
+use std::io::{Read, Write};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use test_support::free_address;
@@ -307,4 +308,59 @@ async fn an_address_in_use_is_explained() {
     again.fails(5, "stop the program that uses the address");
     run("", &["serve", "--config", config.to_str().unwrap(), "--name", "node9"])
         .fails(2, "give --name one of");
+}
+
+#[tokio::test]
+async fn systemd_is_told_when_the_node_has_started() {
+    let mut cluster = Processes::prepare(1, "");
+    let path = cluster.dir.path().join("notify");
+    let systemd = std::os::unix::net::UnixDatagram::bind(&path).unwrap();
+    systemd.set_read_timeout(Some(crate::common::TIMEOUT)).unwrap();
+    cluster.write_config(0, 1);
+    cluster.spawn_after(0, &format!("export NOTIFY_SOCKET={}", path.display()));
+    let mut message = [0; 64];
+    let length = systemd.recv(&mut message).unwrap();
+    assert_eq!(&message[..length], b"READY=1");
+}
+
+/// One node with the keys `a0000` to `a2099`, whose values have 300 bytes.
+async fn with_many_keys() -> Processes {
+    let cluster = Processes::start(1, "").await;
+    for first in (0..2100).step_by(100) {
+        let put = |number| {
+            let key = BASE64_STANDARD.encode(format!("a{number:04}"));
+            json!({ "request_put": { "key": key, "value": "eHh4".repeat(100) } })
+        };
+        let txn = json!({ "success": (first..first + 100).map(put).collect::<Vec<_>>() });
+        send(&cluster.http[0], "POST", "/v3/kv/txn", &[], txn.to_string()).await.ok();
+    }
+    cluster
+}
+
+#[tokio::test]
+async fn all_pages_of_a_list_show_one_revision() {
+    let cluster = with_many_keys().await;
+    let mut command = program(&cluster.addresses());
+    let mut list =
+        command.args(["list", "a", "--output", "json"]).stdout(Stdio::piped()).spawn().unwrap();
+    // The first page does not fit into the pipe, so the command waits for us before the second.
+    list.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+    send(&cluster.http[0], "DELETE", "/kv/a2099", &[], "").await.ok();
+    assert_eq!(
+        String::from_utf8(list.wait_with_output().unwrap().stdout).unwrap().lines().count(),
+        2100
+    );
+}
+
+#[tokio::test]
+async fn a_transaction_that_only_reads_cannot_scan_all_keys_a_thousand_times() {
+    let cluster = with_many_keys().await;
+    let all = json!({ "key": "YQ==", "range_end": "Yg==", "max_create_revision": 1 });
+    let scans = json!({ "request_txn": { "success": vec![json!({ "request_range": all }); 120] } });
+    let post = async |count| {
+        let txn = json!({ "success": vec![&scans; count] });
+        send(&cluster.http[0], "POST", "/v3/kv/txn", &[], txn.to_string()).await.status
+    };
+    assert_eq!(post(1).await, 200);
+    assert_eq!(post(10).await, 429);
 }

@@ -58,6 +58,10 @@ fn a_long_configuration_is_read() {
     assert_eq!(config.limits.quota_bytes, Limits::default().quota_bytes);
     assert!(config.node("node4").unwrap().joining && !config.node("node1").unwrap().joining);
     assert_eq!(config.listen_address("node1.example:7000"), "0.0.0.0:7000");
+    assert_eq!(config.monitoring_address("node1.example:7201"), "0.0.0.0:7201");
+    for loopback in ["127.0.0.1:7201", "[::1]:7201", "localhost:7201"] {
+        assert_eq!(config.monitoring_address(loopback), loopback);
+    }
     let tls = config.tls.unwrap().for_node("node4");
     assert_eq!(tls.key, Path::new("certificates/node4.key"));
 }
@@ -105,6 +109,7 @@ fn syntax_errors_name_the_line() {
 fn invalid_values_name_the_line() {
     refused(&SHORT.replace("shop", "my shop"), 1, "use letters, digits");
     refused(&SHORT.replace("node2", "../node2"), 4, "use letters, digits");
+    refused(&SHORT.replace("id: 2", "id: 0"), 4, "begin with 1");
     refused(&SHORT.replace("id: 2", "id: 1"), 4, "the id 1 is used already, on line 3");
     refused(&SHORT.replace("node2", "node1"), 4, "the name node1 is used already, on line 3");
     refused(&SHORT.replace(":8002", ":7001"), 4, "127.0.0.1:7001 is used already, on line 3");

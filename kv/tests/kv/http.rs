@@ -48,12 +48,14 @@ async fn requests_that_are_too_large_are_refused() {
     let cluster = Cluster::start_with(1, |config| {
         config.limits.transaction_bytes = 1500;
         config.limits.transaction_steps = 3;
+        config.limits.key_bytes = 10;
         config.limits.quota_bytes = 2500;
     });
     let cluster = cluster.await;
     let value = "x".repeat(1000);
     cluster.put(0, "/kv/", "").await.is(400, "key is not provided");
     cluster.put(0, "/kv/a", &"x".repeat(1500)).await.is(400, "request is too large");
+    cluster.put(0, "/kv/a-long-name", "").await.is(400, "request is too large");
     cluster.put(0, "/kv/a", &"x".repeat(3 << 20)).await.is(429, "the body has more than");
     let steps = json!({ "success": vec![json!({ "request_range": { "key": "YQ==" } }); 4] });
     cluster.post(0, "/v3/kv/txn", &steps.to_string()).await.is(400, "too many operations");

@@ -14,4 +14,5 @@ mod readme;
 mod recovery;
 mod security;
 mod store;
+mod upgrade;
 mod watches;

@@ -1,10 +1,15 @@
 //! What operators and Kubernetes need beside keys: health, metrics, alarms, members and limits.
 
-use crate::api::{connect, next, put};
+use crate::api::{connect, next, put, watch};
 use crate::common::{Cluster, TIMEOUT, eventually, node_config, send};
+use futures_util::stream::{self, StreamExt};
 use kv::proto::etcdserverpb::kv_client::KvClient;
+use kv::proto::etcdserverpb::lease_client::LeaseClient;
 use kv::proto::etcdserverpb::request_op::Request as Op;
-use kv::proto::etcdserverpb::{PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest};
+use kv::proto::etcdserverpb::watch_request::RequestUnion;
+use kv::proto::etcdserverpb::{
+    LeaseId, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest, WatchCreateRequest,
+};
 use prost::Message;
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -39,6 +44,9 @@ async fn the_port_for_monitoring_has_the_metrics_of_etcd_and_no_keys() {
         format!("grpc_server_handled_total{{grpc_code=\"InvalidArgument\",{labels} 1"),
         format!("grpc_server_handled_total{{grpc_code=\"Unavailable\",{labels} 0"),
         "etcd_server_has_leader 1".to_string(),
+        "etcd_server_id{server_id=\"1\"} 1".to_string(),
+        "etcd_mvcc_put_total 1".to_string(),
+        "etcd_server_health_failures 0".to_string(),
         "etcd_server_proposals_pending 0".to_string(),
     ];
     let growing = [
@@ -217,5 +225,87 @@ async fn silent_connections_to_the_port_for_nodes_are_limited() {
     for mut stream in silent {
         let _ = timeout(TIMEOUT, stream.read_to_end(&mut Vec::new())).await.expect("it is closed");
     }
+    cluster.end().await;
+}
+
+#[tokio::test]
+async fn members_that_are_added_at_once_get_different_ids() {
+    let cluster = Cluster::start(1).await;
+    let add = async |port: u16| {
+        let member = json!({ "peerURLs": [format!("http://127.0.0.1:{port}")], "isLearner": true });
+        let added = cluster.post(0, "/v3/cluster/member/add", &member.to_string()).await.ok();
+        added.json()["member"]["ID"].to_string()
+    };
+    let ids = futures_util::future::join_all((1..=5).map(add)).await;
+    assert_eq!(ids.iter().collect::<std::collections::BTreeSet<_>>().len(), 5, "{ids:?}");
+    cluster.end().await;
+}
+
+#[tokio::test]
+async fn a_member_is_given_its_new_address_before_it_moves_there() {
+    let mut cluster = Cluster::start(3).await;
+    eventually("it is ready", async || cluster.get(2, "/readyz").await.status == 200).await;
+    let address = free_address();
+    let update = json!({ "ID": 3, "peerURLs": [format!("http://{address}")] }).to_string();
+    let updated = cluster.post(0, "/v3/cluster/member/update", &update).await.ok();
+    assert!(updated.text().contains(&address));
+    cluster.stop(2).await;
+    cluster.config.nodes[2].raft = address.clone();
+    cluster.run(2).await;
+    eventually("it has moved", async || {
+        cluster.database(0).node_status().unwrap().members[&3].address == address
+    })
+    .await;
+    // The quorum needs it now.
+    cluster.kill(1).await;
+    eventually("a write", async || cluster.put(2, "/kv/a", "").await.status == 200).await;
+    cluster.end().await;
+}
+
+#[tokio::test]
+async fn a_removed_node_ends_its_streams_and_does_not_greet_new_clients() {
+    let cluster = Cluster::start(3).await;
+    let removed = (cluster.leader().await + 1) % 3;
+    eventually("it is ready", async || cluster.get(removed, "/readyz").await.status == 200).await;
+    // Like a gRPC client that waits for the server's settings before it sends anything else.
+    let is_greeted = async || {
+        let mut stream = TcpStream::connect(cluster.address(removed)).await.unwrap();
+        stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await.unwrap();
+        timeout(TIMEOUT, stream.read_u8()).await.unwrap().is_ok()
+    };
+    assert!(is_greeted().await);
+    let create = WatchCreateRequest { key: "a".into(), ..WatchCreateRequest::default() };
+    let node = connect(&cluster, removed).await;
+    let mut watching = watch(node, vec![RequestUnion::CreateRequest(create)]).await;
+    assert!(next(&mut watching).await.created);
+
+    let change = json!({ "ID": removed + 1 }).to_string();
+    cluster.post((removed + 1) % 3, "/v3/cluster/member/remove", &change).await.ok();
+    let end = timeout(TIMEOUT, watching.message()).await.unwrap().unwrap_err();
+    assert_eq!(end.code(), tonic::Code::Unavailable);
+    assert!(!is_greeted().await);
+    assert_eq!(cluster.get(removed, "/kv/a?consistency=stale").await.status, 503);
+    assert_eq!(cluster.post(removed, "/v3/maintenance/status", "{}").await.status, 503);
+    cluster.get(removed, "/livez").await.ok();
+    cluster.end().await;
+}
+
+#[tokio::test]
+async fn a_client_that_requires_a_leader_gets_nothing_without_one() {
+    let mut cluster = Cluster::start(2).await;
+    cluster.put(0, "/kv/a", "").await.ok();
+    cluster.get(0, "/kv/a").await.ok();
+    let renewal = stream::iter([LeaseId { id: 1 }]).chain(stream::pending());
+    let mut renewal = tonic::Request::new(renewal);
+    renewal.metadata_mut().insert("hasleader", "true".parse().unwrap());
+    let mut leases = LeaseClient::new(connect(&cluster, 0).await);
+    let mut renewing = leases.lease_keep_alive(renewal).await.unwrap().into_inner();
+    next(&mut renewing).await;
+    cluster.kill(1).await;
+    let end = timeout(TIMEOUT, renewing.message()).await.unwrap().unwrap_err();
+    assert_eq!(end.message(), kv::api::NO_LEADER);
+    let stale = "/kv/a?consistency=stale";
+    send(cluster.address(0), "GET", stale, &[("hasleader", "true")], "").await.is(503, "no leader");
+    cluster.get(0, stale).await.ok();
     cluster.end().await;
 }

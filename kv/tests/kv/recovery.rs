@@ -157,3 +157,34 @@ async fn clients_that_do_not_read_hold_two_backups_at_most() {
     eventually("there is room again", async || run(&cluster.addresses(), &arguments).code == 0)
         .await;
 }
+
+#[tokio::test]
+async fn inspect_finds_a_damaged_value_and_no_node_starts_with_it() {
+    let mut cluster = Processes::start(1, "").await;
+    send(&cluster.http[0], "PUT", "/kv/a", &[], "The quick brown fox.").await.ok();
+    // A backup begins with a checkpoint, so the value is in the file afterwards.
+    let backup = cluster.dir.path().join("backup");
+    assert_eq!(run(&cluster.addresses(), &["backup", backup.to_str().unwrap()]).code, 0);
+    cluster.kill(0);
+    let dir = cluster.dir.path().join("data/node1");
+    let inspect = ["inspect", dir.to_str().unwrap()];
+    assert_eq!(run("", &inspect).code, 0);
+
+    let store = std::fs::read_to_string(dir.join("state/current")).unwrap();
+    let path = dir.join("state").join(store).join("store.redb");
+    let content = std::fs::read(&path).unwrap();
+    let damaged = regex::bytes::Regex::new("brown").unwrap().replace_all(&content, b"crown");
+    std::fs::write(&path, damaged).unwrap();
+    run("", &inspect).fails(5, "is not usable");
+    cluster.spawn(0);
+    assert_eq!(cluster.wait(0), Some(5), "{}", cluster.logs());
+}
+
+#[tokio::test]
+async fn an_import_says_which_limits_its_keys_need() {
+    let source = Processes::start(1, "limits: { key_bytes: 50000 }\n").await;
+    post(&source, "kv/put", json!({ "key": "YWFh".repeat(15_000) })).await;
+    let backup = source.dir.path().join("backup");
+    let imported = run("", &["import", backup.to_str().unwrap(), "--from", &source.http[0]]);
+    assert!(imported.code == 0 && imported.err.contains("key_bytes: 45000"), "{imported:?}");
+}

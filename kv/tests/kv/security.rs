@@ -48,12 +48,19 @@ impl Ca {
 
     /// A connection with the certificate of a user, or without one.
     fn connect(&self, address: &str, user: Option<&str>) -> Channel {
-        let mut tls =
-            ClientTlsConfig::new().ca_certificate(Certificate::from_pem(self.issuer.pem()));
-        if let Some(user) = user {
+        let params = user.map(|user| {
             let mut params = CertificateParams::default();
             params.distinguished_name.push(DnType::CommonName, user);
             params.extended_key_usages = vec![ClientAuth];
+            params
+        });
+        self.connect_with(address, params)
+    }
+
+    fn connect_with(&self, address: &str, params: Option<CertificateParams>) -> Channel {
+        let mut tls =
+            ClientTlsConfig::new().ca_certificate(Certificate::from_pem(self.issuer.pem()));
+        if let Some(params) = params {
             let key = KeyPair::generate().unwrap();
             let certificate = params.signed_by(&key, &self.issuer).unwrap();
             tls = tls.identity(Identity::from_pem(certificate.pem(), key.serialize_pem()));
@@ -101,6 +108,16 @@ async fn a_certificate_is_required_and_names_the_user() {
 
     let as_node = ca.connect(&cluster.config.nodes[0].raft, Some("root"));
     assert!(NodeClient::new(as_node).ping(Empty {}).await.is_err(), "a client is no node");
+    let ping = async |hosts: &[&str], usages| {
+        let hosts: Vec<String> = hosts.iter().map(|host| host.to_string()).collect();
+        let mut params = CertificateParams::new(hosts).unwrap();
+        params.extended_key_usages = usages;
+        let channel = ca.connect_with(&cluster.config.nodes[0].raft, Some(params));
+        NodeClient::new(channel).ping(Empty {}).await.is_ok()
+    };
+    assert!(ping(&["127.0.0.1"], vec![ClientAuth, ServerAuth]).await);
+    assert!(!ping(&["127.0.0.1"], Vec::new()).await, "it names no usage");
+    assert!(!ping(&[], vec![ClientAuth, ServerAuth]).await, "it names no host");
     cluster.end().await;
 }
 
@@ -198,6 +215,7 @@ async fn a_restarted_node_never_serves_with_the_rights_of_an_older_state() {
     cluster.kill(1).await;
     cluster.run(0).await;
     assert_ne!(cluster.get(0, path).await.status, 200);
+    assert_ne!(cluster.get(0, "/cluster/status").await.status, 200);
     cluster.run(1).await;
     eventually("it asks for a user again", async || {
         cluster.get(0, path).await.text().contains("user name is empty")

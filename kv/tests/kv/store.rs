@@ -12,13 +12,14 @@ use kv::proto::etcdserverpb::{
 use kv::proto::kv::caller::Credential;
 use kv::proto::kv::command::Action;
 use kv::proto::kv::outcome::Result as CommandResult;
-use kv::proto::kv::{Caller, Command, Outcome, Token, UserRecord};
+use kv::proto::kv::{Caller, Command, Outcome, SpaceReport, Token, UserRecord};
 use kv::store::{DurableStore, Retention, Store, check_transaction};
 use little_raft_check::Check;
 use little_raft_node::{Durable, Records, StoreResult, at, at_term, run_timers};
 use prost::Message;
 use std::collections::BTreeMap;
 use std::ops::Deref;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tempfile::TempDir;
 
@@ -78,7 +79,7 @@ fn apply(store: &mut Replica, command: Command) -> CommandResult {
 }
 
 fn act(store: &mut Replica, action: Action) -> CommandResult {
-    apply(store, Command { caller: None, response_limit: u64::MAX, action: Some(action) })
+    apply(store, Command { response_limit: u64::MAX, action: Some(action), ..Command::default() })
 }
 
 fn second(second: u64) -> SystemTime {
@@ -134,6 +135,11 @@ impl Random {
     fn below(&mut self, end: u64) -> u64 {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
         (self.0 >> 33) % end
+    }
+
+    /// Bytes that do not compress.
+    fn bytes(&mut self, length: usize) -> Bytes {
+        (0..length).map(|_| self.below(256) as u8).collect()
     }
 }
 
@@ -234,7 +240,7 @@ fn a_transaction_whose_response_exceeds_its_limit_is_not_done() {
     let mut store = Replica::new();
     put(&mut store, "large", &"x".repeat(100_000));
     let action = Some(Action::Txn(txn_of(vec![put_op("a", "1", 0), range_op("large")])));
-    let command = Command { caller: None, response_limit: 1000, action };
+    let command = Command { response_limit: 1000, action, ..Command::default() };
     let CommandResult::ResponseBytes(response_limit) = apply(&mut store, command.clone()) else {
         panic!()
     };
@@ -260,6 +266,7 @@ fn a_token_is_checked_at_the_log_index_of_its_write() {
         caller: Some(Caller { credential: Some(credential), requires_user: true }),
         response_limit: 1000,
         action: Some(Action::Txn(txn_of(vec![put_op("a", "1", 0)]))),
+        needed_version: 0,
     };
     assert!(matches!(apply(&mut store, write.clone()), CommandResult::Txn(_)));
     act(&mut store, Action::ChangePassword(root("new")));
@@ -462,21 +469,31 @@ fn a_file_whose_creation_was_interrupted_does_not_count() {
 fn a_corrupt_value_is_never_served_and_stops_the_node() {
     let mut store = Replica::new();
     put(&mut store, "a", "The quick brown fox.");
+    // Each of these takes a page, and together they are more than redb's cache holds.
+    let ballast = Random(5).bytes(2100);
+    let ballast_keys = || (0..6000).map(|number| format!("ballast{number}").into_bytes());
+    for key in ballast_keys() {
+        put_bytes(&mut store, key, ballast.clone());
+    }
     store.checkpoint();
-    let Replica { durable, dir } = store;
-    drop(durable);
-    let file = dir.path().join("store.redb");
-    let mut content = std::fs::read(&file).unwrap();
-    let index = content.windows(5).position(|word| word == b"brown").unwrap();
-    content[index] = b'c';
-    std::fs::write(&file, content).unwrap();
-
-    let mut store = Replica { durable: DurableStore::open(dir.path()).unwrap(), dir };
-    let error = store.value(store.get(b"a").unwrap()).unwrap_err();
-    assert!(error.to_string().contains("corrupt"), "{error}");
+    // Opening the file would verify it, so we damage it afterwards.
+    let mut store = store.reopened();
+    let content = std::fs::read(store.file()).unwrap();
+    let file = std::fs::File::options().write(true).open(store.file()).unwrap();
+    for found in regex::bytes::Regex::new("brown fox").unwrap().find_iter(&content) {
+        file.write_all_at(b"c", found.start() as u64).unwrap();
+    }
+    for key in ballast_keys().skip(1).chain(ballast_keys().skip(1)) {
+        store.value(store.get(&key).unwrap()).unwrap();
+    }
+    assert!(store.value(store.get(b"a").unwrap()).is_err());
     let write = std::panic::AssertUnwindSafe(|| put(&mut store, "b", ""));
     let reason = std::panic::catch_unwind(write).unwrap_err();
     assert!(reason.downcast_ref::<String>().unwrap().contains("corrupt"));
+
+    let Replica { durable, dir } = store;
+    drop(durable);
+    assert!(DurableStore::open(dir.path()).is_err());
 }
 
 /// Real servers and clients in simulated clusters, which crash between checkpoints and exchange
@@ -490,6 +507,8 @@ fn the_store_is_deterministic_in_the_simulator() {
         Action::ExpireLeases(u64::MAX),
         Action::AddRole("reader".into()),
         Action::DeleteRole("reader".into()),
+        report(Some(900), false),
+        report(None, false),
     ];
     let all = RangeRequest { key: "a".into(), range_end: "z".into(), ..RangeRequest::default() };
     for revision in [3, 10, 30] {
@@ -508,7 +527,8 @@ fn the_store_is_deterministic_in_the_simulator() {
     }
     let mut check = Check::<DurableStore>::new();
     for action in actions {
-        let command = Command { caller: None, response_limit: 1 << 20, action: Some(action) };
+        let command =
+            Command { response_limit: 1 << 20, action: Some(action), ..Command::default() };
         let commands = vec![Bytes::from(command.encode_to_vec())];
         let retention = Retention { milliseconds: 3000, quota_bytes: 8000 };
         check = check.example("apply", (commands, retention));
@@ -594,6 +614,7 @@ fn a_restored_store_repeats_no_revisions() {
     }
     put(&mut restored, "b", "new");
     assert!(restored.revision() > store.revision());
+    assert!(restored.revision() < 10_i64.pow(14), "Lua's cjson writes 14 digits");
     assert!(restored.compacted() > store.revision(), "a watch has to begin again");
     assert_eq!(read(&mut restored, 0).unwrap().kvs[0], read(&mut store, 0).unwrap().kvs[0]);
 }
@@ -605,4 +626,147 @@ fn an_export_of_another_format_version_is_refused() {
     export[5] += 1;
     let error = Replica::imported(&export).err().unwrap();
     assert!(error.to_string().contains("another format version"), "{error}");
+}
+
+fn put_bytes(store: &mut Replica, key: Vec<u8>, value: Bytes) -> bool {
+    let put = PutRequest { key: key.into(), value, ..PutRequest::default() };
+    transact(store, vec![Op::RequestPut(put)]).is_ok()
+}
+
+fn delete_everything(store: &mut Replica) {
+    let all = Bytes::from_static(&[0]);
+    let delete = DeleteRangeRequest { key: all.clone(), range_end: all, prev_kv: false };
+    transact(store, vec![Op::RequestDeleteRange(delete)]).unwrap();
+}
+
+/// What member 3 says about its disk.
+fn report(quota_bytes: Option<u64>, is_full: bool) -> Action {
+    Action::ReportSpace(SpaceReport { member: 3, quota_bytes, is_full, is_tight: true })
+}
+
+fn bytes_on_disk(store: &Replica) -> u64 {
+    store.file().metadata().unwrap().blocks() * 512
+}
+
+#[test]
+fn the_smallest_disk_limits_keys_and_history_until_keys_are_deleted() {
+    let mut store = Replica::new();
+    act(&mut store, report(Some(3 << 20), false));
+    for letter in 0..10 {
+        put(&mut store, "a", &megabyte(letter));
+    }
+    assert!(store.size_with_history() <= 3 << 20);
+    put(&mut store, "b", &megabyte(0));
+    put(&mut store, "c", &megabyte(0));
+    let mut store = Replica::imported(&store.export()).unwrap().reopened();
+    assert!(!put_bytes(&mut store, b"d".to_vec(), Bytes::new()));
+    assert_eq!(store.alarms(), [3].into());
+    transact(&mut store, vec![delete_op("c")]).unwrap();
+    assert!(store.alarms().is_empty());
+    put(&mut store, "c", &megabyte(0));
+    act(&mut store, Action::Forget(3));
+    put(&mut store, "d", "");
+}
+
+#[test]
+fn a_full_disk_gets_the_space_of_deleted_keys_back_without_any_put() {
+    let mut store = Replica::new();
+    let value = Random(1).bytes(1 << 20);
+    at(second(0), || {
+        for key in 1..=24 {
+            put_bytes(&mut store, vec![key], value.clone());
+        }
+        act(&mut store, report(Some(24 << 20), true));
+        delete_everything(&mut store);
+    });
+    store.checkpoint();
+    assert!(bytes_on_disk(&store) > 24 << 20);
+    for time in 10..13 {
+        at(second(time), || act(&mut store, report(Some(24 << 20), true)));
+        store.checkpoint();
+    }
+    assert_eq!(store.size_with_history(), 0);
+    assert!(store.changes(0).unwrap().is_empty(), "all is collected");
+    assert!(bytes_on_disk(&store.reopened()) < 1 << 20);
+}
+
+/// The sizes are just above those at which redb needs twice as many pages.
+#[test]
+fn the_file_takes_at_most_three_times_the_quota_even_when_all_is_deleted() {
+    const QUOTA: u64 = 6 << 20;
+    for (key_bytes, value_bytes) in [(8, 263_000), (8, 4100), (2050, 0), (4100, 0), (16_400, 0)] {
+        let mut random = Random(9);
+        let value = random.bytes(value_bytes);
+        let mut store = Replica::new();
+        act(&mut store, report(Some(QUOTA), false));
+        // The keys differ only at their end, so that no prefix can stand for them in a branch.
+        let mut key = || [&vec![1; key_bytes - 8][..], &random.bytes(8)].concat();
+        let mut puts = 0;
+        while at(second(puts), || put_bytes(&mut store, key(), value.clone())) {
+            puts += 1;
+            if puts % 200 == 0 {
+                store.checkpoint();
+            }
+        }
+        for time in puts + 10..puts + 13 {
+            at(second(time), || act(&mut store, report(Some(QUOTA), false)));
+            store.checkpoint();
+        }
+        at(second(puts + 13), || delete_everything(&mut store));
+        store.checkpoint();
+        let bytes = bytes_on_disk(&store);
+        assert!(bytes <= 3 * QUOTA, "{bytes} for keys of {key_bytes}, values of {value_bytes}");
+    }
+}
+
+#[test]
+fn a_write_visits_a_bounded_number_of_keys() {
+    let mut store = Replica::new();
+    transact(&mut store, (0..2000).map(|key| put_op(&format!("a{key}"), "", 0)).collect()).unwrap();
+    let all = RangeRequest { key: "a".into(), range_end: "b".into(), ..RangeRequest::default() };
+    let first = RangeRequest { limit: 1, ..all };
+    let filtered = RangeRequest { max_create_revision: 1, ..first.clone() };
+    assert!(transact(&mut store, vec![Op::RequestRange(first); 600]).is_ok());
+    assert!(transact(&mut store, vec![Op::RequestRange(filtered.clone()); 6]).is_ok());
+    assert!(transact(&mut store, vec![Op::RequestRange(filtered); 600]).is_err());
+
+    let mut exists = Compare { key: "a".into(), range_end: "b".into(), ..Compare::default() };
+    exists.set_result(CompareResult::Greater);
+    let txn = TxnRequest { compare: vec![exists; 600], ..TxnRequest::default() };
+    assert!(matches!(act(&mut store, Action::Txn(txn)), CommandResult::Refusal(_)));
+}
+
+#[test]
+fn the_deepest_transaction_that_is_accepted_fits_into_a_command_and_an_outcome() {
+    let mut txn = txn_of(vec![put_op("a", "1", 0), range_op("a")]);
+    loop {
+        let deeper = txn_of(vec![Op::RequestTxn(txn.clone())]);
+        if check_transaction(&deeper, 128).is_err() {
+            break;
+        }
+        txn = deeper;
+    }
+    assert!(matches!(act(&mut Replica::new(), Action::Txn(txn)), CommandResult::Txn(_)));
+}
+
+#[test]
+fn roles_are_refused_before_they_outgrow_an_export() {
+    let mut store = Replica::new();
+    let mut add = |letter| act(&mut store, Action::AddRole(megabyte(letter)));
+    let added = (0..26).take_while(|letter| matches!(add(*letter), CommandResult::Done(_)));
+    assert_eq!(added.count(), 15);
+    Replica::imported(&store.export()).unwrap();
+}
+
+#[test]
+fn without_an_age_history_outlasts_any_time() {
+    let mut store = Replica::new();
+    let retention = Retention { milliseconds: Retention::ANY_AGE, ..RETENTION };
+    at(second(0), || {
+        put(&mut store, "a", "2");
+        put(&mut store, "a", "3");
+        store.durable.apply(Vec::new(), retention);
+    });
+    assert!(at(second(1_000_000_000), || run_timers(&mut store.durable)).is_empty());
+    assert_eq!(store.compacted(), 0);
 }

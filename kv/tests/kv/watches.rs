@@ -84,7 +84,7 @@ async fn a_watch_from_a_later_revision_is_not_set_back_by_progress() {
 
 #[tokio::test]
 async fn history_ends_by_age_in_an_idle_cluster() {
-    let cluster = Cluster::start_with(1, |config| config.history = Duration::ZERO).await;
+    let cluster = Cluster::start_with(1, |config| config.history = Some(Duration::ZERO)).await;
     for _ in 0..2 {
         cluster.put(0, "/kv/a", "").await.ok();
     }

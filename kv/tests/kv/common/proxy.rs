@@ -1,7 +1,7 @@
 //! Streams between nodes that can be interrupted.
 
 use futures_util::stream::{BoxStream, StreamExt};
-use kv::proto::etcdserverpb::{Empty, MemberChange, MembersResponse};
+use kv::proto::etcdserverpb::Empty;
 use kv::proto::kv::node_client::NodeClient;
 use kv::proto::kv::node_server::{Node, NodeServer};
 use kv::proto::kv::{Envelope, StatusRequest, StatusResponse};
@@ -94,10 +94,6 @@ impl Node for Proxy {
     }
 
     async fn ping(&self, _: Request<Empty>) -> Result<Response<Empty>, Status> {
-        Err(Status::unimplemented("only messages pass this proxy"))
-    }
-
-    async fn leave(&self, _: Request<MemberChange>) -> Result<Response<MembersResponse>, Status> {
         Err(Status::unimplemented("only messages pass this proxy"))
     }
 
