@@ -20,12 +20,14 @@
 //! An `Unsent` call is withdrawn, and ends as `NotDone`. In any other state it may have taken
 //! effect, so the wait ends as `Unknown` and the call goes on.
 //!
+//! One kind of call is not sent again: a slow query whose node was lost while it was running.
+//!
 //! Invariants: a command is only ever sent in one session, with one number, so it is applied at
 //! most once. A call ends as `NotDone` only if nothing that was sent can still take effect.
 
 use crate::config::{NodeID, Timeouts};
 use crate::error::CallError;
-use crate::proto::frame::{Code, Frame, Kind, Malformed, write_value};
+use crate::proto::frame::{Code, Frame, Kind, LOST_WHILE_RUNNING, Malformed, write_value};
 use crate::proto::handshake::{Handshake, ServerInfo};
 use crate::proto::log::{Command, IdempotencyKey, SessionCall, SnapshotFile};
 use crate::proto::message::{AdminRequest, Chunk, Consistency, Fetch, Query};
@@ -233,6 +235,8 @@ struct Pending<T> {
     /// When the caller's wait runs out. `None` while nobody waits.
     wait_ends_at: Option<Duration>,
     obstacle: Option<Obstacle>,
+    /// The latest reply on this connection was [`Code::Running`].
+    is_running: bool,
 }
 
 /// How far a call has come. The top of this file has a diagram.
@@ -424,6 +428,7 @@ impl<T: Clone> Session<T> {
             began_at: now,
             wait_ends_at: None,
             obstacle: None,
+            is_running: false,
         };
         self.calls.insert(self.latest_tag, call);
         if self.due.is_none() {
@@ -460,6 +465,17 @@ impl<T: Clone> Session<T> {
 
     /// A connection has ended, or could not be opened. The next attempt follows after a pause.
     pub fn disconnected(&mut self, now: Duration, reason: &str) {
+        for (_, call) in self.calls.extract_if(.., |_, call| call.is_running) {
+            self.ended.push((call.caller, Err(CallError::NotDone(LOST_WHILE_RUNNING.into()))));
+        }
+        self.leave(now, reason);
+    }
+
+    /// Ends the connection to a node that is alive, so no query of ours has done it any harm.
+    fn leave(&mut self, now: Duration, reason: &str) {
+        for call in self.calls.values_mut() {
+            call.is_running = false;
+        }
         let error = format!("{}: {reason}", self.addresses.current);
         log::debug!("left {error}");
         self.error = Some(error);
@@ -579,6 +595,7 @@ impl<T: Clone> Session<T> {
             return;
         }
         let Some(call) = self.calls.get_mut(&tag) else { return };
+        call.is_running = code == Code::Running && matches!(call.request, Request::Query { .. });
         let reason = || String::from_utf8_lossy(body).into_owned();
         let is_admin = matches!(call.request, Request::Admin(_));
         if is_admin
@@ -605,6 +622,7 @@ impl<T: Clone> Session<T> {
                 self.commands_wait |= call.is_command();
                 return;
             }
+            Code::Running => return,
             Code::NotYet => return self.write_call(now, tag),
             Code::InProgress | Code::Blocked | Code::Unavailable => {
                 return self.continue_change(now, tag, code, reason());
@@ -658,7 +676,7 @@ impl<T: Clone> Session<T> {
         }
         self.id = None;
         // Further replies about the old session must not count for the new one.
-        self.disconnected(now, "the cluster has forgotten this client");
+        self.leave(now, "the cluster has forgotten this client");
     }
 
     /// Ends the waits that have run out, and sends calls again. Returns an address to dial, which
@@ -734,7 +752,7 @@ impl<T: Clone> Session<T> {
         if silence > max_silence {
             self.disconnected(now, "the node does not answer");
         } else if self.failing_since.is_some_and(|since| now - since > timeout) {
-            self.disconnected(now, "the node accepts no calls at the moment");
+            self.leave(now, "the node accepts no calls at the moment");
         } else if silence > timeout {
             self.ping();
         }
@@ -936,6 +954,42 @@ mod tests {
         client.disconnected(ZERO, "reset");
         connect(&mut client, ZERO);
         assert_eq!(sent(&mut client), [kept]);
+    }
+
+    fn query(client: &mut Session<()>) -> u64 {
+        let consistency = Consistency::Leader;
+        let request = Request::Query { method: "sum".into(), arguments: Vec::new(), consistency };
+        client.begin(Now::default(), (), request)
+    }
+
+    #[test]
+    fn a_slow_query_that_was_running_when_its_node_was_lost_is_not_sent_again() {
+        let mut client = client();
+        connect(&mut client, ZERO);
+        let [quick, running, turned_away] = [(); 3].map(|()| query(&mut client));
+        client.handle_reply(ZERO, running, 0, Code::Running, b"");
+        client.handle_reply(ZERO, turned_away, 0, Code::Running, b"");
+        client.handle_reply(ZERO, turned_away, 0, Code::Retry, b"");
+        assert_eq!(outcomes(&mut client), []);
+        client.disconnected(ZERO, "reset");
+        assert!(matches!(outcomes(&mut client)[..], [Err(CallError::NotDone(_))]));
+        connect(&mut client, ZERO);
+        assert_eq!(sent(&mut client), [quick, turned_away]);
+    }
+
+    #[test]
+    fn a_slow_query_goes_along_when_the_client_leaves_a_node_that_is_alive() {
+        let mut client = client();
+        connect(&mut client, ZERO);
+        let slow = query(&mut client);
+        let write = command(&mut client, 0);
+        client.handle_reply(ZERO, slow, 0, Code::Running, b"");
+        client.handle_reply(ZERO, write, 0, Code::NoLeader, b"");
+        client.poll(millis(400));
+        assert!(!client.is_connected());
+        client.disconnected(millis(400), "the next node is down");
+        connect(&mut client, millis(500));
+        assert_eq!(sent(&mut client), [slow, write]);
     }
 
     #[test]

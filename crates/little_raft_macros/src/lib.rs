@@ -387,6 +387,7 @@ fn service(state: &Type, client: &Ident, methods: &[Method], options: &Options) 
                 ::std::option::Option::Some(#migrate);
         }
     });
+    let checksums = options.sqlite.as_ref().map(sqlite::checksums);
     let commands: Vec<_> = methods.iter().filter(|method| method.changes_state).collect();
     let queries: Vec<_> = methods.iter().filter(|method| !method.changes_state).collect();
     let names = commands.iter().map(|method| method.name.to_string());
@@ -426,6 +427,8 @@ fn service(state: &Type, client: &Ident, methods: &[Method], options: &Options) 
             const VERSION: u32 = #version;
             #migrate
             type Client = #client;
+
+            #checksums
 
             fn apply(
                 &mut self, method: &str, arguments: &[u8], reply: &mut ::std::vec::Vec<u8>,

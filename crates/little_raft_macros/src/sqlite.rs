@@ -18,6 +18,14 @@ pub(crate) fn version(migrations: &Expr) -> Tokens {
     quote!(#migrations.len() as u32)
 }
 
+pub(crate) fn checksums(migrations: &Expr) -> Tokens {
+    quote! {
+        fn migration_checksums() -> ::std::vec::Vec<u32> {
+            ::little_raft_sqlite::macros::checksums(&#migrations)
+        }
+    }
+}
+
 pub(crate) fn migrate() -> Expr {
     parse_quote!(|state, version| ::little_raft_sqlite::macros::migrate(&mut state.db, version))
 }

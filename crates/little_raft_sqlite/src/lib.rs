@@ -20,8 +20,8 @@ pub use rusqlite::{self, Row, named_params, params};
 pub mod macros {
     pub use crate::database::{Outcome, Savepoint};
     pub use crate::store::{
-        adopt, checkpoint, digest, engine, export, import, migrate, open, records, roll_back,
-        unpack, view,
+        adopt, checkpoint, checksums, digest, engine, export, import, migrate, open, records,
+        roll_back, unpack, view,
     };
     pub use little_raft_node::{Durable, Export, Records, StoreResult};
 }

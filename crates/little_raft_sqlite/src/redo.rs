@@ -13,7 +13,7 @@
 use crate::error::is_of_machine;
 use crate::functions::Inputs;
 use crate::rules::Author;
-use crate::sandbox::{Sandbox, run_to_end};
+use crate::sandbox::{Sandbox, run_to_end, temp_store};
 use little_raft_node::StoreResult;
 use rusqlite::types::Value;
 use rusqlite::{Connection, ErrorCode, Params, Statement};
@@ -152,7 +152,8 @@ pub(crate) fn is_disk_full(
     replay(sandbox, steps)?;
     let code = write.run(sandbox).err().and_then(|error| error.sqlite_error_code());
     end_transaction(connection)?;
-    connection.execute_batch("PRAGMA cache_spill = ON; PRAGMA temp_store = DEFAULT")?;
+    connection.execute_batch("PRAGMA cache_spill = ON")?;
+    connection.execute_batch(temp_store())?;
     Ok(code != Some(ErrorCode::DiskFull))
 }
 

@@ -13,7 +13,7 @@ use rusqlite::{Batch, CachedStatement, Connection, Params, Statement};
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::mem::{replace, take};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 /// Keeps our statements apart from those of the user in the cache, whose key is the text.
 const OWN_MARK: &str = "/* little_raft */";
@@ -53,6 +53,7 @@ impl Sandbox {
         connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, true)?;
         // Otherwise plain SQL can corrupt the file, by writing to the tables behind an FTS index.
         connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true)?;
+        connection.execute_batch(temp_store())?;
         let functions = Functions::install(&connection)?;
         let hooks = Arc::new(Mutex::new(Hooks::default()));
 
@@ -209,6 +210,30 @@ impl Hooks {
         self.ticks = self.ticks.saturating_add(1);
         self.author == Author::Method && self.ticks > TICKS_OF_A_QUICK_READ && should_yield()
     }
+}
+
+/// The pragma that tells SQLite where to put large sorts, and the pages that a large call may have
+/// to restore.
+///
+/// That is a temporary file, unless there is no directory for one, as in a container whose root is
+/// read-only. SQLite would notice that only at the first call that changes more than 64 KB, and
+/// every node would stop there.
+pub(crate) fn temp_store() -> &'static str {
+    static PRAGMA: OnceLock<&str> = OnceLock::new();
+    PRAGMA.get_or_init(|| {
+        // A database without a name moves to a temporary file when it outgrows its cache.
+        let outgrow = "PRAGMA cache_size = 10; CREATE TABLE t AS SELECT zeroblob(200000)";
+        match Connection::open("").and_then(|probe| probe.execute_batch(outgrow)) {
+            Ok(()) => "PRAGMA temp_store = FILE",
+            Err(error) => {
+                log::warn!(
+                    "SQLite cannot write temporary files ({error}), so large calls and sorts use \
+                     memory instead. To change that, set SQLITE_TMPDIR to a writable directory"
+                );
+                "PRAGMA temp_store = MEMORY"
+            }
+        }
+    })
 }
 
 fn lock(hooks: &Mutex<Hooks>) -> MutexGuard<'_, Hooks> {

@@ -121,8 +121,8 @@ impl Database {
         Ok(())
     }
 
-    /// Fails if the program has another text for a migration than the one that ran. A new node
-    /// replays the log from its start, and would end up with another schema than this one.
+    /// Fails if the program has another text for a migration than the one that ran. The node would
+    /// notice that by the checksums, but cannot show the old text, and a restore forgets them.
     fn check_migrations(&self) -> StoreResult<()> {
         let query = "SELECT sql FROM little_raft_migrations ORDER BY version";
         let mut statement = self.sandbox.connection.prepare(query)?;
@@ -277,6 +277,21 @@ fn write_durably(path: &Path, from: &mut dyn Read) -> io::Result<()> {
 pub fn migrate(database: &mut Database, version: u32) -> StoreResult<()> {
     database.restore_transaction()?;
     database.run_migration(version, database.inputs_now())
+}
+
+/// See `Service::migration_checksums`. Each one covers the earlier migrations too. White space does
+/// not count, so that reformatting the source is harmless.
+pub fn checksums(migrations: Migrations) -> Vec<u32> {
+    let mut hasher = crc32fast::Hasher::new();
+    let mut checksums = Vec::new();
+    for sql in migrations {
+        for word in sql.split_whitespace() {
+            hasher.update(word.as_bytes());
+            hasher.update(b" ");
+        }
+        checksums.push(hasher.clone().finalize());
+    }
+    checksums
 }
 
 /// Discards everything since the last checkpoint.

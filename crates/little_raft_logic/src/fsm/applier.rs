@@ -186,7 +186,10 @@ impl Applier {
         }
         self.checkpoint()?;
         match self.machine.view(time) {
-            Ok(view) => self.views.start(now, query, view),
+            Ok(view) => {
+                self.replies.add(query.origin, index, &[Code::Running as u8]);
+                self.views.start(now, query, view);
+            }
             Err(error) => {
                 let text = format!("the query is slow, and cannot get a view: {error}");
                 self.replies.add(query.origin, index, &Code::Refused.with(&text));
@@ -326,6 +329,9 @@ impl Applier {
         }
         self.replies.flush_above(0);
         self.views.abandon_older_than(now, self.timeouts.view);
+        if self.machine.program.is_durable {
+            self.views.drain_if_busy_for(now, self.timeouts.view);
+        }
         let method = self.machine.next_timer().map(|(time, _)| time);
         // Keys expire only when an entry is applied, and until then the leader refuses new ones.
         let key = self.machine.next_key_expiry().filter(|_| self.shared.limits.keys_are_full());

@@ -10,7 +10,7 @@ use crate::fsm::context::{at, at_term, at_version, take_failure, unless_yielded,
 use crate::fsm::migration::Attempt;
 use crate::fsm::program::{AnyState, Program};
 use crate::fsm::results::{Difference, Results};
-use crate::fsm::service::{NoResult, query_capability, version_in};
+use crate::fsm::service::{NoResult, query_capability, version_in, version_of};
 use crate::fsm::shared::Limits;
 use crate::fsm::snapshot::{self, Captured, Description, Import};
 use crate::fsm::system::{StateHeader, System};
@@ -617,7 +617,7 @@ pub fn check_host_failure(method: &str, index: Index) -> Result<(), Error> {
 /// The cluster version: the one that the state has, or a later one that was enabled since.
 ///
 /// # Errors
-/// If this program does not have it.
+/// If this program does not have it, or gets there with other migrations than the cluster did.
 fn usable_version(program: &Program, header: &StateHeader) -> Result<u32, Error> {
     let version = version_in(&header.enabled).max(header.version);
     if version > program.version {
@@ -625,6 +625,13 @@ fn usable_version(program: &Program, header: &StateHeader) -> Result<u32, Error>
             "the cluster version is {version}, and this program has only version {}: run a \
              newer version of it on this node",
             program.version
+        )));
+    }
+    let missing = header.enabled.difference(&program.capabilities);
+    if let Some(edited) = missing.filter_map(|it| version_of(it)).min() {
+        return Err(incompatible(format!(
+            "this program has another migration to version {edited} than the one that the cluster \
+             ran: restore that one, and put the change into a new migration"
         )));
     }
     Ok(version)

@@ -36,6 +36,15 @@ pub trait Service: Storable {
     /// `S: Service<Client: Connect>`.
     type Client;
 
+    /// A checksum for each cluster version from 1 on, of the migrations that lead to it. It is empty
+    /// unless the migrations are data, such as SQL.
+    ///
+    /// Two builds may both have version 2, but disagree about what it is, because somebody corrected
+    /// the migration in between. With checksums, the cluster waits until all nodes have the same one.
+    fn migration_checksums() -> Vec<u32> {
+        Vec::new()
+    }
+
     /// Calls a method that changes the state, and appends what it returns to `reply`. Use
     /// [`decode`] and [`answer`].
     ///
@@ -80,11 +89,19 @@ pub trait Service: Storable {
 /// whatever the function had changed is undone.
 pub type Migrate<S> = fn(state: &mut S, version: u32) -> StoreResult<()>;
 
+/// How the capability of a program that has a certain cluster version begins.
+const VERSION_PREFIX: &str = "cluster version ";
+
 /// What a program can do: its methods, and each cluster version up to its own.
 pub(crate) fn capabilities<S: Service>() -> BTreeSet<String> {
     let commands = S::COMMANDS.iter().map(ToString::to_string);
     let queries = S::QUERIES.iter().map(|method| query_capability(method));
-    commands.chain(queries).chain((1..=S::VERSION).map(version_capability)).collect()
+    let checksums = S::migration_checksums();
+    let versions = (1..=S::VERSION).map(|version| match checksums.get(version as usize - 1) {
+        Some(checksum) => format!("{VERSION_PREFIX}{version} (checksum {checksum:08x})"),
+        None => format!("{VERSION_PREFIX}{version}"),
+    });
+    commands.chain(queries).chain(versions).collect()
 }
 
 /// The capability of a program that has this query. It differs from that of a command with the same
@@ -95,13 +112,13 @@ pub(crate) fn query_capability(method: &str) -> String {
 
 /// The highest cluster version among these capabilities.
 pub(crate) fn version_in(capabilities: &BTreeSet<String>) -> u32 {
-    let is_there = |version: &u32| capabilities.contains(&version_capability(*version));
-    (2..).take_while(is_there).last().unwrap_or(1)
+    let versions: BTreeSet<u32> = capabilities.iter().filter_map(|it| version_of(it)).collect();
+    (2..).take_while(|version| versions.contains(version)).last().unwrap_or(1)
 }
 
-/// The capability of a program that has this cluster version.
-pub(crate) fn version_capability(version: u32) -> String {
-    format!("cluster version {version}")
+/// The cluster version that a capability stands for, or `None` if it stands for a method.
+pub(crate) fn version_of(capability: &str) -> Option<u32> {
+    capability.strip_prefix(VERSION_PREFIX)?.split(' ').next()?.parse().ok()
 }
 
 /// Receives the methods of a [`Service`], one by one. `Arguments` is the tuple of a method's

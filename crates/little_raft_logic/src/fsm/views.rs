@@ -12,6 +12,10 @@
 //!
 //! The view is at least as new as the state that the query was admitted to, and it is taken before
 //! the reply, so the read is as consistent as it would have been. The reply has the view's index.
+//!
+//! A slow query may also be one that collects rows until the process runs out of memory, which
+//! leaves no chance to reply. So we tell the client beforehand, with [`Code::Running`], and it does
+//! not take that query to the next node if this one is lost.
 
 use crate::error::Error;
 use crate::fsm::machine::{View, check_host_failure, run_query};
@@ -62,6 +66,10 @@ pub(super) struct Views {
     /// Those that no thread has taken yet.
     new: Vec<ViewQuery>,
     running: Vec<Running>,
+    /// Since when there has been at least one view without a break.
+    busy_since: Option<Duration>,
+    /// No query gets a view until all that have one are done.
+    is_draining: bool,
 }
 
 struct Running {
@@ -72,13 +80,14 @@ struct Running {
 
 impl Views {
     pub(super) fn is_full(&self) -> bool {
-        self.running.len() >= MAX_VIEWS
+        self.running.len() >= MAX_VIEWS || self.is_draining
     }
 
     pub(super) fn start(&mut self, now: Duration, query: PendingQuery, view: View) {
         debug_assert!(!self.is_full(), "there is no room for another view");
         let is_abandoned = Arc::<AtomicBool>::default();
         let origin = query.origin;
+        self.busy_since.get_or_insert(now);
         self.running.push(Running { origin, since: now, is_abandoned: is_abandoned.clone() });
         self.new.push(ViewQuery { query, view, is_abandoned });
     }
@@ -91,6 +100,16 @@ impl Views {
         if let Some(position) = self.running.iter().position(|it| it.origin == origin) {
             self.running.remove(position);
         }
+        if self.running.is_empty() {
+            self.busy_since = None;
+            self.is_draining = false;
+        }
+    }
+
+    /// Ending each view in time is not enough for every store. SQLite can only start its log over at
+    /// a moment without any reader, so two clients whose reports always overlap would fill the disk.
+    pub(super) fn drain_if_busy_for(&mut self, now: Duration, limit: Duration) {
+        self.is_draining = self.busy_since.is_some_and(|since| now.saturating_sub(since) > limit);
     }
 
     /// A store cannot reuse the space that a view still sees, so no view may live indefinitely.

@@ -88,7 +88,14 @@ pub enum Code {
     NoLeader = 10,
     /// A membership change needs nodes that are down. They may be just starting.
     Unavailable = 11,
+    /// A slow query has begun on a view, and its real reply follows. If the node is lost before
+    /// that, the query may be to blame, so do not send it to another node.
+    Running = 12,
 }
+
+/// Why a query that was [`Code::Running`] is not retried.
+pub(crate) const LOST_WHILE_RUNNING: &str = "the node was lost while it ran this slow query. The \
+    query was not sent to another node, because it may have been the cause";
 
 /// A frame, as it lies in a buffer.
 #[derive(Clone, Copy, Debug)]
@@ -138,6 +145,7 @@ impl Code {
             Blocked,
             NoLeader,
             Unavailable,
+            Running,
         ];
         Some((*codes.get(usize::from(*byte).checked_sub(1)?)?, rest))
     }

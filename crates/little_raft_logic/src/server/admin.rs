@@ -24,7 +24,7 @@ use super::peers::{Peers, Probe};
 use super::rosters::Rosters;
 use super::upgrade::Upgrade;
 use crate::config::{Config, NodeID};
-use crate::fsm::service::version_capability;
+use crate::fsm::service::version_of;
 use crate::proto::frame::Code;
 use crate::proto::handshake::{Join, PeerInfo};
 use crate::proto::log::{NodeRaft, RosterEntry, check_address};
@@ -123,18 +123,17 @@ impl Admin<'_> {
             return Err(InProgress("the migration is running".into()));
         }
         let next = self.upgrade.version() + 1;
-        let capability = version_capability(next);
         let mut members = self.raft.log.membership().members();
-        let has_next =
-            |id: &ReplicaID| self.info(*id).is_some_and(|it| it.capabilities.contains(&capability));
-        if !members.iter().any(has_next) {
+        let programs = members.iter().filter_map(|id| self.info(*id));
+        let mut offered = programs.flat_map(|info| &info.capabilities);
+        let Some(capability) = offered.find(|it| version_of(it) == Some(next)) else {
             return Ok(());
-        }
-        members.retain(|id| !has_next(id));
+        };
+        members.retain(|id| self.info(*id).is_none_or(|it| !it.capabilities.contains(capability)));
         if !members.is_empty() {
             let old = self.nodes(members.iter());
             return Err(Unavailable(format!(
-                "the nodes {old:?} do not answer, or run a program without version {next}"
+                "the nodes {old:?} do not answer, or run a program without `{capability}`"
             )));
         }
         self.upgrade.request_migration(id).map_err(Failed)?;

@@ -6,12 +6,13 @@
 //!
 //! Invariant: each request gets exactly one reply. If its connection closes, or the leader changes,
 //! we cannot know what became of it, and tell the client to retry. Its session makes that safe.
+//! The exception is a slow query that has [begun](Code::Running): we wait for it as long as its
+//! connection lasts, and refuse it after that.
 
 use super::io::{Outbox, Party};
 use crate::budget::Reservation;
-use crate::proto::frame::{Code, ConnectionID, Frame, Origin, write_frame};
+use crate::proto::frame::{Code, ConnectionID, Frame, LOST_WHILE_RUNNING, Origin, write_frame};
 use std::collections::BTreeMap;
-use std::mem::take;
 
 #[derive(Debug, Default)]
 pub(super) struct Forwarder {
@@ -28,6 +29,8 @@ struct Forwarded {
     through: ConnectionID,
     /// Only a command has any. A query may wait for a command, so it must not keep that away.
     reservations: Vec<Reservation>,
+    /// The other node has said [`Code::Running`].
+    is_running: bool,
 }
 
 impl Forwarder {
@@ -37,7 +40,8 @@ impl Forwarder {
 
     pub(super) fn set_leader(&mut self, through: Option<ConnectionID>, io: &mut Outbox) {
         self.through = through;
-        io.retry(take(&mut self.in_flight).into_values().map(|request| request.origin));
+        let abandoned = self.in_flight.extract_if(.., |_, request| !request.is_running);
+        io.retry(abandoned.map(|(_, request)| request.origin));
     }
 
     pub(super) fn forward(
@@ -60,18 +64,28 @@ impl Forwarder {
         };
         self.latest_tag += 1;
         let tag = self.latest_tag;
-        self.in_flight.insert(tag, Forwarded { origin, through, reservations });
+        self.in_flight.insert(tag, Forwarded { origin, through, reservations, is_running: false });
         io.write(through, |to| write_frame(to, frame.kind, tag, |to| to.extend(frame.body)));
     }
 
     /// Gives up on the requests whose connection has closed.
     pub(super) fn tick(&mut self, io: &mut Outbox) {
         let lost = self.in_flight.extract_if(.., |_, request| !io.is_open(request.through));
-        let origins: Vec<_> = lost.map(|(_, request)| request.origin).collect();
-        io.retry(origins);
+        for (_, request) in lost.collect::<Vec<_>>() {
+            if request.is_running {
+                io.reply(request.origin, Code::Refused, LOST_WHILE_RUNNING);
+            } else {
+                io.retry([request.origin]);
+            }
+        }
     }
 
     pub(super) fn handle_reply(&mut self, reply: Frame<'_>, io: &mut Outbox) {
+        // The client need not know. If it loses us, the query is not what brought us down.
+        if let Some((_, Code::Running, _)) = reply.reply() {
+            self.in_flight.entry(reply.tag).and_modify(|request| request.is_running = true);
+            return;
+        }
         let Some(Forwarded { origin, reservations, .. }) = self.in_flight.remove(&reply.tag) else {
             return;
         };

@@ -140,16 +140,11 @@ fn a_damaged_file_stops_the_node_even_if_the_method_ignores_errors() {
     assert!(failure_in(&mut replica.sql, "SELECT * FROM t").contains("malformed"));
 }
 
-/// This test starts itself again, in a namespace in which it can mount a small disk.
-#[test]
-fn a_full_disk_stops_the_node_even_if_the_method_ignores_errors() {
-    const DIR: &str = "LITTLE_RAFT_SMALL_DISK";
-    if let Some(dir) = env::var_os(DIR) {
-        let mut state = Sql { db: macros::open(Path::new(&dir), &["CREATE TABLE t (a)"]).unwrap() };
-        // The value must be larger than SQLite's cache, or nothing is written before a checkpoint.
-        let failure = failure_in(&mut state, "INSERT INTO t VALUES (zeroblob(40e6))");
-        return assert!(failure.contains("disk is full"), "{failure}");
-    }
+/// The environment variable that names the disk of a test in its own mount namespace.
+const DISK: &str = "LITTLE_RAFT_SMALL_DISK";
+
+/// Starts a test again in a mount namespace, with a disk of 1 MB at [`DISK`], after this shell script.
+fn rerun_on_small_disk(test: &str, script: &str) {
     let unshare = || {
         let mut command = Command::new("unshare");
         command.args(["--map-root-user", "--mount"]);
@@ -159,12 +154,38 @@ fn a_full_disk_stops_the_node_even_if_the_method_ignores_errors() {
         return test_support::skip("`unshare` cannot create a mount namespace");
     }
     let dir = TempDir::new().unwrap();
-    let mount = format!("mount -t tmpfs -o size=1m none ${DIR} && exec \"$0\" \"$@\"");
+    let script = format!("mount -t tmpfs -o size=1m none ${DISK}\n{script}\nexec \"$0\" \"$@\"");
     let mut child = unshare();
-    child.args(["sh", "-c", &mount]).arg(env::current_exe().unwrap()).arg("a_full_disk_stops");
-    let output = child.env(DIR, dir.path()).output().unwrap();
+    child.args(["sh", "-ec", &script]).arg(env::current_exe().unwrap()).arg(test);
+    let output = child.env(DISK, dir.path()).output().unwrap();
     let text = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success() && text.contains(" 1 passed"), "{text}");
+    assert!(output.status.success() && text.contains(" 1 passed"), "{output:?}");
+}
+
+#[test]
+fn a_full_disk_stops_the_node_even_if_the_method_ignores_errors() {
+    let Some(dir) = env::var_os(DISK) else { return rerun_on_small_disk("a_full_disk_stops", "") };
+    let mut state = Sql { db: macros::open(Path::new(&dir), &["CREATE TABLE t (a)"]).unwrap() };
+    // The value must be larger than SQLite's cache, or nothing is written before a checkpoint.
+    let failure = failure_in(&mut state, "INSERT INTO t VALUES (zeroblob(40e6))");
+    assert!(failure.contains("disk is full"), "{failure}");
+}
+
+#[test]
+fn a_large_call_needs_no_temporary_directory() {
+    // These are all the places in which SQLite looks.
+    const MAKE_READ_ONLY: &str = "
+        unset SQLITE_TMPDIR TMPDIR
+        for dir in /var/tmp /usr/tmp /tmp; do
+            if [ -d $dir ]; then mount --rbind $dir $dir; mount -o remount,bind,ro $dir; fi
+        done
+        cd /tmp";
+    let Some(dir) = env::var_os(DISK) else {
+        return rerun_on_small_disk("a_large_call_needs_no", MAKE_READ_ONLY);
+    };
+    let mut state = Sql { db: macros::open(Path::new(&dir), &["CREATE TABLE t (a)"]).unwrap() };
+    state.run(statements("INSERT INTO t VALUES (zeroblob(200000))")).unwrap();
+    state.run(statements("UPDATE t SET a = randomblob(200000)")).unwrap();
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use crate::cluster::{Cluster, v1, v2};
 use crate::replicas::{Replica, Sql, statements};
-use little_raft_node::{Bootstrap, Durable, Node, Records, pack, unpack};
+use little_raft_node::{Bootstrap, Durable, Node, Records, Service, pack, unpack};
 use little_raft_sqlite::rusqlite::Connection;
 use little_raft_sqlite::{ErrorKind, macros};
 use std::fs;
@@ -45,6 +45,15 @@ fn a_release_that_has_edited_a_migration_does_not_start() {
     macros::open(dir.path(), &["\n    CREATE TABLE t\n        (a)", "DROP TABLE t"]).unwrap();
     let error = macros::open(dir.path(), &["CREATE TABLE t (a, b)"]).unwrap_err().to_string();
     assert!(error.contains("migration 1 was edited"), "{error}");
+}
+
+#[test]
+fn an_edited_migration_changes_its_checksum_and_the_later_ones() {
+    let checksums = macros::checksums(&["first one", "second", "third"]);
+    assert_eq!(macros::checksums(&[" first\n one", "second"]), checksums[..2]);
+    let edited = macros::checksums(&["first one", "edited", "third"]);
+    assert_eq!([0, 1, 2].map(|index| edited[index] == checksums[index]), [true, false, false]);
+    assert_eq!(v2::Notes::migration_checksums()[..1], macros::checksums(&[v1::SCHEMA]));
 }
 
 fn create(file: &Path, sql: &str) {

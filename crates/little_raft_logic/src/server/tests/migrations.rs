@@ -158,6 +158,41 @@ impl<const CAN_ROLL_BACK: bool> Service for OnDisk<CAN_ROLL_BACK> {
     }
 }
 
+/// A second release whose migration is data: it multiplies the sum by `FACTOR`.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(transparent)]
+struct Scaled<const FACTOR: u32> {
+    counter: Counter,
+}
+
+impl<const FACTOR: u32> Service for Scaled<FACTOR> {
+    const COMMANDS: &'static [&'static str] = Counter::COMMANDS;
+    const VERSION: u32 = 2;
+    const MIGRATE: Option<Migrate<Self>> = Some(|state, _| {
+        state.counter.sum *= u64::from(FACTOR);
+        Ok(())
+    });
+    type Client = ();
+
+    fn migration_checksums() -> Vec<u32> {
+        vec![0, FACTOR]
+    }
+
+    fn apply(
+        &mut self, method: &str, arguments: &[u8], reply: &mut Vec<u8>,
+    ) -> Result<(), NoResult> {
+        self.counter.apply(method, arguments, reply)
+    }
+
+    fn check(method: &str, arguments: &[u8]) -> Result<(), NoResult> {
+        Counter::check(method, arguments)
+    }
+
+    fn query(&self, method: &str, arguments: &[u8], reply: &mut Vec<u8>) -> Result<(), NoResult> {
+        self.counter.query(method, arguments, reply)
+    }
+}
+
 /// A cluster with this sum, in which node 1 leads, and only node 3 still has the old program.
 fn nearly_upgraded<S: Service>(sum: u64) -> Rig {
     let mut rig = Rig::cluster(3);
@@ -393,6 +428,29 @@ fn a_node_that_is_rolled_back_during_the_trial_aborts_the_migration() {
     rig.host(1).release();
     until_failed(&mut rig);
     assert_eq!(sums(&mut rig), [2; 3]);
+}
+
+#[test]
+fn the_version_waits_until_all_nodes_have_the_same_migration() {
+    let mut rig = Rig::empty(3);
+    rig.restart_with::<Scaled<10>>(1);
+    rig.restart_with::<Scaled<10>>(2);
+    rig.restart_with::<Scaled<100>>(3);
+    rig.advance(3 * SECOND);
+    assert_eq!(rig.bootstrap(1, &BootstrapRequest::new(1)).code, Code::Done);
+    rig.write(1, 2);
+    rig.advance(5 * SECOND);
+    assert_eq!(rig.admin(1, &AdminRequest::Migrate { id: 1 }).code, Code::Unavailable);
+    assert_eq!(sums(&mut rig), [2; 3]);
+
+    rig.restart_with::<Scaled<10>>(3);
+    until_version(&mut rig, 2);
+    assert_eq!(sums(&mut rig), [20; 3]);
+
+    // This node would replay its log with the other migration.
+    rig.restart_with::<Scaled<100>>(3);
+    rig.until(|rig| !rig.runs(3));
+    assert_eq!(rig.host(3).error.as_ref().unwrap().kind(), ErrorKind::IncompatibleProgram);
 }
 
 #[test]

@@ -687,10 +687,15 @@ impl Rig {
 
     /// The reply to a request, if it has arrived.
     pub(super) fn reply(&self, sent: Sent) -> Option<Reply> {
+        self.reply_with(sent, |code| code != Code::Running)
+    }
+
+    pub(super) fn reply_with(&self, sent: Sent, matches: fn(Code) -> bool) -> Option<Reply> {
         let mut input = &self.inputs.get(&sent.client)?[..];
         while let Some(frame) = Frame::read(input).unwrap() {
             if let Some((index, code, body)) = frame.reply()
                 && frame.tag == sent.tag
+                && matches(code)
             {
                 return Some(Reply { index, code, body: body.to_vec() });
             }

@@ -185,3 +185,54 @@ fn a_query_that_stops_its_node_is_refused_so_that_nobody_asks_the_next() {
         assert_eq!(rig.reply(sent).map(|reply| reply.code), Some(Code::Refused));
     }
 }
+
+#[test]
+fn a_client_learns_that_its_slow_query_is_running_before_the_query_begins() {
+    let mut rig = cluster();
+    let sent = rig.begin_query(1, "slow", Consistency::Leader);
+    only_view_query(&mut rig);
+    assert!(rig.reply_with(sent, |code| code == Code::Running).is_some());
+}
+
+#[test]
+fn a_forwarded_slow_query_is_refused_if_the_leader_dies_while_it_runs() {
+    let mut rig = cluster();
+    let sent = rig.begin_query(2, "slow", Consistency::Leader);
+    only_view_query(&mut rig);
+    rig.crash(1);
+    assert_eq!(rig.wait(sent).code, Code::Refused);
+}
+
+#[test]
+fn a_forwarded_slow_query_outlives_a_transfer_of_the_leadership() {
+    let mut rig = cluster();
+    rig.write(1, 7);
+    let sent = rig.begin_query(2, "slow", Consistency::Leader);
+    let query = only_view_query(&mut rig);
+    assert_eq!(rig.admin(1, &AdminRequest::Transfer { to: 3 }).code, Code::Done);
+    rig.finish(1, query);
+    assert_eq!(rig.wait(sent).sum(), 7);
+}
+
+#[test]
+fn views_that_always_overlap_get_a_break_after_a_minute() {
+    let mut rig = cluster();
+    rig.begin_query(1, "slow", Consistency::Leader);
+    let mut previous = only_view_query(&mut rig);
+    for _ in 0..2 {
+        rig.advance(25 * SECOND);
+        rig.begin_query(1, "slow", Consistency::Leader);
+        let next = only_view_query(&mut rig);
+        rig.finish(1, previous);
+        previous = next;
+    }
+    rig.advance(15 * SECOND);
+    rig.begin_query(1, "slow", Consistency::Leader);
+    assert!(rig.take_view_queries(1).is_empty());
+
+    rig.finish(1, previous);
+    only_view_query(&mut rig);
+    rig.advance(2 * SECOND);
+    rig.begin_query(1, "slow", Consistency::Leader);
+    only_view_query(&mut rig);
+}
