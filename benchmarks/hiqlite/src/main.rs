@@ -2,8 +2,9 @@
 //!
 //! Configuration:
 //!
-//! * The state is a disk-backed cache, not SQLite. Like the state of a node, it is in memory and is
-//!   rebuilt from a snapshot and the WAL. It is the faster of the two in hiqlite's README.
+//! * The store `cache` is a disk-backed cache. Like the state of a node, it is in memory and is
+//!   rebuilt from a snapshot and the WAL. The store `sqlite` has the table of `node-sqlite`. Each
+//!   has a Raft group of its own, and the one that is not measured is idle.
 //! * The allocator is jemalloc, as in hiqlite's own benchmarks.
 //! * Apart from `log_sync`, all settings are the defaults.
 //!
@@ -11,13 +12,16 @@
 //!
 //! | request | response |
 //! | --- | --- |
-//! | `leader` | the leader's ID once all three servers are voters, otherwise 0 |
-//! | `write TASKS MILLISECONDS` | the elapsed time and the embedded client's latencies, in µs |
-//! | `probe` | an empty line, as soon as a write has succeeded |
+//! | `leader STORE` | the leader's ID once all three servers are voters, otherwise 0 |
+//! | `OPERATION TASKS MILLISECONDS` | the elapsed time and the embedded client's latencies, in µs |
+//! | `probe` | an empty line, as soon as a write to the cache has succeeded |
+//!
+//! The operations are `put` for the cache, and `insert` and `select` for SQLite.
 
-use hiqlite::{CacheVariants, Client, LogSync, Node, NodeConfig};
+use hiqlite::{CacheVariants, Client, LogSync, Node, NodeConfig, Param};
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinSet;
@@ -25,12 +29,66 @@ use tokio::task::JoinSet;
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
 const USAGE: &str = "usage: hiqlite-peer serve ID LOG_SYNC DIR CONTROL_ADDRESS \
-                     | write CLIENTS IN_FLIGHT MILLISECONDS";
+                     | OPERATION CLIENTS IN_FLIGHT MILLISECONDS";
 const IDS: [u64; 3] = [1, 2, 3];
 const SECRET: &str = "only for this benchmark";
 /// The same as in `served`.
 const VALUE: [u8; 256] = [b'7'; 256];
 const PROBE_INTERVAL: Duration = Duration::from_millis(10);
+/// The same table as in `served`.
+const SCHEMA: [&str; 2] = [
+    "CREATE TABLE IF NOT EXISTS events \
+     (id INTEGER PRIMARY KEY, account INTEGER NOT NULL, value BLOB NOT NULL)",
+    "CREATE INDEX IF NOT EXISTS by_account ON events (account)",
+];
+const ACCOUNTS: u64 = 1000;
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Operation {
+    Put,
+    Insert,
+    Select,
+}
+
+impl Operation {
+    fn parse(name: &str) -> Result<Operation> {
+        match name {
+            "put" => Ok(Operation::Put),
+            "insert" => Ok(Operation::Insert),
+            "select" => Ok(Operation::Select),
+            _ => Err(USAGE.into()),
+        }
+    }
+
+    /// Creates what the operation needs, and runs it once.
+    async fn prepare(self, client: &Client) -> Result<()> {
+        if self != Operation::Put {
+            for sql in SCHEMA {
+                client.execute(sql, Vec::new()).await?;
+            }
+            Operation::Insert.run(client).await?;
+        }
+        self.run(client).await
+    }
+
+    async fn run(self, client: &Client) -> Result<()> {
+        static INSERTS: AtomicU64 = AtomicU64::new(0);
+        match self {
+            Operation::Put => put(client).await?,
+            Operation::Insert => {
+                let account = INSERTS.fetch_add(1, Ordering::Relaxed) % ACCOUNTS;
+                let values = vec![Param::Integer(account as i64), Param::Blob(VALUE.to_vec())];
+                client.execute("INSERT INTO events (account, value) VALUES (?, ?)", values).await?;
+            }
+            Operation::Select => {
+                let query = "SELECT value FROM events WHERE id = ?";
+                let rows = client.query_consistent(query, vec![Param::Integer(1)]).await?;
+                rows.first().ok_or("the first row is missing")?;
+            }
+        }
+        Ok(())
+    }
+}
 
 #[derive(Debug)]
 struct Cache;
@@ -50,12 +108,16 @@ fn main() -> Result<()> {
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     match arguments[..] {
         ["serve", id, log_sync, dir, control] => serve(id.parse()?, log_sync, dir, control),
-        ["write", clients, in_flight, milliseconds] => {
+        [operation, clients, in_flight, milliseconds] => {
+            let operation = Operation::parse(operation)?;
             let duration = Duration::from_millis(milliseconds.parse()?);
             // One thread, like the clients of the other systems.
             let runtime = Builder::new_current_thread().enable_all().build()?;
             let clients = runtime.block_on(connect(clients.parse()?))?;
-            println!("{}", runtime.block_on(write(clients, in_flight.parse()?, duration))?);
+            println!(
+                "{}",
+                runtime.block_on(measure(operation, clients, in_flight.parse()?, duration))?
+            );
             Ok(())
         }
         _ => Err(USAGE.into()),
@@ -95,16 +157,20 @@ fn serve(id: u64, log_sync: &str, dir: &str, control_address: &str) -> Result<()
 async fn handle_request(client: &Client, request: &str) -> Result<String> {
     let words: Vec<&str> = request.split_whitespace().collect();
     match words[..] {
-        ["leader"] => {
-            let metrics = client.metrics_cache().await?;
+        ["leader", store] => {
+            let metrics = match store {
+                "cache" => client.metrics_cache().await?,
+                _ => client.metrics_db().await?,
+            };
             let membership = metrics.membership_config.membership();
             let is_joint = membership.get_joint_config().len() > 1;
             let is_complete = !is_joint && membership.voter_ids().count() == IDS.len();
             Ok(metrics.current_leader.filter(|_| is_complete).unwrap_or(0).to_string())
         }
-        ["write", tasks, milliseconds] => {
+        [operation, tasks, milliseconds] => {
             let duration = Duration::from_millis(milliseconds.parse()?);
-            write(vec![client.clone()], tasks.parse()?, duration).await
+            measure(Operation::parse(operation)?, vec![client.clone()], tasks.parse()?, duration)
+                .await
         }
         ["probe"] => {
             probe(client).await;
@@ -120,10 +186,9 @@ async fn connect(count: usize) -> Result<Vec<Client>> {
     for _ in 0..count {
         // No TLS, no proxy and no rate limit. Without verification, the client does not load the
         // system's root certificates.
-        let client = Client::remote(addresses.clone(), false, true, SECRET.into(), false, None);
-        let client = client.await?;
-        put(&client).await?;
-        clients.push(client);
+        let client =
+            Client::remote(addresses.clone(), false, true, SECRET.into(), false, None, None);
+        clients.push(client.await?);
     }
     Ok(clients)
 }
@@ -132,15 +197,23 @@ async fn put(client: &Client) -> Result<()> {
     Ok(client.put_bytes(Cache, "key", VALUE.to_vec(), None).await?)
 }
 
-/// Keeps `in_flight` writes in flight at each client. Returns the elapsed time and then the
+/// Keeps `in_flight` operations in flight at each client. Returns the elapsed time and then the
 /// latencies, in microseconds.
-async fn write(clients: Vec<Client>, in_flight: usize, duration: Duration) -> Result<String> {
+async fn measure(
+    operation: Operation,
+    clients: Vec<Client>,
+    in_flight: usize,
+    duration: Duration,
+) -> Result<String> {
+    for client in &clients {
+        operation.prepare(client).await?;
+    }
     let started = Instant::now();
     let end = started + duration;
     let mut tasks = JoinSet::new();
     for client in clients {
         for _ in 0..in_flight {
-            tasks.spawn(write_until(client.clone(), end));
+            tasks.spawn(repeat_until(operation, client.clone(), end));
         }
     }
     let mut latencies = Vec::new();
@@ -152,11 +225,11 @@ async fn write(clients: Vec<Client>, in_flight: usize, duration: Duration) -> Re
     Ok(microseconds.collect::<Vec<_>>().join(" "))
 }
 
-async fn write_until(client: Client, end: Instant) -> Result<Vec<Duration>> {
+async fn repeat_until(operation: Operation, client: Client, end: Instant) -> Result<Vec<Duration>> {
     let mut latencies = Vec::new();
     while Instant::now() < end {
         let started = Instant::now();
-        put(&client).await?;
+        operation.run(&client).await?;
         latencies.push(started.elapsed());
     }
     Ok(latencies)

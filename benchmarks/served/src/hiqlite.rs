@@ -1,5 +1,5 @@
 //! hiqlite. Its servers and clients are the program in `benchmarks/hiqlite`, which describes their
-//! configuration. Reads are not measured, because those of its cache are not linearizable.
+//! configuration. Reads of its cache are not measured, because they are not linearizable.
 
 use crate::load::{Load, Result, Run, retry};
 use crate::process::{Process, build};
@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 pub const REMOTE: System = System {
     name: "hiqlite",
     start: |dir| start(dir, "immediate"),
-    write: write_remote,
+    write: |load| run_remote("put", load),
     read: None,
     failover: None,
     has_etcd_api: false,
@@ -22,8 +22,12 @@ pub const REMOTE: System = System {
 
 /// Clients in the leader's process, as its documentation recommends. They need no connection, and
 /// their CPU time counts as that of the server.
-pub const EMBEDDED: System =
-    System { name: "hiqlite-embedded", write: write_embedded, failover: Some(failover), ..REMOTE };
+pub const EMBEDDED: System = System {
+    name: "hiqlite-embedded",
+    write: |load| run_embedded("cache", "put", load),
+    failover: Some(failover),
+    ..REMOTE
+};
 
 /// Embedded, with its default `log_sync`: it acknowledges writes before they are fsynced.
 pub const ASYNC: System = System {
@@ -31,6 +35,22 @@ pub const ASYNC: System = System {
     start: |dir| start(dir, "interval_200"),
     failover: None,
     ..EMBEDDED
+};
+
+/// Its SQLite database, with clients in a process of their own.
+pub const SQLITE: System = System {
+    name: "hiqlite-sqlite",
+    write: |load| run_remote("insert", load),
+    read: Some(|load| run_remote("select", load)),
+    ..REMOTE
+};
+
+/// Its SQLite database, with clients in the leader's process.
+pub const SQLITE_EMBEDDED: System = System {
+    name: "hiqlite-sqlite-embedded",
+    write: |load| run_embedded("sqlite", "insert", load),
+    read: Some(|load| run_embedded("sqlite", "select", load)),
+    ..REMOTE
 };
 
 const CONTROL_ADDRESSES: [&str; 3] = ["127.0.0.1:7361", "127.0.0.1:7362", "127.0.0.1:7363"];
@@ -53,7 +73,8 @@ fn start(dir: &Path, log_sync: &str) -> Result<Vec<Process>> {
         command.args(["serve", &id, log_sync]).arg(dir.join(&id)).arg(address);
         processes.push(Process::spawn(command)?);
     }
-    retry(leader)?;
+    retry(|| leader("cache"))?;
+    retry(|| leader("sqlite"))?;
     Ok(processes)
 }
 
@@ -68,11 +89,11 @@ fn request(server: usize, request: &str) -> Result<String> {
     Ok(response)
 }
 
-/// The index of the leader, if all servers agree on it.
-fn leader() -> Result<usize> {
+/// The index of the leader of this store, if all servers agree on it.
+fn leader(store: &str) -> Result<usize> {
     let mut ids = Vec::new();
     for server in 0..CONTROL_ADDRESSES.len() {
-        ids.push(request(server, "leader")?.trim().parse::<usize>()?);
+        ids.push(request(server, &format!("leader {store}"))?.trim().parse::<usize>()?);
     }
     ids.dedup();
     match ids[..] {
@@ -81,18 +102,18 @@ fn leader() -> Result<usize> {
     }
 }
 
-fn write_remote(load: &Load) -> Result<Run> {
+fn run_remote(operation: &str, load: &Load) -> Result<Run> {
     let mut command = Command::new(program());
-    command.args(["write", &load.clients.to_string(), &load.in_flight.to_string()]);
+    command.args([operation, &load.clients.to_string(), &load.in_flight.to_string()]);
     command.arg(load.duration.as_millis().to_string());
     let output = command.stderr(Stdio::inherit()).output()?;
     parse_run(&String::from_utf8(output.stdout)?)
 }
 
-fn write_embedded(load: &Load) -> Result<Run> {
+fn run_embedded(store: &str, operation: &str, load: &Load) -> Result<Run> {
     let tasks = load.clients * load.in_flight;
     let milliseconds = load.duration.as_millis();
-    parse_run(&request(retry(leader)?, &format!("write {tasks} {milliseconds}"))?)
+    parse_run(&request(retry(|| leader(store))?, &format!("{operation} {tasks} {milliseconds}"))?)
 }
 
 /// Parses the elapsed time and then the latencies, in microseconds.
@@ -106,7 +127,7 @@ fn parse_run(line: &str) -> Result<Run> {
 }
 
 fn failover(fault: Fault) -> Result<Duration> {
-    let leader = retry(leader)?;
+    let leader = retry(|| leader("cache"))?;
     let follower = (leader + 1) % CONTROL_ADDRESSES.len();
     request(follower, "probe")?;
     fault(leader)?;

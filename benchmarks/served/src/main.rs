@@ -29,7 +29,8 @@ Each run measures every system once, in a new cluster. The tables show the media
 --load LIST    Clients x calls in flight per client. Default: 1x1,16x16,16x64,256x1
 --objects LIST The sizes of the control plane. Default: 10000,100000,1000000
 --only LIST    Some of write,read,watch,failover,control-plane. Default: all
-SYSTEM         baseline, node, node-tls, hiqlite, hiqlite-embedded, hiqlite-async, kv or etcd.
+SYSTEM         baseline, node, node-tls, hiqlite, hiqlite-embedded, hiqlite-async,
+               node-sqlite, hiqlite-sqlite, hiqlite-sqlite-embedded, kv or etcd.
                Default: all. etcd must be on the PATH
 ";
 
@@ -56,13 +57,16 @@ struct System {
     has_etcd_api: bool,
 }
 
-const SYSTEMS: [System; 8] = [
+const SYSTEMS: [System; 11] = [
     baseline::SYSTEM,
     node::PLAIN,
     node::TLS,
     hiqlite::REMOTE,
     hiqlite::EMBEDDED,
     hiqlite::ASYNC,
+    node::SQLITE,
+    hiqlite::SQLITE,
+    hiqlite::SQLITE_EMBEDDED,
     etcd::KV,
     etcd::ETCD,
 ];
@@ -81,6 +85,7 @@ fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let outcome = match arguments.first().map(String::as_str) {
         Some("serve-node") => node::serve(&arguments[1..]),
+        Some("serve-sqlite") => node::serve_sqlite(&arguments[1..]),
         Some("serve-baseline") => baseline::serve(&arguments[1..]),
         _ => match parse(&arguments) {
             Some(options) => measure_all(&options),

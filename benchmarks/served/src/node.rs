@@ -1,15 +1,17 @@
-//! A struct that `little_raft_node` replicates, and its client.
+//! Two states that `little_raft_node` replicates, one in memory and one in SQLite, and their clients.
 
 use crate::load::{Load, Result, Run, TIMEOUT, VALUE, retry};
 use crate::process::Process;
 use crate::{Fault, System};
 use little_raft_cli::serve_with;
 use little_raft_node::{Call, CallError, Client, Connect, Tls, replicated};
+use little_raft_sqlite::Database;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::collections::VecDeque;
 use std::path::Path;
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 pub const PLAIN: System = System {
@@ -21,6 +23,17 @@ pub const PLAIN: System = System {
     has_etcd_api: false,
 };
 pub const TLS: System = System { name: "node-tls", start: start_tls, ..PLAIN };
+pub const SQLITE: System = System {
+    name: "node-sqlite",
+    start: start_sqlite,
+    write: |load| run(load, insert),
+    read: Some(|load| run(load, |events: &EventsClient| events.get(1))),
+    failover: None,
+    has_etcd_api: false,
+};
+
+/// The rows of `node-sqlite` go to this many places of its index in turn.
+const ACCOUNTS: u64 = 1000;
 
 const ADDRESSES: [&str; 3] = ["127.0.0.1:7311", "127.0.0.1:7312", "127.0.0.1:7313"];
 
@@ -42,6 +55,39 @@ impl Register {
     pub fn get(&self) -> Vec<u8> {
         self.value.clone()
     }
+}
+
+const MIGRATIONS: &[&str] = &["
+    CREATE TABLE events (id INTEGER PRIMARY KEY, account INTEGER NOT NULL, value BLOB NOT NULL);
+    CREATE INDEX by_account ON events (account)"];
+
+struct Events {
+    db: Database,
+}
+
+#[replicated(sqlite = MIGRATIONS)]
+impl Events {
+    pub fn insert(&mut self, account: u64, value: &[u8]) -> little_raft_sqlite::Result<usize> {
+        self.db.execute("INSERT INTO events (account, value) VALUES (?, ?)", (account, value))
+    }
+
+    pub fn get(&self, id: u64) -> little_raft_sqlite::Result<Vec<u8>> {
+        self.db.query_row("SELECT value FROM events WHERE id = ?", [id], |row| row.get(0))
+    }
+}
+
+fn insert(events: &EventsClient) -> Call<little_raft_sqlite::Result<usize>> {
+    static INSERTS: AtomicU64 = AtomicU64::new(0);
+    events.insert(INSERTS.fetch_add(1, Ordering::Relaxed) % ACCOUNTS, &VALUE)
+}
+
+fn start_sqlite(dir: &Path) -> Result<Vec<Process>> {
+    *CLIENT_TLS.lock().expect("no thread has panicked") = None;
+    let processes = spawn_nodes("serve-sqlite", dir, &[])?;
+    let events = EventsClient::connect(ADDRESSES).with_timeout(TIMEOUT);
+    insert(&events).wait()??;
+    events.get(1).wait()??;
+    Ok(processes)
 }
 
 fn start(dir: &Path) -> Result<Vec<Process>> {
@@ -69,25 +115,30 @@ fn start_tls(dir: &Path) -> Result<Vec<Process>> {
 }
 
 fn start_nodes(dir: &Path, more: &[&str]) -> Result<Vec<Process>> {
+    let processes = spawn_nodes("serve-node", dir, more)?;
+    connect::<RegisterClient>(&ADDRESSES).with_timeout(TIMEOUT).set(&VALUE).wait()?;
+    Ok(processes)
+}
+
+fn spawn_nodes(command: &str, dir: &Path, more: &[&str]) -> Result<Vec<Process>> {
     let nodes = format!("1={},2={},3={}", ADDRESSES[0], ADDRESSES[1], ADDRESSES[2]);
     let mut processes = Vec::new();
     for id in ["1", "2", "3"] {
         let data = dir.join(id);
         let data = data.to_string_lossy();
-        let mut arguments = vec!["serve-node", "--bootstrap", "--id", id, "--nodes", &nodes, "--data", &data];
+        let mut arguments =
+            vec![command, "--bootstrap", "--id", id, "--nodes", &nodes, "--data", &data];
         arguments.extend(more);
         processes.push(Process::spawn_self(&arguments)?);
     }
-    let client = connect(&ADDRESSES)?.client().with_timeout(TIMEOUT);
-    RegisterClient::with(client).set(&VALUE).wait()?;
     Ok(processes)
 }
 
-fn connect(addresses: &[&str]) -> Result<RegisterClient> {
+fn connect<C: Connect>(addresses: &[&str]) -> C {
     let addresses = addresses.iter().copied();
-    Ok(match CLIENT_TLS.lock().expect("no thread has panicked").clone() {
-        Some(tls) => RegisterClient::with(Client::connect_encrypted(tls, addresses)),
-        None => RegisterClient::connect(addresses),
+    C::with(match CLIENT_TLS.lock().expect("no thread has panicked").clone() {
+        Some(tls) => Client::connect_encrypted(tls, addresses),
+        None => Client::connect(addresses),
     })
 }
 
@@ -95,21 +146,25 @@ pub fn serve(arguments: &[String]) -> Result<()> {
     serve_with::<Register>(arguments).map_err(|error| error.to_string().into())
 }
 
+pub fn serve_sqlite(arguments: &[String]) -> Result<()> {
+    serve_with::<Events>(arguments).map_err(|error| error.to_string().into())
+}
+
 fn write(load: &Load) -> Result<Run> {
-    run(load, |client| client.set(&VALUE))
+    run(load, |client: &RegisterClient| client.set(&VALUE))
 }
 
 fn read(load: &Load) -> Result<Run> {
-    run(load, |client| client.get())
+    run(load, |client: &RegisterClient| client.get())
 }
 
 /// The client is given only a follower's address. It finds the leader and retries by itself.
 fn failover(fault: Fault) -> Result<Duration> {
-    let admin = connect(&ADDRESSES)?;
+    let admin: RegisterClient = connect(&ADDRESSES);
     let leader_id = retry(|| Ok(admin.client().status().wait()?.leader().ok_or("no leader")?))?;
     let leader = leader_id - 1;
     let follower = ADDRESSES[(leader + 1) % ADDRESSES.len()];
-    let client = RegisterClient::with(connect(&[follower])?.client().with_timeout(TIMEOUT));
+    let client = connect::<RegisterClient>(&[follower]).with_timeout(TIMEOUT);
     client.set(&VALUE).wait()?;
     fault(leader)?;
     let started = Instant::now();
@@ -118,19 +173,20 @@ fn failover(fault: Fault) -> Result<Duration> {
 }
 
 /// Runs all clients in one thread, so that they take little time from the servers.
-fn run<R>(load: &Load, call: fn(&RegisterClient) -> Call<R>) -> Result<Run>
+fn run<C, R>(load: &Load, call: fn(&C) -> Call<R>) -> Result<Run>
 where
+    C: Connect + Send + Sync + 'static,
     R: DeserializeOwned + Send + 'static,
 {
     let mut clients = Vec::new();
     for _ in 0..load.clients {
-        let client = connect(&ADDRESSES)?;
+        let client = connect(&ADDRESSES);
         call(&client).wait()?;
         clients.push(client);
     }
     let end = Instant::now() + load.duration;
     let in_flight = load.in_flight;
-    let keep_busy = move |client: RegisterClient| async move {
+    let keep_busy = move |client: C| async move {
         let mut calls = VecDeque::new();
         let mut latencies = Vec::new();
         while Instant::now() < end {
