@@ -1,20 +1,27 @@
 //! How a leader is elected (§5.2).
 //!
-//! A follower that hears its leader grants it a *lease* of the least election timeout. Meanwhile it
-//! helps nobody to replace that leader (thesis §4.2.3). The lease only keeps a healthy leader in
-//! office; neither safety nor reads depend on it. Two kinds of election may come *early*, before
-//! the lease has ended: the one that the leader itself asks for, and one for which a quorum
-//! suspects that the leader is down.
+//! A replica that has not heard from a leader for an election timeout campaigns in two rounds.
+//! First it asks for *pre-votes*, which change nothing on either side. Only if a quorum would elect
+//! it does it increment its term and ask for real votes. Without the first round, a replica that is
+//! cut off would keep incrementing its term, and depose a healthy leader on its return
+//! (thesis §9.6).
+//!
+//! Each time a follower hears from its leader, it grants the leader a *lease* that lasts for the
+//! minimum election timeout. While the lease runs, it won't help anybody replace that leader
+//! (thesis §4.2.3). The lease only keeps a healthy leader in office; neither safety nor reads
+//! depend on it. There are two cases in which an election may be held *early*, before the lease
+//! expires: when the leader itself asks for it, and when a quorum suspects that the leader is down.
 
 use crate::{Body, Hint, LogId, ReplicaID, Role, Term, raft::Raft};
 use {rand::RngExt, std::collections::BTreeSet, std::time::Duration};
 
-/// A follower that suspects its leader campaigns this many times sooner. With the usual timeouts
-/// that is a few tens of milliseconds, which is still long enough to keep two candidates apart.
+/// A follower that suspects its leader divides its election timeout by this. With the usual
+/// timeouts that leaves a few tens of milliseconds, which is still enough to keep two candidates
+/// apart.
 const SUSPICION_SPEEDUP: u32 = 32;
 
 impl<T: Clone, D: Clone> Raft<T, D> {
-    /// Takes in what the transport knows about another replica.
+    /// Handles a hint from the transport about another replica.
     pub fn hint(&mut self, hint: Hint) {
         match (hint, &mut self.role) {
             (Hint::Streaming(id), Role::Leader { peers, .. }) => {
@@ -29,8 +36,9 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         }
     }
 
-    /// Whether this replica suspects that its leader is down. That needs no field of its own: only a
-    /// [`Hint::Down`] makes a follower give up its leader while the lease is still running.
+    /// Whether this replica suspects that its leader is down. We don't need a field for this,
+    /// because a [`Hint::Down`] is the only thing that makes a follower give up on its leader while
+    /// the lease is still running.
     pub fn suspects(&self) -> bool {
         self.leader.is_none() && self.now < self.lease_until
     }
@@ -43,14 +51,15 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         if leader.is_some() {
             self.lease_until = self.now.saturating_add(*self.election_timeout.start());
         }
-        // The timeout is random, so that two replicas seldom campaign at the same time. If the
-        // leader is down, that is its only purpose, and a few milliseconds are enough.
+        // The timeout is random so that two replicas rarely campaign at the same time. If we
+        // already believe that the leader is down, that is the only reason left to wait, and a few
+        // milliseconds are enough.
         let timeout = self.random.random_range(self.election_timeout.clone());
         let timeout = if self.suspects() { timeout / SUSPICION_SPEEDUP } else { timeout };
         self.election_at = self.now.saturating_add(timeout);
     }
 
-    /// Enters a newer term, in which this replica has no leader, and has not voted yet.
+    /// Moves to a newer term, in which we have not voted yet and don't know the leader.
     pub(crate) fn enter_term(&mut self, term: Term) {
         self.term = term;
         self.voted_for = None;
@@ -59,22 +68,24 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         self.lease_until = Duration::ZERO;
     }
 
-    /// Acts on the timers, and lets a leader send what has been proposed since the last call.
+    /// Fires any timers that are due, and lets a leader send the entries proposed since the last
+    /// call.
     ///
-    /// When the election timer runs out, a replica first asks whether it would win an election. Only
-    /// then does it raise its term (thesis §9.6).
+    /// When the election timer expires, we start with a pre-vote, and only increment our term if we
+    /// win that (thesis §9.6).
     pub fn tick(&mut self) {
         if !matches!(self.role, Role::Leader { .. }) && self.now >= self.election_at {
             self.follow(None);
             self.request_votes(true, self.suspects());
-            // A pre-vote promises nothing, so its own one counts at once.
+            // A pre-vote promises nothing, so our own one counts without waiting for the disk.
             self.on_vote(self.id, true);
         }
         self.lead();
     }
 
-    /// Starts a new term, and asks for votes (§5.2). Its own vote counts when it is durable, see
-    /// [`persisted`](Self::persisted). The timer goes on, and starts the next attempt.
+    /// Starts a new term and asks for votes (§5.2). Our own vote only counts once it is durable;
+    /// see [`persisted`](Self::persisted). The election timer keeps running, so we try again if
+    /// this attempt fails.
     pub(crate) fn start_election(&mut self, early: bool) {
         self.enter_term(self.term.saturating_add(1));
         self.voted_for = Some(self.id);
@@ -83,8 +94,8 @@ impl<T: Clone, D: Clone> Raft<T, D> {
 
     fn request_votes(&mut self, pre_vote: bool, early: bool) {
         self.role = Role::Candidate { pre_vote, votes: BTreeSet::new() };
-        // A learner asks nobody. A removed voter asks until its removal is committed, because it
-        // may have to lead (thesis §4.2.2).
+        // Learners never ask for votes. A voter that is being removed still does until it knows
+        // that its removal is committed, because the cluster may need it to lead (thesis §4.2.2).
         if self.log.memberships_from(self.commit).any(|one| one.all_voters().contains(&self.id)) {
             for id in &self.log.membership().all_voters() - &BTreeSet::from([self.id]) {
                 self.send(id, Body::RequestVote { last: self.log.last(), pre_vote, early });
@@ -106,7 +117,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         }
     }
 
-    /// Counts a vote or a pre-vote, if that is what this replica asks for.
+    /// Counts a vote or a pre-vote, provided that it is the kind we are currently collecting.
     pub(crate) fn on_vote(&mut self, from: ReplicaID, is_pre_vote: bool) {
         let Role::Candidate { pre_vote, votes } = &mut self.role else { return };
         if *pre_vote == is_pre_vote {

@@ -2,20 +2,21 @@
 //!
 //! # What Raft does
 //!
-//! A *state machine* is a value that changes only by *transitions*. Several *replicas* of it, on
-//! different machines, stay equal if they all apply the same transitions in the same order. So the
-//! replicas have to agree on one list of transitions, the *log*, although machines crash and
+//! A *state machine* is a value that only changes through *transitions*. If several *replicas* of
+//! it on different machines apply the same transitions in the same order, they stay identical. So
+//! the replicas have to agree on one list of transitions, the *log*, even though machines crash and
 //! messages get lost.
 //!
-//! Raft divides time into *terms*. In each term at most one replica is elected *leader*, by a
-//! *quorum*: a majority of the voters. The leader appends transitions to its log and sends them to
-//! the others. When they are durable on a quorum, they are *committed*: they cannot be lost any
-//! more. A later leader needs the votes of a quorum too. At least one of those voters has the
-//! transitions, and it does not vote for a candidate that lacks them. Committed transitions are
-//! *applied* to the state machine.
+//! Raft divides time into *terms*. In each term, at most one replica is elected *leader* by a
+//! *quorum*, which is a majority of the voters. The leader appends transitions to its log and sends
+//! them to the others. Once a quorum has made them durable, they are *committed* and can no longer
+//! be lost. That is because any later leader needs the votes of a quorum too, at least one of those
+//! voters has the transitions, and it won't vote for a candidate that lacks them. Each replica then
+//! *applies* the committed transitions to its state machine.
 //!
-//! References like (§5.4.2) are to the [Raft paper](https://raft.github.io/raft.pdf), those like
-//! (thesis §6.4) to Diego Ongaro's [thesis](https://github.com/ongardie/dissertation).
+//! References like (§5.4.2) point to the [Raft paper](https://raft.github.io/raft.pdf), and
+//! references like (thesis §6.4) to Diego Ongaro's
+//! [thesis](https://github.com/ongardie/dissertation).
 //!
 //! # How to use it
 //!
@@ -111,39 +112,40 @@
 //! tests. `little_raft_disk` has a write-ahead log. If you have an event loop of your own and want
 //! the protocol without threads, clocks or files, use `little_raft_protocol`.
 //!
-//! The library reports what goes wrong through the crate [`log`](https://docs.rs/log), so install a
-//! logger such as `env_logger`.
+//! The library reports problems through the [`log`](https://docs.rs/log) crate, so install a logger
+//! such as `env_logger`.
 //!
 //! # Adding and removing replicas
 //!
 //! 1. Start a new replica with [`Replica::joining`].
-//! 2. At the leader, return a [`Request::ChangeMembers`] from [`Cluster::get_pending_requests`]. It
-//!    names all members that the cluster is to have, with the new one among the learners.
-//!    [`Cluster::register_request_result`] says whether the change has begun, or why not.
-//! 3. The change is complete when the [`Status`] shows these members, and `is_changing` is false.
-//! 4. The leader's status shows the [`Progress`] of the learner. When `matched` has reached
-//!    `commit`, make it a voter with another request.
+//! 2. On the leader, return a [`Request::ChangeMembers`] from [`Cluster::get_pending_requests`].
+//!    List every member that the cluster should have, with the new replica among the learners.
+//!    [`Cluster::register_request_result`] tells you whether the change has started, and if not,
+//!    why.
+//! 3. Wait until the [`Status`] shows the new membership and `is_changing` is false.
+//! 4. Watch the learner's [`Progress`] in the leader's status. Once `matched` reaches `commit`,
+//!    send another request that makes it a voter.
 //!
 //! `little_raft_cluster::Handle::add_voter` does the last three steps in one call.
 //!
-//! To remove a replica, make a request that names only the others, and stop the replica when the
-//! change is complete. Never use the id of a replica again whose data was lost, not even after its
-//! removal.
+//! To remove a replica, send a request that lists only the others, and stop the replica once the
+//! change is complete. If a replica has lost its data, never use its id again, not even after you
+//! have removed it.
 //!
 //! # How to read the code
 //!
-//! In this order, from the simple to the hard:
+//! Read the modules in this order, which goes from simple to hard:
 //!
 //! 1. [`message`]: what the log holds, and what replicas say to each other.
-//! 2. [`state_machine`], [`cluster`] and `storage`: what you implement.
+//! 2. [`state_machine`], [`cluster`] and `storage`: the traits that you implement.
 //! 3. `log`: the log of one replica.
-//! 4. `raft`: the state of one replica, and what goes in and out.
+//! 4. `raft`: the state of one replica, and its inputs and outputs.
 //! 5. `election`: how a leader is elected.
 //! 6. `replication`: how the leader's log reaches the others, and when an entry is committed.
 //! 7. `members`: how replicas are added and removed.
-//! 8. [`replica`]: the loop around it, with a thread, a clock and your three traits.
+//! 8. [`replica`]: the loop that connects all this to a thread, a clock and your three traits.
 //!
-//! `docs/design.md` explains the decisions behind it.
+//! `docs/design.md` explains the design decisions.
 //!
 //! # What later releases may change
 //!
@@ -151,16 +153,17 @@
 //! not break your program. There are three kinds of exception, and in each of them an addition
 //! *should* break the build:
 //!
-//! * A [`Storage`] has to keep all of a [`LogUpdate`], with each [`Entry`], [`Snapshot`] and
-//!   [`LogId`] in it. If it overlooked a new field, it would lose data.
-//! * A state machine has to know what each [`TransitionState`], [`TransitionAbandonedReason`] and
-//!   [`ReadState`] means. A catch-all arm cannot tell whether a transition is safe to repeat.
-//! * A [`Request`] and the [`Body`] of a message are written out field by field, so they grow by
-//!   new variants, and the existing ones keep their fields.
+//! * A [`Storage`] has to persist everything in a [`LogUpdate`], including each [`Entry`],
+//!   [`Snapshot`] and [`LogId`]. If it overlooked a new field, it would lose data.
+//! * A state machine has to understand every [`TransitionState`], [`TransitionAbandonedReason`] and
+//!   [`ReadState`]. A catch-all arm cannot tell whether a transition is safe to retry.
+//! * You construct a [`Request`] or a message [`Body`] field by field, so these enums only grow by
+//!   new variants, and the existing variants keep their fields.
 //!
 //! # Features
 //!
-//! `serde`: messages, and what a storage persists, implement `Serialize` and `Deserialize`.
+//! `serde` implements `Serialize` and `Deserialize` for messages and for everything that a storage
+//! persists.
 
 mod election;
 mod log;

@@ -1,5 +1,9 @@
 //! The log of one replica.
 //!
+//! Entries are appended on the right, become durable, get covered by a snapshot, and are eventually
+//! dropped on the left. We keep the entries between the previous snapshot and the latest one, so
+//! that a follower that is only slightly behind can catch up without downloading a snapshot.
+//!
 //! ```text
 //!            base          snapshot         durable         last
 //!             |               |                |             |
@@ -13,26 +17,28 @@ use std::{collections::BTreeMap, collections::VecDeque, sync::Arc};
 /// The entries that a replica holds, and the latest snapshot of its state machine.
 #[derive(Clone, Debug)]
 pub struct Log<T, D> {
-    /// The last entry that was compacted, that is, removed from the beginning of the log.
+    /// The last entry that was compacted, that is, dropped from the front of the log.
     pub base: LogId,
     /// The entries after the base.
     entries: VecDeque<Entry<T>>,
-    /// The membership at the base and all later ones, each by the index from which it is in force.
+    /// The membership at the base and all later ones, keyed by the index at which each takes
+    /// effect.
     memberships: BTreeMap<Index, Arc<Membership>>,
-    /// The latest snapshot. Its last entry is the base or an entry after it.
+    /// The latest snapshot. It ends at the base or at a later entry.
     pub snapshot: Option<Snapshot<D>>,
-    /// The log is durable up to here. This is 0 while a snapshot from the leader is not durable.
+    /// The log is durable up to this index. Installing a snapshot from the leader resets it to 0
+    /// until that snapshot is durable.
     pub durable: Index,
 }
 
 impl<T: Clone, D> Log<T, D> {
-    /// A log without entries.
+    /// Creates a log with no entries after `base`.
     pub fn new(base: LogId, membership: Arc<Membership>, snapshot: Option<Snapshot<D>>) -> Self {
         let memberships = BTreeMap::from([(base.index, membership)]);
         Log { base, entries: VecDeque::new(), memberships, snapshot, durable: 0 }
     }
 
-    /// The last entry, or the base if there is no entry.
+    /// The id of the last entry, or the base if there are no entries.
     pub fn last(&self) -> LogId {
         let term = self.entries.back().map_or(self.base.term, |entry| entry.term);
         LogId { term, index: self.base.index + self.entries.len() }
@@ -43,7 +49,7 @@ impl<T: Clone, D> Log<T, D> {
         self.entries.get(index.checked_sub(self.base.index + 1)?)
     }
 
-    /// Term and index of the entry at an index, which may be the base.
+    /// The id of the entry at `index`. Unlike [`entry`](Self::entry), this also works for the base.
     pub fn id(&self, index: Index) -> Option<LogId> {
         // The base itself is not among the entries.
         let id = self.entry(index).map(|entry| LogId { term: entry.term, index });
@@ -55,8 +61,8 @@ impl<T: Clone, D> Log<T, D> {
         self.id(id.index) == Some(id)
     }
 
-    /// Whether the log has this entry, or may have compacted it. No compacted entry has a later
-    /// term than the base.
+    /// Whether the log has this entry, or could have had it before compaction. We no longer know
+    /// the terms of compacted entries, only that none is greater than the base's.
     pub fn contains_or_compacted(&self, id: LogId) -> bool {
         self.contains(id) || (id.index < self.base.index && id.term <= self.base.term)
     }
@@ -71,15 +77,16 @@ impl<T: Clone, D> Log<T, D> {
         self.entries.push_back(entry);
     }
 
-    /// Removes the entries from an index on.
+    /// Removes the entry at `first` and all entries after it.
     pub fn truncate(&mut self, first: Index) {
         self.entries.truncate(first - self.base.index - 1);
-        // Keeps those before `first`.
+        // `split_off` leaves the memberships before `first` in place.
         self.memberships.split_off(&first);
         self.durable = self.durable.min(first - 1);
     }
 
-    /// The entries from an index on, until they hold at least `max_batch` transitions.
+    /// Returns the entries from `first` on, stopping once they hold `max_batch` transitions or
+    /// more.
     pub fn entries_from(&self, first: Index, max_batch: usize) -> Vec<Entry<T>> {
         let mut entries = Vec::new();
         let mut transitions = 0;
@@ -91,33 +98,33 @@ impl<T: Clone, D> Log<T, D> {
         entries
     }
 
-    /// The membership in force: the latest one in the log, committed or not (§6).
+    /// The membership in effect, which is the latest one in the log, committed or not (§6).
     pub fn membership(&self) -> &Arc<Membership> {
         self.memberships.values().next_back().expect("that of the base is never removed")
     }
 
-    /// The membership that was in force at an index, which must not be before the base.
+    /// The membership that was in effect at `index`, which must not be before the base.
     pub fn membership_at(&self, index: Index) -> &Arc<Membership> {
         &self.memberships[&self.membership_index(index)]
     }
 
-    /// The index of the entry that has set the membership which was in force at an index.
+    /// The index of the entry that set the membership in effect at `index`.
     pub fn membership_index(&self, index: Index) -> Index {
         self.memberships.range(..=index).next_back().map_or(self.base.index, |(first, _)| *first)
     }
 
-    /// The membership that was in force at an index, and all later ones.
+    /// The membership that was in effect at `index`, followed by all later ones.
     pub fn memberships_from(&self, index: Index) -> impl Iterator<Item = &Arc<Membership>> {
         self.memberships.range(self.membership_index(index)..).map(|(_, membership)| membership)
     }
 
-    /// The last entry in the snapshot.
+    /// The id of the last entry in the snapshot, or term 0 and index 0 if there is no snapshot.
     pub fn snapshot_last(&self) -> LogId {
         self.snapshot.as_ref().map_or(LogId::default(), Snapshot::last)
     }
 
-    /// Takes over a new snapshot, and compacts the log up to the previous one. Followers that are
-    /// a little slow still find the entries between the two.
+    /// Stores a new snapshot, and compacts the log up to the *previous* one. That leaves the
+    /// entries between the two for followers that are slightly behind.
     pub fn compact(&mut self, snapshot: Snapshot<D>) {
         let previous = self.snapshot_last();
         self.entries.drain(..previous.index - self.base.index);

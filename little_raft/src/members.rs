@@ -1,14 +1,21 @@
 //! How the membership changes (§6), and how a leadership transfer begins (thesis §3.10).
+//!
+//! Replicas cannot all switch to a new set of voters at the same instant. If they switched
+//! directly, a majority of the old voters and a majority of the new ones could each elect a leader.
+//! So a change takes two entries. The first sets a *joint* membership, in which every decision
+//! needs both majorities. Once that is committed, the leader appends the second, which drops the
+//! old voters. A replica uses a membership as soon as it is in its log, without waiting for it to
+//! be committed.
 
 use crate::RejectionReason as Reason;
 use crate::{Entry, Membership, Progress, ReplicaID, Request, Role, raft::Raft};
 use std::{collections::BTreeSet, sync::Arc};
 
 impl<T: Clone, D: Clone> Raft<T, D> {
-    /// Begins what a request asks for.
+    /// Starts a membership change or a leadership transfer.
     ///
     /// # Errors
-    /// Why the request is rejected. Then nothing has changed.
+    /// Returns the reason if the request is rejected, in which case nothing has changed.
     pub fn request(&mut self, request: Request) -> Result<(), Reason> {
         let is_changing = self.status().is_changing;
         let current = &self.log.membership().voters;
@@ -18,7 +25,8 @@ impl<T: Clone, D: Clone> Raft<T, D> {
             Request::TransferLeadership(to) if to != self.id && current.contains(&to) => {
                 *transferee = Some(to);
                 self.transfer_until = self.now.saturating_add(*self.election_timeout.end());
-                // The transferee takes over when a response shows that it has the whole log.
+                // We hand over when a response shows that the transferee is caught up, so ask for
+                // one.
                 self.heartbeat_at = self.now;
             }
             Request::TransferLeadership(_) => return Err(Reason::InvalidTransferee),
@@ -35,13 +43,14 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         Ok(())
     }
 
-    /// Whether the entry that has set the latest membership is committed.
+    /// Whether the entry that set the latest membership is committed.
     pub(crate) fn membership_is_committed(&self) -> bool {
         self.log.membership_index(self.log.last().index) <= self.commit
     }
 
-    /// At the leader: whether a member has an entry of this term, lacks at most `max_inflight`
-    /// committed entries, and has responded within an election timeout.
+    /// On the leader, whether a member is ready to take part in a quorum: it has an entry from this
+    /// term, is at most `max_inflight` entries behind the commit index, and has responded within
+    /// the last election timeout.
     pub fn is_caught_up(&self, id: ReplicaID) -> bool {
         let Role::Leader { since, peers, .. } = &self.role else { return false };
         let Some(peer) = peers.get(&id) else { return id == self.id };
@@ -49,15 +58,16 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         peer.matched >= needed && self.now - peer.acked_at <= *self.election_timeout.end()
     }
 
-    /// Completes a change whose joint membership is committed, even if an earlier leader began it.
-    /// A leader that was removed steps down here. This runs at each heartbeat.
+    /// Appends the second entry of a change once its joint membership is committed, even if an
+    /// earlier leader started the change. This is also where a removed leader steps down. Runs on
+    /// every heartbeat.
     pub(crate) fn complete_membership_change(&mut self) {
         let current = self.log.membership();
         if self.membership_is_committed() && !current.outgoing.is_empty() {
             let next = Membership { outgoing: BTreeSet::new(), ..Membership::clone(current) };
             self.append_membership(next, Arc::default());
         } else if self.membership_is_committed() && !current.voters.contains(&self.id) {
-            // This leader was removed. Its last heartbeats tell the others that this is committed.
+            // We were removed. The heartbeats that we just queued tell the others it is committed.
             self.follow(None);
         }
         self.update_peers();
@@ -65,21 +75,21 @@ impl<T: Clone, D: Clone> Raft<T, D> {
 
     /// Appends an entry that sets the membership.
     pub(crate) fn append_membership(&mut self, next: Membership, transitions: Arc<Vec<T>>) {
-        // First forgets the replicas that have left. Otherwise one that comes back now would keep
-        // its old `matched`, although it may have lost its data.
+        // First forget the replicas that have left. Otherwise, one that is being added back would
+        // keep its old `matched`, even though it may have lost its data since.
         self.update_peers();
         self.log.append(Entry { term: self.term, transitions, membership: Some(Arc::new(next)) });
         self.update_peers();
     }
 
-    /// Makes sure that there is a [`Progress`] for each other member, and for no other replica.
+    /// Makes sure that we track a [`Progress`] for every other member, and for nobody else.
     fn update_peers(&mut self) {
         // The latest membership may never be committed, so the ones before it still count.
         let memberships = self.log.memberships_from(self.commit);
         let members: BTreeSet<_> = memberships.flat_map(|one| one.members()).collect();
         let Role::Leader { since, peers, .. } = &mut self.role else { return };
         peers.retain(|id, _| members.contains(id));
-        // `next` is a first guess, which a rejection corrects.
+        // `next` is only a guess. If it is wrong, the peer's rejection will correct it.
         let new = Progress { next: *since, active_at: self.now, ..Progress::default() };
         for id in members.into_iter().filter(|id| *id != self.id) {
             peers.entry(id).or_insert(new.clone());

@@ -6,8 +6,8 @@
 use crate::{ReplicaID, Snapshot};
 use std::{collections::BTreeMap, collections::BTreeSet, sync::Arc, time::Duration};
 
-/// The number of an election and of the time after it (§5.1). It only grows; 0 stands for "before
-/// the first election".
+/// Numbers an election and the period that follows it (§5.1). Terms only ever increase, and 0 means
+/// "before the first election".
 pub type Term = usize;
 
 /// A log index. The first entry has index 1; 0 stands for "before the first entry".
@@ -15,8 +15,8 @@ pub type Index = usize;
 
 /// Identifies an entry and, with it, everything before it in the log (Log Matching, §5.3).
 ///
-/// Terms are compared first, then indices. So of two logs, the one whose last entry is greater is
-/// more up-to-date (§5.4.1).
+/// These are ordered by term first and by index second. To find out which of two logs is more
+/// up-to-date (§5.4.1), you can therefore just compare the ids of their last entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct LogId {
@@ -26,7 +26,7 @@ pub struct LogId {
     pub index: Index,
 }
 
-/// One entry of the log. Its index is its position there.
+/// One entry of the log. It does not store its index, which follows from its position in the log.
 ///
 /// This struct is exhaustive on purpose. A storage that has its own encoding for `T` takes entries
 /// apart and puts them together again, and it would lose data if it overlooked a new field.
@@ -35,32 +35,32 @@ pub struct LogId {
 pub struct Entry<T> {
     /// The term of the leader that created the entry.
     pub term: Term,
-    /// Transitions that were proposed together. There may be none.
+    /// The transitions that were proposed together. May be empty.
     pub transitions: Arc<Vec<T>>,
-    /// The membership from here on, if this entry sets it.
+    /// If this entry sets the membership, the membership that applies from here on.
     pub membership: Option<Arc<Membership>>,
 }
 
 /// The configuration of a cluster (§6): which replicas vote, and which only receive the log.
 ///
-/// Later releases may add fields, so persist it as a whole, with the feature `serde`. To make one,
-/// start from the default, which has no members.
+/// Later releases may add fields, so persist the whole struct using the `serde` feature. To
+/// construct one, start from the default, which has no members.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub struct Membership {
     /// The replicas whose votes and acknowledgements count.
     pub voters: BTreeSet<ReplicaID>,
-    /// The former voters while a change is in progress, otherwise empty. Until the change is
-    /// complete, a quorum is a majority of the voters and also a majority of the former voters
-    /// (joint consensus, §6).
+    /// The former voters while a change is in progress, and empty otherwise. Until the change is
+    /// complete, a quorum needs both a majority of `voters` and a majority of `outgoing` (joint
+    /// consensus, §6).
     pub outgoing: BTreeSet<ReplicaID>,
     /// The replicas that receive the log, but whose votes do not count.
     pub learners: BTreeSet<ReplicaID>,
 }
 
 impl Membership {
-    /// The voters, and the former voters as long as they count.
+    /// Everybody whose vote counts: `voters`, plus `outgoing` during a change.
     pub fn all_voters(&self) -> BTreeSet<ReplicaID> {
         &self.voters | &self.outgoing
     }
@@ -70,14 +70,15 @@ impl Membership {
         &self.all_voters() | &self.learners
     }
 
-    /// The highest value that a quorum has reached. If the logs of three voters are durable up to
-    /// 9, 7 and 4, a quorum has reached 7. If the values are votes (true: granted), the result says
-    /// whether the election is won.
+    /// Returns the highest value that a quorum has reached, where `each` gives the value of one
+    /// voter. For example, if the logs of three voters are durable up to 9, 7 and 4, a quorum has
+    /// reached 7. This also works for counting votes: if `each` says whether a voter granted its
+    /// vote, the result says whether the election is won.
     pub fn reached_by_quorum<V: Ord + Copy + Default>(&self, each: impl Fn(ReplicaID) -> V) -> V {
         let reached = [&self.voters, &self.outgoing].map(|voters| {
             let mut values: Vec<V> = voters.iter().map(|id| each(*id)).collect();
             values.sort_unstable_by(|a, b| b.cmp(a));
-            // A group without voters has no value here, and decides nothing.
+            // An empty group, such as `outgoing` between changes, yields `None` and has no say.
             values.get(values.len() / 2).copied()
         });
         reached.into_iter().flatten().min().unwrap_or_default()
@@ -86,8 +87,8 @@ impl Membership {
 
 /// What a [`Cluster`](crate::Cluster) carries from one replica to another.
 ///
-/// Later releases may add fields, so send it as a whole: through a channel or, with the feature
-/// `serde`, over a network.
+/// Later releases may add fields, so send the whole struct, either through a channel or, with the
+/// `serde` feature, over a network.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
@@ -98,92 +99,99 @@ pub struct Message<T, D = Vec<u8>> {
     pub to_id: ReplicaID,
     /// The sender's term.
     pub term: Term,
-    /// What the message says.
+    /// The content of the message.
     pub body: Body<T, D>,
 }
 
 impl<T, D> Message<T, D> {
-    /// Makes a message by hand, for example to test a transport.
+    /// Builds a message by hand, for example to test a transport.
     pub fn new(from_id: ReplicaID, to_id: ReplicaID, term: Term, body: Body<T, D>) -> Self {
         Message { from_id, to_id, term, body }
     }
 }
 
-/// What a message says. A transport has no need to look inside, and later releases may add kinds.
+/// The content of a message. A transport does not need to look inside, and later releases may add
+/// variants.
 ///
-/// A leader's messages carry the time at which they were sent, by the leader's own clock, and the
-/// responses echo it. That tells the leader that the follower was still following it at that time.
+/// The leader stamps its messages with `sent_at`, the time on its own clock, and followers echo
+/// that in their responses. From the echo, the leader knows that the follower was still following
+/// it at that time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub enum Body<T, D = Vec<u8>> {
-    /// A candidate whose log ends with `last` asks for a vote (§5.2). With `pre_vote`, it has not
-    /// raised its term yet, and only asks whether it would get the vote (thesis §9.6).
+    /// A candidate whose log ends with `last` asks for a vote (§5.2). If `pre_vote` is set, it has
+    /// not incremented its term yet, and only wants to know whether it would get the vote
+    /// (thesis §9.6).
     ///
     /// A voter that has recently heard from its leader normally ignores the request. `early` asks
     /// it not to, because the candidate has a reason for not waiting: either the leader handed over
     /// to it (thesis §3.10), or it was told that the leader is [down](crate::Hint::Down).
     RequestVote { last: LogId, pre_vote: bool, early: bool },
-    /// Grants a vote or, with `pre_vote`, a pre-vote. No response means no.
+    /// Grants a vote, or a pre-vote if `pre_vote` is set. A voter refuses by not responding.
     Vote { pre_vote: bool },
     /// The leader's entries after `prev`, and its commit index (§5.3). Without entries this is a
     /// heartbeat.
     Append { prev: LogId, entries: Vec<Entry<T>>, commit: Index, sent_at: Duration },
-    /// A snapshot for a follower that needs entries which the leader has compacted (§7), and the
-    /// membership at its end.
+    /// A snapshot for a follower that needs entries the leader has already compacted (§7), along
+    /// with the membership as of the snapshot's last entry.
     InstallSnapshot { snapshot: Snapshot<D>, membership: Arc<Membership>, sent_at: Duration },
-    /// Responds to `Append` and `InstallSnapshot`, with the follower's commit index. `success` is
-    /// false if the follower lacks `prev`. Either way, the follower's log is durable up to the
-    /// entry `last`. If the leader has that entry too, both logs match up to there (§5.3).
+    /// The response to `Append` and `InstallSnapshot`. `success` is false if the follower does not
+    /// have `prev`, and `commit` is the follower's commit index. Either way, the follower's log is
+    /// durable up to the entry `last`, so if the leader has that entry too, the two logs match up
+    /// to there (§5.3).
     AppendResponse { success: bool, last: LogId, commit: Index, sent_at: Duration },
-    /// The leader asks the receiver to start an election at once (thesis §3.10).
+    /// The leader tells the receiver to start an election right away (thesis §3.10).
     TimeoutNow,
-    /// The receiver's term is over, because the sender knows a newer one.
+    /// Tells the receiver that its term is out of date.
     NewerTerm,
 }
 
-/// A request to change the cluster. Only the leader can fulfil it.
+/// A request to change the cluster. Only the leader can carry it out.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Request {
-    /// Change the membership to these voters and learners. These are all members, not only the new
-    /// ones. Add a new replica as a learner first, and make it a voter when it has caught up.
+    /// Change the membership to these voters and learners. List all members, not just the new ones.
+    /// A new replica should join as a learner, and become a voter once it has caught up.
     ChangeMembers { voters: BTreeSet<ReplicaID>, learners: BTreeSet<ReplicaID> },
-    /// Transfer the leadership to this voter (thesis §3.10). Until it has caught up and taken over,
-    /// no transitions are accepted. After an election timeout the leader aborts the transfer.
+    /// Transfer the leadership to this voter (thesis §3.10). The leader accepts no transitions
+    /// while the voter catches up and takes over, and aborts the transfer if that takes longer than
+    /// an election timeout.
     TransferLeadership(ReplicaID),
 }
 
-/// Why a [`Request`] was rejected. It has changed nothing.
+/// Why a [`Request`] was rejected. A rejected request has no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum RejectionReason {
     /// This replica is not the leader. Ask the leader.
     NotLeader,
-    /// A leadership transfer is in progress. Ask again when it has ended.
+    /// A leadership transfer is in progress. Try again when it is over.
     TransferInProgress,
-    /// The latest membership change is not complete, or the leader is new and does not know yet
-    /// whether it is. Ask again later.
+    /// The previous membership change is not complete yet, or the leader was just elected and
+    /// cannot tell yet. Try again later.
     ChangeInProgress,
-    /// No quorum of the new voters has caught up and responds, or there are no voters. The cluster
-    /// could commit nothing after the change, not even a way back.
+    /// Too few of the new voters are caught up and responding to form a quorum, or the request
+    /// lists no voters. After such a change the cluster could not commit anything, not even a
+    /// change back.
     NoQuorum,
     /// The transferee is not a voter, or is the leader itself.
     InvalidTransferee,
 }
 
-/// What a replica is at the moment.
+/// The part that a replica currently plays in the cluster.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Role {
-    /// It follows a leader, or waits for one.
+    /// Follows a leader, or is waiting to hear from one.
     Follower,
-    /// Its election timer has run out. If it is a voter, it asks for votes or, with `pre_vote`,
-    /// whether it would get them (thesis §9.6). A learner only waits.
+    /// The election timer expired. A voter is now collecting votes, or pre-votes if `pre_vote` is
+    /// set (thesis §9.6). A learner also ends up in this role, but just keeps waiting.
     #[non_exhaustive]
     Candidate { pre_vote: bool, votes: BTreeSet<ReplicaID> },
-    /// It leads its term, whose first entry has the index `since`. `peers` are the other members.
-    /// If there is a `transferee`, the leadership is being handed over to it (thesis §3.10).
+    /// Leads the current term. `since` is the index of the term's first entry, and `peers` tracks
+    /// the other members. `transferee` is set while the leadership is being transferred to that
+    /// replica (thesis §3.10).
     #[non_exhaustive]
     Leader { since: Index, peers: BTreeMap<ReplicaID, Progress>, transferee: Option<ReplicaID> },
 }
@@ -197,17 +205,18 @@ pub struct Progress {
     pub matched: Index,
     /// The next entry to send.
     pub next: Index,
-    /// When the latest message was sent that the peer has acknowledged. It still followed this
-    /// leader then, which confirms earlier reads.
+    /// The send time of the latest message that the peer has responded to. The peer was still
+    /// following this leader at that time, which confirms any reads that started before it.
     pub acked_at: Duration,
-    /// The latest sign of life: a response, a [hint](crate::Hint::Streaming), or the time when the
-    /// peer was added. It only keeps the leader from stepping down.
+    /// When the peer last showed a sign of life, through a response or a
+    /// [hint](crate::Hint::Streaming). Starts out as the time at which the peer was added. This is
+    /// only used to decide whether the leader should step down.
     pub active_at: Duration,
-    /// When a response last updated `matched` and `next`. The rejection of a message that was sent
-    /// before that is stale.
+    /// When a response last updated `matched` and `next`. If the peer rejects a message that was
+    /// sent before then, the rejection is stale and we ignore it.
     pub updated_at: Duration,
-    /// When the snapshot was sent that is in flight, if there is one (§7). Until the peer has it,
-    /// it gets only heartbeats.
+    /// If a snapshot is on its way to the peer, when it was sent (§7). The peer only gets
+    /// heartbeats until it has installed the snapshot.
     pub snapshot_sent_at: Option<Duration>,
 }
 
@@ -217,15 +226,15 @@ pub struct Progress {
 pub struct Status {
     /// The current term.
     pub term: Term,
-    /// The leader of that term, if this replica hears it.
+    /// The leader of the current term, if this replica is hearing from it.
     pub leader: Option<ReplicaID>,
-    /// What this replica is. A leader also knows the progress of the other replicas.
+    /// This replica's role. On the leader, it includes the progress of the other replicas.
     pub role: Role,
     /// The latest membership. It may not be committed yet.
     pub membership: Arc<Membership>,
-    /// Whether that membership is joint, or not known to be committed. A leader's first entry
-    /// repeats the membership, so this is also true until that entry is committed. Only then does
-    /// the leader know the outcome of earlier changes (§5.4.2).
+    /// True while `membership` is joint or not known to be committed. It is also true after an
+    /// election, until the new leader has committed its first entry, which repeats the membership.
+    /// Only then does the leader know how earlier changes turned out (§5.4.2).
     pub is_changing: bool,
     /// The commit index, as far as this replica knows.
     pub commit: Index,

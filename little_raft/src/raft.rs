@@ -1,8 +1,8 @@
-//! The protocol, without threads, clocks, files or sockets. Messages, proposals, reads and the time
-//! go in; what must be sent, persisted and applied comes out.
+//! The protocol itself, with no threads, clocks, files or sockets. You feed it messages, proposals,
+//! reads and the current time, and it tells you what to send, persist and apply.
 //!
-//! This file has the state of one replica, the entry point for messages, and what comes out.
-//! The rules are in `election`, `replication` and `members`.
+//! This file holds the state of one replica, the entry point for messages, and the methods that
+//! hand out the results. The rules of Raft are in `election`, `replication` and `members`.
 //!
 //! **This module is not part of the public API,** and may change in any release. If you want to
 //! drive the protocol from an event loop of your own, use the package `little_raft_protocol`. It
@@ -17,17 +17,18 @@ use std::{collections::BTreeSet, io, ops::RangeInclusive, sync::Arc, time::Durat
 /// is large enough that neither limit slows down a follower that is keeping up.
 const WINDOW: usize = 4096;
 
-/// A read that waits until the leader is sure that it still leads (thesis §6.4). Reads are ordered
-/// by their fields, which only grow. So a later one is ready no sooner than an earlier one.
+/// A read that is waiting for the leader to confirm that it is still the leader (thesis §6.4).
+/// Reads are ordered by their fields. Both fields only grow, so a later read is never ready before
+/// an earlier one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ReadIndex {
-    /// The commit index when the read was asked for.
+    /// The commit index when the read started.
     pub commit: Index,
-    /// When the read was asked for.
+    /// When the read started.
     pub(crate) asked_at: Duration,
 }
 
-/// The state of one replica. Whoever drives it repeats these steps:
+/// The state of one replica. The code that drives it repeats these steps:
 ///
 /// 1. Advance `now`, and pass in what has arrived, with [`step`](Self::step), [`hint`](Self::hint),
 ///    [`propose`](Self::propose), [`read_index`](Self::read_index) and [`request`](Self::request).
@@ -42,45 +43,47 @@ pub struct ReadIndex {
 pub struct Raft<T, D = Vec<u8>> {
     /// The id of this replica.
     pub id: ReplicaID,
-    /// The transitions of the first entry of each term that this replica leads.
+    /// The content of the entry that this replica appends whenever it is elected.
     pub noop: Arc<Vec<T>>,
-    /// The time between two heartbeats of a leader.
+    /// The interval between a leader's heartbeats.
     pub heartbeat_timeout: Duration,
-    /// How long a replica waits for a leader before it campaigns. It draws a new time from this
-    /// range again and again. A program may change it at any time, for example for a slow disk.
+    /// How long a replica waits for a leader before it campaigns. Each time the timer restarts, we
+    /// draw a new timeout from this range. The driver may change the range at any time, for example
+    /// to allow for a slow disk.
     pub election_timeout: RangeInclusive<Duration>,
     /// A message is full when its entries hold this many transitions. At least 1.
     pub max_batch: usize,
-    /// A peer gets no more entries while this many are not acknowledged. At least 1.
+    /// We stop sending entries to a peer while this many are unacknowledged. At least 1.
     pub max_inflight: usize,
-    /// The source of random numbers.
+    /// Randomizes the election timeouts. It is seeded, so that a run can be reproduced.
     pub random: Xoshiro256PlusPlus,
-    /// The time since the replica was started. Whoever drives it sets this, but never backwards.
+    /// The time since the replica started. The driver sets this, and must never move it backwards.
     pub now: Duration,
     /// The current term.
     pub term: Term,
-    /// The replica that got this replica's vote in that term.
+    /// The candidate that this replica voted for in `term`, if any.
     pub voted_for: Option<ReplicaID>,
-    /// The hard state, which is term and vote, of the previous update. It is durable
-    /// once [`persisted`](Self::persisted) is called.
+    /// The hard state (term and vote) as of the previous update, so we can tell whether it has
+    /// changed since. It is durable once [`persisted`](Self::persisted) is called.
     pub prev_hard_state: (Term, Option<ReplicaID>),
-    /// The leader of the current term, if this replica hears it.
+    /// The leader of the current term, if this replica is hearing from it.
     pub leader: Option<ReplicaID>,
-    /// What this replica is.
+    /// Follower, candidate or leader, along with the state that only that role needs.
     pub role: Role,
-    /// When this replica campaigns, unless it leads, or hears a leader before.
+    /// When this replica will campaign, unless it is the leader or hears from one first.
     pub election_at: Duration,
-    /// Until then, this replica ignores requests for votes, because it has heard a leader.
+    /// We ignore vote requests until this time, because we have recently heard from a leader.
     pub lease_until: Duration,
     /// When a leader sends the next heartbeats.
     pub heartbeat_at: Duration,
-    /// When a leader sends heartbeats sooner, because its followers lack the commit index.
+    /// When a leader sends an early heartbeat to tell its followers about a new commit index.
+    /// `Duration::MAX` if there is nothing to announce.
     pub announce_commit_at: Duration,
-    /// When a leader aborts the transfer of its leadership.
+    /// When a leader gives up on a leadership transfer.
     pub transfer_until: Duration,
     /// The log.
     pub log: Log<T, D>,
-    /// The snapshot for the next update.
+    /// A snapshot that still has to be persisted. It goes into the next update.
     pub new_snapshot: Option<Snapshot<D>>,
     /// The commit index, as far as this replica knows.
     pub commit: Index,
@@ -93,11 +96,11 @@ pub struct Raft<T, D = Vec<u8>> {
 }
 
 impl<T: Clone, D: Clone> Raft<T, D> {
-    /// A replica of a new cluster with these voters. `seed` must differ between replicas, and from
-    /// one start to the next.
+    /// Creates a replica of a new cluster with these voters. `seed` must differ between replicas,
+    /// and from one start to the next.
     ///
     /// # Panics
-    /// Here or in a later call, if `election_timeout` is an empty range.
+    /// If `election_timeout` is an empty range, either here or in a later call.
     pub fn new(
         id: ReplicaID, voters: BTreeSet<ReplicaID>, noop: T, heartbeat_timeout: Duration,
         election_timeout: RangeInclusive<Duration>, seed: u64,
@@ -108,7 +111,8 @@ impl<T: Clone, D: Clone> Raft<T, D> {
             id,
             noop: Arc::new(vec![noop]),
             heartbeat_timeout,
-            // There may be no leader to wait for. If there is one, a pre-vote does no harm.
+            // The first timeout may be shorter than usual, because a new cluster has no leader to
+            // wait for. If there is a leader after all, a premature pre-vote does no harm.
             election_at: random.random_range(Duration::ZERO..=*election_timeout.end()),
             election_timeout,
             max_batch: WINDOW,
@@ -133,8 +137,8 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         }
     }
 
-    /// Continues from what [`Storage::load`](crate::Storage::load) has returned. `applied` is the
-    /// index up to which the state machine already contains the log. Call this before all else.
+    /// Resumes from what [`Storage::load`](crate::Storage::load) returned. `applied` is the index
+    /// of the last entry that the state machine already reflects. Call this before anything else.
     ///
     /// # Errors
     /// If what was stored contradicts itself, or if the log ends before `applied`.
@@ -157,7 +161,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         Ok(())
     }
 
-    /// Takes in a message.
+    /// Handles a message from another replica.
     pub fn step(&mut self, message: Message<T, D>) {
         // Adopting an absurd term from a corrupt message would leave no room for later elections.
         let is_corrupt = message.term.saturating_sub(self.term) > Term::MAX / 4;
@@ -166,8 +170,8 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         match message.body {
             _ if message.to_id != self.id || is_corrupt => return,
             _ if message.term < self.term => return self.send(message.from_id, Body::NewerTerm),
-            // While we have a healthy leader, a request for votes does not even raise our term.
-            // See `election` for this lease.
+            // While we have a healthy leader, a vote request does not even advance our term. The
+            // `election` module explains this lease.
             Body::RequestVote { early: false, .. } if is_led => return,
             // An early pre-vote is granted only by a replica that suspects the leader itself.
             Body::RequestVote { pre_vote: true, early: true, .. } if !self.suspects() => return,
@@ -177,7 +181,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         self.dispatch(message.from_id, message.body);
     }
 
-    /// Takes in a message of the current term.
+    /// Handles a message that belongs to the current term.
     fn dispatch(&mut self, from: ReplicaID, body: Body<T, D>) {
         if let Body::Append { .. } | Body::InstallSnapshot { .. } = body {
             if self.leader.is_some_and(|leader| leader != from) {
@@ -192,27 +196,28 @@ impl<T: Clone, D: Clone> Raft<T, D> {
             Body::InstallSnapshot { snapshot, membership, sent_at } => {
                 let prev = snapshot.last();
                 self.install(snapshot, membership);
-                // From here on, it is just a heartbeat that follows the snapshot's last entry.
+                // Now we can respond as if to a heartbeat that follows the snapshot's last entry.
                 let heartbeat = Body::Append { prev, entries: vec![], commit: prev.index, sent_at };
                 self.on_append(from, heartbeat);
             }
-            // A response to a message from the future can only be corrupt.
+            // We cannot have sent a message in the future, so this response must be corrupt.
             Body::AppendResponse { sent_at, .. } if sent_at > self.now => {}
             Body::AppendResponse { .. } => self.on_append_response(from, body),
             Body::TimeoutNow if self.leader == Some(from) => self.start_election(true),
-            // All that `NewerTerm` has to say is its term, and `step` has adopted that already.
+            // `NewerTerm` carries nothing but its term, which `step` has already adopted.
             Body::TimeoutNow | Body::NewerTerm => {}
         }
     }
 
-    /// When [`tick`](Self::tick) must be called next, even if nothing arrives. For a leader that is
-    /// the time of its next heartbeat, and for any other replica the time of its next election.
+    /// When [`tick`](Self::tick) must be called next, even if nothing arrives. On the leader that
+    /// is when the next heartbeat is due, and on any other replica when the election timer expires.
     pub fn deadline(&self) -> Duration {
         let Role::Leader { .. } = self.role else { return self.election_at };
         self.heartbeat_at.min(self.announce_commit_at)
     }
 
-    /// Takes everything that has changed since the previous update, if anything has.
+    /// Returns everything that has to be persisted since the previous update, or `None` if nothing
+    /// has changed.
     pub fn take_update(&mut self) -> Option<LogUpdate<T, D>> {
         let Raft { term, voted_for, log: Log { base, durable, .. }, .. } = *self;
         let snapshot = self.new_snapshot.take();
@@ -227,7 +232,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         Some(LogUpdate { term, voted_for, base, membership, first, entries, snapshot })
     }
 
-    /// Call this when the current term and vote are durable, and the log up to the index `durable`.
+    /// Call this once the current term and vote are durable, along with the log up to `durable`.
     pub fn persisted(&mut self, durable: Index) {
         self.log.durable = durable;
         // A candidate's own vote only counts once it is durable, like that of any other voter.
@@ -236,11 +241,12 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         self.advance_commit();
     }
 
-    /// A snapshot that is newer than the state machine: from the leader or, after a start, from the
-    /// storage. Load it into the state machine before anything else is applied.
+    /// Returns the snapshot if it is newer than the state machine. That happens when the leader
+    /// sends one, and after a restart. Load it into the state machine before you apply anything
+    /// else.
     pub fn take_restore(&mut self) -> Option<Snapshot<D>> {
         let last = self.log.snapshot_last().index;
-        // It must be durable first.
+        // Like an entry, a snapshot must be durable before the state machine sees it.
         if self.applied >= last || self.log.durable < last {
             return None;
         }
@@ -250,8 +256,8 @@ impl<T: Clone, D: Clone> Raft<T, D> {
 
     /// The next entry to apply. Call [`entry_applied`](Self::entry_applied) afterwards.
     ///
-    /// Persist first. A state machine that keeps its state on disk could otherwise be newer than the
-    /// log after a crash.
+    /// Persist before you apply. Otherwise, a state machine that keeps its state on disk could be
+    /// ahead of the log after a crash.
     pub fn next_to_apply(&self) -> Option<&Entry<T>> {
         if self.applied < self.commit { self.log.entry(self.applied + 1) } else { None }
     }
@@ -271,9 +277,11 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         Status { term, leader, role: self.role.clone(), membership, is_changing, commit, applied }
     }
 
-    /// Sends a message in the current term, when all that has changed until now is durable. If a
-    /// newer leader truncates entries meanwhile, a response that acknowledges them still has the
-    /// old term. It is as harmless as one that the network has delayed.
+    /// Queues a message in the current term, to be sent once all changes so far are durable.
+    ///
+    /// A newer leader might truncate our log before then, in which case a queued response
+    /// acknowledges entries that we no longer have. That response still carries the old term,
+    /// though, so it is as harmless as one that the network has delayed.
     pub(crate) fn send(&mut self, to_id: ReplicaID, body: Body<T, D>) {
         self.after_persist.push(Message::new(self.id, to_id, self.term, body));
     }

@@ -1,4 +1,11 @@
-//! The blocking loop around the protocol. Threads, mutexes, clocks and channels are only here.
+//! The blocking loop that drives the protocol. This is the only module with threads, mutexes,
+//! clocks or channels.
+//!
+//! Each iteration collects all messages, transitions and reads that have arrived, persists the
+//! result with a single write, and applies whatever is committed. A busier replica therefore does
+//! more work per iteration rather than more fsyncs. Everything happens on one thread, so applying a
+//! long backlog could hold up the heartbeats and cost us the leadership. To prevent that, we apply
+//! in short time slices, and go around the loop between them.
 
 use crate::TransitionAbandonedReason::{ConflictWithLeader, NotLeader, OutcomeUnknown};
 use crate::TransitionState::{self, Abandoned, Applied, Committed, Queued};
@@ -15,7 +22,7 @@ pub type ReplicaID = usize;
 /// network in between. So a long backlog delays a heartbeat by a quarter of its timeout at most.
 const SLICES_PER_HEARTBEAT: u32 = 4;
 
-/// Runs one replica, which keeps your state machine the same as those of the other replicas.
+/// Runs one replica, keeping your state machine in sync with those of the other replicas.
 ///
 /// ```no_run
 /// # use little_raft::*;
@@ -56,7 +63,7 @@ pub struct Replica<S, T: Transition, C, D = Vec<u8>> {
     began: Instant,
     /// The transitions that were proposed here and are neither applied nor abandoned yet, by entry.
     proposals: BTreeMap<LogId, Arc<Vec<T>>>,
-    /// The reads that were asked for here and have not ended yet.
+    /// The reads that were started here and are still waiting for an answer.
     reads: BTreeMap<ReadIndex, Vec<T::TransitionID>>,
     /// How many transitions have been applied since the last snapshot.
     since_snapshot: usize,
@@ -70,16 +77,18 @@ pub struct Replica<S, T: Transition, C, D = Vec<u8>> {
 }
 
 impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S, T, C, D> {
-    /// A replica that keeps its log in memory.
+    /// Creates a replica that keeps its log in memory.
     ///
     /// * `id` identifies this replica in the cluster.
-    /// * `peer_ids` are all other replicas of a new cluster. Later the members are known from the
-    ///   storage. A replica for a cluster that exists already needs [`joining`](Self::joining).
+    /// * `peer_ids` are the other replicas of a new cluster. On later starts, the members come from
+    ///   the storage instead. To add a replica to an existing cluster, see
+    ///   [`joining`](Self::joining).
     /// * `noop_transition` is applied whenever a leader is elected. It must not change anything.
-    /// * `heartbeat_timeout` is the time between two heartbeats of the leader. It must be longer
-    ///   than a message takes.
+    /// * `heartbeat_timeout` is the interval between the leader's heartbeats. It must be longer
+    ///   than it takes to deliver a message.
     /// * The last argument is the range of the election timeout: the shortest and the longest time
-    ///   without a leader before a replica campaigns. Several heartbeat timeouts are a good choice.
+    ///   that a replica goes without a leader before it campaigns. A few heartbeat timeouts is a
+    ///   good choice.
     pub fn new(
         id: ReplicaID, peer_ids: Vec<ReplicaID>, cluster: Arc<Mutex<C>>,
         state_machine: Arc<Mutex<S>>, noop_transition: T, heartbeat_timeout: Duration,
@@ -110,8 +119,8 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
     }
 
     /// Takes a snapshot after every `snapshot_delta` transitions, and compacts the log up to the
-    /// previous snapshot. With 0, or without this call, it takes none, and the log grows without
-    /// end. The state machine must implement [`StateMachine::create_snapshot`] and
+    /// previous snapshot. If you pass 0 or don't call this, the replica takes no snapshots and its
+    /// log keeps growing. The state machine must implement [`StateMachine::create_snapshot`] and
     /// [`StateMachine::set_snapshot`].
     ///
     /// A replica that needs a snapshot must receive it before the leader has taken two more.
@@ -121,18 +130,20 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
         self
     }
 
-    /// This replica is new in a cluster that exists already. It waits until the leader adds it; see
-    /// [`Request::ChangeMembers`](crate::Request::ChangeMembers). Later starts may also call this.
+    /// Marks this replica as joining an existing cluster. It waits until the leader adds it; see
+    /// [`Request::ChangeMembers`](crate::Request::ChangeMembers). It is fine to keep calling this
+    /// on later starts.
     ///
-    /// Never forget this call. The replica would begin a cluster of its own, and if it is added to
-    /// the other one then, their logs can mix, and data is lost.
+    /// Don't forget this call. Without it, the replica founds a cluster of its own. If you then add
+    /// it to the real cluster, the two logs can get mixed up, and you lose data.
     pub fn joining(mut self) -> Self {
-        // Without members there are no elections.
+        // A replica that knows of no voters never campaigns.
         self.raft.log = Log::new(LogId::default(), Arc::default(), None);
         self
     }
 
-    /// Runs the replica in this thread until [`Cluster::halt`] returns true. Call it once.
+    /// Runs the replica on the current thread until [`Cluster::halt`] returns true. You can only
+    /// call this once.
     ///
     /// Send a notification to `recv_msg` when the cluster has messages, hints or requests, and to
     /// `recv_transition` when the state machine has transitions or reads. One notification is
@@ -144,13 +155,15 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
     /// * The storage fails.
     /// * What the storage returned is inconsistent, or older than the state machine.
     /// * A thread panicked while it held the mutex of the cluster or the state machine.
-    /// * The timeouts make no sense.
+    /// * The timeouts do not satisfy 0 < heartbeat < shortest ≤ longest election timeout.
+    /// * The replica has been started before.
     pub fn start(&mut self, recv_msg: Receiver<()>, recv_transition: Receiver<()>) -> Result<()> {
         let result = self.load().and_then(|()| self.run(recv_msg, recv_transition));
         result.inspect_err(|error| log::error!("replica {} stopped: {error}", self.raft.id))
     }
 
-    /// Waits for work, takes in all that has arrived, persists once, applies, and repeats.
+    /// The main loop: waits for work, handles everything that has arrived, persists once, and
+    /// applies.
     ///
     /// We yield before we wait, because `Select` spins for a few microseconds before it sleeps. If the
     /// thread that has to pick up our messages shares this core, spinning would only hold it up.
@@ -197,13 +210,13 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
         Ok(())
     }
 
-    /// Checks the settings, and continues from what the storage and the state machine hold.
+    /// Checks the timeouts, and resumes from what the storage and the state machine already hold.
     fn load(&mut self) -> Result<()> {
         let Raft { heartbeat_timeout: heartbeat, election_timeout: election, .. } = &self.raft;
         if heartbeat.is_zero() || heartbeat >= election.start() || election.is_empty() {
             return Err(Error::other("the timeouts must be: 0 < heartbeat < election"));
         } else if self.raft.now > Duration::ZERO {
-            // The clock of the protocol stands at zero until the line below starts it.
+            // The protocol's clock stays at zero until the first call sets it, just below.
             return Err(Error::other("a replica can be started only once"));
         }
         self.raft.now = self.began.elapsed();
@@ -213,7 +226,8 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
         let membership = self.raft.log.membership().clone();
         let is_new_cluster = self.raft.log.last().index == 0 && !membership.voters.is_empty();
         if is_new_cluster && let Some(mut snapshot) = state_machine.get_snapshot() {
-            // The initial state counts as an entry of term 0. At index 0, it would never be sent.
+            // We treat the initial state as an entry from term 0. Its index must be at least 1, or
+            // the leader would never send it to a replica that joins later.
             snapshot.last_included_term = 0;
             snapshot.last_included_index = snapshot.last_included_index.max(1);
             self.raft.install(snapshot, membership);
@@ -221,7 +235,7 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
         Ok(())
     }
 
-    /// Takes in messages, hints and requests.
+    /// Passes the cluster's messages, hints and requests to the protocol.
     fn receive(&mut self, cluster: &mut C, now: Duration) {
         self.raft.now = now;
         for message in cluster.receive_messages() {
@@ -235,7 +249,7 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
         }
     }
 
-    /// Takes in transitions and reads.
+    /// Passes the state machine's pending transitions and reads to the protocol.
     fn propose(&mut self, state_machine: &mut S) {
         let mut transitions = state_machine.get_pending_transitions().into_iter();
         while transitions.len() > 0 {
@@ -252,7 +266,7 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
         }
     }
 
-    /// Does what the protocol asks for: sends, persists, and sends what had to wait for that.
+    /// Sends the messages that need not wait for the disk, persists the update, and sends the rest.
     fn send_and_persist(&mut self) -> Result<()> {
         // We read the clock again, because only a message that is newer than a read confirms it.
         self.raft.now = self.began.elapsed();
@@ -279,10 +293,11 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
         }
         self.apply(state_machine);
         if self.raft.next_to_apply().is_none() && matches!(self.raft.role, Role::Candidate { .. }) {
-            // Only a leader can decide what becomes of the other proposals, and there is none.
+            // Only a leader can settle the remaining proposals, and we have given up waiting for
+            // one.
             self.abandon(.., Abandoned(OutcomeUnknown), state_machine);
         }
-        // Reads become ready in their order, so stop at the first one that must wait.
+        // Reads become ready in order, so we can stop at the first one that has to wait.
         while let Some(reads) = self.reads.first_entry() {
             let Some(state) = self.raft.read_state(*reads.key()) else { break };
             for id in reads.remove() {
@@ -311,10 +326,11 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
             let last = self.raft.entry_applied();
             state_machine.register_applied_index(last.index, last.term);
             self.proposals.remove(&last);
-            // Ids are ordered by term, then by index, and they only grow along a log. So a proposal
-            // with a smaller id can never be applied any more: another leader has replaced it.
+            // Ids are ordered by term and then by index, so they only grow along a log. A proposal
+            // with a smaller id than this entry can never be applied now: another leader replaced
+            // it.
             self.abandon(..last, Abandoned(ConflictWithLeader), state_machine);
-            // A snapshot must not contain half an entry, so this is the place for it.
+            // A snapshot must not contain half an entry, so we only take one between entries.
             if self.since_snapshot >= self.snapshot_delta {
                 self.since_snapshot = 0;
                 self.raft.compact(state_machine.create_snapshot(last.index, last.term));
@@ -322,14 +338,14 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
         }
     }
 
-    /// Gives up all proposals in this range.
+    /// Gives up on all proposals in `range`, and reports them as `state`.
     fn abandon(&mut self, range: impl RangeBounds<LogId>, state: TransitionState, machine: &mut S) {
         for (_, transitions) in self.proposals.extract_if(range, |_, _| true) {
             Self::register(machine, &transitions, state.clone());
         }
     }
 
-    /// Reports to the state machine what has become of transitions.
+    /// Reports the same state for each of these transitions.
     fn register(state_machine: &mut S, transitions: &[T], state: TransitionState) {
         for transition in transitions {
             state_machine.register_transition_state(transition.get_id(), state.clone());
@@ -337,7 +353,7 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
     }
 }
 
-/// Takes all notifications from a channel. Returns whether there were any.
+/// Drains the notifications from a channel, and returns whether there were any.
 fn take_notifications(channel: &mut Receiver<()>) -> bool {
     let first = channel.try_recv();
     if first == Err(TryRecvError::Disconnected) {
@@ -349,8 +365,8 @@ fn take_notifications(channel: &mut Receiver<()>) -> bool {
     first.is_ok()
 }
 
-/// Locks a mutex of the user. If a thread has panicked while it held the mutex, what it protects
-/// may be incomplete.
+/// Locks one of the user's mutexes. A poisoned mutex is an error, because the thread that panicked
+/// may have left the data half updated.
 fn lock<M>(mutex: &Mutex<M>) -> Result<MutexGuard<'_, M>> {
     mutex.lock().map_err(|_| Error::other("a thread panicked while it held a replica's mutex"))
 }

@@ -1,36 +1,49 @@
-//! How a leader replicates its log (§5.3), what it may commit (§5.4), and how it knows that it
-//! still leads.
+//! How a leader replicates its log (§5.3), what it may commit (§5.4), and how it knows that it is
+//! still the leader.
+//!
+//! The leader tracks two indices for each peer. `matched` is how far the peer's log is known to be
+//! durable and identical to ours, and `next` is the next entry to send. We advance `next` as we
+//! send, without waiting for a response, so many entries can be in flight at once. If a message
+//! gets lost, the peer rejects the following one, and we rewind `next` to a point that both logs
+//! share. If that point has already been compacted, we send a snapshot instead (§7).
+//!
+//! Every response also echoes the time at which we sent the message. Once a quorum has responded to
+//! messages sent after some moment, we know that nobody had replaced us by that moment, which is
+//! what a linearizable read needs (thesis §6.4).
 
 use crate::{Body, Entry, Index, LogId, Membership, Message, Progress, ReadState, ReplicaID};
 use crate::{Role, Snapshot, log::Log, raft::Raft, raft::ReadIndex};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-/// How long a new commit index waits for new entries to carry it, before a heartbeat does. So a
-/// busy leader sends no more messages for it, and the followers of a quiet one apply at once.
+/// How long we wait for new entries that can carry a new commit index, before we send a heartbeat
+/// just to announce it. A busy leader therefore sends no extra messages, and the followers of an
+/// idle one still apply almost immediately.
 const COMMIT_DELAY: Duration = Duration::from_millis(1);
 
 /// A leader steps down after this many election timeouts without hearing from a quorum. One would do
 /// for a partition, but followers whose disks are busy can take longer than that to respond.
 const CHECK_QUORUM_TIMEOUTS: u32 = 3;
 
-/// A snapshot counts as lost after this many heartbeat timeouts. It may be large, so we would rather
-/// wait too long than send it twice. A [`Hint`](crate::Hint) ends the wait sooner.
+/// We consider a snapshot lost after this many heartbeat timeouts. It may be large, so we would
+/// rather wait too long than send it twice. A [`Hint`](crate::Hint) cuts the wait short.
 const SNAPSHOT_HEARTBEATS: u32 = 100;
 
 impl<T: Clone, D: Clone> Raft<T, D> {
-    /// Begins to lead, with an entry that says so.
+    /// Takes over as leader, and appends the first entry of the new term.
     pub(crate) fn become_leader(&mut self) {
         log::info!("replica {} leads term {}", self.id, self.term);
         self.leader = Some(self.id);
         let since = self.log.last().index + 1;
         self.role = Role::Leader { since, peers: BTreeMap::new(), transferee: None };
-        // Only an entry of its own term lets a leader commit what earlier leaders left (§5.4.2). It
-        // repeats the membership, because replicas that join later do not know the first one.
+        // A leader can only commit what earlier leaders left behind by committing an entry of its
+        // own term (§5.4.2). That entry repeats the membership, because the founding membership is
+        // not in the log, and replicas that join later would have no way to learn it.
         self.append_membership(Membership::clone(self.log.membership()), self.noop.clone());
     }
 
-    /// Proposes transitions, which become one entry. They are applied if, and only if, exactly this
-    /// entry is committed. Returns `None` if this replica does not lead, or will soon step down.
+    /// Appends the transitions to the log as one entry, and returns its id. They will be applied if
+    /// and only if the entry with exactly this id is committed. Returns `None` if this replica is
+    /// not the leader, or is about to step down.
     pub fn propose(&mut self, transitions: Arc<Vec<T>>) -> Option<LogId> {
         let Role::Leader { transferee: None, .. } = self.role else { return None };
         let members = self.log.membership();
@@ -38,16 +51,16 @@ impl<T: Clone, D: Clone> Raft<T, D> {
             return None;
         }
         self.log.append(Entry { term: self.term, transitions, membership: None });
-        // This entry carries the commit index, so no early heartbeat is needed.
+        // The message with this entry will carry the commit index, so we need no early heartbeat.
         self.announce_commit_at = Duration::MAX;
         Some(self.log.last())
     }
 
-    /// Begins a linearizable read, which writes nothing to the log (ReadIndex, thesis §6.4). Only
-    /// messages with a later time can confirm it, so read the clock again before you call
-    /// [`tick`](Self::tick).
+    /// Starts a linearizable read, which writes nothing to the log (ReadIndex, thesis §6.4). Only
+    /// messages with a later timestamp can confirm the read, so read the clock again before you
+    /// call [`tick`](Self::tick).
     pub fn read_index(&mut self) -> ReadIndex {
-        // The read waits for responses to messages that are sent from now on. So send some.
+        // Only responses to future messages can confirm the read, so send heartbeats right away.
         self.heartbeat_at = self.now;
         ReadIndex { commit: self.commit, asked_at: self.now }
     }
@@ -55,28 +68,32 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     /// Whether a read can be answered from the state machine now. `None` if it has to wait.
     pub fn read_state(&self, read: ReadIndex) -> Option<ReadState> {
         let Role::Leader { since, .. } = self.role else { return Some(ReadState::Abandoned) };
-        // Until its first entry is committed, a leader does not know what else is committed.
+        // A new leader does not know how much of the log is committed until its own first entry is.
         let is_current = self.applied >= read.commit.max(since);
-        // Not `<=`: a message of the same time may have left before the read was asked for.
+        // Not `<=`, because a message with the same timestamp may have left before the read
+        // started.
         let is_confirmed = read.asked_at < self.quorum(self.now, |peer| peer.acked_at);
         (is_current && is_confirmed).then_some(ReadState::Ready)
     }
 
-    /// At the leader: the greatest value that a quorum has reached, where `own` is the leader's.
+    /// On the leader, returns the highest `value` that a quorum has reached, counting `own` for the
+    /// leader itself.
     fn quorum<V: Ord + Copy + Default>(&self, own: V, value: impl Fn(&Progress) -> V) -> V {
         let Role::Leader { peers, .. } = &self.role else { return V::default() };
-        // Only this replica is not among its peers.
+        // The only member that is missing from `peers` is the leader itself.
         self.log.membership().reached_by_quorum(|id| peers.get(&id).map_or(own, &value))
     }
 
-    /// What a leader does at the end of each iteration.
+    /// Does the leader's work at the end of an iteration: sends new entries and, when a heartbeat
+    /// is due, checks that we should still be leading. Does nothing on other replicas.
     pub fn lead(&mut self) {
         let Role::Leader { transferee, .. } = &mut self.role else { return };
         transferee.take_if(|_| self.now >= self.transfer_until);
         if self.now < self.deadline() {
             return self.send_appends(false);
         }
-        // A quorum that is silent may have elected another leader (check-quorum, thesis §6.2).
+        // If a quorum has gone silent, it may have elected another leader (check-quorum,
+        // thesis §6.2).
         let silence = self.now - self.quorum(self.now, |peer| peer.active_at);
         if silence / CHECK_QUORUM_TIMEOUTS > *self.election_timeout.end() {
             log::warn!("replica {} steps down: no quorum responds", self.id);
@@ -85,28 +102,29 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         self.send_appends(true);
         self.heartbeat_at = self.now.saturating_add(self.heartbeat_timeout);
         self.announce_commit_at = Duration::MAX;
-        // If a newer term deposes this leader, it does not campaign at once.
+        // Keep the election timer ahead of us, so we don't campaign the moment we are deposed.
         self.election_at = self.now.saturating_add(*self.election_timeout.end());
         self.complete_membership_change();
     }
 
-    /// Commits what is durable on a quorum (§5.3), if this replica leads.
+    /// On the leader, commits the entries that are durable on a quorum (§5.3).
     pub(crate) fn advance_commit(&mut self) {
         let Role::Leader { since, .. } = self.role else { return };
         let index = self.quorum(self.log.durable, |peer| peer.matched);
-        // Entries of earlier terms are committed together with one of this term (§5.4.2).
+        // Entries from earlier terms may only be committed along with one from our term (§5.4.2).
         if index > self.commit && index >= since {
             self.commit = index;
             self.announce_commit_at = self.now + COMMIT_DELAY;
         }
     }
 
-    /// Sends all peers the entries that they lack, or a heartbeat.
+    /// Sends each peer the entries that it has not been sent yet. If `is_heartbeat` is set, every
+    /// peer gets a message, even an empty one.
     fn send_appends(&mut self, is_heartbeat: bool) {
         let Role::Leader { peers, .. } = &mut self.role else { return };
         for (&to_id, peer) in peers {
-            // If `prev` is compacted, use the base. A peer that lacks it rejects the message, and
-            // gets a snapshot.
+            // If `prev` has been compacted, fall back to the base. A peer that doesn't have the
+            // base will reject the message, and then we send it a snapshot.
             let prev = self.log.id(peer.next - 1).unwrap_or(self.log.base);
             // Until a peer first responds, `matched` is 0, and its whole log seems to be in flight.
             // So if the log is long, we only probe with heartbeats until we know where the peer is.
@@ -117,13 +135,14 @@ impl<T: Clone, D: Clone> Raft<T, D> {
             if is_heartbeat || !entries.is_empty() {
                 peer.next = prev.index + entries.len() + 1;
                 let body = Body::Append { prev, entries, commit: self.commit, sent_at: self.now };
-                // Entries may leave while this replica persists them (thesis §10.2.1).
+                // We can send entries while we are still persisting them ourselves
+                // (thesis §10.2.1).
                 self.before_persist.push(Message::new(self.id, to_id, self.term, body));
             }
         }
     }
 
-    /// Takes over the leader's entries if this log has the one before them.
+    /// Appends the leader's entries, provided that our log contains the entry just before them.
     pub(crate) fn on_append(&mut self, from: ReplicaID, body: Body<T, D>) {
         let Body::Append { prev, entries, commit, sent_at } = body else { return };
         // Compacted entries are committed, so the leader has the same ones.
@@ -135,8 +154,9 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         let mut last = prev;
         for entry in entries {
             last = LogId { term: entry.term, index: last.index + 1 };
-            // This may be an old message. So an entry that is here already stays, and so do those
-            // after it. The first one that differs replaces everything from there on.
+            // This could be a delayed message, so we must not truncate at an entry that we already
+            // have, or we would lose the ones after it. Only an entry that differs from ours
+            // replaces the rest of the log.
             if !self.log.contains_or_compacted(last) {
                 if last.index <= self.commit || entry.term > self.term {
                     return log::warn!("ignored leader {from}: its log contradicts this one");
@@ -146,12 +166,13 @@ impl<T: Clone, D: Clone> Raft<T, D> {
                 self.log.append(entry);
             }
         }
-        // What comes after `last` may differ from the leader's log.
+        // Any entries that we have after `last` may differ from the leader's, so stop there.
         self.commit = self.commit.max(commit.min(last.index));
         self.send(from, Body::AppendResponse { success: true, last, commit: self.commit, sent_at });
     }
 
-    /// Takes note of how far a peer is. If it lacks compacted entries, sends it a snapshot (§7).
+    /// Updates a peer's progress from its response, and sends it a snapshot if it needs entries
+    /// that we have compacted (§7).
     pub(crate) fn on_append_response(&mut self, from: ReplicaID, body: Body<T, D>) {
         let Body::AppendResponse { success, last, commit, sent_at } = body else { return };
         let Role::Leader { peers, transferee, .. } = &mut self.role else { return };
@@ -159,7 +180,8 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         peer.acked_at = peer.acked_at.max(sent_at);
         peer.active_at = self.now;
         if !success {
-            // A peer rejects heartbeats until its snapshot arrives, which a copy would only delay.
+            // A peer keeps rejecting heartbeats until its snapshot arrives. Sending the snapshot
+            // again would only make that take longer.
             let timeout = self.heartbeat_timeout.saturating_mul(SNAPSHOT_HEARTBEATS);
             let is_in_flight = peer.snapshot_sent_at.is_some_and(|at| self.now - at < timeout);
             if is_in_flight || sent_at <= peer.updated_at {
@@ -169,11 +191,11 @@ impl<T: Clone, D: Clone> Raft<T, D> {
                 log::warn!("replica {from} has lost its data: add it again with a new id");
                 peer.matched = 0;
             }
-            // Instead of going back one by one (§5.3), go back to what both logs certainly share.
+            // Rather than back up one entry at a time (§5.3), jump to what both logs must share.
             peer.next = peer.matched.max(commit.min(self.log.last().index)) + 1;
         }
         peer.updated_at = self.now;
-        // Also after a rejection, which names the last entry of the peer (§5.3, Log Matching).
+        // A rejection helps here too, because it names the peer's last entry (Log Matching, §5.3).
         if self.log.contains(last) {
             peer.snapshot_sent_at = None;
             peer.matched = peer.matched.max(last.index);
@@ -185,13 +207,13 @@ impl<T: Clone, D: Clone> Raft<T, D> {
             let membership = self.log.membership_at(snapshot.last_included_index).clone();
             self.send(from, Body::InstallSnapshot { snapshot, membership, sent_at: self.now });
         } else if *transferee == Some(from) && last == self.log.last() {
-            // It has the whole log, so it can take over (thesis §3.10).
+            // The transferee has our whole log now, so it can take over (thesis §3.10).
             self.send(from, Body::TimeoutNow);
         }
         self.advance_commit();
     }
 
-    /// Replaces the log by a snapshot, unless the log has all that is in it (§7).
+    /// Replaces the log with a snapshot, unless the log already covers everything in it (§7).
     pub(crate) fn install(&mut self, snapshot: Snapshot<D>, membership: Arc<Membership>) {
         let last = snapshot.last();
         // Reject absurd indices, so that later arithmetic cannot overflow.
@@ -203,7 +225,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         }
     }
 
-    /// Takes over a snapshot of the state machine, and compacts the log.
+    /// Stores a snapshot of our own state machine, and compacts the log.
     pub fn compact(&mut self, snapshot: Snapshot<D>) {
         let last = snapshot.last();
         let is_applied = last.index <= self.applied && self.log.contains(last);

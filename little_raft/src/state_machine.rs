@@ -1,7 +1,8 @@
-//! The user's side of replication: transitions, and the state machine that they change.
+//! The traits that connect a replica to your data: transitions, and the state machine that they
+//! change.
 
-/// A change of the state machine. Users propose it; every replica applies it, all in the same
-/// order.
+/// A change to the state machine. You propose transitions on the leader, and every replica applies
+/// them in the same order.
 ///
 /// Each replica clones a transition to apply it, unless you override
 /// [`StateMachine::apply_borrowed`].
@@ -9,35 +10,37 @@ pub trait StateMachineTransition: Clone + std::fmt::Debug {
     /// The type of the ids.
     type TransitionID: Eq;
 
-    /// The id under which [`StateMachine::register_transition_state`] reports what became of this
-    /// transition.
+    /// Returns the id that [`StateMachine::register_transition_state`] uses to report what happened
+    /// to this transition.
     ///
-    /// Never use an id twice, not even after a restart. With a [`Storage`], old transitions are
-    /// applied again after a restart, and reported again. With the same id, a waiting client would
-    /// take such a report for its own. A random number will do, or the time of the start together
-    /// with a counter. Only the no-op, which you pass to [`Replica::new`](crate::Replica::new), is
-    /// applied many times under one id, so no other transition may have that id.
+    /// Never use an id twice, not even after a restart. A replica with a [`Storage`] applies and
+    /// reports old transitions again when it restarts, and a client waiting on a reused id would
+    /// mistake such a report for its own. A random number will do, and so will the start time
+    /// combined with a counter. The one exception is the no-op that you pass to
+    /// [`Replica::new`](crate::Replica::new). It is applied many times under the same id, so no
+    /// other transition may use that id.
     ///
     /// [`Storage`]: crate::Storage
     fn get_id(&self) -> Self::TransitionID;
 }
 
-/// What has become of a transition.
+/// What has happened to a transition so far.
 ///
 /// The replica where a transition was proposed reports one of these sequences:
 ///
 /// * `Queued`, `Committed`, `Applied`: all went well.
-/// * `Queued`, `Abandoned`: the leader changed meanwhile.
+/// * `Queued`, `Abandoned`: the leader changed before the transition was applied.
 /// * `Abandoned`: this replica is not the leader.
 ///
 /// In one rare case, `Abandoned(OutcomeUnknown)` follows `Applied`: the replica paused halfway
 /// through an entry, and then a snapshot replaced that entry. The transition was applied, so trust
 /// the first report.
 ///
-/// A replica that has stopped reports nothing more. The outcome of queued transitions is unknown.
+/// A replica that has stopped reports nothing further, so the outcome of any transitions that were
+/// still queued is unknown.
 ///
-/// Every replica reports `Committed` and `Applied` when it applies a transition. After
-/// `Abandoned(OutcomeUnknown)` this can still happen.
+/// Every replica, not just the proposer, reports `Committed` and `Applied` when it applies a
+/// transition. That can still happen after `Abandoned(OutcomeUnknown)`.
 ///
 /// This enum and [`TransitionAbandonedReason`] are exhaustive on purpose: you have to know what
 /// each variant means in order to tell whether a transition is safe to repeat.
@@ -45,42 +48,44 @@ pub trait StateMachineTransition: Clone + std::fmt::Debug {
 pub enum TransitionState {
     /// The leader has appended the transition to its log. It can still be lost.
     Queued,
-    /// The transition is durable on a quorum, so it cannot be lost any more. It is applied next.
+    /// The transition is durable on a quorum, so it can no longer be lost. It is about to be
+    /// applied.
     Committed,
     /// This replica has just applied the transition.
     Applied,
-    /// The proposal has ended without a result, for this reason.
+    /// This replica has given up on the proposal, for the given reason.
     Abandoned(TransitionAbandonedReason),
 }
 
 /// Why a transition was abandoned.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TransitionAbandonedReason {
-    /// This replica is not the leader, or is transferring the leadership. The transition was not
-    /// applied anywhere: propose it again at the leader.
+    /// This replica is not the leader, or is about to hand over the leadership. The transition was
+    /// not applied anywhere, so it is safe to propose it again on the leader.
     NotLeader,
     /// Another leader replaced the entry. The transition was not applied and never will be.
     ConflictWithLeader,
-    /// This replica cannot know whether the transition was or will be applied: it has heard no
-    /// leader for an election timeout, or has received a snapshot that may contain the transition.
+    /// This replica cannot tell whether the transition was or will be applied. Either it has not
+    /// heard from a leader for an election timeout, or it received a snapshot that may already
+    /// contain the transition.
     OutcomeUnknown,
 }
 
-/// The answer to a read that [`StateMachine::get_pending_reads`] asked for.
+/// The answer to a read that you returned from [`StateMachine::get_pending_reads`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadState {
-    /// Answer the read from the local state now. That is linearizable: the state includes every
-    /// transition that was applied anywhere before the read was asked for.
+    /// You may now answer the read from the local state. The result is linearizable, because the
+    /// state includes every transition that was applied anywhere before the read started.
     Ready,
-    /// This replica does not lead, or does not lead any more. Ask the leader.
+    /// This replica is not the leader, or has lost the leadership. Ask the leader.
     Abandoned,
 }
 
-/// The state of a state machine after all entries up to `last_included_index`.
+/// The state of a state machine after applying all entries up to `last_included_index`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Snapshot<D> {
-    /// The index of the last entry in the snapshot. Programs for Little Raft 0.2 use this name.
+    /// The index of the last entry in the snapshot. The name is kept from Little Raft 0.2.
     pub last_included_index: usize,
     /// The term of that entry.
     pub last_included_term: usize,
@@ -95,90 +100,95 @@ impl<D> Snapshot<D> {
     }
 }
 
-/// What is replicated. It must be deterministic: the same transitions in the same order lead to the
-/// same state on every replica. So it must not use clocks, random numbers or any other input.
+/// The data that you want to replicate. It must be deterministic, so that the same transitions in
+/// the same order lead to the same state on every replica. That rules out clocks, random numbers
+/// and any other outside input.
 ///
-/// All methods are called by the thread that runs [`Replica::start`](crate::Replica::start), with
-/// the state machine's mutex locked and no other. While a method runs, no heartbeat can leave. If
-/// that delays heartbeats, the replica logs a warning.
+/// All methods are called on the thread that runs [`Replica::start`](crate::Replica::start), which
+/// holds the state machine's mutex and no other. The replica cannot send heartbeats while one of
+/// them is running, and logs a warning if that makes a heartbeat late.
 ///
 /// `D` is what a snapshot holds: the state itself, or a handle to it.
 pub trait StateMachine<T: StateMachineTransition, D: Clone = Vec<u8>> {
-    /// Reports what has become of a transition; see [`TransitionState`].
+    /// Reports what has happened to a transition; see [`TransitionState`].
     fn register_transition_state(&mut self, transition_id: T::TransitionID, state: TransitionState);
 
-    /// Applies a transition that is committed. Each one is applied once, in the order of the log.
-    /// After a restart the transitions that follow the latest snapshot are applied again, unless
-    /// [`get_applied_index`](Self::get_applied_index) says otherwise. Each new leader adds one
-    /// no-op, which arrives here as well.
+    /// Applies a committed transition. Each transition is applied once, in log order. After a
+    /// restart, the transitions that follow the latest snapshot are applied again, unless
+    /// [`get_applied_index`](Self::get_applied_index) says that you already have them. Every new
+    /// leader appends one no-op, which arrives here like any other transition.
     fn apply_transition(&mut self, transition: T);
 
-    /// Like [`apply_transition`](Self::apply_transition), but the transition stays in the log. This
-    /// is what the replica calls, so override it if your transitions are expensive to clone.
+    /// Like [`apply_transition`](Self::apply_transition), but borrows the transition from the log.
+    /// The replica actually calls this method, and the default clones the transition, so override
+    /// it if your transitions are expensive to clone.
     fn apply_borrowed(&mut self, transition: &T) {
         self.apply_transition(transition.clone());
     }
 
-    /// The transitions to propose; each is returned once. Called after a notification on the
-    /// channel `recv_transition` of [`Replica::start`](crate::Replica::start).
+    /// Returns any new transitions to propose. Called after you notify the `recv_transition`
+    /// channel of [`Replica::start`](crate::Replica::start).
     ///
     /// Up to 4,096 of them become one log entry, which always travels in one message. So if your
     /// transitions are large, return a few megabytes at a time and send another notification.
     fn get_pending_transitions(&mut self) -> Vec<T>;
 
-    /// For a state machine that keeps its state on disk: the index of the last entry that is
-    /// contained in it. Called once, at the start. Only later entries are applied.
+    /// If your state machine keeps its state on disk, return the index of the last entry that the
+    /// state reflects. Called once at startup, and only later entries are applied.
     fn get_applied_index(&mut self) -> usize {
         0
     }
 
-    /// All transitions up to this index have been applied. The log consists of entries, each with
-    /// any number of transitions; this is called after each complete entry. A state machine that
-    /// keeps its state on disk persists the index together with the state, in one atomic write.
+    /// Reports that all transitions up to this index have been applied. An entry can hold any
+    /// number of transitions, and this is called after the last one of each entry. If your state
+    /// machine keeps its state on disk, persist the index together with the state in one atomic
+    /// write.
     fn register_applied_index(&mut self, _last_index: usize, _last_term: usize) {}
 
-    /// The initial state of a new cluster, if it should not start out empty. Called only at the
-    /// very first start, and all replicas must return the same state. The replica chooses a term
-    /// and an index for it, and hands it back through [`set_snapshot`](Self::set_snapshot).
+    /// Returns the initial state of a new cluster, if it should not start out empty. This is only
+    /// called on the very first start, and all replicas must return the same state. The replica
+    /// assigns it a term and an index, and hands it back through
+    /// [`set_snapshot`](Self::set_snapshot).
     fn get_snapshot(&mut self) -> Option<Snapshot<D>> {
         None
     }
 
-    /// Returns a snapshot of the present state, with exactly this index and term. Called when
-    /// [`Replica::with_snapshots`](crate::Replica::with_snapshots) asked for snapshots and enough
-    /// transitions have been applied.
+    /// Returns a snapshot of the current state, labelled with exactly this index and term. Only
+    /// called if you have enabled [`Replica::with_snapshots`](crate::Replica::with_snapshots), each
+    /// time enough transitions have been applied.
     ///
     /// # Panics
-    /// If it is called, but not implemented.
+    /// The default implementation panics.
     fn create_snapshot(&mut self, last_index: usize, last_term: usize) -> Snapshot<D> {
         panic!("implement StateMachine::create_snapshot, called at {last_index}@{last_term}")
     }
 
-    /// For snapshots that take long to write. Copy the state in
-    /// [`register_applied_index`](Self::register_applied_index), and only there: at other times,
-    /// half an entry may have been applied. Write the copy in a thread of your own, and return the
-    /// snapshot here, once, with that index and term. Called several times per heartbeat timeout.
+    /// Lets you take snapshots in the background if they are slow to write. Copy the state in
+    /// [`register_applied_index`](Self::register_applied_index), which is the only time at which
+    /// you can be sure that no entry is half applied. Write the copy on a thread of your own. When
+    /// that is done, return the snapshot from here once, labelled with the index and term of the
+    /// copy. Called several times per heartbeat timeout.
     fn get_finished_snapshot(&mut self) -> Option<Snapshot<D>> {
         None
     }
 
-    /// Replaces the state by that of the snapshot. Called at the start, and when this replica has
-    /// fallen so far behind that the leader sends its state instead of the log.
+    /// Replaces the state with the snapshot. Called at startup, and when this replica has fallen so
+    /// far behind that the leader sends a snapshot instead of log entries.
     ///
     /// # Panics
-    /// If it is called, but not implemented.
+    /// The default implementation panics.
     fn set_snapshot(&mut self, snapshot: Snapshot<D>) {
         panic!("implement StateMachine::set_snapshot, called with {:?}", snapshot.last())
     }
 
-    /// The ids of reads that wait for permission to use the local state; each is returned once. The
-    /// leader gives it when it is sure that it still leads. Called together with
-    /// [`get_pending_transitions`](Self::get_pending_transitions).
+    /// Returns the ids of any new reads that are waiting for permission to use the local state. The
+    /// leader gives that permission once it has confirmed that it is still the leader. Called
+    /// together with [`get_pending_transitions`](Self::get_pending_transitions).
     fn get_pending_reads(&mut self) -> Vec<T::TransitionID> {
         Vec::new()
     }
 
-    /// Answers a read that [`get_pending_reads`](Self::get_pending_reads) returned, exactly once,
-    /// unless the replica stops before.
+    /// Answers a read that [`get_pending_reads`](Self::get_pending_reads) returned. Each read is
+    /// answered exactly once, unless the replica stops first.
     fn register_read_state(&mut self, _read_id: T::TransitionID, _state: ReadState) {}
 }

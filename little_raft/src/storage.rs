@@ -1,5 +1,6 @@
-//! The user's side of durability: one load at the start, and then one atomic write for all that has
-//! changed in an iteration of the replica's loop.
+//! The trait that connects a replica to your disk. The replica loads its state once at startup.
+//! After that, it persists everything that changed in an iteration of its loop with one atomic
+//! write.
 
 use crate::{Entry, Index, LogId, Membership, ReplicaID, Snapshot, Term};
 use std::{io, sync::Arc};
@@ -14,28 +15,31 @@ use std::{io, sync::Arc};
 pub struct LogUpdate<T, D = Vec<u8>> {
     /// The current term.
     pub term: Term,
-    /// The replica that got this replica's vote in that term.
+    /// The candidate that this replica voted for in `term`, if any.
     pub voted_for: Option<ReplicaID>,
     /// The last compacted entry. Remove it and all entries before it, but keep its term and index.
     pub base: LogId,
-    /// The membership at `base`.
+    /// The membership in effect at `base`.
     pub membership: Arc<Membership>,
-    /// The index of the first one of `entries`. They replace all stored entries from here on.
+    /// The index of the first entry in `entries`. Any stored entries from this index on are
+    /// replaced.
     pub first: Index,
     /// New entries.
     pub entries: Vec<Entry<T>>,
-    /// If there is a snapshot here, it replaces the previous one.
+    /// A new snapshot, which replaces the stored one. `None` means that the stored one stays.
     pub snapshot: Option<Snapshot<D>>,
 }
 
-/// Keeps what a replica must remember after a crash. `little_raft_disk` has a write-ahead log.
+/// Stores what a replica must remember across a crash. `little_raft_disk` implements this as a
+/// write-ahead log.
 ///
-/// Both methods are called by the thread that runs [`Replica::start`](crate::Replica::start), with
-/// no mutex locked. After an error the replica stops and returns it, and does not use the storage
-/// again.
+/// Both methods are called on the thread that runs [`Replica::start`](crate::Replica::start), with
+/// no mutex held. If one of them fails, the replica stops, returns the error, and never uses the
+/// storage again.
 ///
-/// A [`LogUpdate`] says: forget all entries up to `base`, and replace all entries from `first` on
-/// by `entries`. This storage does that in memory. One for a disk does the same with a file:
+/// A [`LogUpdate`] tells you to forget all entries up to `base`, and to replace all entries from
+/// `first` on with `entries`. The following storage does that in memory, and a real one does the
+/// same with a file:
 ///
 /// ```
 /// use little_raft::{LogUpdate, Storage};
@@ -71,18 +75,19 @@ pub struct LogUpdate<T, D = Vec<u8>> {
 /// }
 /// ```
 pub trait Storage<T, D = Vec<u8>>: Send {
-    /// All updates that were persisted, merged into the one update that has the same effect on an
-    /// empty storage: the latest term and vote, the latest `base` with all entries after it, and
-    /// the latest snapshot. Returns `None` if there were none. Called once, before `persist`.
+    /// Returns all updates persisted so far, merged into a single update that would have the same
+    /// effect on an empty storage. It contains the latest term and vote, the latest `base` with all
+    /// entries after it, and the latest snapshot. Returns `None` if nothing was ever persisted.
+    /// Called once, before the first `persist`.
     ///
     /// # Errors
-    /// If anything that was persisted is missing or corrupt. Never return only a part of it.
+    /// Fail if anything that was persisted is missing or corrupt. Never return just a part of it.
     fn load(&mut self) -> io::Result<Option<LogUpdate<T, D>>>;
 
-    /// Makes the update durable before it returns, which on a disk takes an fsync. If the machine
-    /// crashes meanwhile, either the whole update is durable or nothing of it.
+    /// Makes the update durable before returning, which on a disk means an fsync. If the machine
+    /// crashes in the middle, either all of the update must survive or none of it.
     ///
     /// # Errors
-    /// If it is not certain that the update is durable.
+    /// Fail unless you are certain that the update is durable.
     fn persist(&mut self, update: LogUpdate<T, D>) -> io::Result<()>;
 }

@@ -1,4 +1,4 @@
-//! The stock of a shop, tested on a cluster that is partitioned, restarted and enlarged.
+//! A shop's stock, tested on a cluster that gets partitioned, restarted and enlarged.
 
 use little_raft_cluster::{Error, State, TestCluster};
 use serde::{Deserialize, Serialize};
@@ -28,7 +28,7 @@ fn main() -> Result<(), Error> {
     let mut cluster = TestCluster::of(Stock::default(), 3);
     cluster.submit(10)?;
 
-    // A partitioned leader commits nothing. The others go on without it.
+    // A partitioned leader cannot commit anything. The others carry on without it.
     let old_leader = cluster.wait_for_leader()?;
     cluster.partition([old_leader]);
     assert!(cluster.replica(old_leader).submit(1_000).is_err());
@@ -37,7 +37,7 @@ fn main() -> Result<(), Error> {
     }
     assert_eq!(cluster.read(|stock| stock.apples)?, 0);
 
-    // The others have compacted their logs meanwhile, so it catches up with a snapshot.
+    // The others have compacted their logs by now, so the old leader needs a snapshot to catch up.
     cluster.heal();
     assert_eq!(cluster.wait_until_converged(|stock| stock.apples)?, 0);
 

@@ -8,7 +8,8 @@ use std::fmt;
 use std::mem::take;
 use std::sync::Arc;
 
-/// A network between replicas in one process, whose links can be cut. Clones are the same network.
+/// A network between replicas in one process, with links that you can cut. Clones refer to the same
+/// network.
 ///
 /// When an endpoint is dropped, the replicas that can reach it get a [`Hint::Down`]. When it comes
 /// back, or a link is restored, they get a [`Hint::Reconnected`].
@@ -18,21 +19,21 @@ pub struct ChannelNetwork<T, D = Vec<u8>> {
 
 struct Links<T, D> {
     replicas: BTreeMap<ReplicaID, Remote<T, D>>,
-    /// The links that lose all messages, by sender and receiver.
+    /// The links that drop all messages, as `(sender, receiver)`.
     cuts: BTreeSet<(ReplicaID, ReplicaID)>,
     is_unreliable: bool,
-    /// A message that waits until a later one has overtaken it.
+    /// A message that we are holding back so that later ones overtake it.
     delayed: Option<Message<T, D>>,
 }
 
-/// The attachment of one replica to the network. Dropping it leaves the network.
+/// One replica's attachment to the network. Dropping it disconnects the replica.
 struct Port<T, D> {
     id: ReplicaID,
     links: Arc<Mutex<Links<T, D>>>,
 }
 
 impl<T: Clone + Send + Sync + 'static, D: Clone + Send + 'static> ChannelNetwork<T, D> {
-    /// Connects a replica.
+    /// Connects a replica to the network, and returns its endpoint.
     ///
     /// # Panics
     /// If another endpoint with this id still exists.
@@ -47,7 +48,7 @@ impl<T: Clone + Send + Sync + 'static, D: Clone + Send + 'static> ChannelNetwork
         })
     }
 
-    /// From now on, what `from` sends to `to` is lost. The other direction still works.
+    /// Drops everything that `from` sends to `to` from now on. The other direction keeps working.
     pub fn cut(&self, from: ReplicaID, to: ReplicaID) {
         self.links.lock().cuts.insert((from, to));
     }
@@ -67,8 +68,8 @@ impl<T: Clone + Send + Sync + 'static, D: Clone + Send + 'static> ChannelNetwork
         self.links.lock().is_connected(one, other)
     }
 
-    /// While the network is unreliable, a tenth of the messages is lost, a tenth arrives twice, and
-    /// a tenth is overtaken by later ones.
+    /// While the network is unreliable, it loses a tenth of the messages, duplicates a tenth, and
+    /// delays another tenth so that they arrive out of order.
     pub fn set_unreliable(&self, is_unreliable: bool) {
         self.links.lock().is_unreliable = is_unreliable;
     }
@@ -79,7 +80,7 @@ impl<T, D> Links<T, D> {
         !self.cuts.contains(&(one, other)) && !self.cuts.contains(&(other, one))
     }
 
-    /// Gives a hint about one replica to all others that are connected to it.
+    /// Sends a hint about one replica to all the others that are connected to it.
     fn announce(&self, about: ReplicaID, hint: Hint) {
         for (id, replica) in &self.replicas {
             if *id != about && self.is_connected(*id, about) {

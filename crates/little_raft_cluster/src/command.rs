@@ -9,9 +9,10 @@ use std::sync::{Arc, Weak};
 /// Where the outcome of a command is left for the caller.
 pub(crate) type OutcomeSlot<O> = Mutex<Option<O>>;
 
-/// A transition made of a command `C`, which has an outcome `O`. Use it as the transition of your
-/// [`StateMachine`](little_raft::StateMachine), and you need no IDs and no no-op of your own, and
-/// [`Handle::submit`](crate::Handle::submit) returns the outcome. The default is the no-op.
+/// A transition that wraps a command `C` with an outcome `O`. If you use it as the transition type
+/// of your [`StateMachine`](little_raft::StateMachine), you don't have to come up with IDs or a
+/// no-op, and [`Handle::submit`](crate::Handle::submit) returns the outcome to the caller.
+/// `Command::default()` is the no-op.
 ///
 /// ```
 /// use little_raft::{StateMachine, TransitionState};
@@ -45,8 +46,8 @@ pub struct Command<C, O = ()> {
     id: u64,
     /// `None` in the no-op.
     command: Option<C>,
-    /// Only the process in which the command was submitted has this. The reference is weak so that
-    /// the log does not keep outcomes alive that nobody is waiting for.
+    /// Only set in the process that submitted the command. The reference is weak so that the log
+    /// does not keep outcomes alive that nobody is waiting for.
     #[serde(skip, default = "Weak::new")]
     outcome: Weak<OutcomeSlot<O>>,
 }
@@ -56,8 +57,8 @@ impl<C, O> Command<C, O> {
         Command { outcome: Arc::downgrade(slot), ..Command::from(command) }
     }
 
-    /// Calls `apply` with the command, unless this is the no-op. If a caller is waiting for the
-    /// command, it gets what `apply` returns.
+    /// Calls `apply` with the command, unless this is the no-op. If somebody is waiting for the
+    /// command, they get the value that `apply` returns.
     pub fn apply(self, apply: impl FnOnce(C) -> O) {
         let Some(command) = self.command else { return };
         let outcome = apply(command);
@@ -88,7 +89,7 @@ impl<C: Clone + Debug, O> StateMachineTransition for Command<C, O> {
     }
 }
 
-// Deriving these two would demand that the outcome implements them as well.
+// We write `Clone` and `Debug` by hand, because deriving them would require `O` to have them too.
 impl<C: Clone, O> Clone for Command<C, O> {
     fn clone(&self) -> Self {
         Command { id: self.id, command: self.command.clone(), outcome: self.outcome.clone() }

@@ -1,5 +1,5 @@
-//! The limits on what replicas send to each other. The format is that of
-//! [`little_raft_disk::encoding`].
+//! Limits on the size and depth of what replicas send to each other. The format itself is defined
+//! by [`little_raft_disk::encoding`].
 
 use crate::Error;
 use little_raft_disk::encoding::{self, MAX_DEPTH, round_trip};
@@ -7,7 +7,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 /// We stop adding transitions to an entry, and entries to a message, at this many bytes. Heartbeats
-/// queue up behind a message, and at 100 Mbit/s this one takes a little under one heartbeat timeout.
+/// queue up behind a message, and at 100 Mbit/s, a message of this size takes a little less than
+/// the default heartbeat timeout.
 pub(crate) const BATCH_BYTES: usize = 1 << 20;
 
 /// The hard limit for one encoded message, which matters for snapshots and for huge transitions. It
@@ -21,14 +22,15 @@ const MAX_TRANSITION_BYTES: usize = MAX_MESSAGE_BYTES - BATCH_BYTES;
 /// either. Half of it leaves ample room, and is the limit that users know from `serde_json`.
 const MAX_TRANSITION_DEPTH: usize = MAX_DEPTH / 2;
 
-/// The stack of a thread that decodes messages or applies transitions. Without optimization, one
-/// level of a large enum can take tens of kilobytes. Only the part that is used takes memory.
+/// The stack size for threads that decode messages or apply transitions. In an unoptimized build,
+/// each level of a large enum can take tens of kilobytes. Only the part of a stack that is actually
+/// used takes up memory.
 pub(crate) const STACK_BYTES: usize = MAX_DEPTH * (64 << 10);
 
 /// Returns the size of a transition in bytes, or why it must not enter the log.
 pub(crate) type Measure<T> = fn(&T) -> Result<usize, Error>;
 
-/// The [`Measure`] of every handle. A storage that cannot write a transition has to stop the
+/// The [`Measure`] that every handle uses. A storage that cannot write a transition has to stop the
 /// replica, so we must find the problem earlier, while there is still a caller to report it to.
 pub(crate) fn measure<T: Serialize + DeserializeOwned>(transition: &T) -> Result<usize, Error> {
     match round_trip(transition, MAX_TRANSITION_DEPTH) {
@@ -39,7 +41,7 @@ pub(crate) fn measure<T: Serialize + DeserializeOwned>(transition: &T) -> Result
     }
 }
 
-/// The size of a value in bytes, without encoding it. Zero if it cannot be encoded.
+/// Returns the encoded size of a value in bytes without allocating, or 0 if it cannot be encoded.
 pub(crate) fn encoded_size(value: &impl Serialize) -> usize {
     postcard::serialize_with_flavor(value, postcard::ser_flavors::Size::default()).unwrap_or(0)
 }

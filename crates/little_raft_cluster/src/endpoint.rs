@@ -1,4 +1,9 @@
-//! The [`Cluster`] that all networks of this package share.
+//! The [`Cluster`] implementation behind all the networks in this package.
+//!
+//! It is a mailbox with two sides. The replica's thread owns the [`Endpoint`], from which it
+//! collects messages, hints and requests, and to which it publishes its status. All other threads,
+//! whether they belong to the transport or to callers, use a [`Remote`] to fill the mailbox and to
+//! wait for a status.
 
 use crate::Error;
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
@@ -17,33 +22,38 @@ const MAX_UNREAD: usize = 10_000;
 
 type RequestResult = Result<(), RejectionReason>;
 
-/// One replica's end of a network. It implements [`Cluster`], and notifies the replica.
+/// One replica's end of a network. It implements [`Cluster`], and wakes the replica when something
+/// arrives.
 ///
-/// Give it to [`Handle::start`](crate::Handle::start). Or use it with a
-/// [`Replica`](little_raft::Replica) of your own, whose `recv_msg` is
-/// [`notifications`](Self::notifications). When it is dropped, the replica leaves the network.
+/// Pass it to [`Handle::start`](crate::Handle::start). You can also use it with a
+/// [`Replica`](little_raft::Replica) of your own, by passing [`notifications`](Self::notifications)
+/// as `recv_msg`. Dropping the endpoint disconnects the replica from the network.
 pub struct Endpoint<T, D = Vec<u8>> {
     id: ReplicaID,
     remote: Remote<T, D>,
     send: Box<dyn FnMut(Message<T, D>) + Send>,
     notifications: Receiver<()>,
-    /// The hints that came with the messages of this iteration. A later hint must not overtake the
-    /// last message of a replica that is down.
+    /// The hints that we took from the mailbox together with this iteration's messages. If we took
+    /// them separately, a `Down` hint could overtake the last message from the dead replica, and
+    /// that message would then make it look alive again.
     hints: Vec<Hint>,
-    /// Those whose requests the replica has taken in this iteration, in their order.
+    /// Where to send the result of each request that the replica picked up in this iteration, in
+    /// order.
     requesters: VecDeque<Sender<RequestResult>>,
-    /// The results of these requests. They wait for the status that shows their effect.
+    /// The results of those requests. We hold them back until the status that shows their effect
+    /// has been published.
     results: Vec<RequestResult>,
 }
 
-/// The outside of an [`Endpoint`], for other threads. Clones refer to the same endpoint.
+/// The side of an [`Endpoint`] that other threads use, to deliver messages and to look at the
+/// replica's status. Clones refer to the same endpoint.
 pub struct Remote<T, D = Vec<u8>> {
     shared: Arc<Shared<T, D>>,
 }
 
 struct Shared<T, D> {
     mailbox: Mutex<Mailbox<T, D>>,
-    /// Signals a new status, and the end of the replica.
+    /// Signalled when there is a new status, and when the replica stops.
     changed: Condvar,
     notify: Sender<()>,
 }
@@ -61,13 +71,15 @@ struct Mailbox<T, D> {
 struct PendingRequest {
     request: Request,
     requester: Sender<RequestResult>,
-    /// The thread that waits for the result. It has no other request meanwhile.
+    /// The thread that is waiting for the result. A thread only has one request at a time, so this
+    /// identifies the request if it has to be withdrawn.
     thread: ThreadId,
 }
 
 impl<T, D> Endpoint<T, D> {
-    /// An endpoint for a transport of your own. `connect` gets the [`Remote`] to which that
-    /// delivers, and returns the function that sends a message to its `to_id` without blocking.
+    /// Creates an endpoint for a transport of your own. `connect` receives the [`Remote`] to which
+    /// your transport should deliver incoming messages. It returns a function that sends a message
+    /// to its `to_id`, which must not block.
     pub fn new<F>(id: ReplicaID, connect: impl FnOnce(Remote<T, D>) -> F) -> Self
     where
         F: FnMut(Message<T, D>) + Send + 'static,
@@ -105,17 +117,17 @@ impl<T, D> Endpoint<T, D> {
         self.send = Box::new(move |message| send(map(message)));
     }
 
-    /// The id of its replica.
+    /// The id of the replica that this endpoint belongs to.
     pub fn id(&self) -> ReplicaID {
         self.id
     }
 
-    /// The argument `recv_msg` of [`Replica::start`](little_raft::Replica::start).
+    /// The channel to pass as `recv_msg` to [`Replica::start`](little_raft::Replica::start).
     pub fn notifications(&self) -> Receiver<()> {
         self.notifications.clone()
     }
 
-    /// The outside of this endpoint.
+    /// Returns a [`Remote`] through which other threads can reach this endpoint.
     pub fn remote(&self) -> Remote<T, D> {
         self.remote.clone()
     }
@@ -178,7 +190,7 @@ impl<T, D> Drop for Endpoint<T, D> {
 }
 
 impl<T, D> Remote<T, D> {
-    /// Gives the replica a message.
+    /// Delivers a message to the replica, or drops it if the replica has too many unread ones.
     pub fn deliver(&self, message: Message<T, D>) {
         self.post(|mailbox| {
             if mailbox.messages.len() < MAX_UNREAD {
@@ -196,17 +208,17 @@ impl<T, D> Remote<T, D> {
         });
     }
 
-    /// Tells the replica to stop. It does so at the end of its iteration.
+    /// Tells the replica to stop at the end of its current iteration.
     pub fn halt(&self) {
         self.post(|mailbox| mailbox.should_halt = true);
     }
 
-    /// The leader, if the replica runs and knows one.
+    /// The current leader, or `None` if the replica does not know of one or has stopped.
     pub fn leader(&self) -> Option<ReplicaID> {
         self.shared.mailbox.lock().leader
     }
 
-    /// The replica's latest status. `None` before its first one, and when it has stopped.
+    /// The replica's latest status, or `None` if it has not reported one yet or has stopped.
     pub fn status(&self) -> Option<Status> {
         self.shared.mailbox.lock().status.as_deref().cloned()
     }
@@ -219,12 +231,13 @@ impl<T, D> Remote<T, D> {
         let thread = thread::current().id();
         self.post(|mailbox| mailbox.requests.push(PendingRequest { request, requester, thread }));
         let result = receive(&result, deadline);
-        // If the replica has not picked it up in time, it must not change the cluster much later.
+        // Withdraw the request if it is still queued, or it could change the cluster long after we
+        // reported a timeout.
         self.shared.mailbox.lock().requests.retain(|pending| pending.thread != thread);
         result
     }
 
-    /// Waits for a status that fulfils a condition. No lock is held while the condition runs.
+    /// Waits for a status that satisfies `condition`. No lock is held while `condition` runs.
     pub(crate) fn wait_for(
         &self, deadline: Instant, condition: impl Fn(&Status) -> bool,
     ) -> Result<Status, Error> {
@@ -238,7 +251,7 @@ impl<T, D> Remote<T, D> {
         Ok(Arc::unwrap_or_clone(status))
     }
 
-    /// Waits for a status other than the one that was `seen`.
+    /// Waits until there is a status, and it is a newer one than `seen`.
     fn next_status(
         &self, deadline: Instant, seen: Option<&Arc<Status>>,
     ) -> Result<Arc<Status>, Error> {

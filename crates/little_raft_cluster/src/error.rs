@@ -1,15 +1,15 @@
-//! Why a call of a replica has no result.
+//! The ways in which a call to a replica can fail.
 
 use little_raft::{RejectionReason, ReplicaID};
 use little_raft_disk::encoding;
 use std::fmt;
 
-/// Why a call has no result. [`is_definite`](Self::is_definite) says whether it may still take
-/// effect.
+/// Why a call failed. Use [`is_definite`](Self::is_definite) to find out whether it could still
+/// take effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Error {
-    /// This replica does not lead.
+    /// This replica is not the leader.
     NotLeader {
         /// The leader, if this replica knows it.
         leader: Option<ReplicaID>,
@@ -23,19 +23,19 @@ pub enum Error {
     /// The transition was refused, because it is nested more than 128 levels deep. Each struct,
     /// tuple, enum, collection and `Some` counts as a level.
     TooDeep,
-    /// The command was applied, but the state machine did not do that with
+    /// The command was applied, but the state machine did not call
     /// [`Command::apply`](crate::Command::apply), so there is no outcome to return.
     NoOutcome,
-    /// The replica that was to become a voter was removed before it had caught up.
+    /// The replica that was supposed to become a voter was removed before it caught up.
     Removed,
     /// The other replica did not take over the leadership within an election timeout.
     TransferFailed,
-    /// A new leader has replaced the transition's entry before it was committed.
+    /// A new leader replaced the transition's entry before it was committed.
     Overwritten,
-    /// The leader has rejected a membership change or a leadership transfer, or is in the middle of
-    /// a transfer and accepts no transitions.
+    /// The leader rejected a membership change or a leadership transfer, or it cannot accept
+    /// transitions because a transfer is in progress.
     Rejected(RejectionReason),
-    /// The leadership was lost during the call.
+    /// This replica lost the leadership during the call, which may or may not take effect.
     OutcomeUnknown,
     /// There was no outcome within [`Config::call_timeout`](crate::Config::call_timeout).
     Timeout,
@@ -45,7 +45,8 @@ pub enum Error {
 }
 
 impl Error {
-    /// Whether the call has certainly had no effect and never will, so that it is safe to repeat.
+    /// Returns true if the call definitely had no effect and never will, which makes it safe to
+    /// retry.
     pub fn is_definite(&self) -> bool {
         self.is_worth_retrying()
             || matches!(self, Error::Unreadable | Error::TooLarge | Error::TooDeep)

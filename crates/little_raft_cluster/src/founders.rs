@@ -1,4 +1,4 @@
-//! Remembers in a data directory with which founders its replica was first started.
+//! Records in a data directory which founders its replica was first started with.
 //!
 //! A replica that is started with the wrong founders may elect itself and commit entries that the
 //! real cluster knows nothing about. If it is then started with the right ones, nothing in Raft can

@@ -1,4 +1,9 @@
-//! A replica in a thread, and the calls that wait for it.
+//! Runs a replica on its own thread, and turns its callbacks into blocking calls.
+//!
+//! The core never returns a result directly. It picks up transitions and requests when it is ready,
+//! and reports what happened to them later. A [`Handle`] queues the call, wakes the replica, and
+//! waits for that report or for the timeout. Transitions and reads go through `hosted`, and
+//! membership changes and leadership transfers go through the [`Endpoint`].
 
 use crate::encoding::{STACK_BYTES, measure};
 use crate::endpoint::receive;
@@ -39,15 +44,16 @@ pub struct Config {
     /// The voters with which the cluster was founded. A replica that is not among them waits until
     /// the leader adds it. Default: none.
     ///
-    /// They must be the same at all replicas and at every start, even after the members have
-    /// changed. Otherwise two groups may each elect a leader, and their logs can get mixed.
-    /// [`Handle::open`] checks this, but [`Handle::start`] cannot.
+    /// This list must be the same on every replica and at every start, even after the members have
+    /// changed. Otherwise, two groups could each elect a leader, and their logs could get mixed up.
+    /// [`Handle::open`] checks this for you, but [`Handle::start`] cannot.
     pub founders: BTreeSet<ReplicaID>,
     /// The time between two heartbeats. Default: 100 ms.
     pub heartbeat_timeout: Duration,
     /// The shortest and the longest election timeout. Default: 500 ms and 1 s.
     pub election_timeout_range: (Duration, Duration),
-    /// Transitions between two snapshots, see [`Replica::with_snapshots`]. Default: 0, for none.
+    /// How many transitions to apply between snapshots; see [`Replica::with_snapshots`]. Default:
+    /// 0, which disables snapshots.
     pub snapshot_delta: usize,
     /// How long a call of the handle waits before it returns [`Error::Timeout`]. Default: 30 s.
     pub call_timeout: Duration,
@@ -66,15 +72,15 @@ impl Default for Config {
 }
 
 impl Config {
-    /// The default timeouts, with these [`founders`](Self::founders) and this
-    /// [`snapshot_delta`](Self::snapshot_delta).
+    /// Creates a configuration with the given [`founders`](Self::founders) and
+    /// [`snapshot_delta`](Self::snapshot_delta), and the default timeouts.
     pub fn new(founders: impl IntoIterator<Item = ReplicaID>, snapshot_delta: usize) -> Config {
         Config { founders: founders.into_iter().collect(), snapshot_delta, ..Config::default() }
     }
 
-    /// Settings for a [`TestCluster`](crate::TestCluster) of the replicas 1 to `voters`. They have
-    /// short timeouts, and take a snapshot after every four transitions, so that even a short test
-    /// exercises snapshots.
+    /// Settings for a [`TestCluster`](crate::TestCluster) with the replicas 1 to `voters`. The
+    /// timeouts are short, and a snapshot is taken every four transitions, so that even a short
+    /// test exercises snapshots.
     pub fn for_tests(voters: usize) -> Config {
         Config {
             heartbeat_timeout: Duration::from_millis(20),
@@ -83,7 +89,7 @@ impl Config {
         }
     }
 
-    /// When a call that begins now times out.
+    /// The deadline for a call that starts now.
     pub(crate) fn deadline(&self) -> Instant {
         // `Duration::MAX` would overflow the clock.
         const CENTURY: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
@@ -93,9 +99,9 @@ impl Config {
 
 /// A running replica. Any number of threads may call it at once. Dropping it stops the replica.
 ///
-/// Every call that returns an [`Error`] gives up after [`Config::call_timeout`], whatever the
-/// replica is busy with, and is withdrawn if the replica has not picked it up by then. If a closure
-/// that you pass in panics, the panic reaches you, and the replica carries on.
+/// Every call that can return an [`Error`] gives up after [`Config::call_timeout`], no matter what
+/// the replica is busy with. If the replica has not picked the call up by then, it is withdrawn. If
+/// a closure that you pass in panics, the panic is propagated to you and the replica carries on.
 pub struct Handle<S, T: StateMachineTransition, D = Vec<u8>> {
     id: ReplicaID,
     config: Config,
@@ -114,15 +120,18 @@ where
     T: StateMachineTransition<TransitionID: Send> + Send + Sync + 'static,
     D: Clone + Send + 'static,
 {
-    /// Starts a replica with its log on disk and a [`TcpNetwork`]. `dir` must have been
-    /// [created](crate::create), and says which replica this is. The no-op is `T::default()`.
+    /// Starts a replica with its log on disk and a [`TcpNetwork`]. You must have
+    /// [created](crate::create) `dir` beforehand, and it determines which replica this is. The
+    /// no-op is `T::default()`.
     ///
-    /// `addresses` are `host:port`. They must include this replica, which listens there, and should
-    /// include the founders. It learns the addresses of later members by itself.
+    /// `addresses` maps IDs to `host:port`. It must include this replica, which listens at its own
+    /// address, and it should include the founders. The replica learns the addresses of later
+    /// members by itself.
     ///
     /// # Errors
-    /// Those of [`DiskStorage::open`], [`TcpNetwork::bind`] and [`start`](Self::start). Also if the
-    /// founders are not those of the first start.
+    /// Fails if [`DiskStorage::open`], [`TcpNetwork::bind`] or [`start`](Self::start) fails, if
+    /// this replica is missing from `addresses`, or if the founders differ from those of the first
+    /// start.
     pub fn open(
         config: Config, dir: impl AsRef<Path>,
         addresses: impl IntoIterator<Item = (ReplicaID, impl Into<String>)>, machine: S,
@@ -189,7 +198,7 @@ where
         let report = ending.clone();
         let thread = thread::Builder::new().name(format!("replica {id}")).stack_size(STACK_BYTES);
         thread.spawn(move || {
-            // The closure owns the replica, so its port and its storage are closed afterwards.
+            // The closure owns the replica, so the port and the storage are closed when it returns.
             let run = move || replica.start(recv_msg, recv_transition);
             let result = catch_unwind(AssertUnwindSafe(run));
             callers.release_callers();
@@ -198,7 +207,7 @@ where
         })?;
         let handle =
             Handle { id, config, shared, remote, changing_members: Mutex::new(()), ending };
-        // A large storage may take longer to load than a call may wait.
+        // Keep waiting after a timeout, because a large log can take longer than that to load.
         while let Err(error) = handle.wait_for(|_| true) {
             if error == Error::Stopped {
                 handle.wait_until_stopped()?;
@@ -218,11 +227,12 @@ where
         self.submit_then(transition, |_| ())
     }
 
-    /// Like [`propose`](Self::propose), but returns what `observe` sees right after the transition,
-    /// before any other one. `observe` runs on the replica's thread, so it must be quick.
+    /// Like [`propose`](Self::propose), but also calls `observe` on the state right after the
+    /// transition, before any other is applied, and returns its result. `observe` runs on the
+    /// replica's thread, so it must be quick.
     ///
     /// # Errors
-    /// Those of [`propose`](Self::propose).
+    /// The same as for [`propose`](Self::propose).
     pub fn submit_then<R: Send + 'static>(
         &self, transition: impl Into<T>, observe: impl FnOnce(&S) -> R + Send + 'static,
     ) -> Result<R, Error> {
@@ -244,9 +254,9 @@ where
         }
     }
 
-    /// A linearizable read (thesis §6.4): `read` sees every transition that was applied anywhere
-    /// before this call. While `read` runs, a write has to wait for it, and then the heartbeats wait
-    /// too. So keep it much shorter than an election timeout.
+    /// Performs a linearizable read (thesis §6.4): `read` sees every transition that was applied
+    /// anywhere before this call. Keep `read` much shorter than an election timeout. A write that
+    /// arrives while it is running has to wait for it, and that holds up the heartbeats too.
     ///
     /// # Errors
     /// [`Error::NotLeader`] names the leader. A read is always safe to repeat.
@@ -263,11 +273,12 @@ where
         }
     }
 
-    /// For a state machine with pending transitions or reads of its own: lets `queue` add some, and
-    /// notifies the replica. `queue` must not change the replicated state.
+    /// For state machines that keep their own queue of pending transitions or reads. Calls `queue`
+    /// so that it can add some, and then wakes the replica. `queue` must not change the replicated
+    /// state.
     ///
-    /// A transition that [`propose`](Self::propose) would refuse is not proposed this way either.
-    /// The reason goes to the log, and the state machine is told `Abandoned(ConflictWithLeader)`.
+    /// A transition that [`propose`](Self::propose) would refuse is refused here too. We log the
+    /// reason, and report `Abandoned(ConflictWithLeader)` to the state machine.
     ///
     /// # Errors
     /// [`Error::Timeout`] if the state machine stays busy, in which case `queue` has not run.
@@ -284,9 +295,9 @@ where
     /// the same [`Config`] as the others.
     ///
     /// # Errors
-    /// Those of [`change_members`](Self::change_members). After [`Error::Timeout`] the replica may
-    /// still be catching up as a learner, and [`Error::Removed`] means that somebody removed it
-    /// meanwhile. The call is always safe to repeat.
+    /// The same as for [`change_members`](Self::change_members). After [`Error::Timeout`], the
+    /// replica may still be catching up as a learner. [`Error::Removed`] means that somebody
+    /// removed it in the meantime. The call is always safe to repeat.
     pub fn add_voter(&self, id: ReplicaID) -> Result<(), Error> {
         let deadline = self.config.deadline();
         self.edit_members(deadline, |members| {
@@ -310,7 +321,7 @@ where
     /// Removes a voter or a learner. Stop it afterwards, and never use its ID again.
     ///
     /// # Errors
-    /// Those of [`change_members`](Self::change_members). The call is always safe to repeat.
+    /// The same as for [`change_members`](Self::change_members). The call is always safe to repeat.
     pub fn remove_member(&self, id: ReplicaID) -> Result<(), Error> {
         self.edit_members(self.config.deadline(), |members| {
             members.learners.remove(&id);
@@ -322,7 +333,8 @@ where
     /// committed.
     ///
     /// # Errors
-    /// [`Error::NotLeader`] names the leader, and [`Error::Rejected`] has any other reason.
+    /// [`Error::NotLeader`] names the leader, and [`Error::Rejected`] carries any other reason why
+    /// the change was turned down.
     pub fn change_members(
         &self, voters: impl IntoIterator<Item = ReplicaID>,
         learners: impl IntoIterator<Item = ReplicaID>,
@@ -335,11 +347,11 @@ where
         })
     }
 
-    /// Transfers the leadership to another voter (thesis §3.10), and waits until that one leads.
-    /// The cluster accepts no transitions meanwhile.
+    /// Transfers the leadership to another voter (thesis §3.10), and waits until that voter is the
+    /// leader. The cluster accepts no transitions during the transfer.
     ///
     /// # Errors
-    /// Those of [`change_members`](Self::change_members), and [`Error::TransferFailed`].
+    /// [`Error::TransferFailed`], or any error of [`change_members`](Self::change_members).
     pub fn transfer_leadership(&self, to: ReplicaID) -> Result<(), Error> {
         let deadline = self.config.deadline();
         self.request(Request::TransferLeadership(to), deadline)?;
@@ -431,13 +443,13 @@ impl<S, T: StateMachineTransition, D> Handle<S, T, D> {
         self.id
     }
 
-    /// Reads the local state, which may be behind that of the cluster. This works at followers, and
-    /// after the replica has stopped. It has no timeout, but it only waits for the one method of
-    /// your state machine that may be running at the moment.
+    /// Reads the local state, which may lag behind the cluster's. This also works on followers, and
+    /// after the replica has stopped. There is no timeout, but at most it has to wait for a method
+    /// of your state machine that is currently running.
     ///
     /// # Panics
-    /// If it is called from a closure that is already looking at this replica's state, because it
-    /// would wait for itself.
+    /// If called from a closure that is already looking at this replica's state, where it would
+    /// deadlock.
     pub fn read_stale<R>(&self, read: impl FnOnce(&S) -> R) -> R {
         assert!(
             !self.shared.is_held_by_this_thread(),
@@ -456,7 +468,7 @@ impl<S, T: StateMachineTransition, D> Handle<S, T, D> {
     /// waiting get [`Error::Stopped`].
     ///
     /// # Errors
-    /// Those of [`wait_until_stopped`](Self::wait_until_stopped).
+    /// The same as for [`wait_until_stopped`](Self::wait_until_stopped).
     pub fn stop(&self) -> io::Result<()> {
         self.remote.halt();
         self.wait_until_stopped()
@@ -466,8 +478,8 @@ impl<S, T: StateMachineTransition, D> Handle<S, T, D> {
     /// process does not live on after its replica has failed.
     ///
     /// # Errors
-    /// Why the replica stopped by itself: its storage failed, or the state machine panicked. The
-    /// same reason went to the log when that happened.
+    /// If the replica stopped by itself, because its storage failed or the state machine panicked.
+    /// The same error was logged when it happened.
     pub fn wait_until_stopped(&self) -> io::Result<()> {
         match self.ending.wait() {
             Ok(()) => Ok(()),
@@ -478,7 +490,7 @@ impl<S, T: StateMachineTransition, D> Handle<S, T, D> {
 
 impl<S, T: StateMachineTransition, D> Drop for Handle<S, T, D> {
     fn drop(&mut self) {
-        // If it has failed, that is in the log already.
+        // If the replica failed, the error has already been logged.
         let _ = self.stop();
     }
 }
@@ -490,14 +502,14 @@ impl<S, T: StateMachineTransition, D> Debug for Handle<S, T, D> {
     }
 }
 
-/// Whether we lead, and this peer is a learner that still lacks entries up to `goal`.
+/// Whether we are the leader, and `id` is a learner that has not reached index `goal` yet.
 fn is_behind(status: &Status, id: ReplicaID, goal: Index) -> bool {
     let Role::Leader { peers, .. } = &status.role else { return false };
     let is_learner = status.membership.learners.contains(&id);
     is_learner && peers.get(&id).is_some_and(|peer| peer.matched < goal)
 }
 
-/// Logs the panic that has stopped a replica, and turns it into an error.
+/// Logs the panic that stopped a replica, and turns it into an error.
 fn report_panic(id: ReplicaID, panic: &(dyn Any + Send)) -> io::Error {
     let literal = panic.downcast_ref::<&str>().copied();
     let formatted = panic.downcast_ref::<String>().map(String::as_str);

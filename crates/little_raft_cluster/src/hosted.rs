@@ -18,14 +18,16 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 use std::thread::{self, ThreadId};
 
-/// Gets the state right after a transition was applied, or why that will not happen here.
+/// Called with the state right after a transition is applied, or with the reason why it was
+/// abandoned.
 pub(crate) type OnOutcome<S> = Box<dyn FnOnce(Result<&S, TransitionAbandonedReason>) + Send>;
 
 /// What the replica's thread and its callers share.
 pub(crate) struct Shared<S, T: StateMachineTransition> {
     pub(crate) machine: Mutex<S>,
     pub(crate) measure: Measure<T>,
-    /// The thread that is running a closure of a caller while it has `machine` locked.
+    /// The thread that is running a caller's closure with `machine` locked, if any. This lets
+    /// `read_stale` detect that it is about to deadlock.
     holder: Mutex<Option<ThreadId>>,
     queues: Mutex<Queues<S, T>>,
     notify: Sender<()>,
@@ -39,11 +41,12 @@ pub(crate) struct Ticket(u64);
 struct Queues<S, T: StateMachineTransition> {
     /// The transitions that the replica has not picked up yet.
     transitions: BTreeMap<Ticket, Measured<T>>,
-    /// In the order of their transitions, so the next outcome is nearly always that of the first.
+    /// The callers waiting for an outcome. They are in the order of their transitions, so the next
+    /// outcome nearly always belongs to the first one.
     writers: BTreeMap<Ticket, Writer<S, T>>,
     /// The reads that the replica has not picked up yet.
     new_readers: BTreeMap<Ticket, Sender<ReadState>>,
-    /// The reads that it has picked up, which it answers in this order.
+    /// The reads that the replica has picked up. It answers them in this order.
     readers: VecDeque<Sender<ReadState>>,
     tickets_issued: u64,
     has_stopped: bool,
@@ -86,7 +89,8 @@ impl<S, T: StateMachineTransition> Shared<S, T> {
         }
     }
 
-    /// Runs a closure of a caller. This thread must have `machine` locked.
+    /// Runs a caller's closure, recording this thread as the `holder` in the meantime. The thread
+    /// must have `machine` locked.
     pub(crate) fn holding<R>(&self, run: impl FnOnce() -> R) -> R {
         *self.holder.lock() = Some(thread::current().id());
         let result = catch_unwind(AssertUnwindSafe(run));
@@ -129,9 +133,9 @@ impl<S, T: StateMachineTransition> Shared<S, T> {
         ticket
     }
 
-    /// Removes what is still queued of a call that has timed out. Otherwise callers that keep
-    /// retrying at a stuck replica would fill its memory, and all their attempts would be applied
-    /// once it recovers.
+    /// Removes a call that has timed out from the queues. Otherwise, callers that keep retrying on
+    /// a stuck replica would fill its memory, and all their attempts would be applied once it
+    /// recovers.
     pub(crate) fn withdraw(&self, ticket: Ticket) {
         let mut queues = self.queues.lock();
         queues.transitions.remove(&ticket);
@@ -139,7 +143,7 @@ impl<S, T: StateMachineTransition> Shared<S, T> {
         queues.new_readers.remove(&ticket);
     }
 
-    /// Ends all calls that are waiting, because the replica has stopped.
+    /// Fails all waiting calls, because the replica has stopped.
     pub(crate) fn release_callers(&self) {
         let mut queues = self.queues.lock();
         queues.has_stopped = true;
@@ -155,8 +159,8 @@ impl<S, T: StateMachineTransition> Shared<S, T> {
     }
 }
 
-/// The state machine as the replica sees it. It passes every call on to that of the user, and adds
-/// the transitions and reads of the callers.
+/// The state machine as the replica sees it. It forwards every call to the user's state machine,
+/// and mixes in the transitions and reads of the handle's callers.
 pub(crate) struct Hosted<S, T: StateMachineTransition> {
     shared: Arc<Shared<S, T>>,
     /// We need an ID for the reads of our callers that cannot clash with one of the user's, and the

@@ -1,4 +1,4 @@
-//! A storage in memory.
+//! An in-memory storage.
 
 use little_raft::{LogUpdate, Storage};
 use little_raft_protocol::append;
@@ -6,8 +6,8 @@ use parking_lot::Mutex;
 use std::io::Result;
 use std::sync::Arc;
 
-/// Keeps everything in memory, where it outlives a [`Replica`](little_raft::Replica) but not the
-/// process: for tests and experiments. Clones share what is stored.
+/// A storage for tests and experiments. It keeps everything in memory, so the data outlives a
+/// [`Replica`](little_raft::Replica) but not the process. Clones share the same data.
 #[derive(Clone, Debug)]
 pub struct MemoryStorage<T, D = Vec<u8>> {
     stored: Arc<Mutex<Option<LogUpdate<T, D>>>>,

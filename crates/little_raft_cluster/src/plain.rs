@@ -6,11 +6,11 @@ use serde::{Serialize, de::DeserializeOwned};
 use std::fmt::Debug;
 use std::ops::Deref;
 
-/// A value that commands change. [`Plain`] turns it into a [`StateMachine`] whose snapshots are
-/// clones of the value. The front page has an example.
+/// A value that is changed by commands. [`Plain`] turns it into a [`StateMachine`] whose snapshots
+/// are clones of the value. See the crate's front page for an example.
 pub trait State: Clone + Send + 'static {
-    /// What changes the value. A [`Handle`](crate::Handle) serializes each command and reads it back
-    /// before it proposes it.
+    /// The commands that change the value. A [`Handle`](crate::Handle) serializes each command and
+    /// reads it back before proposing it.
     type Command: Clone + Debug + Serialize + DeserializeOwned + Send + Sync + 'static;
 
     /// What [`Handle::submit`](crate::Handle::submit) returns to the caller.
@@ -22,7 +22,7 @@ pub trait State: Clone + Send + 'static {
     fn apply(&mut self, command: Self::Command) -> Self::Outcome;
 }
 
-/// The state machine of a [`State`]. It dereferences to the state.
+/// Wraps a [`State`] to make it a [`StateMachine`]. Dereferences to the state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plain<S>(pub S);
 

@@ -9,20 +9,20 @@ use std::fmt::{self, Debug};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-/// A cluster in one process, for tests: a thread for each replica, a [`ChannelNetwork`] between
-/// them, and storages in memory that outlive a crash.
+/// A cluster in one process, for tests. Each replica runs on its own thread, talks to the others
+/// over a [`ChannelNetwork`], and has an in-memory storage that survives a simulated crash.
 ///
 /// Whatever a replica sends or persists is serialized and read back, as in production. So a test
 /// fails if your transitions or snapshots have a type that `little_raft_disk` cannot store.
 ///
-/// Methods that wait return [`Error::Timeout`] after [`Config::call_timeout`]. All methods panic if
-/// they are given an id that the cluster never had, or find that a replica has panicked or failed.
-/// Dropping the cluster checks that one last time.
+/// Methods that wait return [`Error::Timeout`] after [`Config::call_timeout`]. Methods panic if you
+/// pass an id that the cluster never had, or if they find that a replica has panicked or failed.
+/// Dropping the cluster checks for failed replicas one last time.
 pub struct TestCluster<S, T: StateMachineTransition, D = Vec<u8>> {
     config: Config,
     new_machine: Box<dyn Fn(ReplicaID) -> S + Send + Sync>,
     noop: T,
-    /// Looks at the final state of each replica.
+    /// Called on each running replica's state when the cluster is dropped.
     final_check: fn(&S),
     network: ChannelNetwork<T, D>,
     storages: BTreeMap<ReplicaID, MemoryStorage<T, D>>,
@@ -33,8 +33,7 @@ impl<S> TestCluster<Plain<S>, Command<S::Command, S::Outcome>, S>
 where
     S: State + Serialize + DeserializeOwned + Sync,
 {
-    /// Starts the replicas 1 to `voters`, each with a clone of this state, and with
-    /// [`Config::for_tests`].
+    /// Starts the replicas 1 to `voters` with [`Config::for_tests`]. Each gets a clone of `state`.
     pub fn of(state: S, voters: usize) -> Self {
         let new_machine = move |_| Plain(state.clone());
         let config = Config::for_tests(voters);
@@ -72,8 +71,8 @@ where
     T: Serialize + DeserializeOwned,
     D: Clone + Serialize + DeserializeOwned + Send + 'static,
 {
-    /// Starts the [founders](Config::founders), with any state machine. `new_machine` is called at
-    /// each start of a replica, and `noop` is the transition that changes nothing.
+    /// Starts the [founders](Config::founders) with a state machine of your own. `new_machine` is
+    /// called whenever a replica starts, and `noop` is the transition that changes nothing.
     ///
     /// # Panics
     /// If there are no founders.
@@ -97,15 +96,15 @@ where
         cluster
     }
 
-    /// A replica.
+    /// Returns the handle of a replica.
     ///
     /// # Panics
-    /// If it does not run.
+    /// If the replica is not running.
     pub fn replica(&self, id: ReplicaID) -> &Handle<S, T, D> {
         self.running.get(&id).unwrap_or_else(|| panic!("replica {id} does not run"))
     }
 
-    /// The replicas that run, in the order of their ids.
+    /// The running replicas, ordered by id.
     pub fn running(&self) -> impl Iterator<Item = &Handle<S, T, D>> {
         self.running.values()
     }
@@ -120,8 +119,9 @@ where
         &self.network
     }
 
-    /// The leader that a quorum follows and is connected to, if there is one now. A leader that was
-    /// just partitioned is not returned, although it does not know that yet.
+    /// Returns the current leader, provided that a quorum follows it and is connected to it. This
+    /// never returns a leader that you have just partitioned, even though it still thinks that it
+    /// leads.
     pub fn leader(&self) -> Option<ReplicaID> {
         let mut statuses = BTreeMap::new();
         for (id, replica) in &self.running {
@@ -148,11 +148,11 @@ where
         self.at_leader(|leader| Ok(leader.id()))
     }
 
-    /// Calls the leader, and tries again for as long as that is [safe](Error::is_definite) and may
-    /// still succeed.
+    /// Runs `call` on the leader, retrying for as long as that is [safe](Error::is_definite) and
+    /// could still succeed.
     ///
     /// # Errors
-    /// The first error after which it does not try again, or the last one when the time is up.
+    /// The first error that is not worth retrying, or the last error if the time runs out.
     pub fn at_leader<R>(
         &self, mut call: impl FnMut(&Handle<S, T, D>) -> Result<R, Error>,
     ) -> Result<R, Error> {
@@ -187,23 +187,24 @@ where
         self.at_leader(|leader| leader.read(&read))
     }
 
-    /// Waits until all members that run have applied all that is committed now, and returns what
-    /// `view` sees at them. Submit nothing meanwhile.
+    /// Waits until every running member has applied everything that is committed now, checks that
+    /// `view` returns the same value on all of them, and returns that value. Don't submit anything
+    /// in the meantime.
     ///
     /// # Errors
     /// [`Error::Timeout`] if there is no leader, or if a member is partitioned from it.
     ///
     /// # Panics
-    /// If the views differ. Then the state machine is not deterministic, or its snapshots lack
-    /// something.
+    /// If the views differ, which means that the state machine is not deterministic or that its
+    /// snapshots leave something out.
     pub fn wait_until_converged<V>(&self, view: impl Fn(&S) -> V) -> Result<V, Error>
     where
         V: PartialEq + Debug,
     {
         let (expected, status) = self.at_leader(|leader| {
             let expected = leader.read(&view)?;
-            // A status is published after its iteration. This second read shows that the iteration
-            // of the first one has ended.
+            // The status is only published at the end of an iteration. Once this second read
+            // returns, we know that the iteration that answered the first one is over.
             leader.read(|_| ())?;
             Ok((expected, leader.wait_for(|_| true)?))
         })?;
@@ -233,8 +234,8 @@ where
         self.network.heal();
     }
 
-    /// Stops a replica between two iterations of its loop. Only its storage is left. Returns the
-    /// stopped replica if it ran, for a last look at its state.
+    /// Stops a replica between two iterations of its loop, leaving only its storage. If it was
+    /// running, returns its handle so that you can take a last look at its state.
     pub fn crash(&mut self, id: ReplicaID) -> Option<Handle<S, T, D>> {
         self.expect_known(id);
         let replica = self.running.remove(&id)?;
@@ -242,7 +243,8 @@ where
         Some(replica)
     }
 
-    /// Crashes a replica if it runs, and starts it from its storage with a new state machine.
+    /// Starts a replica from its storage with a fresh state machine, crashing it first if
+    /// necessary.
     pub fn restart(&mut self, id: ReplicaID) {
         self.crash(id);
         let mut endpoint = self.network.endpoint(id);
@@ -261,7 +263,7 @@ where
         self.running.insert(id, replica);
     }
 
-    /// Crashes all replicas that run, as a power failure would, and then starts them again.
+    /// Crashes all running replicas, as a power failure would, and then starts them again.
     pub fn restart_all(&mut self) {
         let ids = Vec::from_iter(self.running.keys().copied());
         for id in &ids {
@@ -313,8 +315,8 @@ impl<S, T: StateMachineTransition, D> Drop for TestCluster<S, T, D> {
     }
 }
 
-/// Keeps what a disk would return instead of the update itself. So a field that serde skips is gone
-/// after a restart, as it would be in production.
+/// Stores a serialized and deserialized copy of each update, which is what a disk would give back.
+/// That way, a field that serde skips is gone after a restart, as it would be in production.
 struct Serializing<S>(S);
 
 impl<S: Storage<T, D>, T, D> Storage<T, D> for Serializing<S>

@@ -1,11 +1,11 @@
-//! Files and directories, and the errors that name them.
+//! Helpers for creating, syncing and locking files, and for errors that name the file at fault.
 
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io::{self, ErrorKind};
 use std::path::{Path, absolute};
 
-/// Options for a file that, if they create it, only its owner can read. A log holds all the data of
-/// its program, whatever access control that has.
+/// Returns options that make a newly created file readable only by its owner. A log contains all of
+/// a program's data, so anybody who can read it bypasses the program's own access control.
 pub fn private_file() -> OpenOptions {
     #[allow(unused_mut)] // On Windows, a file inherits the permissions of its directory.
     let mut options = File::options();
@@ -14,8 +14,8 @@ pub fn private_file() -> OpenOptions {
     options
 }
 
-/// Creates a directory and its missing parents, such that only their owner can enter them, and such
-/// that they survive a power loss. A directory that exists keeps its permissions.
+/// Creates a directory and any missing parents, and fsyncs them so that they survive a power loss.
+/// The new directories are only accessible to their owner. Existing ones keep their permissions.
 ///
 /// # Errors
 /// If a directory cannot be created or fsynced.
@@ -40,35 +40,36 @@ pub fn create_dir(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Makes the names of the files in a directory durable.
+/// Fsyncs a directory, which makes the creation, renaming and deletion of its files durable.
 ///
 /// # Errors
 /// If the directory cannot be opened or fsynced.
 pub fn sync_dir(dir: &Path) -> io::Result<()> {
     if cfg!(windows) {
-        // Windows does not open directories, and needs no fsync for them.
+        // `File::open` cannot open a directory on Windows, which needs no such fsync.
         return Ok(());
     }
-    // The directory of a relative path may be empty.
+    // The parent of a bare file name is the empty path.
     let dir = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
     let result = File::open(dir).and_then(|dir| dir.sync_all());
     result.map_err(|error| explain(error, "fsync", dir))
 }
 
-/// Creates or replaces a file, in such a way that a crash leaves either the old content or all of
-/// the new one. Only its owner can read it.
+/// Creates or replaces a file atomically, so that a crash leaves either the old content or all of
+/// the new content. Only the file's owner can read it.
 ///
-/// `write` gets an empty temporary file, which it can also read, and its path, which is `path` with
-/// `.new` appended. The file is then fsynced and renamed to `path`.
+/// `write` receives an empty temporary file that is open for reading and writing, along with its
+/// path, which is `path` with `.new` appended. Afterwards, we fsync the file and rename it to
+/// `path`.
 ///
 /// # Errors
-/// Those of `write`, in which case the old file stays, and any error of the disk.
+/// If `write` fails, in which case the old file is left as it was, or if the disk fails.
 pub fn write_atomically<R>(
     path: &Path, write: impl FnOnce(&mut File, &Path) -> io::Result<R>,
 ) -> io::Result<R> {
     let temporary = path.with_added_extension("new");
     let replace = || {
-        // What a crash has left behind would keep its permissions.
+        // If we reused a file that a crash left behind, it would keep its old permissions.
         let _ = fs::remove_file(&temporary);
         let mut file = private_file().read(true).write(true).create_new(true).open(&temporary)?;
         let result = write(&mut file, &temporary)?;
@@ -82,14 +83,14 @@ pub fn write_atomically<R>(
     Ok(result)
 }
 
-/// Keeps other replicas away from a directory.
+/// A lock on a data directory, which keeps other replicas from using it. Released on drop.
 #[derive(Debug)]
 pub(crate) struct Lock(File);
 
 impl Drop for Lock {
     fn drop(&mut self) {
-        // Closing the file is not enough: a child process that is just being started has it open as
-        // well.
+        // Closing the file is not enough. If another thread is spawning a child process right now,
+        // the child has the file open too, and would keep it locked.
         let _ = self.0.unlock();
     }
 }
@@ -103,7 +104,8 @@ pub(crate) fn lock_dir(dir: &Path) -> io::Result<Lock> {
     locked(dir, lock, result)
 }
 
-/// Keeps replicas away from a directory that is only read. One without a lock file has none.
+/// Takes a shared lock, so that no replica starts while we read the directory. Returns `None` if
+/// there is no lock file, in which case no replica is using the directory either.
 pub(crate) fn lock_for_reading(dir: &Path) -> io::Result<Option<Lock>> {
     let Ok(lock) = File::open(dir.join("lock")) else { return Ok(None) };
     let result = lock.try_lock_shared();
@@ -124,8 +126,8 @@ fn locked(dir: &Path, lock: File, result: Result<(), TryLockError>) -> io::Resul
     }
 }
 
-/// The files of a directory that are named by a number and this extension, in the order of the
-/// numbers.
+/// Finds the files in `dir` that are named `<number>.<extension>`, and returns their numbers in
+/// ascending order.
 pub(crate) fn numbered_files(dir: &Path, extension: &str) -> io::Result<Vec<u64>> {
     let mut numbers = Vec::new();
     for file in fs::read_dir(dir).map_err(|error| explain(error, "read", dir))? {
@@ -142,7 +144,8 @@ pub(crate) fn numbered_files(dir: &Path, extension: &str) -> io::Result<Vec<u64>
     Ok(numbers)
 }
 
-/// Says what could not be done, and what to do.
+/// Adds context to an I/O error: what we were trying to do, to which file, and what the user can do
+/// about it.
 pub(crate) fn explain(error: io::Error, action: &str, path: &Path) -> io::Error {
     let advice = match error.kind() {
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
@@ -157,7 +160,7 @@ pub(crate) fn explain(error: io::Error, action: &str, path: &Path) -> io::Error 
     io::Error::new(error.kind(), message)
 }
 
-/// The error for a file that has lost something.
+/// The error for a file that is damaged or incomplete at `offset`.
 pub(crate) fn corrupt(path: &Path, offset: usize) -> io::Error {
     let path = path.display();
     let message = format!("{path} is corrupt at byte {offset}: replace this replica");

@@ -1,4 +1,4 @@
-//! The file `identity`, which says what a directory is and whose it is:
+//! The `identity` file, which marks a data directory as ours and says which replica it belongs to:
 //!
 //! ```text
 //! little_raft_disk 1
@@ -29,7 +29,7 @@ fn content(identity: Identity) -> String {
     format!("{lines}checksum {:08x}\n", crc32fast::hash(lines.as_bytes()))
 }
 
-/// Fails if a replica has ever used this directory, or if it holds files of something else.
+/// Fails if a replica has ever used this directory, or if it contains unrelated files.
 pub(crate) fn check_unused(dir: &Path) -> io::Result<()> {
     // An interrupted `create` leaves the first two, and a new file system has the third.
     let harmless = ["lock", TEMPORARY_NAME, "lost+found"];
@@ -68,7 +68,8 @@ pub(crate) fn write_identity(dir: &Path, identity: Identity) -> io::Result<()> {
         .map_err(|error| explain(error, "write", &path))
 }
 
-/// The replica for which a data directory was created. This works while the replica runs, too.
+/// Returns the identity of the replica that a data directory was created for. This also works while
+/// the replica is running.
 ///
 /// # Errors
 /// [`ErrorKind::NotFound`] if no replica was created there, and [`ErrorKind::InvalidData`] if the

@@ -22,15 +22,16 @@
 //!
 //! # Files
 //!
-//! `identity` has the format version, the cluster and the replica. Records are numbered.
-//! `N.segment` has record N and those after it. When a segment is full, the
-//! next one is begun, in a file whose entries are all compacted, if there is one: writing over a
-//! file is faster than extending it. `N.snapshot` is the snapshot that came with record N. Only
-//! the latest one is kept.
+//! The file `identity` records the format version, the cluster and the replica. The log is a
+//! sequence of numbered records, split into segments, where `N.segment` starts with record N. When
+//! a segment is full, we start the next one. If an old segment's entries have all been compacted,
+//! we reuse its file, because overwriting a file is faster than extending it. `N.snapshot` is the
+//! snapshot that came with record N, and we only keep the latest.
 //!
-//! A torn write at the end of the log is discarded with a warning: a crash has interrupted it, so
-//! it was never acknowledged. A corrupt record is an error. A log that has lost its latest records
-//! looks like a shorter log, so that loss is not detected. The README has the details.
+//! A torn write at the end of the log is discarded with a warning. That is safe because the write
+//! was interrupted by a crash, and so was never acknowledged. A corrupt record is an error. We
+//! cannot detect that a log has lost its latest records, since it just looks like a shorter log.
+//! The README has the details.
 
 pub mod encoding;
 mod files;
@@ -78,7 +79,8 @@ pub fn create(dir: impl AsRef<Path>, cluster: ClusterID, replica: ReplicaID) -> 
     write_identity(dir, Identity { cluster, replica })
 }
 
-/// The storage of one replica.
+/// A [`Storage`] that keeps one replica's log and snapshot in a directory. See the crate's front
+/// page for an example.
 #[derive(Debug)]
 pub struct DiskStorage<T, D = Vec<u8>> {
     dir: PathBuf,
@@ -86,15 +88,15 @@ pub struct DiskStorage<T, D = Vec<u8>> {
     /// Held while the directory is in use.
     _lock: Option<Lock>,
     segment_size: u64,
-    /// The segments from the oldest to the one that is written.
+    /// The segments, oldest first. We append to the last one.
     segments: VecDeque<Segment>,
     /// The number of the next record.
     next_record: u64,
-    /// The record that brought the latest snapshot.
+    /// The number of the record that came with the latest snapshot, which also names its file.
     snapshot: Option<u64>,
-    /// Entries up to this index are not needed any more.
+    /// Entries up to this index have been compacted.
     base: Index,
-    /// Whether everything was loaded, and no write has failed since.
+    /// True once the log has been loaded, and for as long as no write fails.
     is_ready: bool,
     data: PhantomData<fn() -> (T, D)>,
 }
@@ -102,13 +104,14 @@ pub struct DiskStorage<T, D = Vec<u8>> {
 /// The content of a record.
 #[derive(Serialize, Deserialize)]
 struct Payload<T, D> {
-    /// The record that brought the latest snapshot. It is in a file of its own, not in the update.
+    /// The number of the record that came with the latest snapshot. The snapshot itself is in a
+    /// file of its own, not in `update`.
     snapshot: Option<u64>,
     update: LogUpdate<T, D>,
 }
 
 impl<T, D> DiskStorage<T, D> {
-    /// Opens the data directory that [`create`] has made for this replica.
+    /// Opens the data directory that [`create`] made for this replica.
     ///
     /// # Errors
     /// * [`ErrorKind::NotFound`] if no replica was created there.
@@ -143,7 +146,8 @@ impl<T, D> DiskStorage<T, D> {
         }
     }
 
-    /// Opens the next segment and reads its records.
+    /// Opens the next segment and reads its records. Fails unless it starts where the last one
+    /// ended.
     fn read_segment(&mut self, number: u64, access: Access) -> io::Result<(Segment, Vec<Vec<u8>>)> {
         if let Some(previous) = self.segments.back()
             && number != self.next_record
@@ -156,7 +160,7 @@ impl<T, D> DiskStorage<T, D> {
         Ok((segment, records))
     }
 
-    /// Prepares the files for the next record, whatever a crash has left.
+    /// Cleans up whatever a crash left behind, so that we can append the next record.
     fn resume(&mut self) -> io::Result<()> {
         if let Some(segment) = self.segments.back_mut() {
             segment.resume().map_err(|error| explain(error, "write", &segment.path))?;
@@ -165,11 +169,11 @@ impl<T, D> DiskStorage<T, D> {
         self.delete_old_snapshots()
     }
 
-    /// Begins the next segment, in a file that is not needed any more, if there is one.
+    /// Starts the next segment, reusing the file of a fully compacted one if possible.
     fn begin_segment(&mut self) -> io::Result<()> {
         check_owner(&self.dir, self.identity)?;
         let mut unused: Option<Segment> = None;
-        // The segment that was written last stays in any case: it has the latest term and vote.
+        // Always keep the newest segment, because it holds the latest term and vote.
         while self.segments.len() > 1 && self.segments[0].max_index <= self.base {
             if let Some(older) = unused.take() {
                 older.delete(&self.dir)?;
@@ -188,7 +192,8 @@ impl<T, D> DiskStorage<T, D> {
         self.dir.join(format!("{number:012}.snapshot"))
     }
 
-    /// Writes the snapshot of the next record. It counts only when that record is complete.
+    /// Writes the snapshot that goes with the next record. It only takes effect once that record is
+    /// complete, which is what makes the update atomic.
     fn write_snapshot(&mut self, content: &[u8]) -> io::Result<()> {
         check_owner(&self.dir, self.identity)?;
         let path = self.snapshot_path(self.next_record);
@@ -271,7 +276,8 @@ where
 }
 
 impl<T: DeserializeOwned, D: DeserializeOwned> DiskStorage<T, D> {
-    /// What [`load`](Storage::load) would return for a directory, without changing anything.
+    /// Returns what [`load`](Storage::load) would return for this directory, without changing any
+    /// files.
     ///
     /// # Errors
     /// If the directory is in use, cannot be read, or is corrupt.
@@ -311,7 +317,8 @@ impl<T: DeserializeOwned, D: DeserializeOwned> DiskStorage<T, D> {
         latest.map(|payload| self.complete(payload, entries, last)).transpose()
     }
 
-    /// Adds the entries up to the last one and the snapshot to the latest record.
+    /// Builds the result of `load` from the latest record, by filling in the entries from its base
+    /// up to `last`, and the snapshot.
     fn complete(
         &mut self, payload: Payload<T, D>, mut entries: BTreeMap<Index, Entry<T>>, last: Index,
     ) -> io::Result<LogUpdate<T, D>> {
@@ -336,7 +343,7 @@ impl<T: DeserializeOwned, D: DeserializeOwned> DiskStorage<T, D> {
     }
 }
 
-/// The index of the last entry after an update.
+/// The index of the log's last entry once this update has been applied.
 fn last_index<T, D>(update: &LogUpdate<T, D>) -> Index {
     update.first + update.entries.len() - 1
 }

@@ -1,13 +1,16 @@
-//! How a record is written to a file.
+//! The on-disk format of a record.
 //!
-//! A record has the bytes of one update. It is cut into sectors of 512 bytes:
+//! After a crash we have to tell a torn write, which is harmless, from corruption, which is not. A
+//! single checksum over the whole record would fail in both cases. So we cut each record, which
+//! holds one encoded update, into 512-byte sectors that have a checksum each:
 //!
 //! ```text
 //! checksum: u64 | number of the record: u64 | remaining length: u64 | up to 488 bytes, then zeros
 //! ```
 //!
-//! A disk writes a sector atomically. So after a crash each sector is either new, or what it
-//! was before: empty, or a part of an older record. A sector that is none of these is corrupt.
+//! A disk writes a sector atomically. After a crash, each sector therefore holds either the new
+//! data or what was there before, which is zeros or part of an older record. Anything else is
+//! corruption.
 
 use std::io::{self, Write};
 
@@ -15,7 +18,7 @@ pub(crate) const SECTOR: usize = 512;
 const HEADER: usize = 24;
 const CAPACITY: usize = SECTOR - HEADER;
 
-/// A record that was read.
+/// A complete record that was read from a file.
 #[derive(Debug)]
 pub(crate) struct Record {
     pub(crate) content: Vec<u8>,
@@ -29,17 +32,17 @@ pub(crate) struct CorruptAt(pub(crate) usize);
 
 struct Sector<'a> {
     number: u64,
-    /// The length of the record from here on.
+    /// How many bytes of content are left in the record, including those in this sector.
     remaining: usize,
     content: &'a [u8],
 }
 
-/// How many bytes the record with this content has.
+/// How many bytes a record with this content takes up on disk.
 pub(crate) fn record_length(content: &[u8]) -> usize {
     content.len().div_ceil(CAPACITY) * SECTOR
 }
 
-/// Writes the record with this number.
+/// Writes `content` as the record with the given number.
 pub(crate) fn write_record(out: &mut impl Write, number: u64, content: &[u8]) -> io::Result<()> {
     let mut remaining = content.len();
     for part in content.chunks(CAPACITY) {
@@ -55,7 +58,8 @@ pub(crate) fn write_record(out: &mut impl Write, number: u64, content: &[u8]) ->
     Ok(())
 }
 
-/// Reads the record with this number. `None` if a part of it was never written.
+/// Reads the record at offset `start`, which should have the given number. Returns `None` if any
+/// part of it was never written.
 pub(crate) fn read_record(
     bytes: &[u8], start: usize, number: u64,
 ) -> Result<Option<Record>, CorruptAt> {
@@ -75,7 +79,7 @@ pub(crate) fn read_record(
     }
 }
 
-/// The greatest number of a record of which there is a part somewhere after an offset, or 0.
+/// Returns the highest record number in any valid sector from `start` on, or 0 if there is none.
 pub(crate) fn latest_record(bytes: &[u8], start: usize) -> u64 {
     let offsets = (start..bytes.len()).step_by(SECTOR);
     let sectors = offsets.filter_map(|offset| read_sector(bytes, offset).ok().flatten());

@@ -1,4 +1,4 @@
-//! One file of the log: records, one after the other. Its name is the number of its first record.
+//! A segment is one file of the log. It holds consecutive records, and is named after the first.
 
 use crate::files::{corrupt, explain, private_file, sync_dir};
 use crate::record::{CorruptAt, SECTOR, latest_record, read_record, record_length, write_record};
@@ -7,8 +7,9 @@ use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 
-/// A file grows by writes of this size. Linux keeps what one write brings in one block of its
-/// cache, and each later fsync has to look through the whole block.
+/// We extend a file with writes of this size rather than one large write. Linux keeps the data from
+/// one write together in one block of its page cache, and every later fsync has to scan that whole
+/// block.
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,9 +23,10 @@ pub(crate) enum Access {
 pub(crate) struct Segment {
     pub(crate) path: PathBuf,
     file: File,
-    /// The number of the first record in it.
+    /// The number of the segment's first record.
     pub(crate) first_record: u64,
-    /// The highest log index of an entry in it.
+    /// The highest log index that any of its records reaches. Once the log is compacted up to
+    /// there, the segment is no longer needed.
     pub(crate) max_index: Index,
     /// The offset of the last record.
     last_record_at: u64,
@@ -39,7 +41,7 @@ impl Segment {
         dir.join(format!("{first_record:012}.segment"))
     }
 
-    /// Opens a file. [`read`](Self::read) reads its records.
+    /// Opens or creates a segment's file. Call [`read`](Self::read) to get its records.
     pub(crate) fn open(dir: &Path, first_record: u64, access: Access) -> io::Result<Segment> {
         let path = Segment::path(dir, first_record);
         let mut options = private_file();
@@ -50,15 +52,16 @@ impl Segment {
         Ok(Segment { path, file, first_record, max_index: 0, last_record_at: 0, end: 0, length })
     }
 
-    /// Renames the file of old records, so that the next records are written over them.
+    /// Renames a segment that we no longer need, so that new records can overwrite it. Its old
+    /// records have lower numbers, so they cannot be mistaken for new ones.
     pub(crate) fn reuse(self, dir: &Path, first_record: u64) -> io::Result<Segment> {
         let path = Segment::path(dir, first_record);
         fs::rename(&self.path, &path).map_err(|error| explain(error, "create", &path))?;
         Segment::open(dir, first_record, Access::Write)
     }
 
-    /// Appends a record and makes it durable. If the file is full, it becomes longer by `growth`
-    /// bytes more than necessary, because an fsync is slower when the length of the file changes.
+    /// Appends a record and makes it durable. If the record does not fit, we extend the file by an
+    /// extra `growth` bytes, because an fsync is slower when the file's length has changed.
     pub(crate) fn append(&mut self, number: u64, content: &[u8], growth: u64) -> io::Result<()> {
         let mut bytes = Vec::with_capacity(record_length(content));
         write_record(&mut bytes, number, content)?;
@@ -98,13 +101,14 @@ impl Segment {
         Ok(records)
     }
 
-    /// Prepares a segment that was read for the next record.
+    /// Prepares a segment that we have just read for appending.
     pub(crate) fn resume(&mut self) -> io::Result<()> {
-        // Parts of a torn write must not be mistaken for parts of the next one.
+        // Cut off any torn write. The next record gets the same number, so their sectors could mix.
         self.file.set_len(self.end)?;
         self.length = self.end;
-        // Write the last record again. It may only be in the memory of the system: after a failed
-        // fsync, another one does not write what has not been changed since.
+        // Write the last record again, because it may only exist in the page cache. If the previous
+        // run's fsync failed, the kernel considers those pages clean, and another fsync would skip
+        // them.
         let mut record = vec![0; (self.end - self.last_record_at) as usize];
         self.file.seek(SeekFrom::Start(self.last_record_at))?;
         self.file.read_exact(&mut record)?;
@@ -112,7 +116,7 @@ impl Segment {
         self.file.sync_all()
     }
 
-    /// Writes bytes, and so many zeros after them, and makes both durable.
+    /// Writes `bytes` at `offset`, followed by `zeros` zero bytes, and fsyncs the file.
     fn write(&mut self, offset: u64, bytes: &[u8], zeros: u64) -> io::Result<()> {
         self.file.seek(SeekFrom::Start(offset))?;
         self.file.write_all(bytes)?;

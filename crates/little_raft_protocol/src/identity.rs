@@ -1,15 +1,16 @@
-//! Who a replica is, so that its disk and its connections cannot be mixed up with those of another.
+//! Identifies a replica and its cluster, so that we notice when a disk or a connection belongs to
+//! somebody else.
 
 use little_raft::ReplicaID;
 use std::str::FromStr;
 use std::{fmt, io};
 
-/// Tells one cluster from all others. As text, it is 16 hexadecimal digits.
+/// Distinguishes one cluster from all others. It is written as 16 hexadecimal digits.
 ///
-/// Draw one when you found a cluster, and give it to all of its replicas. If you throw the cluster
-/// away and start over, draw a new one. Both clusters count their terms and entries from the
-/// beginning, so a replica that is left over from the first would seem to agree with the second
-/// while it holds entirely different data. That is why the ID is random rather than a name.
+/// Generate one when you found a cluster, and give it to all of its replicas. If you throw the
+/// cluster away and start over, generate a new one. Both clusters count their terms and entries
+/// from the beginning, so a replica that is left over from the first would seem to agree with the
+/// second while holding entirely different data. That is why the ID is random rather than a name.
 ///
 /// ```
 /// use little_raft_protocol::ClusterID;
@@ -22,7 +23,7 @@ use std::{fmt, io};
 pub struct ClusterID(u64);
 
 impl ClusterID {
-    /// The ID for a new cluster.
+    /// Generates the ID for a new cluster.
     pub fn random() -> ClusterID {
         ClusterID(rand::random())
     }

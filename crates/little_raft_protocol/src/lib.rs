@@ -19,14 +19,14 @@ use std::ops::{Deref, RangeInclusive};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The membership of a new cluster, which has these voters and no learners.
+/// Returns the membership of a new cluster with these voters and no learners.
 pub fn founding_membership(voters: impl IntoIterator<Item = ReplicaID>) -> Membership {
     let mut membership = Membership::default();
     membership.voters.extend(voters);
     membership
 }
 
-/// What to do at the end of an iteration, in the order of the fields.
+/// The work to do at the end of an iteration. Handle the fields in the order in which they appear.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Ready<T, D = Vec<u8>> {
@@ -57,17 +57,18 @@ pub struct Ready<T, D = Vec<u8>> {
 #[derive(Clone, Debug)]
 pub struct Protocol<T, D = Vec<u8>> {
     raft: Raft<T, D>,
-    /// While an update is being persisted, the last entry that it will make durable.
+    /// While an update is being persisted, the last entry that it will make durable. `None`
+    /// otherwise.
     persisting: Option<LogId>,
 }
 
 impl<T: Clone, D: Clone> Protocol<T, D> {
-    /// A replica of a new cluster with these voters. For a replica that is going to join an
+    /// Creates a replica of a new cluster with these voters. For a replica that is going to join an
     /// existing cluster, pass no voters. [`Replica::new`](little_raft::Replica::new) explains the
     /// no-op and the timeouts. `seed` must differ between replicas, and from one start to the next.
     ///
     /// # Panics
-    /// Here or in a later call, if `election_timeout` is an empty range.
+    /// If `election_timeout` is an empty range, either here or in a later call.
     pub fn new(
         id: ReplicaID, voters: BTreeSet<ReplicaID>, noop: T, heartbeat_timeout: Duration,
         election_timeout: RangeInclusive<Duration>, seed: u64,
@@ -76,8 +77,9 @@ impl<T: Clone, D: Clone> Protocol<T, D> {
         Protocol { raft, persisting: None }
     }
 
-    /// Continues from what [`Storage::load`](little_raft::Storage::load) returned. `applied` is the
-    /// index up to which your state machine already contains the log. Call this first.
+    /// Resumes from what [`Storage::load`](little_raft::Storage::load) returned. `applied` is the
+    /// index of the last entry that your state machine already reflects. Call this before anything
+    /// else.
     ///
     /// # Errors
     /// If what was stored contradicts itself, or if the log ends before `applied`.
@@ -104,7 +106,7 @@ impl<T: Clone, D: Clone> Protocol<T, D> {
         self.raft.election_at = time;
     }
 
-    /// Takes in a message from another replica.
+    /// Handles a message from another replica.
     pub fn step(&mut self, now: Duration, message: Message<T, D>) {
         let is_heartbeat = match &message.body {
             Body::Append { entries, .. } => entries.is_empty(),
@@ -137,7 +139,7 @@ impl<T: Clone, D: Clone> Protocol<T, D> {
         }
     }
 
-    /// Takes in what the transport knows about another replica.
+    /// Handles a hint from the transport about another replica.
     pub fn hint(&mut self, now: Duration, hint: Hint) {
         self.advance_clock(now);
         self.raft.hint(hint);
@@ -149,9 +151,9 @@ impl<T: Clone, D: Clone> Protocol<T, D> {
         self.raft.now = now.max(self.raft.now);
     }
 
-    /// Proposes transitions, which become one entry. They are applied if, and only if, the entry
-    /// with the returned ID is committed. Returns `None` if this replica does not lead, or is about
-    /// to step down.
+    /// Appends the transitions to the log as one entry, and returns its ID. They will be applied if
+    /// and only if the entry with that ID is committed. Returns `None` if this replica is not the
+    /// leader, or is about to step down.
     pub fn propose(&mut self, transitions: Arc<Vec<T>>) -> Option<LogId> {
         self.raft.propose(transitions)
     }
@@ -170,7 +172,7 @@ impl<T: Clone, D: Clone> Protocol<T, D> {
     /// Begins a membership change or a leadership transfer.
     ///
     /// # Errors
-    /// Why the request is rejected, in which case nothing has changed.
+    /// Returns the reason if the request is rejected, in which case nothing has changed.
     pub fn request(&mut self, request: Request) -> Result<(), RejectionReason> {
         self.raft.request(request)
     }
@@ -182,7 +184,8 @@ impl<T: Clone, D: Clone> Protocol<T, D> {
         if self.persisting.is_some() && !leads { Duration::MAX } else { self.raft.deadline() }
     }
 
-    /// Ends an iteration: acts on the timers, and returns what to do.
+    /// Ends an iteration. Fires any timers that are due, and returns what you have to send and
+    /// persist.
     ///
     /// If you persist in the background, keep calling this meanwhile, because heartbeats and a
     /// leader's entries need not wait for the disk (thesis §10.2.1). You get no further update until
@@ -220,8 +223,8 @@ impl<T: Clone, D: Clone> Protocol<T, D> {
         }
     }
 
-    /// A snapshot that is newer than your state machine, either from the leader or, after a start,
-    /// from the storage. Load it before you apply anything else.
+    /// Returns the snapshot if it is newer than your state machine. That happens when the leader
+    /// sends one, and after a restart. Load it before you apply anything else.
     pub fn take_restore(&mut self) -> Option<Snapshot<D>> {
         self.raft.take_restore()
     }
@@ -240,7 +243,7 @@ impl<T: Clone, D: Clone> Protocol<T, D> {
         self.raft.entry_applied()
     }
 
-    /// Takes over a snapshot of your state machine, and compacts the log up to the previous one
+    /// Stores a snapshot of your state machine, and compacts the log up to the previous snapshot
     /// (§7). A snapshot that does not end at an applied entry is ignored with a warning.
     pub fn compact(&mut self, snapshot: Snapshot<D>) {
         self.raft.compact(snapshot);

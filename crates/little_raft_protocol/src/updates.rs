@@ -1,9 +1,10 @@
-//! The rule that every storage follows.
+//! The reference implementation of how a storage merges updates.
 
 use little_raft::LogUpdate;
 
-/// Merges an update into those before it. After the same updates, every storage must load what is
-/// in `stored` here, see [`Storage::load`](little_raft::Storage::load). It is `None` before the first update.
+/// Merges `update` into `stored`, which starts out as `None`. Given the same sequence of updates,
+/// every storage must return the resulting value from
+/// [`Storage::load`](little_raft::Storage::load).
 pub fn append<T, D>(stored: &mut Option<LogUpdate<T, D>>, update: LogUpdate<T, D>) {
     match stored {
         None => *stored = Some(update),
@@ -11,12 +12,12 @@ pub fn append<T, D>(stored: &mut Option<LogUpdate<T, D>>, update: LogUpdate<T, D
     }
 }
 
-/// The same as [`append`], when something was stored before.
+/// Like [`append`], for when there has been at least one earlier update.
 pub fn append_to<T, D>(stored: &mut LogUpdate<T, D>, update: LogUpdate<T, D>) {
-    // Of the old entries, those from `update.first` on are replaced.
+    // The update replaces the old entries from `update.first` on.
     let kept = update.first.saturating_sub(stored.first);
     stored.entries.truncate(kept);
-    // Those up to the new base are removed.
+    // Entries up to the new base have been compacted.
     let compacted = update.base.index.saturating_sub(stored.base.index);
     let removed = compacted.min(stored.entries.len());
     stored.entries.drain(..removed);

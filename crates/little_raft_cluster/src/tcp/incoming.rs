@@ -1,4 +1,5 @@
-//! The port of a replica: a thread that accepts connections, and one that reads each of them.
+//! The receiving side: one thread accepts connections, and each connection gets a thread that reads
+//! from it.
 
 use super::peers::Peers;
 use super::{ALIVE, Handshake, MAGIC, STREAMING, TIMEOUT};
@@ -15,12 +16,13 @@ use std::sync::{Arc, Weak};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-/// Further connections are closed at once, so that threads and file descriptors do not run out.
+/// We close any connections beyond this number right away, so that we don't run out of threads or
+/// file descriptors.
 const MAX_CONNECTIONS: usize = 128;
 /// Ample for the addresses of a few hundred replicas.
 const MAX_HANDSHAKE_BYTES: usize = 64 << 10;
 const ALIVE_INTERVAL: Duration = Duration::from_secs(1);
-/// How often a message that arrives slowly is reported. Election timeouts are much longer.
+/// How often we report that a slow message is still arriving. Election timeouts are much longer.
 const STREAMING_INTERVAL: Duration = Duration::from_millis(10);
 
 /// An open port. Dropping it closes the port and its connections.
@@ -45,7 +47,7 @@ impl Listener {
             let mut streams: Vec<Weak<TcpStream>> = Vec::new();
             while !should_close.load(Ordering::Acquire) {
                 let Ok((stream, peer)) = socket.accept() else {
-                    // Probably there are no file descriptors left, which takes time to change.
+                    // We have probably run out of file descriptors, so retrying at once won't help.
                     thread::sleep(STREAMING_INTERVAL);
                     continue;
                 };
@@ -58,7 +60,8 @@ impl Listener {
                     let _ = thread.spawn(move || port.serve(&stream, peer));
                 }
             }
-            // The port first: a peer that notices the end of its connection must be refused.
+            // Close the port first. A peer that sees its connection drop reconnects at once, and it
+            // has to be refused in order to learn that we are down.
             drop(socket);
             for stream in streams.iter().filter_map(Weak::upgrade) {
                 let _ = stream.shutdown(Shutdown::Both);
@@ -71,7 +74,7 @@ impl Listener {
 impl Drop for Listener {
     fn drop(&mut self) {
         self.is_closing.store(true, Ordering::Release);
-        // Only a connection ends `accept`.
+        // The thread is blocked in `accept`, and the only way to wake it is to connect to it.
         let mut address = self.address;
         if address.ip().is_unspecified() && address.is_ipv4() {
             address.set_ip(Ipv4Addr::LOCALHOST.into());
@@ -98,7 +101,7 @@ where
     T: Serialize + DeserializeOwned + Send + Sync + 'static,
     D: Serialize + DeserializeOwned + Send + 'static,
 {
-    /// Delivers the messages of a connection until it ends.
+    /// Delivers the messages from a connection until it closes.
     fn serve(&self, stream: &TcpStream, sender: SocketAddr) {
         if let Err(error) = self.receive_all(stream, sender)
             && error.kind() == ErrorKind::InvalidData
@@ -135,9 +138,10 @@ where
 struct Connection<'a, T, D> {
     reader: BufReader<&'a TcpStream>,
     remote: &'a Remote<T, D>,
-    /// The sender, after the handshake.
+    /// The sender's ID, once the handshake is complete.
     from: Option<ReplicaID>,
-    /// When the sender got its latest report, or when the connection was accepted.
+    /// When we last sent the sender a report. Starts out as the time at which we accepted the
+    /// connection.
     reported_at: Instant,
 }
 
@@ -190,7 +194,7 @@ impl<T, D> Connection<'_, T, D> {
         Ok(array)
     }
 
-    /// Reads `length` bytes. We only allocate for those that really arrive.
+    /// Reads `length` bytes. The length comes from the peer, so we only allocate as bytes arrive.
     fn read(&mut self, length: usize) -> io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
         while bytes.len() < length {

@@ -4,9 +4,10 @@
 //! connection begins with [`MAGIC`], followed by frames: a length (`u32`, little-endian) and that
 //! many bytes of postcard. The first frame is the [`Handshake`], and each later one is a message.
 //!
-//! Only single bytes come back. The receiver sends [`ALIVE`] after the handshake and then once a
-//! second, so that the sender notices a machine that has vanished. While a message is arriving
-//! slowly it sends [`STREAMING`], so that the leader knows why its heartbeats go unanswered.
+//! The only traffic in the other direction is single-byte reports. The receiver sends [`ALIVE`]
+//! after the handshake and then once a second, so that the sender notices if the machine vanishes.
+//! While a message is arriving slowly, it sends [`STREAMING`], so that the leader knows why its
+//! heartbeats go unanswered.
 
 mod incoming;
 mod outgoing;
@@ -24,7 +25,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
-/// Names the protocol and its version.
+/// Identifies the protocol and its version.
 const MAGIC: [u8; 8] = *b"LRAFT/2\n";
 const ALIVE: u8 = 1;
 const STREAMING: u8 = 2;
@@ -55,22 +56,23 @@ struct Handshake {
 /// # Ok::<(), std::io::Error>(())
 /// ```
 ///
-/// It connects and reconnects in the background, and resolves names again at each attempt. Replicas
-/// tell each other the addresses that they know, so a new member only needs to know where the
-/// others are. Such an address is forgotten once its replica has been removed and has stopped. The
-/// replica gets all three kinds of [`Hint`](little_raft::Hint).
+/// The network connects and reconnects in the background, and resolves host names again on every
+/// attempt. Replicas tell each other all the addresses that they know, so you only have to tell a
+/// new member where the others are, and not the other way round. An address that was learned this
+/// way is forgotten once its replica has been removed and has stopped. The network gives the
+/// replica all three kinds of [`Hint`](little_raft::Hint).
 ///
-/// A backlog of entries travels in messages of about 1 MiB. A snapshot is always one message. No
-/// message may take more than 1 GiB, or be nested more than 256 levels deep. A connection that
-/// breaks these limits, comes from another cluster, is meant for another replica or sends nonsense
-/// is closed with a warning. **Nothing is encrypted or authenticated,** so whoever can reach the
-/// port and knows the cluster ID can act as a replica.
+/// A backlog of entries travels in messages of about 1 MiB, but a snapshot is always a single
+/// message. No message may be larger than 1 GiB or nested more than 256 levels deep. We close a
+/// connection with a warning if it breaks these limits, comes from another cluster, is meant for
+/// another replica, or sends garbage. **Nothing is encrypted or authenticated,** so anybody who can
+/// reach the port and knows the cluster ID can pose as a replica.
 pub struct TcpNetwork<T, D = Vec<u8>> {
     address: SocketAddr,
     peers: Arc<Peers<T, D>>,
 }
 
-/// What lives as long as the endpoint. Dropping it closes the port and all connections.
+/// Owned by the endpoint, so that dropping the endpoint closes the port and all connections.
 struct Connections<T, D> {
     peers: Arc<Peers<T, D>>,
     _listener: Listener,
@@ -81,8 +83,9 @@ where
     T: Serialize + DeserializeOwned + Send + Sync + 'static,
     D: Serialize + DeserializeOwned + Send + 'static,
 {
-    /// Listens at an address as this replica. Returns the network, which you tell where the peers
-    /// are, and the endpoint for the replica. The port stays open until the endpoint is dropped.
+    /// Starts listening at `address` as the given replica. Returns the network, which you use to
+    /// set the addresses of the peers, and the endpoint to pass to the replica. The port stays open
+    /// until the endpoint is dropped.
     ///
     /// # Errors
     /// If the address cannot be bound.
@@ -92,7 +95,7 @@ where
         TcpNetwork::bind_with(identity, BTreeSet::new(), address)
     }
 
-    /// Like [`bind`](Self::bind), but also refuses peers that name other founders than these.
+    /// Like [`bind`](Self::bind), but also refuses peers that were started with different founders.
     pub(crate) fn bind_with(
         identity: Identity, founders: BTreeSet<ReplicaID>, address: impl ToSocketAddrs,
     ) -> io::Result<(Self, Endpoint<T, D>)> {
@@ -117,8 +120,9 @@ where
         self.address
     }
 
-    /// Sets where a replica is, as `host:port`, and connects to it. For this replica's own ID, it
-    /// sets the address that the others are told, so all can go through the same list.
+    /// Sets the address of a replica, as `host:port`, and connects to it. If `id` is this replica's
+    /// own, it sets the address that we advertise to the others, so every replica can loop over the
+    /// same list.
     pub fn set_peer(&self, id: ReplicaID, address: impl Into<String>) {
         self.peers.configure(id, address.into());
     }

@@ -1,4 +1,5 @@
-//! The connection to one peer: a thread that writes, and one that hears what comes back.
+//! The sending side. The connection to each peer has one thread that writes messages and
+//! reconnects, and one that reads the peer's reports.
 
 use super::peers::Peers;
 use super::{ALIVE, MAGIC, STREAMING, TIMEOUT};
@@ -23,7 +24,7 @@ const MIN_BACKOFF: Duration = Duration::from_millis(2);
 /// Shorter than an election timeout, so that a peer that comes back hears its leader in time.
 const MAX_BACKOFF: Duration = Duration::from_millis(200);
 
-/// The way to one peer. Dropping it ends its threads.
+/// The queue of messages to one peer. Dropping it stops the threads that serve the queue.
 pub(super) struct Link<T, D> {
     queue: Sender<Message<T, D>>,
 }
@@ -86,15 +87,16 @@ impl<T: Serialize + Send + Sync, D: Serialize + Send> Writer<T, D> {
         }
     }
 
-    /// Whether the peer is a member. A replica that is still loading its log, or is waiting to be
-    /// added, does not know the members yet, and has to assume so.
+    /// Whether the peer might be a member. While we are still loading our log or waiting to be
+    /// added, we don't know the members yet, and have to assume that it is.
     fn may_be_member(&self) -> bool {
         let Some(status) = self.remote.status() else { return true };
         let members = status.membership.members();
         members.is_empty() || members.contains(&self.to)
     }
 
-    /// Drops the messages of this time: they would be stale when there is a connection again.
+    /// Waits for `time`, dropping all messages in the meantime. They would be stale by the time we
+    /// have reconnected.
     fn discard_for(&self, time: Duration) -> RecvTimeoutError {
         let deadline = Instant::now() + time;
         while Instant::now() < deadline {
@@ -105,7 +107,8 @@ impl<T: Serialize + Send + Sync, D: Serialize + Send> Writer<T, D> {
         RecvTimeoutError::Timeout
     }
 
-    /// Opens a connection that the peer has accepted, at the first of its addresses that works.
+    /// Tries the peer's addresses in order, and returns the first connection whose handshake
+    /// succeeds.
     fn connect(&self) -> io::Result<TcpStream> {
         let mut connected = Err(io::Error::other("it has no address"));
         for address in self.peers.addresses_of(self.to) {
@@ -137,7 +140,7 @@ impl<T: Serialize + Send + Sync, D: Serialize + Send> Writer<T, D> {
         thread::scope(|scope| {
             scope.spawn(|| {
                 self.listen(stream);
-                // This also ends a write that is blocked.
+                // This also interrupts a blocked write.
                 let _ = stream.shutdown(Shutdown::Both);
                 drop(is_open);
             });
@@ -165,7 +168,7 @@ impl<T: Serialize + Send + Sync, D: Serialize + Send> Writer<T, D> {
         Ok(())
     }
 
-    /// Takes in the peer's reports, until it closes the connection, falls silent or sends nonsense.
+    /// Reads the peer's reports until it closes the connection, goes silent or sends garbage.
     fn listen(&self, stream: &TcpStream) {
         loop {
             match read_report(stream) {
@@ -177,14 +180,15 @@ impl<T: Serialize + Send + Sync, D: Serialize + Send> Writer<T, D> {
     }
 }
 
-/// The next byte from the peer. `None` if the connection has ended, or is silent.
+/// Reads one report from the peer. Returns `None` if the connection is closed or the read times
+/// out.
 fn read_report(mut stream: &TcpStream) -> Option<u8> {
     let mut report = [0];
     stream.read_exact(&mut report).ok()?;
     Some(report[0])
 }
 
-/// A value with its length in front.
+/// Encodes a value as a frame, with its length in front.
 fn encode(message: &impl Serialize) -> io::Result<Vec<u8>> {
     // The four zeros leave room for the length.
     let mut frame = encoding::encode(&([0u8; 4], message)).map_err(io::Error::other)?;

@@ -20,8 +20,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-/// We learn of no more replicas than this, because each may cost us two threads. No real cluster
-/// comes close.
+/// We stop learning addresses at this many replicas, because each one can cost us two threads. No
+/// real cluster comes close.
 const MAX_LEARNED: usize = 256;
 
 pub(super) struct Peers<T, D> {
@@ -32,7 +32,7 @@ pub(super) struct Peers<T, D> {
 }
 
 struct Table<T, D> {
-    /// Includes this replica, for the sake of its address.
+    /// Includes this replica, because we advertise its address along with the others.
     replicas: BTreeMap<ReplicaID, Peer<T, D>>,
     /// `None` once the endpoint has been dropped. From then on we start no more links.
     remote: Option<Remote<T, D>>,
@@ -41,10 +41,11 @@ struct Table<T, D> {
 struct Peer<T, D> {
     /// The address that the user has set. We always try this one first.
     configured: Option<String>,
-    /// The address that the peer has told us or, failing that, another replica has.
+    /// The address that the peer itself advertised or, failing that, one that another replica
+    /// passed on.
     learned: Option<String>,
     link: Option<Link<T, D>>,
-    /// Each open connection from the peer to us holds a clone of this.
+    /// Counts the open connections from the peer to us. Each of them holds a clone of this `Arc`.
     incoming: Arc<()>,
 }
 
@@ -80,9 +81,9 @@ impl<T, D> Peers<T, D> {
         }
     }
 
-    /// Forgets a replica, unless the user has set its address or it is connected to us. In that case
-    /// it is alive and would not tell us its address again, and perhaps its name just does not
-    /// resolve yet. Returns whether the replica is forgotten.
+    /// Forgets a replica and returns true, unless the user has set its address or it is connected
+    /// to us. A connected replica is clearly alive, and perhaps its name just does not resolve yet.
+    /// We have to keep its address, because it would not send it again.
     pub(super) fn forget_if_unused(&self, id: ReplicaID) -> bool {
         let mut table = self.table.lock();
         let is_used = table
@@ -127,8 +128,8 @@ impl<T: Serialize + Send + Sync + 'static, D: Serialize + Send + 'static> Peers<
         }
     }
 
-    /// Takes note of the addresses in a handshake that has come from this IP address. The caller
-    /// keeps the result for as long as the connection is open.
+    /// Records the addresses in a handshake that came from `sender_ip`. The caller must hold on to
+    /// the result for as long as the connection is open, which marks the sender as connected.
     pub(super) fn learn(
         self: &Arc<Self>, handshake: Handshake, sender_ip: IpAddr,
     ) -> Option<Arc<()>> {

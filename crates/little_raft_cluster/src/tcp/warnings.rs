@@ -13,7 +13,7 @@ const MAX_RECENT: usize = 128;
 
 #[derive(Default)]
 pub(super) struct Warnings {
-    /// The warnings of the last interval, and when each was logged.
+    /// The warnings logged within the last [`INTERVAL`], and when each was logged.
     recent: Mutex<BTreeMap<String, Instant>>,
 }
 

@@ -46,7 +46,7 @@ pub fn encode(value: &impl Serialize) -> Result<Vec<u8>, Error> {
 /// Decodes a value that has at most `max_depth` levels.
 ///
 /// # Errors
-/// If it has more, or if the bytes are anything but exactly one value of this type.
+/// If the value is nested more deeply, or if the bytes are not exactly one value of type `V`.
 pub fn decode<V: DeserializeOwned>(bytes: &[u8], max_depth: usize) -> Result<V, Error> {
     let mut deserializer = postcard::Deserializer::from_bytes(bytes);
     let is_too_deep = Cell::new(false);
@@ -69,7 +69,7 @@ pub fn decode<V: DeserializeOwned>(bytes: &[u8], max_depth: usize) -> Result<V, 
 /// ```
 ///
 /// # Errors
-/// Those of [`encode`] and [`decode`].
+/// If [`encode`] or [`decode`] fails.
 pub fn round_trip<V: Serialize + DeserializeOwned>(
     value: &V, max_depth: usize,
 ) -> Result<(Vec<u8>, V), Error> {
