@@ -1,4 +1,4 @@
-//! A ready `main` for the program of a node, with commands to administer a cluster.
+//! Parses the command line, and either runs a node or carries out an administrative command.
 
 use crate::files::raise_file_limit;
 use crate::ordinal::ordinal;
@@ -16,36 +16,36 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use std::{env, fmt, thread};
 
-/// With a pattern, a node or a command looks for the cluster at these replicas. Three is the usual
-/// size, and a larger set has them too.
+/// When `--nodes` is a pattern, nodes and commands look for the cluster at these replicas. Three is
+/// the usual size of a cluster, and a larger one includes these three as well.
 const FIRST_REPLICAS: [NodeID; 3] = [0, 1, 2];
-/// How often the command `wait` asks the nodes.
+/// How often the `wait` command polls the nodes.
 const ASK_AGAIN: Duration = Duration::from_millis(100);
 /// How often `add` prints its progress.
 const REPORT_PERIOD: Duration = Duration::from_secs(2);
-/// What runs beside a node may need this long to end.
+/// How long we give the function that runs next to the node, such as a web server, to shut down.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
-/// So long, the process waits for a method or a snapshot of a node that has stopped.
+/// After the node has stopped, how long we wait for a method or a snapshot that is still running.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(3);
 
 type AnyError = Box<dyn Error + Send + Sync>;
 
-/// Runs one node of a replicated service until Ctrl-C or SIGTERM, or a command.
+/// Runs one node of a replicated service until Ctrl-C or SIGTERM, or carries out a command.
 ///
-/// RUST_LOG=debug, or warn, changes what is logged.
+/// Set RUST_LOG to debug or warn to log more or less.
 #[derive(Debug, Parser)]
 struct Arguments {
     #[command(subcommand)]
     command: Option<Command>,
     /// All nodes, as 1=10.0.0.1:7000,2=…, or as a pattern such as queue-{}.queue:7000 in which {}
-    /// is the ID. A command needs only one address
+    /// stands for the ID. A command only needs one address
     #[arg(long, env = "RAFT_NODES", global = true, value_delimiter = ',')]
     nodes: Vec<String>,
-    /// Nodes of clusters with different names do not talk to each other
+    /// The name of the cluster. Nodes with different names do not talk to each other
     #[arg(long, env = "RAFT_CLUSTER", global = true, value_name = "NAME")]
     cluster: Option<String>,
-    /// Encrypts all connections. PEM files: the certificate of the CA, the own one that it
-    /// has signed, and its private key
+    /// Encrypts all connections. Takes three PEM files: the CA's certificate, your own certificate,
+    /// and its private key
     #[arg(long, env = "RAFT_TLS", global = true, value_name = "CA,CERT,KEY")]
     tls: Option<String>,
     #[command(flatten, next_help_heading = "Options of a node")]
@@ -54,48 +54,48 @@ struct Arguments {
 
 #[derive(Debug, Args)]
 struct NodeOptions {
-    /// Which node this is. Without this: the number at the end of the host name
+    /// This node's ID [default: the number at the end of the host name]
     #[arg(long, env = "RAFT_ID")]
     id: Option<NodeID>,
-    /// Where it keeps its data. An empty directory is a new replica
+    /// The data directory. If it is empty, the node becomes a new replica
     #[arg(long, env = "RAFT_DATA", value_name = "DIRECTORY")]
     data: Option<PathBuf>,
-    /// Where it listens, if not at its address in --nodes
+    /// The address to listen on [default: this node's address in --nodes]
     #[arg(long, env = "RAFT_LISTEN", value_name = "ADDRESS")]
     listen: Option<String>,
-    /// For development: creates the cluster without the command `bootstrap`. If all nodes lose
-    /// their disks, you get a new, empty cluster without a warning
+    /// For development: creates the cluster without the `bootstrap` command. If all nodes lose
+    /// their disks, you silently get a new, empty cluster
     #[arg(long, env = "RAFT_BOOTSTRAP")]
     bootstrap: bool,
-    /// Adds itself to a running cluster, also in the place of a lost replica. Needs --cluster
+    /// Joins a running cluster by itself, replacing a lost replica if necessary. Requires --cluster
     #[arg(long, env = "RAFT_AUTO_JOIN")]
     auto_join: bool,
-    /// Memory for requests, replies and entries that are not applied [default: 128]
+    /// Memory for requests, replies and unapplied entries [default: 128]
     #[arg(long, env = "RAFT_MEMORY_BUDGET", value_name = "MB", value_parser = parse_megabytes)]
     memory_budget: Option<usize>,
-    /// Memory for the log [default: 48, or three times the size of a state in memory]
+    /// Memory for the log [default: 48, or three times the size of an in-memory state]
     #[arg(long, env = "RAFT_MAX_LOG", value_name = "MB", value_parser = parse_megabytes)]
     max_log: Option<usize>,
     /// Memory for the results of calls with an idempotency key [default: 64]
     #[arg(long, env = "RAFT_IDEMPOTENCY_CACHE", value_name = "MB", value_parser = parse_megabytes)]
     idempotency_cache: Option<usize>,
-    /// A call that runs for longer counts as stuck [default: 5]
+    /// How long a call may run before it counts as stuck [default: 5]
     #[arg(long, env = "RAFT_STUCK_AFTER", value_name = "SECONDS")]
     stuck_after: Option<u64>,
 }
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Creates the cluster, once, when all its nodes run and are empty
+    /// Creates the cluster. Run this once, when all its nodes are up and empty
     ///
-    /// The members are the nodes in --nodes. If that is a single address, they are the nodes in the
-    /// list of the node at that address.
+    /// The members are the nodes in --nodes. If you only give one address, they are the nodes in
+    /// the list that the node at that address was started with.
     Bootstrap {
-        /// Takes only these nodes [default with a pattern: 0 1 2]
+        /// Only includes these nodes [default with a pattern: 0 1 2]
         #[arg(value_name = "ID")]
         ids: Vec<NodeID>,
-        /// Begins with the state of this backup, which is only needed here. `pack` makes one
-        /// from an existing database
+        /// Starts from the state in this backup, which only has to exist on this machine. Use
+        /// `pack` to make one from an existing database
         #[arg(long, value_name = "BACKUP")]
         from: Option<PathBuf>,
     },
@@ -103,21 +103,21 @@ enum Command {
     Status,
     /// Waits until all nodes are ready, so that it is safe to take one down
     Wait {
-        /// Fails after this time
+        /// How long to wait before failing
         seconds: u64,
     },
-    /// Fails unless the first node in --nodes is ready: a readiness probe
+    /// Fails unless the first node in --nodes is ready (a readiness probe)
     Health {
-        /// Fails only if it is stuck in a call, or does not answer: a liveness probe
+        /// Only fails if the node is stuck in a call or does not respond (a liveness probe)
         #[arg(long)]
         live: bool,
     },
-    /// Adds a voter, replaces a lost one with this ID, or changes its address
+    /// Adds a voter, replaces a lost one that had this ID, or changes a node's address
     Add {
         #[arg(value_name = "ID=ADDRESS", value_parser = parse_node)]
         node: (NodeID, String),
     },
-    /// Adds a node that never votes, as a copy to read from
+    /// Adds a read replica that never votes
     AddLearner {
         #[arg(value_name = "ID=ADDRESS", value_parser = parse_node)]
         node: (NodeID, String),
@@ -129,25 +129,25 @@ enum Command {
     },
     /// Transfers the leadership to a node
     MakeLeader { id: NodeID },
-    /// Sets the cluster time back to the clocks, if `status` says that it is ahead of them
+    /// Resets the cluster time to the nodes' clocks, if `status` says that it is ahead of them
     ResetTime,
-    /// Tries a migration again, if `status` says that it has failed
+    /// Retries a migration, if `status` says that it failed
     Migrate,
-    /// Runs the migration of this program on a backup, to see whether it fits. Changes nothing
+    /// Tests this program's migration on a backup, without changing the backup
     TryMigration { backup: PathBuf },
     /// Writes the state of the cluster to a file on this machine
     Backup { file: PathBuf },
-    /// Turns a backup into a file that the tools of its database can open, such as sqlite3
+    /// Turns a backup into a file that the database's own tools, such as sqlite3, can open
     Unpack { backup: PathBuf, database: PathBuf },
     /// Turns an existing database into a backup, for `bootstrap --from`
     Pack { database: PathBuf, backup: PathBuf },
-    /// Verifies a backup, or the data directory of a node that does not run. Changes nothing
+    /// Verifies a backup or a stopped node's data directory, without changing it
     Inspect { path: PathBuf },
-    /// Writes a backup with all that one data directory has, when no quorum will come back
+    /// Writes a backup from a single data directory, for when the quorum is lost for good
     Recover {
-        /// The data directory of a node that does not run. It is not changed
+        /// The data directory of a stopped node. It is not changed
         directory: PathBuf,
-        /// The backup. Begin a new cluster with `bootstrap --from`
+        /// The backup to write. Start a new cluster from it with `bootstrap --from`
         file: PathBuf,
         /// Leaves out the entry with this log index, and all later ones
         #[arg(long, value_name = "INDEX")]
@@ -155,9 +155,9 @@ enum Command {
     },
 }
 
-/// Does what the command line and the environment say: runs a node until the process is told to
-/// stop, or a command. `--help` lists the options and the commands. Unless the program has a
-/// logger, this installs `env_logger`.
+/// Reads the command line and the environment, and then either runs a node until the process is
+/// told to stop, or carries out a command. `--help` lists the options and commands. This also
+/// installs `env_logger`, unless the program already has a logger.
 ///
 /// ```no_run
 /// # use little_raft_cli::serve;
@@ -173,21 +173,23 @@ pub fn serve<S: Service>() -> Result<(), Box<dyn Error>> {
     serve_with::<S>(&env::args().skip(1).collect::<Vec<_>>())
 }
 
-/// Does what these arguments say. For programs with arguments of their own.
+/// Like [`serve`], but takes the arguments from you, without the program's name. Use this if your
+/// program has arguments of its own.
 ///
 /// # Errors
-/// Those of [`serve`].
+/// The same as for [`serve`].
 pub fn serve_with<S: Service>(arguments: &[String]) -> Result<(), Box<dyn Error>> {
     run::<S>(arguments, None).map_err(|error| Plain(error).into())
 }
 
-/// Does what these arguments say. If they start a node, the function gets its handle, and runs
-/// beside it in a thread of its own, such as a web server. When the function returns, the node
-/// stops. When the node stops, the function has ten seconds to notice [`shutdown_signal`] and
-/// return.
+/// Like [`serve_with`], but if the arguments start a node, also runs `beside` on another thread
+/// with the node's handle. Use this to run a web server next to the node, for example.
+///
+/// When `beside` returns, the node stops. When the process is told to stop or the node fails,
+/// `beside` has ten seconds to notice [`shutdown_signal`] and return.
 ///
 /// # Errors
-/// Those of [`serve`], and that of the function.
+/// The same as for [`serve`], plus any error that `beside` returns.
 pub fn serve_while<S: Service>(
     arguments: &[String], beside: impl FnOnce(Node<S>) -> Result<(), AnyError> + Send + 'static,
 ) -> Result<(), Box<dyn Error>> {
@@ -196,7 +198,7 @@ pub fn serve_while<S: Service>(
 
 type Beside<S> = Box<dyn FnOnce(Node<S>) -> Result<(), AnyError> + Send>;
 
-/// An error that `main` shows as text.
+/// Wraps an error so that `main` prints its `Display` text rather than its `Debug` output.
 struct Plain(AnyError);
 
 impl fmt::Display for Plain {
@@ -251,7 +253,7 @@ impl Arguments {
         if let Some(pattern) = self.pattern() {
             addresses.extend(FIRST_REPLICAS.map(|id| fill(pattern, id)));
         } else {
-            // A list with IDs, as nodes are started with, is fine as well.
+            // We also accept a list with IDs, like the one that nodes are started with.
             let address = |node: &String| node.rsplit('=').next().unwrap_or_default().to_string();
             addresses.extend(self.nodes.iter().map(address));
         }
@@ -265,7 +267,7 @@ impl Arguments {
         Ok(Client::connect_to(self.cluster.clone(), self.tls()?, addresses))
     }
 
-    /// The nodes that `bootstrap` is to take, or `None` to leave that to the node that it asks.
+    /// The nodes that `bootstrap` should include, or `None` to leave that to the node that we ask.
     fn founders(&self, ids: &[NodeID]) -> Result<Option<BTreeMap<NodeID, String>>, AnyError> {
         if let Some(pattern) = self.pattern() {
             let ids = if ids.is_empty() { &FIRST_REPLICAS } else { ids };
@@ -348,7 +350,7 @@ fn configure<S: Service>(arguments: Arguments) -> Result<NodeBuilder<S>, AnyErro
     Ok(builder)
 }
 
-/// Runs a function in a thread. The channel gets its result, or is closed if it panics.
+/// Runs a function on a new thread. The channel receives its result, or is closed if it panics.
 fn in_thread<R: Send + 'static>(run: impl FnOnce() -> R + Send + 'static) -> Receiver<R> {
     let (sender, receiver) = bounded(1);
     thread::spawn(move || sender.send(run()).is_ok());
@@ -358,7 +360,8 @@ fn in_thread<R: Send + 'static>(run: impl FnOnce() -> R + Send + 'static) -> Rec
 fn run_node<S: Service>(
     builder: NodeBuilder<S>, beside: Option<Beside<S>>,
 ) -> Result<(), AnyError> {
-    // A large state takes long to load. Until then, there is no leadership to transfer.
+    // A large state takes a long time to load. Until then there is no leadership to hand over, so a
+    // signal can end the process immediately.
     let is_starting = Arc::new(AtomicBool::new(true));
     for signal in TERM_SIGNALS {
         signal_hook::flag::register_conditional_shutdown(*signal, 0, is_starting.clone())?;
@@ -386,13 +389,13 @@ fn run_node<S: Service>(
     }
     let threads = node.shutdown();
     let result = node.stopped().wait();
-    // A method that hangs must not keep the process.
+    // Don't let a hanging method keep the process alive.
     let _ = in_thread(|| drop((threads.wait(), node))).recv_timeout(JOIN_TIMEOUT);
     result?;
     outcome.unwrap_or(Ok(()))
 }
 
-/// Does a command. Returns what to print.
+/// Carries out a command, and returns the text to print.
 fn administer<S: Service>(command: &Command, arguments: &Arguments) -> Result<String, AnyError> {
     Ok(match command {
         Command::Bootstrap { ids, from } => {
@@ -491,8 +494,8 @@ fn administer<S: Service>(command: &Command, arguments: &Arguments) -> Result<St
     })
 }
 
-/// Waits for a call that adds a member, and meanwhile says how far that member has come. Gives up
-/// if the member cannot get any further without the operator.
+/// Waits for a call that adds a member, printing that member's progress in the meantime. Gives up
+/// if the member cannot get any further without the operator's help.
 fn wait_for_member(client: &Client, id: NodeID, add: Call<()>) -> Result<(), AnyError> {
     let result = in_thread(move || add.wait());
     loop {
@@ -537,19 +540,19 @@ fn wait_until_ready(client: &Client, seconds: u64) -> Result<String, AnyError> {
     }
 }
 
-/// Reads a number of megabytes. Returns bytes.
+/// Parses a number of megabytes, and returns it in bytes.
 fn parse_megabytes(text: &str) -> Result<usize, String> {
     let megabytes = text.parse::<usize>().ok().filter(|megabytes| *megabytes > 0);
     let bytes = megabytes.and_then(|megabytes| megabytes.checked_mul(1 << 20));
     bytes.ok_or_else(|| "it is not a number of megabytes, such as 64".into())
 }
 
-/// The address of a replica, from a pattern such as `queue-{}:7000`.
+/// Fills in a pattern such as `queue-{}:7000` to get the address of a replica.
 fn fill(pattern: &str, id: NodeID) -> String {
     pattern.replace("{}", &id.to_string())
 }
 
-/// Reads `ID=ADDRESS`.
+/// Parses `ID=ADDRESS`.
 fn parse_node(text: &str) -> Result<(NodeID, String), String> {
     let node = text.split_once('=').and_then(|(id, at)| Some((id.parse().ok()?, at.to_string())));
     node.ok_or_else(|| format!("{text:?} is not ID=ADDRESS, such as 1=10.0.0.1:7000"))

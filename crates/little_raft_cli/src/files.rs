@@ -1,8 +1,8 @@
-//! The limit of open files, which decides how many clients a node can have.
+//! The limit on open files, which determines how many clients a node can serve.
 
-/// Raises this process's limit of open files as far as it may. [`serve`](crate::serve) does this
-/// before it starts a node, because the usual limit of 1,024 would allow only about that many
-/// connections. If it fails, the limit simply stays as it is.
+/// Raises this process's limit on open files as far as it is allowed to. [`serve`](crate::serve)
+/// does this before it starts a node, because the usual limit of 1,024 would only allow about that
+/// many connections. If it fails, the limit simply stays as it is.
 pub fn raise_file_limit() {
     #[cfg(unix)]
     {

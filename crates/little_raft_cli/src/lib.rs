@@ -1,4 +1,5 @@
-//! A ready `main` for a node of [`little_raft_node`], with commands to administer its cluster.
+//! A ready-made `main` for a [`little_raft_node`] node, with commands for administering its
+//! cluster.
 //!
 //! [`serve`] reads the command line and the environment, and then either runs a node until the
 //! process is told to stop, or runs a command such as `status` or `backup`. [`serve_while`] runs

@@ -1,13 +1,14 @@
-//! Derives a node's ID from its host name, as the pods of a StatefulSet need to.
+//! Derives a node's ID from its host name, which is how the pods of a StatefulSet tell themselves
+//! apart.
 
 use little_raft_node::NodeID;
 use std::io;
 
-/// The number at the end of this machine's host name, such as 2 for `queue-2.example.com`. The
-/// environment variable `HOSTNAME` comes first.
+/// Returns the number at the end of this machine's host name, such as 2 for `queue-2.example.com`.
+/// If the environment variable `HOSTNAME` is set, we use that as the name.
 ///
 /// # Errors
-/// If the name does not end with a number.
+/// If the name does not end with a hyphen and a number.
 pub fn ordinal() -> io::Result<NodeID> {
     let name = std::env::var("HOSTNAME").ok();
     #[cfg(unix)]

@@ -1,4 +1,4 @@
-//! How a program learns that its process is to stop.
+//! Tells a program when its process has been asked to stop.
 
 use signal_hook::consts::TERM_SIGNALS;
 use std::pin::Pin;
@@ -15,23 +15,23 @@ fn waiters() -> MutexGuard<'static, Waiters> {
     WAITERS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// What [`shutdown_signal`] returns. Call [`wait`](Self::wait) in a thread, or `.await` it.
+/// The result of [`shutdown_signal`]. Block on it with [`wait`](Self::wait), or `.await` it.
 #[derive(Debug)]
 #[must_use = "`wait` for it, or `.await` it"]
 pub struct StopSignal {
     receiver: oneshot::AsyncReceiver<()>,
 }
 
-/// Resolves when this process is told to stop, with Ctrl-C or SIGTERM. From the first call on,
-/// these signals no longer end the process by themselves.
+/// Resolves when this process is told to stop by Ctrl-C or SIGTERM. Once you have called this,
+/// those signals no longer terminate the process by themselves.
 ///
 /// ```ignore
 /// axum::serve(listener, pages).with_graceful_shutdown(shutdown_signal()).await?;
 /// node.shutdown().await?;
 /// ```
 ///
-/// In [`serve_while`](crate::serve_while), it also resolves when the node has failed. There, the
-/// node keeps running until the function has returned, but no longer than ten seconds.
+/// Under [`serve_while`](crate::serve_while), it also resolves when the node fails. After a signal,
+/// the node keeps running until your function returns, but for at most ten seconds.
 pub fn shutdown_signal() -> StopSignal {
     static LISTENER: Once = Once::new();
     LISTENER.call_once(|| {

@@ -1,33 +1,38 @@
-//! The memory budget of a node. Each use has a share of its own, so that none can starve what would
-//! free it. `docs/limits.md` says what happens when a share is used up.
+//! A node's memory budget.
 //!
-//! A share is asked for capacity before bytes are taken in. So it is exceeded by one request at
-//! most.
+//! With a single pool, waiting requests could take up all the memory, and leave none for the
+//! entries and replies that would complete them. So the budget is divided into shares, one for each
+//! use. `docs/limits.md` explains what happens when a share is used up.
+//!
+//! We check that a share has capacity before we accept a request, and then charge its full size. A
+//! share can therefore be exceeded, but by at most one request.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// What a node remembers about a request beside its content, roughly.
+/// A rough estimate of the bookkeeping for one request, in bytes, on top of its content.
 pub(crate) const REQUEST_OVERHEAD: usize = 128;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Budget {
-    /// Large requests that are still arriving.
+    /// Large requests that are still being received.
     pub(crate) uploads: Share,
-    /// Commands, until they are applied or abandoned, even if their client has gone.
+    /// Commands, until they are applied or abandoned, even if their client has disconnected.
     pub(crate) commands: Share,
-    /// Queries, until they are first run.
+    /// Queries, until their first run.
     pub(crate) queries: Share,
-    /// Queries that are parked, until they are answered.
+    /// Parked queries, until they are answered.
     pub(crate) parked: Share,
-    /// The results that admitted commands are expected to have. Unsent replies count as well.
+    /// Unsent replies, plus the expected size of the results of commands that we have admitted.
     pub(crate) replies: Share,
-    /// At a follower: entries that are not applied. At the leader: commands that peers forward.
+    /// On a follower, entries that have not been applied yet. On the leader, commands that peers
+    /// have forwarded.
     pub(crate) replication: Share,
 }
 
 impl Budget {
-    /// Divides so many bytes. The last quarter is for the results that sessions keep.
+    /// Divides a budget of `bytes` into shares. They add up to three quarters, and the last quarter
+    /// is for the results that sessions keep.
     pub(crate) fn new(bytes: usize) -> Budget {
         let share = |parts: usize| Share { used: Arc::default(), limit: bytes.div_ceil(parts) };
         Budget {
@@ -40,7 +45,7 @@ impl Budget {
         }
     }
 
-    /// Each share, with its name in metrics.
+    /// All shares, each with the name that it has in metrics.
     pub(crate) fn shares(&self) -> [(&'static str, &Share); 6] {
         [
             ("uploads", &self.uploads),
@@ -53,7 +58,7 @@ impl Budget {
     }
 }
 
-/// A part of the budget. Clones count together.
+/// One share of the budget. Clones update the same counter.
 #[derive(Clone, Debug)]
 pub(crate) struct Share {
     used: Arc<AtomicUsize>,
@@ -75,7 +80,7 @@ impl Share {
     }
 }
 
-/// Bytes of a share. They count until this is dropped.
+/// A number of bytes charged to a share. Dropping this releases them.
 #[derive(Debug)]
 pub struct Reservation {
     used: Arc<AtomicUsize>,

@@ -1,139 +1,150 @@
-//! The configuration of a node, with all timeouts and limits.
+//! A node's configuration, including all its timeouts and limits.
 
 use crate::error::{Error, ErrorKind};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// The name of a node for operators, such as 1, 2 or 3. It may be used again for a replacement.
-/// Raft does not see it: each data directory has a random [`ReplicaID`](little_raft::ReplicaID).
+/// The ID by which operators know a node, such as 1, 2 or 3. A replacement can reuse it, because
+/// Raft never sees it. Raft uses the random [`ReplicaID`](little_raft::ReplicaID) that each data
+/// directory has.
 pub type NodeID = usize;
 
-/// The name of a cluster that was given none.
+/// The default name of a cluster.
 const UNNAMED: &str = "little-raft";
 
-/// The configuration of a node. `NodeBuilder` explains the public part.
+/// A node's configuration. `NodeBuilder` documents the settings that users can change.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// The data directory. The logic only names it in messages.
+    /// The data directory. The logic only uses it in messages.
     pub data_dir: PathBuf,
     /// The name of the cluster.
     pub cluster: String,
-    /// This node.
+    /// This node's ID.
     pub node: NodeID,
-    /// The addresses of the nodes, including this one. An empty node looks for its cluster there.
-    /// Later they are a fallback for the addresses in the log.
+    /// The addresses of all nodes, including this one. An empty node uses them to look for its
+    /// cluster. After that, they are only a fallback for the addresses in the log.
     pub seeds: BTreeMap<NodeID, String>,
-    /// While the node is empty, it keeps asking itself to bootstrap a cluster of `seeds`.
+    /// If true, an empty node keeps trying to bootstrap a cluster from `seeds`.
     pub bootstraps: bool,
-    /// The node was given no list of nodes, so it bootstraps itself and must stay alone.
+    /// True if the node was given no list of nodes. It then bootstraps itself, and refuses to add
+    /// others.
     pub is_standalone: bool,
-    /// While the node is no member, it asks the leader to add it.
+    /// If true, a node that is not a member asks the leader to add it.
     pub auto_joins: bool,
-    /// The bytes for requests, replies, and entries that are not applied.
+    /// How many bytes the node may use for requests, replies and unapplied entries.
     pub memory_budget: usize,
-    /// A request with more bytes than this needs a part of the budget before it is read.
+    /// A request larger than this many bytes has to be charged to the budget before we read it.
     pub large_request: usize,
-    /// While idempotency keys take more bytes than this, the leader accepts no new ones.
+    /// The leader accepts no new idempotency keys while the existing ones take up this many bytes.
     pub idempotency_cache: usize,
-    /// The log grows by this many bytes before the next snapshot, or by the size of the latest
-    /// snapshot if that is more. So snapshots cost no more than the log does.
+    /// We take a snapshot when the log has grown by this many bytes, or by the size of the latest
+    /// snapshot if that is more. That keeps snapshots from costing more than the log does.
     pub snapshot_growth: u64,
     /// If true, take a snapshot every `snapshot_growth` bytes even when the state is larger. This
     /// bounds the log's memory at the cost of write amplification.
     pub is_log_bounded: bool,
-    /// The bytes of free disk space that exports, backups and the archive leave for the WAL and for
-    /// checkpoints.
+    /// How many bytes of free disk space exports, backups and the archive must leave for the WAL
+    /// and for checkpoints.
     pub disk_reserve: u64,
     /// All timeouts.
     pub timeouts: Timeouts,
 }
 
-/// The timeouts and periods of servers and sessions. Safety depends on none of them.
+/// The timeouts and intervals of servers and client sessions. Safety does not depend on any of
+/// them.
 #[derive(Clone, Copy, Debug)]
 pub struct Timeouts {
-    /// Between two heartbeats of the leader.
+    /// The interval between the leader's heartbeats.
     pub heartbeat: Duration,
-    /// The least time without a leader before a node campaigns.
+    /// The minimum election timeout: how long a node goes without a leader before it may campaign.
     pub min_election: Duration,
-    /// The greatest one.
+    /// The maximum election timeout.
     pub max_election: Duration,
-    /// The period of all that is not urgent: timers, the status, compaction.
+    /// How often we do the work that is not urgent: timers, the status and compaction.
     pub tick: Duration,
-    /// The pause after a failed attempt to dial a peer. It doubles with each further one.
+    /// How long we wait after a failed attempt to dial a peer. This doubles with each further
+    /// failure.
     pub min_backoff: Duration,
-    /// The longest such pause.
+    /// The upper limit for that backoff.
     pub max_backoff: Duration,
-    /// How long an empty node runs before it can be bootstrapped. It is longer than `max_backoff`, so
-    /// a cluster that lists the node has dialed it by then.
+    /// How long an empty node must have been running before it can be bootstrapped. This is longer
+    /// than `max_backoff`, so any cluster that lists the node will have dialed it by then.
     pub first_contact: Duration,
-    /// An address that does not answer for this long is given up.
+    /// We give up on connecting to an address after this long.
     pub connect: Duration,
-    /// Each connection between peers carries a message at least this often.
+    /// Every connection between peers carries a message at least this often.
     pub keepalive: Duration,
-    /// A connection between peers on which nothing arrives for this long is closed.
+    /// We close a connection between peers if nothing arrives on it for this long.
     pub peer_silence: Duration,
-    /// A client must send its handshake within this time, and not pause longer while it sends or
-    /// reads a frame.
+    /// A client must send its handshake within this time, and must not stall for longer than this
+    /// while it is sending or reading a frame.
     pub frame: Duration,
-    /// Commands that arrive during an fsync wait for the next one. If it takes longer than this,
-    /// they go to the followers at once, whose disks may be faster.
+    /// Commands that arrive during an fsync normally wait for the next one. If the fsync takes
+    /// longer than this, we send them to the followers right away, since their disks may be faster.
     pub slow_fsync: Duration,
-    /// A node whose WAL trails the commit index for this long falls silent, so that another leads.
+    /// A node whose WAL trails the commit index for this long goes silent, so that another node can
+    /// take over as leader.
     pub max_disk_lag: Duration,
-    /// Election timeouts grow with the duration of an fsync, up to this one.
+    /// Election timeouts grow with the time that an fsync takes, but we count at most this much.
     pub max_fsync: Duration,
-    /// How often the commit position is recorded.
+    /// How often we record the commit position.
     pub record_commit: Duration,
-    /// What a leader has proposed by itself is proposed again if it has no effect for this long.
+    /// The leader repeats one of its own proposals if it has had no effect after this long.
     pub propose_again: Duration,
-    /// A leader that still loads its state after this time transfers the leadership.
+    /// A leader that is still loading its state after this long hands over the leadership.
     pub max_loading: Duration,
-    /// A call that runs for longer is stuck.
+    /// A call that runs for longer than this counts as stuck.
     pub stuck: Duration,
-    /// How often a durable state that changes gets a checkpoint.
+    /// How often we checkpoint a durable state while it is changing.
     pub checkpoint: Duration,
-    /// How often the free disk space is measured.
+    /// How often we measure the free disk space.
     pub measure_disk: Duration,
-    /// How often the checksum of the latest snapshot is verified.
+    /// How often we verify the checksum of the latest snapshot.
     pub scrub: Duration,
-    /// The transfer of a snapshot or a backup is given up when it has made no progress for this long.
+    /// We abandon the transfer of a snapshot or a backup if it makes no progress for this long.
     pub chunk: Duration,
-    /// The period of the divergence check.
+    /// How often the leader appends a marker for the divergence check.
     pub compare: Duration,
-    /// An export that nobody disputes waits for the divergence check for at most this long.
+    /// The longest that an export waits for the divergence check, as long as nobody disputes it.
     pub digests: Duration,
-    /// The leader warns if the clocks differ by more, or if the cluster time is further ahead of them.
+    /// The leader warns if the nodes' clocks differ by more than this, or if the cluster time is
+    /// further than this ahead of them.
     pub max_clock_skew: Duration,
-    /// A blocking query is run again this often even without a change: it may wait for a time.
+    /// We rerun a blocking query this often even if nothing has changed, because it may be waiting
+    /// for a point in time.
     pub query_again: Duration,
-    /// Its client must ask again after this time. So queries of clients that are gone end.
+    /// After this long, we tell the client of a blocking query to ask again. That gets rid of
+    /// queries whose clients have disappeared.
     pub blocking_query: Duration,
     /// A query that has run on a view for this long is told to stop. It is well above the time for
     /// which clients wait by default, so that a report with a longer timeout can finish.
     pub view: Duration,
-    /// How often a node tells clients which it throttles that it is still there.
+    /// How often a node tells the clients that it is throttling that it is still alive.
     pub throttled: Duration,
-    /// A client's pause before it sends a call again, or dials the next node.
+    /// How long a client waits before it resends a call or dials the next node.
     pub retry: Duration,
     /// A client polls its calls at least this often.
     pub client_tick: Duration,
-    /// A client leaves a node that has sent no handshake, or could not help, for this long. It
-    /// pings a node that is silent for this long, and leaves it after three times as long. Twice
-    /// the time that it took to connect is added.
+    /// A client moves on from a node that has sent no handshake, or has been unable to serve its
+    /// calls, for this long. If a node is silent for this long, the client pings it, and it moves
+    /// on after three times as long. To allow for slow links, we add twice the time that it took to
+    /// connect.
     pub unhelpful: Duration,
-    /// A client asks for a session again after this time.
+    /// A client repeats its request for a session after this long.
     pub open_session: Duration,
-    /// A client replaces a session that was not used for this long. The cluster keeps it for a day.
+    /// A client replaces a session that it has not used for this long. The cluster keeps a session
+    /// for a day, so this leaves a wide margin.
     pub idle_session: Duration,
-    /// A client gives up a membership change that is blocked for this long.
+    /// A client gives up on a membership change that has been blocked for this long.
     pub blocked: Duration,
-    /// The same if it needs nodes that are down.
+    /// A client gives up on a membership change after this long if it needs nodes that are down.
     pub unavailable: Duration,
-    /// How long a status request or a backup waits for a silent node, and a read at a node for its
-    /// state to catch up.
+    /// How long a status request or a backup waits for a silent node, and how long an in-process
+    /// read waits for the state to catch up. This is also how far a node may lag and still count as
+    /// caught up.
     pub request: Duration,
-    /// How long a node that starts waits for the DNS to know its own name.
+    /// How long a starting node waits for its own name to appear in the DNS.
     pub resolve: Duration,
 }
 
@@ -182,7 +193,7 @@ impl Timeouts {
 }
 
 impl Default for Config {
-    /// A cluster of one node on this machine.
+    /// A single-node cluster on this machine.
     fn default() -> Config {
         Config {
             data_dir: PathBuf::new(),
@@ -205,10 +216,10 @@ impl Default for Config {
 }
 
 impl Config {
-    /// Checks that a node can run with this.
+    /// Checks that a node can run with this configuration.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidConfig`], with what is wrong.
+    /// [`ErrorKind::InvalidConfig`], with a description of the problem.
     pub fn validate(&self) -> Result<(), Error> {
         let invalid = |text: String| Err(Error::new(ErrorKind::InvalidConfig, text));
         if !self.seeds.contains_key(&self.node) {
@@ -239,12 +250,12 @@ impl Config {
         Ok(())
     }
 
-    /// What the log lines of this node begin with.
+    /// The prefix for this node's log lines.
     pub fn label(&self) -> String {
         format!("[{} {}] ", self.cluster, self.node)
     }
 
-    /// The address of this node in its own list.
+    /// This node's address, according to its own list.
     pub fn address(&self) -> &str {
         self.seeds.get(&self.node).map_or("", String::as_str)
     }

@@ -1,9 +1,9 @@
-//! Why a node does not start or has stopped, and why a call has no result.
+//! The errors of a node, and the errors of a call.
 
 use std::{fmt, io};
 
-/// Why a node does not start, has stopped, or cannot do something. The text says what happened, to
-/// what, and what to do.
+/// Why a node could not start, has stopped, or could not do what you asked. The message says what
+/// happened and what to do about it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Error {
     kind: ErrorKind,
@@ -14,32 +14,33 @@ pub struct Error {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ErrorKind {
-    /// The configuration is invalid, or does not fit the data directory.
+    /// The configuration is invalid, or does not match the data directory.
     InvalidConfig,
-    /// The operating system has reported this, such as a full disk or an address in use.
+    /// An error from the operating system, such as a full disk or an address that is in use.
     Io(io::ErrorKind),
-    /// A file is corrupt, missing, or of another format version.
+    /// A file is corrupt or missing, or has a different format version.
     Corrupt,
     /// The data directory is a clone, or was rolled back to an older copy.
     StaleData,
-    /// The leader's log conflicts with a committed entry: other nodes have lost data.
+    /// The leader's log conflicts with a committed entry, which means that other nodes have lost
+    /// data.
     LogConflict,
-    /// A method has returned a different result here than on a quorum.
+    /// A method returned a different result on this node than on a quorum.
     Diverged,
     /// This program cannot read the log or a snapshot.
     IncompatibleProgram,
-    /// A function has panicked.
+    /// A function panicked.
     Panicked,
-    /// A method has said that this machine has failed, see [`OrStop`](crate::fsm::context::OrStop).
+    /// A method reported a failure of this machine; see [`OrStop`](crate::fsm::context::OrStop).
     MachineFailed,
-    /// The state of this node has not caught up as far as a read needs.
+    /// This node's state is not fresh enough for the read that you asked for.
     NotCurrent,
-    /// The node does not run any more.
+    /// The node is no longer running.
     Stopped,
 }
 
 impl Error {
-    /// `text` says what happened, to what, and what to do.
+    /// Creates an error. `text` should say what happened, to what, and what to do about it.
     pub fn new(kind: ErrorKind, text: impl Into<String>) -> Error {
         Error { kind, text: text.into() }
     }
@@ -56,7 +57,7 @@ impl fmt::Display for Error {
     }
 }
 
-/// The same text, because this is what a `main` that returns an error shows.
+/// Prints the same text as `Display`, because this is what users see when `main` returns an error.
 impl fmt::Debug for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.text)
@@ -87,34 +88,34 @@ impl From<Error> for io::Error {
     }
 }
 
-/// Why a call has no result.
+/// Why a call failed.
 #[derive(Clone, PartialEq, Eq)]
 pub enum CallError {
-    /// The method was not called, and this call never will call it. The text says why. A new call
+    /// The method did not run, and this call will never make it run. The text says why. A new call
     /// may succeed later.
     NotDone(String),
-    /// The method was not called, and the same call can never succeed. Its arguments are too large
-    /// or cannot be serialized, its key is too long, or its key was used before, for a call with
-    /// other arguments. The text says which.
+    /// The method did not run, and retrying the same call won't help. Either its arguments are too
+    /// large or cannot be serialized, or its key is invalid or has already been used with different
+    /// arguments. The text says which.
     Invalid(String),
-    /// The method was called, and has panicked. What it had changed before stays changed, unless
-    /// the state undoes it, as a SQLite state does. The log of the nodes shows the panic.
+    /// The method ran and panicked. Whatever it changed before the panic stays changed, unless the
+    /// state rolls it back, as a SQLite state does. You will find the panic in the nodes' logs.
     Panicked,
-    /// The wait ran out before there was an answer, so the method may or may not have been called.
-    /// The call goes on until you drop it: wait for it again to find out. This is the only error
-    /// that is not final.
+    /// The wait timed out before there was an answer, so the method may or may not have run. The
+    /// call continues until you drop it, and you can wait for it again to find out. This is the
+    /// only error that is not final.
     ///
-    /// The wait for a change of the cluster also ends like this if the leader refuses a step after
-    /// an earlier one may have been taken. The client logs why, and the status shows how far the
-    /// change has come.
+    /// You also get this from a change to the cluster if the leader refuses one step after an
+    /// earlier step may already have been taken. The client logs the reason, and the status shows
+    /// how far the change got.
     Unknown,
-    /// The call had to be sent again, but the cluster has forgotten this client in the meantime:
-    /// after a day, or after 100,000 newer clients. The method may or may not have been called.
-    /// Further calls work.
+    /// The call had to be resent, but the cluster had forgotten this client by then, which happens
+    /// after a day or after 100,000 newer clients. The method may or may not have run. Later calls
+    /// on the same client work as usual.
     Expired,
-    /// The method was called, but its result cannot be read here. The text says why. Perhaps the
-    /// nodes run another version of the program, where it has another type. Or it was large, got
-    /// lost on its way, and the nodes have forgotten it.
+    /// The method ran, but we cannot give you its result. The text says why. The nodes may be
+    /// running another version of the program in which the result has a different type. Or the
+    /// result was large, got lost in transit, and has since been dropped by the nodes.
     Unreadable(String),
 }
 
@@ -147,7 +148,7 @@ impl fmt::Display for CallError {
     }
 }
 
-/// The same text, because this is what a `main` that returns an error shows.
+/// Prints the same text as `Display`, because this is what users see when `main` returns an error.
 impl fmt::Debug for CallError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)

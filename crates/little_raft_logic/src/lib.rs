@@ -1,7 +1,7 @@
-//! Everything that a node of `little_raft_node` decides, without any of its I/O.
+//! All the decisions that a `little_raft_node` node makes, without any of its I/O.
 //!
-//! **Depend on `little_raft_node`, not on this package.** That one exports the types that are meant
-//! for users. All the rest is public only so that the node's runtime and its simulator can reach
+//! **Depend on `little_raft_node`, not on this package.** It re-exports the types that are meant
+//! for users. Everything else is only public so that the node's runtime and its simulator can reach
 //! it, and may change in any release.
 //!
 //! The logic takes events and the time, and returns actions: send these bytes, fsync this entry,

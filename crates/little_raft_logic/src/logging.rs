@@ -1,5 +1,5 @@
-//! Log lines name their cluster and node, because a process may run several. Each thread of a node
-//! has its label, so the logic need not carry it around.
+//! Prefixes log lines with their cluster and node, because one process may run several nodes. The
+//! prefix is a thread-local label, so the logic does not have to pass it around.
 
 use std::cell::RefCell;
 
@@ -7,12 +7,12 @@ thread_local! {
     static LABEL: RefCell<String> = const { RefCell::new(String::new()) };
 }
 
-/// What the log lines of this thread begin with.
+/// The prefix for this thread's log lines.
 pub fn label() -> String {
     LABEL.with_borrow(String::clone)
 }
 
-/// Runs a function whose log lines begin with this.
+/// Runs a function with `label` as the prefix for its log lines.
 pub fn with_label<R>(label: String, run: impl FnOnce() -> R) -> R {
     let previous = LABEL.replace(label);
     let result = run();

@@ -4,12 +4,12 @@ use crate::proto::status::Progress;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// We take a sample this often. More often would only make the status change for nothing.
+/// How often we take a sample. Sampling more often would only make the status change needlessly.
 const PERIOD: Duration = Duration::from_secs(1);
-/// Rates are averages over this many samples, because bytes arrive in bursts of megabytes.
+/// We average rates over this many samples, because bytes arrive in bursts of megabytes.
 const SAMPLES: usize = 6;
 
-/// Measures one piece of work.
+/// Measures the progress of one long-running job.
 #[derive(Debug, Default)]
 pub struct Meter {
     samples: VecDeque<Sample>,
@@ -28,7 +28,7 @@ impl Meter {
         self.samples.back().is_none_or(|latest| now.saturating_sub(latest.at) >= PERIOD)
     }
 
-    /// Takes a sample if one is due. `done` and `left` are bytes, and `left` may grow.
+    /// Takes a sample if one is due. `done` and `left` are in bytes, and `left` may grow over time.
     pub fn record(&mut self, now: Duration, done: u64, left: Option<u64>) {
         if !self.is_due(now) {
             return;
@@ -50,7 +50,8 @@ impl Meter {
             return progress;
         }
         progress.rate = (last.done.saturating_sub(first.done) as f64 / seconds) as u64;
-        // What counts is how fast the rest shrinks, because new work may arrive meanwhile.
+        // New work may keep arriving, so estimate from how fast the remainder shrinks, and not from
+        // how fast we are working.
         if let (Some(before), Some(left)) = (first.left, last.left) {
             progress.is_falling_behind = left > before;
             if left < before {

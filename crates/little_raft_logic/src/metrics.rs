@@ -6,12 +6,12 @@ use crate::proto::status::{CallSite, MemberState, NodeStatus};
 use metrics::{Counter, Gauge, Histogram, Label, counter, gauge, histogram};
 use std::time::Duration;
 
-/// The metrics of one node. Without a recorder in the program, they cost nothing.
+/// The metrics of one node. They cost nothing unless the program has installed a recorder.
 #[derive(Clone, Debug)]
 pub struct Metrics {
     labels: Vec<Label>,
     budget: Budget,
-    /// For each share of the budget.
+    /// One gauge for each share of the budget.
     used: [Gauge; 6],
     is_leader: Gauge,
     is_healthy: Gauge,
@@ -53,7 +53,7 @@ impl Metrics {
             Label::new("node", config.node.to_string()),
         ];
         let gauge = |name| gauge_with(name, &labels, &[]);
-        // So that they can be seen before anything has happened.
+        // Publish these as 0, so that they show up before anything has gone wrong.
         gauge("little_raft_stopped_member").set(0);
         gauge("little_raft_stuck_call_index").set(0);
         gauge("little_raft_crashed_call_index").set(0);
@@ -93,13 +93,14 @@ impl Metrics {
         }
     }
 
-    /// Only a node with a certificate has this one.
+    /// Sets the remaining lifetime of the node's certificate. A node without a certificate never
+    /// reports this metric.
     pub fn set_certificate_left(&self, left: Duration) {
         let gauge = gauge_with("little_raft_certificate_seconds_left", &self.labels, &[]);
         gauge.set(left.as_secs() as f64);
     }
 
-    /// Another node has stopped because of an error, or runs again after it.
+    /// Records that another node has stopped because of an error, or that it is running again.
     pub(crate) fn set_stopped(&self, id: NodeID, is_stopped: bool) {
         let member = id.to_string();
         let more = [("member", member.as_str())];

@@ -1,13 +1,13 @@
-//! Everything that a client decides, without clocks, sockets or threads.
+//! All the decisions that a client makes, without clocks, sockets or threads.
 //!
-//! A client has to find a node that can help, and to get each call through exactly once, although
-//! connections break and leaders change at any moment (thesis §6.2, §6.3). It does that by sending
-//! a call again and again until there is a reply. That is safe because each command carries the ID
-//! of its session and a number, and the cluster remembers the results under those.
+//! A client has to find a node that can serve it, and get each call applied exactly once, even
+//! though connections can break and leaders can change at any moment (thesis §6.2, §6.3). It does
+//! that by resending a call until there is a reply. That is safe because each command carries the
+//! ID of its session and a sequence number, and the cluster remembers the results under those.
 //!
-//! A call has no timeout. It goes on until it has an outcome or is [cancelled](Session::cancel).
-//! What can run out is a [wait](Session::wait) for it, and what we tell the caller then depends on
-//! how far the call has come:
+//! A call has no timeout. It continues until it has an outcome or is [cancelled](Session::cancel).
+//! Only a [wait](Session::wait) for it can time out, and what we tell the caller then depends on
+//! how far the call has got:
 //!
 //! ```text
 //!             send           connection lost, or "retry"            send
@@ -18,7 +18,7 @@
 //! ```
 //!
 //! An `Unsent` call is withdrawn, and ends as `NotDone`. In any other state it may have taken
-//! effect, so the wait ends as `Unknown` and the call goes on.
+//! effect, so the wait ends as `Unknown` and the call continues.
 //!
 //! One kind of call is not sent again: a slow query whose node was lost while it was running.
 //!
@@ -38,25 +38,25 @@ use std::collections::BTreeMap;
 use std::mem::take;
 use std::time::Duration;
 
-/// Longer timeouts are shortened to this, some 30 years, because a later time may be impossible.
+/// We cap timeouts at this, which is about 30 years, so that adding one to a time cannot overflow.
 const MAX_TIMEOUT: Duration = Duration::from_secs(1_000_000_000);
-/// The tag of the request that opens the session. Calls have greater ones.
+/// The tag of the request that opens the session. The tags of calls start at 1.
 const OPEN: u64 = 0;
 
-/// How a call has ended. Only [`CallError::Unknown`] is not final: it ends a wait.
+/// The outcome of a call. It is final, except for [`CallError::Unknown`], which only ends a wait.
 pub type Outcome = Result<Response, CallError>;
 
-/// What a call has returned.
+/// The response to a successful call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Response {
-    /// The bytes of its result.
+    /// The encoded result.
     pub result: Vec<u8>,
-    /// The log index of the state that has answered. 0 if no state has.
+    /// The log index of the state that produced the result, or 0 if it did not come from the state.
     pub index: Index,
 }
 
 impl Response {
-    /// If this answers a [`Request::Upload`], how many bytes of the file the node has.
+    /// For the response to a [`Request::Upload`], how many bytes of the file the node has so far.
     pub fn uploaded(&self) -> Option<u64> {
         postcard::from_bytes(&self.result).ok()
     }
@@ -68,47 +68,50 @@ impl Response {
 pub enum Request {
     /// Calls a method that changes the state.
     Command { method: String, arguments: Vec<u8>, key: Option<Key> },
-    /// Calls a method that reads it.
+    /// Calls a method that only reads the state.
     Query { method: String, arguments: Vec<u8>, consistency: Consistency },
     /// Changes the cluster.
     Admin(AdminRequest),
-    /// Asks a node for its status. This and the following are for a [direct](Routing::Direct) session.
+    /// Asks a node for its status. This and all the following requests are meant for a
+    /// [direct](Routing::Direct) session.
     Status,
     /// Asks a node to get the status of another member, which the client cannot reach itself.
     StatusOf(NodeID),
-    /// Has it write a backup.
+    /// Asks a node to write a backup.
     Backup,
-    /// Fetches a chunk of that.
+    /// Fetches one chunk of that backup.
     Fetch { name: String, offset: u64 },
     /// Sends an empty node the next bytes of a backup. See [`Response::uploaded`].
     Upload { file: SnapshotFile, bytes: Vec<u8> },
 }
 
-/// A backup that is fetched from one node, chunk by chunk.
+/// Tracks the download of a backup from one node, chunk by chunk.
 #[derive(Debug, Default)]
 pub struct BackupDownload {
-    /// The name of the file and its size, when the node has written it.
+    /// The file's name and size, once the node has written it.
     file: Option<(String, u64)>,
     offset: u64,
 }
 
 impl BackupDownload {
-    /// The bytes that have arrived and those that are still to come, once the node has the file.
+    /// How many bytes have arrived and how many are left, or `None` while the node is still writing
+    /// the file.
     pub fn position(&self) -> Option<(u64, u64)> {
         let (_, size) = self.file.as_ref()?;
         Some((self.offset, size.saturating_sub(self.offset)))
     }
 
-    /// What to ask next, or `None` if the backup is complete.
+    /// The next request to send, or `None` if the download is complete.
     pub fn request(&self) -> Option<Request> {
         let Some((name, size)) = &self.file else { return Some(Request::Backup) };
         (self.offset < *size).then(|| Request::Fetch { name: name.clone(), offset: self.offset })
     }
 
-    /// Takes the result of that request. Returns the next bytes of the backup.
+    /// Takes the result of the last [`request`](Self::request), and returns the next bytes of the
+    /// backup.
     ///
     /// # Errors
-    /// If the result makes no sense.
+    /// If the result is malformed, or the backup ends too early.
     pub fn advance(&mut self, result: Vec<u8>) -> Result<Vec<u8>, String> {
         if self.file.is_none() {
             self.file = Some(postcard::from_bytes(&result).map_err(|error| error.to_string())?);
@@ -129,7 +132,7 @@ pub struct Key {
     pub text: String,
     /// How long the cluster remembers the result.
     pub ttl: Duration,
-    /// A digest of the arguments that is the same in all versions of the program.
+    /// A digest of the arguments, which is the same in all versions of the program.
     pub arguments: u64,
 }
 
@@ -138,57 +141,61 @@ pub struct Key {
 pub enum Routing {
     /// The leader if it can be reached, and otherwise a node that forwards calls to it.
     Leader,
-    /// The first node that can help, for reads that need no leader.
+    /// The first node that is able to answer. This is for reads that don't need the leader.
     Nearest,
     /// Always the given node, such as the one in the same process.
     Pinned,
-    /// The given node, for what it answers for itself, such as its status. Nothing is retried: if
-    /// the connection fails, or the node is silent for [`Timeouts::request`], calls end as `NotDone`.
+    /// Always the given node, for requests that it answers itself, such as its status. Nothing is
+    /// retried. If the connection fails or the node is silent for [`Timeouts::request`], calls end
+    /// as `NotDone`, except that an administrative request that was already sent ends as `Unknown`.
     Direct,
 }
 
-/// A client, as a state machine. The caller of each call is represented by a `T`.
+/// A client, as a state machine. `T` identifies the caller of each call.
 ///
-/// After any method, send [`output`](Self::output), take [`ended`](Self::ended), and close the
-/// connection unless it [`is_connected`](Self::is_connected).
+/// After calling any method, send [`output`](Self::output), take [`ended`](Self::ended), and close
+/// the connection unless [`is_connected`](Self::is_connected) is true.
 #[derive(Debug)]
 pub struct Session<T> {
     /// Frames to send.
     pub output: Vec<u8>,
-    /// The calls that have ended.
+    /// Outcomes to hand to their callers.
     pub ended: Vec<(T, Outcome)>,
     routing: Routing,
     addresses: Addresses,
     /// The name of the cluster, once it is known.
     cluster_name: Option<String>,
-    /// That of the newest node that we have talked to.
+    /// The lineage of the newest node that we have talked to. We refuse nodes with an older one.
     lineage: Lineage,
-    /// The greatest log index that has answered. No stale read goes back before it.
+    /// The highest log index in any reply so far. Stale reads ask for at least this index, so they
+    /// never go backwards.
     seen: Index,
     link: Link,
-    /// When the node last sent or took bytes.
+    /// When the node last sent us bytes or accepted some of ours.
     heard_at: Duration,
-    /// When it was dialed, and how long that has taken.
+    /// When we last dialed. `round_trip` is how long it then took to connect.
     dialed_at: Duration,
     round_trip: Duration,
     /// How long the next dial may take, see [`Session::check_health`].
     dial_patience: Duration,
-    /// Since when the node cannot help.
+    /// If the node has been telling us that it cannot serve our calls, when that started.
     failing_since: Option<Duration>,
-    /// Why the latest connection was given up.
+    /// Why we gave up on the last connection.
     error: Option<String>,
-    /// The ID that the cluster has given the session.
+    /// The ID that the cluster has assigned to this session. `None` until we have opened one.
     id: Option<u64>,
-    /// When that was, or the latest command, on the wall clock: the machine may be suspended.
+    /// When we last started a command. This is on the wall clock, because the monotonic clock may
+    /// stand still while the machine is suspended.
     used_at: u64,
     opening: Interval,
-    /// A node could not help with a command. Later ones must not overtake it, so they wait too.
+    /// Set when a node has turned a command away. Later commands must not overtake that one, so we
+    /// hold them back until we resend it.
     commands_wait: bool,
     calls: BTreeMap<u64, Pending<T>>,
     latest_tag: u64,
-    /// How many calls were sent.
+    /// How many times we have sent a call, counting resends.
     sent: u64,
-    /// When to poll the calls. Nothing if none is in flight.
+    /// When to poll the calls next. `None` if no call is in flight.
     due: Option<Duration>,
     progress_logs: Interval,
     timeouts: Timeouts,
@@ -198,27 +205,28 @@ pub struct Session<T> {
 enum Link {
     Down,
     Dialing,
-    /// The handshake of the node is awaited. With TLS, that takes several round trips.
+    /// We are waiting for the node's handshake. With TLS, that takes several round trips.
     Handshake {
         is_encrypted: bool,
     },
     Up,
 }
 
-/// Where the nodes are.
+/// The addresses of the nodes, and which one to try next.
 #[derive(Debug, Default)]
 struct Addresses {
-    /// Those that the nodes report, and the given ones.
+    /// The addresses that nodes have reported, plus those in `given`, which came from the user.
     all: Vec<String>,
     given: Vec<String>,
-    /// The members, as a leader has last reported them.
+    /// The members, as last reported by a leader.
     members: BTreeMap<NodeID, String>,
-    /// The position of the address to dial next.
+    /// The position in `all` of the address to dial next.
     next: usize,
-    /// The present or latest address.
+    /// The address that we are connected to, or that we tried last.
     current: String,
-    /// Where a node has said that the leader is, and the client has dialed since. If a node says so
-    /// again, the leader cannot be reached from here, and that node forwards the calls.
+    /// The leader's address, if we have just been redirected there. If the next node redirects us
+    /// to the same address, we evidently cannot reach the leader from here, so we stay and let that
+    /// node forward our calls.
     tried_leader: Option<String>,
     /// The node that sent us to the address that we are dialing. If that dial fails we go back
     /// there, instead of trying the other members, which are probably just as unreachable.
@@ -232,23 +240,24 @@ struct Pending<T> {
     request: Request,
     delivery: Delivery,
     began_at: Duration,
-    /// When the caller's wait runs out. `None` while nobody waits.
+    /// When the caller's wait times out. `None` while nobody is waiting.
     wait_ends_at: Option<Duration>,
     obstacle: Option<Obstacle>,
     /// The latest reply on this connection was [`Code::Running`].
     is_running: bool,
 }
 
-/// How far a call has come. The top of this file has a diagram.
+/// How far a call has got. See the diagram at the top of this file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Delivery {
-    /// It must be sent, and no earlier attempt can take effect.
+    /// It has to be sent, and no earlier attempt can take effect.
     Unsent,
-    /// Its only attempt awaits a reply. `position` counts the frames that we sent before it.
+    /// It was sent once and is waiting for a reply. `position` is how many calls we had sent before
+    /// it.
     Sent { position: u64 },
-    /// It must be sent again, and an earlier attempt may have taken effect.
+    /// It has to be resent, and an earlier attempt may have taken effect.
     Lost,
-    /// It awaits a reply, and an earlier attempt may have taken effect.
+    /// It is waiting for a reply, and an earlier attempt may have taken effect.
     Resent,
 }
 
@@ -257,14 +266,14 @@ impl Delivery {
         matches!(self, Delivery::Unsent | Delivery::Lost)
     }
 
-    /// We will never learn what became of the latest attempt.
+    /// Records that we will never learn what happened to the latest attempt.
     fn lose(&mut self) {
         if *self != Delivery::Unsent {
             *self = Delivery::Lost;
         }
     }
 
-    /// The latest attempt certainly had no effect.
+    /// Records that the latest attempt definitely had no effect.
     fn reject(&mut self) {
         match self {
             Delivery::Sent { .. } => *self = Delivery::Unsent,
@@ -273,7 +282,7 @@ impl Delivery {
     }
 }
 
-/// Why a membership change is not complete.
+/// What is holding up a membership change.
 #[derive(Debug)]
 struct Obstacle {
     code: Code,
@@ -288,7 +297,8 @@ impl<T> Pending<T> {
 }
 
 impl Addresses {
-    /// Only a leader knows all members. What another node says adds addresses, and removes none.
+    /// Only a leader knows the full membership, so other nodes can only add addresses and never
+    /// remove any.
     fn learn(&mut self, members: BTreeMap<NodeID, String>, is_from_leader: bool) {
         if is_from_leader {
             for (_, address) in self.members.iter().filter(|(id, _)| !members.contains_key(id)) {
@@ -297,7 +307,7 @@ impl Addresses {
             self.members.clone_from(&members);
             self.all.clear();
         }
-        // The given ones may be the only ones that can be reached from here.
+        // Keep the addresses that the user gave us. They may be the only ones we can reach.
         for address in members.values().chain(&self.given) {
             if !self.all.contains(address) {
                 self.all.push(address.clone());
@@ -305,14 +315,15 @@ impl Addresses {
         }
     }
 
-    /// Another cluster answers. It may have been founded by mistake, so its leader cannot remove
-    /// the addresses of the previous one.
+    /// Called when we find ourselves talking to a different cluster. It may have been founded by
+    /// mistake, so we must not let its leader remove the addresses of the previous one.
     fn keep_all(&mut self) {
         self.given.clone_from(&self.all);
         self.members.clear();
     }
 
-    /// Dials the leader next, unless that is the present node or was just tried. Returns if so.
+    /// Makes the leader the next node to dial, unless we are already talking to it or have just
+    /// tried it. Returns true if we should go there.
     fn redirect(&mut self, info: &ServerInfo) -> bool {
         let leader = info.leader.filter(|leader| *leader != info.node);
         let address = leader.and_then(|leader| info.addresses.get(&leader));
@@ -321,7 +332,7 @@ impl Addresses {
         untried.is_some_and(|address| self.dial_next(address))
     }
 
-    /// Makes this the next address to dial. Returns false if it is not known.
+    /// Makes this the next address to dial. Returns false if we don't know the address.
     fn dial_next(&mut self, address: &str) -> bool {
         let position = self.all.iter().position(|known| known == address);
         self.next = position.unwrap_or(self.next);
@@ -330,13 +341,13 @@ impl Addresses {
 }
 
 impl<T: Clone> Session<T> {
-    /// A client of the cluster with these nodes. It dials when there is a call.
+    /// Creates a client for the cluster with these nodes. It does not dial until there is a call.
     pub fn new(
         routing: Routing, addresses: Vec<String>, cluster_name: Option<String>,
     ) -> Session<T> {
         let mut timeouts = Timeouts::DEFAULT;
         if routing == Routing::Direct {
-            // `check_health` gives up after three times this.
+            // `check_health` gives up after three times this, which makes `timeouts.request`.
             timeouts.unhelpful = timeouts.request / 3;
         }
         Session {
@@ -371,7 +382,7 @@ impl<T: Clone> Session<T> {
         }
     }
 
-    /// When [`poll`](Self::poll) must be called next. Nothing if no call is in flight.
+    /// When [`poll`](Self::poll) must be called next, or `None` if no call is in flight.
     pub fn deadline(&self) -> Option<Duration> {
         self.due
     }
@@ -396,23 +407,24 @@ impl<T: Clone> Session<T> {
         self.cluster_name.as_ref()
     }
 
-    /// Where the nodes may be.
+    /// The addresses at which we may find a node.
     pub fn addresses(&self) -> &[String] {
         &self.addresses.all
     }
 
-    /// Remembers where the members are, and forgets those that were removed.
+    /// Records the addresses of the members. If the list comes from a leader, this also forgets
+    /// members that were removed.
     pub fn learn(&mut self, members: BTreeMap<NodeID, String>, is_from_leader: bool) {
         if matches!(self.routing, Routing::Leader | Routing::Nearest) {
             self.addresses.learn(members, is_from_leader);
         }
     }
 
-    /// Begins a call, and returns its tag.
+    /// Starts a call, and returns its tag.
     pub fn begin(&mut self, now: Now, caller: T, request: Request) -> u64 {
         if let Request::Command { .. } = request {
-            // The cluster forgets a session after a day. If no call is in it, it is replaced in
-            // time.
+            // The cluster forgets an idle session after a day, so we replace ours well before then.
+            // We can only do that if no command is still in flight in the old one.
             let idle = Duration::from_micros(now.wall.saturating_sub(self.used_at));
             if idle > self.timeouts.idle_session && !self.calls.values().any(Pending::is_command) {
                 self.id = None;
@@ -440,20 +452,20 @@ impl<T: Clone> Session<T> {
         self.latest_tag
     }
 
-    /// The caller begins to wait for a call. If that has no outcome after `timeout`, the caller
-    /// gets `NotDone` or `Unknown`, up to [`Timeouts::client_tick`] late.
+    /// Starts a wait for a call. If the call has no outcome after `timeout`, the caller gets
+    /// `NotDone` or `Unknown`, at most [`Timeouts::client_tick`] late.
     pub fn wait(&mut self, now: Duration, tag: u64, timeout: Duration) {
         if let Some(call) = self.calls.get_mut(&tag) {
             call.wait_ends_at = Some(now + timeout.min(MAX_TIMEOUT));
         }
     }
 
-    /// Stops sending a call, and forgets it. What was sent already may still take effect.
+    /// Stops sending a call, and forgets it. Anything that was already sent may still take effect.
     pub fn cancel(&mut self, tag: u64) {
         self.calls.remove(&tag);
     }
 
-    /// The address that [`poll`](Self::poll) has returned has accepted the connection.
+    /// Reports that we have connected to the address that [`poll`](Self::poll) returned.
     pub fn connected(&mut self, now: Duration, is_encrypted: bool) {
         self.link = Link::Handshake { is_encrypted };
         self.round_trip = now.saturating_sub(self.dialed_at);
@@ -463,7 +475,8 @@ impl<T: Clone> Session<T> {
         self.ping();
     }
 
-    /// A connection has ended, or could not be opened. The next attempt follows after a pause.
+    /// Reports that the connection has closed or could not be opened. We try again after a short
+    /// pause.
     pub fn disconnected(&mut self, now: Duration, reason: &str) {
         for (_, call) in self.calls.extract_if(.., |_, call| call.is_running) {
             self.ended.push((call.caller, Err(CallError::NotDone(LOST_WHILE_RUNNING.into()))));
@@ -496,7 +509,7 @@ impl<T: Clone> Session<T> {
         }
     }
 
-    /// The node has sent or taken bytes, so it is not silent.
+    /// Reports that the node has sent or accepted bytes, so it does not count as silent.
     pub fn heard(&mut self, now: Duration) {
         self.heard_at = now;
     }
@@ -510,7 +523,8 @@ impl<T: Clone> Session<T> {
         self.due = Some(self.due.map_or(soon, |due| due.min(soon)));
     }
 
-    /// Handles the frames at the beginning of what has arrived. Returns how many bytes they have.
+    /// Handles the complete frames at the start of `input`, and returns how many bytes they took
+    /// up.
     pub fn receive(&mut self, now: Duration, input: &[u8]) -> usize {
         self.heard_at = now;
         let mut used = 0;
@@ -587,7 +601,8 @@ impl<T: Clone> Session<T> {
         }
         if tag == OPEN {
             self.opening = Interval::default();
-            // Calls that were sent in one session must not be sent in another.
+            // Ignore a duplicate reply. Calls that were sent in one session must not move to
+            // another.
             if code == Code::Done && self.id.is_none() {
                 self.id = postcard::from_bytes(body).ok();
                 self.write_calls(now);
@@ -601,7 +616,7 @@ impl<T: Clone> Session<T> {
         if is_admin
             && matches!(code, Code::NoLeader | Code::Blocked | Code::Unavailable | Code::Refused)
         {
-            // These replies prove that this attempt has done nothing.
+            // These replies prove that this attempt had no effect.
             call.delivery.reject();
         }
         let outcome = match code {
@@ -633,7 +648,8 @@ impl<T: Clone> Session<T> {
         }
     }
 
-    /// A membership change is not complete, so it is asked for again.
+    /// Handles a reply that says that a membership change is not complete. We ask again, unless it
+    /// has been stuck on the same obstacle for too long.
     fn continue_change(&mut self, now: Duration, tag: u64, code: Code, reason: String) {
         let Some(call) = self.calls.get_mut(&tag) else { return };
         let period = self.timeouts.request;
@@ -654,9 +670,12 @@ impl<T: Clone> Session<T> {
         }
     }
 
-    /// The cluster has forgotten the session, and says so about the call with this tag.
-    /// If that was sent only once, it was not applied, and neither were those sent after it. They
-    /// go into a new session.
+    /// Handles the reply that the cluster has forgotten our session, which came for the call
+    /// `expired`.
+    ///
+    /// If we only sent that call once, we know that it was not applied, and neither was any call
+    /// that we first sent after it. Those can safely move to a new session. All other commands that
+    /// we have sent may have been applied, so they end as `Expired`.
     fn expire_session(&mut self, now: Duration, expired: u64) {
         let first_not_done = match self.calls.get(&expired).map(|call| call.delivery) {
             Some(Delivery::Sent { position }) => position,
@@ -675,12 +694,12 @@ impl<T: Clone> Session<T> {
             self.calls.insert(tag, call);
         }
         self.id = None;
-        // Further replies about the old session must not count for the new one.
+        // Reconnect, so that further replies about the old session are not taken for the new one.
         self.leave(now, "the cluster has forgotten this client");
     }
 
-    /// Ends the waits that have run out, and sends calls again. Returns an address to dial, which
-    /// replaces any dial that is still in progress.
+    /// Ends the waits that have timed out, and resends calls. If this returns an address, dial it,
+    /// and abandon any dial that is still in progress.
     pub fn poll(&mut self, now: Duration) -> Option<String> {
         self.due.take_if(|due| *due <= now)?;
         let is_overdue = |call: &Pending<T>| call.wait_ends_at.is_some_and(|at| at <= now);
@@ -710,8 +729,9 @@ impl<T: Clone> Session<T> {
         Some(address)
     }
 
-    /// Ends the wait for a call without a result. If the call cannot have had an effect we withdraw
-    /// it, so that `NotDone` stays true. Otherwise it goes on.
+    /// Ends the wait for a call that has no result. If the call cannot have had an effect, we
+    /// report `NotDone`, and withdraw the call so that this stays true. Otherwise the call
+    /// continues.
     fn end_wait(&mut self, tag: u64) {
         let Some(call) = self.calls.get_mut(&tag) else { return };
         let obstacle = call.obstacle.as_ref().map(|obstacle| obstacle.reason.clone());
@@ -732,7 +752,7 @@ impl<T: Clone> Session<T> {
         self.calls.remove(&tag);
     }
 
-    /// Leaves a node that is silent, or that cannot help.
+    /// Moves on from a node that is silent or cannot serve our calls.
     fn check_health(&mut self, now: Duration) {
         // Behind NAT, packets to the addresses that the members have among themselves just vanish.
         // So if there is another address to try, we don't wait for the operating system to give up.
@@ -758,7 +778,7 @@ impl<T: Clone> Session<T> {
         }
     }
 
-    /// Writes the frames of all calls that the node has not got, or could not help with.
+    /// Writes the frames of all calls that have to be sent or resent.
     fn write_calls(&mut self, now: Duration) {
         self.commands_wait = false;
         let due = self.calls.iter().filter(|(_, call)| call.delivery.is_due());
@@ -767,7 +787,8 @@ impl<T: Clone> Session<T> {
         }
     }
 
-    /// Writes the frame of a call, unless it has to wait.
+    /// Writes the frame of one call, unless it has to wait for a connection, a session or an
+    /// earlier command.
     fn write_call(&mut self, now: Duration, tag: u64) {
         let Some(call) = self.calls.get(&tag).filter(|_| self.link == Link::Up) else { return };
         let output = &mut self.output;
@@ -895,7 +916,7 @@ mod tests {
         client.poll(millis(100));
         assert_eq!(outcomes(&mut client), [Err(CallError::Unknown)]);
 
-        // Nobody waits now, but the next node gets the call all the same, and before a later one.
+        // Nobody is waiting now, but the next node still gets the call, ahead of a later one.
         client.disconnected(millis(150), "reset");
         let later = command(&mut client, 0);
         client.poll(millis(200));

@@ -1,4 +1,4 @@
-//! What a simulator needs in order to take the place of the threads, the disks and the network.
+//! Everything that a simulator needs in order to stand in for the threads, disks and network.
 
 pub use crate::budget::Reservation;
 pub use crate::config::{Config, Timeouts};
@@ -29,23 +29,23 @@ use crate::fsm::state::Capture;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// Arguments as a client sends them.
+/// Encodes arguments the way a typed client does.
 pub fn arguments<A: Serialize + Deserialize<'static>>(arguments: &A) -> Vec<u8> {
-    // What is read on trial may borrow from the bytes, so they stay in memory. They are few.
+    // The decoded value may borrow from the bytes for `'static`, so we leak them. They are small.
     or_failed(pack(arguments, |bytes| read_back::<A>(bytes.to_vec().leak())))
 }
 
-/// Arguments as a client sends them that does not know the types of the method.
+/// Encodes arguments the way a client does if it doesn't know the method's types.
 pub fn untyped_arguments(arguments: &impl Serialize) -> Vec<u8> {
     or_failed(pack_untyped(arguments))
 }
 
-/// The content of a log entry that has one command, at this cluster time.
+/// The content of a log entry with one command, at this cluster time.
 pub fn batch_of(time: u64, command: &Command<'_>) -> Batch {
     batch_of_all(time, std::slice::from_ref(command))
 }
 
-/// The content of a log entry that has these commands, at this cluster time.
+/// The content of a log entry with these commands, at this cluster time.
 pub fn batch_of_all(time: u64, commands: &[Command<'_>]) -> Batch {
     let mut bytes = Vec::new();
     for command in commands {
@@ -54,22 +54,22 @@ pub fn batch_of_all(time: u64, commands: &[Command<'_>]) -> Batch {
     Batch { time, commands: bytes.into(), roster: None }
 }
 
-/// Reads the result of a call as a client does.
+/// Decodes the result of a call the way a client does.
 ///
 /// # Errors
-/// If it cannot be read. The text says why.
+/// If the result cannot be decoded. The text says why.
 pub fn read<R: DeserializeOwned>(result: &[u8]) -> Result<R, String> {
     unpack(result)
 }
 
-/// The structural hash of a result, as a client reads it. Nothing if it cannot be read.
+/// The structural hash of a result as a client decodes it, or `None` if it cannot be decoded.
 pub fn result_digest<R: Serialize + DeserializeOwned>(result: &[u8]) -> Option<u64> {
     let result: R = unpack(result).ok()?;
     let structure = structure_of(&result, Between::SameProgram, MAX_DEPTH).ok()?;
     Some(structure.digest)
 }
 
-/// A state that was captured as RON, to show it. Empty if it cannot be serialized.
+/// Writes out a state that was captured as RON, for display. Empty if it cannot be serialized.
 pub fn text(capture: Capture) -> Vec<u8> {
     let mut text = Vec::new();
     let _ = capture(&mut text);

@@ -1,34 +1,35 @@
-//! Time as a value. The logic is told the time, and never reads a clock.
+//! Time as a plain value. The logic is always told the time, and never reads a clock itself.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// A reading of both clocks of a machine.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Now {
-    /// The time since the start of the node or client. It never goes back.
+    /// The time since the node or client started. It never goes backwards.
     pub monotonic: Duration,
     /// The wall clock, in microseconds since 1970. It may jump.
     pub wall: u64,
 }
 
-/// The microseconds from the beginning of 1970 to a time.
+/// Converts a time to microseconds since 1970.
 pub fn microseconds(time: SystemTime) -> u64 {
     time.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as u64
 }
 
-/// The time that is so many microseconds after the beginning of 1970.
+/// Converts microseconds since 1970 to a time.
 pub fn system_time(microseconds: u64) -> SystemTime {
     UNIX_EPOCH + Duration::from_micros(microseconds)
 }
 
-/// Something that is done periodically.
+/// Tracks when a periodic job last ran.
 #[derive(Debug, Default)]
 pub struct Interval {
     done_at: Option<Duration>,
 }
 
 impl Interval {
-    /// Whether to do it now: the first time, and then once in each period.
+    /// Returns true on the first call, and then once per `period`. If it does, we assume that the
+    /// caller runs the job.
     pub fn is_due(&mut self, now: Duration, period: Duration) -> bool {
         let is_due = self.done_at.is_none_or(|at| now.saturating_sub(at) >= period);
         if is_due {
@@ -38,7 +39,7 @@ impl Interval {
     }
 }
 
-/// Logs warnings of one kind, but at most one a minute.
+/// Logs warnings of one kind, at most one per minute.
 #[derive(Debug, Default)]
 pub struct Warning {
     logs: Interval,
@@ -48,14 +49,14 @@ pub struct Warning {
 impl Warning {
     const PERIOD: Duration = Duration::from_secs(60);
 
-    /// Warns of a condition that lasts.
+    /// Warns about an ongoing condition. Call this for as long as the condition holds.
     pub fn remind(&mut self, now: Duration, text: &str) {
         if self.logs.is_due(now, Warning::PERIOD) {
             warn!("{text}");
         }
     }
 
-    /// Warns of something that has happened once more.
+    /// Warns about a single event. The next warning that we log says how many were suppressed.
     pub fn warn(&mut self, now: Duration, text: &str) {
         if !self.logs.is_due(now, Warning::PERIOD) {
             self.suppressed += 1;

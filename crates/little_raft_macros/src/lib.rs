@@ -1,4 +1,9 @@
-//! The attribute `#[replicated]`, which `little_raft_node` exports and documents.
+//! The `#[replicated]` attribute, which `little_raft_node` re-exports and documents.
+//!
+//! The attribute generates two things from an `impl` block. One is an implementation of `Service`,
+//! which finds a method by its name, decodes its arguments and encodes its result. The other is a
+//! client with the same methods. Much of the code here is about errors, because a mistake in a
+//! signature would otherwise surface as a confusing error somewhere in generated code.
 
 mod sqlite;
 
@@ -14,30 +19,33 @@ use syn::{
 
 /// Makes the public methods of an `impl` block callable on a replicated state.
 ///
-/// For a type `Queue` it writes `QueueClient`, which has the same methods. Each returns a `Call`
-/// with the result. Methods with `&mut self` change the state, and those with `&self` read it.
+/// For a type `Queue`, this generates a `QueueClient` with the same methods, each of which returns
+/// a `Call` for its result. Methods that take `&mut self` are writes, and methods that take `&self`
+/// are reads.
 ///
-/// Arguments and results must implement serde's `Serialize` and `Deserialize`. Arguments may be
-/// references, such as `&str`, but results may not. Private methods, and functions without `self`,
-/// stay as they are. A type has one such block. Its methods may call those of ordinary blocks.
+/// Arguments and results must implement serde's `Serialize` and `Deserialize`. Arguments can be
+/// references, such as `&str`, but results cannot. Private methods and functions without `self` are
+/// left alone. A type can only have one such block, but its methods can call methods from ordinary
+/// `impl` blocks.
 ///
-/// `#[replicated(version = 2)]` says that some method behaves differently than in an earlier
-/// version of your program, and asks for `little_raft_node::version()`. The cluster version changes
-/// when every node supports it. With `#[replicated(version = 2, migrate = Self::migrate)]`, the
-/// private method `fn migrate(&mut self, version: u32) -> StoreResult<()>` changes the data then.
+/// Use `#[replicated(version = 2)]` when a method behaves differently than in an earlier version of
+/// your program, and have that method check `little_raft_node::version()`. The cluster version is
+/// raised once every node supports it. If the data has to change at that point too, write
+/// `#[replicated(version = 2, migrate = Self::migrate)]` and add a private method
+/// `fn migrate(&mut self, version: u32) -> StoreResult<()>`.
 ///
-/// `#[replicated(durable)]` is for a state that implements `Durable`, and keeps its own data.
+/// Use `#[replicated(durable)]` for a state that implements `Durable` and stores its own data.
 ///
-/// `#[replicated(sqlite = MIGRATIONS)]` is for a struct whose only field is
-/// `db: little_raft_sqlite::Database`. It implements `Durable`, makes each call a transaction, and
-/// takes the version from the number of migrations. That package says more.
+/// Use `#[replicated(sqlite = MIGRATIONS)]` for a struct whose only field is
+/// `db: little_raft_sqlite::Database`. This implements `Durable`, makes each call a transaction,
+/// and uses the number of migrations as the version. See that package for details.
 ///
-/// A method with `&self` may return a `Poll`, to make a blocking query: it is called again whenever
-/// the state has changed, and each second, until it is `Ready`. The call of the client ends with
-/// what is in it.
+/// A `&self` method that returns a `Poll` is a blocking query. It is called again whenever the
+/// state changes, and once a second, until it returns `Ready`. The client then gets the value
+/// inside.
 ///
-/// The cluster itself calls a method with `#[call_at(next_end)]`, at the time that the method
-/// `next_end` returns. The guide to timers in `little_raft_node` says more.
+/// A method marked `#[call_at(next_end)]` is a timer. The cluster calls it by itself, at the time
+/// that the method `next_end` returns. See the guide to timers in `little_raft_node`.
 #[proc_macro_attribute]
 pub fn replicated(arguments: TokenStream, item: TokenStream) -> TokenStream {
     let mut block = syn::parse_macro_input!(item as ItemImpl);
@@ -56,7 +64,7 @@ pub fn replicated(arguments: TokenStream, item: TokenStream) -> TokenStream {
     quote!(#block #generated).into()
 }
 
-/// What is in the brackets of `#[replicated(durable, version = 2)]`.
+/// The options in the parentheses, as in `#[replicated(durable, version = 2)]`.
 struct Options {
     version: u32,
     migrate: Option<Expr>,
@@ -81,7 +89,8 @@ fn read_options(arguments: Tokens) -> Result<Options> {
                          `sqlite = MIGRATIONS`";
             return Err(option.error(known));
         }
-        // Nodes tell each other every version that they have.
+        // A node lists every version that it supports in its handshake, so the number needs a
+        // limit.
         match options.version {
             1..=1000 => Ok(()),
             _ => Err(option.error("count the versions one by one, from 1 up to 1000")),
@@ -118,8 +127,8 @@ fn wrap_in_transactions(block: &mut ItemImpl, timers: &[(Ident, Ident)]) -> Resu
     Ok(())
 }
 
-/// Removes each `#[call_at(next_end)]`, which only this attribute knows. Returns the names of the
-/// methods, and of those that say when to call them.
+/// Strips the `#[call_at(next_end)]` attributes, which the compiler would not recognize. Returns
+/// the name of each timer method, paired with the name of the method that says when it is due.
 fn take_timers(block: &mut ItemImpl) -> Result<Vec<(Ident, Ident)>> {
     let mut timers = Vec::new();
     for item in &mut block.items {
@@ -136,15 +145,15 @@ fn take_timers(block: &mut ItemImpl) -> Result<Vec<(Ident, Ident)>> {
     Ok(timers)
 }
 
-/// A public method with a receiver, or one that the cluster calls by itself.
+/// A public method with a receiver, or a timer method.
 struct Method<'a> {
     item: &'a ImplItemFn,
     name: &'a Ident,
     changes_state: bool,
-    /// The method that says when the cluster calls this one. Clients do not call it.
+    /// For a timer, the method that says when it is due. Timers don't appear on the client.
     called_at: Option<&'a Ident>,
     arguments: Vec<Argument<'a>>,
-    /// It returns a `Poll` of the reply.
+    /// True for a blocking query, which returns a `Poll` of `reply`.
     waits: bool,
     reply: Tokens,
 }
@@ -192,7 +201,8 @@ fn generate(block: &ItemImpl, timers: &[(Ident, Ident)], options: Options) -> Re
     let durable = options.sqlite.as_ref().map(|migrations| sqlite::durable(state, migrations));
     let calls = methods.iter().filter(|method| method.called_at.is_none()).map(call);
     let about = format!("Calls the methods of a replicated [`{}`].", segment.ident);
-    // A macro cannot see other blocks. With a second one, this name is in the first error.
+    // A macro cannot see other blocks. If there is a second one, this struct is defined twice, so
+    // its name shows up in the first error and tells the user what to do.
     let only_one = format_ident!(
         "{}_can_have_only_one_replicated_impl_block__move_all_its_public_methods_there",
         segment.ident
@@ -220,7 +230,7 @@ fn generate(block: &ItemImpl, timers: &[(Ident, Ident)], options: Options) -> Re
         }
 
         impl #client {
-            /// A client of the cluster to which these nodes belong.
+            /// Creates a client for the cluster that these nodes belong to.
             pub fn connect(
                 addresses: impl ::std::iter::IntoIterator<Item = impl ::std::convert::Into<::std::string::String>>,
             ) -> Self {
@@ -354,13 +364,14 @@ fn has_reference(ty: Tokens) -> bool {
     })
 }
 
-/// Whether a type is `&[u8]` or `Vec<u8>`. These are serialized in one piece, not number by number.
+/// Whether a type is `&[u8]` or `Vec<u8>`. We serialize those as one binary string rather than as a
+/// list of numbers.
 fn is_bytes(ty: &impl ToTokens) -> bool {
     let text = ty.to_token_stream().to_string().replace(' ', "");
     ["&[u8]", "Vec<u8>"].contains(&text.as_str())
 }
 
-/// The type as which an argument is read on trial.
+/// The type that we decode an argument into when checking that it survives a round trip.
 fn read_as(argument: &Argument) -> Tokens {
     let ty = argument.ty;
     if is_bytes(ty) { quote!(&::little_raft_node::macros::Bytes) } else { quote!(#ty) }
@@ -377,7 +388,7 @@ fn in_poll(ty: &Type) -> Option<&Type> {
     }
 }
 
-/// The implementation of `Service`: finds the method by its name.
+/// Generates the implementation of `Service`, which dispatches calls by method name.
 fn service(state: &Type, client: &Ident, methods: &[Method], options: &Options) -> Tokens {
     let version =
         options.sqlite.as_ref().map_or_else(|| options.version.to_token_stream(), sqlite::version);
@@ -406,7 +417,7 @@ fn service(state: &Type, client: &Ident, methods: &[Method], options: &Options) 
         let Method { name, called_at, .. } = method;
         let text = name.to_string();
         let time = called_at.as_ref()?;
-        // The compiler reports a wrong type at the name of the method that returns it.
+        // If the time has the wrong type, make the error point at the method that returns it.
         let timer = quote_spanned!(time.span()=> ::little_raft_node::macros::timer);
         Some(quote!(if is_enabled(#text) { #timer(self.#time(), #text) } else { ::std::option::Option::None }))
     });
@@ -467,7 +478,7 @@ fn service(state: &Type, client: &Ident, methods: &[Method], options: &Options) 
     }
 }
 
-/// Names a method and its types.
+/// Generates a method's entry in `Service::list_methods`.
 fn listed(method: &Method) -> Tokens {
     let Method { name, reply, .. } = method;
     let text = name.to_string();
@@ -479,7 +490,7 @@ fn listed(method: &Method) -> Tokens {
     quote_spanned!(name_span(method)=> methods.#kind::<(#(#types,)*), #reply>(#text);)
 }
 
-/// Where the compiler reports types that cannot be serialized: at the name of the method.
+/// The span for errors about types that cannot be serialized, which is the name of the method.
 fn name_span(method: &Method) -> Span {
     method.name.span().resolved_at(Span::call_site())
 }
@@ -490,11 +501,11 @@ fn kind(method: &Method) -> Ident {
     Ident::new(kind, name_span(method))
 }
 
-/// Decodes the arguments, calls the method, and encodes what it returns.
+/// Generates the match arm that decodes the arguments, calls the method, and encodes its result.
 fn arm(method: &Method) -> Tokens {
     let Method { name, reply, .. } = method;
     let text = name.to_string();
-    // The names of the method could hide those that are used here.
+    // Use our own names for the arguments, because the user's could shadow `arguments` or `reply`.
     let indices = 0..method.arguments.len();
     let names: Vec<_> = indices.map(|index| format_ident!("argument{index}")).collect();
     let types = method.arguments.iter().map(|argument| argument.ty);
@@ -526,7 +537,7 @@ fn arm(method: &Method) -> Tokens {
     }
 }
 
-/// The method of the client with the same name.
+/// Generates the client's method of the same name.
 fn call(method: &Method) -> Tokens {
     let Method { item, name, reply, .. } = method;
     let text = name.to_string();
@@ -543,7 +554,7 @@ fn call(method: &Method) -> Tokens {
         }
     });
     let values: Vec<_> = values.collect();
-    // The client reads the arguments again on trial, as a node does.
+    // The client decodes its own arguments the way a node would, to check that they survive.
     let read_as: Vec<_> = method.arguments.iter().map(read_as).collect();
     let texts = names.iter().map(ToString::to_string);
     let call = quote_spanned! {

@@ -30,10 +30,11 @@ pub(crate) fn migrate() -> Expr {
     parse_quote!(|state, version| ::little_raft_sqlite::macros::migrate(&mut state.db, version))
 }
 
-/// The body of a method, as a transaction or as a read.
+/// Wraps the body of a method in a transaction if it is a write, and in a read guard otherwise.
 pub(crate) fn wrap(method: &ImplItemFn, changes_state: bool) -> Block {
     let body = &method.block;
-    // In code that `macro_rules!` has written, only the method's own `self` is in scope.
+    // Reuse the method's own `self` token. If `macro_rules!` wrote the method, ours would not
+    // resolve.
     let receiver = method.sig.receiver().map(|receiver| receiver.self_token);
     if !changes_state {
         let statements = &body.stmts;
@@ -46,7 +47,7 @@ pub(crate) fn wrap(method: &ImplItemFn, changes_state: bool) -> Block {
         ReturnType::Default => quote!(()),
         ReturnType::Type(_, reply) => quote!(#reply),
     };
-    // If the type is not a `Result`, the compiler points to it.
+    // If the return type is not a `Result`, make the error point at it.
     let end_write = quote_spanned!(method.sig.output.span()=> end_write::<#reply>);
     parse_quote!({
         let __savepoint = #receiver.db.begin_write();

@@ -1,6 +1,6 @@
-//! Any struct with methods, replicated on several servers.
+//! Replicates an ordinary Rust struct across several servers.
 //!
-//! This program is a queue of jobs, with its servers and its client:
+//! This program is a job queue, and contains both the server and the client:
 //!
 //! ```no_run
 //! use little_raft_cli::serve;
@@ -37,15 +37,16 @@
 //! }
 //! ```
 //!
-//! `#[replicated]` writes `QueueClient`, which has the same methods. They can be called from
-//! anywhere, and return a [`Call`]: call [`wait`](Call::wait) on it, or `.await` it. Calls are
-//! linearizable, and a write is fsynced on a quorum before it returns: see the
-//! [guarantees](guide::guarantees). Writes must be deterministic.
+//! `#[replicated]` generates `QueueClient`, which has the same methods as `Queue`. You can call
+//! them from any machine, and each returns a [`Call`] that you can [`wait`](Call::wait) on or
+//! `.await`. Calls are linearizable, and a write is fsynced on a quorum before it returns; see the
+//! [guarantees](guide::guarantees). Every node runs every write, so writes must be deterministic.
 //!
-//! Start a node on each server with `serve` from the package `little_raft_cli`, which reads the
-//! command line, or with [`Node::open`] in a program of your own. The [`guide`] has the rest.
+//! Start a node on each server, either with `serve` from the `little_raft_cli` package, which reads
+//! the command line, or with [`Node::open`] in a program of your own. The [`guide`] covers the
+//! rest.
 
-// The log macros that put the cluster and the node in front of each line.
+// Imports the log macros that prefix each line with the cluster and the node.
 #[macro_use]
 extern crate little_raft_logic;
 
@@ -86,7 +87,7 @@ pub use runtime::pending::Pending;
 #[doc(hidden)]
 pub use storage::state_dir::copy_dir;
 
-/// For the code that `#[replicated]` writes.
+/// Used by the code that `#[replicated]` generates.
 #[doc(hidden)]
 pub mod macros {
     pub use little_raft_logic::codec::values::{as_bytes, read_back, try_argument};
@@ -95,7 +96,7 @@ pub mod macros {
     pub use serde_bytes::Bytes;
     use std::time::SystemTime;
 
-    /// When to call a method.
+    /// Pairs a timer's due time, if it has one, with the name of the method to call.
     pub fn timer(
         time: Option<impl Into<SystemTime>>, method: &'static str,
     ) -> Option<(SystemTime, &'static str)> {

@@ -1,18 +1,19 @@
-//! Values of the library's own as bytes: what nodes and clients send, and what the log holds.
+//! Encodes the library's own types with postcard, for messages and for the log.
 
 use serde::Serialize;
 
-/// A value as bytes.
+/// Encodes a value into a new buffer.
 pub fn encoded<V: Serialize + ?Sized>(value: &V) -> Vec<u8> {
     let mut bytes = Vec::new();
     encode(value, &mut bytes);
     bytes
 }
 
-/// Appends a value to a buffer.
+/// Encodes a value, appending it to a buffer.
 ///
 /// # Panics
-/// If serde needs to know more than postcard tells it. The types of this library are simpler.
+/// If the type uses a serde feature that postcard does not support. None of this library's types
+/// do.
 pub(crate) fn encode<V: Serialize + ?Sized>(value: &V, to: &mut Vec<u8>) {
     let bytes = std::mem::take(to);
     *to = postcard::to_extend(value, bytes)

@@ -1,7 +1,8 @@
-//! Arguments that are nested so deeply that reading them would fill the stack, and end the process.
+//! Rejects arguments that are nested so deeply that decoding them would overflow the stack and
+//! abort the process.
 //!
-//! The client of this library never sends such arguments, but another program could, and the depth
-//! limit of `rmp_serde` does not count enums.
+//! Our own client never sends such arguments, but another program could. We cannot just rely on the
+//! depth limit in `rmp_serde`, because it does not count enums.
 
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -14,8 +15,8 @@ thread_local! {
     static IS_LIMITED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Runs code of the user that reads arguments which come from a client, and catches its panics. The
-/// limit applies only in here: what is in the log has passed it already.
+/// Runs user code that decodes arguments fresh from a client, and catches its panics. The depth
+/// limit only applies in here, because anything in the log has already passed it.
 pub(crate) fn with_new_arguments<R>(read: impl FnOnce() -> R) -> Result<R, Box<dyn Any + Send>> {
     IS_LIMITED.set(true);
     let result = catch_unwind(AssertUnwindSafe(read));
@@ -23,8 +24,9 @@ pub(crate) fn with_new_arguments<R>(read: impl FnOnce() -> R) -> Result<R, Box<d
     result
 }
 
-/// Fails if MessagePack is nested too deeply. Read without its type, an enum is one or two maps,
-/// which `rmp_serde` does count. Hence `2 * levels`.
+/// Fails if we are inside [`with_new_arguments`] and this MessagePack is nested too deeply. We
+/// decode it without its type, which turns each enum into one or two maps, and `rmp_serde` does
+/// count those. That is why the limit is `2 * levels`.
 pub(crate) fn check_depth(bytes: &[u8], levels: usize) -> Result<(), rmp_serde::decode::Error> {
     if !IS_LIMITED.get() {
         return Ok(());

@@ -1,51 +1,59 @@
-//! The structural hash of a value: the one definition of whether two values are the same.
+//! The structural hash, which is our one definition of whether two values are the same.
 //!
-//! Sequences and tuples are ordered, and maps are not. Serde writes a set as a sequence, so two
-//! equal `HashSet`s count as different. That error is loud; to ignore the order of every sequence
-//! would hide a divergence.
+//! We have to compare the user's values in several places, such as results across nodes, or a value
+//! with its decoded copy. We cannot use `PartialEq`, which the types need not implement, and we
+//! cannot compare bytes, because two equal `HashMap`s serialize differently. So we walk the value
+//! with a serde serializer that computes a hash instead of writing anything. [`Between`] selects
+//! which differences count.
 //!
-//! The same walk finds the fields of all structs, and what MessagePack would change.
+//! Order matters in sequences and tuples, but not in maps. Serde writes a set as a sequence, so two
+//! equal `HashSet`s count as different. We accept that false alarm because it is loud, whereas
+//! ignoring the order of every sequence would silently hide real divergence.
+//!
+//! The same walk also collects the fields of all structs, and notices anything that MessagePack
+//! would change.
 
 use serde::de::value::Error;
 use serde::ser::{self, Serialize, SerializeMap, SerializeSeq};
 use std::cell::RefCell;
 
-/// A struct or a variant, and one of its fields.
+/// The name of a struct or a variant, and the name of one of its fields.
 pub(crate) type Field = (&'static str, &'static str);
 
-/// The digest of each kind of value begins with a number of its own. This is that of maps.
+/// Each kind of value seeds its digest with a different, arbitrary number. This is the one for
+/// maps.
 const MAP: u64 = 12;
 
-/// What there is in a value.
+/// What we have found out about a value.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Structure {
-    /// The same for equal values, and almost never for others.
+    /// The same for equal values, and almost always different otherwise.
     pub(crate) digest: u64,
-    /// There is nothing in it: it is 0, or an empty list, or the like.
+    /// The value is empty: 0, an empty list, `None` or the like.
     is_blank: bool,
-    /// There is a `Some(None)` or a `Some(())` in it, which MessagePack writes like `None`.
+    /// The value contains a `Some(None)` or a `Some(())`, which MessagePack writes as `None`.
     pub(crate) has_nested_none: bool,
-    /// MessagePack writes it like `None`.
+    /// MessagePack writes the value itself as `None`.
     is_none: bool,
 }
 
-/// Which values a hash is to tell apart.
+/// What we are comparing, which determines the differences that count.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Between {
-    /// Values of one program. The names of types count.
+    /// Two values from the same program. Even the names of their types count.
     SameProgram,
-    /// Values of two versions of a program. Fields that hold nothing do not count, because one
-    /// version may lack them, nor does the order of fields. `Some(1)` is the same as 1.
+    /// Values from two versions of a program. Empty fields don't count, because one version may not
+    /// have them, and neither does the order of fields. `Some(1)` is the same as 1.
     Versions,
-    /// A value and its copy that was serialized and read again. This only asks whether something
-    /// was lost, so a sequence may come back in another order, as a `HashSet` does.
+    /// A value and a copy of it that has been serialized and decoded. We only want to know whether
+    /// anything was lost, so a sequence may come back in a different order, as a `HashSet` does.
     RoundTrip,
 }
 
-/// Looks through a value that is at most so many levels deep.
+/// Walks a value that may be nested at most `depth` levels deep.
 ///
 /// # Errors
-/// If it is deeper, or cannot be serialized.
+/// If the value is nested more deeply, or cannot be serialized.
 pub(crate) fn structure_of<V: Serialize + ?Sized>(
     value: &V, between: Between, depth: usize,
 ) -> Result<Structure, String> {
@@ -53,8 +61,8 @@ pub(crate) fn structure_of<V: Serialize + ?Sized>(
     value.serialize(hasher).map_err(|error| error.to_string())
 }
 
-/// The same for a round trip, with the fields of all structs. Of most lists and maps, it looks only
-/// at the first `entries`.
+/// Like [`structure_of`] with [`Between::RoundTrip`], but also returns the fields of all structs.
+/// For most lists and maps, this only looks at the first `entries` entries.
 pub(crate) fn structure_with_fields<V: Serialize + ?Sized>(
     value: &V, depth: usize, entries: usize,
 ) -> Result<(Structure, Vec<Field>), String> {
@@ -68,22 +76,22 @@ pub(crate) fn structure_with_fields<V: Serialize + ?Sized>(
 #[derive(Clone, Copy)]
 struct Hasher<'a> {
     between: Between,
-    /// How many more levels there may be.
+    /// How many more levels we may descend.
     depth: usize,
-    /// How many entries of each list and map it looks at.
+    /// How many entries of each list and map we look at.
     entries: usize,
     fields: Option<&'a RefCell<Vec<Field>>>,
 }
 
-/// A value that has others in it.
+/// Accumulates the hash of a compound value.
 struct Parts<'a> {
     hasher: Hasher<'a>,
     structure: Structure,
-    /// The digest of the latest key of a map.
+    /// In a map, the digest of the key whose value comes next.
     key: u64,
     /// The name of the struct or the variant.
     name: &'static str,
-    /// Entries that hold nothing do not count.
+    /// Whether to ignore empty entries.
     skips_blanks: bool,
 }
 
@@ -118,8 +126,8 @@ impl<'a> Hasher<'a> {
         Ok(Hasher { depth, ..self })
     }
 
-    /// Lets the name of the type count. Nothing else may tell two variants of an `untagged` enum
-    /// apart.
+    /// Mixes in the name of the type, unless we are comparing versions. It may be the only thing
+    /// that distinguishes two variants of an `untagged` enum.
     #[inline]
     fn of_type(self, name: &str, structure: Structure) -> Structure {
         if self.between == Between::Versions {
@@ -128,7 +136,7 @@ impl<'a> Hasher<'a> {
         Structure { digest: mix(structure.digest, mix_bytes(name.as_bytes())), ..structure }
     }
 
-    /// A variant holds something, even if its fields do not.
+    /// Starts an enum variant, which never counts as empty even if all its fields are.
     fn variant(self, kind: u64, name: &'static str) -> Result<Parts<'a>, Error> {
         let parts = self.parts(kind, name)?;
         Ok(Parts { structure: parts.structure.blank_if(false), ..parts })
@@ -163,7 +171,7 @@ impl Parts<'_> {
         if let Some(fields) = self.hasher.fields {
             let field = (self.name, name);
             let mut fields = fields.borrow_mut();
-            // Names are constants, so their places can be compared, which is fast.
+            // The names are constants, so we can compare their addresses, which is faster.
             let is_same = |known: &Field| {
                 known.0.as_ptr() == field.0.as_ptr() && known.1.as_ptr() == field.1.as_ptr()
             };
@@ -181,7 +189,8 @@ impl Parts<'_> {
         self.in_order(value)
     }
 
-    /// Adds an entry of a map, or a field whose place does not matter.
+    /// Adds an entry of a map, or a field whose position does not matter. Addition is commutative,
+    /// so the order has no effect.
     fn in_any_order(&mut self, name: u64, part: Structure) {
         if !(self.skips_blanks && part.is_blank) {
             self.structure.digest = self.structure.digest.wrapping_add(mix(name, part.digest));
@@ -231,7 +240,7 @@ impl<'a> ser::Serializer for Hasher<'a> {
         Ok(Structure::new(mix(value as u64, (value >> 64) as u64)).blank_if(value == 0))
     }
 
-    // So -0.0 and 0.0 are different, and NaN is equal to itself.
+    // We hash the bits, so -0.0 differs from 0.0, and a NaN is equal to itself.
     fn serialize_f32(self, value: f32) -> Result<Structure, Error> {
         Ok(self.of_type("f32", self.serialize_u32(value.to_bits())?))
     }
@@ -308,8 +317,8 @@ impl<'a> ser::Serializer for Hasher<'a> {
 
     fn serialize_map(self, length: Option<usize>) -> Result<Parts<'a>, Error> {
         let mut parts = self.parts(MAP, "")?;
-        // A struct with `#[serde(flatten)]` is a map without a length. In a real map, a key counts
-        // even if its value is 0.
+        // A struct with `#[serde(flatten)]` arrives as a map without a length. In a real map, a key
+        // counts even if its value is 0.
         parts.skips_blanks &= length.is_none();
         Ok(parts)
     }
@@ -335,7 +344,7 @@ impl<'a> ser::Serializer for Hasher<'a> {
     }
 
     fn serialize_struct(self, name: &'static str, _: usize) -> Result<Parts<'a>, Error> {
-        // With `#[serde(flatten)]`, another version may write a map.
+        // Another version may use `#[serde(flatten)]`, which turns this struct into a map.
         self.parts(if self.between == Between::Versions { MAP } else { 13 }, name)
     }
 
@@ -385,7 +394,7 @@ impl SerializeMap for Parts<'_> {
     }
 }
 
-/// What has a fixed order.
+/// Implements the traits for compound values whose parts have a fixed order.
 macro_rules! ordered {
     ($($trait:ident: $function:ident),*) => {$(
         impl ser::$trait for Parts<'_> {
@@ -403,7 +412,7 @@ macro_rules! ordered {
     )*};
 }
 
-/// What has fields with names.
+/// Implements the traits for compound values with named fields.
 macro_rules! named {
     ($($trait:ident),*) => {$(
         impl ser::$trait for Parts<'_> {

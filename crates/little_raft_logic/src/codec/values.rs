@@ -1,8 +1,13 @@
-//! The values of users as bytes: arguments, results, and the state.
+//! Encodes the user's values: arguments, results and the state.
 //!
-//! They are written with the names of their fields and variants, so that a new version of a program
-//! can read what an old one has written. Each is read again on trial by the one who writes it,
-//! because serde cannot promise that a type can read what it has written.
+//! We write the names of fields and variants along with the values, so that a new version of a
+//! program can read what an old one wrote.
+//!
+//! Serde does not promise that a type can read back what it has written, and no one format works
+//! for every type. MessagePack is fast, but writes `Some(None)` just like `None`. RON keeps those
+//! apart, but is slow and fails on some types that were designed for JSON. So whoever writes a
+//! value also decodes it again and compares the structural hashes, and falls back to the next
+//! format if they differ.
 
 use crate::codec::nesting::check_depth;
 use crate::codec::structure::{Between, Field, Structure, structure_of, structure_with_fields};
@@ -14,33 +19,34 @@ use std::borrow::Cow;
 use std::fmt;
 use std::io::{self, BufReader, BufWriter, Read, Write};
 
-/// Arguments and results may be nested this deep. A type that contains itself could otherwise fill
-/// the stack.
+/// The maximum nesting depth of arguments and results. Without a limit, a recursive type could
+/// overflow the stack.
 pub(crate) const MAX_DEPTH: usize = 128;
-/// The same for states, which the runtime only handles on threads with a large stack.
+/// The maximum nesting depth of a state. It can be much higher, because the runtime only handles
+/// states on threads with a large stack.
 const MAX_STATE_DEPTH: usize = 10_000;
 
-/// Most arguments and results have fewer bytes.
+/// The initial capacity of a buffer for arguments or a result. Most of them fit.
 const USUAL_SIZE: usize = 64;
 
-/// Why a reply has no result at all.
+/// The explanation for a reply that has no result at all.
 const FORGOTTEN: &str = "it got lost on its way, and the nodes have forgotten it since, because \
                          newer results needed the memory. With a greater --memory-budget, they \
                          keep more";
 
-/// How a value is written. This is the first byte of arguments and results.
+/// The format of encoded arguments or an encoded result, stored in the first byte.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Format {
-    /// Structs are written as maps, with the names of their fields.
+    /// MessagePack, with structs written as maps so that they include the names of their fields.
     MessagePack = 1,
-    /// It is slow, but keeps `Some(None)` and `None` apart.
+    /// RON, which is slow but keeps `Some(None)` and `None` apart.
     Ron = 2,
-    /// None of them can hold the result of a call. The reason follows.
+    /// The result of a call could not be encoded in either format. The reason follows as text.
     Failed = 3,
 }
 
-/// The ways to write arguments and results, in the order in which they are tried. The first one
-/// writes bytes in one piece, which is fast. Some types cannot read that.
+/// The encodings that we try for arguments and results, in order. The first one writes a sequence
+/// of bytes as one binary string, which is fast, but some types cannot read that back.
 const ATTEMPTS: [(Format, BytesMode); 3] = [
     (Format::MessagePack, BytesMode::ForceIterables),
     (Format::MessagePack, BytesMode::Normal),
@@ -54,16 +60,17 @@ fn message(error: impl ToString) -> String {
 fn write_message_pack<V: Serialize + ?Sized>(
     value: &V, mode: BytesMode, to: &mut impl Write,
 ) -> Result<(), String> {
-    // Serde reads enums with a `tag` as human-readable, so write everything so.
+    // Serde always decodes enums with a `tag` as human-readable, so we have to write them that way.
     let to = rmp_serde::Serializer::new(to).with_struct_map().with_human_readable();
     value.serialize(&mut to.with_bytes(mode)).map_err(message)
 }
 
-/// Writes arguments or a result, so that the receiver reads the same value. `read_back` reads them
-/// as the receiver will, and returns the digest of what it has read.
+/// Encodes arguments or a result in a format from which the receiver will decode the same value.
+/// `read_back` must decode the bytes the way the receiver will, and return the digest of what it
+/// got.
 ///
 /// # Errors
-/// If this is impossible. The text says why.
+/// If the value does not survive any format. The text says why.
 pub fn pack<V: Serialize + ?Sized>(
     value: &V, read_back: impl Fn(&[u8]) -> Result<u64, String>,
 ) -> Result<Vec<u8>, String> {
@@ -85,7 +92,8 @@ fn pack_with_structure<V: Serialize + ?Sized>(
     Err(first_error.unwrap_or_default())
 }
 
-/// Writes arguments whose types at the receiver are not known.
+/// Encodes arguments when we don't know which types the receiver will decode them into, and so
+/// cannot check that they survive.
 pub fn pack_untyped<V: Serialize + ?Sized>(value: &V) -> Result<Vec<u8>, String> {
     let original = structure_of(value, Between::RoundTrip, MAX_DEPTH)?;
     if original.has_nested_none {
@@ -94,7 +102,8 @@ pub fn pack_untyped<V: Serialize + ?Sized>(value: &V) -> Result<Vec<u8>, String>
     pack_with_structure(value, original, |_| Ok(original.digest))
 }
 
-/// `()`: the arguments of a method that has none, or the result of a change of the cluster.
+/// The encoding of `()`, which serves as the arguments of a method that has none, and as the result
+/// of a change to the cluster.
 pub(crate) fn packed_unit() -> Vec<u8> {
     or_failed(pack_untyped(&()))
 }
@@ -111,18 +120,20 @@ fn write_value<V: Serialize + ?Sized>(
     Ok(bytes)
 }
 
-/// Reads RON. If that fails, a field may have become an `Option` since it was written.
+/// Decodes RON. If that fails, we retry with implicit `Some`, because a field may have become an
+/// `Option` since it was written.
 fn read_ron<'a, V: Deserialize<'a>>(format: ron::Options, text: &'a [u8]) -> Result<V, String> {
     let with_options = format.clone().with_default_extension(Extensions::IMPLICIT_SOME);
     format.from_bytes(text).or_else(|_| with_options.from_bytes(text)).map_err(message)
 }
 
-/// If a value could not be written, whoever reads it learns why.
+/// Turns an encoding error into a value that carries the error, so that the reader learns about it.
 pub(crate) fn or_failed(packed: Result<Vec<u8>, String>) -> Vec<u8> {
     packed.unwrap_or_else(|error| [&[Format::Failed as u8], error.as_bytes()].concat())
 }
 
-/// A result, or one that says that it has `limit` bytes or more.
+/// Returns `result` if it is shorter than `limit` bytes, and otherwise an encoded error that says
+/// that it is too large.
 pub(crate) fn within_limit(result: &[u8], limit: usize) -> Cow<'_, [u8]> {
     if result.len() < limit {
         return result.into();
@@ -131,10 +142,10 @@ pub(crate) fn within_limit(result: &[u8], limit: usize) -> Cow<'_, [u8]> {
     or_failed(Err(format!("it has {megabytes} MB or more: return it in parts"))).into()
 }
 
-/// Reads arguments or a result.
+/// Decodes arguments or a result.
 ///
 /// # Errors
-/// If they are not of this type. The text says why.
+/// If the bytes are not a value of this type. The text says why.
 pub fn unpack<'a, V: Deserialize<'a>>(bytes: &'a [u8]) -> Result<V, String> {
     match bytes.split_first() {
         Some((&format, bytes)) if format == Format::MessagePack as u8 => {
@@ -154,38 +165,38 @@ pub fn unpack<'a, V: Deserialize<'a>>(bytes: &'a [u8]) -> Result<V, String> {
     }
 }
 
-/// Reads arguments or a result on trial, and returns a digest of them.
+/// Decodes arguments or a result, and returns their digest for comparison with the original.
 pub fn read_back<'a, V: Serialize + Deserialize<'a>>(bytes: &'a [u8]) -> Result<u64, String> {
     Ok(structure_of(&unpack::<V>(bytes)?, Between::RoundTrip, MAX_DEPTH)?.digest)
 }
 
-/// The structural hash of arguments or a result, on which all versions of a program agree. It is 0
-/// for what cannot be serialized.
+/// The structural hash of arguments or a result, which is the same in all versions of a program.
+/// Returns 0 if the value cannot be serialized.
 pub fn value_digest<V: Serialize + ?Sized>(value: &V) -> u64 {
     structure_of(value, Between::Versions, MAX_DEPTH).map_or(0, |structure| structure.digest)
 }
 
-/// Whether an argument survives a serialization round trip. `read_back` reads it as its receiver
-/// will.
+/// Checks that one argument survives a serialization round trip. `read_back` must decode it the way
+/// its receiver will.
 pub fn try_argument<V: Serialize + ?Sized>(
     value: &V, read_back: impl Fn(&[u8]) -> Result<u64, String>,
 ) -> Result<(), String> {
     pack(value, read_back).map(drop)
 }
 
-/// Bytes that are written in one piece.
+/// Wraps bytes so that serde writes them as one binary string rather than as a list of numbers.
 pub fn as_bytes(bytes: &[u8]) -> &serde_bytes::Bytes {
     serde_bytes::Bytes::new(bytes)
 }
 
-/// A state in MessagePack begins with this byte. RON never does.
+/// The first byte of a state in MessagePack. RON never starts with this byte.
 const MESSAGE_PACK_STATE: u8 = 0xc1;
 
-/// Follows a state, so that one can see later whether it is still the same.
+/// Written after a state, so that whoever loads it can check that it came back unchanged.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 struct Footer {
     digest: u64,
-    /// The names of all structs and variants, with their fields.
+    /// Every field in the state, paired with the name of its struct or variant.
     fields: Vec<(String, String)>,
 }
 
@@ -196,18 +207,19 @@ impl Footer {
     }
 }
 
-/// Writes a state. `as_ron` is for states that cannot be loaded from MessagePack.
+/// Writes a state, followed by its footer. Set `as_ron` for a state that cannot be loaded from
+/// MessagePack.
 pub(crate) fn write_state<S: Serialize + DeserializeOwned>(
     state: &S, as_ron: bool, to: &mut dyn Write,
 ) -> io::Result<()> {
     let (structure, fields) =
         structure_with_fields(state, MAX_STATE_DEPTH, usize::MAX).map_err(unserializable)?;
     let footer = Footer::new(structure, fields);
-    // Most writes and reads are small.
+    // Serde makes lots of tiny writes, so buffer them.
     let mut to = BufWriter::with_capacity(1 << 16, to);
     if as_ron || (structure.has_nested_none && !survives_message_pack(state, &footer)) {
         ron_options().to_io_writer(&mut to, state).map_err(io::Error::other)?;
-        // RON takes this for a comment.
+        // The prefix makes the footer a comment, which the RON parser skips.
         let footer = ron::to_string(&footer).map_err(io::Error::other)?;
         writeln!(to, "{RON_FOOTER_PREFIX}{footer}")?;
         return to.flush();
@@ -229,15 +241,15 @@ fn write_message_pack_state<S: Serialize>(
     to.write_all(&postcard::to_stdvec(footer).map_err(io::Error::other)?)
 }
 
-/// Types that are made for JSON keep `Some(None)` and `None` apart by themselves, and cannot be
-/// read from RON.
+/// Whether a state that contains a `Some(None)` survives MessagePack anyway. Types that were
+/// designed for JSON keep it apart from `None` by themselves, and cannot be read from RON.
 fn survives_message_pack<S: Serialize + DeserializeOwned>(state: &S, footer: &Footer) -> bool {
     let mut serialized = Vec::new();
     write_message_pack_state(state, footer, &mut serialized).is_ok()
         && read_state::<S>(&mut serialized.as_slice(), true).is_ok()
 }
 
-/// In RON, the footer is the last line, after this.
+/// In RON, the footer is the last line, and starts with this prefix.
 const RON_FOOTER_PREFIX: &str = "\n// ";
 
 /// Removes the footer of a state in RON.
@@ -248,7 +260,7 @@ pub(crate) fn without_footer(text: &mut Vec<u8>) {
     }
 }
 
-/// A number that is the same for equal states.
+/// A hash that is the same for equal states.
 ///
 /// # Errors
 /// If this state cannot be serialized.
@@ -260,10 +272,10 @@ fn ron_options() -> ron::Options {
     ron::Options::default().without_recursion_limit()
 }
 
-/// The error of a state that can be loaded, but is not the same then.
+/// The error for a state that loads successfully, but differs from what was written.
 #[derive(Debug)]
 pub struct Changed {
-    /// A field that was serialized, and that this program lacks.
+    /// A field that was written but did not come back, if there is one.
     lost_field: Option<String>,
 }
 
@@ -291,7 +303,7 @@ pub(crate) fn read_state<S: Serialize + DeserializeOwned>(
     let invalid = |error: String| io::Error::new(io::ErrorKind::InvalidData, error);
     let (state, footer) = if first == [MESSAGE_PACK_STATE] {
         let mut reader = rmp_serde::Deserializer::new(&mut from).with_human_readable();
-        // The writer has limited the depth.
+        // The writer has already limited the depth.
         reader.set_max_depth(usize::MAX);
         let state = S::deserialize(&mut reader).map_err(|error| invalid(error.to_string()))?;
         let mut footer = Vec::new();
@@ -321,14 +333,15 @@ pub(crate) fn read_state<S: Serialize + DeserializeOwned>(
     Ok(state)
 }
 
-/// The fields that another version of the program has written, and this one lacks.
+/// Finds the fields that another version of the program wrote, but that are missing from the state
+/// as we have loaded it.
 fn lost_fields<S: Serialize>(state: &S, written: &Footer) -> Result<Vec<String>, String> {
     let mut lost: Vec<_> = written.fields.iter().collect();
-    // Usually the first entries of each list show that nothing is lost.
+    // The first few entries of each list are usually enough to show that nothing is lost.
     for entries in [100, usize::MAX] {
         let (_, fields) = structure_with_fields(state, MAX_STATE_DEPTH, entries)?;
         for (name, field) in &fields {
-            // The struct may have been renamed: its old name is gone, and a new one has this field.
+            // Allow for a renamed struct, whose old name is gone while a new one has this field.
             let is_new = written.fields.iter().all(|(old, _)| old != name);
             let has_gone = |old: &str| fields.iter().all(|(present, _)| *present != old);
             let is_same = |old: &str| old == *name || (is_new && has_gone(old));

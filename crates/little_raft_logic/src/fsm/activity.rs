@@ -1,5 +1,5 @@
-//! Which code of the user the applier runs, so that a call that hangs or kills the process has a
-//! name.
+//! Tracks which of the user's code the applier is running, so that we can name a call that hangs or
+//! kills the process.
 
 use crate::proto::frame::Origin;
 use crate::proto::status::CallSite;
@@ -8,10 +8,10 @@ use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Keeps a call site where the next process finds it.
+/// Stores a call site where the next process can find it after a crash.
 pub(crate) type Journal = Arc<dyn Fn(&CallSite) + Send + Sync>;
 
-/// The applier writes this, and the server reads it.
+/// What the applier is doing. The applier writes this, and the server reads it.
 #[derive(Clone, Default)]
 pub struct Activity {
     running: Arc<Mutex<Running>>,
@@ -21,11 +21,11 @@ pub struct Activity {
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Running {
-    /// Grows with each call.
+    /// Increases with each call, which distinguishes one long call from many short ones.
     pub(crate) serial: u64,
-    /// The method is empty while the applier is idle.
+    /// The method name is empty while the applier is idle.
     pub(crate) site: CallSite,
-    /// Who waits for it, if it is a query.
+    /// If the call is a query, where its reply goes.
     pub(crate) origin: Option<Origin>,
 }
 
@@ -50,7 +50,7 @@ impl Activity {
         self.is_migrating.store(is_migrating, Ordering::Relaxed);
     }
 
-    /// A call that changes nothing begins.
+    /// Records the start of a call that is not a write.
     pub(crate) fn begin(&self, method: &str, index: Index, origin: Option<Origin>) {
         self.set(method, index, false, origin);
     }
@@ -59,7 +59,7 @@ impl Activity {
         self.set(method, index, true, None);
     }
 
-    /// Calls of one method at one log index cost one write to the journal together.
+    /// Consecutive calls to the same method at the same log index only write to the journal once.
     fn set(&self, method: &str, index: Index, is_write: bool, origin: Option<Origin>) {
         let mut running = self.lock();
         running.serial += 1;
@@ -70,7 +70,7 @@ impl Activity {
         }
         running.site = CallSite { method: method.into(), index, is_write };
         let site = running.site.clone();
-        // The server must not wait for the disk.
+        // Release the lock first, so that the server never has to wait for the disk.
         drop(running);
         if let Some(journal) = &self.journal {
             journal(&site);

@@ -1,5 +1,13 @@
-//! Does the server's tasks with the replicated state. The runtime gives it a thread of its own, so
-//! that the user's methods may take as long as they like.
+//! Carries out the server's tasks on the replicated state.
+//!
+//! The runtime gives the applier a thread of its own, so the user's methods can take as long as
+//! they like without holding up a heartbeat. The server sends it [`Task`]s in log order, and it
+//! sends back [`Report`]s, most of which are batches of replies.
+//!
+//! The [`Machine`] inside is the part that is the same on every node. The applier adds what is
+//! local to this one. In particular, it *parks* queries that cannot be answered yet and reruns them
+//! when something changes, calls the user's watchers, and decides when a durable state gets a
+//! checkpoint.
 
 use crate::budget::REQUEST_OVERHEAD;
 use crate::codec::values::within_limit;
@@ -25,20 +33,21 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::time::Duration;
 
-/// Replies are reported when they have this many bytes, or when there is nothing else to do.
+/// We report replies once this many bytes have piled up, or when there is nothing else to do.
 const REPLY_BATCH: usize = 64 << 10;
-/// The same in the middle of an entry, whose results may be larger than the memory.
+/// The threshold for reporting replies in the middle of an entry. We cannot always wait for the
+/// end, because one entry's results may not fit into memory.
 const ENTRY_REPLIES: usize = 1 << 20;
 const TOO_MANY_QUERIES: &str =
     "too many queries wait at the node: make fewer, or raise --memory-budget";
 
-/// Looks at the user's state after each change, until it returns `Break`.
+/// Called with the user's state after each change, until it returns `Break`.
 pub type Watch = Box<dyn FnMut(&dyn Any) -> ControlFlow<()>>;
 
-/// Takes the reports of an applier. It may block, to slow the applier down.
+/// Receives an applier's reports. It may block in order to slow the applier down.
 pub type Reporter = Box<dyn FnMut(Report)>;
 
-/// The replicated state of a service, and the requests that wait for it.
+/// The replicated state of a service, and the requests that are waiting for it.
 pub struct Applier {
     machine: Machine,
     /// The last entry of the latest checkpoint.
@@ -46,20 +55,20 @@ pub struct Applier {
     checkpoints: Interval,
     watches: Vec<Watch>,
     views: Views,
-    /// Blocking queries, queries that wait for a view, and queries of clients that have not read
-    /// their earlier replies.
+    /// Queries that cannot run or finish yet: blocking queries, queries that are waiting for a
+    /// view, and queries from clients that have not read their earlier replies.
     parked: Vec<PendingQuery>,
-    /// Something has changed since these were last run.
+    /// Whether something has changed since we last ran the parked queries.
     has_news: bool,
     reruns: Interval,
     replies: Replies,
-    /// The latest [`Report::Timer`].
+    /// The value of the last [`Report::Timer`], so that we only report changes.
     timer: Option<u64>,
     timeouts: Timeouts,
     shared: Shared,
 }
 
-/// Replies that were not reported yet.
+/// Replies that have not been reported yet.
 struct Replies {
     frames: BTreeMap<ConnectionID, Vec<u8>>,
     bytes: usize,
@@ -88,7 +97,7 @@ impl Replies {
 }
 
 impl Applier {
-    /// Begins with the state of a new cluster, or with the durable one in `dir`.
+    /// Starts with the state of a new cluster or, for a durable state, with whatever is in `dir`.
     ///
     /// # Errors
     /// If a durable state cannot be opened.
@@ -162,7 +171,7 @@ impl Applier {
         Ok(())
     }
 
-    /// Answers a query, parks it, or gives it a view.
+    /// Answers a query, parks it, or starts it on a view.
     fn answer(&mut self, now: Duration, mut query: PendingQuery) -> Result<(), Error> {
         let index = self.machine.last().index;
         if self.shared.limits.backlogged.contains(query.origin.connection) {
@@ -198,7 +207,7 @@ impl Applier {
         Ok(())
     }
 
-    /// Acts on what a query has returned at this log index.
+    /// Handles the reply that a query produced on the state at `index`.
     fn conclude(
         &mut self, query: PendingQuery, index: Index, reply: Result<Bytes, Error>,
     ) -> Result<(), Error> {
@@ -211,8 +220,8 @@ impl Applier {
                 self.replies.add(query.origin, index, &reply);
                 self.replies.flush_above(REPLY_BATCH);
             }
-            // The query itself may be to blame. Without a reply, its client would ask the next
-            // node, and stop that one too.
+            // The query itself may be to blame, so reply before we stop. Otherwise its client would
+            // try the next node, and stop that one too.
             Err(error) => {
                 let text = format!("the query has stopped its node: {error}");
                 self.replies.add(query.origin, index, &Code::Refused.with(&text));
@@ -223,7 +232,7 @@ impl Applier {
         Ok(())
     }
 
-    /// Keeps a query for later. If there is no capacity for it, it gets this reply instead.
+    /// Parks a query for later. If the budget has no room for it, it gets `refusal` as its reply.
     fn park(&mut self, mut query: PendingQuery, refusal: &[u8]) {
         let share = &self.shared.budget.parked;
         if query.parked.is_none() && !share.has_capacity() {
@@ -233,7 +242,8 @@ impl Applier {
         self.parked.push(query);
     }
 
-    /// Tells everyone who wants to know what an entry or a snapshot has changed.
+    /// After an entry or a snapshot, tells the server, the metrics and the watchers what has
+    /// changed.
     fn publish(&mut self) {
         let last = self.last();
         let key_bytes = self.machine.key_bytes();
@@ -259,12 +269,13 @@ impl Applier {
     }
 }
 
-/// In all of these, `now` is the monotonic time of the server.
+/// In all of these methods, `now` is the server's monotonic time.
 impl Applier {
-    /// Does a task.
+    /// Carries out a task.
     ///
     /// # Errors
-    /// If the node must stop: its program cannot apply an entry, or has diverged.
+    /// If the node has to stop, because its program cannot apply an entry, has diverged, or has
+    /// reported a failure of the machine.
     pub fn perform(&mut self, now: Duration, task: Task) -> Result<(), Error> {
         match task {
             Task::Apply { id, batch, origins, reservations: _held } => {
@@ -307,8 +318,8 @@ impl Applier {
         Ok(())
     }
 
-    /// Runs blocking queries, and reports all replies. Call it after a series of tasks, and at
-    /// least each [`Timeouts::query_again`].
+    /// Reruns the parked queries, and reports all replies. Call this after each batch of tasks, and
+    /// at least once every [`Timeouts::query_again`].
     ///
     /// # Errors
     /// If the machine has failed.
@@ -333,14 +344,15 @@ impl Applier {
             self.views.drain_if_busy_for(now, self.timeouts.view);
         }
         let method = self.machine.next_timer().map(|(time, _)| time);
-        // Keys expire only when an entry is applied, and until then the leader refuses new ones.
+        // Keys only expire when an entry is applied. If the cache is full, the leader refuses new
+        // keys and there may be no other entries, so ask for one when the next key is due.
         let key = self.machine.next_key_expiry().filter(|_| self.shared.limits.keys_are_full());
         let timer = method.into_iter().chain(key).min();
         if replace(&mut self.timer, timer) != timer {
             (self.replies.report)(Report::Timer(timer));
         }
         check_host_failure("Service::next_timer", self.machine.last().index)?;
-        // A restart replays only what has come since.
+        // Regular checkpoints limit how much of the log a restart has to replay.
         if self.checkpoints.is_due(now, self.timeouts.checkpoint) {
             self.checkpoint()?;
         }
@@ -348,20 +360,21 @@ impl Applier {
         Ok(())
     }
 
-    /// The queries that have got a view since the last call. Run each in a thread of its own, and
-    /// pass its outcome to [`finish`](Self::finish). Dropping the applier tells them to stop.
+    /// Takes the queries that have been given a view since the last call. Run each on a thread of
+    /// its own, and pass its outcome to [`finish`](Self::finish). Dropping the applier tells them
+    /// to stop.
     pub fn take_view_queries(&mut self) -> Vec<ViewQuery> {
         self.views.take_new()
     }
 
-    /// Takes the outcome of a query that has run on a view.
+    /// Handles the outcome of a query that ran on a view.
     ///
     /// # Errors
     /// If the machine has failed.
     pub fn finish(&mut self, now: Duration, outcome: ViewReply) -> Result<(), Error> {
         let ViewReply { mut query, index, reply } = outcome;
         self.views.end(query.origin);
-        // A blocking query has not seen what was applied while it ran.
+        // If this is a blocking query, it has missed whatever was applied while it ran.
         self.has_news |= index != self.last().index;
         query.needs_view = false;
         self.conclude(query, index, reply)?;
@@ -375,7 +388,7 @@ impl Applier {
     }
 
     /// Frees the memory and the files of a state that is about to be replaced, by opening an empty
-    /// one in `dir`. Nothing but [`import`](Self::import) may follow.
+    /// one in `dir`. The next call must be to [`import`](Self::import).
     ///
     /// # Errors
     /// If a durable state cannot be opened.
@@ -385,11 +398,11 @@ impl Applier {
         Ok(())
     }
 
-    /// Replaces the state by that of a snapshot. A durable state goes into `dir`, which must be
-    /// empty, and is durable afterwards.
+    /// Replaces the state with a snapshot. A durable state is imported into `dir`, which must be
+    /// empty, and is durable when this returns.
     ///
     /// # Errors
-    /// If the file cannot be loaded. The state is unchanged then.
+    /// If the file cannot be loaded, in which case the state is unchanged.
     pub fn import(
         &mut self, import: &Import, dir: &Path, file: &mut dyn Read,
     ) -> Result<(), Error> {
@@ -401,7 +414,7 @@ impl Applier {
         Ok(())
     }
 
-    /// Captures the state, for another thread to write.
+    /// Captures the state, so that another thread can write it out.
     ///
     /// # Errors
     /// If the checkpoint of a durable state fails.
@@ -421,7 +434,7 @@ impl Applier {
         self.machine.state()
     }
 
-    /// Shows the state to a function as soon as it is current, and after each change.
+    /// Calls `watch` with the state as soon as it is current, and again after each change.
     pub fn watch(&mut self, mut watch: Watch) {
         self.shared.activity.begin("Node::watch", self.machine.last().index, None);
         if !self.shared.progress.is_current() || wants_more(&mut watch, self.machine.state()) {
@@ -430,7 +443,7 @@ impl Applier {
     }
 }
 
-/// Shows the state to a function. Returns whether it wants to see the next one as well.
+/// Calls a watcher with the state. Returns true if it wants to be called again.
 fn wants_more(watch: &mut Watch, state: &dyn Any) -> bool {
     match catch_unwind(AssertUnwindSafe(|| watch(state))) {
         Ok(next) => next.is_continue(),

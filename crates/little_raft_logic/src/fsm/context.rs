@@ -1,6 +1,8 @@
-//! What replicated methods may ask for: the time, the term and the cluster version, which are the
-//! same on every node. And what they tell the node: their result, that the machine has failed, or
-//! that a query is slow.
+//! How replicated methods talk to the node that is running them.
+//!
+//! A method can ask for the time, the term and the cluster version, which are the same on every
+//! node. It can also tell the node that the machine has failed, or that a query is slow. All of
+//! this goes through thread-locals, so that methods keep their ordinary signatures.
 
 use std::cell::{Cell, RefCell};
 use std::fmt::Display;
@@ -21,26 +23,26 @@ thread_local! {
     static HAS_YIELDED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// The time of the cluster. In a call that changes the state, it is the same on every node.
+/// The cluster time. In a write, it is the same on every node, so use this instead of
+/// `SystemTime::now`.
 ///
-/// - It never goes back, also not when the leader changes. Only in a method that has waited for
-///   something, it may be a tenth of a second ahead. And if it is ahead of the clocks when all
-///   nodes stop, it goes on from the latest change, although methods that only read may have seen a
-///   later time.
-/// - It is the time that a quorum of the clocks has reached. So one wrong clock of three, or two of
-///   five, change nothing, whether they are set wrong or run too fast. It lags behind them by as
-///   long as a message takes from node to node.
-/// - If the clocks of a quorum were ahead and are set right, the time goes on from where it was, 1
-///   % slower than the clocks until they are there. If they were behind, it jumps ahead.
+/// - It never goes backwards, even when the leader changes, unless an operator resets it. There are
+///   two small exceptions, both for reads. A blocking query that has been waiting may see a time
+///   that is up to a tenth of a second ahead. And if the time is ahead of the clocks when all nodes
+///   stop, it resumes from the latest write, even though reads may have seen a later time.
+/// - It is the time that a quorum of the nodes' clocks has reached. One wrong clock out of three,
+///   or two out of five, have no effect, whether they are set wrong or run too fast. It lags behind
+///   the clocks by the time that a message takes from one node to another.
+/// - If the clocks of a quorum were ahead and get corrected, the time continues from where it was,
+///   and runs 1% slower than the clocks until they catch up. If they were behind, it jumps ahead.
 ///
-/// Outside of a node, it is the clock of the machine, or the time that a test has chosen with
-/// [`at`].
+/// Outside a node, this returns the machine's clock, or the time that a test has set with [`at`].
 #[allow(clippy::disallowed_methods)] // A node always sets the time before it calls a method.
 pub fn now() -> SystemTime {
     NOW.get().unwrap_or_else(SystemTime::now)
 }
 
-/// Runs a function for which [`now`] is this time. So a test of your methods does not have to wait.
+/// Runs a function with [`now`] set to `time`, so that tests of your methods don't have to wait.
 ///
 /// ```
 /// use little_raft_node::{at, now};
@@ -53,8 +55,8 @@ pub fn at<R>(time: SystemTime, run: impl FnOnce() -> R) -> R {
     with(&NOW, Some(time), run)
 }
 
-/// The cluster version. Ask for it where a method behaves differently from an
-/// earlier version of your program:
+/// The cluster version. Check it wherever a method behaves differently than it did in an earlier
+/// version of your program:
 ///
 /// ```
 /// # use little_raft_node::{replicated, version};
@@ -68,41 +70,44 @@ pub fn at<R>(time: SystemTime, run: impl FnOnce() -> R) -> R {
 /// }
 /// ```
 ///
-/// The cluster changes to version 2 when the program of every node has it, at one log index. So no
-/// node diverges, also not when it replays its log.
+/// The cluster switches to version 2 once every node's program supports it, and all nodes switch at
+/// the same log index. That way no node diverges, even when it replays its log.
 ///
-/// Outside of a node, it is greater than every version, or the one that a test has chosen with
-/// [`at_version`].
+/// Outside a node, this returns a number higher than any version, or the version that a test has
+/// set with [`at_version`].
 pub fn version() -> u32 {
     VERSION.get()
 }
 
-/// Runs a function for which [`version`] is this one, to test earlier rules.
+/// Runs a function with [`version`] set to the given one, so that you can test the older behaviour.
 pub fn at_version<R>(version: u32, run: impl FnOnce() -> R) -> R {
     with(&VERSION, version, run)
 }
 
-/// The term of the log entry that this method is called for. In a method that only reads, it is
-/// that of the latest entry. It never goes back, so it is a fencing token: see the
-/// guide (`guide::leader`). Outside of a node it is 0, or what a test has chosen with
-/// [`at_term`].
+/// The term of the log entry that this method is being called for. In a read, it is the term of the
+/// latest entry. It never decreases, so you can use it as a fencing token; see the guide
+/// (`guide::leader`).
+///
+/// Outside a node, this returns 0, or the term that a test has set with [`at_term`].
 pub fn term() -> usize {
     TERM.get()
 }
 
-/// Runs a function for which [`term`] is this one, for tests.
+/// Runs a function with [`term`] set to the given one, for tests.
 pub fn at_term<R>(term: usize, run: impl FnOnce() -> R) -> R {
     with(&TERM, term, run)
 }
 
-/// For errors that are this machine's own, such as a full disk under a database.
+/// Handles errors that only concern this machine, such as a full disk under a database.
 ///
-/// A panic is a result: it is recorded, and must happen on every node. With `or_stop`, the node
-/// stops instead, with [`MachineFailed`](crate::error::ErrorKind::MachineFailed), and records nothing. The
-/// other nodes answer the call. After a restart, this node does it again.
+/// You must not panic on such an error, because a panic counts as the call's result, and has to
+/// happen on every node. `or_stop` stops the node instead, with
+/// [`MachineFailed`](crate::error::ErrorKind::MachineFailed), and records no result. The other
+/// nodes answer the call, and this node runs it again after a restart.
 ///
 /// Never use it for an error that the arguments or the data can cause, such as a duplicate key or a
-/// value that is too large. Every node would stop at that call, and again after each restart.
+/// value that is too large. Every node would stop at that call, and would stop again after each
+/// restart.
 ///
 /// ```
 /// use little_raft_node::OrStop;
@@ -111,7 +116,7 @@ pub fn at_term<R>(term: usize, run: impl FnOnce() -> R) -> R {
 /// let bytes = written.or_stop();
 /// ```
 pub trait OrStop<T> {
-    /// The value. With an error, the method ends by unwinding, like at a panic.
+    /// Returns the value. On an error, this ends the method by unwinding, as a panic would.
     fn or_stop(self) -> T;
 }
 
@@ -122,26 +127,27 @@ impl<T, E: Display> OrStop<T> for Result<T, E> {
             Ok(value) => return value,
             Err(error) => format!("{error} (at {})", Location::caller()),
         };
-        // The node learns it even if the method catches the unwinding.
+        // Record the failure separately, so that the node finds out even if the method catches the
+        // unwind.
         FAILURE.set(Some(error.clone()));
         resume_unwind(Box::new(error))
     }
 }
 
-/// The error of an [`OrStop`] on this thread since the last call.
+/// Takes the error of any [`OrStop`] that has failed on this thread since the last call.
 pub(crate) fn take_failure() -> Option<String> {
     FAILURE.take()
 }
 
-/// Tells the node that this query is slow, and asks whether it should stop. If the answer is `true`,
-/// return as soon as you can: the node discards the result.
+/// Tells the node that this query is slow, and asks whether it should stop. If this returns `true`,
+/// return as soon as you can. The node will discard your result.
 ///
-/// A query begins on the thread that applies the writes, where the answer is always `true`. The
-/// node then starts it again on a *view* of the state, in a thread of its own. There the answer is
-/// `false`, until the query has run for a minute or the node stops. In any other code, such as a
-/// method with `&mut self`, it is always `false`. See the guide (`guide::reads`).
+/// A query first runs on the thread that applies the writes, where this always returns `true`. The
+/// node then restarts the query on a *view* of the state, in a separate thread. There, this returns
+/// `false` until the query has run for a minute or the node stops. In any other code, such as a
+/// `&mut self` method, it always returns `false`. See the guide (`guide::reads`).
 ///
-/// This never unwinds, so it can be called from a callback of a C library.
+/// This never unwinds, so you can call it from a C library's callback.
 pub fn should_yield() -> bool {
     let must_yield =
         MUST_YIELD.with_borrow(|flag| flag.as_ref().is_some_and(|it| it.load(Ordering::Relaxed)));
@@ -159,8 +165,8 @@ pub fn yield_to_writes() {
     }
 }
 
-/// Runs a query, which must not unwind, with this answer for [`should_yield`]. Returns `None` if
-/// it has yielded.
+/// Runs a query, with [`should_yield`] returning the value of `must_yield`. Returns `None` if the
+/// query yielded. `run` must not unwind.
 pub(crate) fn unless_yielded<R>(
     must_yield: &Arc<AtomicBool>, run: impl FnOnce() -> R,
 ) -> Option<R> {
@@ -170,21 +176,22 @@ pub(crate) fn unless_yielded<R>(
     if HAS_YIELDED.take() { None } else { Some(result) }
 }
 
-/// Runs a method. Returns also the digest of its result, to compare it with the other nodes. There
-/// is none if the author of the service writes results without [`answer`](crate::fsm::service::answer).
+/// Runs a method, and also returns the digest of its result for comparison with the other nodes.
+/// There is no digest if a hand-written service produces its result without
+/// [`answer`](crate::fsm::service::answer).
 pub(crate) fn with_digest<R>(run: impl FnOnce() -> R) -> (R, Option<u64>) {
     let result = with(&WANTS_DIGEST, true, run);
     (result, DIGEST.take())
 }
 
-/// Tells the digest of a result. Results of methods that only read are not compared.
+/// Records the digest of a result, if anybody wants it. We don't compare the results of reads.
 pub(crate) fn record_digest(digest: impl FnOnce() -> u64) {
     if WANTS_DIGEST.get() {
         DIGEST.set(Some(digest()));
     }
 }
 
-/// Runs a function with another value, and restores the one before, even after a panic.
+/// Sets a thread-local while a function runs, and restores the old value even after a panic.
 fn with<T: Copy + 'static, R>(
     variable: &'static LocalKey<Cell<T>>, value: T, run: impl FnOnce() -> R,
 ) -> R {

@@ -1,5 +1,8 @@
-//! Exactly once beyond one client: the replicated state remembers what the first call with each key
-//! has returned.
+//! Idempotency keys, which deduplicate calls across clients.
+//!
+//! A session only protects against one client resending a call. If that client crashes and another
+//! one repeats the request, the cluster sees a new call. So the caller can attach a key, and the
+//! replicated state remembers what the first call with that key returned until the key expires.
 
 use crate::codec::encoding::encoded;
 use crate::proto::frame::Code;
@@ -8,47 +11,48 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What a key takes beside its text and its result, roughly, in bytes.
+/// A rough estimate of the memory that a key takes on top of its text and its result, in bytes.
 const OVERHEAD: usize = 300;
 
-/// The keys that are not over yet. Most of it is shared with its clones, so a snapshot costs
-/// little.
+/// The keys that have not expired yet. Clones share the names and the replies, so cloning this for
+/// a snapshot is fairly cheap.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Keys {
     /// The first call with each key, by [`name`].
     first_calls: BTreeMap<Bytes, FirstCall>,
-    /// When each key is forgotten, in microseconds since 1970, and its name.
+    /// The names, ordered by when they expire, in microseconds since 1970.
     expiries: BTreeSet<(u64, Bytes)>,
-    /// The memory that all this takes, roughly.
+    /// A rough estimate of the memory that all of this takes.
     bytes: u64,
-    /// For a durable state: the names that have come or gone since its latest checkpoint.
+    /// For a durable state, the names that have been added, changed or removed since its last
+    /// checkpoint.
     #[serde(skip)]
     changed: Option<BTreeSet<Bytes>>,
 }
 
-/// The first call with a key.
+/// What we remember about the first call with a key.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct FirstCall {
     /// A digest of its arguments.
     arguments: u64,
     reply: Bytes,
-    /// When it is forgotten.
+    /// When we forget the key, in microseconds since 1970.
     expires_at: u64,
 }
 
-/// A key belongs to a method, so two methods can use the same order number.
+/// Keys are scoped to a method, so two methods can both use the same order number.
 fn name(method: &str, key: &IdempotencyKey<'_>) -> Bytes {
     encoded(&(method, key.text)).into()
 }
 
-/// The memory that a key and its result take. After a restart, `first_calls` and `expiries` do not
-/// share the name any more.
+/// The memory that a key and its result take. We count the name twice, because `first_calls` and
+/// `expiries` no longer share it after a restart.
 fn size(name: &Bytes, reply: &Bytes) -> u64 {
     (2 * name.len() + reply.len() + OVERHEAD) as u64
 }
 
 impl Keys {
-    /// Forgets the keys whose time is over.
+    /// Forgets the keys that have expired.
     pub(crate) fn forget_old(&mut self, now: u64) {
         while self.expiries.first().is_some_and(|(expires_at, _)| *expires_at <= now) {
             let Some((_, name)) = self.expiries.pop_first() else { return };
@@ -61,7 +65,8 @@ impl Keys {
         }
     }
 
-    /// The cluster time was set back by `step`. Each key keeps the time that it had left.
+    /// Adjusts for the cluster time being set back by `step`, so that each key keeps its remaining
+    /// lifetime.
     pub(crate) fn set_time_back(&mut self, step: u64) {
         self.expiries.clear();
         for (name, first) in &mut self.first_calls {
@@ -73,12 +78,13 @@ impl Keys {
         }
     }
 
-    /// When the next key is forgotten.
+    /// When the next key expires.
     pub(crate) fn next_expiry(&self) -> Option<u64> {
         self.expiries.first().map(|(expires_at, _)| *expires_at)
     }
 
-    /// The reply to a call whose key is known.
+    /// If we know this key, returns the reply of its first call, or an error if the arguments
+    /// differ.
     fn known_reply(&self, method: &str, key: &IdempotencyKey<'_>) -> Option<Bytes> {
         let first = self.first_calls.get(&name(method, key))?;
         if first.arguments == key.arguments {
@@ -92,8 +98,8 @@ impl Keys {
         )))
     }
 
-    /// The reply to a call that must not be done: its key is known, or there is no capacity for
-    /// another one. Without a reply, the call is to be done now.
+    /// Returns `None` if the call should run now. Otherwise returns its reply, because its key is
+    /// already known or there is no room for another one.
     pub(crate) fn deduplicate(&self, method: &str, key: &IdempotencyKey<'_>) -> Option<Bytes> {
         if let Some(reply) = self.known_reply(method, key) {
             return Some(reply);
@@ -109,7 +115,8 @@ impl Keys {
         )))
     }
 
-    /// Remembers what the first call with a key has returned, if it may have changed the state.
+    /// Remembers what the first call with a key returned. A call that was refused cannot have
+    /// changed the state, so it does not use up its key.
     pub(crate) fn remember(
         &mut self, method: &str, key: &IdempotencyKey<'_>, reply: &Bytes, now: u64,
     ) {
@@ -134,7 +141,8 @@ impl Keys {
         self.changed = Some(self.first_calls.keys().cloned().collect());
     }
 
-    /// The name of each key that has changed, and its record unless it is gone.
+    /// Takes the name of each key that has changed, along with its record, or `None` if it was
+    /// removed.
     pub(super) fn take_changes(&mut self) -> impl Iterator<Item = (Vec<u8>, Option<Vec<u8>>)> {
         let names = self.changed.replace(BTreeSet::new()).unwrap_or_default();
         names.into_iter().map(|name| (name.to_vec(), self.first_calls.get(&name).map(encoded)))
@@ -145,7 +153,7 @@ impl Keys {
         Ok(())
     }
 
-    /// The memory that the keys and their results take, roughly.
+    /// A rough estimate of the memory that the keys and their results take.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }

@@ -1,4 +1,21 @@
-//! The replicated state: the user's, and the sessions, idempotency keys and capabilities around it.
+//! The replicated state: the user's own, plus the sessions, idempotency keys and capabilities
+//! around it.
+//!
+//! Everything that [`Machine::apply`] does must have the same outcome on every node, so it takes
+//! even the time from the log. For each entry, it advances the cluster time, expires old keys,
+//! fires any timers that are due, and then runs the commands. A client's call has to get through
+//! these steps:
+//!
+//! 1. Its session must not have a result for it yet. Otherwise we return that result.
+//! 2. The client's previous call must be done, and no migration may be pending. Otherwise we tell
+//!    the client to retry.
+//! 3. If it has an idempotency key, the key must be new. Otherwise we return the first result.
+//! 4. Its method must have been enabled, which means that every member's program has it.
+//!
+//! Then we call the method, add its result to the digest for the divergence check, and remember the
+//! result for duplicates. A panic counts as a result, because it happens on every node. An error
+//! that only concerns this node, such as a full disk or a program that is too old, must not become
+//! a result, so we stop the node instead.
 
 use crate::codec::encoding::encode;
 use crate::codec::nesting::with_new_arguments;
@@ -31,7 +48,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// What the status calls the migration, if a process has ended in it.
+/// The name under which a migration appears in the status if a process crashes during it.
 const MIGRATION: &str = "Service::MIGRATE";
 
 /// The replicated state of a cluster.
@@ -39,26 +56,28 @@ pub struct Machine {
     pub(crate) program: Program,
     state: Box<dyn AnyState>,
     system: System,
-    /// The state does not survive MessagePack. See [`Captured::write`].
+    /// Set if the state does not survive MessagePack. See [`Captured::write`].
     needs_ron: Arc<AtomicBool>,
-    /// The queries of this program that are not enabled yet. There are usually none.
+    /// This program's queries that have not been enabled yet. There are usually none.
     held_back: Vec<&'static str>,
-    /// Always true: a query that yields must make way for the writes.
+    /// Always true, because a slow query on the apply thread must always make way for the writes.
     must_yield: Arc<AtomicBool>,
     /// See [`take_upgraded`](Self::take_upgraded).
     has_upgraded: bool,
-    /// A method was called that may have changed the state, since this was last taken.
+    /// Whether we have called a method that may have changed the state since this flag was last
+    /// taken.
     has_changed: bool,
     stays_due_warning: Warning,
     keys_are_full_warning: Warning,
     pub(crate) limits: Limits,
     pub(crate) activity: Activity,
-    /// The operator trusts this state, whatever other nodes have returned.
+    /// If true, we skip the divergence check, because the operator has chosen to recover from this
+    /// state whatever other nodes returned.
     pub(crate) is_trusted: bool,
 }
 
 impl Machine {
-    /// A new state, or a durable one as of its latest checkpoint.
+    /// Opens a new state or, for a durable state, its latest checkpoint.
     pub fn open(program: &Program, dir: &Path) -> Result<Machine, Error> {
         let failed = |error| store_failed("open", &error);
         let state = (program.open)(dir).map_err(failed)?;
@@ -66,7 +85,7 @@ impl Machine {
         let mut machine = Machine::with(program, state, system)?;
         if program.is_durable {
             machine.system.track_changes();
-            // It has them all already.
+            // The store already has all these records, so they don't count as changes.
             machine.system.take_changes();
         }
         Ok(machine)
@@ -93,8 +112,8 @@ impl Machine {
         })
     }
 
-    /// The header, if the capabilities, the version or the attempt to migrate have changed since
-    /// the last call.
+    /// Returns the header if the capabilities, the version or the migration attempt have changed
+    /// since the last call.
     pub(crate) fn take_upgraded(&mut self) -> Option<Box<StateHeader>> {
         take(&mut self.has_upgraded).then(|| Box::new(self.system.header.clone()))
     }
@@ -114,12 +133,12 @@ impl Machine {
         Duration::from_micros(self.system.header.time)
     }
 
-    /// Applies the entry at this log index. Calls `reply` with the result of each of its commands,
-    /// in their order. Returns the digest to report if the entry has a marker.
+    /// Applies an entry, calling `reply` with the result of each of its commands in order. If the
+    /// entry has a marker, returns the digest to report.
     ///
     /// # Errors
-    /// If this program does not have a method that the cluster has already called, cannot read its
-    /// arguments, or diverges from the other nodes. The node must stop then.
+    /// If this program lacks a method that the cluster has already called, cannot decode its
+    /// arguments, or has diverged from the other nodes. The node has to stop in that case.
     pub fn apply(
         &mut self, id: LogId, batch: &Batch, mut reply: impl FnMut(Bytes),
     ) -> Result<Option<Digest>, Error> {
@@ -131,7 +150,7 @@ impl Machine {
         if let Some(roster) = &batch.roster {
             self.system.header.cluster = roster.cluster;
         }
-        // A new leader may not know yet how far the time was.
+        // Never go backwards, even if a new leader did not know yet how far the time had got.
         self.system.header.time = self.system.header.time.max(batch.time);
         self.system.keys.forget_old(self.system.header.time);
         self.call_timers(index)?;
@@ -147,7 +166,7 @@ impl Machine {
             reply(self.apply_command(index, command, previous)?);
         }
         self.system.results.count(batch.commands.len());
-        // Only now, because calls after the marker have the same log index.
+        // Take the digest last, because any calls after the marker have the same log index.
         Ok(has_marker.then(|| self.system.results.mark(index)))
     }
 
@@ -197,7 +216,8 @@ impl Machine {
                 self.system.keys.set_time_back(step);
             }
             Command::Prepare { request, capabilities } => self.prepare(request, &capabilities),
-            // After these two, timers may be due that the calls in the same entry must not overtake.
+            // These two unfreeze the state, so timers may be due. Fire them now, or later calls in
+            // the same entry would overtake them.
             Command::Enable { capabilities } => {
                 self.enable(index, &capabilities)?;
                 self.call_timers(index)?;
@@ -210,7 +230,8 @@ impl Machine {
         Ok(done(&()))
     }
 
-    /// Does a call, unless it was done already, or the call before it was not done yet.
+    /// Runs a call, unless it is a duplicate or has to wait for the client's previous call or for a
+    /// migration.
     fn call_once(
         &mut self, call: &SessionCall<'_>, previous: Option<u64>,
         run: impl FnOnce(&mut Self) -> Result<Bytes, Error>,
@@ -218,7 +239,7 @@ impl Machine {
         if let Some(reply) = self.system.sessions.deduplicate(call, self.system.header.time) {
             return Ok(reply);
         }
-        // If the previous call got lost, the client sends both again.
+        // If the previous call got lost, this makes the client resend both.
         if self.is_frozen() || self.must_wait(call.session, previous) {
             return Ok(Bytes::from_static(&[Code::Retry as u8]));
         }
@@ -230,12 +251,13 @@ impl Machine {
         Ok(reply)
     }
 
-    /// Whether the previous call of a session must still be done. Call 0 is always over.
+    /// Whether the session's previous call is still outstanding. Call 0, which stands for "none",
+    /// never is.
     fn must_wait(&self, session: u64, previous: Option<u64>) -> bool {
         previous.is_some_and(|previous| !self.system.sessions.is_over(session, previous))
     }
 
-    /// Calls the methods whose time has come.
+    /// Fires the timers that are due.
     fn call_timers(&mut self, index: Index) -> Result<(), Error> {
         let due = |machine: &Self| {
             let (at, method) = machine.next_timer()?;
@@ -249,8 +271,8 @@ impl Machine {
         check_host_failure("Service::next_timer", index)
     }
 
-    /// The next time at which the cluster calls a method by itself, in microseconds since 1970, and
-    /// its name. A timer counts when the log says that all nodes have it.
+    /// Returns when the next timer is due, in microseconds since 1970, and the name of its method.
+    /// A timer only counts once the log says that all nodes have it.
     pub(crate) fn next_timer(&self) -> Option<(u64, &'static str)> {
         if self.is_frozen() {
             return None;
@@ -259,12 +281,12 @@ impl Machine {
         let is_enabled = |method: &str| enabled.contains(method);
         let ask = || catch_unwind(AssertUnwindSafe(|| self.state.next_timer(&is_enabled)));
         let next = self.context().run(ask);
-        // A panic happens on all nodes alike.
+        // A panic happens on all nodes alike, so we can treat it as having no timer.
         let (time, method) = next.unwrap_or_default()?;
         Some((microseconds(time), method))
     }
 
-    /// Does a call, unless it is known what the first one with its key has returned.
+    /// Runs a call, unless we already know what the first call with its key returned.
     fn call_with_key(
         &mut self, index: Index, key: &IdempotencyKey<'_>, call: &SessionCall<'_>,
     ) -> Result<Bytes, Error> {
@@ -292,8 +314,8 @@ impl Machine {
         let context = self.context();
         let mut reply = vec![Code::Done as u8];
         let apply = || self.state.apply(method, arguments, &mut reply);
-        // A panic happens on every node alike, so the states stay the same. What the method changed
-        // before it panicked stays changed.
+        // A panic happens on every node alike, so the states stay the same. Whatever the method
+        // changed before it panicked stays changed.
         let apply = || catch_unwind(AssertUnwindSafe(apply));
         let (called, digest) = with_digest(|| context.run(apply));
         check_host_failure(method, index)?;
@@ -311,8 +333,8 @@ impl Machine {
         self.limits.result_sizes.record(method, reply.len());
         match called.unwrap_or(Ok(())) {
             Ok(()) => Ok(reply.into()),
-            // The leader has read them before the call entered the log. So this program has other
-            // types.
+            // The leader decoded these arguments before the call entered the log, so this program
+            // must have different types than the leader's.
             Err(NoResult::Arguments(error)) => Err(incompatible(format!(
                 "the log has a call of `{method}` whose arguments this program cannot read: \
                  {error}. Nothing is lost: run the version of the program that made the call on \
@@ -336,17 +358,17 @@ impl Machine {
         self.system.header.last
     }
 
-    /// The time of the latest entry.
+    /// The cluster time of the latest entry, in microseconds since 1970.
     pub fn time(&self) -> u64 {
         self.system.header.time
     }
 
-    /// The memory that the keys of calls take, and what is remembered for them, in bytes.
+    /// The memory that idempotency keys and their results take, in bytes.
     pub fn key_bytes(&self) -> u64 {
         self.system.keys.bytes()
     }
 
-    /// When the next key is forgotten, in microseconds since 1970.
+    /// When the next key expires, in microseconds since 1970.
     pub fn next_key_expiry(&self) -> Option<u64> {
         self.system.keys.next_expiry()
     }
@@ -356,20 +378,20 @@ impl Machine {
         &*self.state
     }
 
-    /// Answers a query with the present state. `now` is the time of the cluster. Returns `None` if
-    /// the query has yielded.
+    /// Answers a query from the current state, at the cluster time `now`. Returns `None` if the
+    /// query yielded.
     pub(super) fn query(&self, query: &Query<'_>, now: u64) -> Option<Bytes> {
         if !self.held_back.contains(&query.method) {
             return run_query(&*self.state, query, self.query_context(now), &self.must_yield);
         }
-        // The first leader of a new cluster is about to enable its methods.
+        // In a new cluster, the first leader is about to enable the methods, so just retry.
         if self.system.header.enabled.is_empty() {
             return Some(Bytes::from_static(&[Code::Retry as u8]));
         }
         Some(Code::Refused.with(&not_yet_callable(query.method)))
     }
 
-    /// A view for a query at the cluster time `now`. A durable state must have just had a
+    /// Takes a view for a query at the cluster time `now`. A durable state must have just had a
     /// checkpoint.
     pub(super) fn view(&self, now: u64) -> io::Result<View> {
         let index = self.last().index;
@@ -382,7 +404,8 @@ impl Machine {
         Context { time: now.max(self.system.header.time), ..self.context() }
     }
 
-    /// Makes a durable state durable as it is now.
+    /// Checkpoints a durable state, along with our own records. Does nothing for an in-memory
+    /// state.
     pub(crate) fn checkpoint(&mut self) -> Result<(), Error> {
         if !self.program.is_durable {
             return Ok(());
@@ -393,8 +416,8 @@ impl Machine {
         written.map_err(|error| store_failed("checkpoint", &error))
     }
 
-    /// Captures everything, to be written by another thread. A durable state must have just had a
-    /// checkpoint.
+    /// Captures everything, so that another thread can write it out. A durable state must have just
+    /// had a checkpoint.
     pub fn capture(&self) -> Captured {
         let is_ron = self.needs_ron.load(Ordering::Relaxed);
         Captured {
@@ -413,8 +436,8 @@ impl Machine {
         snapshot::read(file, load)?.0.map_err(|error| incompatible(error.to_string()))
     }
 
-    /// The state in a file of the store's own format, which belongs to no cluster yet. It needs an
-    /// empty directory.
+    /// Creates a state from a file in the store's own format. The state does not belong to any
+    /// cluster yet. `dir` must be empty.
     pub fn adopt(program: &Program, dir: &Path, file: &Path) -> Result<Machine, Error> {
         let mut state = (program.open)(dir).map_err(|error| store_failed("open", &error))?;
         let unusable = |error| incompatible(format!("cannot use {}: {error}", file.display()));
@@ -442,8 +465,8 @@ impl Machine {
         Ok((Machine::with(program, state, system)?, description))
     }
 
-    /// Loads the snapshot with which a log begins. A durable state needs an empty directory, and
-    /// is durable there afterwards.
+    /// Loads the snapshot that a log begins with. A durable state needs an empty directory, and is
+    /// durable there when this returns.
     ///
     /// A cluster that is restored begins with the very file of its backup, which is still labeled
     /// with the old cluster and its log position. Each node adapts the state as it loads it, and
@@ -471,7 +494,7 @@ impl Machine {
     }
 }
 
-/// Upgrades. `server/upgrade.rs` explains the entries, and why they are safe.
+/// Upgrades and migrations. `server/upgrade.rs` explains the entries, and why they are safe.
 impl Machine {
     /// Whether calls and timers must wait, so that the migration finds the very state on which it
     /// was tried.
@@ -481,7 +504,7 @@ impl Machine {
 
     fn prepare(&mut self, request: Option<u64>, capabilities: &[&str]) {
         let header = &mut self.system.header;
-        // A leader repeats a proposal until it sees the effect.
+        // A leader repeats a proposal until it sees the effect, so this may be a duplicate.
         if header.pending_migration().is_none() {
             let capabilities = capabilities.iter().map(ToString::to_string).collect();
             header.migration =
@@ -490,11 +513,11 @@ impl Machine {
         }
     }
 
-    /// Tries the migration that is pending. Returns `None` if there is none. A durable state must
-    /// have just had a checkpoint.
+    /// Does a trial run of the pending migration, and returns its verdict, or `None` if no
+    /// migration is pending. A durable state must have just had a checkpoint.
     ///
     /// # Errors
-    /// If the trial cannot be undone. The node must stop then.
+    /// If the trial cannot be undone, in which case the node has to stop.
     pub fn try_migration(&mut self) -> Result<Option<Result<(), String>>, Error> {
         let header = &self.system.header;
         let Some(attempt) = header.pending_migration() else { return Ok(None) };
@@ -530,7 +553,7 @@ impl Machine {
     /// Migrates the state, and raises its version.
     ///
     /// # Errors
-    /// What went wrong. The state may be half migrated then, and must be dropped.
+    /// A description of what went wrong. The state may be left half migrated, and must be dropped.
     pub fn migrate_to(&mut self, version: u32) -> Result<(), String> {
         let header = &self.system.header;
         let time = header.pending_migration().map_or(header.time, |attempt| attempt.time);
@@ -554,7 +577,8 @@ impl Machine {
         }
     }
 
-    /// A new term has begun, and the verdict of a pending trial is lost with the old leader.
+    /// Called when a new term begins. The verdict of any pending trial was lost with the old
+    /// leader, so we abort the attempt.
     fn interrupt_migration(&mut self) {
         let header = &mut self.system.header;
         // A new cluster serves no calls yet, so its next leader may as well try again.
@@ -566,7 +590,7 @@ impl Machine {
     }
 }
 
-/// Runs a query on the state or on a view of it. Returns `None` if it has yielded.
+/// Runs a query on the state or on a view of it. Returns `None` if the query yielded.
 pub(super) fn run_query(
     state: &dyn AnyState, query: &Query<'_>, context: Context, must_yield: &Arc<AtomicBool>,
 ) -> Option<Bytes> {
@@ -583,14 +607,14 @@ pub(super) fn run_query(
     })
 }
 
-/// The state as of one log index, and what its methods may ask for.
+/// The state as of one log index, along with the context for its methods.
 pub(super) struct View {
     pub(super) state: Box<dyn AnyState>,
     pub(super) index: Index,
     pub(super) context: Context,
 }
 
-/// What a method may ask for.
+/// The values that a method sees when it calls `now`, `term` and `version`.
 #[derive(Clone, Copy)]
 pub(super) struct Context {
     time: u64,
@@ -604,7 +628,7 @@ impl Context {
     }
 }
 
-/// Fails if code of the user has said that this machine has failed.
+/// Fails if the user's code has reported a failure of this machine through `or_stop`.
 pub fn check_host_failure(method: &str, index: Index) -> Result<(), Error> {
     let Some(error) = take_failure() else { return Ok(()) };
     let text = format!(
@@ -614,10 +638,11 @@ pub fn check_host_failure(method: &str, index: Index) -> Result<(), Error> {
     Err(Error::new(ErrorKind::MachineFailed, text))
 }
 
-/// The cluster version: the one that the state has, or a later one that was enabled since.
+/// Returns the cluster version, which is the state's own unless a later one has been enabled since.
 ///
 /// # Errors
-/// If this program does not have it, or gets there with other migrations than the cluster did.
+/// If this program does not support that version, or reaches it with other migrations than the
+/// cluster did.
 fn usable_version(program: &Program, header: &StateHeader) -> Result<u32, Error> {
     let version = version_in(&header.enabled).max(header.version);
     if version > program.version {
@@ -660,12 +685,12 @@ fn done(value: &impl Serialize) -> Bytes {
     result.into()
 }
 
-/// Why a method was not called: the arguments are not those that it takes.
+/// The message for a call whose arguments don't match its method.
 pub(crate) fn other_arguments(method: &str, error: &str) -> String {
     format!("the nodes cannot read the arguments of `{method}`: {error}")
 }
 
-/// Why a method was not called: not all nodes have it.
+/// The message for a call whose method has not been enabled yet.
 pub(crate) fn not_yet_callable(method: &str) -> String {
     format!(
         "`{method}` cannot be called yet: a node runs a version of the program without it, or the \

@@ -1,4 +1,5 @@
-//! Runs the user's migration, for good or on trial. `server/upgrade.rs` has the whole story.
+//! Runs the user's migration, either for real or as a trial. `server/upgrade.rs` has the whole
+//! story.
 
 use crate::fsm::context::{at_version, take_failure};
 use crate::fsm::service::Service;
@@ -8,14 +9,14 @@ use std::io;
 use std::ops::RangeInclusive;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-/// The latest attempt to migrate, unless it succeeded. It is a part of the replicated state.
+/// The latest attempt to migrate, unless it succeeded. This is part of the replicated state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Attempt {
-    /// The ID of the operator's request, or `None` if the leader began by itself.
+    /// The ID of the operator's request, or `None` if the leader started the attempt by itself.
     pub(crate) request: Option<u64>,
-    /// The cluster time that the migration sees, both in the trial and afterwards.
+    /// The cluster time that the migration sees, both in the trial and in the real run.
     pub(crate) time: u64,
-    /// What is enabled if the trial succeeds.
+    /// What to enable if the trial succeeds.
     pub(crate) capabilities: BTreeSet<String>,
     /// Why it was aborted. While this is `None`, the trial is pending and the state is frozen.
     pub(crate) error: Option<String>,
@@ -24,7 +25,7 @@ pub(crate) struct Attempt {
 /// Migrates a state to each of these versions in turn.
 ///
 /// # Errors
-/// What went wrong, as text for the operator. The state may be half migrated then.
+/// A description of what went wrong, for the operator. The state may be left half migrated.
 pub fn migrate<S: Service>(state: &mut S, versions: RangeInclusive<u32>) -> Result<(), String> {
     let Some(step) = S::MIGRATE else { return Ok(()) };
     for version in versions {
@@ -49,8 +50,8 @@ pub fn migrate<S: Service>(state: &mut S, versions: RangeInclusive<u32>) -> Resu
 /// must have just had a checkpoint.
 ///
 /// # Errors
-/// The inner error is the verdict. After the outer one, the state must not be used any more,
-/// because the trial could not be undone.
+/// The inner result is the verdict. An outer error means that the trial could not be undone, so the
+/// state must not be used any more.
 pub fn migrate_on_trial<S: Service>(
     state: &mut S, versions: RangeInclusive<u32>,
 ) -> io::Result<Result<(), String>> {
@@ -59,7 +60,7 @@ pub fn migrate_on_trial<S: Service>(
         let copy = (S::KIND.view)(state).map_err(cannot_try);
         return Ok(copy.and_then(|mut copy| migrate(&mut copy, versions)));
     };
-    // There is nothing to undo yet, but we had better learn now if the state cannot do it.
+    // There is nothing to undo yet, but we need to find out now if the state cannot roll back.
     if let Err(error) = roll_back(state) {
         return Ok(Err(cannot_try(error)));
     }

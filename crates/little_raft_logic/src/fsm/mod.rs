@@ -1,5 +1,9 @@
-//! The replicated state machine: the user's state, the sessions of the clients, idempotency keys,
-//! timers and result digests.
+//! The replicated state machine, which consists of the user's state, client sessions, idempotency
+//! keys, timers and result digests.
+//!
+//! Start with [`machine`], which applies entries and must behave identically on every node.
+//! [`applier`] wraps it with everything that is local to one node, such as replies, waiting queries
+//! and watchers. [`service`], [`state`] and [`context`] are the parts that users see.
 
 pub(crate) mod activity;
 pub mod applier;

@@ -16,7 +16,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::time::SystemTime;
 
-/// What a node knows about the user's program, and how it gets hold of a state.
+/// What a node knows about the user's program, including how to open and load its state.
 #[derive(Clone, Debug)]
 pub struct Program {
     /// See [`Service::COMMANDS`].
@@ -27,7 +27,7 @@ pub struct Program {
     pub(crate) queries: &'static [&'static str],
     pub(crate) version: u32,
     pub(crate) has_migration: bool,
-    /// Its methods, and its cluster versions.
+    /// The methods and cluster versions that the program supports.
     pub capabilities: BTreeSet<String>,
     pub(crate) engine: Option<&'static str>,
     pub(crate) unpack: fn(&mut dyn Read, &Path) -> StoreResult<()>,
@@ -37,7 +37,7 @@ pub struct Program {
 }
 
 impl Program {
-    /// The program that replicates this service.
+    /// Describes the program that replicates the service `S`.
     pub fn of<S: Service>() -> Program {
         Program {
             commands: S::COMMANDS,

@@ -1,4 +1,4 @@
-//! Makes a state from one data directory alone, for a new cluster.
+//! Rebuilds a state from a single data directory, so that a new cluster can start from it.
 
 use crate::error::{Error, ErrorKind};
 use crate::fsm::machine::Machine;
@@ -9,11 +9,11 @@ use little_raft::{Index, LogId};
 use std::io::Read;
 use std::path::Path;
 
-/// The state with all entries of a log before the index `before`, committed or not. What other
-/// nodes had returned for them does not count.
+/// Applies all entries of a log before the index `before`, whether or not they are committed, and
+/// regardless of the results that other nodes got for them.
 ///
-/// It begins with the state in `dir`, or with the log's `snapshot` if that is newer. A durable
-/// state goes into `new_dir` then.
+/// We start from the state in `dir`, or from the log's `snapshot` if that is newer. In the second
+/// case, a durable state is imported into `new_dir`.
 pub fn replay(
     program: &Program, log: &NodeUpdate, before: Index, dir: &Path, new_dir: &Path,
     snapshot: &mut dyn Read,

@@ -16,7 +16,7 @@ use std::collections::{BTreeSet, VecDeque};
 pub(crate) struct Results {
     /// The latest digest that a quorum has confirmed.
     confirmed: Digest,
-    /// The calls since then, divided by the markers.
+    /// The calls since then, split at the markers.
     spans: VecDeque<Span>,
     /// Whether there were calls since the latest marker, so that the last span is still growing.
     is_open: bool,
@@ -24,7 +24,7 @@ pub(crate) struct Results {
     log_bytes: u64,
 }
 
-/// The calls between two markers. There is at least one.
+/// The calls between two markers. A span always has at least one.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Span {
     /// The index of the first call.
@@ -37,17 +37,17 @@ struct Span {
     methods: BTreeSet<String>,
 }
 
-/// This node's results differ from those of a quorum.
+/// Describes how this node's results differ from those of a quorum.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Difference {
-    /// Up to this index they were still the same.
+    /// The results were still the same up to this index.
     pub(crate) since: Index,
-    /// The methods that this node has called since.
+    /// The methods that this node has called since then.
     pub(crate) methods: BTreeSet<String>,
 }
 
 impl Results {
-    /// Adds the digest of what a call has returned.
+    /// Adds the digest of a call's result.
     pub(crate) fn add(&mut self, index: Index, method: &str, result: u64) {
         let digest = mix(self.digest(), result);
         if !self.is_open {
@@ -60,13 +60,13 @@ impl Results {
         }
         let Some(span) = self.spans.back_mut() else { return };
         span.digest = digest;
-        // Looking first saves an allocation for almost every call.
+        // Checking first saves an allocation for almost every call.
         if !span.methods.contains(method) {
             span.methods.insert(method.into());
         }
     }
 
-    /// Counts an entry whose commands have this many bytes, after its calls were added.
+    /// Accounts for an entry with this many bytes of commands. Call this after adding its calls.
     pub(crate) fn count(&mut self, bytes: usize) {
         self.log_bytes = self.log_bytes.wrapping_add(bytes as u64 + ENTRY_OVERHEAD);
     }
@@ -83,7 +83,7 @@ impl Results {
 
     /// Compares our digest at an earlier marker with that of a quorum.
     pub(crate) fn confirm(&mut self, agreed: Digest) -> Result<(), Difference> {
-        // A new leader may log a confirmation that its predecessor has already overtaken.
+        // A new leader may append a confirmation that is older than one from its predecessor.
         if agreed.index <= self.confirmed.index {
             return Ok(());
         }

@@ -1,4 +1,4 @@
-//! The replicated state, and its methods, which are called by name.
+//! The trait through which a node calls the user's methods by name.
 
 use crate::codec::values::{as_bytes, or_failed, pack, read_back, unpack, value_digest};
 use crate::fsm::context::record_digest;
@@ -8,29 +8,30 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::time::SystemTime;
 
-/// A state with methods that can be called from anywhere. `#[replicated]` writes this.
+/// A state whose methods can be called remotely. `#[replicated]` implements this for you.
 ///
-/// Without the attribute, implement it for a type of your own. The methods need not exist as
-/// methods of the type: a service may as well interpret their names.
+/// You can also implement it by hand. The methods don't have to exist as Rust methods then, because
+/// a service is free to interpret their names in any way it likes.
 pub trait Service: Storable {
     /// The names of the methods that change the state.
     ///
-    /// A method that is new in this version of your program can be called as soon as each node of
+    /// If this version of your program adds a method, clients can call it as soon as every node in
     /// the cluster runs a version that has it.
     const COMMANDS: &'static [&'static str];
 
-    /// The names of the methods that only read. A new one waits for all nodes too, because it may
-    /// depend on a migration. A method that is not listed here can be called at any time.
+    /// The names of the methods that only read. A new one also has to wait for all nodes, because
+    /// it may depend on a migration. A read that is not listed here can be called at any time.
     const QUERIES: &'static [&'static str] = &[];
 
-    /// The latest cluster version that the methods have, see [`version`](crate::fsm::context::version). Count in
-    /// steps of one.
+    /// The highest cluster version that the methods support; see
+    /// [`version`](crate::fsm::context::version). Increase it in steps of one.
     const VERSION: u32 = 1;
 
-    /// Changes the data when the cluster raises its version. See the guide (`guide::upgrading`).
+    /// Migrates the data when the cluster raises its version. See the guide (`guide::upgrading`).
     const MIGRATE: Option<Migrate<Self>> = None;
 
-    /// The client with typed methods. Without the attribute, this can be `Client`.
+    /// The client with typed methods. If you implement the trait by hand, this can simply be
+    /// `Client`.
     ///
     /// It must implement `Connect`. Code that is generic over services says so with the bound
     /// `S: Service<Client: Connect>`.
@@ -48,34 +49,36 @@ pub trait Service: Storable {
     /// Calls a method that changes the state, and appends what it returns to `reply`. Use
     /// [`decode`] and [`answer`].
     ///
-    /// It runs on every node, in the same order. So its result must depend on nothing but the state
-    /// and the arguments: no clock (use [`now`](crate::fsm::context::now)), no random numbers, no files.
+    /// This runs on every node, in the same order, so its outcome must depend only on the state and
+    /// the arguments. Don't use random numbers, files or the clock (use
+    /// [`now`](crate::fsm::context::now) instead).
     ///
     /// # Errors
-    /// If there is no such method, or the arguments cannot be read. The state is unchanged then.
+    /// If there is no such method, or the arguments cannot be decoded. The state must be left
+    /// unchanged in that case.
     fn apply(
         &mut self, method: &str, arguments: &[u8], reply: &mut Vec<u8>,
     ) -> Result<(), NoResult>;
 
-    /// Looks whether the arguments of a method that changes the state can be read. The leader does
-    /// this before a call enters the log, because a node that cannot read a call in its log has to
-    /// stop.
+    /// Checks that the arguments of a write can be decoded. The leader calls this before a call
+    /// enters the log, because a node that cannot decode a call in its log has to stop.
     ///
     /// # Errors
-    /// If there is no such method, or [`apply`](Self::apply) could not read the arguments.
+    /// If there is no such method, or if [`apply`](Self::apply) would fail to decode the arguments.
     fn check(method: &str, arguments: &[u8]) -> Result<(), NoResult>;
 
     /// Calls a method that only reads the state, and appends what it returns to `reply`.
     ///
     /// # Errors
-    /// If there is no such method, the arguments cannot be read, or the method waits for something.
+    /// If there is no such method, the arguments cannot be decoded, or the method is waiting for
+    /// something.
     fn query(&self, method: &str, arguments: &[u8], reply: &mut Vec<u8>) -> Result<(), NoResult>;
 
-    /// The next time at which the cluster calls a method by itself, and the name of that method,
-    /// which is one of [`COMMANDS`](Self::COMMANDS) and takes no arguments. Every node asks for
-    /// this at each entry of the log, so it should be fast.
+    /// Returns when the next timer is due, and the name of the method that the cluster should call
+    /// then. That method must be one of [`COMMANDS`](Self::COMMANDS), and take no arguments. Every
+    /// node calls this for every log entry, so it should be fast.
     ///
-    /// Leave out the methods for which `is_enabled` is false: some nodes do not have them yet.
+    /// Skip the methods for which `is_enabled` is false, because some nodes don't have them yet.
     fn next_timer(&self, _is_enabled: &dyn Fn(&str) -> bool) -> Option<(SystemTime, &'static str)> {
         None
     }
@@ -84,15 +87,15 @@ pub trait Service: Storable {
     fn list_methods(_methods: &mut impl Methods) {}
 }
 
-/// Takes a state from the cluster version before `version` to `version`, which is 2 or more. It
-/// must be deterministic. After an error or a panic, the cluster stays at its old version, and
-/// whatever the function had changed is undone.
+/// Migrates a state from `version - 1` to `version`, which is at least 2. It must be deterministic.
+/// If it fails or panics, the cluster stays at its old version, and whatever the function changed
+/// is undone.
 pub type Migrate<S> = fn(state: &mut S, version: u32) -> StoreResult<()>;
 
-/// How the capability of a program that has a certain cluster version begins.
+/// The prefix of every capability that stands for a cluster version.
 const VERSION_PREFIX: &str = "cluster version ";
 
-/// What a program can do: its methods, and each cluster version up to its own.
+/// Everything that a program supports: its methods, and every cluster version up to its own.
 pub(crate) fn capabilities<S: Service>() -> BTreeSet<String> {
     let commands = S::COMMANDS.iter().map(ToString::to_string);
     let queries = S::QUERIES.iter().map(|method| query_capability(method));
@@ -104,8 +107,8 @@ pub(crate) fn capabilities<S: Service>() -> BTreeSet<String> {
     commands.chain(queries).chain(versions).collect()
 }
 
-/// The capability of a program that has this query. It differs from that of a command with the same
-/// name, which a later release may turn the query into.
+/// The capability for a query. It differs from the capability for a command with the same name,
+/// because a later release may turn the query into a command.
 pub(crate) fn query_capability(method: &str) -> String {
     format!("{method}(&self)")
 }
@@ -136,37 +139,37 @@ pub trait Methods {
         Arguments: Serialize + Deserialize<'static>,
         Reply: Serialize + DeserializeOwned;
 
-    /// A method that the cluster calls by itself.
+    /// A timer method, which the cluster calls by itself.
     fn timer(&mut self, _name: &'static str) {}
 }
 
-/// Why a method has no result.
+/// Why a method did not produce a result.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NoResult {
-    /// There is no method of this name.
+    /// There is no method with this name.
     Method,
-    /// The arguments are not those of the method. The text says why.
+    /// The arguments don't match the method. The text says why.
     Arguments(String),
-    /// The method only reads, and waits for a change of the state. It is called again after each
-    /// one.
+    /// The method is a blocking query that is waiting for the state to change. It will be called
+    /// again after each change.
     NotYet,
 }
 
-/// Reads the arguments of a method.
+/// Decodes the arguments of a method.
 ///
 /// # Errors
-/// If they are not of this type.
+/// If the bytes are not a value of this type.
 pub fn decode<'a, A: Deserialize<'a>>(arguments: &'a [u8]) -> Result<A, NoResult> {
     unpack(arguments).map_err(NoResult::Arguments)
 }
 
-/// Appends what a method returns to its reply.
+/// Encodes a method's result, and appends it to `reply`.
 pub fn answer<R: Serialize + DeserializeOwned>(result: &R, reply: &mut Vec<u8>) {
     record_digest(|| value_digest(result));
     reply.extend(or_failed(pack(result, |bytes| read_back::<R>(bytes))));
 }
 
-/// The same for a result that is a `Vec<u8>`, which is serialized in one piece.
+/// Like [`answer`], but encodes a `Vec<u8>` as one binary string rather than as a list of numbers.
 pub fn answer_bytes(result: &[u8], reply: &mut Vec<u8>) {
     let result = as_bytes(result);
     record_digest(|| value_digest(result));

@@ -1,4 +1,14 @@
-//! Exactly once: the replicated state remembers the results of each client's latest calls.
+//! Client sessions, which make sure that a call is applied only once (thesis §6.3).
+//!
+//! A client that gets no reply cannot know whether its call was applied, so it sends the call
+//! again, and the log may end up containing it twice. To catch that, the replicated state remembers
+//! the result of each call under the client's session and the call's number. A duplicate gets the
+//! stored result instead of running again.
+//!
+//! We cannot keep results indefinitely. Each call tells us which earlier results the client no
+//! longer needs, and we drop those. We also drop old sessions, and tell their clients `Expired`.
+//! Finally, we may drop the content of a large result, but we still remember that the call was
+//! done.
 
 use crate::codec::encoding::encoded;
 use crate::proto::frame::Code;
@@ -7,28 +17,31 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A session that has not been used for this long is forgotten, in microseconds.
+/// We may drop a session once it has been idle for this long, in microseconds. A day is arbitrary,
+/// but far longer than a client normally keeps retrying.
 const LIFETIME: u64 = 24 * 3600 * 1_000_000;
-/// With more sessions than this, the one that was not used for the longest time is forgotten.
+/// At this many sessions, opening another one evicts the least recently used. The value is
+/// arbitrary.
 const MAX_SESSIONS: usize = 100_000;
-/// A session keeps so many results at most.
+/// The most results that one session keeps. Further calls have to wait until the client has
+/// received some of them. The value is arbitrary.
 const MAX_RESULTS: usize = 30_000;
-/// Results of up to so many bytes are kept as long as their session.
+/// We never drop a result of up to this many bytes to save memory.
 const SMALL_RESULT: usize = 256;
-/// What stays of a result that was forgotten: the call was done.
+/// What we keep of a dropped result, which is just the fact that the call was done.
 const FORGOTTEN: Bytes = Bytes::from_static(&[Code::Done as u8]);
 
 /// The sessions of all clients.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Sessions {
     sessions: BTreeMap<u64, Session>,
-    /// Each session once, the least recently used first.
+    /// One entry per session, with the least recently used first.
     by_use: BTreeSet<LastUse>,
     pub(super) latest: u64,
-    /// After so many more bytes of large results, old ones are forgotten.
+    /// How many more bytes of large results we accept before we next drop old ones.
     #[serde(skip)]
     bytes_until_eviction: usize,
-    /// For a durable state: the sessions that have changed since its latest checkpoint.
+    /// For a durable state, the sessions that have changed since its last checkpoint.
     #[serde(skip)]
     changed: Option<BTreeSet<u64>>,
 }
@@ -42,15 +55,15 @@ struct LastUse {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Session {
     used_at: u64,
-    /// The client has the results of all calls before this number.
+    /// The client no longer needs the results of any calls before this number.
     answered: u64,
-    /// The results of later calls, by number. Each is a reply without its tag.
+    /// The results of later calls, by number. Each is the body of a reply.
     results: BTreeMap<u64, Bytes>,
 }
 
 impl Sessions {
-    /// Opens a session. Forgets old ones, the same on every node, because the time comes from the
-    /// log.
+    /// Opens a session, and evicts old ones. Every node evicts the same ones, because the time
+    /// comes from the log.
     pub(crate) fn open(&mut self, now: u64) -> u64 {
         while let Some(&oldest) = self.by_use.first()
             && (oldest.at.saturating_add(LIFETIME) <= now || self.sessions.len() >= MAX_SESSIONS)
@@ -59,8 +72,9 @@ impl Sessions {
             self.sessions.remove(&oldest.session);
             self.note_change(oldest.session);
         }
-        // Numbers are not used again, not even by a cluster that begins anew or from a backup: a
-        // client of the old cluster may still ask for its session.
+        // We derive IDs from the time so that they are never reused, not even by a cluster that
+        // starts over or is restored from a backup. A client of the old cluster may still be using
+        // its ID.
         self.latest = now.max(self.latest.wrapping_add(1));
         self.sessions.insert(self.latest, Session { used_at: now, ..Session::default() });
         self.by_use.insert(LastUse { at: now, session: self.latest });
@@ -68,8 +82,9 @@ impl Sessions {
         self.latest
     }
 
-    /// The cluster time was set back by `step`. Each session keeps its age. Otherwise the old ones
-    /// would look more recently used than any new one, and never be evicted.
+    /// Adjusts for the cluster time being set back by `step`, so that each session keeps its age.
+    /// Otherwise the old sessions would look more recently used than any new one, and never be
+    /// evicted.
     pub(crate) fn set_time_back(&mut self, step: u64) {
         self.by_use.clear();
         for (id, session) in &mut self.sessions {
@@ -91,7 +106,8 @@ impl Sessions {
         self.changed = Some(self.sessions.keys().copied().collect());
     }
 
-    /// The ID of each session that has changed, and its record unless it is gone.
+    /// Takes the ID of each session that has changed, along with its record, or `None` if it was
+    /// removed.
     pub(super) fn take_changes(&mut self) -> impl Iterator<Item = (Vec<u8>, Option<Vec<u8>>)> {
         let ids = self.changed.replace(BTreeSet::new()).unwrap_or_default();
         ids.into_iter().map(|id| (encoded(&id), self.sessions.get(&id).map(encoded)))
@@ -105,14 +121,14 @@ impl Sessions {
         Ok(())
     }
 
-    /// The reply to a call that must not be done: it was done already, or nobody knows whether it
-    /// was. Without a reply, the call is to be done now.
+    /// Returns `None` if the call should run now. Otherwise returns its reply, for example because
+    /// it is a duplicate, or because its session has expired and we cannot tell.
     pub(crate) fn deduplicate(&mut self, call: &SessionCall<'_>, now: u64) -> Option<Bytes> {
         self.note_change(call.session);
         let Some(session) = self.sessions.get_mut(&call.session) else {
             return Some(Bytes::from_static(&[Code::Expired as u8]));
         };
-        // The calls of one entry have the same time, so this is rare under load.
+        // All calls in one entry have the same time, so under load we can usually skip this.
         if session.used_at != now {
             self.by_use.remove(&LastUse { at: session.used_at, session: call.session });
             self.by_use.insert(LastUse { at: now, session: call.session });
@@ -136,13 +152,13 @@ impl Sessions {
         if is_overtaken && !session.results.contains_key(&call.number) {
             return Some(Code::Refused.with("the call was cancelled, and a later one has run"));
         }
-        // The client must take its earlier results first.
+        // If the session is full, the client has to receive its earlier results first.
         let is_full = session.results.len() >= MAX_RESULTS && call.number > session.answered;
         let retry = is_full.then(|| Bytes::from_static(&[Code::Retry as u8]));
         session.results.get(&call.number).cloned().or(retry)
     }
 
-    /// Whether a call was done, or the client does not want it any more.
+    /// Whether a call has been applied, or the client no longer wants it.
     pub(crate) fn is_over(&self, id: u64, number: u64) -> bool {
         let is_over =
             |session: &Session| number < session.answered || session.results.contains_key(&number);
@@ -159,11 +175,14 @@ impl Sessions {
         }
     }
 
-    /// Forgets old large results, each time that new ones have half of `limit` bytes. From the most
-    /// recently used session on, each keeps about `limit` bytes of its latest ones, until about 1.5
-    /// times `limit` are kept in all. So one client cannot push out the results of the others.
+    /// Drops old large results, each time that new ones have added up to half of `limit` bytes.
     ///
-    /// Nodes may differ in this, because a call whose result is forgotten is not done again either.
+    /// We go through the sessions starting with the most recently used. Each keeps about `limit`
+    /// bytes of its latest results, until we have kept about 1.5 times `limit` in total. That way,
+    /// one client cannot push out the results of all the others.
+    ///
+    /// It is fine if nodes drop different results, because a call whose result was dropped still
+    /// does not run again.
     pub(crate) fn limit_results(&mut self, limit: usize) {
         if self.bytes_until_eviction > 0 {
             return;
@@ -182,8 +201,8 @@ impl Sessions {
 }
 
 impl Session {
-    /// Keeps the latest large results until they have at least so many bytes, and forgets the
-    /// others. Returns the bytes that stay, and whether there were others.
+    /// Keeps the latest large results until they add up to at least `bytes`, and drops the rest.
+    /// Returns how many bytes we kept, and whether we dropped anything.
     fn keep_results(&mut self, bytes: usize) -> (usize, bool) {
         let mut kept = 0;
         let mut has_forgotten = false;
@@ -199,7 +218,7 @@ impl Session {
     }
 }
 
-/// Whether a reply has a result that may be forgotten.
+/// Whether a reply has a result that is large enough to be dropped.
 fn is_large(reply: &[u8]) -> bool {
     reply.len() > SMALL_RESULT && matches!(Code::read(reply), Some((Code::Done, _)))
 }

@@ -1,5 +1,6 @@
-//! The counters that the server and the applier share, so that neither wakes the other for them:
-//! how far the state is, what it does, and how much memory requests and results take.
+//! The counters that the server and the applier share: how far the state has got, what it is doing,
+//! and how much memory requests and results take. These change all the time, so sending them as
+//! messages would keep waking the other thread.
 
 use crate::budget::Budget;
 use crate::config::Config;
@@ -14,9 +15,11 @@ use std::io::{self, Read};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-/// Until a method has returned for the first time, its results are expected to have so many bytes.
+/// The size that we assume for a method's results until it has returned once. It is a deliberately
+/// high guess.
 const UNKNOWN_RESULT: usize = 1 << 20;
-/// With each call, the expected size of a method's results shrinks by one of this many parts.
+/// With each call, the expected size of a method's results decays by this fraction of itself
+/// (1/32), so one large result is remembered for a while.
 const SHRINK: usize = 32;
 
 /// What the server and the applier of one node share.
@@ -26,21 +29,22 @@ pub struct Shared {
     /// The call that is running.
     pub activity: Activity,
     pub(crate) limits: Limits,
-    /// How far the state has come.
+    /// How far the state has got.
     pub progress: Progress,
-    /// What the threads that write files need to know, and have done.
+    /// The counters for the threads that write files.
     pub disk: DiskCounters,
     /// The handles of the node's metrics.
     pub metrics: Metrics,
 }
 
 impl Shared {
-    /// The counters of a node whose service has these commands.
+    /// Creates the counters for a node whose service has these commands.
     pub fn new(config: &Config, commands: &[&'static str]) -> Shared {
         let budget = Budget::new(config.memory_budget);
         let limits = Limits {
             result_sizes: ResultSizes::new(commands),
-            // A session keeps as many bytes of results as a broken connection can lose.
+            // A broken connection can lose at most this many bytes of replies, so that is how much
+            // a session has to keep.
             max_result_bytes: Some(budget.replies.limit),
             idempotency_cache: config.idempotency_cache as u64,
             ..Limits::default()
@@ -52,7 +56,7 @@ impl Shared {
         Shared { budget, activity, limits, progress: Progress::default(), disk, metrics }
     }
 
-    /// Whether the state is no older than any that this node has shown before its restart.
+    /// Whether the state is at least as new as any that this node showed before it restarted.
     pub fn is_current(&self) -> bool {
         self.progress.is_current()
     }
@@ -66,7 +70,7 @@ pub struct DiskCounters {
 }
 
 impl DiskCounters {
-    /// The bytes of free space that exports, backups and the archive must leave.
+    /// How many bytes of free space exports, backups and the archive must leave.
     pub fn reserve(&self) -> u64 {
         self.reserve.load(Ordering::Relaxed)
     }
@@ -79,18 +83,18 @@ impl DiskCounters {
         self.written.load(Ordering::Relaxed)
     }
 
-    /// Counts bytes of an export or a backup that is being written.
+    /// Adds to the progress of an export or a backup that is being written.
     pub fn add_written(&self, bytes: u64) {
         self.written.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Takes all the bytes of such a file back, once it is complete or has failed.
+    /// Removes a file's bytes from the progress, once it is complete or has failed.
     pub fn remove_written(&self, bytes: u64) {
         self.written.fetch_sub(bytes, Ordering::Relaxed);
     }
 }
 
-/// How far the state is. The applier writes this, and the server reads it.
+/// How far the state has got. The applier writes this, and the server reads it.
 #[derive(Clone, Debug, Default)]
 pub struct Progress(Arc<Counters>);
 
@@ -104,12 +108,12 @@ struct Counters {
 }
 
 impl Progress {
-    /// The index up to which the log is applied.
+    /// The index up to which the log has been applied.
     pub fn applied(&self) -> Index {
         self.0.applied.load(Ordering::Acquire)
     }
 
-    /// The index up to which a quorum has had the same results.
+    /// The index up to which a quorum has confirmed our results.
     pub(crate) fn agreed(&self) -> Index {
         self.0.agreed.load(Ordering::Acquire)
     }
@@ -125,7 +129,7 @@ impl Progress {
         self.0.applied.store(applied, Ordering::Release);
     }
 
-    /// The bytes of snapshots and commands that the state has taken in since the start.
+    /// How many bytes of snapshots and commands the state has processed since the node started.
     pub(crate) fn bytes(&self) -> u64 {
         self.0.bytes.load(Ordering::Relaxed)
     }
@@ -134,7 +138,7 @@ impl Progress {
         self.0.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    /// Counts the bytes that are read.
+    /// Wraps a reader so that the bytes read from it count as progress.
     pub(crate) fn count<'a>(&'a self, from: &'a mut dyn Read) -> impl Read + 'a {
         Counted { from, progress: self }
     }
@@ -161,14 +165,14 @@ impl Read for Counted<'_> {
     }
 }
 
-/// What bounds the memory of results.
+/// The limits on the memory that results may take.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Limits {
     pub(crate) backlogged: Backlogged,
     pub(crate) result_sizes: ResultSizes,
-    /// The bytes of a client's latest results that its session keeps. `None` keeps all.
+    /// How many bytes of a client's latest results its session keeps. `None` keeps all of them.
     pub(crate) max_result_bytes: Option<usize>,
-    /// While idempotency keys take this many bytes, the leader accepts no new ones.
+    /// The leader accepts no new idempotency keys while the existing ones take up this many bytes.
     idempotency_cache: u64,
     key_bytes: Arc<AtomicU64>,
 }
@@ -183,9 +187,10 @@ impl Limits {
     }
 }
 
-/// For each method that changes the state: the size of its largest recent result, or 0 before the
-/// first one. A call of a few bytes may return megabytes, so a node must know that before it takes
-/// in many such calls.
+/// For each write method, the size of its largest recent result, or 0 if it has not returned yet.
+///
+/// A call of a few bytes may return megabytes. If we admitted calls by their own size, a burst of
+/// them could exhaust the memory with their results, so we have to estimate those in advance.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ResultSizes(Arc<HashMap<&'static str, AtomicUsize>>);
 
@@ -194,17 +199,17 @@ impl ResultSizes {
         ResultSizes(Arc::new(methods.iter().map(|name| (*name, AtomicUsize::new(0))).collect()))
     }
 
-    /// How many bytes the next result of a method may have.
+    /// How many bytes we should expect the method's next result to have.
     pub(crate) fn expected(&self, method: &str) -> usize {
         match self.0.get(method).map(|size| size.load(Ordering::Relaxed)) {
             Some(0) => UNKNOWN_RESULT,
             Some(size) => size,
-            // There is no such method, so the call is refused.
+            // There is no such method, so the call will be refused.
             None => 0,
         }
     }
 
-    /// A method has returned so many bytes.
+    /// Records that a method has returned a result of this size.
     pub(crate) fn record(&self, method: &str, bytes: usize) {
         let Some(size) = self.0.get(method) else { return };
         let before = size.load(Ordering::Relaxed);
@@ -220,7 +225,7 @@ impl ResultSizes {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Backlogged {
     connections: Arc<Mutex<BTreeSet<ConnectionID>>>,
-    /// Whether there is any. That is seldom so, and then nobody needs the lock.
+    /// Whether the set is non-empty. That is rare, so this usually saves us from taking the lock.
     has_any: Arc<AtomicBool>,
 }
 
@@ -238,7 +243,7 @@ impl Backlogged {
         self.has_any.load(Ordering::Acquire) && self.lock().contains(&connection)
     }
 
-    /// Removes those for which this holds, and returns them.
+    /// Removes and returns the connections for which `has_capacity` is true.
     pub(crate) fn remove_if(&self, has_capacity: impl Fn(u64) -> bool) -> Vec<u64> {
         if !self.has_any.load(Ordering::Acquire) {
             return Vec::new();

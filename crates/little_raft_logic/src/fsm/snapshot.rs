@@ -3,7 +3,7 @@
 //! same code, and a backup can become the first snapshot of a new cluster as it is.
 //!
 //! ```text
-//! "little_raft snapshot 2\n"   the magic number, and the format version in decimal
+//! "little_raft snapshot 1\n"   the magic number, and the format version in decimal
 //! length: u64                  of the next field
 //! System, in postcard          the `StateHeader`, the digests, the sessions, the idempotency keys
 //! the user's state             whatever `State::capture` or `Durable::export` writes
@@ -33,18 +33,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 const MAGIC: &str = "little_raft snapshot ";
 /// The format version. It is separate from that of the data directory, because backups outlive
 /// the directories that they came from.
-const FORMAT: u32 = 2;
+const FORMAT: u32 = 1;
 /// The size of our buffers. It is arbitrary, but large enough to make system calls rare.
 const BUFFER: usize = 64 << 10;
 
 /// Describes a file that is complete and has the right checksum.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Description {
-    /// Which state it holds.
+    /// Which state the file contains.
     pub header: StateHeader,
     /// Its size in bytes.
     pub size: u64,
-    /// The checksum with which it ends.
+    /// The checksum at the end of the file.
     pub checksum: u32,
 }
 
@@ -65,7 +65,8 @@ impl Description {
         }
     }
 
-    /// Fails if this is a sound file, but not the one that the log or the leader means.
+    /// Fails unless this is the file that the log or the leader refers to. It might be a different
+    /// one that is intact in itself.
     pub fn expect(&self, file: &SnapshotFile) -> io::Result<()> {
         if self.size != file.size || self.checksum != file.checksum {
             return Err(invalid("it holds another state than it should"));
@@ -74,12 +75,13 @@ impl Description {
     }
 }
 
-/// A file that is to replace the state, and the place that it takes in the log.
+/// A file that is to replace the state, and the position that it takes in the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Import {
     /// The file.
     pub file: SnapshotFile,
-    /// The cluster that loads it. If the file names another one, it is a backup being restored.
+    /// The cluster that is loading the file. If the file names a different one, we are restoring a
+    /// backup.
     pub cluster: ClusterID,
     /// The last entry of this cluster's log that the file stands for.
     pub last: LogId,
@@ -93,7 +95,7 @@ impl Import {
     }
 }
 
-/// A state as it was at one moment. Another thread can write it while the state goes on changing.
+/// A state as it was at one moment. Another thread can write it out while the state keeps changing.
 pub struct Captured {
     pub(super) system: System,
     pub(super) state: Capture,
@@ -148,7 +150,7 @@ fn invalid(text: impl Into<String>) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, text.into())
 }
 
-/// The outer error is the disk's, and the inner one the state's.
+/// Writes a whole file. An outer error comes from the disk, and an inner one from the state.
 fn write(file: &mut dyn Write, system: &System, state: Capture) -> io::Result<io::Result<()>> {
     let mut to = BufWriter::with_capacity(BUFFER, Checksummed::new(file));
     let system = encoded(system);
@@ -206,7 +208,8 @@ fn read_system(from: &mut dyn Read) -> io::Result<System> {
     postcard::from_bytes(&bytes).map_err(|_| invalid("its header cannot be read"))
 }
 
-/// Verifies a snapshot or a backup, and says what it holds. This needs no type of the user's.
+/// Verifies a snapshot or a backup, and returns what it contains. This does not need the user's
+/// types.
 ///
 /// # Errors
 /// [`ErrorKind::InvalidData`] if it is corrupt, incomplete, or of another format or version.
@@ -221,7 +224,7 @@ pub fn describe(file: &mut dyn Read) -> io::Result<Description> {
 /// new field for example, is accepted.
 ///
 /// # Errors
-/// Those of [`describe`], and if the state cannot be loaded.
+/// If [`describe`] would fail, or if the state cannot be loaded.
 pub fn check_loadable(program: &Program, file: &mut dyn Read) -> io::Result<()> {
     let (loaded, _) = read(file, |_, from| program.try_load(from))?;
     match loaded {
@@ -235,7 +238,7 @@ pub fn check_loadable(program: &Program, file: &mut dyn Read) -> io::Result<()> 
 /// Writes the user's state in a backup to a file of the store's own format.
 ///
 /// # Errors
-/// Those of [`describe`], and if the state has no such format. `to` may be incomplete then.
+/// If [`describe`] would fail, or if the state has no such format. `to` may be left incomplete.
 pub fn unpack(program: &Program, backup: &mut dyn Read, to: &Path) -> io::Result<()> {
     let (unpacked, _) = read(backup, |_, export| (program.unpack)(export, to))?;
     unpacked.map_err(io::Error::other)
@@ -253,8 +256,8 @@ struct Checksummed<F> {
     size: u64,
     checksum: crc32fast::Hasher,
     held_back: Vec<u8>,
-    /// The first failure of the file. The user's code and serde turn errors into others, so this
-    /// is the only way to tell a bad disk from a bad state.
+    /// The first error from the file itself. Serde and the user's code wrap or replace errors, so
+    /// this is the only way to tell a bad disk from a bad state.
     error: Option<io::Error>,
 }
 
@@ -283,7 +286,7 @@ impl<F: Write> Write for Checksummed<F> {
         Ok(self.count(&bytes[..written]))
     }
 
-    /// The file has no buffer of its own.
+    /// The file is unbuffered, so there is nothing to flush.
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }

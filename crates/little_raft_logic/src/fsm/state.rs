@@ -1,5 +1,5 @@
-//! The two kinds of state: one in memory, which the node snapshots, and one that keeps its own
-//! data.
+//! The two kinds of state: one that lives in memory and is snapshotted by the node, and one that
+//! stores its own data on disk.
 
 use crate::codec::structure::Between;
 use crate::codec::values::{read_state, state_digest, unserializable, write_state};
@@ -11,25 +11,27 @@ use std::io::{self, Read, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 
-/// A state in memory that can be serialized and loaded. Every type that implements `Clone`,
-/// `Default` and serde's `Serialize` and `Deserialize` does this already.
+/// An in-memory state that can be written out and loaded again. This is already implemented for
+/// every type that implements `Clone`, `Default` and serde's `Serialize` and `Deserialize`.
 ///
-/// Implement it yourself for a format of your own. For a state in a database, see [`Durable`].
+/// Implement it yourself if you want to use your own format. For a state that lives in a database,
+/// see [`Durable`].
 pub trait State: Send + 'static {
-    /// The state of a new cluster.
+    /// Creates the initial state of a new cluster.
     fn create() -> Self
     where
         Self: Sized;
 
-    /// A new cluster begins with this state, which comes from a backup. This must be deterministic.
+    /// Called when a new cluster starts from a backup that contains this state. This must be
+    /// deterministic.
     fn restored(&mut self) {}
 
-    /// Captures the present state. The returned function writes it; it runs in a thread of its own,
-    /// while the state goes on changing.
+    /// Captures the current state, and returns a function that writes it out. That function runs on
+    /// another thread while the state keeps changing.
     fn capture(&self) -> Capture;
 
-    /// Captures the state as RON. A node needs that if [`try_load`](Self::try_load) refuses the
-    /// MessagePack. Types with one format do nothing.
+    /// Captures the state as RON. The node falls back to this if [`try_load`](Self::try_load)
+    /// rejects the MessagePack. If your type only has one format, keep the default.
     fn capture_as_ron(&self) -> Capture {
         self.capture()
     }
@@ -37,14 +39,14 @@ pub trait State: Send + 'static {
     /// Loads a state that [`capture`](Self::capture) has written.
     ///
     /// # Errors
-    /// If it cannot be read.
+    /// If the data cannot be read.
     fn load(from: &mut dyn Read) -> io::Result<Self>
     where
         Self: Sized;
 
-    /// Looks whether a state that was written can be loaded. Only then does a node rely on it, and
-    /// compact its log. By default, this loads the state, beside the one that is in use, and drops
-    /// it again.
+    /// Checks that a state that was just written can be loaded. The node only relies on a snapshot,
+    /// and compacts its log, after this has succeeded. By default, this loads a second copy of the
+    /// state and drops it again.
     ///
     /// # Errors
     /// If it cannot be loaded, or comes back changed.
@@ -55,11 +57,11 @@ pub trait State: Send + 'static {
         Self::load(from).map(drop)
     }
 
-    /// A copy of the state, on which a slow query runs beside the writes, or a migration is tried.
-    /// By default, this captures the state and loads it again.
+    /// Makes a copy of the state, for running a slow query alongside the writes or for trying a
+    /// migration. By default, this captures the state and loads it again.
     ///
     /// # Errors
-    /// If no copy can be made. The query is refused then, or the migration aborted.
+    /// If no copy can be made. The node then refuses the query or aborts the migration.
     fn view(&self) -> io::Result<Self>
     where
         Self: Sized,
@@ -69,14 +71,14 @@ pub trait State: Send + 'static {
         Self::load(&mut &bytes[..])
     }
 
-    /// A number that is the same for equal states, and almost never for others. Without it,
-    /// `little_raft_check::check` compares the bytes that [`capture`](Self::capture) writes.
+    /// A hash that is the same for equal states, and almost always different otherwise. If there is
+    /// none, `little_raft_check::check` compares the bytes that [`capture`](Self::capture) writes.
     fn digest(&self) -> Option<u64> {
         None
     }
 }
 
-/// Writes a captured state.
+/// A function that writes out a captured state.
 pub type Capture = Box<dyn FnOnce(&mut dyn Write) -> io::Result<()> + Send>;
 
 impl<S: Clone + Default + Serialize + DeserializeOwned + Send + 'static> State for S {
@@ -90,7 +92,8 @@ impl<S: Clone + Default + Serialize + DeserializeOwned + Send + 'static> State f
     }
 
     fn capture_as_ron(&self) -> Capture {
-        // To clone a state that is nested far too deeply would fill the stack.
+        // Check the depth first, because cloning a very deeply nested state would overflow the
+        // stack.
         if let Ok(Err(error)) =
             catch_unwind(AssertUnwindSafe(|| state_digest(self, Between::SameProgram)))
         {
@@ -117,57 +120,62 @@ impl<S: Clone + Default + Serialize + DeserializeOwned + Send + 'static> State f
     }
 }
 
-/// The result of a store, with any error.
+/// The result of an operation on a store, which can fail with any error type.
 pub type StoreResult<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
-/// The node's own records: sessions, idempotency keys, and how far the state is. Keys and values
-/// are opaque bytes.
+/// The node's own records, which hold the sessions, the idempotency keys and the position in the
+/// log. Treat the keys and values as opaque bytes.
 pub type Records = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// Writes a view of a [`Durable`] state. It runs in a thread of its own.
+/// A function that writes out a view of a [`Durable`] state. It runs on another thread.
 pub type Export = Box<dyn FnOnce(&mut dyn Write) -> StoreResult<()> + Send>;
 
-/// A state that keeps its own data in a directory, and may be larger than the memory. Its methods
-/// need `#[replicated(durable)]`. The guide (`guide::on_disk`) has an example. For SQLite, the
-/// package `little_raft_sqlite` implements this trait for you.
+/// A state that stores its own data in a directory, and so can be larger than memory. Mark its
+/// methods with `#[replicated(durable)]`. The guide (`guide::on_disk`) has an example. For SQLite,
+/// the `little_raft_sqlite` package implements this trait for you.
 ///
-/// The contract: **only a checkpoint makes changes durable.** After a crash, and after the state
-/// was dropped, [`open`](Self::open) returns it exactly as of the last one. The node replays its
-/// log from there. With most stores, keep one transaction open from each checkpoint to the next.
+/// The contract is that **only a checkpoint makes changes durable.** After a crash, or after the
+/// state has been dropped, [`open`](Self::open) must return it exactly as of the last checkpoint,
+/// because the node replays its log from there. With most stores, the way to do that is to keep one
+/// transaction open from each checkpoint to the next.
 ///
-/// An error of `open`, `records`, `checkpoint` or `import` stops this node, and loses nothing. In
-/// your methods, use [`OrStop`](crate::fsm::context::OrStop) for that, but only for errors of the
-/// machine.
+/// If `open`, `records`, `checkpoint` or `import` fails, this node stops and nothing is lost. To
+/// get the same effect in your own methods, use [`OrStop`](crate::fsm::context::OrStop), but only
+/// for errors that concern this machine.
 #[allow(clippy::missing_errors_doc)]
 pub trait Durable: Sized + Send + 'static {
-    /// Opens the state in a directory that is its own. If that is empty, the state is new.
+    /// Opens the state in a directory that it has to itself. If the directory is empty, create a
+    /// new state.
     fn open(dir: &Path) -> StoreResult<Self>;
 
-    /// All records of the node, as the checkpoints have left them.
+    /// Returns all of the node's records, as of the last checkpoint.
     fn records(&self) -> StoreResult<Records>;
 
-    /// Inserts or replaces the node's `changed` records, and deletes the `removed` ones. Makes that
-    /// durable together with all that methods have changed, atomically. Calls wait meanwhile. The
-    /// node does this once a second while there are writes.
+    /// Inserts or replaces the node's `changed` records and deletes the `removed` ones. Then it
+    /// makes that durable, in one atomic step together with everything that your methods have
+    /// changed. The node calls this once a second while there are writes, and other calls wait in
+    /// the meantime.
     fn checkpoint(&mut self, changed: &Records, removed: &[Vec<u8>]) -> StoreResult<()>;
 
-    /// Takes a consistent view of the state, right after a checkpoint, for a peer or a backup. The
-    /// returned function streams it without the node's records, while the state goes on changing.
+    /// Takes a consistent view of the state for a peer or a backup. This is called right after a
+    /// checkpoint. The returned function streams the view, without the node's records, while the
+    /// state keeps changing.
     fn export(&self) -> StoreResult<Export>;
 
-    /// Reads what [`export`](Self::export) has written into a new state. A checkpoint follows.
+    /// Reads the output of [`export`](Self::export) into a new state. The node takes a checkpoint
+    /// afterwards.
     fn import(&mut self, from: &mut dyn Read) -> StoreResult<()>;
 
-    /// Discards all changes since the latest checkpoint. Only a state with a migration needs this:
-    /// the leader tries the migration first, and then undoes it.
+    /// Discards all changes since the last checkpoint. You only need this if you have a migration,
+    /// because the leader does a trial run of it first and then has to undo that.
     fn roll_back(&mut self) -> StoreResult<()> {
         Err("the state does not implement `Durable::roll_back`".into())
     }
 
-    /// Returns a state that stays as this one is now, right after a checkpoint. Only a state whose
-    /// queries [yield](crate::fsm::context::should_yield) needs this. The node calls one method
-    /// with `&self` on the view, in another thread, and then drops it. An error refuses that query,
-    /// and does not stop the node.
+    /// Returns a frozen view of the current state. This is called right after a checkpoint, and you
+    /// only need it if your queries [yield](crate::fsm::context::should_yield). The node calls one
+    /// `&self` method on the view, on another thread, and then drops it. An error only fails that
+    /// query, and does not stop the node.
     fn view(&self) -> StoreResult<Self> {
         Err("the state does not implement `Durable::view`".into())
     }
@@ -175,27 +183,29 @@ pub trait Durable: Sized + Send + 'static {
     /// See [`State::restored`].
     fn restored(&mut self) {}
 
-    /// A number that is the same for equal states, and almost never for others. Without it,
-    /// `little_raft_check::check` compares exports, so equal states must export the same bytes.
+    /// A hash that is the same for equal states, and almost always different otherwise. If there is
+    /// none, `little_raft_check::check` compares exports, so equal states must export the same
+    /// bytes.
     fn digest(&self) -> Option<u64> {
         None
     }
 
     /// Names the software that executes the calls, such as `"SQLite 3.55.0"`, if another version of
-    /// it may return other results. Nodes with different engines say so in their logs and their
-    /// status, but go on working, because an upgrade has to pass through such a mix.
+    /// it could return different results. Nodes with different engines warn about that in their
+    /// logs and their status. They keep working, because every upgrade has to pass through such a
+    /// mix.
     fn engine() -> Option<&'static str> {
         None
     }
 
-    /// Turns what [`export`](Self::export) has written into a new `file` that the store's own tools
-    /// can open. This is the command `unpack`.
+    /// Turns the output of [`export`](Self::export) into a new `file` that the store's own tools
+    /// can open. This implements the `unpack` command.
     fn unpack(_export: &mut dyn Read, _file: &Path) -> StoreResult<()> {
         Err(NO_PLAIN_FILES.into())
     }
 
-    /// Replaces a new state by the data in a `file` that the store's own tools have written, and
-    /// returns the cluster version to which that data belongs. This is the command `pack`.
+    /// Fills a new state with the data from a `file` that the store's own tools wrote, and returns
+    /// the cluster version that this data belongs to. This implements the `pack` command.
     fn adopt(&mut self, _file: &Path) -> StoreResult<u32> {
         Err(NO_PLAIN_FILES.into())
     }
@@ -203,7 +213,8 @@ pub trait Durable: Sized + Send + 'static {
 
 const NO_PLAIN_FILES: &str = "the state of this program has no other file format than its backups";
 
-/// What a node can do with a state of either kind. One in memory ignores its directory.
+/// The operations that a node needs on either kind of state. An in-memory state ignores its
+/// directory.
 #[doc(hidden)]
 #[allow(missing_docs, clippy::type_complexity)] // See the two traits.
 pub struct Kind<S> {
@@ -211,12 +222,12 @@ pub struct Kind<S> {
     pub open: fn(&Path) -> io::Result<S>,
     pub records: fn(&S) -> io::Result<Records>,
     pub checkpoint: fn(&mut S, &Records, &[Vec<u8>]) -> io::Result<()>,
-    /// The flag asks for RON.
+    /// The `bool` asks for RON.
     pub capture: fn(&S, bool) -> Capture,
     pub load: fn(&Path, &mut dyn Read) -> io::Result<S>,
     pub try_load: fn(&mut dyn Read) -> io::Result<()>,
     pub view: fn(&S) -> io::Result<S>,
-    /// `None` for a state in memory, whose views may be changed instead.
+    /// `None` for an in-memory state, where we try a migration on a view instead.
     pub roll_back: Option<fn(&mut S) -> io::Result<()>>,
     pub restored: fn(&mut S),
     pub digest: fn(&S) -> Option<u64>,
@@ -225,7 +236,8 @@ pub struct Kind<S> {
     pub adopt: fn(&mut S, &Path) -> StoreResult<u32>,
 }
 
-/// A [`State`], or a [`Durable`] one with `#[replicated(durable)]`.
+/// Anything that a node can store: a [`State`], or a [`Durable`] state with
+/// `#[replicated(durable)]`.
 #[diagnostic::on_unimplemented(
     note = "derive `Clone`, `Default`, `Serialize` and `Deserialize`, or implement `Durable` and \
             write `#[replicated(durable)]`"
@@ -272,7 +284,7 @@ impl<S: Durable> Kind<S> {
             state.import(from).map_err(io::Error::other)?;
             Ok(state)
         },
-        // Loading it on trial would take too long. The checksum of the file is still verified.
+        // A trial import would take too long. We still verify the file's checksum.
         try_load: |_| Ok(()),
         view: |state| state.view().map_err(io::Error::other),
         roll_back: Some(|state| state.roll_back().map_err(io::Error::other)),

@@ -1,7 +1,8 @@
-//! The part of the replicated state that is not the user's.
+//! The part of the replicated state that belongs to us rather than to the user.
 //!
-//! A snapshot has all of it. A checkpoint of a durable state has what has changed since the
-//! previous one, as records: one for each session, one for each idempotency key, and a header.
+//! A snapshot contains all of it. The checkpoint of a durable state only writes what has changed
+//! since the previous one, so we split it into records: one for each session, one for each
+//! idempotency key, and a header.
 
 use crate::codec::encoding::encoded;
 use crate::fsm::keys::Keys;
@@ -15,21 +16,21 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::io;
 
-/// The first byte of a record's key says what it is.
+/// The first byte of a record's key says what kind of record it is.
 const HEADER: u8 = b'h';
 const SESSION: u8 = b's';
 const KEY: u8 = b'k';
 
 /// How many restores a state remembers. The list is in every handshake, so it needs some bound, and
-/// we do not expect a machine to boot that has slept through more of them.
+/// we don't expect a machine to boot after sleeping through more restores than this.
 const MAX_PREDECESSORS: usize = 16;
 
-/// Says which state a file holds. It is a part of the replicated state.
+/// Identifies the state in a file. This is part of the replicated state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StateHeader {
-    /// The cluster whose log made this state.
+    /// The cluster whose log produced this state.
     pub cluster: ClusterID,
-    /// The clusters from whose backups that one descends, the latest last.
+    /// The clusters from whose backups that cluster was restored, oldest first.
     pub(super) predecessors: Vec<ClusterID>,
     /// The last entry of that log which the state contains.
     pub last: LogId,
@@ -37,14 +38,15 @@ pub struct StateHeader {
     pub time: u64,
     /// The cluster version. A program with a lower version cannot load the state.
     pub version: u32,
-    /// What the program of every member can do. Empty until the first leader has logged it.
+    /// The capabilities that every member's program has. Empty until the first leader has enabled
+    /// them.
     pub(crate) enabled: BTreeSet<String>,
     pub(crate) migration: Option<Attempt>,
 }
 
 impl StateHeader {
-    /// The attempt to migrate that waits for the verdict of its trial. No call and no timer runs
-    /// while there is one.
+    /// The migration attempt that is waiting for the verdict of its trial, if any. No calls or
+    /// timers run while there is one.
     pub(crate) fn pending_migration(&self) -> Option<&Attempt> {
         self.migration.as_ref().filter(|attempt| attempt.error.is_none())
     }
@@ -66,14 +68,14 @@ pub(super) struct System {
 }
 
 impl System {
-    /// From now on, changes are noted for [`take_changes`](Self::take_changes). All that is there
-    /// counts as one.
+    /// Starts recording changes for [`take_changes`](Self::take_changes). Everything that already
+    /// exists counts as changed.
     pub(super) fn track_changes(&mut self) {
         self.sessions.track_changes();
         self.keys.track_changes();
     }
 
-    /// The records that have changed, and the keys of those that are gone.
+    /// Takes the records that have changed, and the keys of those that have been removed.
     pub(super) fn take_changes(&mut self) -> (Records, Vec<Vec<u8>>) {
         let header = encoded(&(&self.header, self.sessions.latest, &self.results));
         let mut changed = Records::from([(vec![HEADER], header)]);
@@ -90,7 +92,7 @@ impl System {
         (changed, removed)
     }
 
-    /// What the checkpoints of a durable state have left.
+    /// Rebuilds the system state from the records that a durable state's checkpoints have stored.
     pub(super) fn from_records(records: Records) -> io::Result<System> {
         let mut system = System::default();
         for (key, value) in records {

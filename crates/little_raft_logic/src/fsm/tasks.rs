@@ -1,4 +1,5 @@
-//! What the server asks the [`Applier`](super::applier::Applier) to do, and what that reports.
+//! The tasks that the server gives the [`Applier`](super::applier::Applier), and the reports that
+//! it gets back.
 
 use crate::budget::Reservation;
 use crate::error::Error;
@@ -13,43 +14,45 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-/// A task. Tasks are done in the order in which they were given.
+/// Something for the applier to do. Tasks are carried out in the order in which they were given.
 #[derive(Debug)]
 #[allow(missing_docs)] // The variants explain their fields.
 pub enum Task {
-    /// Apply a committed entry. If it was proposed here, `origins` wait for the results, in the
-    /// order of its commands. The reservations end when it is applied.
+    /// Apply a committed entry. If this node proposed it, `origins` says where the result of each
+    /// command goes. The reservations are released once the entry has been applied.
     Apply { id: LogId, batch: Batch, origins: Vec<Origin>, reservations: Vec<Reservation> },
-    /// Answer a query. The reservation ends after the first attempt: a blocking query must not keep
-    /// away the command that it waits for.
+    /// Answer a query. The reservation is released after the first attempt, so that a blocking
+    /// query cannot keep out the very command that it is waiting for.
     Query { query: PendingQuery, reservation: Reservation },
     /// Take a checkpoint, and answer with [`Report::Checkpoint`].
     Checkpoint,
-    /// Show the state to a function of this process.
+    /// Run an in-process read.
     Read(InProcessRead),
-    /// A client has read its earlier replies, or is gone.
+    /// A client has caught up on reading its replies, or has disconnected if `is_open` is false.
     Resume { connection: ConnectionID, is_open: bool },
-    /// This node does not lead any more, so blocking queries must be asked again.
+    /// This node is no longer the leader, so tell the clients of parked queries to ask again.
     RetryQueries,
-    /// Report when all earlier tasks are done. This node leads this term.
+    /// Send a [`Report::Barrier`] once all earlier tasks are done. This node is the leader of
+    /// `term`.
     Barrier { term: Term },
-    /// Try the migration that is pending, if it still is, and answer with [`Report::Verdict`].
+    /// Try the pending migration, if there still is one, and answer with [`Report::Verdict`].
     TryMigration,
-    /// From here on, the state is no older than any that this node has shown before its restart.
+    /// From here on, the state is at least as new as any that this node showed before it restarted.
     MarkCurrent,
 }
 
-/// A query that has no reply yet.
+/// A query that has not been answered yet.
 #[derive(Debug)]
 pub struct PendingQuery {
     pub(crate) origin: Origin,
     pub(crate) body: Bytes,
-    /// The cluster time at which it runs, and when that was so on the monotonic clock.
+    /// The cluster time at which the query first runs. `since` is the same moment on the monotonic
+    /// clock, which lets us advance the time for reruns.
     pub(crate) time: u64,
     pub(crate) since: Duration,
-    /// What it takes of the budget while it is parked.
+    /// Its reservation in the budget for parked queries, once it has been parked.
     pub(crate) parked: Option<Reservation>,
-    /// It has yielded, so its next run is on a view.
+    /// The query has yielded, so its next run has to be on a view.
     pub(crate) needs_view: bool,
 }
 
@@ -69,13 +72,15 @@ impl PendingQuery {
 
 type Look = dyn FnOnce(Result<&dyn Any, Error>) + Send;
 
-/// A function of this process that gets the user's state, or the reason why not.
+/// A function in this process that is called with the user's state, or with the reason why it
+/// cannot have it.
 pub struct InProcessRead {
     pub(crate) look: Box<Look>,
 }
 
 impl InProcessRead {
-    /// With an error, the function runs on the event loop, so it must not block.
+    /// Wraps a function. If the read fails, `look` is called on the event loop, so it must not
+    /// block in that case.
     pub fn new(look: impl FnOnce(Result<&dyn Any, Error>) + Send + 'static) -> InProcessRead {
         InProcessRead { look: Box::new(look) }
     }
@@ -87,7 +92,7 @@ impl fmt::Debug for InProcessRead {
     }
 }
 
-/// What the applier reports.
+/// What the applier reports back to the server.
 #[derive(Debug)]
 #[allow(missing_docs)] // The variants explain their fields.
 pub enum Report {
@@ -100,10 +105,12 @@ pub enum Report {
     Upgraded(Box<StateHeader>),
     /// The outcome of [`Task::TryMigration`].
     Verdict(Result<(), String>),
-    /// The [`Task::Barrier`] of this term is reached. The latest entry has this cluster time.
+    /// The applier has reached the [`Task::Barrier`] for this term. `time` is the cluster time of
+    /// the latest entry.
     Barrier { term: Term, time: u64 },
-    /// The next cluster time at which the state needs an entry has changed.
+    /// The cluster time at which the state next needs an entry, for a timer or an expiring key, has
+    /// changed to this.
     Timer(Option<u64>),
-    /// The state has reached a marker of the divergence check.
+    /// The state has reached a marker for the divergence check, and had this digest there.
     Digest(Digest),
 }

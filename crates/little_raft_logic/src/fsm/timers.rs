@@ -1,18 +1,20 @@
-//! Methods that the cluster calls by itself, when their time has come.
+//! Timers, which are methods that the cluster calls by itself when they are due.
 //!
-//! The log decides when that is: at each entry, every node first calls the methods whose time is
-//! not after that of the entry. If there is nothing else to write, the leader writes an empty entry
-//! at the next such time.
+//! All nodes have to fire a timer at the same point, so we go by the log rather than by their
+//! clocks. Before applying an entry, every node first fires the timers that are due at that entry's
+//! time. If there is nothing else to write, the leader appends an empty entry when the next timer
+//! is due.
 
 use crate::codec::values::packed_unit;
 use crate::fsm::context::now;
 use crate::fsm::service::Service;
 
-/// At one entry of the log, no more methods are called than this.
+/// The most timer calls that we make for one log entry. The value is arbitrary. Without a limit, a
+/// timer that stays due would hang every node.
 const MAX_CALLS: usize = 100;
 
-/// Calls methods as long as one is due. Returns the method that is still due after [`MAX_CALLS`]
-/// calls.
+/// Calls timer methods for as long as one is due. If one is still due after [`MAX_CALLS`] calls,
+/// returns its name.
 pub(crate) fn call_due<T, E>(
     target: &mut T, due: impl Fn(&T) -> Option<&'static str>,
     mut call: impl FnMut(&mut T, &'static str) -> Result<(), E>,
@@ -24,7 +26,7 @@ pub(crate) fn call_due<T, E>(
     Ok(due(target))
 }
 
-/// Why a method is called again and again.
+/// The message for a timer that stays due however often we call it.
 pub(crate) fn stays_due(method: &str) -> String {
     format!(
         "`{method}` was called {MAX_CALLS} times, and is still due. It must change the \
@@ -32,19 +34,19 @@ pub(crate) fn stays_due(method: &str) -> String {
     )
 }
 
-/// Calls the methods with `#[call_at(…)]` whose time has come, as the cluster does by itself. For
-/// tests of your methods, together with [`at`](crate::fsm::context::at). Returns the names of the methods.
+/// Calls the `#[call_at(…)]` methods that are due, just as the cluster would, and returns their
+/// names. Use this together with [`at`](crate::fsm::context::at) to test your methods.
 ///
 /// # Panics
-/// If a method does not change the time at which it is called next, or cannot be called.
+/// If a timer stays due however often it is called, or if its method cannot be called.
 pub fn run_timers<S: Service>(state: &mut S) -> Vec<&'static str> {
     try_timers(state, S::COMMANDS).unwrap_or_else(|error| panic!("{error}"))
 }
 
-/// Does the same, while all nodes of the cluster know only these methods.
+/// Like [`run_timers`], but for a cluster in which only the `known` methods are enabled.
 ///
 /// # Errors
-/// If a method does not change the time at which it is called next, or cannot be called.
+/// If a timer stays due however often it is called, or if its method cannot be called.
 pub fn try_timers<S: Service>(
     state: &mut S, known: &[&'static str],
 ) -> Result<Vec<&'static str>, String> {

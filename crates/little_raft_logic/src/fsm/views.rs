@@ -1,4 +1,4 @@
-//! Runs slow queries beside the writes.
+//! Runs slow queries alongside the writes.
 //!
 //! Most queries take microseconds, and are cheapest right on the apply thread. A slow one would
 //! hold up every write there, so it can [yield](super::context::should_yield). The applier then
@@ -32,7 +32,7 @@ use std::time::Duration;
 /// has to be some bound. With four, a few reports do not have to wait for each other.
 const MAX_VIEWS: usize = 4;
 
-/// A query with its view, for another thread to run.
+/// A query together with its view, ready for another thread to run.
 pub struct ViewQuery {
     query: PendingQuery,
     view: View,
@@ -63,7 +63,7 @@ impl ViewQuery {
 /// The queries that have a view. Dropping this tells them all to stop.
 #[derive(Default)]
 pub(super) struct Views {
-    /// Those that no thread has taken yet.
+    /// The queries that no thread has picked up yet.
     new: Vec<ViewQuery>,
     running: Vec<Running>,
     /// Since when there has been at least one view without a break.
@@ -112,7 +112,8 @@ impl Views {
         self.is_draining = self.busy_since.is_some_and(|since| now.saturating_sub(since) > limit);
     }
 
-    /// A store cannot reuse the space that a view still sees, so no view may live indefinitely.
+    /// Tells queries that have run for longer than `limit` to stop. A store cannot reuse the space
+    /// that a view still sees, so no view may live indefinitely.
     pub(super) fn abandon_older_than(&self, now: Duration, limit: Duration) {
         for running in &self.running {
             if now.saturating_sub(running.since) > limit {

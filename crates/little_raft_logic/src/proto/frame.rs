@@ -1,27 +1,29 @@
-//! Frames: the unit of everything that nodes and clients send.
+//! Frames, which carry everything that nodes and clients send to each other.
 //!
 //! ```text
 //! length: u32 | kind: u8 | tag: u64 | body
 //! ```
 //!
-//! Numbers are little-endian, and bodies are postcard. The length counts what follows it. The tag
-//! of a request is its ID, which the reply repeats.
+//! Numbers are little-endian, and bodies are postcard. `length` counts the bytes that follow it.
+//! The tag is the ID of a request, and the reply echoes it.
 
 use crate::codec::encoding::encode;
 use bytes::Bytes;
 use little_raft::Index;
 use serde::{Deserialize, Serialize};
 
-/// No frame is longer.
+/// The maximum length of a frame, which also limits the size of a result. The value is arbitrary.
 pub(crate) const MAX_FRAME: usize = 256 << 20;
-/// The arguments of a call have at most so many bytes. Heartbeats would wait behind larger ones.
+/// The maximum size of a call's arguments, in bytes. Anything larger would hold up the heartbeats
+/// that are queued behind it.
 pub(crate) const MAX_ARGUMENTS: usize = 4 << 20;
-/// The input of any connection may have so many bytes. No handshake is larger.
+/// Every connection may buffer this many bytes of input without being charged to the budget. A
+/// handshake always fits.
 pub const FREE_INPUT: usize = 64 << 10;
-/// The length, the kind and the tag.
+/// The size of the length, kind and tag together.
 pub(crate) const HEADER: usize = 4 + 1 + 8;
 
-/// Identifies a connection within its node. It is never used again.
+/// Identifies a connection within its node. IDs are never reused.
 pub type ConnectionID = u64;
 
 /// Where a reply goes: a connection, and the tag that it must carry.
@@ -31,14 +33,15 @@ pub struct Origin {
     pub(crate) tag: u64,
 }
 
-/// What the body of a frame is.
+/// What the body of a frame contains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// A `Handshake`: the first frame in each direction, and again when its content changes.
+    /// A `Handshake`. This is the first frame in each direction, and is resent when its content
+    /// changes.
     Handshake = 1,
-    /// A Raft message. The tag is the term if it is an Append, and otherwise 0.
+    /// A Raft message. The tag is the term for an Append, and 0 otherwise.
     Raft = 2,
-    /// A `Command`, and the number of the client's call that must be applied before it.
+    /// A `Command`, followed by the number of the client's call that must be applied before it.
     Command = 3,
     /// A `PeerMessage`.
     Peer = 4,
@@ -46,16 +49,16 @@ pub enum Kind {
     Admin = 5,
     /// A `Fetch`. The reply is a chunk of the file.
     Fetch = 6,
-    /// A [`Code`], and what it announces.
+    /// A [`Code`], followed by a result or a reason.
     Reply = 7,
-    /// Asks for the `NodeStatus`.
+    /// Asks for the `NodeStatus` of this node, or of the member whose ID is in the body.
     Status = 8,
-    /// Asks for a backup. The reply is the name of a file to fetch, and its size.
+    /// Asks for a backup. The reply has the name and size of the file to fetch.
     Backup = 9,
     /// A `Query`.
     Query = 10,
-    /// The reply to a command or a query from the state: its log index as `u64`, and then a
-    /// `Reply`.
+    /// The state's reply to a command or a query: the state's log index as a `u64`, followed by the
+    /// body of a `Reply`.
     Result = 11,
     /// A follower asks the leader for a `ReadPoint`.
     ReadIndex = 12,
@@ -63,30 +66,31 @@ pub enum Kind {
     Upload = 13,
 }
 
-/// The first byte of a reply. Unless it says otherwise, a reason follows as text.
+/// The first byte of a reply. Unless noted otherwise, it is followed by a reason as text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Code {
-    /// It was done. The result follows.
+    /// The request succeeded, and its result follows.
     Done = 1,
-    /// It may have been done. Send it again: the session deduplicates it.
+    /// The request may or may not have been applied. Resend it, and the session will deduplicate
+    /// it.
     Retry = 2,
-    /// It was not done, and will not be.
+    /// The request was not applied, and never will be.
     Refused = 3,
     /// The cluster has forgotten the session.
     Expired = 4,
-    /// A membership change has begun, and is not complete. Ask again.
+    /// A membership change has started but is not complete. Ask again.
     InProgress = 5,
     /// A blocking query has no result yet. Ask again.
     NotYet = 6,
-    /// The method has panicked. It may have changed something before.
+    /// The method panicked, possibly after changing something.
     Panicked = 7,
-    /// It was not done, and the same request can never succeed.
+    /// The request was not applied, and the same request can never succeed.
     Invalid = 8,
     /// A membership change cannot take its next step yet. Ask again.
     Blocked = 9,
-    /// This node knows no leader, and has done nothing. Ask again.
+    /// This node does not know of a leader, and has done nothing. Ask again.
     NoLeader = 10,
-    /// A membership change needs nodes that are down. They may be just starting.
+    /// A membership change needs nodes that are down, although they may just be starting.
     Unavailable = 11,
     /// A slow query has begun on a view, and its real reply follows. If the node is lost before
     /// that, the query may be to blame, so do not send it to another node.
@@ -97,7 +101,7 @@ pub enum Code {
 pub(crate) const LOST_WHILE_RUNNING: &str = "the node was lost while it ran this slow query. The \
     query was not sent to another node, because it may have been the cause";
 
-/// A frame, as it lies in a buffer.
+/// A frame that borrows its body from a buffer.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Frame<'a> {
     pub(crate) kind: Kind,
@@ -105,7 +109,7 @@ pub(crate) struct Frame<'a> {
     pub(crate) body: &'a [u8],
 }
 
-/// The beginning of a frame whose body need not have arrived.
+/// The header of a frame whose body may not have arrived yet.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Header {
     pub(crate) kind: Option<Kind>,
@@ -113,7 +117,7 @@ pub(crate) struct Header {
     pub(crate) body_length: usize,
 }
 
-/// Bytes that violate the protocol. The text says what was received.
+/// A protocol violation. The text describes what we received.
 #[derive(Debug)]
 pub(crate) struct Malformed(pub(crate) String);
 
@@ -129,7 +133,7 @@ impl Kind {
 }
 
 impl Code {
-    /// The code of a reply, and what follows it.
+    /// Splits the body of a reply into its code and the rest.
     pub fn read(body: &[u8]) -> Option<(Code, &[u8])> {
         use Code::*;
         let (byte, rest) = body.split_first()?;
@@ -150,14 +154,15 @@ impl Code {
         Some((*codes.get(usize::from(*byte).checked_sub(1)?)?, rest))
     }
 
-    /// The body of a reply with this code.
+    /// Builds the body of a reply with this code and reason.
     pub(crate) fn with(self, reason: &str) -> Bytes {
         [&[self as u8], reason.as_bytes()].concat().into()
     }
 }
 
 impl Header {
-    /// The header at the beginning of a buffer, if it has arrived.
+    /// Parses the header at the start of a buffer. Returns `None` if it is incomplete, or if its
+    /// length is impossibly small.
     pub(crate) fn read(buffer: &[u8]) -> Option<Header> {
         let header = buffer.get(..HEADER)?;
         let length = u32::from_le_bytes(*header.first_chunk()?) as usize;
@@ -170,7 +175,7 @@ impl Header {
 }
 
 impl<'a> Frame<'a> {
-    /// The first frame in a buffer. Nothing if it is not complete yet.
+    /// Parses the first frame in a buffer. Returns `None` if it is not complete yet.
     pub(crate) fn read(buffer: &'a [u8]) -> Result<Option<Frame<'a>>, Malformed> {
         let Some(length) = buffer.first_chunk::<4>() else { return Ok(None) };
         let length = u32::from_le_bytes(*length) as usize;
@@ -189,12 +194,13 @@ impl<'a> Frame<'a> {
         Ok(body.map(|body| Frame { kind, tag: header.tag, body }))
     }
 
-    /// How many bytes it takes in a buffer.
+    /// How many bytes the frame takes up, including its header.
     pub(crate) fn length(&self) -> usize {
         HEADER + self.body.len()
     }
 
-    /// If this is a reply: the log index of its state or 0, its code, and what follows that.
+    /// If this is a reply, returns the log index of the state that it came from (or 0), its code,
+    /// and the rest of its body.
     pub(crate) fn reply(&self) -> Option<(Index, Code, &'a [u8])> {
         let (index, reply) = match self.kind {
             Kind::Reply => (&[0; 8], self.body),
@@ -205,14 +211,14 @@ impl<'a> Frame<'a> {
         Some((u64::from_le_bytes(*index) as Index, code, rest))
     }
 
-    /// The value in the body.
+    /// Decodes the body.
     pub(crate) fn decode<V: Deserialize<'a>>(&self) -> Result<V, Malformed> {
         postcard::from_bytes(self.body)
             .map_err(|error| Malformed(format!("a {:?} that cannot be read: {error}", self.kind)))
     }
 }
 
-/// Checks the length of the arguments of a call.
+/// Fails if a call's arguments are too large.
 pub fn check_length(length: usize) -> Result<(), String> {
     if length <= MAX_ARGUMENTS {
         return Ok(());
@@ -222,12 +228,13 @@ pub fn check_length(length: usize) -> Result<(), String> {
     Err(format!("the arguments have {megabytes} MB, and {most} MB are allowed: use several calls"))
 }
 
-/// Whether a connection begins with TLS. No handshake is so long that its length looks like this.
+/// Whether a connection starts with a TLS record. Read as the length of a frame, these bytes would
+/// be larger than any handshake of ours, so the two cannot be confused.
 pub fn is_tls(input: &[u8]) -> bool {
     matches!(input, [21 | 22, 3, 1..=4, ..])
 }
 
-/// Appends a frame whose body is written by a function.
+/// Appends a frame, whose body is written by `body`.
 pub(crate) fn write_frame(to: &mut Vec<u8>, kind: Kind, tag: u64, body: impl FnOnce(&mut Vec<u8>)) {
     let start = to.len();
     to.reserve(128);
@@ -239,12 +246,12 @@ pub(crate) fn write_frame(to: &mut Vec<u8>, kind: Kind, tag: u64, body: impl FnO
     to[start..start + 4].copy_from_slice(&length.to_le_bytes());
 }
 
-/// Appends a frame that holds a value.
+/// Appends a frame with `value` as its body.
 pub(crate) fn write_value(to: &mut Vec<u8>, kind: Kind, tag: u64, value: &impl Serialize) {
     write_frame(to, kind, tag, |to| encode(value, to));
 }
 
-/// Appends bytes to a buffer. If that is empty, they are not copied.
+/// Appends bytes to a buffer, without copying them if the buffer is empty.
 pub fn append(to: &mut Vec<u8>, bytes: Vec<u8>) {
     if to.is_empty() {
         *to = bytes;

@@ -1,4 +1,5 @@
-//! The handshake, and the identity of a replica, which is also what its data directory stores.
+//! The handshake, and the identity of a replica, which it both announces to peers and stores in its
+//! data directory.
 
 use super::status::Lineage;
 use crate::config::NodeID;
@@ -9,18 +10,18 @@ use little_raft::ReplicaID;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The protocol version. It is the first value of a handshake in every version, and peers whose
-/// versions differ refuse each other.
+/// The protocol version. Peers with different versions refuse each other. For that to work, it has
+/// to be the first value in the handshake of every version.
 pub(crate) const VERSION: u16 = 6;
 
 /// What the sender says about itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Handshake {
-    /// From a client. A node always answers it, so it is also a ping.
+    /// From a client. A node always responds to it, so it doubles as a ping.
     Client,
     /// From a node to a client.
     Server(ServerInfo),
-    /// From a node to another one.
+    /// From one node to another.
     Peer(Box<PeerInfo>),
 }
 
@@ -34,45 +35,48 @@ pub(crate) struct ServerInfo {
     pub(crate) addresses: BTreeMap<NodeID, String>,
 }
 
-/// What a node tells its peers.
+/// What a node tells its peers about itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PeerInfo {
     pub(crate) identity: Identity,
-    /// Its own address, as its own list has it.
+    /// The node's address, according to its own list.
     pub(crate) address: String,
-    /// The members, and two more fields of the latest roster in its log.
+    /// This and the next two fields come from the latest roster in the node's log.
     pub(crate) members: BTreeMap<ReplicaID, RosterEntry>,
     pub(crate) predecessors: Vec<ClusterID>,
     pub(crate) moves: u64,
-    /// The members that it does not find where the roster says, and where it finds them instead.
+    /// The members that the node reaches at a different address than the roster's, with that
+    /// address.
     pub(crate) found_elsewhere: BTreeMap<ReplicaID, String>,
-    /// The leader that it knows, which may be itself.
+    /// The leader as far as the node knows, which may be the node itself.
     pub(crate) leader: Option<ReplicaID>,
-    /// It is about to found or join a cluster, so no other node may found one with it.
+    /// The node is about to found or join a cluster, so no other node may found one with it.
     pub(crate) is_bootstrapping: bool,
-    /// It is empty, and has run so briefly that a cluster which lists it may not have dialed it yet.
+    /// The node is empty, and started so recently that a cluster which lists it may not have dialed
+    /// it yet.
     pub(crate) has_just_started: bool,
-    /// While it is empty, an existing cluster that expects it to be a member.
+    /// If the node is empty, an existing cluster that expects it to be a member.
     pub(crate) listed_by: Option<ListedBy>,
-    /// The methods and the cluster versions that its program has.
+    /// The methods and cluster versions that the node's program supports.
     pub(crate) capabilities: BTreeSet<String>,
     /// See `Durable::engine`.
     pub(crate) engine: Option<String>,
-    /// While it loads its state: how much it has, from 0 to 99.
+    /// If the node is still loading its state, how far it has got.
     pub(crate) loading: Option<Progress>,
-    /// Its state has caught up since its start.
+    /// The node's state has caught up since the node started.
     pub(crate) is_current: bool,
-    /// A call of its state does not return.
+    /// One of the node's calls is stuck.
     pub(crate) is_stuck: bool,
-    /// With auto-join: how it wants to become a voter whenever it is no member.
+    /// If the node has auto-join enabled, how it wants to become a voter whenever it is not a
+    /// member.
     pub(crate) join: Option<Join>,
 }
 
-/// A cluster that has a member with the node ID and the address of an empty node.
+/// A cluster that has a member with the same node ID and address as an empty node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ListedBy {
     pub(crate) cluster: ClusterID,
-    /// The node of that cluster which said so.
+    /// The node in that cluster that told us.
     pub(crate) node: NodeID,
     pub(crate) has_leader: bool,
 }
@@ -80,51 +84,53 @@ pub(crate) struct ListedBy {
 /// What a node with auto-join asks of the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Join {
-    /// It has never been a member, and may become an additional one.
+    /// The node has never been a member, and may be added as a new one.
     New,
-    /// It was a member before, so it only takes its place back from a replica that replaced it. If
-    /// no member has its node ID, an operator has removed it, and it stays out.
+    /// The node used to be a member, so it only takes its place back from a replica that replaced
+    /// it. If no member has its node ID, an operator has removed it, and it stays out.
     Returning,
 }
 
-/// Who a replica is, and whom it has met.
+/// Who a replica is, and which incarnations of its peers it has met.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     /// The name of its cluster.
     pub cluster_name: String,
-    /// Nothing while the replica belongs to no cluster.
+    /// `None` until the replica has joined a cluster.
     pub(crate) cluster: Option<ClusterID>,
     /// The node that runs it.
     pub node: NodeID,
     pub(crate) replica: ReplicaID,
-    /// Its latest incarnations. The last one is that of the running process.
+    /// The replica's most recent incarnations. The last one is the running process.
     pub(crate) history: Vec<Incarnation>,
-    /// The latest incarnation of each peer from which it has taken messages.
+    /// For each peer, the latest incarnation that we have accepted messages from.
     pub(crate) peers: BTreeMap<ReplicaID, Incarnation>,
 }
 
 /// One start of a replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Incarnation {
-    /// Grows with each start.
+    /// Increases with each start.
     pub(crate) counter: u64,
-    /// A random number. A directory that was rolled back repeats a counter, but not this.
+    /// A random number. A directory that was rolled back repeats the counter, but not the token.
     pub(crate) token: u64,
 }
 
-/// What a data directory stores beside the log and the snapshots.
+/// What a data directory stores apart from the log and the snapshots.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Metadata {
     /// Who this replica is.
     pub identity: Identity,
-    /// The proof that the directory was rolled back. With it, the node does not start.
+    /// If we have seen proof that the directory was rolled back, a description of it. The node
+    /// refuses to start while this is set.
     pub stale: Option<String>,
-    /// The replica is or was a member. See [`Join::Returning`].
+    /// True if the replica is or was a member. See [`Join::Returning`].
     pub(crate) has_joined: bool,
 }
 
 impl Metadata {
-    /// Whether the owner of `witness` can prove that this is of an older copy of a data directory.
+    /// Whether the owner of `witness` can prove that this metadata belongs to an older copy of a
+    /// data directory.
     pub fn is_stale_to(&self, witness: &Metadata) -> bool {
         self.identity.is_stale_to(&witness.identity)
     }
@@ -136,15 +142,16 @@ impl Identity {
         self.history.last().copied().unwrap_or_default()
     }
 
-    /// Whether both are the same replica, running in two processes.
+    /// Whether `other` is the same replica, running in a different process.
     pub(crate) fn is_clone_of(&self, other: &Identity) -> bool {
         self.node == other.node
             && self.replica == other.replica
             && self.incarnation() != other.incarnation()
     }
 
-    /// Whether `observer` has met an incarnation of this replica that its history lacks, which
-    /// means that there are two copies of its data directory.
+    /// Whether `observer` has met an incarnation of this replica that is missing from its history.
+    /// If so, there must be two copies of its data directory. The history is bounded, so an
+    /// incarnation from before its start proves nothing.
     pub(crate) fn is_stale_to(&self, observer: &Identity) -> bool {
         let Some(met) = observer.peers.get(&self.replica) else { return false };
         let is_too_old = self.history.first().is_some_and(|first| met.counter < first.counter);
@@ -153,7 +160,7 @@ impl Identity {
 }
 
 impl Handshake {
-    /// Reads a handshake. The version comes first, because it decides what the rest means.
+    /// Decodes a handshake. We check the version first, because it determines what the rest means.
     pub(crate) fn read(frame: Frame<'_>) -> Result<Handshake, Malformed> {
         let version: u16 = frame.decode()?;
         if version != VERSION {
@@ -166,7 +173,7 @@ impl Handshake {
         Ok(handshake)
     }
 
-    /// Appends it as a frame.
+    /// Appends the handshake to a buffer, as a frame.
     pub(crate) fn write(&self, to: &mut Vec<u8>) {
         write_value(to, Kind::Handshake, 0, &(VERSION, self));
     }

@@ -1,4 +1,9 @@
-//! What the log of a node holds.
+//! What a node's log contains.
+//!
+//! Each Raft entry holds a [`Batch`], which has the cluster time, any number of [`Command`]s, and
+//! sometimes a new roster. Most commands are calls from clients. The others are the leader's own,
+//! and exist because anything that affects the outcome of a call has to go through the log in order
+//! to be the same on every node.
 
 use crate::codec::encoding::encoded;
 use crate::config::NodeID;
@@ -10,21 +15,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// An idempotency key has at most so many bytes.
+/// The maximum length of an idempotency key, in bytes. The value is arbitrary.
 const MAX_KEY: usize = 256;
-/// No idempotency key is remembered for longer.
+/// The longest that we remember an idempotency key. The value is arbitrary.
 const MAX_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// Roughly the memory that an entry takes beside its commands. It keeps a log of many small entries
-/// from looking cheaper than it is.
+/// A rough estimate of the memory that an entry takes on top of its commands. It keeps a log of
+/// many small entries from looking cheaper than it is.
 pub(crate) const ENTRY_OVERHEAD: u64 = 256;
 /// The longest DNS name has 253 bytes, and the rest is for the port.
 const MAX_ADDRESS: usize = 260;
 
-/// The entry with which a cluster is founded, or the snapshot if it is restored from a backup.
+/// The id of the entry that founds a cluster, or of its first snapshot if it is restored from a
+/// backup.
 pub const FOUNDING: LogId = LogId { term: 1, index: 1 };
 
-/// The core, as a node uses it.
+/// The core, with the types that a node uses.
 pub type NodeRaft = Protocol<Batch, SnapshotHeader>;
 /// An entry of a node's log.
 pub type NodeEntry = Entry<Batch>;
@@ -40,73 +46,74 @@ pub type ClusterID = u64;
 /// The content of a log entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Batch {
-    /// The cluster time when it was proposed, in microseconds since 1970.
+    /// The cluster time at which the entry was proposed, in microseconds since 1970.
     pub(crate) time: u64,
-    /// [`Command`]s, each with its length in front.
+    /// The encoded [`Command`]s, each prefixed with its length.
     pub(crate) commands: Bytes,
-    /// The roster from this entry on, if it changes here.
+    /// If this entry changes the roster, the roster that applies from here on.
     pub(crate) roster: Option<Arc<Roster>>,
 }
 
-/// Who the replicas are, and where. It lists at least those of the membership.
+/// Who the replicas are and where to find them. It lists at least every replica in the membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct Roster {
     pub(crate) cluster: ClusterID,
-    /// The clusters from whose backups this one descends.
+    /// The clusters from whose backups this one was restored, directly or indirectly.
     pub(crate) predecessors: Vec<ClusterID>,
     pub(crate) replicas: BTreeMap<ReplicaID, RosterEntry>,
-    /// How often a member has changed its address. Old machines that boot after a move have a
+    /// How many times a member has changed its address. Old machines that boot after a move have a
     /// lower number.
     pub(crate) moves: u64,
-    /// What the programs of all founders could do. The first leader enables it, whoever is down.
+    /// What the programs of all the founders supported. The first leader can enable these
+    /// capabilities even if some founders are down.
     pub(crate) capabilities: BTreeSet<String>,
-    /// How often the cluster time has been reset.
+    /// How many times the cluster time has been reset.
     pub(crate) time_epoch: u32,
 }
 
-/// The node that runs a replica, and what it is meant to be.
+/// The node that runs a replica, its address, and its intended role.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct RosterEntry {
     pub(crate) node: NodeID,
     pub(crate) address: String,
-    /// If the replica is a learner, whichever node leads promotes it once it has caught up.
+    /// If this is true and the replica is a learner, the leader promotes it once it has caught up.
     pub(crate) should_vote: bool,
 }
 
 /// What the log knows about a snapshot. The state itself is in a file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotHeader {
-    /// The file. There is none for the checkpoint of a durable state, until a peer needs one.
+    /// The file with the state. The checkpoint of a durable state has none until a peer needs one.
     pub file: Option<SnapshotFile>,
     pub(crate) roster: Arc<Roster>,
 }
 
 impl SnapshotHeader {
-    /// The size of the file, or 0.
+    /// The size of the file, or 0 if there is none.
     pub(crate) fn size(&self) -> u64 {
         self.file.as_ref().map_or(0, |file| file.size)
     }
 }
 
-/// A file with a state.
+/// A reference to a file that contains a state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotFile {
-    /// Its name, see [`SnapshotFile::name`].
+    /// The file's name; see [`SnapshotFile::name`].
     pub name: String,
     /// Its size in bytes.
     pub size: u64,
-    /// The CRC-32 with which it ends.
+    /// The CRC-32 at the end of the file.
     pub checksum: u32,
 }
 
 impl SnapshotFile {
-    /// The name of a snapshot that ends with `last`. Nodes may write different bytes for the same
-    /// state, so it also has a random number.
+    /// The name for a snapshot that ends with `last`. It includes a random `number`, because two
+    /// nodes may write different bytes for the same state.
     pub fn name(last: LogId, number: u32) -> String {
         format!("{}-{}-{number:08x}.snapshot", last.index, last.term)
     }
 
-    /// The last index of the snapshot with this name. Nothing if it is no such name.
+    /// The last index of the snapshot with this name, or `None` if it is not a snapshot's name.
     pub fn index_in(name: &str) -> Option<Index> {
         let mut parts = name.strip_suffix(".snapshot")?.split('-');
         let index = parts.next()?.parse().ok()?;
@@ -116,7 +123,7 @@ impl SnapshotFile {
     }
 }
 
-/// A change of the replicated state.
+/// A change to the replicated state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command<'a> {
     /// Opens a session. Its result is the ID of the session.
@@ -124,7 +131,7 @@ pub enum Command<'a> {
     /// Calls a method.
     #[serde(borrow)]
     Call(SessionCall<'a>),
-    /// Calls a method, unless any client has done so with the same key.
+    /// Calls a method, unless some client has already called it with the same key.
     KeyedCall {
         /// The key.
         #[serde(borrow)]
@@ -133,87 +140,89 @@ pub enum Command<'a> {
         #[serde(borrow)]
         call: SessionCall<'a>,
     },
-    /// The program of every member has these capabilities, so they may be used from now on. If
-    /// they raise the cluster version, the migration runs first.
+    /// Announces that every member's program has these capabilities, so they may be used from now
+    /// on. If they raise the cluster version, the migration runs first.
     Enable {
-        /// Names of methods, and each cluster [`version`](crate::fsm::context::version).
+        /// The names of methods, and one capability for each cluster
+        /// [`version`](crate::fsm::context::version).
         capabilities: Vec<&'a str>,
     },
-    /// A marker of the divergence check. Each node reports its [`Digest`] as of the end of this
+    /// A marker for the divergence check. Each node reports its [`Digest`] as of the end of this
     /// entry to the leader.
     Compare,
-    /// A quorum has reported this digest for an earlier marker. A node that had another one stops.
+    /// A quorum reported this digest for an earlier marker. A node that had a different one stops.
     Agreed(Digest),
-    /// Takes the place of a call that the leader's program cannot read. Another leader may have
-    /// proposed that very call, so only its session can say that it is not done.
+    /// Stands in for a call that the leader's program cannot decode. Another leader may have
+    /// proposed that very call, so only its session can tell whether it was applied.
     Refuse {
         /// The call, without its method and arguments.
         #[serde(borrow)]
         call: SessionCall<'a>,
-        /// Why it cannot be read.
+        /// Why the call cannot be decoded.
         reason: &'a str,
     },
-    /// Sets the cluster time back, at the request of the operator.
+    /// Sets the cluster time back, at the operator's request.
     ResetTime {
         /// The new time, in microseconds since 1970.
         to: u64,
     },
-    /// Freezes the state, so that the leader can try the migration that these capabilities call
-    /// for. An `Enable`, an `Abort` or a new term follows.
+    /// Freezes the state, so that the leader can try the migration that these capabilities require.
+    /// It is followed by an `Enable`, an `Abort` or a new term.
     Prepare {
-        /// The ID of the operator's request, or `None` if the leader began by itself.
+        /// The ID of the operator's request, or `None` if the leader started the attempt by itself.
         request: Option<u64>,
-        /// What is enabled if the trial succeeds.
+        /// What to enable if the trial succeeds.
         capabilities: Vec<&'a str>,
     },
-    /// Gives up the migration that is pending, so that calls go on at the old version.
+    /// Abandons the pending migration, so that calls resume at the old version.
     Abort {
-        /// Why, for the operator.
+        /// The reason, for the operator.
         error: &'a str,
     },
 }
 
-/// A call in the session of a client, so that it is applied once (thesis §6.3).
+/// A call within a client's session, which ensures that it is applied only once (thesis §6.3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionCall<'a> {
-    /// The session.
+    /// The ID of the session.
     pub session: u64,
-    /// The number of the call in its session.
+    /// The call's sequence number within its session.
     pub number: u64,
-    /// The client has the results of all calls before this number.
+    /// The client no longer needs the results of any calls before this number.
     pub answered: u64,
     /// The name of the method.
     pub method: &'a str,
-    /// The tuple of its arguments.
+    /// The method's arguments, encoded as a tuple.
     #[serde(with = "serde_bytes")]
     pub arguments: &'a [u8],
 }
 
-/// Identifies a call, whichever client makes it.
+/// Identifies a call, no matter which client makes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IdempotencyKey<'a> {
-    /// The key, which the caller has chosen.
+    /// The key that the caller chose.
     pub text: &'a str,
     /// How long the result is remembered, in microseconds.
     pub ttl: u64,
     /// A digest of the arguments.
     pub arguments: u64,
-    /// The call is refused if the key is new. The leader sets this when keys take too much memory.
-    /// So all nodes refuse the same calls, although results may be larger with another program.
+    /// If true, the call is refused unless its key is already known. The leader sets this when keys
+    /// take up too much memory. It has to be the leader's decision so that all nodes refuse the
+    /// same calls, because the results may have different sizes on nodes with another program.
     pub must_be_known: bool,
 }
 
-/// A digest of everything that the calls in the log have returned, up to some entry.
+/// A digest of everything that the calls in the log have returned, up to a marker.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Digest {
-    /// The index of that entry, which has a [`Command::Compare`].
+    /// The index of the entry with the marker, which is a [`Command::Compare`].
     pub index: Index,
     /// The digest.
     pub value: u64,
 }
 
 impl<'a> Command<'a> {
-    /// The call, if this calls a method.
+    /// The call, if this command calls a method.
     pub fn call(&self) -> Option<SessionCall<'a>> {
         match self {
             Command::Call(call) | Command::KeyedCall { call, .. } => Some(*call),
@@ -221,35 +230,35 @@ impl<'a> Command<'a> {
         }
     }
 
-    /// Reads a command, and the number of the call of its session that must be applied before it.
-    /// `None` and `Some(0)` both mean that there is none.
+    /// Decodes a command, along with the number of the call in its session that must be applied
+    /// before it. `None` and `Some(0)` both mean that there is no such call.
     ///
     /// # Errors
-    /// If the bytes are no command.
+    /// If the bytes are not a command.
     pub fn read(bytes: &'a [u8]) -> postcard::Result<(Command<'a>, Option<u64>)> {
         let (command, rest) = postcard::take_from_bytes(bytes)?;
         Ok((command, postcard::from_bytes(rest).ok()))
     }
 
-    /// What [`read`](Self::read) reads. No call has the number 0, so that stands for none.
+    /// The inverse of [`read`](Self::read). No call has the number 0, so we use that for `None`.
     pub(crate) fn to_bytes(&self, previous: Option<u64>) -> Vec<u8> {
         encoded(&(self, previous.unwrap_or(0)))
     }
 }
 
 impl Batch {
-    /// Appends a command to those of a batch.
+    /// Appends an encoded command to the `commands` of a batch under construction.
     pub(crate) fn push(commands: &mut Vec<u8>, command: &[u8]) {
         commands.extend((command.len() as u32).to_le_bytes());
         commands.extend(command);
     }
 
-    /// The cluster time when it was proposed, in microseconds since 1970.
+    /// The cluster time at which the entry was proposed, in microseconds since 1970.
     pub fn time(&self) -> u64 {
         self.time
     }
 
-    /// The bytes of each command.
+    /// Iterates over the encoded commands.
     pub fn commands(&self) -> impl Iterator<Item = &[u8]> {
         let mut bytes = &self.commands[..];
         std::iter::from_fn(move || {
@@ -269,7 +278,7 @@ pub(crate) fn check_address(address: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Checks that a call may have this idempotency key, for this long.
+/// Checks that an idempotency key and its lifetime are within the limits.
 pub fn check_key(key: &str, ttl: Duration) -> Result<(), String> {
     if key.is_empty() {
         return Err("the key is empty: all calls without a key would share it".into());

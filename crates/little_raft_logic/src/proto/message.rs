@@ -1,4 +1,4 @@
-//! The bodies of requests, and what peers send each other beside Raft messages.
+//! The bodies of requests, and the messages other than Raft's that peers send each other.
 
 use crate::config::NodeID;
 use crate::proto::log::{ClusterID, Digest, SnapshotFile};
@@ -6,7 +6,7 @@ use little_raft::{Index, Term};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// A call of a method that reads the state.
+/// A call to a method that reads the state.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Query<'a> {
     pub(crate) method: &'a str,
@@ -15,64 +15,69 @@ pub struct Query<'a> {
     pub(crate) consistency: Consistency,
 }
 
-/// Where a read is done, and how new its state is.
+/// Where a read runs, and how fresh the state has to be.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Consistency {
-    /// Linearizable, at the leader: the state has every write that was acknowledged before the
-    /// read began. It needs a quorum (ReadIndex, thesis §6.4).
+    /// A linearizable read on the leader. It sees every write that was acknowledged before the read
+    /// started, and needs a quorum to confirm that (ReadIndex, thesis §6.4).
     #[default]
     Leader,
-    /// Linearizable as well, but at the node that is asked. It asks the leader for the commit index
-    /// and waits until it has applied that. So followers and learners share the work.
+    /// A linearizable read on whichever node you ask. That node gets the commit index from the
+    /// leader, and waits until it has applied that far. This lets followers and learners share the
+    /// load.
     Local,
-    /// At the node that is asked, without a quorum. The state may be old, but never goes back.
+    /// A read on whichever node you ask, without a quorum. The state may be out of date, but it
+    /// never goes backwards.
     Stale,
-    /// The same, but not before this log index is applied. With the index (`Call::index`) of
-    /// a call, a program reads its own write.
+    /// Like `Stale`, but waits until this log index has been applied. Pass the index of an earlier
+    /// call (`Call::index`) to read your own write.
     AtLeast(usize),
 }
 
 /// The leader's reply to a ReadIndex.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct ReadPoint {
-    /// A state with the log up to here has all that was committed before the request.
+    /// A state that has applied the log up to here has everything that was committed before the
+    /// request.
     pub(crate) index: Index,
     /// The cluster time.
     pub(crate) time: u64,
 }
 
-/// A change of the cluster, as what must hold at its end. So it may be sent any number of times.
+/// A change to the cluster. Each variant describes the desired end state rather than a step, so a
+/// request can safely be sent any number of times.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs)] // The variants explain their fields.
 pub enum AdminRequest {
-    /// The replica at this address is the member with this node ID, and votes or not.
+    /// The replica at `address` is the member with this node ID, and is a voter if `votes` is true.
     Add { node: NodeID, address: String, votes: bool },
     /// No member has this node ID.
     Remove { node: NodeID },
-    /// This node leads.
+    /// This node is the leader.
     Transfer { to: NodeID },
     /// The cluster time is not far ahead of the clocks of a quorum.
     ResetTime,
-    /// The cluster has the version of its members' program, or the migration has been tried for the
-    /// request with this ID, a random number.
+    /// Either the cluster has the version of its members' program, or the migration has been tried
+    /// for this request. `id` is a random number that identifies the request.
     Migrate { id: u64 },
-    /// This cluster exists, and all its nodes have its data. The node that is asked answers itself.
+    /// This cluster exists, and all its nodes have its data. Unlike the others, this request is
+    /// handled by the node that receives it.
     Bootstrap(BootstrapRequest),
 }
 
 /// Describes a cluster to create.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BootstrapRequest {
-    /// Its ID, a random number.
+    /// The new cluster's ID, which is a random number.
     pub cluster: ClusterID,
-    /// Its nodes, or `None` for the list of the node that is asked.
+    /// The new cluster's nodes, or `None` to use the list of the node that receives the request.
     pub nodes: Option<BTreeMap<NodeID, String>>,
-    /// Its first state, which the client has sent to that node before.
+    /// The backup to start from, which the client has already uploaded to that node.
     pub backup: Option<Backup>,
 }
 
 impl BootstrapRequest {
-    /// An empty cluster of the nodes in the list.
+    /// Requests an empty cluster of the nodes in the receiver's list.
     pub fn new(cluster: ClusterID) -> BootstrapRequest {
         BootstrapRequest { cluster, nodes: None, backup: None }
     }
@@ -91,8 +96,8 @@ pub struct Backup {
     pub(crate) version: u32,
 }
 
-/// The next bytes of a backup that a client uploads. The reply is the number of bytes that the node
-/// has, so a client begins with an empty chunk to find out where to go on.
+/// The next bytes of a backup that a client is uploading. The reply is the number of bytes that the
+/// node has so far, so a client starts with an empty chunk to find out where to resume.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Chunk<'a> {
     pub(crate) file: SnapshotFile,
@@ -107,22 +112,23 @@ pub(crate) struct Fetch<'a> {
     pub(crate) offset: u64,
 }
 
-/// What a node tells a peer.
+/// A message between peers that is not a Raft message.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum PeerMessage {
-    /// The dialer has accepted this incarnation, and takes its messages from now on.
+    /// The dialer has accepted this incarnation, and wants its messages from now on.
     Subscribe,
     /// Keeps an idle connection open.
     Keepalive,
-    /// The sender's wall clock, and the latest cluster time that it knows, in microseconds since
-    /// 1970, with the epoch of that time. This precedes each Raft message.
+    /// The sender's wall clock and the latest cluster time that it knows of, both in microseconds
+    /// since 1970. `epoch` is how many resets that time has been through. This precedes each Raft
+    /// message.
     Clock { wall: u64, epoch: u32, cluster_time: u64 },
-    /// The sender is receiving a long Append.
+    /// The sender is in the middle of receiving a long Append.
     Receiving,
     /// The sender's digest at a marker, for the leader's divergence check.
     Digest(Digest),
-    /// The leader has proof that the receiver has lost entries which it had acknowledged.
+    /// The leader has proof that the receiver has lost entries that it had acknowledged.
     LostEntries { acknowledged: Index },
-    /// The sender stops because of this error.
+    /// The sender is stopping because of this error.
     Stopped(String),
 }

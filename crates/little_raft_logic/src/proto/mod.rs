@@ -1,4 +1,4 @@
-//! Everything that is sent or stored, as plain data.
+//! Everything that nodes and clients send or store, as plain data types.
 
 pub mod frame;
 pub mod handshake;

@@ -1,4 +1,4 @@
-//! The status of a node, of its cluster and of the members.
+//! The status of a node, of its cluster and of each member, and how we print them.
 
 use super::log::ClusterID;
 use crate::config::NodeID;
@@ -8,18 +8,19 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-/// No column of the status table is padded further.
+/// The widest that we pad a column of the status table. Addresses come from the network, so their
+/// length needs a limit.
 const MAX_COLUMN: usize = 100;
 
-/// The status of a node and of its cluster, as the node sees it.
+/// A node's view of itself and its cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStatus {
-    /// The node.
+    /// The node's ID.
     pub id: NodeID,
-    /// Where its data comes from.
+    /// Which restores and moves the node's data has been through.
     #[doc(hidden)]
     pub lineage: Lineage,
-    /// The node that leads, if there is one.
+    /// The current leader, if the node knows of one.
     pub leader: Option<NodeID>,
     /// The current term.
     pub term: usize,
@@ -29,44 +30,48 @@ pub struct NodeStatus {
     pub committed: usize,
     /// The log index up to which this node has applied all entries to its state.
     pub applied: usize,
-    /// Whether the state is no older than any that this node has shown before its restart. Until
-    /// then, `Node::read` and `Node::watch` wait.
+    /// Whether the state is at least as new as any that this node showed before it restarted.
+    /// `Node::read` and `Node::watch` wait until it is.
     pub is_current: bool,
     /// Whether this node's log is within a few seconds of its leader's.
     pub is_caught_up: bool,
-    /// Why this node takes no part in a cluster, and what to do about it: it is empty, it was
-    /// removed, or its cluster was restored elsewhere. The text completes "node 1 ...".
+    /// If this node is not taking part in a cluster, the reason and what to do about it. It may be
+    /// empty, it may have been removed, or its cluster may have been restored elsewhere. The text
+    /// completes the sentence "node 1 ...".
     pub notice: Option<String>,
     /// The software that executes the calls, such as a version of SQLite. See `Durable::engine`.
     pub engine: Option<String>,
-    /// Why this node cannot compact its log. Once the log has reached its limit, writes wait.
+    /// If this node cannot compact its log, the reason. Writes stall once the log reaches its
+    /// limit.
     pub snapshot_error: Option<String>,
-    /// Why this node cannot export its state for a follower, or store a snapshot from the leader.
-    /// It keeps trying. The text completes "node 1 ...".
+    /// If this node cannot export its state for a follower or store a snapshot from the leader, the
+    /// reason. The node keeps trying. The text completes the sentence "node 1 ...".
     pub transfer_error: Option<String>,
-    /// Set while the disk has too little free space for another copy of the state. The text says how
-    /// much it has and needs.
+    /// Set while the disk has too little free space for another copy of the state. The text says
+    /// how much is free and how much is needed.
     pub disk_alert: Option<String>,
-    /// How far this node is with an export or a backup that it is writing.
+    /// The progress of an export or a backup that this node is writing.
     pub writing: Option<Progress>,
-    /// The call that has run for longer than `NodeBuilder::stuck_after`.
+    /// A call that has been running for longer than `NodeBuilder::stuck_after`.
     pub stuck_in: Option<CallSite>,
-    /// The call in which the previous process of this node has ended, until the state is past it.
+    /// The call that was running when this node's previous process ended. This is cleared once the
+    /// state has got past that call.
     pub crashed_in: Option<CallSite>,
-    /// Other nodes that have stopped because of an error, and what it was.
+    /// Other nodes that have stopped because of an error, with that error.
     pub stopped: BTreeMap<NodeID, String>,
-    /// At the leader: how far the cluster time is ahead of the clocks of a quorum, if that is more
+    /// On the leader, how far the cluster time is ahead of the clocks of a quorum, if that is more
     /// than five seconds. `Client::reset_time` sets it back.
     pub time_ahead: Option<Duration>,
-    /// The cluster version of this node's state. It is 0 until the state is open.
+    /// The cluster version of this node's state, or 0 until the state has been opened.
     pub version: u32,
-    /// Whether this node runs a migration, or waits for the leader to try one. Writes wait too.
+    /// Whether this node is running a migration, or waiting for the leader to try one. Writes have
+    /// to wait in the meantime.
     pub is_migrating: bool,
-    /// Why the latest attempt to migrate has failed. The cluster stays at its version until
-    /// `Client::migrate` succeeds.
+    /// If the latest attempt to migrate failed, the reason. The cluster stays at its current
+    /// version until `Client::migrate` succeeds.
     pub migration_error: Option<String>,
-    /// At the leader: nodes whose program lacks a method or a cluster version, and which. That
-    /// is enabled when all nodes have it.
+    /// On the leader, the nodes whose program lacks a method or a cluster version, with a
+    /// description of what is missing. Those are only enabled once all nodes have them.
     pub old_programs: BTreeMap<NodeID, String>,
 }
 
@@ -74,11 +79,11 @@ pub struct NodeStatus {
 /// even elect a leader, so clients need this to tell them from the cluster that took their place.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lineage {
-    /// `None` at an empty node.
+    /// `None` on an empty node.
     pub(crate) cluster: Option<ClusterID>,
-    /// The clusters from whose backups this one descends.
+    /// The clusters from whose backups this one was restored, directly or indirectly.
     pub(crate) predecessors: Vec<ClusterID>,
-    /// How often a member has changed its address.
+    /// How many times a member has changed its address.
     pub(crate) moves: u64,
 }
 
@@ -90,15 +95,17 @@ impl Lineage {
     }
 }
 
-/// A call of a method on one node.
+/// Identifies a call of a method on one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CallSite {
-    /// The name of the method. Other code of the program is `Node::read`, `Node::watch`,
-    /// `State::capture` or `Durable::checkpoint`.
+    /// The name of the method. If the node was running some other part of your code, this is
+    /// `Node::read`, `Node::watch`, `State::capture`, `State::view`, `Durable::checkpoint` or
+    /// `Service::MIGRATE`.
     pub method: String,
-    /// The log index of the call. For one that only reads, that of the state.
+    /// The log index of the call or, for a read, of the state that it ran on.
     pub index: usize,
-    /// The call is in the log, so each node makes it, and again after a restart.
+    /// True if the call is in the log, which means that every node runs it, and runs it again after
+    /// a restart.
     pub is_write: bool,
 }
 
@@ -109,86 +116,87 @@ impl fmt::Display for CallSite {
     }
 }
 
-/// A node of the cluster, as another one sees it.
+/// One node of the cluster, as seen by another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// The ID of its data directory.
+    /// The random ID of its data directory.
     pub replica: ReplicaID,
-    /// Where it is reached.
+    /// The address at which the other nodes reach it.
     pub address: String,
-    /// Whether its vote counts. A new node does not vote before it has the data, and a learner
-    /// never.
+    /// Whether its vote counts. A new node only votes once it has caught up, and a learner never
+    /// does.
     pub is_voter: bool,
     /// Whether it is meant to vote, but its promotion is not committed yet. The leader completes
     /// the promotion by itself.
     pub awaits_vote: bool,
-    /// What it does at the moment.
+    /// What it is doing at the moment.
     pub state: MemberState,
-    /// At the leader: the index up to which its log is durable.
+    /// On the leader, the index up to which this member's log is durable.
     pub durable_index: Option<usize>,
 }
 
-/// What a member of the cluster does.
+/// What a member of the cluster is doing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MemberState {
-    /// It leads.
+    /// It is the leader.
     Leader,
-    /// It follows the leader. Only the leader knows how closely.
+    /// It is following the leader. Only the leader knows how far behind it is.
     Follower,
     /// It is catching up with the leader.
     CatchingUp {
-        /// What it is doing for that.
+        /// The step that it is at.
         step: CatchUpStep,
-        /// How far that step is.
+        /// How far it has got with that step.
         progress: Progress,
     },
-    /// It does not answer, or cannot be reached.
+    /// It is not responding, or cannot be reached.
     Unreachable {
-        /// The time since it last answered, or since it was first dialed.
+        /// The time since it last responded or, if it never has, since it was first dialed.
         duration: Duration,
     },
-    /// It has missed the move of another node, and has talked to an old copy of that node. Its log
-    /// may have forked from this node's, so the two do not talk to each other.
+    /// It missed another node's move, and has talked to an old copy of that node. Its log may have
+    /// forked from this node's, so the two refuse to talk to each other.
     Forked,
-    /// It is loading its state, after a start or from a snapshot that it has fetched. Until that is
-    /// done, it answers no calls, even if it [leads](NodeStatus::leader).
+    /// It is loading its state, either after a restart or from a snapshot that it has downloaded.
+    /// It answers no calls until that is done, even if it is the [leader](NodeStatus::leader).
     LoadingState {
-        /// How much of the snapshot and the log it has taken in.
+        /// How much of the snapshot and the log it has loaded.
         progress: Progress,
     },
 }
 
-/// The steps by which a member catches up, in their order. One that is not far behind skips the
-/// first two. Between the last two, it is [loading its state](MemberState::LoadingState).
+/// The steps that a member goes through to catch up, in order. A member that is not far behind
+/// skips the first two. Between the last two, it [loads its state](MemberState::LoadingState).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum CatchUpStep {
     /// It is waiting for the leader to offer it a file, which may have to be exported first.
     Export,
-    /// It is fetching that file. What is left includes the entries that follow it.
+    /// It is downloading that file. The bytes left include the entries that follow it.
     Download,
-    /// It is receiving the entries that it lacks.
+    /// It is receiving the log entries that it is missing.
     Log,
 }
 
-/// How far some long piece of work has come, as measured once a second.
+/// The progress of a long-running job, measured once a second.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Progress {
-    /// The bytes that are done.
+    /// The bytes done so far.
     pub done: u64,
-    /// The bytes that are still to do. An export does not know that in advance.
+    /// The bytes left to do, or `None` for an export, whose size is not known in advance.
     pub left: Option<u64>,
-    /// Bytes a second, over the last five seconds.
+    /// Bytes per second, averaged over the last five seconds.
     pub rate: u64,
-    /// When the work ends if it goes on like that. `None` if we cannot tell, or if it never would.
+    /// The estimated time to completion. `None` if we cannot tell, or if the job would never finish
+    /// at this rate.
     pub time_left: Option<Duration>,
-    /// Whether new work arrives faster than it is done.
+    /// Whether new work is arriving faster than it gets done.
     pub is_falling_behind: bool,
 }
 
 impl Progress {
-    /// The part that is done, from 0 to 99. It is 0 if the rest is unknown.
+    /// The percentage done, from 0 to 99. This is 0 if we don't know how much is left.
     pub fn percent(&self) -> u8 {
         let Some(left) = self.left else { return 0 };
         let total = self.done.saturating_add(left).max(1);
@@ -230,7 +238,7 @@ impl fmt::Display for MemberState {
     }
 }
 
-/// A number of bytes in a unit that suits it. As everywhere in the node, 1 KB is 1,024 bytes.
+/// Formats a number of bytes in a suitable unit. As everywhere in the node, 1 KB is 1,024 bytes.
 pub fn in_bytes(bytes: u64) -> String {
     let kilobytes = bytes as f64 / 1024.0;
     match bytes.checked_ilog2() {
@@ -240,7 +248,7 @@ pub fn in_bytes(bytes: u64) -> String {
     }
 }
 
-/// A duration in a unit that suits it.
+/// Formats a duration in a suitable unit.
 fn in_words(time: Duration) -> String {
     match time.as_secs() {
         seconds @ 0..120 => format!("{seconds} s"),
@@ -260,8 +268,8 @@ pub(crate) fn describe_time_ahead(ahead: Duration) -> String {
     )
 }
 
-/// Says that two nodes have different [engines](NodeStatus::engine), for the log and for the status
-/// table. Returns `None` if they do not.
+/// If two nodes have different [engines](NodeStatus::engine), returns a warning for the log and the
+/// status table.
 pub(crate) fn describe_other_engine(
     node: NodeID, engine: Option<&str>, reference: &NodeStatus,
 ) -> Option<String> {
@@ -276,13 +284,15 @@ pub(crate) fn describe_other_engine(
 }
 
 impl NodeStatus {
-    /// Whether this node is ready: it serves calls, has caught up, and has the vote that it is meant
-    /// to have. When all nodes are ready, and at least three vote, it is safe to take one down. Use
-    /// this for a readiness probe. For a liveness probe, use only [`stuck_in`](Self::stuck_in),
-    /// because a restart helps with nothing else.
+    /// Checks whether this node is ready, meaning that it serves calls, has caught up, and votes if
+    /// it is meant to. When all nodes are ready and at least three of them vote, it is safe to take
+    /// one down.
+    ///
+    /// Use this for a readiness probe. A liveness probe should only look at
+    /// [`stuck_in`](Self::stuck_in), because that is the only problem that a restart fixes.
     ///
     /// # Errors
-    /// Why it is not ready. The text completes "node 1 ...".
+    /// The reason why the node is not ready. The text completes the sentence "node 1 ...".
     pub fn health(&self) -> Result<(), String> {
         if let Some(call) = &self.stuck_in {
             return Err(format!("is stuck in {call}"));
@@ -312,17 +322,17 @@ impl NodeStatus {
     }
 }
 
-/// The status of a cluster, as each node that has answered sees it. As text, it is a table.
+/// The status of a cluster, as seen by each node that responded. Its `Display` output is a table.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterStatus {
-    /// The nodes that have answered.
+    /// The nodes that responded.
     pub nodes: BTreeMap<NodeID, NodeStatus>,
-    /// The addresses at which no node has answered, and why.
+    /// The addresses at which no node responded, with the reason.
     pub failed: BTreeMap<String, String>,
 }
 
 impl ClusterStatus {
-    /// Adds the answer of a node. Returns false if a newer copy of that node has answered already.
+    /// Adds a node's status. Returns false if we already have one from a newer copy of that node.
     #[doc(hidden)]
     pub fn insert(&mut self, status: NodeStatus) -> bool {
         if self.nodes.get(&status.id).is_some_and(|it| it.lineage.supersedes(&status.lineage)) {
@@ -332,9 +342,9 @@ impl ClusterStatus {
         true
     }
 
-    /// The node whose view of the cluster counts: the latest leader, or the node with the latest
-    /// term if none leads. Nodes that have missed a restore or a move do not count. Returns `None`
-    /// if no node has answered.
+    /// The node with the most authoritative view of the cluster. That is the most recent leader or,
+    /// if there is none, the node with the highest term. We ignore nodes that have missed a restore
+    /// or a move. Returns `None` if no node responded.
     pub fn best(&self) -> Option<&NodeStatus> {
         let leads = |status: &NodeStatus| status.leader == Some(status.id);
         let is_superseded = |status: &NodeStatus| {
@@ -344,13 +354,13 @@ impl ClusterStatus {
         candidates.max_by_key(|status| (leads(status), status.term, status.committed))
     }
 
-    /// The node that leads, if there is one.
+    /// The current leader, if there is one.
     pub fn leader(&self) -> Option<NodeID> {
         self.best().filter(|status| status.leader == Some(status.id)).map(|status| status.id)
     }
 
-    /// Whether a node leads, and all members are [ready](NodeStatus::health) and not migrating.
-    /// Then it is safe to take one of them down, provided that at least three vote.
+    /// Whether there is a leader, and all members are [ready](NodeStatus::health) and not
+    /// migrating. If so, it is safe to take one of them down, provided that at least three vote.
     pub fn is_ready(&self) -> bool {
         let Some(leader) = self.leader().and_then(|id| self.nodes.get(&id)) else { return false };
         leader.members.iter().all(|(id, member)| {

@@ -1,4 +1,5 @@
-//! Creates a cluster.
+//! The client's side of creating a cluster: uploads the backup, if there is one, and then asks one
+//! node to be the founder.
 
 use super::direct::ask;
 use super::driver::{Cluster, Handle};
@@ -30,28 +31,28 @@ pub struct Bootstrap {
 }
 
 impl Bootstrap {
-    /// A cluster with a new state, whose members are the nodes in the
-    /// [list](crate::NodeBuilder::member) of the node that is asked.
+    /// Describes a cluster that starts with a fresh state. Its members are the nodes in the
+    /// [list](crate::NodeBuilder::member) of the node that you ask.
     pub fn new() -> Bootstrap {
         Bootstrap::default()
     }
 
-    /// Makes these nodes the members instead. The node that is asked must be among them, and the
-    /// addresses are those at which they reach each other.
+    /// Makes these nodes the members instead. They must include the node that you ask, and the
+    /// addresses must be the ones at which the nodes reach each other.
     pub fn nodes(mut self, nodes: impl IntoIterator<Item = (NodeID, impl Into<String>)>) -> Self {
         self.nodes = Some(nodes.into_iter().map(|(id, address)| (id, address.into())).collect());
         self
     }
 
-    /// Begins with the state of a backup. The file is needed on this machine only. The new cluster
-    /// may have other nodes and addresses than the old one.
+    /// Starts the cluster from the state in a backup. The file only has to exist on this machine.
+    /// The new cluster can have different nodes and addresses than the old one.
     #[allow(clippy::wrong_self_convention)] // It is named after `bootstrap --from`.
     pub fn from_backup(mut self, path: impl Into<PathBuf>) -> Self {
         self.backup = Some(path.into());
         self
     }
 
-    /// Asks the node at the first address. This blocks.
+    /// Sends the request to the node at the first address, and blocks until it is done.
     pub(super) fn run(self, cluster: &Cluster, timeout: Duration) -> Result<(), CallError> {
         let address = cluster.addresses.first().map_or("", String::as_str);
         cluster.wait_until_up(address)?;
@@ -67,7 +68,7 @@ impl Bootstrap {
     }
 }
 
-/// Sends the node as much of a backup as it lacks.
+/// Uploads a backup to the node, skipping any part that it already has from an earlier attempt.
 fn upload(node: &Arc<Handle>, path: &Path) -> io::Result<Backup> {
     let backup = describe(path)?.backup();
     let mut file = open(path)?;

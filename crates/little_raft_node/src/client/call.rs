@@ -1,4 +1,4 @@
-//! A call that is in flight: to be waited for, or awaited in any async runtime.
+//! A call in flight, which you can either block on or await in any async runtime.
 
 use super::driver::Handle;
 use super::slot::{Progress, Slot};
@@ -15,20 +15,21 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-/// A call that is in flight. It is done at most once, even if it has to be sent several times.
+/// A call in flight. It is applied at most once, even if the client has to send it several times.
 ///
-/// Call [`wait`](Self::wait) in a thread, or `.await` it in any async runtime. The call starts when
-/// it is made, and goes on until it has a result, whether or not anybody is waiting.
+/// Block on it with [`wait`](Self::wait), or `.await` it in any async runtime. Unlike most futures,
+/// a call starts as soon as you make it, and keeps going until it has a result, whether or not
+/// anybody is waiting.
 ///
-/// **Dropping a call cancels it.** The client stops sending it, but cannot take back what it has
-/// sent, so the call may or may not be done. If it is, that happens before any later call of the
-/// same client. A change of the members takes no further step.
+/// **Dropping a call cancels it.** The client stops resending it, but cannot take back what it has
+/// already sent, so the call may or may not be applied. If it is, that happens before any later
+/// call from the same client. A cancelled membership change takes no further steps.
 #[must_use = "dropping a call cancels it: `wait` for its result, or `.await` it"]
 pub struct Call<R> {
     slot: Arc<Slot>,
     /// `None` if the outcome does not come from a session, and so has no timeout.
     in_session: Option<InSession>,
-    /// The slot has room for one waker, so threads that share a call take turns to wait.
+    /// The slot only holds one waker, so threads that share a call have to take turns waiting.
     turn: Mutex<()>,
     result: PhantomData<fn() -> R>,
 }
@@ -49,14 +50,14 @@ impl<R> Call<R> {
         call
     }
 
-    /// A call whose outcome somebody else delivers to `slot`.
+    /// Creates a call whose outcome somebody else will deliver to `slot`.
     pub(super) fn from_slot(slot: Arc<Slot>) -> Call<R> {
         Call { slot, in_session: None, turn: Mutex::new(()), result: PhantomData }
     }
 
-    /// When the call has succeeded: a log index at which the state has it. Read with
-    /// [`Consistency::AtLeast`](crate::Consistency::AtLeast) to see it at any node. To keep the
-    /// call for this, await it as `(&mut call).await`.
+    /// Once the call has succeeded, returns a log index at which the state includes it. Read with
+    /// [`Consistency::AtLeast`](crate::Consistency::AtLeast) to see its effect on any node. In
+    /// async code, await the call as `(&mut call).await` so that you still have it afterwards.
     pub fn index(&self) -> Option<usize> {
         match &*self.slot.lock() {
             Progress::Ended(Ok(response)) => Some(response.index),
@@ -64,7 +65,7 @@ impl<R> Call<R> {
         }
     }
 
-    /// Blocks until the call has ended or the wait has run out, and decodes the response.
+    /// Blocks until the call completes or the wait times out, and decodes the response.
     pub(super) fn wait_with<T>(&self, decode: Decode<T>) -> Result<T, CallError> {
         let _turn = self.turn.lock();
         pollster::block_on(poll_fn(|context| self.poll_with(context, decode)))
@@ -96,13 +97,14 @@ fn decode<R: DeserializeOwned>(response: &Response) -> Result<R, CallError> {
 }
 
 impl<R: DeserializeOwned> Call<R> {
-    /// Waits for the result, for as long as the [timeout](crate::Client::with_timeout) of the
-    /// client allows.
+    /// Blocks until the call has a result, or until the client's
+    /// [timeout](crate::Client::with_timeout) expires.
     ///
     /// # Errors
-    /// See [`CallError`]. If the wait runs out before the call could be sent, the call is withdrawn
-    /// and ends as `NotDone`. If it runs out later, the error is `Unknown` and the call goes on, so
-    /// you can wait for it again. Every other result is final, and a second wait repeats it.
+    /// See [`CallError`]. If the timeout expires before the call could even be sent, the call is
+    /// withdrawn and fails with `NotDone`. If it expires later, you get `Unknown` and the call
+    /// continues, so you can wait for it again. Every other result is final, and waiting again just
+    /// returns it again.
     pub fn wait(&self) -> Result<R, CallError> {
         self.wait_with(decode)
     }

@@ -1,4 +1,5 @@
-//! What each node answers for itself: its status, and backups. All of it blocks.
+//! Requests that one particular node answers for itself, namely its status and backups. Everything
+//! here blocks.
 
 use super::call::Call;
 use super::driver::{Cluster, Handle};
@@ -16,10 +17,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-/// How often a backup logs its progress. One that is quicker than this logs nothing.
+/// How often a backup logs its progress. A backup that finishes sooner logs nothing.
 const REPORT_PERIOD: Duration = Duration::from_secs(2);
 
-/// Makes a request of one node, and waits for its result.
+/// Sends a request to one node, and waits for the result.
 pub(super) fn ask(node: &Arc<Handle>, request: Request, timeout: Duration) -> Outcome {
     Call::<()>::begin(node, request, timeout).wait_with(|response| Ok(response.clone()))
 }
@@ -35,7 +36,7 @@ pub(super) fn into_io(error: CallError) -> io::Error {
     }
 }
 
-/// Makes a request, and waits for its result as long as the node is there.
+/// Sends a request, and waits for the result for as long as the node keeps responding.
 fn fetch(node: &Arc<Handle>, request: Request) -> io::Result<Vec<u8>> {
     ask(node, request, Duration::MAX).map(|response| response.result).map_err(into_io)
 }
@@ -45,8 +46,9 @@ impl Cluster {
         Handle::new(Cluster { addresses: vec![address.into()], ..self.clone() }, Routing::Direct)
     }
 
-    /// Asks all nodes how they are. Also returns the addresses of those that we reached
-    /// directly, which need not be where the others reach them.
+    /// Asks all nodes for their status, in parallel, including any that we only learn about from
+    /// the answers. Also returns the address at which we reached each node directly, which may
+    /// differ from the address that its peers use.
     pub(super) fn status(&self) -> (ClusterStatus, BTreeMap<NodeID, String>) {
         let mut reached_at = BTreeMap::new();
         let mut result = ClusterStatus::default();
@@ -92,8 +94,8 @@ impl Cluster {
         (result, reached_at)
     }
 
-    /// Gets the status of the members that we cannot reach, but the node `relay` at `address` can.
-    /// Behind NAT, and for the client of a node in this process, that is all the others.
+    /// Asks the node `relay` at `address` for the status of the members that it can reach but we
+    /// cannot. Behind NAT, or for an in-process client, that is all the others.
     fn ask_through(&self, relay: NodeID, address: &str, result: &mut ClusterStatus) {
         let node = self.connect(address);
         let mut calls = Vec::new();
@@ -121,7 +123,7 @@ impl Cluster {
         read_status(&fetch(&self.connect(address), Request::Status)?)
     }
 
-    /// Gives a node that has just been started a few seconds to answer.
+    /// Waits a few seconds for a node to respond, in case it has only just been started.
     pub(super) fn wait_until_up(&self, address: &str) -> Result<(), CallError> {
         let Timeouts { peer_silence, client_tick, .. } = Timeouts::DEFAULT;
         let began = Instant::now();
@@ -134,7 +136,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Runs `wait`, and meanwhile logs how far a node is with the backup that it is writing.
+    /// Runs `wait`, and in the meantime logs the progress of the backup that the node is writing.
     fn while_reporting_writes<R>(&self, address: &str, wait: impl FnOnce() -> R) -> R {
         let (_is_waiting, has_finished) = crossbeam_channel::bounded::<()>(0);
         let cluster = self.clone();
@@ -151,7 +153,7 @@ impl Cluster {
         wait()
     }
 
-    /// Fetches a backup of the node at an address, and writes it to a file.
+    /// Has the node at `address` write a backup, downloads it to `path`, and verifies it.
     pub(super) fn fetch_backup(&self, address: &str, path: &Path) -> io::Result<()> {
         let node = self.connect(address);
         let began = Instant::now();

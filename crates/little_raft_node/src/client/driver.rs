@@ -26,7 +26,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 use std::{io, thread};
 
-/// More output than this is sent at once, even if no caller waits yet.
+/// Once this much output has piled up, we send it even if no caller is waiting yet. The value is
+/// arbitrary.
 const LARGE_OUTPUT: usize = 64 << 10;
 
 const WAKER: Token = Token(0);
@@ -35,17 +36,18 @@ const SOCKET: Token = Token(1);
 /// How to reach a cluster.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Cluster {
-    /// Its name, if that is known.
+    /// The name of the cluster, if we know it.
     pub(super) name: Option<String>,
-    /// Where its nodes are reached. This need not be complete.
+    /// The addresses of its nodes. The list does not have to be complete.
     pub(super) addresses: Vec<String>,
     pub(super) tls: Option<Tls>,
-    /// A node in this process. If there is one, all requests go there, and the only address is
-    /// merely its name in messages.
+    /// A node in this process. If this is set, all requests go there, and the single entry in
+    /// `addresses` is only used to name the node in messages.
     pub(super) own_node: Option<PipeDialer>,
 }
 
-/// Closes the connection and ends the I/O thread when the last clone and the last call are gone.
+/// Shared by a client's clones and calls. When the last of them is dropped, this closes the
+/// connection and stops the I/O thread.
 #[derive(Debug)]
 pub(super) struct Handle {
     pub(super) driver: Arc<Driver>,
@@ -86,15 +88,16 @@ pub(super) struct State {
     pub(super) session: Session<Arc<Slot>>,
     /// The session counts its time from here.
     began: Instant,
-    /// Wakes the I/O thread. `None` until that is started.
+    /// Wakes the I/O thread. `None` until the thread has been started.
     waker: Option<Arc<Waker>>,
-    /// Gets the outcome of the latest dial. Replacing it abandons that dial.
+    /// Receives the outcome of the latest connection attempt. Replacing it abandons that attempt.
     dial: Option<Receiver<io::Result<TcpStream>>>,
     connection: Option<Connection>,
-    /// The I/O thread is handing out several results, and their callers are likely to make new
-    /// calls in response. It sends those in one write when it is done, so the callers need not.
+    /// True while the I/O thread is handing out several results, whose callers are likely to make
+    /// new calls in response. The thread sends all of those in one write afterwards, so the callers
+    /// don't have to.
     thread_will_send: bool,
-    /// The client and its calls are gone.
+    /// The client and all its calls have been dropped.
     is_closed: bool,
 }
 
@@ -103,7 +106,8 @@ impl Driver {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// How to reach the cluster, with all that the session has learned.
+    /// Returns how to reach the cluster, including the name and addresses that the session has
+    /// learned.
     pub(super) fn cluster(&self) -> Cluster {
         let session = &self.lock().session;
         let name = session.cluster_name().cloned();
@@ -111,7 +115,7 @@ impl Driver {
         Cluster { name, addresses, ..self.cluster.clone() }
     }
 
-    /// Begins a call, and returns its tag, or `None` if it has failed already.
+    /// Starts a call and returns its tag, or `None` if the call has already failed.
     pub(super) fn begin(self: &Arc<Self>, slot: &Arc<Slot>, request: Request) -> Option<u64> {
         let mut state = self.lock();
         if state.waker.is_none() {
@@ -124,7 +128,7 @@ impl Driver {
                 }
             }
         }
-        // Without calls, the thread sleeps with no timeout.
+        // When there are no calls, the thread sleeps without a timeout, so we have to wake it.
         if state.session.deadline().is_none() {
             state.wake_thread();
         }
@@ -137,7 +141,8 @@ impl Driver {
         Some(tag)
     }
 
-    /// A caller begins to wait for a call.
+    /// Starts the timeout for a caller that is about to wait, and sends any calls that have piled
+    /// up.
     pub(super) fn wait(&self, tag: u64, timeout: Duration) {
         let mut state = self.lock();
         let now = state.began.elapsed();
@@ -156,7 +161,7 @@ impl Driver {
         Ok(waker)
     }
 
-    /// The I/O thread.
+    /// The main loop of the I/O thread.
     fn run(&self, mut poll: Poll, waker: &Arc<Waker>) {
         let mut events = Events::with_capacity(2);
         loop {
@@ -169,7 +174,7 @@ impl Driver {
             }
             self.work(&mut state, poll.registry(), waker);
             let ended = take(&mut state.session.ended);
-            // A program that makes one call after the other sends the next one itself.
+            // If there was only one call, its caller can send the next one itself.
             state.thread_will_send = state.session.calls() + ended.len() > 1;
             let must_send = state.thread_will_send || state.unsent() > 0;
             let deadline = state.session.deadline().map(|due| state.began + due);
@@ -187,7 +192,7 @@ impl Driver {
         }
     }
 
-    /// Takes in what has arrived, and does what is due.
+    /// Handles whatever has arrived, runs the session's timers, and reconnects if necessary.
     fn work(&self, state: &mut State, registry: &Registry, waker: &Arc<Waker>) {
         if let Some(stream) = state.dial.as_ref().and_then(|dial| dial.try_recv().ok()) {
             let tls = self.cluster.tls.as_ref();
@@ -213,7 +218,8 @@ impl Driver {
             let pipe = node.dial(waker);
             return state.dialed(pipe.map(|pipe| Connection::new(Stream::Pipe(pipe), None)));
         }
-        // The DNS and the other machine may take seconds to answer, and waits must still run out.
+        // Dial on another thread. DNS and the other machine can take seconds to respond, and waits
+        // still have to time out in the meantime.
         let (sender, receiver) = bounded(1);
         state.dial = Some(receiver);
         let dial = move || {
@@ -245,20 +251,22 @@ impl State {
         }
     }
 
-    /// Sends as much as the node takes. There is an event when it takes more, or if this fails.
+    /// Writes as much output as the connection accepts. We can ignore errors here, because the I/O
+    /// thread gets an event when the connection fails, as well as when it has room again.
     fn send(&mut self) {
         self.thread_will_send = false;
         let Some(connection) = &mut self.connection else { return };
         append(&mut connection.output, take(&mut self.session.output));
         let before = connection.unsent();
         let _ = connection.send();
-        // Much takes a while to write, and a node that takes it piece by piece cannot reply yet.
+        // A large request takes a while to write, and the node cannot reply until it has all of it.
+        // As long as it keeps accepting bytes, we know that it is alive.
         let is_long = before > LARGE_OUTPUT || connection.unsent() > 0;
         if is_long && connection.unsent() < before {
             self.session.heard(self.began.elapsed());
         }
         if connection.output.is_empty() {
-            // The buffer is used again.
+            // Hand the buffer back to the session, so that its allocation is reused.
             self.session.output = take(&mut connection.output);
         }
     }
@@ -267,7 +275,7 @@ impl State {
         self.session.output.len() + self.connection.as_ref().map_or(0, Connection::unsent)
     }
 
-    /// Takes in what has arrived. Returns whether there may be more.
+    /// Passes whatever has arrived to the session. Returns true if there may be more to read.
     fn receive(&mut self, now: Duration) -> io::Result<bool> {
         let Some(connection) = &mut self.connection else { return Ok(false) };
         connection.is_known = self.session.is_up();

@@ -1,4 +1,9 @@
-//! The client: finds the leader, and sends each call until there is an answer.
+//! The client, which finds the leader and resends each call until it gets an answer.
+//!
+//! All the decisions are made by `little_raft_logic::session::Session`. This module adds the public
+//! API, and `driver` adds the connection and the I/O thread. Status requests, backups and
+//! bootstrapping have to talk to one particular node rather than to whoever leads, so `direct` and
+//! `bootstrap` give them short-lived connections of their own.
 
 mod bootstrap;
 mod call;
@@ -27,54 +32,55 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long a wait for a call lasts, unless [`Client::with_timeout`] says otherwise. It leaves
-/// room for several elections.
+/// How long we wait for a call, unless [`Client::with_timeout`] says otherwise. This leaves room
+/// for several elections.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// The same for a change of the members, which may have to copy the whole state.
+/// The default wait for membership changes, bootstrapping and migrations, which may have to copy or
+/// rewrite the whole state.
 const LONG_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Calls methods of a replicated state by name. `#[replicated]` writes a client with typed methods
-/// around this.
+/// Calls the methods of a replicated state by name. `#[replicated]` generates a wrapper around this
+/// that has typed methods.
 ///
-/// A client has a connection and a thread that does its I/O, and its clones share both. It can be
-/// used by many threads and have any number of calls in flight, so prefer cloning a client to
-/// connecting another one. A process that was forked needs clients of its own.
+/// A client has a connection and a thread that does its I/O, and its clones share both. Many
+/// threads can use it at once, with any number of calls in flight, so clone a client rather than
+/// connecting another one. After a `fork`, the child process needs to create its own clients.
 ///
-/// Calls that change the state are done in the order in which they were made, even if nobody waits
-/// for one before making the next, and even if the leader changes in between. Clones share this
-/// order, but two clients that were connected separately do not.
+/// Writes are applied in the order in which you made them, even if you don't wait for one before
+/// making the next, and even if the leader changes in between. Clones share this order, but two
+/// clients that were connected separately do not.
 #[derive(Clone, Debug)]
 pub struct Client {
     handle: Arc<Handle>,
-    /// The connection for reads that need no leader. It is opened by the first one.
+    /// The connection for reads that don't need the leader. It is opened on first use.
     nearby: Arc<Handle>,
     consistency: Consistency,
-    /// How long a wait for a call lasts. `None` is the default for that kind of call.
+    /// How long to wait for a call. `None` means the default for that kind of call.
     timeout: Option<Duration>,
     key: Option<Key>,
 }
 
-/// A client with typed methods, as `#[replicated]` writes it.
+/// Implemented by the typed clients that `#[replicated]` generates.
 pub trait Connect: Sized {
-    /// Puts typed methods around a client.
+    /// Wraps an untyped client.
     fn with(client: Client) -> Self;
 
-    /// The client without typed methods.
+    /// Returns the untyped client underneath.
     fn client(&self) -> &Client;
 
-    /// The same client, but waiting for a call lasts this long. See [`Client::with_timeout`].
+    /// Returns a clone of this client with a different timeout. See [`Client::with_timeout`].
     fn with_timeout(&self, timeout: Duration) -> Self {
         Self::with(self.client().with_timeout(timeout))
     }
 
-    /// The same client, whose methods with `&self` are called there. See
+    /// Returns a clone of this client whose `&self` methods use this consistency. See
     /// [`Client::with_consistency`].
     fn with_consistency(&self, consistency: Consistency) -> Self {
         Self::with(self.client().with_consistency(consistency))
     }
 
-    /// The same client, for calls that happen once even if another client makes them again. See
-    /// [`Client::with_key`].
+    /// Returns a clone of this client whose calls carry an idempotency key, so that they are
+    /// applied only once even if another client repeats them. See [`Client::with_key`].
     fn with_key(&self, key: impl Into<String>, ttl: Duration) -> Self {
         Self::with(self.client().with_key(key, ttl))
     }
@@ -91,8 +97,8 @@ impl Connect for Client {
 }
 
 impl Client {
-    /// A client of the cluster to which these nodes belong. One address is enough; with more, the
-    /// client works as long as one of them answers. It connects in the background.
+    /// Creates a client for the cluster that these nodes belong to. One address is enough, but with
+    /// more, the client works as long as any of them responds. It connects in the background.
     pub fn connect(addresses: impl IntoIterator<Item = impl Into<String>>) -> Client {
         Client::connect_to(None, None, addresses)
     }
@@ -117,7 +123,7 @@ impl Client {
         Client::connect_to(None, Some(tls), addresses)
     }
 
-    /// A client that only talks to the cluster with this name. For `little_raft_cli`.
+    /// Creates a client that only talks to the cluster with this name. Used by `little_raft_cli`.
     #[doc(hidden)]
     pub fn connect_to(
         cluster: Option<String>, tls: Option<Tls>,
@@ -128,7 +134,7 @@ impl Client {
         Client::new(cluster, Routing::Leader, Routing::Nearest)
     }
 
-    /// A client that makes all its calls through a node in this process.
+    /// Creates a client that makes all its calls through a node in this process.
     pub(crate) fn in_process(node: PipeDialer) -> Client {
         let addresses = vec!["the node in this process".into()];
         let cluster = Cluster { addresses, own_node: Some(node), ..Cluster::default() };
@@ -145,25 +151,31 @@ impl Client {
         }
     }
 
-    /// The same client, whose methods that only read have this consistency. Without this, it is
-    /// [`Consistency::Leader`]. All others go to the first address of this client, or to the next
-    /// one while that cannot help. So give each client of a program another first address.
+    /// Returns a clone of this client whose reads use this consistency. The default is
+    /// [`Consistency::Leader`].
+    ///
+    /// Reads with any other consistency go to the client's first address, and move on to the next
+    /// one if that node cannot serve them. To spread the load, give your clients different first
+    /// addresses.
     pub fn with_consistency(&self, consistency: Consistency) -> Client {
         Client { consistency, ..self.clone() }
     }
 
-    /// The same client, but each [wait](Call::wait) for one of its calls lasts this long, or up to a
-    /// tenth of a second longer. The time counts from when you begin to wait, not from when the
-    /// call was made. The default is 10 seconds, and 10 minutes for changes of the members. This
-    /// has no effect on [`status`](Self::status) and [`backup`](Self::backup).
+    /// Returns a clone of this client for which each [wait](Call::wait) lasts for `timeout`, or up
+    /// to a tenth of a second longer. The time counts from when you start waiting, not from when
+    /// you made the call.
+    ///
+    /// The default is 10 seconds, or 10 minutes for membership changes,
+    /// [`bootstrap`](Self::bootstrap) and [`migrate`](Self::migrate). The timeout has no effect on
+    /// [`status`](Self::status) and [`backup`](Self::backup).
     pub fn with_timeout(&self, timeout: Duration) -> Client {
         Client { timeout: Some(timeout), ..self.clone() }
     }
 
-    /// The same client, whose calls carry a key that you choose, such as the number of an order.
-    /// When a call of the same method had this key already, the method is not called: this call
-    /// returns what the first one has returned, also if another client has made it. So a browser
-    /// that asks another server after a crash books once.
+    /// Returns a clone of this client whose calls carry an idempotency key of your choice, such as
+    /// an order number. If the same method has already been called with this key, by any client, it
+    /// is not run again, and you get the result of the first call. That way, a browser that retries
+    /// on another server after a crash only books once.
     ///
     /// ```no_run
     /// # use little_raft_node::{CallError, Connect, replicated};
@@ -178,12 +190,12 @@ impl Client {
     /// # }
     /// ```
     ///
-    /// The cluster keeps the result in memory for the time `ttl`, which may be up to 30 days, and
-    /// a key has 1 to 256 bytes. The call ends as [`Invalid`](CallError::Invalid) if that is not
-    /// so, or if the first call with the key had other arguments. It ends as
-    /// [`NotDone`](CallError::NotDone) if the cluster remembers too much already (see
-    /// [`idempotency_cache`](crate::NodeBuilder::idempotency_cache)). A call that was not done does
-    /// not use up its key. Calls that only read ignore it.
+    /// The cluster keeps the result in memory for `ttl`, which can be up to 30 days, and the key
+    /// must be 1 to 256 bytes long. The call fails with [`Invalid`](CallError::Invalid) if you
+    /// exceed these limits, or if the first call with this key had different arguments. It fails
+    /// with [`NotDone`](CallError::NotDone) if the
+    /// [`idempotency_cache`](crate::NodeBuilder::idempotency_cache) is full. A call that was not
+    /// done does not use up its key, and reads ignore the key.
     pub fn with_key(&self, key: impl Into<String>, ttl: Duration) -> Client {
         Client { key: Some(Key { text: key.into(), ttl, arguments: 0 }), ..self.clone() }
     }
@@ -201,8 +213,11 @@ impl Client {
         self.call_method(method, false, arguments, pack_untyped(arguments))
     }
 
-    /// Calls a method whose arguments have these types. `read_back` reads them as a node does, and
-    /// `errors` tries each of them by itself. For the code that `#[replicated]` writes.
+    /// Calls a method whose argument types are known. Used by the code that `#[replicated]`
+    /// generates.
+    ///
+    /// `read_back` decodes the arguments the way a node would. If that fails, `errors` tries each
+    /// argument on its own, so that the error can name the one at fault.
     #[doc(hidden)]
     pub fn call_typed<R: DeserializeOwned, const ARGUMENTS: usize>(
         &self, method: &str, changes_state: bool, arguments: &impl Serialize,
@@ -246,22 +261,26 @@ impl Client {
         }
     }
 
-    /// Creates a cluster, through the node at the first address. Do this once, when all its nodes
-    /// run and are empty. The call ends when they all have the data, and the cluster takes writes.
+    /// Creates a cluster through the node at the first address. Call this once, when all the nodes
+    /// are running and empty. The call completes when they all have the data and the cluster
+    /// accepts writes. See [`Bootstrap`] for an example.
     ///
-    /// It ends as `NotDone`, and has changed nothing, if a node is down, has data, or is a member of
-    /// a cluster that runs, or if the backup cannot be used. See [`Bootstrap`] for an example.
+    /// It fails with `NotDone`, having changed nothing, if a node is down, already has data or is a
+    /// member of a running cluster, or if the backup cannot be used.
     ///
-    /// Unlike other calls, this one does not go on after `Unknown`: look at the status then.
+    /// Unlike other calls, this one does not continue after `Unknown`. Check the status to see what
+    /// happened.
     pub fn bootstrap(&self, bootstrap: Bootstrap) -> Call<()> {
         let timeout = self.timeout.unwrap_or(LONG_TIMEOUT);
         self.work(move |cluster| bootstrap.run(cluster, timeout))
     }
 
-    /// Makes the node at this address a voter. It may be new, a learner, a member that has moved,
-    /// or an empty replacement for a lost member with the same ID. It catches up as a learner, and
-    /// the call ends when it votes. Until then, the client logs what it is waiting for. Once the node
-    /// is a learner, the leader completes the change even if this call is given up.
+    /// Makes the node at this address a voter. It can be a new node, a learner, a member that has
+    /// moved, or an empty replacement for a lost member with the same ID.
+    ///
+    /// The node first catches up as a learner, and the call completes once it votes. In the
+    /// meantime, the client logs what it is waiting for. Once the node is a learner, the leader
+    /// finishes the change even if you give up on this call.
     pub fn add_node(&self, id: NodeID, address: impl Into<String>) -> Call<()> {
         let address = address.into();
         self.call(
@@ -270,8 +289,8 @@ impl Client {
         )
     }
 
-    /// Like [`add_node`](Self::add_node), but the node never votes: it is a copy to read from, and
-    /// the cluster does not need it. If the node votes, its vote is taken away.
+    /// Like [`add_node`](Self::add_node), but the node never votes. It is a read replica that the
+    /// cluster does not depend on. If the node is currently a voter, it is demoted.
     pub fn add_learner(&self, id: NodeID, address: impl Into<String>) -> Call<()> {
         let address = address.into();
         self.call(
@@ -280,40 +299,40 @@ impl Client {
         )
     }
 
-    /// Removes a node from the cluster for good. The call ends when the cluster has forgotten it.
-    /// If the rest would have no quorum, it ends as `NotDone` within a second or two.
+    /// Removes a node from the cluster for good. The call completes once the cluster has forgotten
+    /// the node. If the remaining nodes could not form a quorum, it fails with `NotDone` within a
+    /// second or two.
     pub fn remove_node(&self, id: NodeID) -> Call<()> {
         self.call(Request::Admin(AdminRequest::Remove { node: id }), LONG_TIMEOUT)
     }
 
-    /// Makes a node the leader.
+    /// Transfers the leadership to this node.
     pub fn make_leader(&self, id: NodeID) -> Call<()> {
         self.call(Request::Admin(AdminRequest::Transfer { to: id }), TIMEOUT)
     }
 
     /// Sets the cluster time back to the clocks of a quorum, if it is
-    /// [far ahead](crate::NodeStatus::time_ahead) of them. This is the only way in which
-    /// [`now`](crate::now) ever goes back: read
-    /// [what that means](crate::guide::runbook#cluster-time-is-ahead) for your state first.
+    /// [far ahead](crate::NodeStatus::time_ahead) of them. This is the only thing that ever makes
+    /// [`now`](crate::now) go backwards, so first read
+    /// [what that means](crate::guide::runbook#cluster-time-is-ahead) for your state.
     pub fn reset_time(&self) -> Call<()> {
         self.call(Request::Admin(AdminRequest::ResetTime), TIMEOUT)
     }
 
-    /// Tries a migration again that [has failed](crate::NodeStatus::migration_error). The call ends
-    /// when the cluster has the version of its nodes' program, or as `Invalid` with the error if the
-    /// migration fails again. The first attempt needs no call: see the
-    /// [guide](crate::guide::upgrading#migrations).
+    /// Retries a [failed migration](crate::NodeStatus::migration_error). The call completes once
+    /// the cluster has reached the version of its nodes' program. If the migration fails again, you
+    /// get `Invalid` with the error. You don't need this for the first attempt, which is automatic;
+    /// see the [guide](crate::guide::upgrading#migrations).
     pub fn migrate(&self) -> Call<()> {
         self.call(Request::Admin(AdminRequest::Migrate { id: rand::random() }), LONG_TIMEOUT)
     }
 
-    /// The status of the cluster, as each node that can be reached sees it. This works without a
-    /// leader, too.
+    /// Asks every reachable node for its view of the cluster. This works even without a leader.
     pub fn status(&self) -> Call<ClusterStatus> {
         let driver = self.handle.driver.clone();
         self.work(move |cluster| {
             let (status, _) = cluster.status();
-            // The nodes whose addresses the client has may be gone the next time.
+            // Remember the members, because the nodes that we know of may be gone next time.
             if let Some(best) = status.best() {
                 let members = best.members.iter().map(|(id, member)| (*id, member.address.clone()));
                 driver.lock().session.learn(members.collect(), best.leader == Some(best.id));
@@ -322,17 +341,20 @@ impl Client {
         })
     }
 
-    /// The status of the node at the first address, for a probe of `little_raft_cli`. This blocks.
+    /// Blocks until it has the status of the node at the first address. Used by the probes of
+    /// `little_raft_cli`.
     #[doc(hidden)]
     pub fn first_status(&self) -> std::io::Result<NodeStatus> {
         let cluster = &self.handle.driver.cluster;
         cluster.node_status(cluster.addresses.first().map_or("", String::as_str))
     }
 
-    /// Writes a backup of the state to a file on this machine. It has all changes that were
-    /// complete before. If no node leads, it may lack some, and the log has a warning. If the node
-    /// has not even caught up with its own log, this fails: use [`recover`](crate::recover). A new
-    /// cluster can begin with it, see [`Bootstrap::from_backup`].
+    /// Writes a backup of the state to a file on this machine. To restore it, see
+    /// [`Bootstrap::from_backup`].
+    ///
+    /// The backup contains every write that completed before this call. If there is no leader, it
+    /// may be missing some, and we log a warning. If the node has not even caught up with its own
+    /// log, the call fails, and you need [`recover`](crate::recover) instead.
     pub fn backup(&self, path: impl Into<PathBuf>) -> Call<()> {
         let path = path.into();
         self.work(move |cluster| {
@@ -354,7 +376,7 @@ impl Client {
         })
     }
 
-    /// Does something in a thread of its own.
+    /// Runs blocking work on a new thread, and returns a call that completes with its result.
     fn work<R: Serialize + DeserializeOwned>(
         &self, work: impl FnOnce(&Cluster) -> Result<R, CallError> + Send + 'static,
     ) -> Call<R> {

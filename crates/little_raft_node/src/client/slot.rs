@@ -11,17 +11,17 @@ use std::task::Waker;
 #[derive(Debug, Default)]
 pub(super) struct Slot(Mutex<Progress>);
 
-/// A call, as its caller sees it.
+/// The state of a call, as its caller sees it.
 #[derive(Debug, Default)]
 pub(super) enum Progress {
-    /// The call is running, and nobody waits for it.
+    /// The call is running, and nobody is waiting for it.
     #[default]
     Running,
-    /// The call is running, and so is the timeout of a wait.
+    /// The call is running, and somebody is waiting for it with a timeout.
     Awaited(Waker),
-    /// The call is running, but a wait has run out, and the caller has not been told yet.
+    /// The call is still running, but a wait has timed out and the caller has not been told yet.
     TimedOut,
-    /// This is final.
+    /// The call has its final outcome.
     Ended(Outcome),
 }
 
@@ -30,7 +30,8 @@ impl Slot {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes an outcome from a session, for which [`CallError::Unknown`] ends only the wait.
+    /// Delivers an outcome from a session. In a session, [`CallError::Unknown`] only ends the wait
+    /// and not the call.
     pub(super) fn deliver(&self, outcome: Outcome) {
         match outcome {
             Err(CallError::Unknown) => self.set(Progress::TimedOut),

@@ -1,4 +1,5 @@
-//! One connection of a node: plain, encrypted, within the process, or through a transport.
+//! A single connection and its buffers. It can be plain TCP, TLS, an in-process pipe, or a stream
+//! of a user's transport. Both nodes and clients use this.
 
 use crate::net::pipe::Pipe;
 use crate::net::tls::{Tls, TlsSession};
@@ -10,39 +11,42 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::net::ToSocketAddrs;
 use std::time::Instant;
 
-/// At most this much is read from one connection before the others have their turn.
+/// We read at most this much from one connection before giving the others a turn.
 pub(crate) const READ_AT_ONCE: usize = 1 << 20;
-/// Most requests and replies that arrive together have fewer bytes.
+/// The size of our first read from a socket. The requests or replies that arrive together usually
+/// fit into this, so one system call is enough.
 const FIRST_READ: usize = 8 << 10;
 
 /// One connection, with its buffers.
 #[derive(Debug)]
 pub(crate) struct Connection {
     pub(crate) stream: Stream,
-    /// The encryption, if there is one.
+    /// The TLS session, if the connection is encrypted.
     pub(crate) session: Option<Box<TlsSession>>,
     pub(crate) input: Vec<u8>,
-    /// So many of the next bytes of the input are thrown away.
+    /// How many upcoming bytes of input to discard, because the server has skipped the rest of a
+    /// frame.
     pub(crate) to_skip: usize,
-    /// More is read only while the input has fewer bytes.
+    /// We stop reading once `input` holds this many bytes. This is how the server applies
+    /// backpressure.
     pub(crate) input_limit: usize,
     pub(crate) output: Vec<u8>,
-    /// How much of the output has been sent.
+    /// How many bytes at the start of `output` have already been sent.
     sent: usize,
-    /// The latest `Change::Unsent`.
+    /// The value of the last `Change::Unsent` that we reported, so that we only report changes.
     pub(crate) reported_unsent: usize,
-    /// It was accepted, and the server does not know that yet.
+    /// We have accepted the connection, but not told the server about it yet.
     pub(crate) is_new: bool,
-    /// The other side has said who it is.
+    /// The other side has sent its handshake.
     pub(crate) is_known: bool,
     /// The other side is a node of the cluster.
     pub(crate) is_node: bool,
-    /// An event has said that the other side sends no more.
+    /// The poller has reported that the other side closed its end.
     pub(crate) is_closing: bool,
-    /// When something last arrived. Before the other side has said who it is, this is when it
-    /// connected.
+    /// When bytes last arrived. Until the handshake is complete, this stays at the time of
+    /// connecting, so that nobody can keep the connection open by trickling bytes.
     pub(crate) heard_at: Instant,
-    /// Since when output has waited, and none of it has left.
+    /// If output is waiting and the other side is not accepting any of it, when that started.
     pub(crate) stalled_at: Option<Instant>,
 }
 
@@ -52,13 +56,13 @@ pub(crate) enum Stream {
     Tcp(TcpStream),
     /// Between a node and a client in the same process.
     Pipe(Pipe),
-    /// A thread dials it.
+    /// A thread is still establishing the connection.
     Dialing,
-    /// By the transport. The text says where it is.
+    /// Through the user's transport. The string describes the other side, for messages.
     Transport(String),
 }
 
-/// Reads from an encrypted connection.
+/// Adapts a TLS session and its socket to `Read`.
 struct Encrypted<'a> {
     session: &'a mut TlsSession,
     stream: &'a TcpStream,
@@ -90,7 +94,7 @@ impl Connection {
         }
     }
 
-    /// Takes over a stream that a client has dialed. Its events have this token.
+    /// Wraps a stream that a client has dialed, and registers it for events under `token`.
     pub(crate) fn open(
         stream: std::net::TcpStream, tls: Option<&Tls>, registry: &Registry, token: Token,
     ) -> io::Result<Connection> {
@@ -102,7 +106,7 @@ impl Connection {
         Ok(Connection::new(Stream::Tcp(stream), session))
     }
 
-    /// Reads what a node has sent to a client. Returns whether there may be more.
+    /// On a client, reads what the node has sent. Returns true if there may be more.
     pub(crate) fn receive(&mut self) -> io::Result<bool> {
         let before = self.input.len();
         let result = self.read(READ_AT_ONCE);
@@ -116,14 +120,16 @@ impl Connection {
         }
         match result {
             Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(false),
-            // What has arrived before the end is looked at first.
+            // Let the caller process what arrived before the connection closed. The next call
+            // reports the error.
             _ if has_news => Ok(true),
             Ok(_) => Err(io::Error::other("it has closed the connection")),
             Err(error) => Err(error),
         }
     }
 
-    /// Reads what has arrived, up to a limit. Returns how much that is.
+    /// Appends up to `limit` bytes to `input`, and returns how many. Bytes may have been appended
+    /// even if this fails, in particular with `WouldBlock`.
     pub(crate) fn read(&mut self, limit: usize) -> io::Result<usize> {
         let stream = match &mut self.stream {
             Stream::Tcp(stream) => &*stream,
@@ -142,12 +148,13 @@ impl Connection {
         }
     }
 
-    /// How many bytes wait to be sent.
+    /// How many bytes are waiting to be sent.
     pub(crate) fn unsent(&self) -> usize {
         self.output.len() - self.sent
     }
 
-    /// Gives back the memory that a large call or answer of a client has needed.
+    /// Frees a client's buffers if a large request or reply has made them grow and they are empty
+    /// now.
     pub(crate) fn free_memory(&mut self) {
         for buffer in [&mut self.input, &mut self.output] {
             if buffer.is_empty() && buffer.capacity() > FIRST_READ && !self.is_node {
@@ -156,7 +163,7 @@ impl Connection {
         }
     }
 
-    /// Where the other side is, for messages.
+    /// Describes the other side, for log messages.
     pub(crate) fn describe(&self) -> String {
         match &self.stream {
             Stream::Tcp(stream) => match stream.peer_addr() {
@@ -169,7 +176,7 @@ impl Connection {
         }
     }
 
-    /// Sends the output, as far as the other side takes it.
+    /// Writes as much of the output as the other side accepts.
     pub(crate) fn send(&mut self) -> io::Result<()> {
         if let (Stream::Tcp(stream), Some(session)) = (&mut self.stream, &mut self.session)
             && let Err(error) = session.flush(stream)
@@ -208,9 +215,9 @@ impl Connection {
     }
 }
 
-/// Like `read_to_end`, but with one system call if little has arrived. On Linux, a read that
-/// does not fill its buffer has taken everything, see epoll(7). Then this ends with `WouldBlock`,
-/// as the next read would.
+/// Like `read_to_end`, but saves a system call when only a little has arrived. On Linux, a read
+/// that does not fill its buffer has drained the socket (see epoll(7)), so we can return
+/// `WouldBlock` right away instead of reading again to get it.
 fn read_what_is_there(
     mut stream: &TcpStream, limit: usize, input: &mut Vec<u8>,
 ) -> io::Result<usize> {
@@ -225,7 +232,7 @@ fn read_what_is_there(
     Ok(read + more)
 }
 
-/// Connects to the first address of a name that answers.
+/// Resolves `address`, and connects to the first of its IP addresses that responds. This blocks.
 pub(crate) fn connect(address: &str) -> io::Result<std::net::TcpStream> {
     let mut result = Err(io::Error::other("the name has no address"));
     for address in address.to_socket_addrs()? {

@@ -1,4 +1,5 @@
-//! Sockets, TLS and other transports. They move bytes, and decide nothing about them.
+//! Sockets, TLS and other transports. This layer only moves bytes, and leaves their meaning to the
+//! logic.
 
 pub(crate) mod connection;
 pub(crate) mod network;

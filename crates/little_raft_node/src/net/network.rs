@@ -1,4 +1,15 @@
-//! All connections of a node, served by one thread: frames go in and out, nothing ever blocks.
+//! All the connections of a node, served by the event loop's thread without ever blocking.
+//!
+//! In each iteration, the event loop calls [`Network::wait`], which accepts new connections and
+//! reads whatever has arrived. For each connection with new input, it lends the buffer to the
+//! server with [`Network::take_input`], and returns it with [`Network::put_back`]. The server's
+//! output is queued by [`Network::send`], and [`Network::flush`] writes all of it at the end of the
+//! iteration.
+//!
+//! `put_back` also sets how far the input may grow, which is how backpressure works. We stop
+//! reading from a connection that is at its limit, the socket's buffers fill up, and the sender has
+//! to wait. Events are edge-triggered, so we won't be told about that data again. That is why we
+//! track which connections still have something to read, in `readable` and `held`.
 
 use crate::net::connection::{Connection, READ_AT_ONCE, Stream};
 use crate::net::pipe::{PipeDialer, PipeEvent};
@@ -18,11 +29,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// The token of a connection is its ID, which is never one of these.
+/// A connection's token is its ID, which can never equal either of these.
 const LISTENER: Token = Token(0);
 const WAKER: Token = Token(usize::MAX);
 
-/// The disk needs this many files beside the connections.
+/// How many file descriptors we leave for files on disk. This is a generous guess.
 const OTHER_FILES: u64 = 64;
 
 /// How many connections the process's limit of open files allows. The limit belongs to the program,
@@ -35,7 +46,7 @@ fn max_connections() -> usize {
     10_000
 }
 
-/// Closes an idle connection when the other machine is gone.
+/// Turns on TCP keepalive, so that an idle connection gets closed if the other machine disappears.
 fn probe_when_idle(_stream: &TcpStream) {
     #[cfg(target_os = "linux")]
     {
@@ -46,10 +57,10 @@ fn probe_when_idle(_stream: &TcpStream) {
     }
 }
 
-/// What has happened to a connection.
+/// Something that has happened to a connection, and that the server needs to know about.
 #[derive(Debug)]
 pub(crate) enum Change {
-    /// So many bytes wait to be sent.
+    /// The number of bytes waiting to be sent has changed to this.
     Unsent(usize),
     Closed(io::Error),
 }
@@ -60,8 +71,8 @@ pub(crate) struct Network {
     events: Events,
     /// `None` if neither peers nor clients use TCP.
     listener: Option<TcpListener>,
-    /// Connections may be waiting to be accepted. The listener reports only new ones, so after an
-    /// error, such as a lack of files, we must try again by ourselves.
+    /// Connections may be waiting to be accepted. The listener only signals new arrivals, so after
+    /// an error such as running out of file descriptors, we have to remember to try again.
     must_accept: bool,
     /// Connects the clients in this process.
     pub(crate) pipes: PipeDialer,
@@ -69,27 +80,27 @@ pub(crate) struct Network {
     connections: HashMap<ConnectionID, Connection>,
     pub(crate) accepted_ids: AcceptedIDs,
     changes: Vec<(ConnectionID, Change)>,
-    /// With more connections than this, those that have been idle for the longest time are closed.
+    /// Beyond this many connections, we close the longest-idle client for each new one.
     max_connections: usize,
-    /// Connections from which more can be read.
+    /// Connections that may have more to read.
     readable: HashSet<ConnectionID>,
-    /// The same, but their input is at its limit.
+    /// Connections that may have more to read, but whose input is at its limit.
     held: HashSet<ConnectionID>,
-    /// Connections with output that was not sent yet.
+    /// Connections with output to send at the next flush.
     to_flush: HashSet<ConnectionID>,
     began: Instant,
     last_check: Instant,
     tls: Option<Tls>,
-    /// Connections that could not be accepted or encrypted.
+    /// Rate-limits warnings about connections that could not be accepted or encrypted.
     refused: Warning,
-    /// Connections that were closed because there were too many.
+    /// Rate-limits warnings about connections that we closed because there were too many.
     too_many: Warning,
     /// Connects this node to the others, if they do not use TCP.
     pub(crate) transport: Option<Box<dyn Transport>>,
 }
 
 impl Network {
-    /// Listens at the address, if there is one.
+    /// Creates the network, and starts listening if there is an address.
     pub(crate) fn open(address: Option<SocketAddr>, tls: Option<Tls>) -> io::Result<Network> {
         let poll = Poll::new()?;
         let mut listener = address.map(TcpListener::bind).transpose()?;
@@ -123,7 +134,7 @@ impl Network {
         })
     }
 
-    /// Other threads end [`wait`](Self::wait) with this.
+    /// Returns a waker that other threads can use to interrupt [`wait`](Self::wait).
     pub(crate) fn waker(&self) -> Arc<Waker> {
         self.pipes.waker.clone()
     }
@@ -132,7 +143,8 @@ impl Network {
         self.listener.as_ref()?.local_addr().ok()
     }
 
-    /// Begins a connection to a node. Returns true if the caller must open a TCP stream for it.
+    /// Starts a connection to a node. Returns true if the caller has to open a TCP stream for it
+    /// and pass that to [`dialed`](Self::dialed), and false if the transport takes care of it.
     pub(crate) fn dial(&mut self, id: ConnectionID, node: NodeID, address: &str) -> bool {
         let mut stream = Stream::Dialing;
         if let Some(transport) = &mut self.transport {
@@ -143,7 +155,8 @@ impl Network {
         self.transport.is_none()
     }
 
-    /// The attempt to open a TCP stream has ended.
+    /// Takes the result of opening a TCP stream, and sends any output that was queued in the
+    /// meantime.
     pub(crate) fn dialed(&mut self, id: ConnectionID, stream: io::Result<std::net::TcpStream>) {
         let Some(Connection { output, .. }) = self.connections.remove(&id) else { return };
         let result = stream.and_then(|stream| {
@@ -168,7 +181,7 @@ impl Network {
         Ok(self.connections.entry(id).or_insert(Connection::new(Stream::Tcp(stream), session)))
     }
 
-    /// Takes in what the transport reports.
+    /// Handles an event from the user's transport.
     pub(crate) fn arrive(&mut self, id: ConnectionID, arrival: Arrival) {
         match (arrival, self.connections.get_mut(&id)) {
             (Arrival::Accepted { remote }, _) => {
@@ -182,8 +195,9 @@ impl Network {
         }
     }
 
-    /// Once for each connection that was accepted: where it comes from, and whether that may be a
-    /// node. With TLS, that needs the certificate of one, which is known when bytes have arrived.
+    /// The first time this is called for an accepted connection, returns where it comes from and
+    /// whether the other side is allowed to be a peer. With TLS, a peer needs a node's certificate,
+    /// and we know its certificate by the time the first bytes arrive.
     pub(crate) fn introduce(&mut self, id: ConnectionID) -> Option<(String, bool)> {
         let connection = self.connections.get_mut(&id).filter(|connection| connection.is_new)?;
         connection.is_new = false;
@@ -198,7 +212,8 @@ impl Network {
         Some((connection.describe(), may_be_peer))
     }
 
-    /// The other side has sent its handshake. The connections of members are never evicted.
+    /// Records that the other side has sent its handshake. We never evict the connections of
+    /// members.
     pub(crate) fn set_known(&mut self, id: ConnectionID, is_member: bool) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         connection.is_node |= is_member;
@@ -221,7 +236,7 @@ impl Network {
         self.to_flush.insert(id);
     }
 
-    /// Closes a connection, after one attempt to send what is left.
+    /// Closes a connection, after one last attempt to send any remaining output.
     pub(crate) fn close(&mut self, id: ConnectionID) {
         let Some(mut connection) = self.connections.remove(&id) else { return };
         let _ = connection.send();
@@ -235,14 +250,13 @@ impl Network {
         self.to_flush.remove(&id);
     }
 
-    /// Closes a connection without being asked to.
+    /// Closes a connection on our own initiative, and tells the server why.
     fn lose(&mut self, id: ConnectionID, reason: io::Error) {
         self.close(id);
         self.changes.push((id, Change::Closed(reason)));
     }
 
-    /// Waits until there is something to do, but no longer than this. Returns the connections from
-    /// which something has arrived.
+    /// Waits up to `timeout` for something to happen. Returns the connections that have new input.
     pub(crate) fn wait(&mut self, timeout: Duration) -> io::Result<Vec<ConnectionID>> {
         let timeout = if self.readable.is_empty() && self.changes.is_empty() {
             timeout
@@ -278,8 +292,8 @@ impl Network {
         Ok(arrived)
     }
 
-    /// Lets the transport wait instead of this node, if it wants to. Returns how long there is
-    /// still to wait.
+    /// Lets the transport do the waiting, if it wants to. Returns how long we still have to wait
+    /// ourselves.
     #[cfg(unix)]
     fn lend_thread(&mut self, timeout: Duration) -> Duration {
         let Some(transport) = &mut self.transport else { return timeout };
@@ -298,7 +312,7 @@ impl Network {
                 }
                 let Some(connection) = self.connections.get_mut(&id) else { return };
                 connection.is_closing |= event.is_read_closed();
-                // An encrypted connection has output of its own.
+                // TLS may have buffered output even if we have none.
                 let has_output = connection.unsent() > 0 || connection.session.is_some();
                 if event.is_writable() && has_output {
                     self.to_flush.insert(id);
@@ -354,7 +368,8 @@ impl Network {
         }
     }
 
-    /// Evicts a connection for a new one. Those of nodes stay, and so do pipes, which use no file.
+    /// Evicts the longest-idle client to make room for a new connection. We never evict nodes, and
+    /// pipes don't use a file descriptor.
     fn close_idlest(&mut self) {
         let is_client = |it: &Connection| !it.is_node && matches!(it.stream, Stream::Tcp(_));
         let clients = self.connections.iter().filter(|(_, connection)| is_client(connection));
@@ -372,8 +387,8 @@ impl Network {
         }
     }
 
-    /// Closes connections that do not say who they are, that stop in the middle of a frame, or that
-    /// do not read.
+    /// Closes connections that never send a handshake, stall in the middle of a frame, or stop
+    /// reading our output.
     fn close_silent(&mut self) {
         self.last_check = Instant::now();
         let is_overdue = |since: Instant| since.elapsed() > Timeouts::DEFAULT.frame;
@@ -383,7 +398,7 @@ impl Network {
             let is_within_frame = !connection.input.is_empty() || connection.to_skip > 0;
             let is_awaited =
                 !connection.is_known || (is_within_frame && connection.input_limit > 0);
-            // Perhaps the rest has arrived, but was not read yet.
+            // If the connection is readable, the rest may have arrived and be waiting for us.
             let is_silent =
                 is_awaited && !self.readable.contains(id) && is_overdue(connection.heard_at);
             if is_tcp && (is_silent || connection.stalled_at.is_some_and(is_overdue)) {
@@ -395,7 +410,7 @@ impl Network {
         }
     }
 
-    /// Reads what has arrived. Returns whether there is anything new.
+    /// Reads from a connection, up to its limit. Returns true if anything arrived.
     fn read(&mut self, id: ConnectionID) -> bool {
         let Some(connection) = self.connections.get_mut(&id) else { return false };
         let limit = connection.input_limit.saturating_sub(connection.input.len()).min(READ_AT_ONCE);
@@ -406,7 +421,7 @@ impl Network {
         let before = connection.input.len();
         let result = connection.read(limit);
         if connection.session.is_some() {
-            // The other side may wait for an answer about the encryption.
+            // The other side may be waiting for our part of the TLS handshake.
             self.to_flush.insert(id);
         }
         if let Err(error) = &result
@@ -426,7 +441,7 @@ impl Network {
                 self.readable.insert(id);
             }
             Err(error) if error.kind() == ErrorKind::WouldBlock => {}
-            // What has arrived before the end is still looked at.
+            // Let the server process what arrived first. The next read will find the end again.
             Ok(_) | Err(_) if has_news => {
                 self.readable.insert(id);
             }
@@ -436,7 +451,7 @@ impl Network {
         has_news
     }
 
-    /// What has arrived, for the server. Give the buffer back with
+    /// Takes a connection's input buffer, so that the server can parse it. Return it with
     /// [`put_back`](Self::put_back).
     pub(crate) fn take_input(&mut self, id: ConnectionID) -> Vec<u8> {
         let Some(connection) = self.connections.get_mut(&id) else { return Vec::new() };
@@ -446,9 +461,9 @@ impl Network {
         take(&mut connection.input)
     }
 
-    /// Gives back the buffer of [`take_input`](Self::take_input), of which this much has been used.
-    /// If that is more than it has, the rest is thrown away when it arrives. From now on, it may
-    /// grow up to `limit`.
+    /// Returns the buffer from [`take_input`](Self::take_input), of which the server has consumed
+    /// `used` bytes. If `used` exceeds the buffer's length, we discard the difference as it
+    /// arrives. From now on, the buffer may grow to `limit` bytes.
     pub(crate) fn put_back(
         &mut self, id: ConnectionID, mut input: Vec<u8>, used: usize, limit: usize,
     ) {
@@ -458,7 +473,7 @@ impl Network {
         if !connection.is_node && limit > FREE_INPUT {
             input.reserve_exact(limit.saturating_sub(input.len()));
         } else if !connection.is_node && input.capacity() > 2 * FREE_INPUT {
-            // To shrink it in place would leave a hole that is just too small for the next upload.
+            // Shrinking it in place would leave a hole that is just too small for the next upload.
             input = input.to_vec();
         }
         if replace(&mut connection.input_limit, limit) == 0 {
@@ -470,10 +485,10 @@ impl Network {
         connection.input = input;
     }
 
-    /// Sends all output, as far as the connections take it.
+    /// Writes all queued output, as far as the connections accept it.
     pub(crate) fn flush(&mut self) {
         let mut ids: Vec<ConnectionID> = self.to_flush.drain().collect();
-        // Nodes come first. They can persist while hundreds of clients get their replies.
+        // Write to nodes first, so that they can fsync while we reply to hundreds of clients.
         ids.sort_by_cached_key(|id| self.connections.get(id).is_none_or(|other| !other.is_node));
         for id in ids {
             let Some(connection) = self.connections.get_mut(&id) else { continue };
@@ -497,7 +512,7 @@ mod tests {
 
     const FIRST: ConnectionID = 2;
 
-    /// Moves the time at which something last arrived into the past.
+    /// Pretends that nothing has arrived on the connection for a long time.
     fn pause(network: &mut Network, id: ConnectionID) {
         let connection = network.connections.get_mut(&id).expect("an open connection");
         connection.heard_at =

@@ -1,4 +1,5 @@
-//! What stands in for `tls` in programs that are built without it: a type without values.
+//! Replaces the `tls` module when the `tls` feature is off. Its types have no values, so the rest
+//! of the crate compiles unchanged and can never reach an encrypted path.
 
 use std::io::{self, Read, Write};
 use std::path::Path;
@@ -12,7 +13,7 @@ pub enum Tls {}
 pub(crate) enum TlsSession {}
 
 impl Tls {
-    /// Always fails, and says how to switch TLS on.
+    /// Always fails, with an error that explains how to enable TLS.
     pub fn open(
         _ca: impl AsRef<Path>, _certificate: impl AsRef<Path>, _key: impl AsRef<Path>,
     ) -> io::Result<Tls> {

@@ -13,7 +13,7 @@ use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Read, Write};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// The bytes that may wait in each direction, about as many as in the buffers of a socket.
+/// How many bytes can be buffered in each direction, which is roughly what a socket buffers.
 const CAPACITY: usize = 256 << 10;
 
 /// What a pipe tells the node.
@@ -34,7 +34,7 @@ pub(crate) struct PipeDialer {
 }
 
 impl PipeDialer {
-    /// Connects a client whose thread sleeps until `waker` wakes it.
+    /// Connects a client. The pipe uses `waker` to wake the client's I/O thread.
     pub(crate) fn dial(&self, waker: Arc<Waker>) -> io::Result<Pipe> {
         let id = self.ids.next();
         let requests = Arc::<Buffer>::default();
@@ -51,7 +51,7 @@ impl PipeDialer {
     }
 }
 
-/// One end of a byte stream in both directions.
+/// One end of a two-way byte stream.
 #[derive(Debug)]
 pub(crate) struct Pipe {
     input: Arc<Buffer>,
@@ -82,7 +82,7 @@ impl Buffer {
 }
 
 impl OtherEnd {
-    /// This fails only if the other end is gone, which our next read finds out.
+    /// Waking only fails if the other end is gone, which our next read will notice anyway.
     fn wake(&self) {
         let _ = match self {
             OtherEnd::Client(waker) => waker.wake(),

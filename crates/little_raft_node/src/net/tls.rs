@@ -1,4 +1,8 @@
-//! Encrypted connections, with certificates on both sides.
+//! Mutual TLS: connections are encrypted, and both sides present a certificate.
+//!
+//! A cluster has its own CA, and trusts everything that this CA has signed. We don't verify host
+//! names, because nodes move. Instead, one fixed name in the certificate distinguishes nodes from
+//! clients.
 
 use little_raft_logic::time::Warning;
 use rustls::client::danger::ServerCertVerifier;
@@ -20,27 +24,27 @@ use std::{fs, thread};
 /// cannot pretend to be a node, and a node may change its address.
 const NODE_NAME: &str = "little-raft-node";
 
-/// The end of the year 9999, since the beginning of 1970. No certificate is valid for longer.
+/// The end of the year 9999, as a Unix time. No certificate can be valid for longer.
 const CERTAINLY_EXPIRED: Duration = Duration::from_secs(253_402_300_800);
 
 /// How often we look for new files. Certificates are renewed long before they expire, so there is
 /// no hurry, but somebody who has just replaced one by hand should not have to wonder.
 const RELOAD_PERIOD: Duration = Duration::from_secs(1);
 
-/// The certificate of a node or of a client, for connections that are encrypted by TLS.
+/// The certificate, key and CA that a node or a client uses for TLS.
 ///
-/// Each side shows its certificate to the other, and accepts those that the same CA has
-/// signed. See the [guide](crate::guide::security) for how to make them.
+/// Each side presents its certificate to the other, and accepts any certificate that was signed by
+/// the same CA. The [guide](crate::guide::security) explains how to create them.
 ///
-/// A thread looks at the files once a second. When they have changed, new connections use the new
-/// ones.
+/// A background thread checks the files once a second. If they have changed, new connections use
+/// the new ones.
 #[derive(Clone, Debug)]
 pub struct Tls {
     files: Arc<Files>,
     loaded: Arc<Mutex<Loaded>>,
 }
 
-/// Where the certificates are.
+/// The paths of the PEM files.
 #[derive(Debug)]
 struct Files {
     ca: PathBuf,
@@ -48,12 +52,12 @@ struct Files {
     key: PathBuf,
 }
 
-/// What was read from the files.
+/// The configuration that we last loaded from the files.
 #[derive(Debug)]
 struct Loaded {
-    /// When the files were last changed.
+    /// The modification times of the three files.
     changed_at: [Option<SystemTime>; 3],
-    /// The certificate is that of a node.
+    /// Whether our certificate is a node's rather than a client's.
     is_node: bool,
     expires_at: Option<UnixTime>,
     server: Arc<ServerConfig>,
@@ -61,11 +65,11 @@ struct Loaded {
 }
 
 impl Tls {
-    /// Reads PEM files: the certificate of the CA, the own certificate that it has signed, and the
-    /// private key of that.
+    /// Reads three PEM files: the CA's certificate, your own certificate, which that CA must have
+    /// signed, and your certificate's private key.
     ///
     /// # Errors
-    /// If a file cannot be read, or if the others would not accept the certificate.
+    /// If a file cannot be read, or if the other side would not accept the certificate.
     pub fn open(
         ca: impl AsRef<Path>, certificate: impl AsRef<Path>, key: impl AsRef<Path>,
     ) -> io::Result<Tls> {
@@ -82,30 +86,31 @@ impl Tls {
         Ok(Tls { files, loaded })
     }
 
-    /// What new connections use. This never touches a file, so the event loop may call it.
+    /// The configuration for new connections. This never touches a file, so the event loop may call
+    /// it.
     fn present(&self) -> MutexGuard<'_, Loaded> {
         lock(&self.loaded)
     }
 
-    /// Checks that a node can use this.
+    /// Fails unless the certificate is a node's.
     pub(crate) fn check_node(&self) -> io::Result<()> {
         if self.present().is_node { Ok(()) } else { Err(self.files.needs_node()) }
     }
 
-    /// When other nodes will not accept the certificate any more.
+    /// When the certificate, or any certificate in its chain, expires.
     pub(crate) fn expires_at(&self) -> Option<SystemTime> {
         let expires_at = self.present().expires_at?;
         Some(UNIX_EPOCH + Duration::from_secs(expires_at.as_secs()))
     }
 
-    /// The side that has accepted a connection.
+    /// Starts the server side of a session, for a connection that we have accepted.
     pub(crate) fn accept(&self) -> io::Result<TlsSession> {
         let session =
             ServerConnection::new(self.present().server.clone()).map_err(io::Error::other)?;
         Ok(TlsSession(session.into()))
     }
 
-    /// The side that has opened a connection to a node.
+    /// Starts the client side of a session, for a connection that we have opened to a node.
     pub(crate) fn connect(&self) -> io::Result<TlsSession> {
         let session = ClientConnection::new(self.present().client.clone(), node_name());
         Ok(TlsSession(session.map_err(io::Error::other)?.into()))
@@ -154,7 +159,7 @@ impl Files {
     }
 
     fn load(&self) -> io::Result<Loaded> {
-        // If a file changes after this, it is read again.
+        // Note the times before reading, so that a file which changes in between is read again.
         let changed_at = self.changed_at();
         let Files { ca, certificate, key } = self;
         let mut roots = RootCertStore::empty();
@@ -234,7 +239,7 @@ impl TlsSession {
             }
             self.0.read_tls(socket)?;
             let result = self.0.process_new_packets();
-            // The other side learns what was wrong.
+            // Flush even after an error, so that the other side gets the alert that explains it.
             match self.flush(socket) {
                 Err(error) if error.kind() != ErrorKind::WouldBlock && result.is_ok() => {
                     return Err(error);
@@ -251,14 +256,14 @@ impl TlsSession {
         self.flush(socket)?;
         let written = self.0.writer().write(bytes)?;
         match self.flush(socket) {
-            // Before both sides have agreed on the encryption, only little can wait here.
+            // Until the handshake is complete, rustls only buffers a limited amount.
             Ok(()) if written == 0 => Err(ErrorKind::WouldBlock.into()),
             Err(error) if error.kind() != ErrorKind::WouldBlock => Err(error),
             _ => Ok(written),
         }
     }
 
-    /// Sends what is encrypted already.
+    /// Sends any data that is already encrypted.
     pub(crate) fn flush(&mut self, socket: &mut impl Write) -> io::Result<()> {
         while self.0.wants_write() {
             self.0.write_tls(socket)?;
@@ -266,7 +271,7 @@ impl TlsSession {
         Ok(())
     }
 
-    /// Whether the certificate of the other side is that of a node.
+    /// Whether the other side presented a node's certificate.
     pub(crate) fn is_node(&self) -> bool {
         let certificates = self.0.peer_certificates().unwrap_or_default();
         certificates.first().is_some_and(is_node)
@@ -282,11 +287,12 @@ fn is_node(certificate: &CertificateDer<'_>) -> bool {
     certificate.is_ok_and(|certificate| verify_server_name(&certificate, &node_name()).is_ok())
 }
 
-/// The latest time at which a check does not say that something has expired.
+/// Finds out when a certificate chain expires, by verifying it at a time far in the future and
+/// reading the expiry date from the error.
 fn expires_at(check: impl Fn(UnixTime) -> Option<Error>) -> Option<UnixTime> {
     let mut time = UnixTime::since_unix_epoch(CERTAINLY_EXPIRED);
     let mut expires_at = None;
-    // Those that have signed the certificate may expire before it.
+    // An issuer may expire earlier still, so repeat the check at each date that we find.
     while let Some(Error::InvalidCertificate(error)) = check(time)
         && let CertificateError::ExpiredContext { not_after, .. } = error
         && not_after < time
@@ -325,7 +331,7 @@ fn invalid(path: &Path, error: &str) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, error)
 }
 
-/// Says in plain words why a connection was given up.
+/// Explains a TLS error in plain words.
 fn reason(error: &Error) -> String {
     match error {
         Error::InvalidCertificate(error) => {
@@ -336,7 +342,7 @@ fn reason(error: &Error) -> String {
                 CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
                     "it is not valid yet; do the clocks agree?"
                 }
-                // The latter if the other CA has the same name.
+                // We get `BadSignature` if the other CA happens to have the same name.
                 CertificateError::UnknownIssuer | CertificateError::BadSignature => {
                     "another CA has signed it"
                 }

@@ -1,4 +1,4 @@
-//! Other ways between nodes than TCP.
+//! Lets a program connect its nodes through something other than TCP.
 
 use little_raft_logic::config::NodeID;
 use little_raft_logic::proto::frame::ConnectionID;
@@ -8,32 +8,34 @@ use std::{fmt, io};
 #[cfg(unix)]
 use std::{os::fd::BorrowedFd, time::Duration};
 
-/// Carries the connections between nodes, instead of TCP. Clients in other processes can
-/// still connect by TCP, if the node is told to [`listen`](crate::NodeBuilder::listen).
+/// Carries the connections between nodes in place of TCP. Clients in other processes can still
+/// connect over TCP if you tell the node to [`listen`](crate::NodeBuilder::listen).
 ///
-/// A connection is a byte stream in both directions: bytes arrive in order, and none is missing
-/// before the stream ends. The node dials again by itself, and closes connections that are silent.
-/// No method but [`wait`](Self::wait) may block.
+/// A connection is a two-way byte stream, in which bytes arrive in order and without gaps until the
+/// stream ends. The node takes care of reconnecting, and of closing connections that go silent.
+/// None of the methods may block, except for [`wait`](Self::wait).
 pub trait Transport: Send + 'static {
-    /// Called once, before all else. Tell `arrivals` everything that happens.
+    /// Called once, before any other method. Report everything that happens to `arrivals`.
     fn start(&mut self, arrivals: Arrivals);
 
-    /// Opens a connection to a node. [`send`](Self::send) may follow at once.
+    /// Opens a connection to a node. The node may call [`send`](Self::send) before it is
+    /// established.
     fn connect(&mut self, connection: ConnectionID, node: NodeID, address: &str);
 
-    /// Sends bytes. If they cannot be queued, end the connection, and report that.
+    /// Sends bytes. If you cannot queue them, close the connection and report that it has closed.
     fn send(&mut self, connection: ConnectionID, bytes: Vec<u8>);
 
-    /// Ends a connection, after what was sent.
+    /// Closes a connection, after delivering what has been sent so far.
     fn close(&mut self, connection: ConnectionID);
 
-    /// Lends the thread of the node to a transport that has an event loop of its own. Then no
-    /// message waits for another thread to wake up. Other transports leave this out.
+    /// Lends the node's thread to a transport that has an event loop of its own, so that messages
+    /// don't have to wait for another thread to wake up. Other transports don't need to implement
+    /// this.
     ///
-    /// The node calls this once in each iteration, instead of waiting. Do the work that is ready,
-    /// even if `timeout` is zero. Then go on until `node` becomes readable, which it also does with
-    /// each of the [`Arrivals`], or until `timeout` is over. Never read from `node`; it is the same
-    /// in all calls. Returns whether it has waited.
+    /// The node calls this once per iteration, instead of waiting itself. Do any work that is
+    /// ready, even if `timeout` is zero. Then keep going until `timeout` expires or `node` becomes
+    /// readable, which also happens whenever you report something to [`Arrivals`]. Never read from
+    /// `node`, which is the same descriptor in every call. Return true if you did the waiting.
     #[cfg(unix)]
     fn wait(&mut self, node: BorrowedFd<'_>, timeout: Duration) -> bool {
         let _ = (node, timeout);
@@ -50,14 +52,15 @@ pub(crate) enum Arrival {
     Closed(io::Error),
 }
 
-/// Takes in what happens to the connections of a [`Transport`].
+/// A [`Transport`] uses this to tell the node what happens on its connections.
 #[derive(Clone)]
 pub struct Arrivals {
     pub(crate) ids: AcceptedIDs,
     pub(crate) take: Arc<dyn Fn(ConnectionID, Arrival) + Send + Sync>,
 }
 
-/// Numbers the connections that others have opened. Those that a node dials have odd numbers.
+/// Hands out even IDs for connections that others have opened. The connections that a node dials
+/// itself have odd IDs, so the two never collide.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AcceptedIDs(Arc<AtomicU64>);
 
@@ -68,27 +71,30 @@ impl AcceptedIDs {
 }
 
 impl Arrivals {
-    /// Another node has opened a connection. `remote` says from where, for messages.
+    /// Reports that another node has opened a connection, and returns its ID. `remote` describes
+    /// the other side, for log messages.
     pub fn accept(&self, remote: impl Into<String>) -> ConnectionID {
         let connection = self.ids.next();
         (self.take)(connection, Arrival::Accepted { remote: remote.into() });
         connection
     }
 
-    /// Bytes have arrived.
+    /// Reports that bytes have arrived on a connection.
     pub fn receive(&self, connection: ConnectionID, bytes: Vec<u8>) {
         (self.take)(connection, Arrival::Bytes(bytes));
     }
 
-    /// So many bytes of [`Transport::send`] wait in the transport. While they are more than a
-    /// quarter of the memory budget, the node sends no further entries there.
+    /// Reports how many bytes from [`Transport::send`] are still queued in the transport. While
+    /// that exceeds a quarter of the memory budget, the node sends no more entries on this
+    /// connection.
     pub fn unsent(&self, connection: ConnectionID, bytes: usize) {
         (self.take)(connection, Arrival::Unsent(bytes));
     }
 
-    /// A connection has ended, or could not be opened. Use
-    /// [`ConnectionRefused`](io::ErrorKind::ConnectionRefused) if nothing listens at the address:
-    /// a leader that is known to be down is replaced without an election timeout.
+    /// Reports that a connection has closed or could not be opened. Use
+    /// [`ConnectionRefused`](io::ErrorKind::ConnectionRefused) if nothing is listening at the
+    /// address, because a leader that is known to be down can be replaced without waiting for an
+    /// election timeout.
     pub fn closed(&self, connection: ConnectionID, reason: io::Error) {
         (self.take)(connection, Arrival::Closed(reason));
     }

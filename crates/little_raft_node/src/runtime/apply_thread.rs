@@ -1,4 +1,10 @@
-//! The apply thread, which owns the replicated state, and the threads that query views of it.
+//! The apply thread, which owns the replicated state, and the threads that run slow queries on
+//! views of it.
+//!
+//! The user's methods can take arbitrarily long, so they must not run on the event loop. Instead,
+//! the event loop and the node's handles put jobs into one queue, and this thread works through
+//! them in order. That order matters: a read that is queued behind an entry is guaranteed to see
+//! it.
 
 use crate::storage::files::{STATE_STACK, spawn};
 use crate::storage::snapshots::{self, Snapshots};
@@ -30,7 +36,7 @@ pub(super) enum Job {
     Run(Function),
 }
 
-/// The way to the apply thread.
+/// The sending side of the apply thread's queue.
 #[derive(Clone, Debug)]
 pub(super) struct ApplyQueue {
     jobs: Arc<Sender<Job>>,
@@ -38,8 +44,8 @@ pub(super) struct ApplyQueue {
 }
 
 impl ApplyQueue {
-    /// Starts the thread, and waits until it has opened the state. Also returns the last entry in
-    /// that. `began` is the zero of the server's monotonic clock.
+    /// Starts the thread, and waits until it has opened the state. Also returns the last entry that
+    /// the state contains. `began` is the origin of the server's monotonic clock.
     pub(super) fn start(
         open: impl FnOnce(&Path) -> Result<Applier, Error> + Send + 'static, dirs: StateDirs,
         snapshots: Snapshots, began: Instant, timeouts: Timeouts,
@@ -64,7 +70,7 @@ impl ApplyQueue {
                 Ok(mut fsm) => {
                     let _ = opened_sender.send(Ok(fsm.last()));
                     without_panic(|| thread.run(&mut fsm)).unwrap_or_else(fail);
-                    // This tells the queries on views to stop.
+                    // Dropping the applier tells the queries on views to stop.
                     drop(fsm);
                     for reader in thread.readers {
                         let _ = reader.join();
@@ -80,8 +86,8 @@ impl ApplyQueue {
         let _ = self.jobs.send(job);
     }
 
-    /// Runs a function on the apply thread, after all jobs so far. Its error stops the node. The
-    /// channel gets its result, or is closed if there is none.
+    /// Runs a function on the apply thread, after all jobs that are already queued. If it fails,
+    /// the node stops. The returned channel receives its result, or is closed if there is none.
     pub(super) fn run<R: Send + 'static>(
         &self, run: impl FnOnce(&mut Applier) -> Result<R, Error> + Send + 'static,
     ) -> Receiver<R> {
@@ -90,13 +96,14 @@ impl ApplyQueue {
         receiver
     }
 
-    /// Ends the thread after the present job. Later ones are dropped: their entries are in the log.
+    /// Stops the thread after its current job. It is safe to drop the remaining jobs, because their
+    /// entries are in the log.
     pub(super) fn stop(&self) {
         self.is_stopping.store(true, Ordering::Relaxed);
         self.run(|_| Ok(()));
     }
 
-    /// Captures the state after all jobs so far. This blocks.
+    /// Captures the state after all jobs that are already queued. This blocks.
     pub(super) fn capture(&self) -> io::Result<Captured> {
         self.run(Applier::capture).recv().map_err(|_| io::Error::other("the node has stopped"))
     }
@@ -104,7 +111,8 @@ impl ApplyQueue {
 
 struct ApplyThread {
     jobs: Receiver<Job>,
-    /// It is weak so that the thread ends when all others have dropped the queue.
+    /// Lets the reader threads queue their results. It is weak so that this thread stops once
+    /// everybody else has dropped the queue.
     own_queue: Weak<Sender<Job>>,
     /// The threads of the queries that run on views.
     readers: Vec<JoinHandle<()>>,
@@ -139,7 +147,8 @@ impl ApplyThread {
                 Err(RecvTimeoutError::Disconnected) => return Ok(()),
             };
             let mut now = self.began.elapsed();
-            // After this time, replies and timers have their turn, even if more jobs wait.
+            // Under load the queue is never empty, so stop at this time to flush replies and
+            // timers.
             let end = now + self.timeouts.tick / 2;
             while let Some(job) = next {
                 if self.is_stopping.load(Ordering::Relaxed) {
@@ -177,8 +186,8 @@ impl ApplyThread {
     fn restore(&self, fsm: &mut Applier, import: &Import) -> Result<(), Error> {
         let began = Instant::now();
         info!("loading a snapshot of {}", in_bytes(import.file.size));
-        // The disk need not hold both the old store and the new one. The WAL already begins with
-        // the snapshot, so if we crash now, we find an empty store and import again.
+        // Discard the old store first, so that the disk does not have to hold both. The WAL already
+        // begins with the snapshot, so if we crash now, we find an empty store and import again.
         let empty = self.dirs.create()?;
         // We delete the files first, so that a store which is dropped can tell that they are not
         // needed any more. Windows refuses that while they are open, so we try again afterwards.

@@ -1,4 +1,4 @@
-//! Starts a node with its configuration and its data directory.
+//! Configures a node, opens its data directory, and starts its threads.
 
 use super::apply_thread::ApplyQueue;
 use super::event_loop::{Disk, EventLoop, Host, Input, Inputs, Published, StatusObserver};
@@ -35,15 +35,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 use std::{io, thread};
 
-/// A node that is not started yet.
+/// Configures a node before it starts. You get one from [`Node::open`].
 #[derive(Debug)]
 pub struct NodeBuilder<S> {
     setup: Setup,
     service: PhantomData<fn() -> S>,
 }
 
-/// All that the builder has collected. Starting a node takes a lot of code, and none of it depends
-/// on the type of the state, so we keep it out of the generic builder.
+/// Everything that the builder has collected. Starting a node takes a lot of code, and none of it
+/// depends on the type of the state, so we keep it out of the generic builder.
 #[derive(Debug)]
 struct Setup {
     program: Program,
@@ -54,10 +54,12 @@ struct Setup {
 }
 
 impl<S: Service> Node<S> {
-    /// A node with this data directory. An empty one, or one that does not exist, is a new replica.
+    /// Starts configuring a node with this data directory. If the directory is empty or does not
+    /// exist, the node becomes a new replica.
     ///
-    /// Unless you call [`member`](NodeBuilder::member), the node is standalone: it is node 1 at
-    /// `127.0.0.1:7000`, creates a cluster of its own if it is empty, and refuses to add others.
+    /// Unless you call [`member`](NodeBuilder::member), the node is standalone. It is node 1 at
+    /// `127.0.0.1:7000`, creates a cluster of its own if it is empty, and refuses to add other
+    /// nodes.
     pub fn open(data_dir: impl Into<PathBuf>) -> NodeBuilder<S> {
         let setup = Setup {
             program: Program::of::<S>(),
@@ -71,11 +73,12 @@ impl<S: Service> Node<S> {
 }
 
 impl<S: Service> NodeBuilder<S> {
-    /// This node has this ID, and these are the nodes of the cluster, with their addresses.
+    /// Sets this node's ID, and the IDs and addresses of all nodes in the cluster, including this
+    /// one.
     ///
-    /// An empty node waits until you [bootstrap](Node::bootstrap) a cluster, or [add](crate::Client::add_node)
-    /// it to one. From then on, the log says who the members are and where, and the list is only a
-    /// fallback for addresses that fail.
+    /// An empty node waits until you [bootstrap](Node::bootstrap) a cluster or
+    /// [add](crate::Client::add_node) it to one. From then on, the members and their addresses come
+    /// from the log, and this list is only a fallback for addresses that don't work.
     pub fn member(
         mut self, id: NodeID, nodes: impl IntoIterator<Item = (NodeID, impl Into<String>)>,
     ) -> Self {
@@ -86,30 +89,32 @@ impl<S: Service> NodeBuilder<S> {
         self
     }
 
-    /// An empty node that finds a cluster of its [name](Self::cluster) asks the leader to make it a
-    /// voter, so nobody has to add it. If a member has its ID and its address, it replaces that
-    /// one, whose disk must be lost. A node that an operator has removed does not ask again.
+    /// Makes an empty node join by itself. When it finds a cluster with the right
+    /// [name](Self::cluster), it asks the leader to make it a voter. If a member already has its ID
+    /// and its address, the node replaces that member, whose disk must have been lost. A node that
+    /// an operator has removed does not ask again.
     pub fn auto_join(mut self) -> Self {
         self.setup.config.auto_joins = true;
         self
     }
 
-    /// The name of the cluster, also in metrics and log lines. Nodes of clusters with different
-    /// names do not talk to each other.
+    /// Sets the name of the cluster, which also appears in metrics and log lines. Nodes with
+    /// different cluster names do not talk to each other.
     pub fn cluster(mut self, name: impl Into<String>) -> Self {
         self.setup.config.cluster = name.into();
         self
     }
 
-    /// Listens at this address, if it is not the one at which the others reach this node. A node
-    /// with a [`transport`](Self::transport) accepts only clients there.
+    /// Sets the address to listen on, if it differs from the one at which the others reach this
+    /// node. A node with a [`transport`](Self::transport) only accepts clients there.
     pub fn listen(mut self, address: impl Into<String>) -> Self {
         self.setup.host.listen = Some(address.into());
         self
     }
 
-    /// For development and tests: while this node is empty, it tries to
-    /// [bootstrap](Node::bootstrap) a cluster of the nodes in its list. All of them may do so.
+    /// For development and tests: as long as this node is empty, it tries to
+    /// [bootstrap](Node::bootstrap) a cluster from the nodes in its list. It is fine to set this on
+    /// all of them.
     ///
     /// Do not use this in production. If all those nodes lose their disks, they come back as a new,
     /// empty cluster, and nothing warns you.
@@ -118,7 +123,8 @@ impl<S: Service> NodeBuilder<S> {
         self
     }
 
-    /// Encrypts all connections, and accepts only those with a certificate of the same CA.
+    /// Encrypts all connections, and only accepts peers and clients with a certificate from the
+    /// same CA.
     #[cfg_attr(not(feature = "tls"), doc(hidden))]
     pub fn tls(mut self, tls: Tls) -> Self {
         self.setup.host.tls = Some(tls);
@@ -132,16 +138,16 @@ impl<S: Service> NodeBuilder<S> {
         self
     }
 
-    /// Calls a function with each new [status](Node::status): at once if the leader changes. It
-    /// runs on the event loop, so it must not block. It is dropped when the node stops.
+    /// Calls `observe` with each new [status](Node::status), and immediately when the leader
+    /// changes. It runs on the event loop, so it must not block. It is dropped when the node stops.
     pub fn on_status(mut self, observe: impl FnMut(&NodeStatus) + Send + 'static) -> Self {
         self.setup.observer = Some(StatusObserver(Box::new(observe)));
         self
     }
 
-    /// Sets the time between two heartbeats of the leader, and the shortest and the longest time
-    /// without one after which a node starts an election. The defaults are 50 ms, and 300 to 600
-    /// ms.
+    /// Sets the interval between the leader's heartbeats, and the shortest and longest time that a
+    /// node goes without one before it starts an election. The defaults are 50 ms for heartbeats,
+    /// and 300 to 600 ms for elections.
     pub fn timeouts(mut self, heartbeat: Duration, election: (Duration, Duration)) -> Self {
         self.setup.config.timeouts.heartbeat = heartbeat;
         (self.setup.config.timeouts.min_election, self.setup.config.timeouts.max_election) =
@@ -149,7 +155,7 @@ impl<S: Service> NodeBuilder<S> {
         self
     }
 
-    /// Uses this clock instead of that of the machine, to test what happens when it is wrong.
+    /// Replaces the machine's wall clock, so that you can test what happens when it is wrong.
     pub fn clock(mut self, clock: fn() -> SystemTime) -> Self {
         self.setup.host.clock = clock;
         self
@@ -162,17 +168,18 @@ impl<S: Service> NodeBuilder<S> {
         self
     }
 
-    /// The bytes for requests, replies, and entries that are not applied. When they are used up,
-    /// writes wait. The default is 128 MB. See the [guide](crate::guide::limits).
+    /// Sets how many bytes the node may use for requests, replies and unapplied entries. When the
+    /// budget is used up, writes have to wait. The default is 128 MB. See the
+    /// [guide](crate::guide::limits).
     pub fn memory_budget(mut self, bytes: usize) -> Self {
         self.setup.config.memory_budget = bytes;
         self
     }
 
-    /// How many bytes of log the node aims to keep in memory. At twice as many, writes wait for the
-    /// next snapshot. A follower that is down for more than a third of them may need a snapshot.
-    /// The default is 48 MB, or three times the size of a state in memory if that is more. See the
-    /// [guide](crate::guide::limits).
+    /// Sets how many bytes of log the node aims to keep in memory. At twice that size, writes wait
+    /// for the next snapshot. A follower that misses more than a third of it may need a snapshot to
+    /// catch up. The default is 48 MB, or three times the size of an in-memory state if that is
+    /// more. See the [guide](crate::guide::limits).
     pub fn max_log(mut self, bytes: usize) -> Self {
         // The log spans two snapshot intervals, each of up to 1.5 times `snapshot_growth`.
         self.setup.config.snapshot_growth = bytes as u64 / 3;
@@ -180,29 +187,31 @@ impl<S: Service> NodeBuilder<S> {
         self
     }
 
-    /// A call that runs for longer is [stuck](NodeStatus::stuck_in): the node is not healthy, and
-    /// transfers its leadership. If it only reads, its client gets an error. The default is 5 s.
+    /// Sets how long a call may run before it counts as [stuck](NodeStatus::stuck_in). A node with
+    /// a stuck call reports itself as unhealthy and hands over the leadership. If the call is a
+    /// read, its client gets an error. The default is 5 s.
     pub fn stuck_after(mut self, limit: Duration) -> Self {
         self.setup.config.timeouts.stuck = limit;
         self
     }
 
-    /// While the results that are remembered for calls [with a key](crate::Connect::with_key) take
-    /// more memory than this, in bytes, calls with new keys are refused. No key is forgotten before
-    /// its time. The default is 64 MB. Give all nodes the same, because that of the leader counts.
+    /// Sets how many bytes the node may use to remember the results of calls
+    /// [with a key](crate::Connect::with_key). Beyond that, calls with new keys are refused,
+    /// because we never forget a key early. The default is 64 MB. Only the leader's setting counts,
+    /// so use the same value on all nodes.
     pub fn idempotency_cache(mut self, bytes: usize) -> Self {
         self.setup.config.idempotency_cache = bytes;
         self
     }
 
-    /// Starts the node, and waits until its latest snapshot is loaded. Meanwhile, the node already
-    /// takes part in the cluster, and its [status](crate::MemberState::LoadingState) says how far
-    /// it is.
+    /// Starts the node, and waits until it has loaded its latest snapshot. The node already takes
+    /// part in the cluster while it is loading, and its [status](crate::MemberState::LoadingState)
+    /// shows the progress.
     ///
     /// # Errors
-    /// If the configuration is invalid, if the data directory belongs to another node or is
-    /// corrupt, if its state cannot be loaded, or if the address is in use. Also if the name in
-    /// that address does not lead to this machine within two minutes.
+    /// If the configuration is invalid, the data directory belongs to another node or is corrupt,
+    /// the state cannot be loaded, or the address is in use. Also if the host name in that address
+    /// does not resolve to this machine within two minutes.
     pub fn start(self) -> Result<Node<S>, Error> {
         let inner = with_label(self.setup.config.label(), || self.setup.start_threads())?;
         Ok(Node { inner, service: PhantomData })
@@ -217,7 +226,8 @@ impl Setup {
         let uses_tcp = self.host.listen.is_some() || self.transport.is_none();
         let socket = uses_tcp.then(|| resolve(listen, &self.config));
         let socket = socket.transpose().map_err(cannot_listen)?;
-        // A new data directory would belong to this node ID, even if that is the mistake.
+        // Try the port before we create a data directory. If the user gave the wrong node ID, the
+        // port is probably taken, and the directory would be tied to that ID for good.
         if read_metadata(&self.config.data_dir)?.is_none() {
             socket.map(TcpListener::bind).transpose().map_err(cannot_listen)?;
         }
@@ -311,11 +321,11 @@ impl Setup {
         let config = &self.config;
         let dir = &config.data_dir;
         little_raft_disk::create_dir(dir)?;
-        // A directory of another format or node must stay as it is.
+        // Check this first, because we must not touch a directory of another format or node.
         if let Some(metadata) = read_metadata(dir)? {
             check_usable(&metadata, config)?;
         }
-        // This fails if the node runs already, so it comes before all that changes existing files.
+        // This fails if the node is already running, so do it before changing any existing files.
         let mut wal = open_wal(config)?;
         let snapshots =
             Snapshots::open(dir.join("snapshots"), self.program.clone(), shared.disk.clone())?;
@@ -337,8 +347,8 @@ impl Setup {
     }
 }
 
-/// Waits until the name in an address leads to this machine. The DNS may learn of a new container
-/// later than it starts.
+/// Resolves our own address, waiting until its host name points to this machine. A new container
+/// may start before the DNS knows about it.
 fn resolve(address: &str, config: &Config) -> io::Result<SocketAddr> {
     if let Ok(socket) = address.parse() {
         return Ok(socket);

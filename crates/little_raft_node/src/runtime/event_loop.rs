@@ -1,4 +1,10 @@
-//! The event loop: it feeds the [`Server`], and executes its actions without ever blocking.
+//! The event loop, which feeds the [`Server`] and carries out its actions without ever blocking.
+//!
+//! Each iteration waits for the network or for the server's next deadline, hands the server
+//! everything that has arrived, and then executes the actions that it returns. Sending happens
+//! right here. Anything that could block goes to another thread: disk work to one of the [`Disk`]
+//! workers, and the user's code to the apply thread. Those threads report back by sending an
+//! [`Input`] and waking the loop.
 
 use super::apply_thread::{ApplyQueue, Job};
 use super::observed::Observed;
@@ -31,15 +37,16 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime};
 use std::{fmt, io, thread};
 
-/// After replies with this many bytes, the apply thread waits until the loop has taken them.
+/// After reporting more than this many bytes of replies at once, the apply thread waits for the
+/// loop to take them. See [`Inputs::report`].
 const LARGE_REPLIES: usize = 1 << 20;
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// What the handles of a node see.
+/// What the event loop publishes to the node's handles.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Published {
     pub(super) status: NodeStatus,
-    /// Why the node has stopped, when it has.
+    /// `None` while the node is running, and afterwards the reason why it stopped.
     pub(super) result: Option<Result<(), Error>>,
     pub(super) threads_have_ended: bool,
 }
@@ -48,11 +55,12 @@ pub(super) struct Published {
 #[derive(Debug)]
 pub(super) enum Input {
     Event(Event),
-    /// Nothing is ever sent through this. Its receiver waits until the loop has got here.
+    /// A barrier. The loop drops the sender when it gets here, which wakes whoever is waiting on
+    /// the receiver.
     Sync(Sender<()>),
     Dialed(ConnectionID, io::Result<TcpStream>),
     Transport(ConnectionID, Arrival),
-    /// The node must stop at once.
+    /// Stop immediately, without handing over the leadership.
     Halt,
 }
 
@@ -72,7 +80,9 @@ impl Inputs {
         self.send(Input::Event(event));
     }
 
-    /// For the apply thread. After large replies, it must know which clients do not read.
+    /// Sends a report from the apply thread. After a large batch of replies, this blocks until the
+    /// loop has taken it, so that the applier finds out which clients are not reading before it
+    /// produces more for them.
     pub(super) fn report(&self, report: Report) {
         let is_large = matches!(&report, Report::Replies(replies)
             if replies.values().map(Vec::len).sum::<usize>() > LARGE_REPLIES);
@@ -85,18 +95,18 @@ impl Inputs {
     }
 }
 
-/// What a node needs from its machine beside the [`Config`].
+/// The settings that only concern the runtime, and so are not part of the [`Config`].
 #[derive(Clone, Debug)]
 pub(crate) struct Host {
-    /// Where the node listens, if that is not where others reach it.
+    /// The address to listen on, if it differs from the one at which the others reach the node.
     pub(crate) listen: Option<String>,
     pub(crate) tls: Option<Tls>,
     pub(super) clock: fn() -> SystemTime,
-    /// Tests make the disk slow with this.
+    /// Tests use this to make the disk slow.
     pub(super) before_fsync: fn(),
 }
 
-/// A function of the program that sees each new status.
+/// The user's callback for each new status.
 pub(super) struct StatusObserver(pub(super) Box<dyn FnMut(&NodeStatus) + Send>);
 
 impl fmt::Debug for StatusObserver {
@@ -105,12 +115,13 @@ impl fmt::Debug for StatusObserver {
     }
 }
 
-/// The threads that use the disk.
+/// The threads that access the disk. There are several so that slow work, such as writing a
+/// snapshot, cannot hold up the WAL.
 #[derive(Debug)]
 pub(super) struct Disk {
     /// Writes the WAL and the metadata.
     wal: Worker<Wal>,
-    /// Does what is short: reads chunks, measures the disk, and records the commit position.
+    /// Does the quick jobs: reads chunks, measures free space, and records the commit position.
     files: Worker<Snapshots>,
     /// Writes and checks snapshots and backups.
     captures: Worker<Snapshots>,
@@ -145,7 +156,7 @@ pub(super) struct EventLoop {
 }
 
 impl EventLoop {
-    /// Runs the node until it stops, and waits for its other threads.
+    /// Runs the node until it stops, and then waits for its other threads to finish.
     pub(super) fn run(mut self, apply_thread: JoinHandle<()>) {
         let panicked =
             |_| Err(Error::new(ErrorKind::Panicked, "the node has panicked: report this"));
@@ -161,7 +172,7 @@ impl EventLoop {
             published.status.leader = None;
             published.result = Some(result);
         });
-        // Reads that have not reached the state end here.
+        // This fails any reads that have not reached the apply thread yet.
         drop((server, receiver));
         let _ = apply_thread.join();
         drop(disk);
@@ -182,7 +193,8 @@ impl EventLoop {
             for connection in readable {
                 self.receive(now, connection);
             }
-            // Not more than there are now: the other threads may be faster than this one.
+            // Only take the inputs that are there now, or faster threads could keep us here
+            // forever.
             for _ in 0..self.receiver.len() {
                 match self.receiver.try_recv() {
                     Ok(Input::Event(event)) => self.server.handle(now, event),
@@ -228,7 +240,7 @@ impl EventLoop {
         self.network.put_back(connection, input, received.used, received.limit);
     }
 
-    /// Returns the result of the node if it stops.
+    /// Carries out one action. Returns the node's final result if the action is to stop.
     fn execute(&mut self, action: Action) -> Option<Result<(), Error>> {
         match action {
             Action::Send { connection, bytes } => self.network.send(connection, bytes),
@@ -254,7 +266,7 @@ impl EventLoop {
         None
     }
 
-    /// Connects in a thread, because names and hosts may take long to answer.
+    /// Connects on another thread, because DNS and the remote host may be slow to respond.
     fn dial(&mut self, connection: ConnectionID, address: String) {
         let inputs = self.inputs.clone();
         let dial = move || inputs.send(Input::Dialed(connection, connect(&address)));
@@ -288,7 +300,7 @@ impl EventLoop {
             Action::PersistMetadata(metadata) => wal.run(move |_| {
                 inputs.event(or_failed(write_metadata(&dir, &metadata), Event::MetadataPersisted));
             }),
-            // If this fails, a restart replays less by itself.
+            // We can ignore a failure. A restart would just replay less without the leader's help.
             Action::RecordCommit(position) => {
                 files.run(move |_| drop(write_commit(&dir, position)))
             }
@@ -326,8 +338,9 @@ impl EventLoop {
         }
     }
 
-    /// Stays for a moment, so that the peers learn why this node stops. Closing a connection with
-    /// unread input could take back what was sent.
+    /// Keeps the connections open for a moment, so that our peers learn why we are stopping. We
+    /// keep reading as well, because closing a socket with unread input resets the connection,
+    /// which could discard what we have sent.
     fn linger(&mut self) {
         let Timeouts { tick, .. } = self.config.timeouts;
         let end = Instant::now() + 5 * tick;
@@ -355,7 +368,8 @@ fn event_of(connection: ConnectionID, change: Change) -> Event {
     }
 }
 
-/// Warns that the certificate of this node expires: each day of the last 30, then each minute.
+/// Warns when this node's certificate is about to expire: once a day during the last 30 days, and
+/// once a minute after it has expired.
 #[derive(Default)]
 struct Certificate {
     checks: Interval,

@@ -1,4 +1,4 @@
-//! The handle of a running node.
+//! The public handle to a running node.
 
 use super::apply_thread::ApplyQueue;
 use super::event_loop::{Input, Inputs, Published};
@@ -28,13 +28,13 @@ use std::sync::Arc;
 
 /// A running node of a cluster that replicates a state of type `S`.
 ///
-/// Clones are handles of the same node. Methods that return a [`Pending`] never block, so they suit
-/// threads and any async runtime.
+/// Clones refer to the same node. The methods that return a [`Pending`] never block, so you can use
+/// them from plain threads and from any async runtime.
 ///
 /// Dropping the last handle [stops](Self::stop) the node, and blocks until its data directory and
 /// its port are free again. In async code, await [`shutdown`](Self::shutdown) first. The drop does
-/// not wait if that might be forever: on a node's own thread, such as in a watcher, while the node
-/// is [stuck](NodeStatus::stuck_in), or during a panic.
+/// not wait in situations where it might never finish: on one of a node's own threads (such as in a
+/// watcher), while the node is [stuck](NodeStatus::stuck_in), or during a panic.
 #[derive(Debug)]
 pub struct Node<S> {
     pub(super) inner: Arc<Inner>,
@@ -57,7 +57,7 @@ impl Inner {
         let apply = self.apply.clone();
         let counters = self.disk.clone();
         info!("writing a backup");
-        // The file may well be on the disk of the data directory, so the reserve applies.
+        // The file may well be on the same disk as the data directory, so respect the reserve.
         let written =
             with_large_stack(move || Ok(write_copy(&path, &counters, || apply.capture())?))?;
         info!("wrote a backup of {}", in_bytes(written.size));
@@ -65,16 +65,16 @@ impl Inner {
     }
 }
 
-/// Who leads which term, as one node sees it.
+/// The current term and its leader, as one node sees them.
 ///
-/// A leader that is partitioned or paused learns late that it is deposed. So **two nodes can
-/// believe that they lead**, in different terms. Use the term as a fencing token: see the
-/// [guide](crate::guide::leader).
+/// A leader that is partitioned or paused only learns later that it has been deposed, so **two
+/// nodes can both believe that they are the leader**, in different terms. Use the term as a fencing
+/// token, as the [guide](crate::guide::leader) explains.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Leadership {
-    /// The term. It never goes back.
+    /// The current term. It never decreases.
     pub term: usize,
-    /// The node that leads it, if that is known.
+    /// The leader of that term, if this node knows it.
     pub leader: Option<NodeID>,
 }
 
@@ -85,10 +85,10 @@ impl Leadership {
 }
 
 impl<S: Service> Node<S> {
-    /// A new client of the cluster, with a session of its own. It talks to this node through memory,
-    /// and the node forwards to the leader what it cannot answer itself. So it needs no port and no
-    /// certificate, but it only works while this node runs and can reach the leader. For a client
-    /// that fails over to other nodes, use [`Client::connect`].
+    /// Creates a new client with a session of its own. It talks to this node in memory, and the
+    /// node forwards anything that it cannot answer itself to the leader. The client therefore
+    /// needs no port and no certificate, but it only works while this node is running and can reach
+    /// the leader. For a client that fails over to other nodes, use [`Client::connect`].
     pub fn client(&self) -> S::Client
     where
         S::Client: Connect,
@@ -101,33 +101,34 @@ impl<S: Service> Node<S> {
         Client::in_process(self.inner.pipes.clone()).bootstrap(bootstrap)
     }
 
-    /// The status of the node and of its cluster. Leader and members are up to date, and the rest
-    /// is up to 20 ms old.
+    /// Returns the status of the node and its cluster. The leader and the members are up to date,
+    /// and everything else is at most 20 ms old.
     pub fn status(&self) -> NodeStatus {
         self.inner.published.get().status
     }
 
-    /// Where the node listens. If it opens no port, this is its address in the list of members.
+    /// The address that the node listens on or, if it has no port, its address in the list of
+    /// members.
     pub fn address(&self) -> &str {
         &self.inner.address
     }
 
-    /// Who leads at the moment.
+    /// Returns the current term and leader.
     pub fn leadership(&self) -> Leadership {
         Leadership::of(&self.status())
     }
 
-    /// Ends when the leadership is another one than `seen`, with the new one.
+    /// Resolves with the new leadership as soon as it differs from `seen`.
     pub fn next_leadership(&self, seen: Leadership) -> Pending<Leadership> {
         self.when(move |status| Some(Leadership::of(status)).filter(|now| *now != seen))
     }
 
-    /// Ends when this node leads, at once if it does now. Returns the term.
+    /// Resolves with the term when this node becomes the leader, or immediately if it already is.
     pub fn elected(&self) -> Pending<usize> {
         self.when(|status| (status.leader == Some(status.id)).then_some(status.term))
     }
 
-    /// Ends when this node knows that it does not lead this term.
+    /// Resolves when this node learns that it is not the leader of `term`.
     pub fn deposed(&self, term: usize) -> Pending<()> {
         self.when(move |status| {
             (status.term != term || status.leader != Some(status.id)).then_some(())
@@ -143,8 +144,8 @@ impl<S: Service> Node<S> {
         })
     }
 
-    /// A [stale](Consistency::Stale) read that blocks: `read_with(Consistency::Stale,
-    /// look).wait()`.
+    /// A blocking [stale](Consistency::Stale) read. This is short for
+    /// `read_with(Consistency::Stale, look).wait()`.
     ///
     /// # Errors
     /// See [`read_with`](Self::read_with).
@@ -154,12 +155,13 @@ impl<S: Service> Node<S> {
         self.read_with(Consistency::Stale, look).wait()
     }
 
-    /// Looks at the state of this node, as soon as that is new enough. It is never older than one
-    /// that this node has shown, even before a restart. Calls wait while the function runs.
+    /// Runs `look` on this node's state as soon as the state is fresh enough for `consistency`, and
+    /// resolves with the result. The state is never older than one that this node has shown before,
+    /// even across a restart. Other calls have to wait while `look` runs.
     ///
-    /// The error is [`ErrorKind::NotCurrent`] if the state is not new enough within 3 seconds, if
-    /// the node is stuck, or with [`Consistency::Leader`] if it does not lead. It is
-    /// [`ErrorKind::Panicked`] if the function panics.
+    /// Fails with [`ErrorKind::NotCurrent`] if the state is not fresh enough within 3 seconds, if
+    /// the node is stuck, or if you ask for [`Consistency::Leader`] on a node that is not the
+    /// leader. Fails with [`ErrorKind::Panicked`] if `look` panics.
     pub fn read_with<R: Send + 'static>(
         &self, consistency: Consistency, look: impl FnOnce(&S) -> R + Send + 'static,
     ) -> Pending<R> {
@@ -171,8 +173,9 @@ impl<S: Service> Node<S> {
         pending
     }
 
-    /// Ends when a function finds something in the state of this node. It is called like that of
-    /// [`watch`](Self::watch). The error is [`ErrorKind::Panicked`] if it panics.
+    /// Resolves with the first `Some` that `look` returns. As with [`watch`](Self::watch), `look`
+    /// runs on the apply thread, once when the state is current and again after every change. Fails
+    /// with [`ErrorKind::Panicked`] if `look` panics.
     pub fn read_when<R: Send + 'static>(
         &self, mut look: impl FnMut(&S) -> Option<R> + Send + 'static,
     ) -> Pending<R> {
@@ -185,12 +188,12 @@ impl<S: Service> Node<S> {
         pending
     }
 
-    /// Shows the state of this node to a function, as soon as it
-    /// [is current](NodeStatus::is_current) and after each change, until the function returns
-    /// [`ControlFlow::Break`]. When many calls arrive at once, they are one change.
+    /// Calls `look` with this node's state as soon as it [is current](NodeStatus::is_current), and
+    /// again after every change, until `look` returns [`ControlFlow::Break`]. Calls that arrive
+    /// together may count as a single change.
     ///
-    /// This does not block. But calls wait while the function runs, so it should only note what is
-    /// new, or send it to a channel. See the [guide](crate::guide::reads).
+    /// This method does not block. Other calls have to wait while `look` runs, though, so it should
+    /// only take note of what is new or send it to a channel. See the [guide](crate::guide::reads).
     pub fn watch(&self, mut look: impl FnMut(&S) -> ControlFlow<()> + Send + 'static) {
         let look = move |state: &dyn Any| match state.downcast_ref::<S>() {
             Some(state) => look(state),
@@ -202,12 +205,14 @@ impl<S: Service> Node<S> {
         });
     }
 
-    /// Writes a backup of the state of this node to a file, while the node goes on. A new cluster
-    /// can begin with it, see [`Bootstrap::from_backup`]. This blocks, and the state
-    /// may be stale. [`Client::backup`] does not, and has the latest one.
+    /// Writes a backup of this node's state to a file while the node keeps running. To restore it,
+    /// see [`Bootstrap::from_backup`].
+    ///
+    /// This blocks, and the state may be stale. [`Client::backup`] does not block, and gets the
+    /// latest state.
     ///
     /// # Errors
-    /// Those of [`read`](Self::read), and if the file cannot be written.
+    /// If [`read`](Self::read) would fail, or if the file cannot be written.
     pub fn backup(&self, path: impl AsRef<Path>) -> io::Result<()> {
         self.read(|_| ())?;
         self.inner.backup(path.as_ref().to_path_buf())
@@ -215,25 +220,26 @@ impl<S: Service> Node<S> {
 }
 
 impl<S> Node<S> {
-    /// Whether the node runs. If it does not, [`stopped`](Self::stopped) says why.
+    /// Whether the node is running. If it is not, [`stopped`](Self::stopped) tells you why.
     pub fn is_running(&self) -> bool {
         self.inner.published.get().result.is_none()
     }
 
-    /// Ends when the node has stopped, with the reason as its error if that is one, such as a full
-    /// disk. A method of the state may still be running.
+    /// Resolves when the node stops. If it stopped because of an error, such as a full disk, this
+    /// fails with that error. One of your methods may still be running at that point.
     pub fn stopped(&self) -> Pending<()> {
         self.inner.published.when(|published| published.result.clone())
     }
 
-    /// Stops the node. If it leads, it transfers the leadership first. The result is that of
-    /// [`stopped`](Self::stopped), and comes when all threads of the node have ended: no code of
-    /// the state runs any more, and the data directory may be opened again.
+    /// Stops the node, after handing over the leadership if it has it. Resolves with the same
+    /// result as [`stopped`](Self::stopped), but only once all of the node's threads have finished.
+    /// By then none of your methods is running, and you can open the data directory again.
     pub fn shutdown(&self) -> Pending<()> {
         self.end(Input::Event(Event::Shutdown))
     }
 
-    /// `shutdown().wait()`. Do not call it in a method or a watcher, for which it would wait.
+    /// Short for `shutdown().wait()`. Don't call this from a replicated method or a watcher,
+    /// because it would wait for itself.
     ///
     /// # Errors
     /// If the node had already stopped because of an error.
@@ -241,7 +247,8 @@ impl<S> Node<S> {
         self.shutdown().wait()
     }
 
-    /// Like [`stop`](Self::stop), but at once and without a transfer: a crash, for tests.
+    /// Like [`stop`](Self::stop), but stops immediately without handing over the leadership. Use
+    /// this to simulate a crash in tests.
     ///
     /// # Errors
     /// If the node had already stopped because of an error.
@@ -258,7 +265,7 @@ impl<S> Node<S> {
     }
 }
 
-/// Shows the state to a function of the user.
+/// Runs a user's function on the state, turning a panic into an error.
 fn show<S: Service, R>(state: &dyn Any, look: impl FnOnce(&S) -> R) -> Result<R, Error> {
     let result = catch_unwind(AssertUnwindSafe(|| state.downcast_ref().map(look)));
     result

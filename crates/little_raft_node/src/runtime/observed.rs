@@ -1,11 +1,11 @@
-//! Values that change, and those who wait for them to.
+//! A shared value that others can wait on, until it satisfies a condition of their choice.
 
 use super::pending::{Pending, Promise, pending};
 use little_raft_logic::error::Error;
 use std::fmt;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Looks at the value. Returns whether its wait is over.
+/// Called after each change. Returns true when it is done waiting and can be removed.
 type Waiter<V> = Box<dyn FnMut(&V) -> bool + Send>;
 
 #[derive(Default)]
@@ -34,20 +34,22 @@ impl<V: Clone> Observed<V> {
         waiters.retain_mut(|is_over| !is_over(value));
     }
 
-    /// Ends when a function returns a result for the value, now or after a change.
+    /// Resolves with the first `Some` that `outcome` returns. It is called once now, and again
+    /// after every change.
     pub(super) fn when<R: Send + 'static>(
         &self, outcome: impl Fn(&V) -> Option<Result<R, Error>> + Send + 'static,
     ) -> Pending<R> {
         let (promise, pending) = pending();
         let mut promise = Some(promise);
         self.lock().waiters.push(Box::new(move |value| keep(&mut promise, || outcome(value))));
-        // This also forgets those that nobody waits for any more.
+        // Run the new waiter. This also removes waiters whose `Pending` has been dropped.
         self.update(|_| {});
         pending
     }
 }
 
-/// Keeps a promise if there is an outcome. Returns whether it is kept, or not wanted any more.
+/// Fulfils `promise` if `outcome` returns a result. Returns true if there is nothing left to do,
+/// because the promise is fulfilled or nobody is waiting for it any more.
 pub(super) fn keep<R>(
     promise: &mut Option<Promise<R>>, outcome: impl FnOnce() -> Option<Result<R, Error>>,
 ) -> bool {

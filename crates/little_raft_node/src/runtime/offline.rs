@@ -1,4 +1,9 @@
-//! What can be done with the files of a node that does not run. None of it changes them.
+//! Tools that work on backups and on the data directory of a stopped node: inspecting, recovering,
+//! trying out a migration, and converting to and from a store's own format.
+//!
+//! You typically use these when the files are all that is left of your data, so none of them
+//! modifies its input. When one needs a durable state to work on, it builds that in a scratch
+//! directory.
 
 use crate::storage::data_dir::{Wal, read_call, read_commit, read_metadata};
 use crate::storage::files::{STATE_STACK, explained, spawn};
@@ -20,14 +25,14 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{fmt, fs};
 
-/// What a sound data directory or backup holds. As text, it is a report.
+/// What an intact data directory or backup contains. Its `Display` output is a readable report.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Inspection {
     /// A data directory.
     DataDir(DataDirSummary),
     /// A backup.
     Backup {
-        /// The time of its latest entry, in seconds since 1970.
+        /// The cluster time of its last entry, in seconds since 1970.
         time: u64,
         /// The term of that entry.
         term: usize,
@@ -40,29 +45,31 @@ pub enum Inspection {
 pub struct DataDirSummary {
     /// The name of its cluster.
     pub cluster: String,
-    /// Its node.
+    /// The ID of the node that it belongs to.
     pub node: NodeID,
-    /// The log index of its snapshot, or 0.
+    /// The log index of its snapshot, or 0 if it has none.
     pub snapshot_index: usize,
-    /// Entries up to this index are known to be committed. Later ones may be, or not.
+    /// Entries up to this index are known to be committed. Later ones may or may not be.
     pub commit_index: usize,
     /// The index of its last entry.
     pub last_index: usize,
-    /// The term of that entry. Of two directories, the one with the greater term has more, and
-    /// with equal terms the one with the greater index (§5.4.1).
+    /// The term of its last entry. Of two directories, the one with the higher term is more up to
+    /// date, or the one with the higher index if the terms are equal (§5.4.1).
     pub last_term: usize,
-    /// The call in which its latest process has ended.
+    /// The call that was running when the node's process last ended, if there was one.
     pub crashed_in: Option<CallSite>,
-    /// Why no node starts with it, although it can be recovered.
+    /// If a node would refuse to start from this directory, the reason. You can still recover from
+    /// it.
     pub defect: Option<String>,
 }
 
-/// Checks all checksums of a data directory or a backup, and that this program can load a state
-/// in memory from it. The store of a durable state is not opened, because that may change it.
+/// Verifies all checksums in a data directory or a backup. For an in-memory state, this also checks
+/// that this program can load it. We don't open the store of a durable state, because that could
+/// modify it.
 ///
 /// # Errors
-/// [`ErrorKind::Corrupt`] if it is corrupt or of another kind, and [`ErrorKind::Io`] if it cannot
-/// be read or its node runs.
+/// [`ErrorKind::Corrupt`] if the path is corrupt or is neither a data directory nor a backup, and
+/// [`ErrorKind::Io`] if it cannot be read or its node is running.
 pub fn inspect<S: Service>(path: impl AsRef<Path>) -> Result<Inspection, Error> {
     inspect_with(Program::of::<S>(), path.as_ref().to_path_buf())
 }
@@ -82,16 +89,18 @@ fn inspect_with(program: Program, path: PathBuf) -> Result<Inspection, Error> {
     })
 }
 
-/// Writes a backup with everything that one data directory has, for a cluster that has lost its
-/// quorum for good. [Restore](crate::Bootstrap::from_backup) it as a new cluster.
+/// Writes a backup with everything that one data directory contains. This is for a cluster that has
+/// lost its quorum for good. [Restore](crate::Bootstrap::from_backup) the backup as a new cluster.
 ///
-/// All entries of the log are applied, also those that may not have been committed, and whatever
-/// other nodes had returned for them. With `before`, that log index and all later ones are left
-/// out. If it is committed, it must be that of the write in which the latest process has ended. The
-/// summary's `last_index` is the last one in the backup.
+/// We apply every entry in the log, including those that may not have been committed, and
+/// regardless of the results that other nodes got for them. If you pass `before`, we leave out that
+/// log index and all later ones. It may only be a committed index if it belongs to the write during
+/// which the node last crashed. In the returned summary, `last_index` is the last entry in the
+/// backup.
 ///
 /// # Errors
-/// Those of [`inspect`], if this program cannot apply an entry, and if the file cannot be written.
+/// If [`inspect`] would fail, if this program cannot apply an entry, or if the file cannot be
+/// written.
 pub fn recover<S: Service>(
     data_dir: impl AsRef<Path>, backup: impl AsRef<Path>, before: Option<usize>,
 ) -> Result<DataDirSummary, Error> {
@@ -118,7 +127,7 @@ fn recover_with(
             );
             return Err(Error::new(ErrorKind::InvalidConfig, text));
         }
-        // A durable state is changed in a copy beside the backup.
+        // Replaying changes a durable state, so we work on a copy next to the backup.
         let scratch = scratch_beside(&backup);
         let last = write_recovered(&program, &dir, &log, before, &scratch, &backup);
         let _ = fs::remove_dir_all(scratch);
@@ -127,7 +136,7 @@ fn recover_with(
     })
 }
 
-/// Returns the last entry in the backup.
+/// Replays the log into a backup, and returns the last entry in that backup.
 fn write_recovered(
     program: &Program, dir: &Path, log: &NodeUpdate, before: Option<usize>, scratch: &Path,
     backup: &Path,
@@ -150,7 +159,7 @@ fn write_recovered(
 /// Returns the cluster version of the backup, and how long the migration took.
 ///
 /// # Errors
-/// [`ErrorKind::IncompatibleProgram`] if the migration fails, and those of [`inspect`].
+/// [`ErrorKind::IncompatibleProgram`] if the migration fails, or any error of [`inspect`].
 pub fn try_migration<S: Service>(backup: impl AsRef<Path>) -> Result<(u32, Duration), Error> {
     let program = Program::of::<S>();
     let backup = backup.as_ref().to_path_buf();
@@ -177,7 +186,7 @@ fn migrate_backup(
 /// database. The file lacks the node's sessions and idempotency keys.
 ///
 /// # Errors
-/// If `file` exists already or cannot be written, if the backup is corrupt, and if the state does
+/// If `file` already exists or cannot be written, if the backup is corrupt, or if the state does
 /// not implement [`Durable::unpack`](crate::Durable::unpack).
 pub fn unpack<S: Service>(backup: impl AsRef<Path>, file: impl AsRef<Path>) -> Result<(), Error> {
     unpack_with(&Program::of::<S>(), backup.as_ref(), file.as_ref())
@@ -185,7 +194,7 @@ pub fn unpack<S: Service>(backup: impl AsRef<Path>, file: impl AsRef<Path>) -> R
 
 fn unpack_with(program: &Program, backup: &Path, file: &Path) -> Result<(), Error> {
     refuse_to_overwrite(file)?;
-    // We only know at the end whether the backup is sound, so the file gets its name last.
+    // We only know at the end whether the backup is intact, so the file gets its real name last.
     let scratch = scratch_beside(file);
     let unpacked = snapshot::unpack(program, &mut snapshots::open(backup)?, &scratch)
         .and_then(|()| fs::rename(&scratch, file));
@@ -194,13 +203,13 @@ fn unpack_with(program: &Program, backup: &Path, file: &Path) -> Result<(), Erro
         .map_err(|error| explained(&error, format!("cannot unpack {}", backup.display())))?)
 }
 
-/// Writes a new backup with the data in a file of the store's own format, such as an existing SQLite
-/// database. [Restore](crate::Bootstrap::from_backup) it to begin a cluster with that data. The
-/// file is not changed.
+/// Creates a backup from a file in the store's own format, such as an existing SQLite database.
+/// [Restore](crate::Bootstrap::from_backup) it to start a cluster with that data. The file itself
+/// is not changed.
 ///
 /// # Errors
-/// [`ErrorKind::IncompatibleProgram`] if [`Durable::adopt`](crate::Durable::adopt) refuses the file,
-/// and if `backup` exists already or cannot be written.
+/// [`ErrorKind::IncompatibleProgram`] if [`Durable::adopt`](crate::Durable::adopt) refuses the
+/// file. Also fails if `backup` already exists or cannot be written.
 pub fn pack<S: Service>(file: impl AsRef<Path>, backup: impl AsRef<Path>) -> Result<(), Error> {
     pack_with(&Program::of::<S>(), file.as_ref(), backup.as_ref())
 }
@@ -211,7 +220,7 @@ fn pack_with(program: &Program, file: &Path, backup: &Path) -> Result<(), Error>
     let write = || {
         let dir = StateDirs::new(&scratch, program.is_durable).create()?;
         let machine = Machine::adopt(program, &dir, file)?;
-        write_state(backup, &|| Ok(()), || Ok(machine.capture()))?;
+        write_state(backup, &|_| Ok(()), || Ok(machine.capture()))?;
         Ok(())
     };
     let written = write();
@@ -228,7 +237,8 @@ fn refuse_to_overwrite(path: &Path) -> Result<(), Error> {
     Ok(())
 }
 
-/// An unused name on the same disk, which has room for a state if the file has.
+/// Returns an unused path next to `file`. A disk that is meant to hold that file is more likely to
+/// have room for a whole state than the system's temporary directory is.
 fn scratch_beside(file: &Path) -> PathBuf {
     file.with_extension(format!("{:08x}", rand::random::<u32>()))
 }
@@ -271,7 +281,8 @@ fn read_data_dir(dir: &Path) -> Result<(DataDirSummary, NodeUpdate), Error> {
     Ok((summary, log))
 }
 
-/// The file of a log's snapshot, after its checksum was verified.
+/// Verifies the checksum of the log's snapshot file and opens it. Returns `None` if there is no
+/// file.
 fn open_snapshot(dir: &Path, log: &NodeUpdate) -> io::Result<Option<Box<dyn Read>>> {
     let Some(file) = log.snapshot.as_ref().and_then(|snapshot| snapshot.data.file.as_ref()) else {
         return Ok(None);

@@ -1,18 +1,18 @@
-//! Results that a thread waits for, or a task of any async runtime.
+//! A result that you can either block on or await in any async runtime.
 
 use little_raft_logic::error::{Error, ErrorKind};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-/// A result that a [`Node`](crate::Node) will have. Call [`wait`](Self::wait) in a thread, or
-/// `.await` it in any async runtime. Its error is [`ErrorKind::Stopped`] if the node stops first.
+/// A future result from a [`Node`](crate::Node). Block on it with [`wait`](Self::wait), or `.await`
+/// it in any async runtime. It fails with [`ErrorKind::Stopped`] if the node stops first.
 #[derive(Debug)]
 #[must_use = "`wait` for the result, or `.await` it"]
 pub struct Pending<R> {
     receiver: oneshot::AsyncReceiver<Result<R, Error>>,
 }
 
-/// Where the result of a [`Pending`] goes.
+/// The sending side of a [`Pending`].
 pub(super) type Promise<R> = oneshot::Sender<Result<R, Error>>;
 
 pub(super) fn pending<R>() -> (Promise<R>, Pending<R>) {
@@ -28,7 +28,7 @@ impl<R> Pending<R> {
     /// Blocks this thread until there is a result.
     ///
     /// # Errors
-    /// Those of the method that has returned this.
+    /// See the method that returned this `Pending`.
     pub fn wait(self) -> Result<R, Error> {
         pollster::block_on(self)
     }

@@ -1,4 +1,4 @@
-//! Threads that do what may block, so that the event loop never does.
+//! Threads for blocking work, which keep it off the event loop.
 
 use crate::storage::files::spawn;
 use crossbeam_channel::{Sender, unbounded};
@@ -7,10 +7,11 @@ use std::thread::JoinHandle;
 
 type Job<C> = Box<dyn FnOnce(&mut C) + Send>;
 
-/// A thread that owns a `C`, and runs jobs with it in their order. Dropping it waits for them all.
+/// A thread that owns a `C` and runs jobs on it in order. Dropping the worker waits for all its
+/// jobs.
 #[derive(Debug)]
 pub(super) struct Worker<C> {
-    /// `None` ends the thread.
+    /// Setting this to `None` closes the queue, which stops the thread.
     jobs: Option<Sender<Job<C>>>,
     thread: Option<JoinHandle<()>>,
 }

@@ -1,5 +1,6 @@
-//! The small files of the data directory, which `docs/node.md` describes. Each holds postcard and a
-//! CRC-32. The file `node` has a header line before them.
+//! The small files in the data directory: `node`, `commit` and `call`, which `docs/node.md`
+//! describes. Each holds a postcard value followed by a CRC-32, and `node` also starts with a
+//! header line.
 
 use crate::storage::files::{FORMAT, explained, invalid, read_file, size_of_dir, write_file};
 use little_raft::LogId;
@@ -20,9 +21,10 @@ pub(crate) type Wal = DiskStorage<Batch, SnapshotHeader>;
 
 /// Opens the WAL, and creates it if it is missing.
 ///
-/// That is safe for a node, because it is the file `node` that makes a directory a replica: a new
-/// directory gets a new replica ID, and a missing log is noticed. Those IDs are drawn later than the
-/// WAL is created, so we label the WAL with the name of the cluster and the node ID instead.
+/// Creating a missing WAL is normally dangerous, but it is safe here, because a node's identity
+/// comes from the file `node`. A new directory gets a new replica ID, and we notice if an existing
+/// one has lost its log. The replica and cluster IDs don't exist yet when we create the WAL, so we
+/// label it with the cluster's name and the node ID instead.
 pub(crate) fn open_wal(config: &Config) -> io::Result<Wal> {
     let dir = config.data_dir.join("log");
     let cluster = u64::from(crc32fast::hash(config.cluster.as_bytes())).into();
@@ -36,14 +38,14 @@ pub(crate) fn open_wal(config: &Config) -> io::Result<Wal> {
     }
 }
 
-/// How full the disk of a data directory is, or `None` if the system cannot tell.
+/// Measures the disk that holds a data directory. Returns `None` if the system cannot tell us.
 pub(crate) fn disk_usage(dir: &Path) -> Option<DiskUsage> {
     let disk = fs4::statvfs(dir).ok()?;
     let store = size_of_dir(&dir.join("state"));
     Some(DiskUsage { free: disk.available_space(), size: disk.total_space(), store })
 }
 
-/// The first line of the file `node`. It names the format of the whole directory.
+/// The first line of the file `node`, which gives the format version of the whole directory.
 fn header_line() -> String {
     format!("little_raft_node data {FORMAT}\n")
 }
@@ -53,7 +55,8 @@ pub(super) fn with_checksum(mut bytes: Vec<u8>) -> Vec<u8> {
     bytes
 }
 
-/// Reads a value and its checksum. Anything may follow them.
+/// Decodes a value and verifies its checksum. We ignore any bytes after that, because a file that
+/// is overwritten in place may still end with the remains of a longer value.
 pub(super) fn checked<V: DeserializeOwned>(bytes: &[u8]) -> Option<V> {
     let (value, rest) = postcard::take_from_bytes(bytes).ok()?;
     let checksum = crc32fast::hash(&bytes[..bytes.len() - rest.len()]);
@@ -82,7 +85,7 @@ pub(crate) fn write_metadata(dir: &Path, metadata: &Metadata) -> io::Result<()> 
     })
 }
 
-/// The start of the log if the file is missing or torn.
+/// Reads the recorded commit position. Returns the start of the log if the file is missing or torn.
 pub(crate) fn read_commit(dir: &Path) -> io::Result<LogId> {
     Ok(read_file(&dir.join("commit"))?.and_then(|bytes| checked(&bytes)).unwrap_or_default())
 }
@@ -91,20 +94,21 @@ pub(crate) fn write_commit(dir: &Path, position: LogId) -> io::Result<()> {
     overwrite(&open_in_place(&dir.join("commit"))?, &position)
 }
 
-/// The call in which the latest process has ended.
+/// Returns the call that was running when the node's process last ended, if there was one.
 pub(crate) fn read_call(dir: &Path) -> io::Result<Option<CallSite>> {
     let call = read_file(&dir.join("call"))?.and_then(|bytes| checked::<CallSite>(&bytes));
     Ok(call.filter(|call| !call.method.is_empty()))
 }
 
-/// Returns a function that records the call that runs. If that fails, a crash has no name.
+/// Returns a function that records which call is running. It ignores errors, since the worst that
+/// can happen is that we cannot name the call after a crash.
 pub(crate) fn call_recorder(dir: &Path) -> io::Result<impl Fn(&CallSite) + use<>> {
     let file = open_in_place(&dir.join("call"))?;
     overwrite(&file, &CallSite::default())?;
     Ok(move |call: &CallSite| drop(overwrite(&file, call)))
 }
 
-/// If the file were truncated first, a crash could leave it empty.
+/// Opens a file without truncating it, because a crash right after truncating would leave it empty.
 fn open_in_place(path: &Path) -> io::Result<File> {
     let file = little_raft_disk::private_file().create(true).write(true).truncate(false).open(path);
     file.map_err(|error| explained(&error, format!("cannot write {}", path.display())))

@@ -1,4 +1,5 @@
-//! Files that are written as a whole or not at all.
+//! Helpers for writing files atomically and checking for disk space, and for starting a node's
+//! threads.
 
 use little_raft_disk::write_atomically;
 use little_raft_logic::logging::{label, with_label};
@@ -10,14 +11,15 @@ use std::path::Path;
 use std::thread::{self, JoinHandle};
 
 /// The format version of data directories, with their logs. Any other version is refused.
-pub(crate) const FORMAT: u32 = 7;
+pub(crate) const FORMAT: u32 = 6;
 
-/// We sync a large file after each this many bytes. If the system had to sync all of it at once, the
-/// WAL would have to wait for that. It takes a slow disk about a tenth of a second.
+/// We fsync a large file every time we have written this many bytes, which takes a slow disk about
+/// a tenth of a second. If we synced the whole file at once, the WAL's fsyncs would be stuck behind
+/// it.
 pub(crate) const STEP: u64 = 8 << 20;
 
-/// Writes a file that appears under its name when it is complete and durable. If `write` fails,
-/// an older file with this name stays as it is.
+/// Writes a file that only appears under its name once it is complete and durable. If `write`
+/// fails, any older file with that name is left as it was.
 pub(crate) fn write_file<R>(
     path: &Path, write: impl FnOnce(&mut NewFile<'_>) -> io::Result<R>,
 ) -> io::Result<R> {
@@ -119,19 +121,19 @@ fn allocated(file: &fs::Metadata) -> u64 {
     file.len()
 }
 
-/// The stack of a thread that clones, writes, loads or drops states. Each level of a nested state
-/// takes up to about 5 KB of it in a debug build, and we allow 10,000 levels. Only the part that is
-/// used takes memory, but all of it counts against `ulimit -v`.
+/// The stack size for threads that clone, write, load or drop states. In a debug build, each level
+/// of a nested state takes up to about 5 KB, and we allow 10,000 levels. Only the part of a stack
+/// that is actually used takes up memory, but all of it counts against `ulimit -v`.
 pub(crate) const STATE_STACK: usize = 64 << 20;
-/// The stack of the node's other threads: what a main thread usually gets, because a transport may
-/// run a program's worth of code on the event loop.
+/// The stack size for the node's other threads. This is what a main thread usually gets, because a
+/// transport may run a whole program's worth of code on the event loop.
 pub(crate) const PLAIN_STACK: usize = 8 << 20;
 
 thread_local! {
     static IS_NODE_THREAD: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Starts a thread of a node.
+/// Starts one of a node's threads, which inherits the current log label.
 pub(crate) fn spawn<R: Send + 'static>(
     name: &str, stack: usize, run: impl FnOnce() -> R + Send + 'static,
 ) -> io::Result<JoinHandle<R>> {
@@ -142,12 +144,12 @@ pub(crate) fn spawn<R: Send + 'static>(
     })
 }
 
-/// Whether [`spawn`] has started the current thread.
+/// Whether the current thread was started by [`spawn`].
 pub(crate) fn is_node_thread() -> bool {
     IS_NODE_THREAD.get()
 }
 
-/// Reads a file of the data directory. Nothing if there is none.
+/// Reads a whole file, or returns `None` if it does not exist.
 pub(crate) fn read_file(path: &Path) -> io::Result<Option<Vec<u8>>> {
     match fs::read(path) {
         Ok(bytes) => Ok(Some(bytes)),
@@ -156,12 +158,12 @@ pub(crate) fn read_file(path: &Path) -> io::Result<Option<Vec<u8>>> {
     }
 }
 
-/// The error of data that must not be used.
+/// The error for data that is corrupt or otherwise unusable.
 pub(crate) fn invalid(error: String) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, error)
 }
 
-/// An error that says what could not be done.
+/// Prefixes an error with a description of what failed.
 pub(crate) fn explained(error: &io::Error, what: String) -> io::Error {
     io::Error::new(error.kind(), format!("{what}: {error}"))
 }

@@ -1,4 +1,4 @@
-//! The files of a node. The WAL itself is `little_raft_disk`.
+//! The files in a node's data directory. The WAL itself is implemented by `little_raft_disk`.
 
 pub(crate) mod data_dir;
 pub(crate) mod files;

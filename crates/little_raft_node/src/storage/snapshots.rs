@@ -1,6 +1,8 @@
-//! Snapshots and backups as files: they are written, verified, sent in chunks, and deleted. Their
-//! format is in `little_raft_logic::fsm::snapshot`. The segments of the leader's archive share their
-//! directory, and hold a list of entries in postcard and a CRC-32.
+//! Writes, verifies, transfers and deletes snapshot and backup files. Their format is defined in
+//! `little_raft_logic::fsm::snapshot`.
+//!
+//! The segments of the leader's archive live in the same directory. Each holds a list of entries in
+//! postcard, followed by a CRC-32.
 
 use crate::storage::data_dir::{checked, with_checksum};
 use crate::storage::files::{
@@ -27,7 +29,7 @@ use std::path::{Path, PathBuf, absolute};
 /// Snapshots and backups are sent in chunks of this size.
 pub(crate) const CHUNK: u64 = 1 << 20;
 
-/// The directory, beside the snapshots, into which a backup is imported on trial.
+/// The subdirectory of `snapshots/` in which we do a trial import of a backup.
 const TRIAL: &str = "trial";
 
 /// Opens a snapshot or a backup for reading.
@@ -36,13 +38,14 @@ pub(crate) fn open(path: &Path) -> io::Result<BufReader<File>> {
     Ok(BufReader::with_capacity(CHUNK as usize, File::open(path).map_err(cannot_read)?))
 }
 
-/// Verifies a snapshot or a backup, and says what it holds.
+/// Verifies a snapshot or a backup, and returns what it contains.
 pub(crate) fn describe(path: &Path) -> io::Result<Description> {
     snapshot::describe(&mut open(path)?)
         .map_err(|error| explained(&error, format!("cannot use {}", path.display())))
 }
 
-/// Writes a state to a file. An older file with this name stays unless the new one can be loaded.
+/// Writes a state to a file. An older file with that name is only replaced if the new one can be
+/// loaded. `capture` is called a second time if the state has to fall back to RON.
 pub(crate) fn write_state(
     path: &Path, before_step: BeforeStep<'_>, mut capture: impl FnMut() -> io::Result<Captured>,
 ) -> io::Result<Description> {
@@ -56,8 +59,8 @@ pub(crate) fn write_state(
     })
 }
 
-/// Like [`write_state`], for an export or a backup. Reports its progress, and fails instead of using
-/// the reserve.
+/// Like [`write_state`], but for an export or a backup. It reports its progress, and fails rather
+/// than eat into the disk's reserve.
 pub(crate) fn write_copy(
     path: &Path, counters: &DiskCounters, capture: impl FnMut() -> io::Result<Captured>,
 ) -> io::Result<Description> {
@@ -74,7 +77,7 @@ pub(crate) fn write_copy(
     result
 }
 
-/// The directory `snapshots/` of a node.
+/// A node's `snapshots/` directory.
 #[derive(Clone, Debug)]
 pub(crate) struct Snapshots {
     dir: PathBuf,
@@ -89,7 +92,7 @@ impl Snapshots {
         little_raft_disk::create_dir(&dir)?;
         let _ = fs::remove_dir_all(dir.join(TRIAL));
         let snapshots = Snapshots { dir, program, counters };
-        // A crash has interrupted the writing of these.
+        // These were still being written when the previous run ended.
         snapshots.delete_if(|name| name.ends_with(".new"));
         Ok(snapshots)
     }
@@ -102,7 +105,7 @@ impl Snapshots {
     pub(crate) fn write(
         &self, purpose: Purpose, capture: impl FnMut() -> io::Result<Captured>,
     ) -> io::Result<(LogId, SnapshotFile)> {
-        // The name has the last entry in it, which we know only afterwards.
+        // The file's name includes its last entry, which we only know after capturing the state.
         let unnamed = self.path("snapshot.new");
         let description = match purpose {
             Purpose::Checkpoint => write_state(&unnamed, &|| Ok(()), capture)?,
@@ -131,12 +134,12 @@ impl Snapshots {
         checked(&bytes).ok_or_else(|| invalid(format!("{} is corrupt", path.display())))
     }
 
-    /// Whether a snapshot is missing, or not what was written.
+    /// Whether a snapshot is missing, or no longer matches what was written.
     pub(crate) fn is_corrupt(&self, file: &SnapshotFile) -> bool {
         describe(&self.path(&file.name)).and_then(|found| found.expect(file)).is_err()
     }
 
-    /// A chunk of a snapshot, or `None` if the file is gone.
+    /// Reads one chunk of a snapshot, or returns `None` if the file is gone.
     pub(crate) fn read_chunk(&self, name: &str, offset: u64) -> Option<Vec<u8>> {
         let mut file = File::open(self.dir.join(name)).ok()?;
         file.seek(SeekFrom::Start(offset)).ok()?;
@@ -146,12 +149,14 @@ impl Snapshots {
     }
 
     /// Appends a chunk to a snapshot from a peer or a backup from a client, and returns how many
-    /// bytes of it are here. The last one gets the file checked and named, which may take long.
+    /// bytes of the file we have now. After the last chunk, we verify the file and give it its
+    /// final name, which can take a long time.
     pub(crate) fn store_chunk(
         &self, file: &SnapshotFile, chunk: &[u8], is_backup: bool,
     ) -> io::Result<u64> {
         let part = format!("{}.part", file.name);
-        // This begins a transfer. The file may be here already; a missing one counts as corrupt.
+        // An empty chunk starts a transfer. We may already have the whole file, in which case it is
+        // not corrupt; a missing file counts as corrupt.
         if chunk.is_empty() {
             if !self.is_corrupt(file) {
                 return Ok(file.size);
@@ -174,7 +179,8 @@ impl Snapshots {
             }
             return Ok(size);
         }
-        // After a failed sync, another one would succeed, although the disk may lack something.
+        // If the fsync fails, we have to start over. A second one would succeed, even though some
+        // of the data may never have reached the disk.
         if let Err(error) = to.sync_all().and_then(|()| describe(&path)?.expect(file)) {
             self.delete(&file.name);
             return Err(io::Error::new(error.kind(), "it arrived corrupt, and is fetched again"));
@@ -205,7 +211,7 @@ impl Snapshots {
         Err(io::Error::other(format!("this program cannot import the backup: {reason}")))
     }
 
-    /// The names of all segments and snapshots, including those of which only a part is here.
+    /// Returns the names of all archive segments and snapshots, including partial downloads.
     pub(crate) fn list(&self) -> io::Result<BTreeSet<String>> {
         let mut names = BTreeSet::new();
         for file in fs::read_dir(&self.dir)? {
@@ -217,7 +223,7 @@ impl Snapshots {
         Ok(names)
     }
 
-    /// Deletes a file, or the part of it that is here.
+    /// Deletes a file, or its partial download.
     pub(crate) fn delete(&self, name: &str) {
         let _ = fs::remove_file(self.path(name));
         let _ = fs::remove_file(self.path(&format!("{name}.part")));

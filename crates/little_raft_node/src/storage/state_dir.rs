@@ -1,8 +1,10 @@
-//! The directories of a durable state: `state/NAME/`, and the file `state/current` with that name.
+//! The directories of a durable state. The store lives in `state/NAME/`, and the file
+//! `state/current` says which `NAME` is in use.
 //!
-//! A snapshot is imported into a new directory, which counts only when it is complete. Until then,
-//! an empty store counts. All other directories are deleted, also at each start. No name is used twice, because an export may still have the
-//! files of the old one open.
+//! We cannot replace a store atomically, but we can replace that file. So we import a snapshot into
+//! a new directory, and only make it current once it is complete. Until then, an empty store is
+//! current. Any other directories are deleted, both after a switch and at startup. We never reuse a
+//! name, because an export may still have the old directory's files open.
 
 use crate::storage::files::{invalid, read_file, write_file};
 use little_raft_disk::{create_dir, sync_dir};
@@ -14,7 +16,7 @@ const CURRENT: &str = "current";
 
 #[derive(Clone, Debug)]
 pub(crate) struct StateDirs {
-    /// `None` for a state in memory. Its directories are empty paths.
+    /// `None` for an in-memory state, for which all methods return an empty path.
     root: Option<PathBuf>,
 }
 
@@ -23,7 +25,7 @@ impl StateDirs {
         StateDirs { root: is_durable.then(|| data_dir.join("state")) }
     }
 
-    /// The directory that counts, if there is one.
+    /// The current directory, if there is one.
     pub(crate) fn current(&self) -> io::Result<Option<PathBuf>> {
         let Some(root) = &self.root else { return Ok(None) };
         let content = read_file(&root.join(CURRENT))?.unwrap_or_default();
@@ -33,7 +35,8 @@ impl StateDirs {
         Ok((is_name && dir.is_dir()).then_some(dir))
     }
 
-    /// The directory with which a node starts. Deletes all others.
+    /// Returns the directory that the node starts with, creating it if necessary, and deletes all
+    /// others.
     pub(crate) fn open(&self) -> io::Result<PathBuf> {
         let Some(root) = &self.root else { return Ok(PathBuf::new()) };
         if let Some(dir) = self.current()? {
@@ -49,14 +52,14 @@ impl StateDirs {
                 file.display()
             )));
         }
-        // The name comes first, so that no crash leaves a directory without one.
+        // Write the name first, so that a crash can never leave a directory without `current`.
         let name = new_name();
         write_file(&root.join(CURRENT), |to| to.write_all(name.as_bytes()))?;
         create_dir(&root.join(&name))?;
         Ok(root.join(name))
     }
 
-    /// A new, empty directory.
+    /// Creates a new, empty directory.
     pub(crate) fn create(&self) -> io::Result<PathBuf> {
         let Some(root) = &self.root else { return Ok(PathBuf::new()) };
         let dir = root.join(new_name());
@@ -64,7 +67,7 @@ impl StateDirs {
         Ok(dir)
     }
 
-    /// Makes a directory the one that counts, and deletes all others.
+    /// Makes `dir` the current directory, and deletes all others.
     pub(crate) fn keep_only(&self, dir: &Path) -> io::Result<()> {
         let (Some(root), Some(name)) = (&self.root, dir.file_name()) else { return Ok(()) };
         sync_dir(dir)?;
@@ -85,7 +88,7 @@ fn new_name() -> String {
     format!("{:016x}", rand::random::<u64>())
 }
 
-/// Copies all that is in a directory into another one, which exists.
+/// Recursively copies the contents of `from` into `to`, which must already exist.
 ///
 /// # Errors
 /// If a file cannot be read or written.
