@@ -1,10 +1,9 @@
 //! How a leader is elected (§5.2).
 //!
 //! A replica that has not heard from a leader for an election timeout campaigns in two rounds.
-//! First it asks for *pre-votes*, which change nothing on either side. Only if a quorum would elect
-//! it does it increment its term and ask for real votes. Without the first round, a replica that is
-//! cut off would keep incrementing its term, and depose a healthy leader on its return
-//! (thesis §9.6).
+//! First it asks for *pre-votes*, which promise nothing. Only if a quorum would elect it does it
+//! increment its term and ask for real votes. Without the first round, a replica that is cut off
+//! would keep incrementing its term, and depose a healthy leader on its return (thesis §9.6).
 //!
 //! Each time a follower hears from its leader, it grants the leader a *lease* that lasts for the
 //! minimum election timeout. While the lease runs, it won't help anybody replace that leader

@@ -140,9 +140,8 @@ pub struct Timeouts {
     pub blocked: Duration,
     /// A client gives up on a membership change after this long if it needs nodes that are down.
     pub unavailable: Duration,
-    /// How long a status request or a backup waits for a silent node, and how long an in-process
-    /// read waits for the state to catch up. This is also how far a node may lag and still count as
-    /// caught up.
+    /// How long a status request or a backup waits for a silent node, and how long a read waits for
+    /// the state to catch up. This is also how far a node may lag and still count as caught up.
     pub request: Duration,
     /// How long a starting node waits for its own name to appear in the DNS.
     pub resolve: Duration,

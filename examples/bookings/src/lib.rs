@@ -1,4 +1,5 @@
-//! Seats for events. A seat is held for some minutes. Then it is paid, or free again.
+//! Sells seats for events. A customer holds a seat for a few minutes, and then either pays or loses
+//! it.
 
 pub mod outbox;
 pub mod web;
@@ -10,43 +11,43 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
 
-/// The event, the row, and the number in the row.
+/// The event, the row, and the seat's number in that row.
 pub type Seat = (Uuid, u16, u16);
 
-/// What every server keeps.
+/// The replicated state, of which every server has a copy.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct Bookings {
     events: BTreeMap<Uuid, Event>,
     /// The seats that are not free.
     bookings: BTreeMap<Seat, Booking>,
-    /// When holds end, the next one first.
+    /// When each hold ends, earliest first.
     ends: BTreeSet<(DateTime<Utc>, Seat)>,
-    /// How often a seat was not paid in time. The first version did not count that.
+    /// How many holds have expired without payment. The first version did not count these.
     #[serde(default)]
     lapsed: u32,
-    /// The paid seats whose confirmation is not known to have arrived.
+    /// The paid seats whose confirmation we don't know to have arrived yet.
     #[serde(default)]
     outbox: BTreeSet<Seat>,
-    /// The latest term in which a leader has claimed them.
+    /// The latest term in which a leader claimed the outbox.
     #[serde(default)]
     claimed_in: usize,
 }
 
-/// What the webhook learns about a seat that was paid.
+/// What we tell the webhook about a seat that has been paid for.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Confirmation {
-    /// The seat. It is sold once, so the receiver knows a duplicate by it.
+    /// The seat. Each seat is only sold once, so the receiver can use this to detect duplicates.
     pub seat: Seat,
-    /// Who has paid, and how much.
+    /// Who paid, and how much.
     pub booking: Booking,
 }
 
 /// Something that people come to see.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Event {
-    /// What it is.
+    /// The event's title.
     pub name: String,
-    /// When it begins. No seat can be held after that.
+    /// When the event begins. No seats can be held after that.
     pub begins: DateTime<Utc>,
     /// What a seat costs.
     pub price: Decimal,
@@ -60,47 +61,47 @@ pub struct Event {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "state", rename_all = "snake_case")]
 pub enum Booking {
-    /// It is held for a customer, who has to pay.
+    /// The seat is held for a customer, who still has to pay.
     Held {
         /// Who holds it.
         customer: String,
-        /// When it is free again.
+        /// When the hold expires.
         until: DateTime<Utc>,
     },
-    /// It is sold.
+    /// The seat is sold.
     Paid {
-        /// Who has paid.
+        /// Who paid.
         customer: String,
-        /// How much.
+        /// How much they paid.
         price: Decimal,
     },
 }
 
-/// Why a customer does not get what he wants.
+/// Why we turned a customer down.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "problem", rename_all = "snake_case")]
 pub enum Refusal {
-    /// There is no such seat, or the event has begun.
+    /// There is no such seat, or the event has already begun.
     NotForSale,
     /// Another customer has the seat.
     Taken,
-    /// The customer does not hold the seat, or not any more.
+    /// The customer does not hold the seat, or the hold has expired.
     NotHeld,
-    /// This is what the seat costs.
+    /// The customer offered the wrong amount.
     WrongPrice {
-        /// The right price.
+        /// What the seat costs.
         price: Decimal,
     },
 }
 
 #[replicated(version = 2)]
 impl Bookings {
-    /// Adds an event, or changes it.
+    /// Adds an event, or replaces the one with this ID.
     pub fn set_event(&mut self, id: Uuid, event: Event) {
         self.events.insert(id, event);
     }
 
-    /// Holds a seat for a customer. Returns when it is free again.
+    /// Holds a seat for a customer, and returns when the hold expires.
     pub fn hold(&mut self, seat: Seat, customer: &str) -> Result<DateTime<Utc>, Refusal> {
         let now: DateTime<Utc> = now().into();
         let (event, row, number) = seat;
@@ -112,7 +113,7 @@ impl Bookings {
         if self.bookings.contains_key(&seat) {
             return Err(Refusal::Taken);
         }
-        // The first version gave them ten minutes.
+        // The first version only gave customers ten minutes.
         let until = now + TimeDelta::minutes(if version() >= 2 { 15 } else { 10 });
         self.ends.insert((until, seat));
         self.bookings.insert(seat, Booking::Held { customer: customer.to_string(), until });
@@ -138,7 +139,8 @@ impl Bookings {
         Ok(())
     }
 
-    /// Claims the next confirmations for the leader of the present term. Returns that term, too.
+    /// Claims the next confirmations for the leader of the current term, and returns them along
+    /// with that term.
     pub fn claim(&mut self) -> (usize, Vec<Confirmation>) {
         self.claimed_in = term();
         let confirmation = |seat: &Seat| {
@@ -147,8 +149,8 @@ impl Bookings {
         (self.claimed_in, self.outbox.iter().take(100).filter_map(confirmation).collect())
     }
 
-    /// The confirmation for a seat has arrived. That does not count if a later leader has claimed
-    /// it.
+    /// Records that a seat's confirmation has arrived. We ignore this if a later leader has claimed
+    /// the outbox since.
     pub fn acknowledge(&mut self, seat: Seat, term: usize) -> bool {
         term >= self.claimed_in && self.outbox.remove(&seat)
     }
@@ -175,8 +177,7 @@ impl Bookings {
         self.events.clone()
     }
 
-    /// The seats of an event that are not free, each as its row, its number, and what has become of
-    /// it.
+    /// The seats of an event that are not free, each as its row, its number and its booking.
     pub fn bookings(&self, event: Uuid) -> Vec<(u16, u16, Booking)> {
         let seats = self.bookings.range((event, 0, 0)..=(event, u16::MAX, u16::MAX));
         seats.map(|((_, row, number), booking)| (*row, *number, booking.clone())).collect()

@@ -1,4 +1,4 @@
-//! A server of the cluster. See README.md.
+//! One server of the cluster. See README.md.
 
 use bookings::{Bookings, outbox, web};
 use little_raft_cli::serve_while;

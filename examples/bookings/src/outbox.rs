@@ -1,5 +1,9 @@
-//! Sends a confirmation for each paid seat to a webhook: from the leader only, at least once, and
-//! fenced.
+//! Sends a confirmation to a webhook for each paid seat.
+//!
+//! Replicated methods cannot do I/O, so `pay` only puts the seat into an outbox in the state. A
+//! thread on the leader then sends the confirmation, and removes it from the outbox afterwards. If
+//! the leader crashes in between, its successor sends it again, so each confirmation arrives at
+//! least once.
 
 use crate::{Bookings, BookingsClient};
 use little_raft_node::{Error, Leadership, Node};
@@ -7,14 +11,14 @@ use std::thread;
 use std::time::Duration;
 use ureq::Agent;
 
-/// The pause after a failure.
+/// How long we wait before retrying after a failure.
 const BACKOFF: Duration = Duration::from_millis(200);
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Works whenever this node leads.
+/// Sends confirmations whenever this node is the leader.
 ///
 /// # Errors
-/// It ends only when the node has stopped.
+/// This only returns when the node has stopped.
 pub fn run(node: &Node<Bookings>, url: &str) -> Result<(), Error> {
     let bookings = node.client();
     let agent = Agent::config_builder().timeout_global(Some(TIMEOUT)).build().new_agent();
@@ -32,8 +36,10 @@ pub fn run(node: &Node<Bookings>, url: &str) -> Result<(), Error> {
     }
 }
 
-/// Claims, acts, and acknowledges. This node may be deposed at any moment without knowing it. So
-/// each request carries the term, and the receiver refuses one below the greatest that it has seen.
+/// Claims a batch of confirmations, sends them, and acknowledges them.
+///
+/// This node may be deposed at any moment without knowing it. So each request carries our term as a
+/// fencing token, and the receiver should reject any term below the highest that it has seen.
 fn deliver(
     bookings: &BookingsClient, term: usize, agent: &Agent, url: &str,
 ) -> Result<(), Box<dyn std::error::Error>> {

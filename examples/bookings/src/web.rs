@@ -1,4 +1,4 @@
-//! A page for people, and JSON for programs.
+//! The web front end: a page for people, and a JSON API for programs.
 
 use super::{Booking, BookingsClient, Event, Refusal};
 use axum::extract::{Path, State};
@@ -17,13 +17,13 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use uuid::Uuid;
 
-/// For this long, a browser may send a request again.
+/// How long we remember an idempotency key, which is how long a browser may keep retrying.
 const HOUR: Duration = Duration::from_secs(60 * 60);
 
-/// Answers at this address.
+/// Serves HTTP on this address until the process is told to stop.
 ///
 /// # Errors
-/// If the address cannot be used.
+/// If we cannot listen on the address.
 pub async fn serve(bookings: BookingsClient, address: &str) -> io::Result<()> {
     let pages = Router::new()
         .route("/", get(async || Html(include_str!("page.html"))))
@@ -36,7 +36,7 @@ pub async fn serve(bookings: BookingsClient, address: &str) -> io::Result<()> {
     let listener = TcpListener::bind(address).await.map_err(|error| {
         io::Error::new(error.kind(), format!("cannot listen at {address}: {error}"))
     })?;
-    // Requests that have arrived are still answered.
+    // On shutdown, we still answer the requests that have already arrived.
     axum::serve(listener, pages).with_graceful_shutdown(shutdown_signal()).await
 }
 
@@ -83,8 +83,9 @@ async fn pay(
     Ok(once(&bookings, &headers).pay(seat, &customer, amount).await??)
 }
 
-/// A browser that got no answer asks again, maybe another server. With the same key, it gets the
-/// answer to its first request, and nothing is done twice.
+/// Returns a client that uses the request's idempotency key, if it has one. A browser that gets no
+/// response retries, perhaps on another server. If it sends the same key, it gets the response to
+/// its first request, and nothing is done twice.
 fn once(bookings: &BookingsClient, headers: &HeaderMap) -> BookingsClient {
     match headers.get("Idempotency-Key").and_then(|key| key.to_str().ok()) {
         Some(key) => bookings.with_key(key, HOUR),
@@ -92,7 +93,7 @@ fn once(bookings: &BookingsClient, headers: &HeaderMap) -> BookingsClient {
     }
 }
 
-/// Why a request has no result.
+/// Why a request failed.
 enum ApiError {
     Refused(Refusal),
     Failed(CallError),
@@ -114,7 +115,7 @@ impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         match self {
             ApiError::Refused(refusal) => (StatusCode::CONFLICT, Json(refusal)).into_response(),
-            // It may have been done or not. Whoever asks again with the same key learns that.
+            // The call may or may not have been applied. Retrying with the same key finds out.
             ApiError::Failed(error @ (CallError::Unknown | CallError::NotDone(_))) => {
                 (StatusCode::SERVICE_UNAVAILABLE, error.to_string()).into_response()
             }

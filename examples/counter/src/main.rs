@@ -1,4 +1,4 @@
-//! A counter on three replicas, which are threads of this program and talk over channels.
+//! A counter with three replicas, which run as threads in this process and talk over channels.
 
 use crossbeam_channel::{Receiver, Sender, bounded, unbounded};
 use little_raft::{Cluster, Message, Replica, StateMachine};

@@ -1,5 +1,5 @@
-//! Guests who agree on where to eat. Each names a place, all hear the places in the same order, and
-//! all go to the first one.
+//! Guests who agree on where to eat. Each suggests a place, they all hear the suggestions in the
+//! same order, and they all go to the first one.
 
 #![allow(unreachable_pub)] // Only public methods can be called over the network.
 
@@ -26,7 +26,7 @@ impl Table {
         self.messages.push(message.to_string());
     }
 
-    /// Waits until there are more messages than these, and returns the new ones.
+    /// Waits until there are more than `heard` messages, and returns the new ones.
     pub fn hear(&self, heard: usize) -> Poll<Vec<String>> {
         match self.messages.get(heard..) {
             Some(new) if !new.is_empty() => Poll::Ready(new.to_vec()),
@@ -35,14 +35,14 @@ impl Table {
     }
 }
 
-/// Guests who agree on where to eat. With --listen, this process is one guest, who tells the others
+/// Guests who agree on where to eat. With --listen, this process is a single guest who broadcasts
 /// each line that you type.
 #[derive(Parser)]
 struct Arguments {
     /// How many guests to seat in this process
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..))]
     guests: u8,
-    /// The places that they name, one after the other
+    /// The places that they suggest, in turn
     #[arg(long, value_delimiter = ',', default_value = "noodles,pizza,curry")]
     options: Vec<String>,
     /// Seat only one guest, at this address
@@ -51,7 +51,7 @@ struct Arguments {
     /// The addresses of the other guests
     #[arg(long, value_name = "ADDRESS,ADDRESS", value_delimiter = ',', requires = "listen")]
     peers: Vec<String>,
-    /// The directory for the data of this guest
+    /// This guest's data directory
     #[arg(long, requires = "listen")]
     directory: Option<PathBuf>,
 }
@@ -67,13 +67,13 @@ fn main() -> Result<(), Box<dyn Error>> {
     agree(arguments.guests, &arguments.options)
 }
 
-/// Starts the node of a guest. Its id is the place of its address among all addresses.
+/// Starts a guest's node. Its id is the position of its address in the sorted list of addresses.
 fn seat(own: &str, addresses: &BTreeSet<String>, directory: &Path) -> io::Result<Node<Table>> {
     let id = 1 + addresses.iter().take_while(|address| *address != own).count();
     Ok(Node::open(directory).member(id, (1..).zip(addresses)).bootstrap().start()?)
 }
 
-/// Seats all guests in this process. Each names a place, and hears those of all.
+/// Seats all guests in this process. Each suggests a place, and hears everybody's suggestions.
 fn agree(count: u8, options: &[String]) -> Result<(), Box<dyn Error>> {
     let directory = tempfile::tempdir()?;
     let addresses = free_addresses(count)?;
@@ -112,7 +112,7 @@ fn free_addresses(count: u8) -> io::Result<BTreeSet<String>> {
     listeners?.iter().map(|listener| Ok(listener.local_addr()?.to_string())).collect()
 }
 
-/// Tells the others each line that is typed, and prints what all say.
+/// Broadcasts each line that the user types, and prints what everybody says.
 fn talk(own: &str, guest: Node<Table>) -> io::Result<()> {
     writeln!(stdout(), "seated at {own}; Ctrl-C to leave")?;
     let client = guest.client();
@@ -125,23 +125,23 @@ fn talk(own: &str, guest: Node<Table>) -> io::Result<()> {
     let client = guest.client();
     let mut heard = 0;
     while guest.is_running() {
-        // After ten seconds of silence there is an error.
+        // The wait times out after ten seconds of silence, and then we just ask again.
         for message in client.hear(heard).wait().unwrap_or_default() {
             heard += 1;
             writeln!(stdout(), "{heard}. {message}")?;
         }
     }
-    // This says why it does not run.
+    // The node has stopped by itself, and `stop` returns the reason.
     Ok(guest.stop()?)
 }
 
-/// Says something once, as soon as a quorum of the guests is there.
+/// Says something exactly once, waiting for a quorum of the guests if necessary.
 fn say(client: &TableClient, message: &str) {
     let mut call = client.say(message);
     loop {
         match call.wait() {
             Ok(()) => return,
-            // To wait for the same call again does not say it twice.
+            // Waiting for the same call again cannot make it happen twice.
             Err(CallError::Unknown) => {}
             Err(CallError::NotDone(_)) => call = client.say(message),
             Err(error) => return eprintln!("{message:?} may not have been heard: {error}"),

@@ -6,7 +6,7 @@ use little_raft::{Snapshot, StateMachine, TransitionState};
 use little_raft_cluster::{ClusterID, Command, Config, Handle, create};
 use scheduler::{Change, Outcome, Request, Scheduler, USAGE, on_each_request, show};
 
-// `Command` gives each change an ID, and takes its outcome back to whoever submitted it.
+// `Command` gives each change an ID, and carries its outcome back to whoever submitted it.
 impl StateMachine<Command<Change, Outcome>, Scheduler> for Scheduler {
     fn apply_transition(&mut self, command: Command<Change, Outcome>) {
         command.apply(|change| self.change(change));
@@ -39,8 +39,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// Runs a replica until it fails, and answers the requests on the standard input meanwhile. The
-/// replicas 1 to 3 are the founders, and take a snapshot after every 100 changes.
+/// Runs a replica until it fails, answering requests from standard input in the meantime. Replicas
+/// 1 to 3 are the founders, and every replica takes a snapshot after every 100 changes.
 fn run(dir: &str, peers: &[String]) -> std::io::Result<()> {
     let raft = Handle::open(Config::new(1..=3, 100), dir, (1..).zip(peers), Scheduler::default())?;
     let raft = std::sync::Arc::new(raft);

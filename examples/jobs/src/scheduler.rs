@@ -43,7 +43,7 @@ impl Scheduler {
                 Outcome::Waiting { jobs: waiting.count() }
             }
             Change::Claim { worker } => {
-                // A worker that asks again gets the job that it has already.
+                // A worker that asks again gets the job that it already has.
                 let own = self.job_of(Some(&worker));
                 let Some(job) = own.or_else(|| self.job_of(None)) else {
                     return Outcome::NothingToDo;
@@ -90,7 +90,7 @@ pub(crate) enum Request {
     AddVoter(usize),
 }
 
-/// Starts a thread that passes each request that is typed to `answer`, until the input ends.
+/// Starts a thread that passes each request from standard input to `answer`, until the input ends.
 pub(crate) fn on_each_request(answer: impl Fn(Request) + Send + 'static) {
     thread::spawn(move || {
         for line in io::stdin().lock().split(b'\n').map_while(Result::ok) {

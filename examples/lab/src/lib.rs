@@ -1,5 +1,4 @@
-//! A page that runs a Little Raft cluster in the browser: the server, and the tools that build the
-//! page.
+//! The server and the build tools for a page that runs a Little Raft cluster in the browser.
 //!
 //! The cluster itself is in the package `lab_simulation`.
 

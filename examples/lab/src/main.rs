@@ -10,7 +10,7 @@ use std::process::ExitCode;
 /// Runs a cluster in the browser, with fault injection.
 #[derive(Debug, Parser)]
 struct Arguments {
-    /// The port of the page on this machine.
+    /// The local port to serve the page on.
     #[arg(long, default_value_t = 8017)]
     port: u16,
     #[command(subcommand)]
@@ -19,13 +19,12 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Write the page into a directory, for any web server.
+    /// Write the page into a directory, so that any web server can serve it.
     Build {
-        /// The directory. It is created if there is none.
+        /// The directory, which is created if necessary.
         dir: PathBuf,
     },
-    /// Build the WebAssembly module of the page again, after a change of the library or the
-    /// simulation.
+    /// Rebuild the page's WebAssembly module, after a change to the library or the simulation.
     Compile,
 }
 

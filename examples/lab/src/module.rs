@@ -1,10 +1,10 @@
-//! Builds the WebAssembly module of the page, and says whether the one in the repository is
-//! current.
+//! Builds the page's WebAssembly module, and checks whether the one in the repository is up to
+//! date.
 //!
-//! `page/lab.wasm` is in the repository, so that the page can be served without the WebAssembly
-//! target of the compiler. Other versions of the compiler build other bytes, so the module cannot
-//! be compared with a new one. Instead, `page/lab.wasm.sources` lists the files that it was built
-//! from, with their checksums.
+//! We keep `page/lab.wasm` in the repository, so that you can serve the page without installing the
+//! compiler's WebAssembly target. Different compiler versions produce different bytes, so we cannot
+//! check the module by rebuilding it. Instead, `page/lab.wasm.sources` lists the files that it was
+//! built from, with their checksums.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ use std::{env, fs, io};
 const TARGET: &str = "wasm32-unknown-unknown";
 /// The functions that the page calls.
 const EXPORTS: [&str; 3] = ["prepare", "call", "answer"];
-/// The directories with the sources of the module.
+/// The directories that contain the module's sources.
 const SOURCES: [&str; 3] =
     ["little_raft/src", "crates/little_raft_protocol/src", "examples/lab/simulation/src"];
 const MODULE: &str = "examples/lab/page/lab.wasm";
@@ -44,7 +44,7 @@ pub fn sources() -> io::Result<String> {
     for path in paths {
         let mut content = fs::read(root.join(&path))?;
         if path.extension() == Some(OsStr::new("rs")) {
-            // Git may write other line ends on Windows.
+            // Git may check files out with different line endings on Windows.
             content.retain(|byte| *byte != b'\r');
         }
         lines += &format!("{:08x} {}\n", crc32fast::hash(&content), path.display());
@@ -52,7 +52,7 @@ pub fn sources() -> io::Result<String> {
     Ok(lines.replace('\\', "/"))
 }
 
-/// Whether the module in the repository was built from the present sources.
+/// Whether the module in the repository was built from the current sources.
 ///
 /// # Errors
 /// If a file cannot be read.
@@ -71,18 +71,18 @@ fn run(command: &mut Command) -> io::Result<Output> {
     Err(io::Error::other(format!("{program} has failed:\n{errors}")))
 }
 
-/// Builds the module. Returns its size.
+/// Builds the module, and returns its size in bytes.
 ///
 /// # Errors
-/// If the compiler lacks the target, or the sources have bugs.
+/// If the WebAssembly target is not installed, or the sources don't compile.
 pub fn build() -> io::Result<usize> {
     let root = root().canonicalize()?;
     let dir = root.join("target/lab");
     let cargo = env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let rustc = env::var_os("RUSTC").unwrap_or_else(|| "rustc".into());
     let home = env::var("CARGO_HOME").or_else(|_| env::var("HOME").map(|home| home + "/.cargo"));
-    // The module needs no random numbers from outside. Messages of panics contain the paths of
-    // source files, so the directories of this machine are removed from them.
+    // The module never needs random numbers from the host. Panic messages contain the paths of
+    // source files, so we strip this machine's directories from them.
     let mut flags = vec!["--cfg=getrandom_backend=\"unsupported\"".to_string()];
     flags.push(format!("--remap-path-prefix={}=", root.display()));
     if let Ok(home) = home {
@@ -91,8 +91,8 @@ pub fn build() -> io::Result<usize> {
     run(Command::new(cargo)
         .current_dir(&root)
         .args(["rustc", "--release", "--package", "lab_simulation", "--target", TARGET])
-        // With the package `timer`, the library brings functions for browsers along. A usual module
-        // would export them. From a static library, the linker takes only what is needed.
+        // The library's `timer` dependency brings in functions for browsers, which an ordinary
+        // module would export. From a static library, the linker only takes what is needed.
         .args(["--crate-type", "staticlib"])
         .env("CARGO_TARGET_DIR", &dir)
         .env("CARGO_ENCODED_RUSTFLAGS", flags.join("\u{1f}"))
@@ -115,13 +115,13 @@ pub fn build() -> io::Result<usize> {
     Ok(small.len())
 }
 
-/// Removes the sections that browsers do not need. They are a third of the module, for a tool that
-/// is not used here.
+/// Removes the custom sections, which browsers don't need. They make up a third of the module, and
+/// are meant for a tool that we don't use.
 fn without_custom_sections(module: &[u8]) -> Vec<u8> {
     let (header, mut rest) = module.split_at(8);
     let mut small = header.to_vec();
     while let [kind, content @ ..] = rest {
-        // The length follows: seven bits in each byte, the lowest ones first.
+        // The section's length follows in LEB128: seven bits per byte, least significant first.
         let mut length = 0;
         let mut digits = 0;
         for byte in content {
@@ -140,7 +140,7 @@ fn without_custom_sections(module: &[u8]) -> Vec<u8> {
     small
 }
 
-/// The linker that comes with the compiler.
+/// The path of the linker that ships with the compiler.
 fn linker(rustc: &OsStr) -> io::Result<PathBuf> {
     let dir = run(Command::new(rustc).args(["--print", "target-libdir"]))?;
     let dir = PathBuf::from(String::from_utf8_lossy(&dir.stdout).trim());

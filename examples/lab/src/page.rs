@@ -1,4 +1,4 @@
-//! The files of the page. The program contains them.
+//! The page's files, which are embedded in the program.
 
 use std::{fs, io, path::Path};
 
@@ -7,7 +7,7 @@ use std::{fs, io, path::Path};
 pub struct PageFile {
     /// Its name.
     pub name: &'static str,
-    /// Its type, for browsers.
+    /// Its MIME type.
     pub mime: &'static str,
     /// What it contains.
     pub content: &'static [u8],
@@ -19,7 +19,7 @@ macro_rules! file {
     };
 }
 
-/// All files of the page. The first one is the page itself.
+/// All of the page's files. The first one is the page itself.
 pub static FILES: &[PageFile] = &[
     file!("index.html", "text/html; charset=utf-8"),
     file!("style.css", "text/css; charset=utf-8"),
@@ -32,7 +32,7 @@ pub static FILES: &[PageFile] = &[
     file!("lab.wasm", "application/wasm"),
 ];
 
-/// Writes the page into a directory, for any web server.
+/// Writes the page into a directory, so that any web server can serve it.
 ///
 /// # Errors
 /// If the directory or a file in it cannot be written.

@@ -1,4 +1,4 @@
-//! A small web server for the files of the page.
+//! A minimal web server for the page's files.
 
 use crate::page::{FILES, PageFile};
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -6,12 +6,12 @@ use std::net::{TcpListener, TcpStream};
 use std::thread;
 use std::time::Duration;
 
-/// A request of a browser, without the headers.
+/// An HTTP request, without its headers.
 #[derive(Debug)]
 pub struct Request {
-    /// `GET`. The tests of the page also use `POST`.
+    /// Normally `GET`. The page's tests also use `POST`.
     pub method: String,
-    /// The path, without what follows a question mark.
+    /// The path, without the query string.
     pub path: String,
     /// The body. The server reads only the first megabyte of a request.
     pub body: Vec<u8>,
@@ -24,7 +24,8 @@ pub struct Request {
 pub fn serve(listener: &TcpListener) -> io::Result<()> {
     for stream in listener.incoming() {
         let stream = stream?;
-        // Browsers open connections in advance, and may send nothing for a while.
+        // Browsers open connections in advance and may not use them for a while, so each one needs
+        // its own thread.
         thread::spawn(move || {
             if let Ok(request) = receive(&stream) {
                 let _ = respond(&stream, find(&request.path));
@@ -34,7 +35,7 @@ pub fn serve(listener: &TcpListener) -> io::Result<()> {
     Ok(())
 }
 
-/// The file for a path.
+/// Looks up the file for a path.
 pub fn find(path: &str) -> Option<&'static PageFile> {
     let name = path.trim_start_matches('/');
     let name = if name.is_empty() { FILES[0].name } else { name };
@@ -44,7 +45,7 @@ pub fn find(path: &str) -> Option<&'static PageFile> {
 /// Reads one request.
 ///
 /// # Errors
-/// If it is incomplete, or takes longer than ten seconds.
+/// If the request is incomplete, or the browser is silent for ten seconds.
 pub fn receive(stream: &TcpStream) -> io::Result<Request> {
     stream.set_read_timeout(Some(Duration::from_secs(10)))?;
     let mut reader = BufReader::new(stream.take(1 << 20));
@@ -74,7 +75,7 @@ pub fn receive(stream: &TcpStream) -> io::Result<Request> {
     Ok(Request { method, path, body })
 }
 
-/// Sends a file, or says that there is none.
+/// Sends a file, or a 404 response if there is none.
 ///
 /// # Errors
 /// If the browser has closed the connection.

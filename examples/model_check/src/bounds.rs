@@ -1,30 +1,30 @@
-//! The options: what the cluster is like, and how often each thing may happen.
+//! The options that describe the cluster, and limit how often each kind of event may happen.
 
 use clap::{Args, ValueEnum};
 use little_raft::{Membership, ReplicaID};
 use std::collections::BTreeSet;
 
-/// The greatest number of replicas.
+/// The maximum number of replicas.
 const MAX_REPLICAS: usize = 5;
 
 /// What the network may do to messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Network {
-    /// Messages arrive in any order. As many are lost as `--drops` says.
+    /// Messages arrive in any order, and up to `--drops` of them are lost.
     Lossy,
-    /// Messages from one replica to another arrive in order. As many are lost as `--drops` says.
+    /// Messages from one replica to another arrive in order, and up to `--drops` of them are lost.
     Ordered,
-    /// Like `lossy`. In addition, as many messages arrive twice as `--duplicates` says.
+    /// Like `lossy`, but up to `--duplicates` messages also arrive twice.
     Duplicating,
-    /// A message arrives before anything else happens, or never. This leaves few states, so it
-    /// allows many timeouts.
+    /// A message either arrives before anything else happens, or never. This produces few states,
+    /// so you can afford many timeouts.
     Instant,
 }
 
-/// The cluster, and how often each thing may happen to it.
+/// The cluster, and how often each kind of event may happen to it.
 #[derive(Clone, Debug, Args)]
 pub struct Bounds {
-    /// The number of replicas that vote at the beginning.
+    /// The initial number of voters.
     #[arg(
         long,
         default_value_t = 3,
@@ -34,25 +34,25 @@ pub struct Bounds {
     /// What the network may do to messages.
     #[arg(long, value_enum, default_value_t = Network::Lossy)]
     pub network: Network,
-    /// The greatest number of transitions in a message, and of entries in flight to a replica.
+    /// The maximum number of transitions in a message, and of entries in flight to a replica.
     #[arg(long, default_value_t = 100)]
     pub limit: usize,
     /// The number of entries between two snapshots; 0 for no snapshots.
     #[arg(long, default_value_t = 0)]
     pub snapshot_delta: usize,
-    /// The voters after a change that a user asks for once, like 0,1,3. Those that do not vote at
-    /// the beginning are learners until then.
+    /// Request one membership change to these voters, such as 0,1,3. Those that are not voters from
+    /// the start are learners until then.
     #[arg(long, value_delimiter = ',', value_parser = parse_replica)]
     pub change_to: Vec<ReplicaID>,
-    /// How often each thing may happen.
+    /// How often each kind of event may happen.
     #[command(flatten)]
     pub budget: Budget,
 }
 
-/// How often each thing may happen on one path. This makes the number of states finite.
+/// How often each kind of event may happen on one path. This keeps the number of states finite.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Args)]
 pub struct Budget {
-    /// Timeouts: elections, and the heartbeats of leaders.
+    /// Timeouts, which trigger either an election or a leader's heartbeat.
     #[arg(long, default_value_t = 1)]
     pub timeouts: u8,
     /// Additional heartbeats.
@@ -64,7 +64,7 @@ pub struct Budget {
     /// Messages that arrive twice, if the network is `duplicating`.
     #[arg(long, default_value_t = 1)]
     pub duplicates: u8,
-    /// Messages that arrive at another replica than their receiver.
+    /// Messages that arrive at the wrong replica.
     #[arg(long, default_value_t = 0)]
     pub misdeliveries: u8,
     /// Crashes. Each one loses everything that is not persisted.
@@ -73,28 +73,28 @@ pub struct Budget {
     /// Transitions that are proposed.
     #[arg(long, default_value_t = 1)]
     pub proposals: u8,
-    /// Transfers of the leadership to another voter.
+    /// Leadership transfers to another voter.
     #[arg(long, default_value_t = 0)]
     pub transfers: u8,
-    /// Changes to the voters of `--change-to`.
+    /// Membership changes to the voters in `--change-to`.
     #[arg(skip = 1u8)]
     pub changes: u8,
 }
 
 impl Bounds {
-    /// The number of replicas, including those that do not vote at the beginning.
+    /// The number of replicas, including those that start out as learners.
     pub(crate) fn replicas(&self) -> usize {
         let greatest = self.change_to.iter().max().map_or(0, |id| id + 1);
         greatest.max(self.servers.into())
     }
 
-    /// Whether a replica votes at the beginning, and whether it does after the change. Replicas for
-    /// which both are the same can be exchanged for one another.
+    /// Whether a replica votes at the start, and whether it votes after the change. Two replicas
+    /// that agree in both are interchangeable.
     pub(crate) fn part(&self, id: ReplicaID) -> (bool, bool) {
         (id < self.servers.into(), self.change_to.contains(&id))
     }
 
-    /// The configuration that a replica starts with. It is empty if the replica does not vote yet.
+    /// The membership that a replica starts with. It is empty if the replica is not a voter yet.
     pub(crate) fn first_membership(&self, id: ReplicaID) -> Membership {
         if id >= self.servers.into() {
             return Membership::default();

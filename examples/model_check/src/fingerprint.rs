@@ -1,40 +1,43 @@
-//! Decides which states are the same. The checker visits only one of them.
+//! Decides which states are equivalent, so that the checker only has to visit one of them.
 //!
-//! Two states are the same if the same can happen after both. So the fingerprint leaves out the
-//! exact times and the names of the replicas.
+//! Two states are equivalent if the same things can happen after both. Many states only differ in
+//! their exact times or in which replica is called what, so the fingerprint leaves both of those
+//! out. We have to be careful, though: if we leave out something that does matter, the checker
+//! silently skips states.
 //!
-//! Of the history that the invariants keep, it includes only the leaders and the committed entries.
-//! The rest, such as entries that no log holds any more, is checked along the one path on which the
-//! checker reaches a state.
+//! From the history that the invariants keep, we only include the leaders and the committed
+//! entries. The rest, such as entries that are no longer in any log, is only checked along the one
+//! path by which the checker reaches a state.
 //!
 //! # Times
 //!
 //! The clocks of different replicas are never compared. A replica uses its own clock for four
 //! decisions:
 //!
-//! 1. *Has a timer run out?* This is up to the checker, so the random part of a timeout does not
-//!    matter. What counts is how many heartbeats are left until then.
-//! 2. *Does a peer still respond?* A leader needs a quorum that does. For each peer it knows when
-//!    the latest response came, and when the message was sent that it responds to. What counts is
-//!    how many heartbeats ago these were. After two, it is too long ago.
-//! 3. *Is a response the latest one?* The time of an older one decides nothing any more. What
-//!    counts is whether the peer has already responded to a later message, and if not, the order of
-//!    the messages between the two.
-//! 4. *Is a rejection news?* It is if the message was sent after the time [`Progress::updated_at`].
-//!    What counts is whether that is so for the messages in flight.
+//! 1. *Has a timer expired?* That is up to the checker, so the random part of a timeout does not
+//!    matter. All that counts is how many heartbeats are left until then.
+//! 2. *Is a peer still responding?* A leader needs a quorum of peers that are. For each peer, it
+//!    knows when the latest response arrived, and when the message that it answered was sent. All
+//!    that counts is how many heartbeats ago those were, and anything from two on is too long ago.
+//! 3. *Is a response the latest one?* The timestamp of an older one no longer affects anything. All
+//!    that counts is whether the peer has already responded to a later message and, if not, the
+//!    order of the messages between those two replicas.
+//! 4. *Is a rejection still relevant?* It is if the rejected message was sent after
+//!    [`Progress::updated_at`]. All that counts is whether that holds for each message in flight.
 //!
-//! When a leadership is over, the times in its messages decide nothing, and are left out.
+//! Once a leader's term is over, the timestamps in its messages no longer matter, so we leave them
+//! out.
 //!
 //! # Names
 //!
-//! All replicas are equal, except for their part in a membership change. So two states are the same
-//! if one becomes the other when replicas exchange their names. To find that out, a state is seen
-//! as a graph. The replicas are its nodes, each with a label. Whatever mentions a replica is an
-//! edge to it, from the replica that stores or sends it. The fingerprint is the least hash of this
-//! graph in all orders of the replicas.
+//! All replicas are alike, apart from their roles in a membership change. So two states are
+//! equivalent if renaming the replicas turns one into the other. To detect that, we treat a state
+//! as a graph. The replicas are its nodes, and each has a label. Anything that mentions a replica
+//! is an edge to that replica from the one that stores or sends it. The fingerprint is the smallest
+//! hash of this graph over all orderings of the replicas.
 //!
-//! Configurations mention replicas too, but each consists of whole groups that can be exchanged. So
-//! it is the same under all names.
+//! Memberships mention replicas too, but they always consist of whole groups of interchangeable
+//! replicas, so renaming does not change them.
 
 use crate::bounds::{Bounds, Network};
 use crate::model::State;
@@ -44,7 +47,7 @@ use little_raft::{Body, LogId, Progress, ReplicaID, Role, Snapshot};
 use std::hash::{BuildHasher, Hash};
 use std::time::Duration;
 
-/// Something that one replica knows about another one, or sends to it.
+/// Something that one replica knows about another, or is sending to it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Edge {
     from: ReplicaID,
@@ -58,10 +61,11 @@ fn hash(value: impl Hash) -> u64 {
     FixedState::with_seed(2026).hash_one(value)
 }
 
-/// A hash of everything that decides what can happen after a state.
+/// A hash of everything that determines what can happen after a state.
 pub(crate) fn fingerprint(state: &State, network: Network, orders: &[Vec<ReplicaID>]) -> u64 {
     let edges = all_edges(state, network);
-    // With the details of their edges, labels differ more often. This leaves fewer orders to try.
+    // Mixing the edges into the labels makes more labels distinct, which leaves fewer orderings to
+    // try.
     let mut labels: Vec<u64> = state.replicas.iter().map(|replica| replica.label).collect();
     for edge in &edges {
         labels[edge.from] = labels[edge.from].wrapping_add(hash((edge.detail, "from")));
@@ -82,7 +86,7 @@ pub(crate) fn fingerprint(state: &State, network: Network, orders: &[Vec<Replica
     hash((least, labels, state.left, committed, violated))
 }
 
-/// A hash of the edges if the replicas are named by their positions in this order.
+/// A hash of the edges, with each replica renamed to its position in `order`.
 fn hash_in_order(edges: &[Edge], order: &[ReplicaID]) -> u64 {
     let mut names = [0; 8];
     for (name, id) in order.iter().enumerate() {
@@ -95,7 +99,7 @@ fn hash_in_order(edges: &[Edge], order: &[ReplicaID]) -> u64 {
     sum
 }
 
-/// All orders in which the replicas can be named.
+/// All permutations of the replicas.
 pub(crate) fn all_orders(replicas: usize) -> Vec<Vec<ReplicaID>> {
     let mut orders = vec![Vec::new()];
     for id in 0..replicas {
@@ -135,9 +139,10 @@ fn all_edges(state: &State, network: Network) -> Vec<Edge> {
     edges
 }
 
-/// What the time in a message decides: its position among the messages between the same leader and
-/// the same peer, whether a rejection is news, and how many heartbeats ago it was. Nothing if the
-/// message has no time, or if the peer has already responded to a later one.
+/// Reduces a message's timestamp to what matters about it: its position among the messages between
+/// the same leader and peer, whether a rejection would still be relevant, and how many heartbeats
+/// ago it was. Returns `None` if the message has no timestamp, or if that no longer matters because
+/// the peer has responded to a later message or the term is over.
 fn describe_time(state: &State, packet: &Packet) -> Option<(usize, bool, u128)> {
     let exchange = packet.exchange()?;
     let raft = state.replicas[exchange.leader].leader()?;
@@ -212,7 +217,7 @@ fn describe_snapshot(snapshot: Option<&Snapshot<Applied>>) -> Option<(LogId, &Ap
     snapshot.map(|snapshot| (snapshot.last(), &snapshot.data))
 }
 
-/// Computes label and edges of a replica.
+/// Computes a replica's label and edges.
 pub(crate) fn describe_replica(replica: &mut Replica, bounds: &Bounds) {
     let disk = &replica.disk;
     let mut edges = Edges { from: replica.id, edges: Vec::new() };
@@ -242,7 +247,8 @@ impl Edges {
     }
 }
 
-/// Everything that a crash destroys. Names all fields, so that a new one is not forgotten.
+/// Hashes everything that a crash destroys. We name every field, so that adding one breaks the
+/// build instead of being forgotten.
 fn describe_running(running: &Running, edges: &mut Edges) -> u64 {
     let little_raft::__private::Raft {
         // These never change.
@@ -252,13 +258,14 @@ fn describe_running(running: &Running, edges: &mut Edges) -> u64 {
         election_timeout: _,
         max_batch: _,
         max_inflight: _,
-        // The checker decides when a timer runs out.
+        // The checker decides when a timer expires.
         random: _,
-        // After an iteration, the first is the current vote, and the others are empty.
+        // After an iteration, the first of these equals the current term and vote, and the others
+        // are empty.
         prev_hard_state: _,
         before_persist: _,
         after_persist: _,
-        // This only brings a heartbeat forward, and the checker decides when that comes.
+        // This only brings a heartbeat forward, and the checker decides when heartbeats happen.
         announce_commit_at: _,
         now,
         term,
@@ -314,20 +321,21 @@ fn describe_log(log: &Log) -> u64 {
 
 fn describe_peer(peer: &Progress, now: Duration) -> impl Hash {
     let Progress { matched, next, acked_at, active_at, snapshot_sent_at, .. } = *peer;
-    // After many heartbeats, a snapshot is sent again.
+    // A snapshot is resent after many heartbeats, so here we need the exact count.
     let waited = snapshot_sent_at.map(|at| (now - at).as_nanos() / HEARTBEAT.as_nanos());
-    // Zero stands for no response yet. Its age would be that of the clock, which decides nothing.
+    // Zero means that there has been no response. Its age would just be the clock's, which is
+    // irrelevant.
     let acked = (!acked_at.is_zero()).then(|| heartbeats_since(acked_at, now));
     ("peer", matched, next, acked, heartbeats_since(active_at, now), waited)
 }
 
-/// How many heartbeats ago something was. More than two are as good as two.
+/// How many heartbeats ago something happened. Anything more than two is equivalent to two.
 fn heartbeats_since(time: Duration, now: Duration) -> u128 {
     let passed = now.saturating_sub(time).as_nanos() / HEARTBEAT.as_nanos();
     passed.min(2)
 }
 
-/// How many heartbeats it takes until a time has come.
+/// How many heartbeats are left until `time`.
 fn heartbeats_until(time: Duration, now: Duration) -> u128 {
     time.saturating_sub(now).as_nanos().div_ceil(HEARTBEAT.as_nanos())
 }

@@ -1,9 +1,10 @@
-//! Model checking of [`little_raft_protocol::Protocol`]: not of a model of it, but of the code itself.
+//! A model checker for [`little_raft_protocol::Protocol`]. It runs the real code, not a model of
+//! it.
 //!
 //! A state consists of the replicas, what they have persisted, and the messages in flight. An
-//! action gives one replica one input, or is a fault. `stateright` visits every state that any
-//! order of actions leads to, within the [`Bounds`], and checks the invariants of Raft on each
-//! step.
+//! action either gives one input to one replica, or injects a fault. `stateright` visits every
+//! state that any sequence of actions can reach within the [`Bounds`], and checks Raft's invariants
+//! at each step.
 
 mod bounds;
 mod fingerprint;

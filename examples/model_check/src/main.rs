@@ -22,15 +22,15 @@ enum Command {
     Check {
         #[command(flatten)]
         bounds: Bounds,
-        /// The greatest number of steps. This finds the shortest way to a violated invariant, but
-        /// takes much more memory.
+        /// The maximum number of steps. This finds the shortest path to a violation, but takes much
+        /// more memory.
         #[arg(long)]
         depth: Option<usize>,
-        /// The number of threads. By default one for each core.
+        /// The number of threads. The default is one per core.
         #[arg(long)]
         threads: Option<usize>,
-        /// If an invariant is violated, write the steps that lead there into this file.
-        /// `cargo run --release -p lab` shows them in the browser.
+        /// If an invariant is violated, write the steps that lead there to this file. You can watch
+        /// them with `cargo run --release -p lab`.
         #[arg(long, value_name = "FILE")]
         trace: Option<PathBuf>,
     },
@@ -64,14 +64,15 @@ fn check(
     let checker = ClusterModel::new(bounds).checker().threads(threads.unwrap_or(cores));
     let checker = checker.finish_when(HasDiscoveries::AnyFailures);
     match depth {
-        // The checker counts states, not steps, and does not check the last ones.
+        // The checker counts states rather than steps, and does not check those at the maximum
+        // depth.
         Some(steps) => report(checker.target_max_depth(steps + 2).spawn_bfs(), false, trace),
         None => report(checker.spawn_dfs(), true, trace),
     }
 }
 
-/// Waits for the end. Fails if an invariant is violated or, if all states were visited, something
-/// that must happen never does.
+/// Waits for the checker to finish. Fails if an invariant is violated, or if we have visited all
+/// states and something that ought to be possible never happened.
 fn report(
     checker: impl Checker<ClusterModel> + Send + Sync, is_complete: bool, trace: Option<&Path>,
 ) -> ExitCode {
@@ -108,7 +109,7 @@ fn report(
     result
 }
 
-/// Prints how far the checker is, every ten seconds.
+/// Prints the checker's progress every ten seconds.
 struct Progress {
     seconds: usize,
 }

@@ -1,4 +1,4 @@
-//! What can happen next.
+//! The model: which actions are possible in a state, and which state each of them leads to.
 
 use crate::bounds::{Bounds, Budget, Network};
 use crate::fingerprint::{all_orders, fingerprint};
@@ -11,7 +11,7 @@ use std::hash::{Hash, Hasher};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
-/// The cluster at one moment. States share what has not changed between them.
+/// The cluster at one moment. Successive states share the parts that have not changed.
 #[derive(Clone)]
 pub struct State {
     /// The replicas, by id.
@@ -20,9 +20,9 @@ pub struct State {
     pub network: Vec<Arc<Packet>>,
     /// What happened on the path to this state, and the first violation of an invariant.
     pub history: Arc<Monitor>,
-    /// How often each thing may still happen.
+    /// How often each kind of event may still happen.
     pub left: Budget,
-    /// The same for all states after which the same can happen.
+    /// The same for all equivalent states.
     pub fingerprint: u64,
 }
 
@@ -45,11 +45,11 @@ pub enum Action {
     Duplicate(Arc<Packet>),
 }
 
-/// A cluster within bounds.
+/// A cluster, limited by bounds.
 pub struct ClusterModel {
     /// The bounds.
     pub bounds: Bounds,
-    /// All orders in which the replicas can be named.
+    /// All permutations of the replicas.
     orders: Vec<Vec<ReplicaID>>,
 }
 
@@ -134,7 +134,7 @@ impl ClusterModel {
         ClusterModel { bounds, orders }
     }
 
-    /// A number that is the same for all states after which the same can happen.
+    /// A hash that is the same for all equivalent states.
     pub fn fingerprint(&self, state: &State) -> u64 {
         fingerprint(state, self.bounds.network, &self.orders)
     }
@@ -145,7 +145,7 @@ impl ClusterModel {
             let from = packet.message.from_id;
             return !earlier.iter().any(|other| other.is_between(from, packet.message.to_id));
         }
-        // The same message twice: once is enough.
+        // If the same message is in flight twice, it is enough to try delivering the first copy.
         !earlier.iter().any(|other| Arc::ptr_eq(other, packet))
     }
 
@@ -166,7 +166,7 @@ impl ClusterModel {
         }
     }
 
-    /// Everything that can happen to a replica, except for messages.
+    /// Adds everything that can happen to a replica, other than receiving a message.
     fn add_inputs(&self, state: &State, replica: &Replica, actions: &mut Vec<Action>) {
         let id = replica.id;
         let left = &state.left;
@@ -203,7 +203,7 @@ impl ClusterModel {
         }
     }
 
-    /// Lets a replica run an iteration. Returns nothing if the input is refused.
+    /// Has a replica run one iteration. Returns `None` if it refuses the input.
     fn run_iteration(
         &self, state: &mut State, id: ReplicaID, input: &Input, crash: Option<CrashPoint>,
     ) -> Option<()> {
@@ -222,8 +222,8 @@ impl ClusterModel {
     }
 }
 
-/// Adds an iteration with this input, without a crash and, if there may be one, with each kind of
-/// crash.
+/// Adds an iteration with this input. If the budget allows another crash, also adds a variant for
+/// each point at which the iteration can crash.
 fn add_iterations(state: &State, id: ReplicaID, input: Input, actions: &mut Vec<Action>) {
     if state.left.crashes > 0 {
         actions.push(Action::Iteration(id, input.clone(), Some(CrashPoint::BeforeFsync)));
@@ -233,7 +233,7 @@ fn add_iterations(state: &State, id: ReplicaID, input: Input, actions: &mut Vec<
 }
 
 impl State {
-    /// Subtracts from the budget what an iteration costs, and removes the message that it takes in.
+    /// Charges an iteration to the budget, and removes the message that it consumes.
     fn pay(&mut self, id: ReplicaID, input: &Input, crash: Option<CrashPoint>) {
         if crash.is_some() {
             self.left.crashes -= 1;

@@ -1,4 +1,4 @@
-//! Shows steps and states in words.
+//! Describes steps and states in words.
 
 use crate::model::{Action, State};
 use crate::replica::{CrashPoint, Entry, Input, Packet, Replica, Transition};
@@ -6,7 +6,7 @@ use little_raft::{Body, LogId, Membership, ReplicaID, Role};
 use stateright::Path;
 use std::fmt::{self, Debug, Formatter};
 
-/// Prints the steps to a state, each with the replicas that it has changed, and then the state.
+/// Prints each step on a path along with the replicas that it changed, and then the final state.
 pub fn print_path(path: Path<State, Action>) {
     let last_state = path.last_state().clone();
     let steps = path.into_vec();
@@ -157,7 +157,7 @@ fn show_id(id: LogId) -> String {
     if id.index == 0 { "nothing".into() } else { format!("{}@{}", id.index, id.term) }
 }
 
-/// An entry like `3@2=noop`: the entry 3, of term 2.
+/// Formats an entry like `3@2=noop`, which means index 3 and term 2.
 fn show_entry(index: usize, entry: &Entry) -> String {
     let id = show_id(LogId { term: entry.term, index });
     let content = match (entry.transitions.first(), &entry.membership) {

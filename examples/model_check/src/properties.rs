@@ -1,13 +1,14 @@
 //! What must be true in every state, and what must happen in some.
 //!
-//! The invariants are those of [`little_raft_sim::invariants`]. The other properties show that the
-//! bounds are wide enough for the check to mean something.
+//! The invariants come from [`little_raft_sim::invariants`]. The other properties show that the
+//! bounds are wide enough for the check to mean something. A cluster that never elects a leader
+//! would satisfy every invariant.
 
 use crate::model::{ClusterModel, State};
 use stateright::Property;
 use std::collections::BTreeSet;
 
-/// Everything that is checked within the bounds of a model.
+/// All properties that apply within a model's bounds.
 pub(crate) fn properties(model: &ClusterModel) -> Vec<Property<ClusterModel>> {
     let mut properties = vec![Property::always("all invariants hold", has_no_violation)];
     let budget = &model.bounds.budget;
@@ -25,8 +26,8 @@ pub(crate) fn properties(model: &ClusterModel) -> Vec<Property<ClusterModel>> {
     if budget.transfers > 0 && model.bounds.servers > 1 {
         properties.push(Property::sometimes("a leader is elected by a transfer", has_transferred));
     }
-    // The log keeps the entries after the previous snapshot, so a leader sends its second one. With
-    // two replicas it commits nothing that the other one lacks.
+    // The log keeps the entries since the previous snapshot, so a leader only sends a snapshot once
+    // it has taken two. With only two replicas, it never commits anything that the other one lacks.
     let entries = usize::from(budget.proposals) + 1;
     if (1..=entries / 2).contains(&model.bounds.snapshot_delta) && model.bounds.servers > 2 {
         properties.push(Property::sometimes("a snapshot is installed", has_installed));
@@ -61,14 +62,15 @@ fn all_are_back(_: &ClusterModel, state: &State) -> bool {
     state.replicas.iter().all(|replica| replica.has_crashed && replica.running.is_some())
 }
 
-/// Each timeout leads to one leader at most, so another one comes from a transfer.
+/// Each timeout produces at most one leader, so any additional leader must come from a transfer.
 fn has_transferred(model: &ClusterModel, state: &State) -> bool {
     let timeouts = model.bounds.budget.timeouts - state.left.timeouts;
     state.history.invariants.leaders().len() > timeouts.into()
 }
 
-/// Whether a replica has a snapshot from a leader. It keeps no entries before that, as it does
-/// before its own.
+/// Whether a replica has installed a snapshot from a leader. We can tell because its log then
+/// starts right after the snapshot, whereas a replica keeps some entries from before its own
+/// snapshots.
 fn has_installed(_: &ClusterModel, state: &State) -> bool {
     state.replicas.iter().any(|replica| {
         let snapshot = replica.disk.snapshot.as_ref();

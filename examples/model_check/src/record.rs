@@ -1,4 +1,4 @@
-//! Writes the steps to a state for the lab (`examples/lab`), which shows them in the browser.
+//! Records the path to a state, so that the lab (`examples/lab`) can show it in the browser.
 
 use crate::model::{Action, State};
 use crate::replica::{Replica, Transition};
@@ -6,11 +6,11 @@ use little_raft_sim::trace::{Packet, Recorder, ReplicaView};
 use stateright::Path;
 use std::time::Duration;
 
-/// Steps have no times. In the trace, one follows another after this long.
+/// The checker's steps have no times, so we space them this far apart in the trace.
 const BETWEEN_STEPS: Duration = Duration::from_millis(10);
 
-/// The steps to a state, as a trace. `invariant` is the name of the invariant that is violated
-/// there.
+/// Turns the path to a state into a trace. `invariant` is the name of the invariant that is
+/// violated there.
 pub fn record_path(path: Path<State, Action>, invariant: &str) -> Recorder {
     let mut recorder = Recorder::new(format!("A counterexample of the model checker: {invariant}"));
     let mut at = Duration::ZERO;

@@ -11,57 +11,57 @@ use std::time::Duration;
 
 /// The time between two heartbeats, and how far a timeout moves the clock.
 pub(crate) const HEARTBEAT: Duration = Duration::from_secs(5);
-/// The time without a leader after which an election starts. It is always the same, because the
-/// checker decides when a timer runs out. In a real cluster it is longer than the time between two
-/// heartbeats. Here it is shorter, so that a leader without answers stops at its second heartbeat,
-/// and not later. This leaves fewer states.
+/// The election timeout. It does not have to be random, because the checker decides when a timer
+/// expires. In a real cluster it is longer than the heartbeat interval. We make it shorter, so that
+/// a leader that gets no responses steps down at its second heartbeat rather than later, which
+/// leaves fewer states.
 const ELECTION: Duration = Duration::from_secs(3);
 /// Every input takes a little time.
 const TICK: Duration = Duration::from_micros(1);
 
-/// What is replicated.
+/// The transitions that we replicate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Transition {
-    /// The first transition of each leader.
+    /// The no-op that each new leader appends.
     Noop,
-    /// A proposal of the user. The first one has the number 1.
+    /// A user's proposal. Proposals are numbered from 1.
     Proposal(u8),
 }
 
 /// An entry of the log.
 pub type Entry = little_raft::Entry<Transition>;
-/// The state of the state machine: all entries that it has applied.
+/// Our state machine is simply the list of all entries that it has applied.
 pub(crate) type Applied = Vec<Entry>;
 pub(crate) type Raft = little_raft_protocol::Protocol<Transition, Applied>;
 pub(crate) type Log = little_raft::__private::Log<Transition, Applied>;
 pub(crate) type LogUpdate = little_raft::LogUpdate<Transition, Applied>;
 pub(crate) type Message = little_raft::Message<Transition, Applied>;
 
-/// One input of a replica.
+/// One input for a replica.
 #[derive(Clone)]
 pub enum Input {
     /// The replica starts, with what it has persisted.
     Start,
     /// A message arrives.
     Message(Arc<Packet>),
-    /// The clock moves on: a leader sends heartbeats, any other replica starts an election.
+    /// The clock advances, so a leader sends heartbeats and any other replica starts an election.
     Timeout,
-    /// Time for something that is due already.
+    /// The replica does something that is already due.
     Tick,
     /// A user proposes the transition with this number.
     Propose(u8),
     /// A user asks for the membership change.
     ChangeMembers,
-    /// A user asks for another leader.
+    /// A user asks for a leadership transfer.
     TransferLeadership(ReplicaID),
 }
 
 /// Where in an iteration a replica crashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CrashPoint {
-    /// The entries are sent, but nothing is persisted.
+    /// The leader's entries have been sent, but nothing has been persisted.
     BeforeFsync,
-    /// The update is durable, but the messages that had to wait for that are not sent.
+    /// The update is durable, but the messages that were waiting for it have not been sent.
     AfterFsync,
 }
 
@@ -78,15 +78,15 @@ pub struct Packet {
 pub struct Replica {
     /// Its id.
     pub id: ReplicaID,
-    /// What is persisted.
+    /// What the replica has persisted.
     pub disk: LogUpdate,
-    /// What a crash destroys; nothing if the replica is down.
+    /// What a crash destroys, or `None` if the replica is down.
     pub running: Option<Running>,
     /// Whether the replica has ever crashed.
     pub has_crashed: bool,
-    /// A hash of everything that mentions no replica.
+    /// A hash of everything in this replica's state that does not mention a replica.
     pub(crate) label: u64,
-    /// Everything that mentions a replica.
+    /// Everything in this replica's state that does mention a replica.
     pub(crate) edges: Vec<Edge>,
 }
 
@@ -99,7 +99,7 @@ pub struct Running {
     pub applied: Vec<Entry>,
 }
 
-/// What one input leads to.
+/// The result of handling one input.
 pub(crate) struct Iteration {
     pub(crate) replica: Arc<Replica>,
     pub(crate) sent: Vec<Arc<Packet>>,
@@ -120,14 +120,14 @@ impl Replica {
         Replica { id, disk, running: None, has_crashed: false, label: 0, edges: Vec::new() }
     }
 
-    /// The protocol, if the replica is up and leads.
+    /// The protocol, if the replica is up and is a leader.
     pub fn leader(&self) -> Option<&Raft> {
         let raft = &self.running.as_ref()?.raft;
         matches!(raft.role, Role::Leader { .. }).then_some(raft)
     }
 
-    /// Runs one iteration, as [`little_raft::Replica`] does. Returns nothing if the input is a
-    /// request that is refused.
+    /// Runs one iteration, just as [`little_raft::Replica`] would. Returns `None` if the input is a
+    /// request that the replica refuses.
     ///
     /// # Panics
     /// If the protocol panics, refuses to start from what it has persisted, or holds back a
@@ -181,7 +181,7 @@ impl Replica {
         let mut raft =
             Raft::new(self.id, voters, Transition::Noop, HEARTBEAT, ELECTION..=ELECTION, 0);
         raft.set_limits(bounds.limit, bounds.limit);
-        // The first election would come at once.
+        // By default, the first election comes at a random time, which could be right away.
         raft.campaign_at(ELECTION);
         raft.load(Some(self.disk.clone()), 0)
             .expect("a replica must start with what it has persisted");
@@ -201,8 +201,8 @@ impl Replica {
     }
 }
 
-/// Gives one input to the protocol. Returns the time at the end of the iteration, or nothing if the
-/// input is a request that is refused.
+/// Gives one input to the protocol. Returns the time at the end of the iteration, or `None` if the
+/// input is a request that the replica refuses.
 fn take_in(
     raft: &mut Raft, input: &Input, bounds: &Bounds, history: &mut Monitor,
 ) -> Option<Duration> {
@@ -226,7 +226,7 @@ fn take_in(
 }
 
 impl Running {
-    /// Applies what is committed, and takes a snapshot if that is due.
+    /// Applies the committed entries, and takes a snapshot if one is due.
     fn update_state_machine(&mut self, snapshot_delta: usize, history: &mut Monitor) {
         let id = self.raft.id;
         if let Some(snapshot) = self.raft.take_restore() {

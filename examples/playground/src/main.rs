@@ -1,4 +1,5 @@
-//! A cluster in one process, to play with. It reads commands from the terminal or from a pipe.
+//! A cluster in one process for you to play with. It reads commands from the terminal or from a
+//! pipe.
 
 mod playground;
 mod store;
@@ -26,7 +27,7 @@ fn main() -> Result<ExitCode, Box<dyn Error>> {
         };
         editor.add_history_entry(&line)?;
         if !stdin().is_terminal() {
-            // So that the output can be read without the input.
+            // Echo the command, so that the output makes sense on its own.
             writeln!(stdout(), "> {line}")?;
         }
         match run(&mut playground, &line) {
@@ -43,7 +44,7 @@ fn main() -> Result<ExitCode, Box<dyn Error>> {
     Ok(if has_failed { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
-/// Runs the command in a line. Returns what to print.
+/// Runs the command in `line`, and returns the text to print.
 fn run(playground: &mut Playground, line: &str) -> Result<String, Box<dyn Error>> {
     let words = shell_words::split(line)?;
     if words.is_empty() {

@@ -1,4 +1,4 @@
-//! The cluster, and the commands.
+//! The cluster, and the commands that act on it.
 
 use crate::store::{Store, Write};
 use clap::Parser;
@@ -13,23 +13,23 @@ use std::time::Duration;
 type Transition = little_raft_cluster::Command<Write, Option<String>>;
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
-// `help` shows the comments at the commands.
+// The doc comments on these variants are what `help` prints.
 #[derive(Parser)]
 #[command(multicall = true, after_help = "`leader` can stand for the number of the leader.")]
 pub(crate) enum Command {
-    /// Write a value; quote what contains spaces
+    /// Write a value; use quotes if it contains spaces
     Set { key: String, value: String },
-    /// Read a value; with a node, ask only that one
+    /// Read a value; if you name a node, ask only that one
     Get { key: String, node: Option<String> },
     /// Delete a key
     Del { key: String },
     /// Write NEW if the value is OLD (compare and swap)
     Cas { key: String, old: String, new: String },
-    /// Write each line of a file, a key and a value with a tab between them, and compare the nodes
+    /// Write each line of a file (a key and a value, separated by a tab), and compare the nodes
     Load { file: PathBuf },
-    /// Show how each node is, and what it holds
+    /// Show each node's state and what it holds
     Status,
-    /// Stop a node at once, as a crash would; its storage stays
+    /// Stop a node immediately, as a crash would; its storage survives
     Kill { node: String },
     /// Start a stopped node again
     Restart { node: String },
@@ -50,7 +50,7 @@ pub(crate) enum Command {
 
 pub(crate) struct Playground {
     cluster: TestCluster<Plain<Store>, Transition, Store>,
-    /// Running or not.
+    /// All members, whether or not they are running.
     members: BTreeSet<ReplicaID>,
 }
 
@@ -68,7 +68,7 @@ impl Playground {
         Playground { cluster, members }
     }
 
-    /// Runs a command. Returns what to print.
+    /// Runs a command, and returns the text to print.
     pub(crate) fn run(&mut self, command: Command) -> Result<String> {
         match command {
             Command::Set { key, value } => {
@@ -143,13 +143,13 @@ impl Playground {
         }
     }
 
-    /// The node that a quorum follows, and its term.
+    /// The leader that a quorum is following, and its term.
     pub(crate) fn leader(&self) -> Option<(ReplicaID, Term)> {
         let id = self.cluster.leader()?;
         Some((id, self.cluster.replica(id).status()?.term))
     }
 
-    /// The member with this number. `leader` stands for the one that leads.
+    /// Parses a member's number. The word `leader` stands for the current leader.
     fn id(&self, word: &str) -> Result<ReplicaID> {
         if word == "leader" {
             return Ok(self.cluster.wait_for_leader()?);
@@ -166,7 +166,7 @@ impl Playground {
         self.cluster.running().find(|replica| replica.id() == id)
     }
 
-    /// Returns the value that the key had before.
+    /// Submits a write, and returns the key's previous value.
     fn write(&self, write: Write) -> Result<Option<String>> {
         Ok(self.cluster.submit(write)?)
     }
@@ -209,7 +209,7 @@ impl Playground {
     fn change_members(&mut self, wanted: BTreeSet<ReplicaID>) -> Result<String> {
         for id in &wanted {
             if !self.is_voter(*id)? {
-                // The node runs from now on, even if adding it fails.
+                // The node is running from now on, even if adding it fails.
                 self.members.insert(*id);
                 self.cluster.add_member(*id)?;
             }

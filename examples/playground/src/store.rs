@@ -1,4 +1,4 @@
-//! The state that is replicated: a map from keys to values.
+//! The replicated state, which is a map from keys to values.
 
 use little_raft_cluster::State;
 use serde::{Deserialize, Serialize};
@@ -21,7 +21,7 @@ pub(crate) enum Write {
 
 impl State for Store {
     type Command = Write;
-    /// The value that the key had before.
+    /// The key's previous value.
     type Outcome = Option<String>;
 
     fn apply(&mut self, write: Write) -> Option<String> {
@@ -45,7 +45,7 @@ impl Store {
         self.values.get(key).cloned()
     }
 
-    /// What the store holds, in short. Different texts mean different data.
+    /// A short summary of the contents. If two summaries differ, so does the data.
     pub(crate) fn summary(&self) -> String {
         let mut hasher = DefaultHasher::new();
         self.values.hash(&mut hasher);

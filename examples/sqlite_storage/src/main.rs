@@ -1,10 +1,11 @@
-//! A storage of your own: this one keeps the log of a replica in an SQLite database.
+//! Shows how to write your own `Storage`. This one keeps a replica's log in a SQLite database.
 //!
 //! ```text
 //! cargo run -p sqlite_storage -- notes.sqlite "write a letter"
 //! ```
 //!
-//! starts a cluster with one replica, which adds a note and prints all notes of this file.
+//! That command starts a cluster with a single replica, adds a note, and prints all the notes in
+//! the file.
 
 use crossbeam_channel::{Sender, bounded, never};
 use little_raft::{Cluster, LogUpdate, Message, Replica, ReplicaID, StateMachine};
@@ -19,7 +20,7 @@ use std::{env, io};
 
 type Result<V> = std::result::Result<V, Box<dyn Error + Send + Sync>>;
 
-/// Keeps the log of one replica. Each update is one transaction of the database.
+/// Stores the log of one replica. Each update is one database transaction, which makes it atomic.
 struct SqliteStorage {
     connection: Connection,
 }
@@ -27,7 +28,7 @@ struct SqliteStorage {
 impl SqliteStorage {
     fn open(file: &Path) -> Result<SqliteStorage> {
         let connection = Connection::open(file)?;
-        // With these settings, a transaction survives a power loss from the moment when it ends.
+        // With these settings, a transaction survives a power loss as soon as it has committed.
         connection.pragma_update(None, "journal_mode", "WAL")?;
         connection.pragma_update(None, "synchronous", "FULL")?;
         connection.execute_batch(
@@ -37,7 +38,8 @@ impl SqliteStorage {
         Ok(SqliteStorage { connection })
     }
 
-    /// The latest update, without its entries, or the latest snapshot.
+    /// Reads a row of the table `latest`, which holds the latest update (without its entries) and
+    /// the latest snapshot.
     fn latest<V: DeserializeOwned>(&self, name: &str) -> Result<Option<V>> {
         let sql = "SELECT value FROM latest WHERE name = ?";
         let text: Option<String> =
@@ -84,7 +86,7 @@ impl<T: Serialize + DeserializeOwned> Storage<T> for SqliteStorage {
     }
 }
 
-/// What is replicated. The id is different for each note; the first transition of a leader has 0.
+/// Our transition. Each note has a different id, and the no-op has the id 0.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Note {
     id: u64,
@@ -99,7 +101,7 @@ impl StateMachineTransition for Note {
     }
 }
 
-/// The state machine. It is also the network, because a single replica sends nothing.
+/// The state machine. It doubles as the network, because a single replica never sends anything.
 struct Notebook {
     notes: Vec<String>,
     new_note: Note,
@@ -131,7 +133,7 @@ impl Cluster<Note> for Notebook {
     }
 
     fn register_leader(&mut self, _: Option<ReplicaID>) {
-        // The replica leads now, so it accepts the note.
+        // The replica has just elected itself, so it is ready to accept the note.
         let _ = self.notify.try_send(());
     }
 

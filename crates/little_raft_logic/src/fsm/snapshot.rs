@@ -3,7 +3,7 @@
 //! same code, and a backup can become the first snapshot of a new cluster as it is.
 //!
 //! ```text
-//! "little_raft snapshot 1\n"   the magic number, and the format version in decimal
+//! "little_raft snapshot 2\n"   the magic number, and the format version in decimal
 //! length: u64                  of the next field
 //! System, in postcard          the `StateHeader`, the digests, the sessions, the idempotency keys
 //! the user's state             whatever `State::capture` or `Durable::export` writes
@@ -33,7 +33,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 const MAGIC: &str = "little_raft snapshot ";
 /// The format version. It is separate from that of the data directory, because backups outlive
 /// the directories that they came from.
-const FORMAT: u32 = 1;
+const FORMAT: u32 = 2;
 /// The size of our buffers. It is arbitrary, but large enough to make system calls rare.
 const BUFFER: usize = 64 << 10;
 

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-/// The widest that we pad a column of the status table. Addresses come from the network, so their
-/// length needs a limit.
+/// The widest that we pad a column of the status table. Addresses come from the network, so they
+/// could be of any length.
 const MAX_COLUMN: usize = 100;
 
 /// A node's view of itself and its cluster.

@@ -220,7 +220,7 @@ fn pack_with(program: &Program, file: &Path, backup: &Path) -> Result<(), Error>
     let write = || {
         let dir = StateDirs::new(&scratch, program.is_durable).create()?;
         let machine = Machine::adopt(program, &dir, file)?;
-        write_state(backup, &|_| Ok(()), || Ok(machine.capture()))?;
+        write_state(backup, &|| Ok(()), || Ok(machine.capture()))?;
         Ok(())
     };
     let written = write();

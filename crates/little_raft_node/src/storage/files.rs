@@ -11,7 +11,7 @@ use std::path::Path;
 use std::thread::{self, JoinHandle};
 
 /// The format version of data directories, with their logs. Any other version is refused.
-pub(crate) const FORMAT: u32 = 6;
+pub(crate) const FORMAT: u32 = 7;
 
 /// We fsync a large file every time we have written this many bytes, which takes a slow disk about
 /// a tenth of a second. If we synced the whole file at once, the WAL's fsyncs would be stuck behind

@@ -1,4 +1,4 @@
-//! What a visitor can do to the cluster, and how that is written in a link.
+//! What a visitor can do to the cluster, and how we encode that in a link.
 
 use crate::world::{CrashPoint, LinkState, Time};
 use little_raft::ReplicaID;
@@ -17,30 +17,30 @@ pub enum Action {
     Crash(ReplicaID, CrashPoint),
     /// Start a replica from what it has persisted.
     Restart(ReplicaID),
-    /// Stop a replica for a while. It keeps everything, but does nothing.
+    /// Freeze a replica. It keeps all its state, but does nothing.
     Pause(ReplicaID),
-    /// Let a paused replica go on.
+    /// Let a paused replica continue.
     Resume(ReplicaID),
-    /// Let the timer of a replica end now.
+    /// Make a replica's timer expire now.
     Timeout(ReplicaID),
     /// Change what happens to messages from one replica to another.
     Link(ReplicaID, ReplicaID, LinkState),
     /// Make all links work again.
     Heal,
-    /// Lose a message that is in flight.
+    /// Drop a message that is in flight.
     Lose(u64),
-    /// Let a message arrive now.
+    /// Deliver a message right now.
     Deliver(u64),
     /// Start another machine. It waits until it is added to the cluster.
     AddMachine,
-    /// Ask the leader for another configuration.
+    /// Ask the leader to change the membership.
     Members {
         /// The replicas that vote.
         voters: BTreeSet<ReplicaID>,
         /// The replicas that only receive the log.
         learners: BTreeSet<ReplicaID>,
     },
-    /// Ask the leader to make this replica the next leader.
+    /// Ask the leader to hand over to this replica.
     TransferLeadership(ReplicaID),
 }
 
@@ -122,14 +122,14 @@ impl FromStr for Action {
     }
 }
 
-/// How a run begins.
+/// The starting conditions of a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Setup {
     /// The number of replicas, from 3 to 7.
     pub replicas: usize,
-    /// All random numbers follow from this one.
+    /// The seed for all random numbers.
     pub seed: u64,
-    /// The name of the lesson that the run shows, if it is one.
+    /// The name of the lesson that the run shows, if any.
     pub lesson: Option<String>,
 }
 
@@ -142,16 +142,16 @@ pub struct TimedAction {
     pub action: Action,
 }
 
-/// A moment of a run. Everything that happens follows from the setup and the actions, so this is
+/// One moment in a run. Everything that happens follows from the setup and the actions, so this is
 /// all that a link has to contain.
 ///
-/// As text: `5~7~election~1200.crash.2~@3000`. These are the number of replicas, the seed, the
-/// lesson, the actions with their times in microseconds, and the time of the moment.
+/// As text, it looks like `5~7~election~1200.crash.2~@3000`. The parts are the number of replicas,
+/// the seed, the lesson, the actions with their times in microseconds, and the time of the moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Moment {
     /// How the run begins.
     pub setup: Setup,
-    /// What is done to the cluster, in the order of time.
+    /// What is done to the cluster, in chronological order.
     pub actions: Vec<TimedAction>,
     /// The time of the moment.
     pub at: Time,
@@ -168,8 +168,8 @@ impl Display for Moment {
     }
 }
 
-/// The longest run that a link may describe: an hour. It keeps a corrupt link from running for
-/// ever.
+/// The longest run that a link may describe, which is an hour. This keeps a corrupt link from
+/// freezing the page.
 const MAX_RUN: Time = 3_600_000_000;
 
 impl FromStr for Moment {

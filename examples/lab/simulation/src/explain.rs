@@ -3,18 +3,18 @@
 use little_raft::{Body, Entry, LogId, Message};
 use serde::{Deserialize, Serialize};
 
-/// An answer in words.
+/// An explanation for the visitor.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Explanation {
     /// What it is about.
     pub title: String,
-    /// The answer, one paragraph each.
+    /// The explanation itself, as a list of paragraphs.
     pub text: Vec<String>,
-    /// Where to read more.
+    /// The section of the paper or the thesis to read for more.
     pub section: String,
 }
 
-/// What kind of message this is. The page has a colour for each.
+/// The kind of a message, which determines its colour on the page.
 pub fn kind<T, D>(body: &Body<T, D>) -> &'static str {
     match body {
         Body::RequestVote { pre_vote: true, .. } => "pre-vote-request",

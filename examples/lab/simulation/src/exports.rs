@@ -1,5 +1,5 @@
-//! The functions that the page calls. A request and its answer are JSON in the memory of the
-//! module.
+//! The functions that the page calls. Requests and responses are passed as JSON in the module's
+//! memory.
 //!
 //! This needs no generated code, so the module can be built with nothing but the Rust toolchain.
 
@@ -11,11 +11,11 @@ use std::cell::RefCell;
 
 thread_local! {
     static LAB: RefCell<Lab> = RefCell::new(Lab::new());
-    /// The request, and then the answer.
+    /// Holds the request, and afterwards the response.
     static TEXT: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Allocates memory for a request. Returns the address at which the page writes it.
+/// Allocates memory for a request, and returns the address that the page should write it to.
 #[unsafe(no_mangle)]
 pub extern "C" fn prepare(length: usize) -> usize {
     TEXT.with_borrow_mut(|text| {
@@ -24,7 +24,7 @@ pub extern "C" fn prepare(length: usize) -> usize {
     })
 }
 
-/// Does what the request says. Returns the length of the answer.
+/// Handles the request, and returns the length of the response.
 #[unsafe(no_mangle)]
 pub extern "C" fn call() -> usize {
     TEXT.with_borrow_mut(|text| {
@@ -35,7 +35,7 @@ pub extern "C" fn call() -> usize {
     })
 }
 
-/// The address of the answer.
+/// The address of the response.
 #[unsafe(no_mangle)]
 pub extern "C" fn answer() -> usize {
     TEXT.with_borrow(|text| text.as_ptr().addr())

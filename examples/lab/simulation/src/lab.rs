@@ -1,4 +1,4 @@
-//! The requests of the page, and the answers.
+//! The page's requests, and our responses to them.
 
 use crate::action::{Moment, Setup};
 use crate::explain::{Explanation, explain, kind};
@@ -13,7 +13,7 @@ use little_raft_sim::trace::{ReplicaView, RoleView, Step, Trace};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// How long a refused vote is still explained when the candidate has stopped asking.
+/// How long we keep explaining a refused vote after the candidate has stopped asking.
 const REFUSALS_LAST: Time = 200_000;
 
 /// What the page asks for.
@@ -44,7 +44,7 @@ enum Request {
     Lessons,
 }
 
-/// A replica, with what the simulation adds to the state of the library.
+/// A replica's state, plus what the simulation knows about its machine.
 #[derive(Debug, Serialize)]
 struct Machine {
     #[serde(flatten)]
@@ -52,7 +52,7 @@ struct Machine {
     is_paused: bool,
     is_persisting: bool,
     will_crash: bool,
-    /// When the timer ends, if the replica has one.
+    /// When the replica's timer expires, if it has one.
     timer: Option<Time>,
     /// The replicated state.
     state: String,
@@ -82,7 +82,7 @@ struct LinkView {
 
 #[derive(Debug, Serialize)]
 struct NoteView {
-    /// The time to go to, and the one to show.
+    /// The time to jump to. `clock` is the time to display, which differs in a trace.
     at: Time,
     clock: Time,
     text: String,
@@ -106,15 +106,15 @@ struct TraceView {
     steps: usize,
 }
 
-/// The whole state, for the page.
+/// Everything that the page needs in order to draw the current state.
 #[derive(Debug, Serialize)]
 struct View {
     now: Time,
     /// When the next thing happens.
     next: Time,
-    /// The latest time that was reached.
+    /// The latest time that the run has reached.
     end: Time,
-    /// The longest time on a timer.
+    /// The longest that a timer can run.
     max_timer: Time,
     machines: Vec<Machine>,
     messages: Vec<MessageView>,
@@ -123,16 +123,16 @@ struct View {
     answers: Vec<Explanation>,
     lesson: Option<LessonView>,
     trace: Option<TraceView>,
-    /// What the clock shows: another time than `now`, if this is a trace.
+    /// The time to display. In a trace, this differs from `now`.
     clock: Time,
-    /// What has to be in a link to this moment.
+    /// The encoded moment, for a link.
     moment: String,
 }
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "kebab-case")]
 enum Response {
-    /// Nothing has changed but the time.
+    /// Only the time has changed.
     Now(Time),
     View(Box<View>),
     Explanation(Explanation),
@@ -140,13 +140,13 @@ enum Response {
     Error(String),
 }
 
-/// What is shown.
+/// What we are showing: a live run or a recorded trace.
 enum Source {
     Run(Box<Run>),
     Playback(Playback),
 }
 
-/// What the page works with.
+/// The lab as the page sees it.
 pub struct Lab {
     source: Source,
 }
@@ -164,7 +164,7 @@ impl Lab {
         Lab { source: Source::Run(Box::new(Run::new(setup))) }
     }
 
-    /// Answers a request. Both are JSON.
+    /// Handles a request and returns the response, both as JSON.
     pub fn call(&mut self, request: &str) -> String {
         let answer = match serde_json::from_str(request) {
             Ok(request) => self.respond(request).unwrap_or_else(Response::Error),
@@ -178,7 +178,7 @@ impl Lab {
             Request::Begin { replicas, seed } => {
                 let setup = Setup { replicas, seed, lesson: None };
                 let beginning = Moment { setup, actions: Vec::new(), at: 0 };
-                // This checks the number of replicas.
+                // Going through the text form validates the number of replicas.
                 self.source = Source::Run(Box::new(Run::at(beginning.to_string().parse()?)));
             }
             Request::Lesson { name } => {
@@ -212,8 +212,8 @@ impl Lab {
     }
 }
 
-/// A script of the library's tests is not a trace, but its test can write one. The error then says
-/// how.
+/// Visitors may drop one of the library's test scripts onto the page, mistaking it for a trace. In
+/// that case, we tell them how to record a trace from it.
 fn with_advice(error: String, text: &str) -> String {
     if !text.lines().any(|line| line.starts_with("cluster n")) {
         return error;
@@ -279,7 +279,7 @@ fn handle_in_playback(playback: &mut Playback, request: Request) -> Result<Respo
     Ok(Response::View(Box::new(view_playback(playback))))
 }
 
-/// The votes that were refused a short time ago, or to a replica that still asks for votes.
+/// The votes that were refused recently, or to a replica that is still campaigning.
 fn refused_votes<'a>(world: &'a World, machines: &[Machine]) -> Vec<RefusedVote<'a>> {
     let mut candidates = BTreeSet::new();
     for Machine { replica, .. } in machines {
@@ -303,7 +303,7 @@ fn refused_votes<'a>(world: &'a World, machines: &[Machine]) -> Vec<RefusedVote<
     refused
 }
 
-/// The first read that waits at each leader. The later ones wait for the same answers.
+/// The first waiting read on each leader. Later reads are waiting for the same responses.
 fn waiting_reads(world: &World) -> Vec<WaitingRead> {
     let mut reads = Vec::new();
     for node in &world.nodes {
@@ -357,7 +357,7 @@ fn replicas(step: &Step) -> Vec<ReplicaView> {
     step.replicas.iter().map(|replica| ReplicaView::clone(replica)).collect()
 }
 
-/// The number of steps whose notes are shown.
+/// How many steps back we show notes for.
 const STEPS_WITH_NOTES: usize = 20;
 
 fn view_playback(playback: &Playback) -> View {

@@ -1,5 +1,5 @@
-//! Lessons of about a minute. Each sets up a situation, explains it step by step, and leaves the
-//! visitor with a cluster to go on with.
+//! Lessons of about a minute each. A lesson sets up a situation, explains it step by step, and then
+//! leaves the cluster for the visitor to play with.
 
 use crate::action::Action;
 use crate::world::{CrashPoint, LinkState, World};
@@ -7,14 +7,14 @@ use little_raft::{Body, Membership, ReplicaID, Role};
 use little_raft_protocol::Protocol;
 use std::collections::BTreeSet;
 
-/// A part of a lesson.
+/// One step of a lesson.
 #[derive(Debug)]
 pub struct Step {
-    /// What the visitor reads at its beginning.
+    /// The text that the visitor reads when the step begins.
     pub text: &'static str,
-    /// What is done to the cluster at its beginning.
+    /// What we do to the cluster when the step begins.
     pub actions: fn(&World) -> Vec<Action>,
-    /// When the next step begins. The last step has no end.
+    /// The condition for moving on to the next step. The last step never ends.
     pub until: fn(&World) -> bool,
 }
 
@@ -29,11 +29,11 @@ pub struct Lesson {
     pub section: &'static str,
     /// The number of replicas at the beginning.
     pub replicas: usize,
-    /// The replicas whose timers end first.
+    /// The replicas whose timers expire first.
     pub first_candidates: &'static [ReplicaID],
     /// See [`Protocol::set_limits`].
     pub limit: usize,
-    /// Its parts.
+    /// Its steps.
     pub steps: &'static [Step],
 }
 
@@ -78,7 +78,7 @@ fn other_leader_is_calm(world: &World, id: ReplicaID) -> bool {
     leader.commit == leader.log.last().index
 }
 
-/// Whether all replicas run and have applied the same.
+/// Whether all replicas are running and have applied the same entries.
 fn all_agree(world: &World) -> bool {
     let Some(leader) = world.leader().and_then(|node| node.raft.as_ref()) else { return false };
     let last = leader.log.last().index;

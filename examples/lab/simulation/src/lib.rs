@@ -1,18 +1,19 @@
-//! The cluster that the page of the lab shows.
+//! The simulated cluster behind the lab's page.
 //!
-//! The replicas are the [`Protocol`](little_raft_protocol::Protocol) of the library. Around them are a simulated
-//! clock, network and disks. Everything is deterministic, so a run can go back in time, and a link
-//! can lead to any moment of it.
+//! The replicas are the library's real [`Protocol`](little_raft_protocol::Protocol), surrounded by
+//! a simulated clock, network and disks. Everything is deterministic, which lets a run go back in
+//! time, and lets a link point to any moment in it.
 //!
-//! * [`world`]: the clock and the network; [`node`]: a machine with a replica and a disk.
-//! * [`action`]: what a visitor can do, and how a link describes it; [`run`]: goes back in time.
-//! * [`lessons`]: guided runs. [`playback`]: traces of tests.
-//! * [`explain`], [`why`]: answers in words.
-//! * [`lab`]: the requests of the page.
+//! * [`world`] is the clock and the network, and [`node`] is a machine with a replica and a disk.
+//! * [`action`] defines what a visitor can do and how a link encodes it, and [`run`] goes back in
+//!   time.
+//! * [`lessons`] has the guided runs, and [`playback`] shows traces from tests.
+//! * [`explain`] and [`why`] write the explanations.
+//! * [`lab`] handles the page's requests.
 
 pub mod action;
 pub mod explain;
-// Elsewhere, functions with such short names could clash with those of other libraries.
+// On other targets, symbols with such short names could clash with those of other libraries.
 #[cfg(target_arch = "wasm32")]
 mod exports;
 pub mod lab;

@@ -16,7 +16,7 @@ use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The replicated state is a text, and each transition adds a letter to it. The no-op is empty.
+/// The replicated state is a string, and each transition appends one letter. The no-op is empty.
 pub type Letter = String;
 pub(crate) type Text = String;
 
@@ -29,7 +29,7 @@ const FSYNC: Time = 8_000;
 /// The number of entries that are applied between two snapshots.
 const ENTRIES_BETWEEN_SNAPSHOTS: usize = 6;
 
-/// Something that arrives at a replica.
+/// An input for a replica.
 #[derive(Clone, Debug)]
 pub(crate) enum Input {
     Message(Message<Letter, Text>),
@@ -38,7 +38,8 @@ pub(crate) enum Input {
     Request(Request),
 }
 
-/// A vote that was asked for and not given. No message says so.
+/// A vote that a replica refused to give. Raft has no message for that, so we record it in order to
+/// explain it.
 #[derive(Clone, Debug)]
 pub struct Refusal {
     /// The term for which the candidate asked.
@@ -47,7 +48,7 @@ pub struct Refusal {
     pub at: Time,
     /// Whether it was a pre-vote.
     pub pre_vote: bool,
-    /// Why, as a part of a sentence.
+    /// The reason, phrased to fit into a sentence.
     pub reason: String,
 }
 
@@ -58,12 +59,12 @@ pub(crate) struct Persisting {
     pub(crate) ends: Time,
 }
 
-/// What an iteration leads to.
+/// The effects of one iteration.
 pub(crate) struct Effects<'a> {
     /// Checks each event against the invariants.
     monitor: &'a mut Monitor,
     pub(crate) sent: Vec<Message<Letter, Text>>,
-    /// What has happened, as sentences.
+    /// What happened, as sentences.
     pub(crate) notes: Vec<String>,
 }
 
@@ -80,13 +81,13 @@ impl Effects<'_> {
     }
 }
 
-/// A read that is not answered yet.
+/// A read that has not been answered yet.
 #[derive(Clone, Copy, Debug)]
 struct PendingRead {
     read: ReadIndex,
     /// When the read began, on the replica's clock.
     asked_at: Duration,
-    /// What was committed anywhere when it began.
+    /// The highest index that was committed anywhere when the read began.
     committed: Index,
 }
 
@@ -103,19 +104,19 @@ pub struct Node {
     pub state: Text,
     /// Whether the machine is paused, and does nothing.
     pub is_paused: bool,
-    /// At which point of its next fsync it crashes, if it must.
+    /// If a crash is scheduled, at which point of the next fsync it happens.
     pub crash: Option<CrashPoint>,
-    /// The latest vote that it refused to each candidate.
+    /// The latest vote that this replica refused to each candidate.
     pub refusals: BTreeMap<ReplicaID, Refusal>,
     pub(crate) persisting: Option<Persisting>,
     pub(crate) inbox: Vec<Input>,
-    /// The voters of a new cluster. Empty if this machine waits to be added to a cluster.
+    /// The voters of a new cluster. Empty if this machine is waiting to be added to a cluster.
     first_voters: BTreeSet<ReplicaID>,
     seed: u64,
     limit: usize,
     starts: u64,
     started_at: Time,
-    /// How far its clock has been set ahead, to let its timer end.
+    /// How far we have moved this machine's clock forward to make its timer expire.
     ahead: Time,
     /// Letters that were proposed here, and are neither applied nor replaced yet.
     proposals: BTreeMap<LogId, Letter>,
@@ -123,7 +124,7 @@ pub struct Node {
     last_snapshot: usize,
 }
 
-/// Restarts must not repeat the random numbers of the start before.
+/// Spreads out the seeds, so that a restarted replica does not repeat its earlier random numbers.
 const SEED_STEP: u64 = 0x9e37_79b9_7f4a_7c15;
 
 impl Node {
@@ -166,9 +167,9 @@ impl Node {
             self.seed.wrapping_add(self.starts.wrapping_mul(SEED_STEP)),
         );
         raft.set_limits(self.limit, self.limit);
-        // The state was in memory only, so nothing is applied yet.
+        // The state was only in memory, so nothing has been applied yet.
         if let Err(error) = raft.load(self.disk.clone(), 0) {
-            // Only this file writes the disk, so the bug would be in this file.
+            // Only this file writes to the disk, so this would be a bug in this file.
             log::warn!("cannot start: {error}");
             return;
         }
@@ -176,12 +177,12 @@ impl Node {
         self.raft = Some(raft);
         self.state = String::new();
         self.last_snapshot = 0;
-        // This loads the snapshot, if one was persisted. The notes about it are not shown.
+        // This loads the snapshot, if one was persisted. We discard the notes about it.
         self.update_state_machine(&mut Effects::new(monitor));
     }
 
-    /// Makes these replicas campaign first. `limit` is both arguments of
-    /// [`Protocol::set_limits`], also after a restart.
+    /// Makes the replicas in `first_candidates` campaign first. `limit` is used for both arguments
+    /// of [`Protocol::set_limits`], including after a restart.
     pub(crate) fn prepare(&mut self, first_candidates: &[ReplicaID], limit: usize) {
         self.limit = limit;
         let Some(raft) = &mut self.raft else { return };
@@ -190,7 +191,7 @@ impl Node {
         raft.campaign_at(Duration::from_micros(if is_first { 30_000 } else { ELECTION.1 }));
     }
 
-    /// Stops the replica at once. What it has not persisted is lost.
+    /// Stops the replica immediately. Anything that it has not persisted is lost.
     pub(crate) fn stop(&mut self) {
         self.raft = None;
         self.state.clear();
@@ -204,33 +205,33 @@ impl Node {
         self.reads.clear();
     }
 
-    /// What the clock of this replica shows: the time since its start.
+    /// The time on this replica's clock, which counts from its start.
     fn clock(&self, now: Time) -> Duration {
         Duration::from_micros(now - self.started_at + self.ahead)
     }
 
-    /// Converts a time of this replica's clock into a time of the world.
+    /// Converts a time on this replica's clock to world time.
     fn world_time(&self, clock: Duration) -> Time {
         let clock = clock.as_nanos().div_ceil(1_000) as Time;
         (self.started_at + clock).saturating_sub(self.ahead)
     }
 
-    /// When the replica sends heartbeats or, if it does not lead, campaigns.
+    /// When the replica next sends heartbeats or, if it is not the leader, campaigns.
     pub fn timer(&self) -> Option<Time> {
         let raft = self.raft.as_ref()?;
         let leads = matches!(raft.role, Role::Leader { .. });
         Some(self.world_time(if leads { raft.deadline() } else { raft.election_at }))
     }
 
-    /// Sets the clock ahead, so that the timer ends now.
+    /// Moves the clock forward so that the timer expires now.
     pub(crate) fn end_timer(&mut self, now: Time) {
         if let Some(timer) = self.timer() {
             self.ahead += timer.saturating_sub(now);
         }
     }
 
-    /// For each read that waits here, the replicas that have confirmed since then that this one
-    /// leads.
+    /// For each read that is waiting here, the replicas that have confirmed our leadership since it
+    /// began.
     pub fn waiting_reads(&self) -> Vec<BTreeSet<ReplicaID>> {
         let Some(Role::Leader { peers, .. }) = self.raft.as_ref().map(|raft| &raft.role) else {
             return Vec::new();
@@ -248,7 +249,7 @@ impl Node {
         waiting
     }
 
-    /// When the replica has something to do by itself.
+    /// When the replica next has something to do without further input.
     pub(crate) fn due(&self) -> Option<Time> {
         if self.is_paused || self.raft.is_none() {
             return None;
@@ -260,7 +261,7 @@ impl Node {
         }
     }
 
-    /// Runs an iteration, or ends its fsync.
+    /// Runs an iteration, or completes the fsync of the current one.
     pub(crate) fn iterate<'a>(&mut self, now: Time, monitor: &'a mut Monitor) -> Effects<'a> {
         let mut effects = Effects::new(monitor);
         if self.is_paused || self.raft.is_none() {
@@ -284,7 +285,7 @@ impl Node {
         }
         let Some(raft) = &mut self.raft else { return };
         let before = Observed::of(raft);
-        // A message that is sent after a read was asked for must have a later time.
+        // A message can only confirm a read if its timestamp is later than the read's.
         let mut ready = raft.ready(clock + Duration::from_nanos(1));
         before.compare(raft, effects);
         effects.monitor.check(|invariants| invariants.ready(raft, &ready));
@@ -344,7 +345,7 @@ impl Node {
         let Body::RequestVote { pre_vote, .. } = message.body else {
             return raft.step(clock, message);
         };
-        // `step` may change the state, so the reason is looked up before it.
+        // `step` may change the state, so work out the reason first.
         let reason = why_refused(raft, &message, clock);
         raft.step(clock, message);
         let answer = raft.after_persist.last();
@@ -411,8 +412,7 @@ impl Node {
             if let Some(letter) = self.proposals.remove(&applied) {
                 effects.notes.push(format!("Replica {id} tells the client that {letter} is done."));
             }
-            // The ids in a log only grow. So a proposal with a smaller id that is still here was
-            // replaced.
+            // The ids in a log only grow, so any remaining proposal with a smaller id was replaced.
             while let Some(proposal) = self.proposals.first_entry()
                 && *proposal.key() <= applied
             {
@@ -463,8 +463,8 @@ fn why_rejected(reason: RejectionReason) -> &'static str {
     }
 }
 
-/// Why a replica in this state does not give a candidate its vote. This only makes the text: the
-/// library decides.
+/// Explains why a replica in this state would refuse a candidate its vote. This only produces the
+/// text; the library makes the actual decision.
 fn why_refused(
     raft: &Protocol<Letter, Text>, message: &Message<Letter, Text>, clock: Duration,
 ) -> String {
@@ -500,7 +500,7 @@ fn why_refused(
     }
 }
 
-/// The part of a replica's state whose changes are noted.
+/// The parts of a replica's state whose changes we tell the visitor about.
 struct Observed {
     term: Term,
     role: &'static str,
@@ -521,7 +521,7 @@ impl Observed {
         Observed { term: raft.term, role: role_of(raft), commit: raft.commit }
     }
 
-    /// Adds a note for each change since then.
+    /// Adds a note for everything that has changed since `self` was observed.
     fn compare(&self, raft: &Protocol<Letter, Text>, effects: &mut Effects) {
         let id = &raft.id;
         let term = &raft.term;

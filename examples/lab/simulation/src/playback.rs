@@ -1,19 +1,22 @@
-//! Shows a trace: a run of the simulator, a counterexample of the model checker, or a script of the
-//! tests.
+//! Plays back a trace, which can be a simulator run, a counterexample from the model checker, or a
+//! test script.
+//!
+//! Traces use very different time scales, so we rescale each one to a speed that a person can
+//! follow.
 
 use crate::world::Time;
 use little_raft_sim::trace::{Numbered, Step, Trace};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// How long a message is shown in flight, if it takes the median time of all messages in the trace.
+/// We scale a trace so that the median message is in flight for this long.
 const USUAL_FLIGHT: Time = 30_000;
 /// The longest time between two steps.
 const MAX_PAUSE: Time = 60_000;
 /// The shortest time between two steps.
 const MIN_PAUSE: Time = 2_000;
 
-/// When a message is shown.
+/// The period during which a message is shown.
 #[derive(Clone, Copy, Debug)]
 pub struct Flight {
     /// When it is sent.
@@ -22,19 +25,19 @@ pub struct Flight {
     pub gone: Time,
 }
 
-/// A trace, and the step in it that is shown.
+/// A trace, and our position in it.
 pub struct Playback {
     /// The trace.
     pub trace: Trace,
-    /// When each step is shown, and then when the last one ends.
+    /// When each step is shown, followed by the time at which the last one ends.
     times: Vec<Time>,
     flights: BTreeMap<u64, Flight>,
-    /// The present time of the playback.
+    /// The current playback time.
     pub now: Time,
 }
 
-/// For each message, the index of the first step that has it, and of the first one after it is
-/// gone.
+/// For each message, finds the index of the first step that contains it, and of the first step
+/// after it is gone.
 fn find_flights(steps: &[Step]) -> BTreeMap<u64, (usize, usize)> {
     let mut flights = BTreeMap::new();
     for (index, step) in steps.iter().enumerate() {
@@ -47,7 +50,7 @@ fn find_flights(steps: &[Step]) -> BTreeMap<u64, (usize, usize)> {
 }
 
 impl Playback {
-    /// Shows the first step of a trace.
+    /// Starts at the first step of a trace.
     pub fn new(trace: Trace) -> Playback {
         let steps = &trace.steps;
         let flights = find_flights(steps);
@@ -94,12 +97,12 @@ impl Playback {
         self.times[self.trace.steps.len() - 1]
     }
 
-    /// Goes to a time, or to the end.
+    /// Jumps to a time, or to the end if that comes first.
     pub fn go(&mut self, to: Time) {
         self.now = to.min(self.end());
     }
 
-    /// Goes to the step before.
+    /// Goes back one step.
     pub fn back(&mut self) {
         self.now = self.times[self.index().saturating_sub(1)];
     }

@@ -1,34 +1,36 @@
-//! A run: a world, and everything that was done to it. So the run can go back in time.
+//! A run is a world together with everything that was done to it, which is what lets it go back in
+//! time.
 
 use crate::action::{Action, Moment, Setup, TimedAction};
 use crate::world::{Time, World};
 
-/// The time between two copies of the world. To go back, a run continues from an earlier copy.
+/// How often we save a copy of the world. To go back in time, we replay from the nearest earlier
+/// copy.
 const BETWEEN_COPIES: Time = 1_000_000;
 
 /// A world that can go back in time.
 pub struct Run {
     setup: Setup,
     actions: Vec<TimedAction>,
-    /// How many of the actions have happened.
+    /// How many of the actions have happened so far.
     done: usize,
-    /// The present state.
+    /// The current state.
     pub world: World,
-    /// Earlier states, in the order of time, each with the number of actions before it.
+    /// Earlier states in chronological order, each with the number of actions that came before it.
     copies: Vec<(usize, World)>,
-    /// The latest time that was reached.
+    /// The latest time that the run has reached.
     pub end: Time,
 }
 
 impl Run {
-    /// A run that has just begun.
+    /// Starts a new run.
     pub fn new(setup: Setup) -> Run {
         let world = World::new(&setup);
         let copies = vec![(0, world.clone())];
         Run { setup, actions: Vec::new(), done: 0, world, copies, end: 0 }
     }
 
-    /// The run at a moment that a link describes.
+    /// Replays a run up to the moment that a link describes.
     pub fn at(moment: Moment) -> Run {
         let mut run = Run::new(moment.setup);
         run.actions = moment.actions;
@@ -36,13 +38,13 @@ impl Run {
         run
     }
 
-    /// The present moment.
+    /// The current moment.
     pub fn moment(&self) -> Moment {
         let actions = self.actions[..self.done].to_vec();
         Moment { setup: self.setup.clone(), actions, at: self.world.now }
     }
 
-    /// When the next thing happens.
+    /// When the next event or action happens.
     pub fn next_event(&self) -> Time {
         let action = self.actions.get(self.done).map_or(Time::MAX, |action| action.at);
         self.world.next_event().min(action)
@@ -57,8 +59,8 @@ impl Run {
         self.end = self.end.max(self.world.now);
     }
 
-    /// Lets time pass, but only to the beginning of the next step of a lesson, so that its text can
-    /// be read.
+    /// Like [`advance`](Self::advance), but stops when the next step of a lesson begins, so that
+    /// the visitor can read its text.
     pub fn advance_in_lesson(&mut self, to: Time) {
         let step = |run: &Run| run.world.progress.map(|progress| progress.step);
         let before = step(self);
@@ -87,7 +89,7 @@ impl Run {
         }
     }
 
-    /// Does something now. If the run has gone back, this removes all later actions.
+    /// Performs an action now. If the run has gone back in time, this discards all later actions.
     pub fn act(&mut self, action: Action) {
         self.actions.truncate(self.done);
         self.copies.retain(|(_, copy)| copy.now <= self.world.now);
@@ -97,7 +99,7 @@ impl Run {
         self.end = self.world.now;
     }
 
-    /// Goes to any time, earlier or later.
+    /// Jumps to any time, earlier or later.
     pub fn go(&mut self, to: Time) {
         if to < self.world.now {
             let index = self.copies.partition_point(|(_, copy)| copy.now <= to).max(1) - 1;

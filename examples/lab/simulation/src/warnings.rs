@@ -1,4 +1,4 @@
-//! Collects the warnings of the library.
+//! Collects the library's warnings, so that the page can show them.
 
 use std::cell::RefCell;
 use std::sync::Once;
@@ -26,7 +26,7 @@ impl log::Log for Collector {
 static COLLECTOR: Collector = Collector;
 static INSTALLED: Once = Once::new();
 
-/// Begins to collect.
+/// Starts collecting.
 pub(crate) fn install() {
     INSTALLED.call_once(|| {
         if log::set_logger(&COLLECTOR).is_ok() {
@@ -35,7 +35,7 @@ pub(crate) fn install() {
     });
 }
 
-/// The warnings of this thread since the last call.
+/// Takes the warnings that this thread has logged since the last call.
 pub(crate) fn take() -> Vec<String> {
     WARNINGS.take()
 }

@@ -1,4 +1,5 @@
-//! Answers questions about the present state, from what the library says about itself.
+//! Answers questions about the current state, such as why there is no leader, using only what the
+//! library reports about itself.
 
 use crate::explain::Explanation;
 use little_raft::{Index, Membership, ReplicaID};
@@ -13,15 +14,15 @@ pub struct RefusedVote<'a> {
     pub candidate: ReplicaID,
     /// Whether it was a pre-vote.
     pub pre_vote: bool,
-    /// Why, as a part of a sentence.
+    /// The reason, phrased to fit into a sentence.
     pub reason: &'a str,
 }
 
-/// A read that waits at a leader.
+/// A read that is waiting on a leader.
 pub struct WaitingRead {
     /// The leader.
     pub replica: ReplicaID,
-    /// The replicas that have followed it since the read was asked for.
+    /// The replicas that have confirmed its leadership since the read began.
     pub confirmed: BTreeSet<ReplicaID>,
 }
 
@@ -41,7 +42,7 @@ fn replicas(ids: &BTreeSet<ReplicaID>) -> String {
     format!("{} {}", if ids.len() == 1 { "replica" } else { "replicas" }, list(ids))
 }
 
-/// Says for each group of voters whether it has a majority of these replicas.
+/// For each group of voters, says whether these replicas make up a majority of it.
 fn majorities(members: &Membership, have: &BTreeSet<ReplicaID>) -> Vec<String> {
     let mut texts = Vec::new();
     let is_joint = !members.outgoing.is_empty();
@@ -57,7 +58,7 @@ fn majorities(members: &Membership, have: &BTreeSet<ReplicaID>) -> Vec<String> {
     texts
 }
 
-/// The questions that the present state raises, with their answers.
+/// The questions that the current state raises, with their answers.
 pub fn answers(
     views: &[ReplicaView], refused: &[RefusedVote], reads: &[WaitingRead],
 ) -> Vec<Explanation> {
@@ -187,7 +188,7 @@ fn entry_title(view: &ReplicaView, index: Index) -> String {
     }
 }
 
-/// Explains the first entry of the leader that is not committed. Prefers one with letters.
+/// Explains the leader's first uncommitted entry, preferring one that contains letters.
 fn why_not_committed(views: &[ReplicaView], leader: &ReplicaView) -> Option<Explanation> {
     let waiting = leader.commit + 1..=leader.last().index;
     let has_text = |index: &Index| leader.entry(*index).is_some_and(|entry| !entry.text.is_empty());
@@ -196,7 +197,7 @@ fn why_not_committed(views: &[ReplicaView], leader: &ReplicaView) -> Option<Expl
     Some(answer(title, why_waits(views, leader, index), "§5.3, §5.4.2"))
 }
 
-/// What is missing until the leader commits an entry.
+/// Explains what still has to happen before the leader can commit an entry.
 fn why_waits(views: &[ReplicaView], leader: &ReplicaView, index: Index) -> Vec<String> {
     let mut have = BTreeSet::new();
     if leader.durable >= index {

@@ -1,7 +1,7 @@
 //! The simulated clock and network around the replicas.
 //!
-//! No two things happen at the same time. So a time names one state of the world, and everything
-//! that happens follows from the [`Setup`] and the times of the actions.
+//! No two things ever happen at the same time. A time therefore identifies exactly one state of the
+//! world, and everything that happens follows from the [`Setup`] and the times of the actions.
 
 use crate::action::{Action, Setup};
 use crate::lessons::{self, Lesson};
@@ -13,26 +13,26 @@ use little_raft_sim::invariants::{Invariants, Monitor};
 use rand::{RngExt, SeedableRng, rngs::Xoshiro256PlusPlus};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// Microseconds since the beginning.
+/// Microseconds since the start of the run.
 pub type Time = u64;
 
 /// The shortest and the longest time that a message takes.
 const LATENCY: (Time, Time) = (28_000, 34_000);
-/// The shortest and the longest time over a slow link.
+/// The shortest and the longest time that a message takes over a slow link.
 const SLOW_LATENCY: (Time, Time) = (100_000, 130_000);
-/// The greatest number of machines.
+/// The maximum number of machines.
 pub const MAX_MACHINES: usize = 7;
-/// The number of notes that are kept.
+/// How many notes we keep.
 const NOTES: usize = 60;
 
 /// When a replica crashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CrashPoint {
-    /// At once.
+    /// Immediately.
     Now,
-    /// During its next fsync, which is lost.
+    /// During its next fsync, so that the write is lost.
     BeforeFsync,
-    /// After its next fsync, and before it sends the messages that had to wait for that.
+    /// After its next fsync, but before it sends the messages that were waiting for it.
     AfterFsync,
 }
 
@@ -50,7 +50,7 @@ pub enum LinkState {
 /// A message in flight.
 #[derive(Clone, Debug)]
 pub struct Packet {
-    /// Counts from 1, in the order of sending.
+    /// Messages are numbered from 1, in the order in which they were sent.
     pub number: u64,
 
     /// The message itself.
@@ -64,12 +64,12 @@ pub struct Packet {
     pub is_lost: bool,
 }
 
-/// Something that has happened.
+/// An event that we tell the visitor about.
 #[derive(Clone, Debug)]
 pub struct Note {
-    /// When it has happened.
+    /// When it happened.
     pub at: Time,
-    /// What has happened, as a sentence.
+    /// What happened, as a sentence.
     pub text: String,
 }
 
@@ -87,19 +87,19 @@ pub struct Progress {
 /// The whole cluster at one moment.
 #[derive(Clone, Debug)]
 pub struct World {
-    /// The present time.
+    /// The current time.
     pub now: Time,
-    /// The machines. The replica with the id 1 is the first one.
+    /// The machines, starting with replica 1.
     pub nodes: Vec<Node>,
-    /// The messages in flight, in the order of sending.
+    /// The messages in flight, in the order in which they were sent.
     pub packets: Vec<Packet>,
     /// The links that are slow or cut, by sender and receiver.
     pub links: BTreeMap<(ReplicaID, ReplicaID), LinkState>,
-    /// What has happened lately.
+    /// The most recent notes.
     pub notes: VecDeque<Note>,
     /// The lesson, if there is one.
     pub progress: Option<Progress>,
-    /// When something happened for the last time.
+    /// When something last happened.
     pub changed: Time,
     /// Checks each event against the invariants of Raft.
     pub monitor: Monitor,
@@ -110,7 +110,7 @@ pub struct World {
 }
 
 impl World {
-    /// The beginning: all replicas start.
+    /// Creates a world, and starts all its replicas.
     pub fn new(setup: &Setup) -> World {
         warnings::install();
         let voters: BTreeSet<ReplicaID> = (1..=setup.replicas).collect();
@@ -176,7 +176,7 @@ impl World {
         leader.map(|(_, node)| node)
     }
 
-    /// When the next thing happens, without an action.
+    /// When the next event happens, if the visitor does nothing.
     pub fn next_event(&self) -> Time {
         let arrival = self.packets.iter().map(|packet| packet.arrives).min();
         let iteration = self.nodes.iter().filter_map(Node::due).min();
@@ -184,7 +184,7 @@ impl World {
         next.max(self.now + 1)
     }
 
-    /// Lets the next thing happen.
+    /// Runs the next event.
     pub fn take_event(&mut self) {
         let at = self.next_event();
         let is_due = |time: Time| time <= at;
@@ -202,7 +202,7 @@ impl World {
         self.changed = at;
     }
 
-    /// Does what a visitor asks for, one microsecond later.
+    /// Performs a visitor's action, one microsecond from now.
     pub fn act(&mut self, action: &Action) {
         self.begin_change(self.now + 1);
         self.perform(action);
@@ -216,7 +216,7 @@ impl World {
         }
     }
 
-    /// Gives something to a replica, which runs an iteration at once if it can.
+    /// Gives an input to a replica, which runs an iteration immediately if it can.
     fn give(&mut self, id: ReplicaID, input: Input) {
         let Some(node) = self.node_mut(id) else { return };
         if node.raft.is_some() {
@@ -247,7 +247,7 @@ impl World {
         let (least, greatest) = if state == LinkState::Slow { SLOW_LATENCY } else { LATENCY };
         let latency = self.random.random_range(least..=greatest);
         let is_lost = state == LinkState::Cut;
-        // The page shows how a lost message disappears half-way.
+        // The page shows a lost message disappearing halfway.
         let arrives = self.now + if is_lost { latency / 2 } else { latency };
         self.sent += 1;
         let number = self.sent;
@@ -267,7 +267,7 @@ impl World {
         self.notes.push_back(Note { at: self.now, text });
     }
 
-    /// Does what an action says. If that is impossible, a note says why.
+    /// Performs an action. If that is impossible, adds a note that says why.
     pub(crate) fn perform(&mut self, action: &Action) {
         match action {
             Action::Write(id) => {
@@ -343,7 +343,7 @@ impl World {
         node.start(self.now, &mut self.monitor);
         self.nodes.push(node);
         self.note(format!("Replica {id} starts. It is empty, and waits to be added."));
-        // A new replica is first a learner, so that it can catch up before its vote counts.
+        // A new replica starts as a learner, so that it can catch up before its vote counts.
         let Some(raft) = self.leader().and_then(|node| node.raft.as_ref()) else { return };
         let Membership { voters, learners, .. } = &**raft.log.membership();
         let mut learners = learners.clone();
@@ -376,7 +376,7 @@ impl World {
         self.note(format!("Messages from replica {from} to replica {to} {what}."));
     }
 
-    /// Starts, stops, pauses or resumes a replica, or ends its timer.
+    /// Starts, stops, pauses or resumes a replica, or makes its timer expire.
     fn control(&mut self, id: ReplicaID, action: &Action) {
         let now = self.now;
         let Some(node) = self.nodes.iter_mut().find(|node| node.id == id) else { return };
@@ -412,7 +412,7 @@ impl World {
         self.note(format!("Replica {id} {text}."));
     }
 
-    /// Goes to the next step of the lesson if the present one is complete.
+    /// Moves on to the lesson's next step if the current one is complete.
     fn follow_lesson(&mut self) {
         let Some(Progress { lesson, step, since }) = self.progress else { return };
         let is_last = step + 1 == lesson.steps.len();
