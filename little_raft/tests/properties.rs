@@ -1,4 +1,4 @@
-//! Properties of the parts of the protocol, on random inputs.
+//! Property tests, which run parts of the protocol on random inputs.
 
 mod common;
 
@@ -36,7 +36,7 @@ fn snapshot(last: LogId) -> Snapshot<()> {
     Snapshot { last_included_index: last.index, last_included_term: last.term, data: () }
 }
 
-/// Term and index of an entry in a whole log.
+/// The id of the entry at `index`, in a log that has not been compacted.
 fn id_of(entries: &[Entry<Write>], index: Index) -> LogId {
     if index == 0 { LogId::default() } else { LogId { term: entries[index - 1].term, index } }
 }
@@ -67,7 +67,7 @@ fn without_voters_there_is_no_quorum() {
     assert!(!Membership::default().reached_by_quorum(|_| true));
 }
 
-/// What happens to a log. Numbers say where, and are taken modulo what is possible.
+/// An operation on a log. Positions are taken modulo the number of valid ones.
 #[derive(Clone, Debug)]
 enum Step {
     Append(Entry<Write>),
@@ -86,7 +86,7 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
-    /// The model is a vector with all entries, even those that the log has removed.
+    /// We compare the log with a vector that keeps all entries, even those that were compacted.
     #[test]
     fn a_log_is_a_vector_without_its_beginning(steps in vec(step(), 1..60), limit in 0_usize..9) {
         let first_membership = Arc::new(Membership::default());
@@ -125,7 +125,7 @@ proptest! {
                 let size = |entries: &[Entry<Write>]| -> usize {
                     entries.iter().map(|entry| entry.transitions.len()).sum()
                 };
-                // It ends with the entry that reaches the limit.
+                // The batch ends with the entry that reaches the limit.
                 let is_full = size(&some) >= limit;
                 prop_assert!(is_full || some.len() == rest.len());
                 prop_assert!(some.is_empty() || size(&some[..some.len() - 1]) < limit);
@@ -139,7 +139,7 @@ proptest! {
     }
 }
 
-/// Replica 3 of three, with its storage.
+/// Replica 3 in a cluster of three, along with its storage.
 struct Driver {
     raft: Replica,
     persisted: Option<LogUpdate<Write, ()>>,
@@ -163,7 +163,8 @@ impl Driver {
         }
     }
 
-    /// Takes in a message and ends the iteration, like the loop in `Replica`. Returns what is sent.
+    /// Handles a message and finishes the iteration, like the loop in `Replica`. Returns the
+    /// messages that the replica sends.
     fn step(&mut self, from_id: usize, term: usize, body: Body<Write, ()>) -> Vec<Body<Write, ()>> {
         let commit = self.raft.commit;
         self.raft.step(self.now, Message::new(from_id, 3, term, body));
@@ -191,7 +192,7 @@ impl Driver {
     }
 }
 
-/// Some part of a leader's log, as a message. Numbers are taken modulo what is possible.
+/// Selects a part of a leader's log to send. Positions are taken modulo the number of valid ones.
 #[derive(Clone, Debug)]
 struct Part {
     of_new_leader: bool,
@@ -349,8 +350,8 @@ fn any_body() -> impl Strategy<Value = Body<Write, ()>> {
 }
 
 proptest! {
-    /// A replica may ignore such messages or be useless afterwards. But it must neither panic nor
-    /// change what is committed, and it must be able to start again.
+    /// A replica may ignore such messages, or be useless afterwards. But it must not panic or
+    /// change what is committed, and it must be able to restart.
     #[test]
     fn no_message_breaks_a_replica(
         leads in any::<bool>(),

@@ -1,9 +1,9 @@
-//! Runs the scripts in `tests/scripts`. Each tests a rule of the protocol: it has commands for a
-//! few replicas, and what they must print.
+//! Runs the scripts in `tests/scripts`. Each one tests a rule of the protocol, by giving commands
+//! to a few replicas and listing the expected output.
 //!
-//! A script has blocks, separated by empty lines: comments (`#`), commands, and after a line `---`
-//! their output. `runner/commands.rs` lists the commands. Each event is checked against
-//! `little_raft_sim::invariants`.
+//! A script consists of blocks that are separated by empty lines. A block has comments (`#`),
+//! commands and, after a `---` line, their output. `runner/commands.rs` lists the commands. Every
+//! event is also checked against `little_raft_sim::invariants`.
 //!
 //! ```text
 //! cargo test -p little_raft --test scripts               compares
@@ -12,7 +12,8 @@
 //! TRACE=DIR cargo test -p little_raft --test scripts     writes traces for examples/lab
 //! ```
 //!
-//! After an update, read what has changed: does it still show the rule that the comment names?
+//! After an update, read the diff and check that each script still demonstrates the rule that its
+//! comment names.
 
 mod runner;
 
@@ -33,7 +34,8 @@ fn run_traced(name: &str, script: &str) -> Option<String> {
     happened
 }
 
-/// Runs the commands of a script. Returns the script with what they print, unless one panics.
+/// Runs the commands in a script. Returns the script with their actual output, or `None` if a
+/// command panics.
 fn run(cluster: &mut Cluster, script: &str) -> Option<String> {
     let mut blocks = Vec::new();
     for block in script.trim_end().split("\n\n") {
@@ -59,7 +61,7 @@ fn run(cluster: &mut Cluster, script: &str) -> Option<String> {
     Some(blocks.join("\n\n") + "\n")
 }
 
-/// Compares a script with what happens, or updates it. Returns whether all is well.
+/// Compares a script with the actual output, or updates it. Returns true if it passes.
 fn check(path: &Path) -> bool {
     let script = fs::read_to_string(path).expect("a script is readable");
     let name = path.file_stem().unwrap_or_default().to_string_lossy();
@@ -93,15 +95,15 @@ fn scripts() {
     assert!(paths.is_empty(), "these scripts fail: {paths:#?}");
 }
 
-/// Replica 1 of three. In a script, each command ends an iteration. Here the test says when an
-/// iteration ends.
+/// Replica 1 in a cluster of three. In a script, every command ends an iteration, but here the test
+/// decides when that happens.
 struct Iterations {
     raft: Protocol<&'static str>,
     now: Duration,
 }
 
 impl Iterations {
-    /// The replica has just asked for votes that count.
+    /// Creates a replica that has won its pre-vote and just asked for real votes.
     fn candidate() -> Iterations {
         let voters = BTreeSet::from([1, 2, 3]);
         let election = Duration::from_millis(100)..=Duration::from_millis(200);

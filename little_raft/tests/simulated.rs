@@ -1,4 +1,4 @@
-//! The core in simulated clusters. `little_raft_sim` has the simulator and its invariants.
+//! Runs the core in simulated clusters. The simulator and its invariants are in `little_raft_sim`.
 //!
 //! ```text
 //! cargo test -p little_raft --test simulated
@@ -8,7 +8,7 @@
 
 use little_raft_sim::Registers;
 
-/// The tests of `little_raft_sim` run the first seeds.
+/// We start this high because the tests of `little_raft_sim` already cover the lowest seeds.
 const FIRST: u64 = 1_000_000;
 
 #[test]

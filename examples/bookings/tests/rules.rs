@@ -1,4 +1,4 @@
-//! The rules, without a server.
+//! Tests the business rules without a server.
 
 mod version_1;
 
@@ -16,7 +16,8 @@ fn concert() -> Event {
     Event { name: "Concert".into(), begins, price: dec!(12.50), rows: 10, seats: 20 }
 }
 
-/// Random calls would seldom pay the right price for the right seat. These examples fit together.
+/// Random calls would rarely pay the right price for the right seat, so we give examples that fit
+/// together.
 fn check() -> Check<Bookings> {
     Check::new()
         .example("set_event", (Uuid::nil(), concert()))
@@ -25,7 +26,7 @@ fn check() -> Check<Bookings> {
         .example("acknowledge", (SEAT, 1_000_000))
 }
 
-/// This line finds what would otherwise show in production.
+/// This one line finds mistakes that would otherwise only show up in production.
 #[test]
 fn all_servers_do_the_same() {
     check().run(0..300);
@@ -55,7 +56,7 @@ fn a_seat_that_is_not_paid_is_free_again() {
         assert_eq!(bookings.pay(SEAT, "Bob", dec!(12)), Err(Refusal::WrongPrice { price }));
         assert_eq!(bookings.pay(SEAT, "Bob", price), Ok(()));
     });
-    // What is paid stays.
+    // A seat that has been paid for does not expire.
     at(after(60), || run_timers(&mut bookings));
     let paid = Booking::Paid { customer: "Bob".into(), price: dec!(12.50) };
     assert_eq!(bookings.bookings(Uuid::nil()), [(3, 17, paid)]);

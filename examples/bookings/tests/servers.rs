@@ -1,5 +1,5 @@
-//! Customers book over HTTP while servers are killed and upgraded. Each who was told that he has a
-//! seat must have it, and nobody else.
+//! Customers book over HTTP while servers are killed and upgraded. Everybody who was told that they
+//! have a seat must have it, and nobody else may.
 
 #![cfg(unix)]
 
@@ -32,8 +32,8 @@ const SEATS: u16 = 100;
 /// How many more seats must be sold after each fault.
 const PROGRESS: usize = 20;
 
-/// Not a test: a server with the first version of the program, which the test below runs as a
-/// process of its own.
+/// This is not a real test. It is a server with the first version of the program, which the test
+/// below runs as a separate process.
 #[test]
 fn server_with_version_1() {
     let Ok(arguments) = env::var("SERVER") else { return };
@@ -114,7 +114,7 @@ impl Servers {
         self.processes.insert(index, process);
     }
 
-    /// Kills a server without a warning.
+    /// Kills a server without warning.
     fn kill(&mut self, index: usize) {
         let mut process = self.processes.remove(&index).unwrap();
         process.kill().unwrap();
@@ -132,8 +132,8 @@ impl Drop for Servers {
     }
 }
 
-/// Sends a request to one server after the other until one answers, always with the same key.
-/// Returns whether it was granted, and the answer.
+/// Sends a request to each server in turn until one responds, always with the same key. Returns
+/// whether the request was granted, and the response.
 fn ask(servers: &[String], path: &str, body: &Value) -> (bool, String) {
     let key = Uuid::new_v4().to_string();
     let agent = ureq::Agent::config_builder()
@@ -157,7 +157,7 @@ fn ask(servers: &[String], path: &str, body: &Value) -> (bool, String) {
     unreachable!()
 }
 
-/// Books seats until it is told to stop. Returns those that were paid.
+/// Books seats until it is told to stop, and returns the ones that it paid for.
 fn book(
     servers: &[String], event: Uuid, customer: usize, stop: &AtomicBool, sold: &AtomicUsize,
 ) -> Vec<(u16, u16)> {
@@ -249,7 +249,7 @@ fn every_seat_is_sold_once_while_servers_are_killed_and_upgraded() {
     }
 }
 
-/// A request that has begun when the server is told to stop still gets its answer.
+/// A request that is already in progress when the server is told to stop still gets its response.
 #[test]
 fn a_server_answers_before_it_stops() {
     let mut servers = Servers::new(1);
@@ -290,9 +290,9 @@ fn a_server_answers_before_it_stops() {
     assert!(process.wait().unwrap().success());
 }
 
-/// A request to the webhook that has no response yet.
+/// A webhook request that we have not responded to yet.
 struct Delivery {
-    /// The server that has sent it.
+    /// The server that sent it.
     index: usize,
     token: usize,
     /// The number of the seat.
@@ -323,7 +323,7 @@ impl Delivery {
     }
 }
 
-/// The receiver of confirmations, which fences deposed leaders off.
+/// Receives the confirmations, and fences off deposed leaders.
 struct Webhook {
     deliveries: Receiver<Delivery>,
     greatest_token: usize,
@@ -355,7 +355,8 @@ impl Webhook {
         }
     }
 
-    /// Fails one delivery, so that the leader claims all that is paid. Returns its first request.
+    /// Fails one delivery, so that the leader claims all the paid seats at once. Returns its first
+    /// request after that.
     fn hold_leader(&mut self) -> Delivery {
         self.next().respond(500);
         self.next()
@@ -391,7 +392,8 @@ fn each_paid_seat_is_confirmed_and_a_deposed_leader_is_fenced_off() {
         }
     };
 
-    // The leader is paused between two confirmations. It goes on when another one has sent them.
+    // We pause the leader between two confirmations, and resume it after its successor has sent
+    // them.
     buy(1..6);
     let held = webhook.hold_leader();
     let paused = held.index;

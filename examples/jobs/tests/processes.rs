@@ -1,4 +1,4 @@
-//! The scheduler as real processes, which are killed, added and mixed up.
+//! Runs the scheduler as real processes, which we kill, add and mix up.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
@@ -96,7 +96,7 @@ impl Cluster {
         self.running.insert(id, Process { child, answers });
     }
 
-    /// Returns the answer of the leader, and which replica that is.
+    /// Sends a request to the leader, and returns its answer and its ID.
     fn ask(&mut self, request: &str) -> (String, usize) {
         wait_for(request, || {
             let mut answers = self.running.iter_mut().map(|(id, it)| (it.ask(request), *id));
@@ -157,7 +157,7 @@ fn a_process_whose_replica_fails_exits_although_its_input_is_still_open() {
     let mut cluster = Cluster::found();
     let (_, leader) = cluster.ask("list");
     let mut follower = cluster.running.remove(&(leader % 3 + 1)).unwrap();
-    // The storage misses this file when it writes its first snapshot.
+    // The storage notices that this file is missing when it writes its first snapshot.
     fs::remove_file(PathBuf::from(cluster.data(leader % 3 + 1)).join("identity")).unwrap();
     for number in 0..100 {
         cluster.ask(&format!("add job-{number}"));

@@ -12,7 +12,7 @@ use std::sync::mpsc::{Sender, channel};
 use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 
-/// A test that waits for longer than this has failed. Machines may be slow.
+/// A test that waits longer than this has failed. It is generous because machines can be slow.
 const DEADLINE: Duration = Duration::from_secs(120);
 
 /// Finds a browser that these tests can use.
@@ -71,7 +71,7 @@ fn simulator_trace() -> Vec<u8> {
     file
 }
 
-/// Serves the page and the tests, and passes the reports on.
+/// Serves the page and the tests, and forwards the tests' reports.
 fn serve(listener: &TcpListener, reports: &Sender<Value>) {
     let tests = PageFile { name: "", mime: "text/html", content: include_bytes!("browser.html") };
     let script =

@@ -32,7 +32,7 @@ fn the_page_can_be_written_into_a_dir() {
     fs::remove_dir_all(dir).expect("the directory can be removed");
 }
 
-/// Sends a request as it is, and returns the whole answer.
+/// Sends a raw request, and returns the whole response.
 fn ask(address: std::net::SocketAddr, request: &[u8]) -> String {
     let mut stream = TcpStream::connect(address).expect("the server listens");
     stream.write_all(request).expect("the server reads");

@@ -110,10 +110,10 @@ struct Observation {
     next: BTreeSet<u64>,
 }
 
-/// States with the same fingerprint must have the same properties, and be followed by states with
-/// the same fingerprints. Otherwise the checker would take two states for one, and never see what
-/// only one of them leads to. Compares states on random paths; `MODEL_CHECK_STATES` multiplies
-/// their number.
+/// States with the same fingerprint must have the same properties, and their successors must have
+/// the same fingerprints too. Otherwise the checker would mistake two states for one, and never see
+/// what only one of them leads to. We compare states along random paths, and `MODEL_CHECK_STATES`
+/// multiplies how many.
 fn same_fingerprint_means_same_future(bounds: Bounds) {
     let factor = std::env::var("MODEL_CHECK_STATES").map_or(1, |text| text.parse().unwrap());
     let model = ClusterModel::new(bounds);
@@ -123,7 +123,8 @@ fn same_fingerprint_means_same_future(bounds: Bounds) {
     let mut seen_again = 0;
     let mut pending = model.init_states();
     while !pending.is_empty() && known.len() < 3_000 * factor {
-        // The last state continues the same path, any other one begins a new one.
+        // Picking the last state continues the current path, and picking any other starts a new
+        // one.
         let is_new_path = random.below(8) == 0;
         let index = if is_new_path { random.below(pending.len()) } else { pending.len() - 1 };
         let state = pending.swap_remove(index);
@@ -149,7 +150,7 @@ fn same_fingerprint_means_same_future(bounds: Bounds) {
     assert!(seen_again > known.len() / 20, "only {seen_again} of {} were compared", known.len());
 }
 
-/// Numbers that look random, the same in each run.
+/// Pseudorandom numbers that are the same in every run.
 struct Random(u64);
 
 impl Random {
@@ -249,7 +250,8 @@ fn with_leader(model: &ClusterModel) -> State {
     state
 }
 
-/// Lets a replica persist its disk again, after a change. Returns the invariant that this violates.
+/// Changes a replica's disk and has it persist the result. Returns the invariant that this
+/// violates.
 fn rewrite_disk(
     state: &mut State, id: usize, change: impl FnOnce(&mut LogUpdate<Transition, Vec<Entry>>),
 ) -> Option<&'static str> {
@@ -307,7 +309,7 @@ fn only_the_change_distinguishes_replicas() {
     assert_ne!(different[0], different[1]);
 }
 
-/// With five replicas, a candidate that has one vote of another replica needs one more.
+/// With five replicas, a candidate that has one other replica's vote still needs one more.
 #[test]
 fn votes_count_in_the_fingerprint() {
     let budget = Budget { drops: 1, ..ONE_TIMEOUT };

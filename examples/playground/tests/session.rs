@@ -5,7 +5,7 @@ use std::fs;
 use std::io::Write;
 use std::process::{Command, Stdio};
 
-/// Returns the output, and whether all commands have succeeded.
+/// Returns the program's output, and whether all commands succeeded.
 fn play(commands: &str) -> (String, bool) {
     let mut program = Command::new(env!("CARGO_BIN_EXE_playground"));
     let mut child = program.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
@@ -16,7 +16,7 @@ fn play(commands: &str) -> (String, bool) {
     (text, output.status.success())
 }
 
-/// Only the times and the numbers of the leaders are different each time.
+/// Only the times and the leaders' numbers vary from run to run.
 #[test]
 fn the_session_in_the_readme_is_true() {
     let readme = include_str!("../README.md");

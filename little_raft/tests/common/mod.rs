@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 /// The id of every no-op.
 pub(crate) const NOOP: usize = 0;
 
-/// Writes a number down.
+/// A transition that appends a number to the state.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Write(pub(crate) usize);
 

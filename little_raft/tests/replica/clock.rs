@@ -1,4 +1,4 @@
-//! The wall clock may be set back or ahead. The crate `timer` follows it, but the replica must not.
+//! The wall clock can be set back or ahead. The `timer` crate follows it, but the replica must not.
 
 #![cfg(all(target_os = "linux", target_env = "gnu"))]
 
@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 use std::{env, fs, thread};
 
-/// A library in which the time of day stands still.
+/// The source of a C library that makes the wall clock stand still.
 const STOPPED_CLOCK: &str = r"
 #define _GNU_SOURCE
 #include <sys/syscall.h>
@@ -23,8 +23,8 @@ int clock_gettime(clockid_t clock, struct timespec *now) {
 }
 ";
 
-/// A library whose wall clock jumps a year ahead soon after the start. In place of the nanoseconds,
-/// it returns how often the clock has been read.
+/// The source of a C library that makes the wall clock jump a year ahead soon after the start. It
+/// uses the nanoseconds field to report how many times the clock has been read.
 const JUMPING_CLOCK: &str = r"
 #define _GNU_SOURCE
 #include <sys/syscall.h>
@@ -93,7 +93,7 @@ fn run_while_the_clock_jumps() {
     let replica = Running::leader();
     replica.wait_until("some time", |user| user.count("register_status") >= 400);
     let iterations = replica.user().count("register_status");
-    // A timer that made up for the missed year would read the clock without pause.
+    // A timer that tried to make up for the missed year would read the clock nonstop.
     let readings = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().subsec_nanos() as usize;
     assert!(readings > 3, "the clock has jumped");
     assert!(readings < 20 * iterations, "{readings} readings in {iterations} iterations");

@@ -1,4 +1,4 @@
-//! Whole clusters: they change, and survive failures.
+//! Tests that whole clusters can change their members and survive failures.
 
 use crate::support::*;
 use little_raft::TransitionAbandonedReason::OutcomeUnknown;
@@ -21,14 +21,14 @@ fn members_change_and_the_leadership_is_transferred() {
     assert_eq!(written.unwrap(), [NOOP, 1, NOOP, 2]);
 }
 
-/// Runs a cluster in which messages get lost, links break and replicas stop. In the end, what each
-/// user was told must fit the final state.
+/// Runs a cluster in which messages get lost, links break and replicas stop. At the end, everything
+/// that the users were told must be consistent with the final state.
 fn survive(count: usize, snapshot_delta: usize, seed: u64) {
     let mut random = StdRng::seed_from_u64(seed);
     let mut cluster = start_cluster(count, snapshot_delta);
     cluster.network().set_unreliable(true);
     let mut stopped = Vec::new();
-    // How much was written somewhere when each read was asked for.
+    // For each read, how much had been written anywhere when it started.
     let mut written_before = BTreeMap::new();
     let mut last = 0;
     for _ in 0..8 {
@@ -47,7 +47,7 @@ fn survive(count: usize, snapshot_delta: usize, seed: u64) {
         let mut used_at = began;
         // A quorum is connected, so it elects a leader, which answers.
         wait_until("an answer", || {
-            // With more requests, a busy machine might elect no leader.
+            // If we sent requests more often, a busy machine might never elect a leader.
             if used_at.elapsed() < HEARTBEAT {
                 return false;
             }
@@ -69,7 +69,8 @@ fn survive(count: usize, snapshot_delta: usize, seed: u64) {
     }
     cluster.heal();
     cluster.network().set_unreliable(false);
-    // No replica has a transition of its own left when each has given an outcome to a later one.
+    // Once a replica has reported the outcome of a later transition, it has no earlier ones
+    // pending.
     for replica in cluster.running() {
         last += 1;
         let _ = replica.propose(Write(last));

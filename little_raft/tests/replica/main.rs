@@ -1,7 +1,7 @@
-//! What `Replica` promises to its user, on real threads.
+//! Tests what `Replica` promises to its user, on real threads.
 //!
-//! No test waits for a fixed time: each waits for a condition, with a deadline that a busy machine
-//! can keep.
+//! No test sleeps for a fixed time. Each waits for a condition, with a deadline that even a busy
+//! machine can meet.
 
 #[path = "../common/mod.rs"]
 mod common;

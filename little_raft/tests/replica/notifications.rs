@@ -28,7 +28,7 @@ fn one_notification_is_enough_for_any_number_of_messages() {
 #[test]
 fn a_thousand_notifications_are_taken_at_once() {
     let replica = Running::leader();
-    // Meanwhile the replica cannot call its user.
+    // While we hold this lock, the replica cannot call its user.
     let user = replica.user();
     for _ in 0..1000 {
         replica.notify_message.send(()).unwrap();
@@ -60,7 +60,8 @@ fn an_idle_replica_asks_for_nothing_and_hardly_runs() {
     );
 }
 
-/// What arrives while the replica takes what was there before needs no other notification.
+/// Work that arrives while the replica is collecting the previous batch must not need a second
+/// notification.
 #[test]
 fn a_notification_during_a_call_is_not_lost() {
     let replica = Running::leader();
@@ -82,7 +83,7 @@ fn a_notification_during_a_call_is_not_lost() {
 #[test]
 fn a_replica_runs_on_if_a_channel_is_disconnected() {
     let mut replica = Running::leader();
-    // Nothing else has a sender of this channel.
+    // This drops the channel's only sender.
     replica.notify_message = unbounded().0;
     let user = replica.user();
     let iterations_before = user.iterations.get();
@@ -92,7 +93,7 @@ fn a_replica_runs_on_if_a_channel_is_disconnected() {
     let iterations = replica.user().iterations.get() - iterations_before;
     assert!(iterations < 150, "{iterations} iterations for 50 statuses");
 
-    // This notification was sent before its channel is disconnected.
+    // This notification is sent before its channel gets disconnected.
     replica.write(7);
     replica.notify_transition = unbounded().0;
     replica.wait_until("the number", |user| user.written == [NOOP, 7]);

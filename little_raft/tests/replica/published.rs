@@ -1,5 +1,5 @@
-//! A program as it was written for Little Raft 0.2. It differs from that in one place:
-//! `snapshot_delta` has moved from `Replica::new` to `with_snapshots`.
+//! A program written for Little Raft 0.2. We only had to change one thing: `snapshot_delta` has
+//! moved from `Replica::new` to `with_snapshots`.
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use little_raft::{
@@ -81,7 +81,7 @@ impl StateMachine<Payment, Account> for Bank {
 struct Network {
     senders: Vec<Sender<Message<Payment, Account>>>,
     received: Vec<Message<Payment, Account>>,
-    /// Whether messages get lost and arrive in another order.
+    /// Whether messages get lost and reordered.
     is_bad: bool,
     leader: Option<usize>,
     halt: bool,
@@ -166,7 +166,7 @@ fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     }
 }
 
-/// Makes a payment at the leader, again if it is abandoned.
+/// Makes a payment on the leader, retrying if it is abandoned.
 fn pay(nodes: &[Node], payment: &Payment) {
     let mut is_applied = false;
     while !is_applied {

@@ -1,4 +1,4 @@
-//! Methods of the user that take long.
+//! What happens when the user's methods are slow.
 
 use crate::support::*;
 use little_raft::Snapshot;
@@ -21,7 +21,7 @@ fn heartbeats_leave_between_slow_transitions() {
     );
 }
 
-/// Keeps what the library logs, with the thread that logged it.
+/// Records what the library logs, along with the thread that logged it.
 struct Logger {
     lines: Mutex<Vec<(ThreadId, String)>>,
 }

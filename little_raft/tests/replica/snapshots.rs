@@ -1,11 +1,11 @@
-//! Snapshots, and what a replica begins with.
+//! Snapshots, and the state that a replica starts with.
 
 use crate::support::*;
 use little_raft::{LogId, LogUpdate, Snapshot, StateMachine, Storage};
 use little_raft_protocol::founding_membership;
 use std::sync::{Arc, Mutex};
 
-/// Runs the only voter of a cluster until it has written a number. Returns the whole state.
+/// Runs a single-voter cluster until it has written a number, and returns its whole state.
 fn run(storage: &Memory, first_snapshot: Option<Snapshot<Data>>, number: usize) -> Data {
     let user = Arc::new(Mutex::new(User { first_snapshot, ..User::default() }));
     let replica = new_replica(&user).with_storage(storage.clone()).with_snapshots(4);
@@ -82,7 +82,7 @@ fn a_snapshot_may_be_finished_later() {
     assert_eq!(storage.load().unwrap().unwrap().base, LogId { term: 1, index: 1 });
 }
 
-/// A replica that has much to apply nearly always pauses in the middle of an entry.
+/// A replica with a large backlog nearly always pauses in the middle of an entry.
 #[test]
 fn snapshots_do_not_wait_until_everything_is_applied() {
     let user = Arc::default();

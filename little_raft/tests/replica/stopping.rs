@@ -49,7 +49,7 @@ fn a_replica_stops_whatever_it_does() {
     }
 }
 
-/// A replica whose storage fails after so many calls.
+/// A replica whose storage fails after `successes` calls.
 fn new_replica_with_small_disk(user: &Arc<Mutex<User>>, successes: usize) -> TestReplica {
     let storage = TestStorage { memory: Memory::default(), user: user.clone(), successes };
     new_replica(user).with_storage(storage)
@@ -114,7 +114,7 @@ fn an_impossible_stored_state_is_refused_and_not_changed() {
     }
 }
 
-/// A storage that returns this, whatever is persisted.
+/// A storage that always loads the same update, no matter what was persisted.
 struct Preloaded {
     persisted: LogUpdate<Write, Data>,
     user: Arc<Mutex<User>>,
@@ -136,7 +136,7 @@ fn a_transition_that_is_not_persisted_is_not_applied() {
     let user = Arc::default();
     // The first call loads, and the others persist the vote and the no-op.
     let mut replica = Running::start(&user, new_replica_with_small_disk(&user, 3));
-    // A write that came sooner could be persisted together with the no-op.
+    // An earlier write could be persisted together with the no-op.
     replica.wait_until("the no-op", |user| user.written == [NOOP]);
     replica.write(7);
     assert_eq!(replica.join().expect_err("the disk is full").kind(), ErrorKind::StorageFull);
@@ -153,8 +153,8 @@ fn a_vote_that_is_not_persisted_is_not_sent() {
     assert_eq!(replica.user().sent, []);
 }
 
-/// A state machine on disk whose replica has lost its log must not begin again: it would get
-/// transitions twice.
+/// If a replica has lost its log but its state machine is on disk, it must not start over, because
+/// the state machine would get transitions twice.
 #[test]
 fn a_state_that_is_newer_than_the_log_is_an_error() {
     let user = Arc::new(Mutex::new(User { applied_index: 5, ..User::default() }));

@@ -1,4 +1,4 @@
-//! A replica in a thread, and a user that records what the replica does.
+//! A replica on its own thread, and a user that records everything the replica does.
 
 pub(crate) use crate::common::{NOOP, Write};
 use crossbeam_channel::{Sender, unbounded};
@@ -25,13 +25,13 @@ pub(crate) type Memory = MemoryStorage<Write, Data>;
 pub(crate) const HEARTBEAT: Duration = Duration::from_millis(25);
 pub(crate) const ELECTION: (Duration, Duration) =
     (Duration::from_millis(150), Duration::from_millis(300));
-/// No condition takes this long, however busy the machine is.
+/// Long enough for any condition, however busy the machine is.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(60);
 
 /// The state machine and the network of one replica. It records all calls.
 ///
-/// Both are one struct behind one mutex, which the library allows. If a replica locked both mutexes
-/// at once, every test would hang.
+/// Both are one struct behind one mutex, which the library allows. If a replica ever locked the
+/// state machine and the cluster at the same time, every test would hang.
 #[derive(Default)]
 pub(crate) struct User {
     /// The state: all numbers, in the order in which they were written.
@@ -44,7 +44,7 @@ pub(crate) struct User {
     pub(crate) first_snapshot: Option<Snapshot<Data>>,
     /// What `get_finished_snapshot` returns once.
     pub(crate) finished_snapshot: Option<Snapshot<Data>>,
-    /// What `get_applied_index` returns. Afterwards the index that was registered last.
+    /// What `get_applied_index` returns. Later, this holds the last index that was registered.
     pub(crate) applied_index: usize,
     pub(crate) requests: Vec<Request>,
     pub(crate) inbox: Vec<TestMessage>,
@@ -54,9 +54,9 @@ pub(crate) struct User {
     pub(crate) halt: bool,
     /// How often each method was called.
     pub(crate) calls: BTreeMap<&'static str, usize>,
-    /// How often `halt` was called. Each iteration of the replica begins with that.
+    /// How many times `halt` was called, which the replica does at the start of each iteration.
     pub(crate) iterations: Cell<usize>,
-    /// What happens while a method with this name is called.
+    /// Something that should happen when the method with this name is called.
     pub(crate) event: Option<(&'static str, Event)>,
 }
 
@@ -65,7 +65,7 @@ pub(crate) struct User {
 pub(crate) struct Answer {
     pub(crate) read: usize,
     pub(crate) state: ReadState,
-    /// The length of `written` at that time.
+    /// The length of `written` when the read was answered.
     pub(crate) length: usize,
 }
 
@@ -225,7 +225,7 @@ impl Cluster<Write, Data> for User {
     }
 }
 
-/// A storage in memory that can fail. Its calls are counted with those of the user.
+/// An in-memory storage that can fail. Its calls are counted along with the user's.
 pub(crate) struct TestStorage {
     pub(crate) memory: Memory,
     pub(crate) user: Arc<Mutex<User>>,
@@ -257,7 +257,7 @@ impl Storage<Write, Data> for TestStorage {
     }
 }
 
-/// Replica 1, in a thread. The test sends the messages of all other replicas.
+/// Replica 1, running on its own thread. The test plays the part of all other replicas.
 pub(crate) struct Running {
     pub(crate) user: Arc<Mutex<User>>,
     pub(crate) notify_message: Sender<()>,
@@ -265,7 +265,7 @@ pub(crate) struct Running {
     thread: Option<JoinHandle<io::Result<()>>>,
 }
 
-/// Replica 1 of a cluster, the only voter.
+/// Creates replica 1 as the only voter of its cluster.
 pub(crate) fn new_replica(user: &Arc<Mutex<User>>) -> TestReplica {
     Replica::new(1, vec![], user.clone(), user.clone(), Write(NOOP), HEARTBEAT, ELECTION)
 }
@@ -315,7 +315,7 @@ impl Running {
         self.thread.as_ref().expect("it runs").thread().id()
     }
 
-    /// Waits until something is true. Fails if the replica stops before.
+    /// Waits until a condition holds. Fails if the replica stops first.
     pub(crate) fn wait_until(&self, what: &str, mut condition: impl FnMut(&User) -> bool) {
         wait_until(what, || {
             let has_stopped = self.thread.as_ref().is_some_and(|thread| thread.is_finished());
@@ -325,7 +325,7 @@ impl Running {
         });
     }
 
-    /// Stops the replica. Returns what `start` returned.
+    /// Stops the replica, and returns what `start` returned.
     pub(crate) fn stop(&mut self) -> io::Result<()> {
         self.user().halt = true;
         self.join()
@@ -347,7 +347,7 @@ impl Drop for Running {
     }
 }
 
-/// Locks a mutex, and fails if the replica does not unlock it.
+/// Locks the user's mutex, and fails if the replica never releases it.
 pub(crate) fn lock(user: &Mutex<User>) -> MutexGuard<'_, User> {
     let began = Instant::now();
     loop {
@@ -368,8 +368,8 @@ pub(crate) fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     }
 }
 
-/// The message of a leader whose whole log is of this term: one entry for each number, after the
-/// first `prev` entries.
+/// An append from a leader whose whole log is from `term`. It has one entry for each number,
+/// following the first `prev` entries.
 pub(crate) fn append(term: usize, prev: usize, numbers: &[usize], commit: usize) -> TestBody {
     let mut entries = Vec::new();
     for number in numbers {
@@ -387,7 +387,7 @@ pub(crate) fn start_cluster(voters: usize, snapshot_delta: usize) -> Users {
     let config = Config {
         founders: (0..voters).collect(),
         heartbeat_timeout: HEARTBEAT * 2,
-        // On a busy machine, each step of an election waits for the CPU.
+        // On a busy machine, each step of an election has to wait for the CPU.
         election_timeout_range: (ELECTION.0 * 3, ELECTION.1 * 3),
         snapshot_delta,
         call_timeout: DEADLINE,

@@ -1,4 +1,5 @@
-//! The commands of a script. Times are milliseconds; `2@1` is the entry with index 2 and term 1.
+//! The commands that a script can use. Times are in milliseconds, and `2@1` is the entry with index
+//! 2 and term 1.
 //!
 //! ```text
 //! cluster n1 n2 n3 [limit=2]   starts a new cluster; `limit` is `max_batch` and `max_inflight`
@@ -43,7 +44,7 @@
 //! count n1->n3                 how many messages it has sent during the last `run`
 //! ```
 //!
-//! `show` before a command prints the messages that are sent meanwhile.
+//! Put `show` in front of a command to print the messages that it causes.
 
 use super::{Cluster, Disk, Envelope, LogUpdate, Logger, Message, Node, require, text::*};
 use little_raft::{Hint, LogId, Membership, ReplicaID, Request, Role, Snapshot};
@@ -51,7 +52,7 @@ use little_raft_protocol::founding_membership;
 use std::{collections::*, mem::take, sync::Arc, time::Duration};
 
 impl Cluster {
-    /// Does what a line says.
+    /// Runs one line of a script.
     pub(crate) fn command(&mut self, line: &str) {
         let Some(command) = line.strip_prefix("show ") else {
             self.execute(line);
@@ -94,7 +95,7 @@ impl Cluster {
         }
     }
 
-    /// Does what is asked of one replica.
+    /// Runs a command that is addressed to one replica.
     fn command_to(&mut self, id: ReplicaID, words: &Words) {
         match words.get(0) {
             "join" => {
@@ -171,8 +172,8 @@ impl Cluster {
         }
     }
 
-    /// Restarts a replica with a log on its disk. Of the entries up to `base` only the last is
-    /// known.
+    /// Restarts a replica with the given log on its disk. Of the entries up to `base`, it only
+    /// knows the id of the last.
     fn start_from(&mut self, id: ReplicaID, words: &Words) {
         let entries = words.entries();
         let base: usize = words.value("base").map_or(0, parse);
@@ -256,7 +257,7 @@ impl Cluster {
     /// Starts an election.
     fn stand(&mut self, id: ReplicaID) {
         self.timeout(id);
-        // The only voter has won when its vote is durable, and sends in the iteration after that.
+        // A lone voter wins once its vote is durable, and only sends in the following iteration.
         self.iterate(id);
     }
 
@@ -350,7 +351,7 @@ impl Cluster {
         self.receive(to, message);
     }
 
-    /// Delivers, drops, holds or copies messages: all, or those over a link, or those of a kind.
+    /// Delivers, drops, holds or copies messages. The command can select them by link and by kind.
     fn choose(&mut self, words: &Words) {
         let mut link = None;
         let mut kind = "";

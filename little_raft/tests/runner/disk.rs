@@ -5,7 +5,7 @@ use super::LogUpdate;
 /// The storage of one replica. It outlives a crash.
 #[derive(Default)]
 pub(crate) struct Disk {
-    /// Everything that was persisted, as one change that starts from nothing.
+    /// Everything that was persisted, merged into a single update.
     pub(crate) persisted: Option<LogUpdate>,
 }
 

@@ -14,7 +14,7 @@ use little_raft_sim::trace::Recorder;
 use std::{cell::RefCell, collections::*, mem::take, time::Duration};
 use text::*;
 
-/// A transition is nothing but its name, and the state is the names of all that were applied.
+/// A transition is just a name, and the state is the list of all names that were applied.
 type State = Vec<String>;
 type Message = little_raft::Message<String, State>;
 type Body = little_raft::Body<String, State>;
@@ -30,21 +30,22 @@ const MAX_ID: ReplicaID = 9;
 struct Node {
     /// The protocol, unless the replica is down.
     raft: Option<Protocol<String, State>>,
-    /// The voters of the new cluster. There are none if the replica waits to be added to one.
+    /// The voters of the new cluster. Empty if the replica is waiting to be added to an existing
+    /// one.
     voters: BTreeSet<ReplicaID>,
     starts: u64,
     clock: Duration,
     disk: Disk,
-    /// Fsyncs take until the script ends them.
+    /// If true, an fsync lasts until the script ends it.
     persists_slowly: bool,
-    /// It sends nothing during an fsync.
+    /// If true, the replica sends nothing during an fsync.
     hangs: bool,
     /// The fsync that is in progress.
     persisting: Option<Ready>,
-    /// Committed entries wait until the script applies them.
+    /// If true, committed entries wait until the script applies them.
     applies_slowly: bool,
     state: State,
-    /// The reads that are not answered yet, with what was committed when they were asked for.
+    /// The unanswered reads, each with the index that was committed when it started.
     reads: Vec<(ReadIndex, Index)>,
     was_leader: bool,
 }
@@ -52,7 +53,7 @@ struct Node {
 /// A message in flight.
 #[derive(Clone)]
 struct Envelope {
-    /// Where it arrives: at its receiver, unless the script misdelivers it.
+    /// Where the message arrives, which is its receiver unless the script misdelivers it.
     to: ReplicaID,
     message: Message,
     sent_at: Duration,
@@ -83,7 +84,7 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// What has happened since this was asked last.
+    /// Takes the output since the last call.
     pub(crate) fn take_output(&mut self) -> Vec<String> {
         take(&mut self.output)
     }
@@ -149,14 +150,14 @@ impl Cluster {
         node.was_leader = false;
     }
 
-    /// Moves the clock of a replica on a little, because no two things happen at the same time.
+    /// Advances a replica's clock slightly, so that no two things happen at the same time.
     fn now(&mut self, id: ReplicaID) -> Duration {
         let node = self.node(id);
         node.clock += Duration::from_micros(1);
         node.clock
     }
 
-    /// Ends an iteration of a replica, as [`little_raft::Replica`] does it.
+    /// Finishes a replica's iteration, just as [`little_raft::Replica`] would.
     fn iterate(&mut self, id: ReplicaID) {
         let now = self.now(id);
         if self.node(id).persisting.is_some() {
@@ -298,16 +299,16 @@ fn require(result: Result<(), Violation>) {
 }
 
 thread_local! {
-    /// The warnings of the library in this thread, because tests run side by side.
+    /// The library's warnings. They are per thread, because tests run in parallel.
     static WARNINGS: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Collects them.
+/// A logger that collects the warnings.
 struct Logger;
 
 impl Logger {
     fn install() {
-        // It fails if this has been done before.
+        // This fails if the logger is already installed, which is fine.
         let _ = log::set_logger(&Logger);
         log::set_max_level(log::LevelFilter::Warn);
     }

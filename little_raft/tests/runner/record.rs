@@ -5,7 +5,7 @@ use little_raft_sim::trace::{Packet, Recorder, ReplicaView};
 use std::time::Duration;
 
 impl Cluster {
-    /// From now on, the state is recorded after each message and each command.
+    /// From now on, records the state after each message and each command.
     pub(crate) fn record_as(&mut self, title: &str) {
         self.recorder = Some(Recorder::new(title));
     }
@@ -17,7 +17,7 @@ impl Cluster {
 
     pub(super) fn record(&mut self, note: &str) {
         let Some(recorder) = &mut self.recorder else { return };
-        // The first transition of a leader is shown without a text.
+        // We show a leader's no-op without any text.
         let text =
             |transition: &String| transition.strip_prefix("noop").unwrap_or(transition).into();
         let mut replicas = Vec::new();
@@ -32,7 +32,7 @@ impl Cluster {
             packets.push(Packet::of(&envelope.message, text));
         }
         let notes = if note.is_empty() { Vec::new() } else { vec![note.to_string()] };
-        // Scripts say what happens, not when. In the trace, one step follows another after a while.
+        // Scripts say what happens but not when, so we space the steps evenly in the trace.
         self.steps += 1;
         recorder.add(self.steps * Duration::from_millis(10), notes, replicas, packets);
     }

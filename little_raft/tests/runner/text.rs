@@ -1,10 +1,11 @@
-//! How replicas, entries and messages are written in a script. What is printed can be read back.
+//! The notation for replicas, entries and messages in a script. Anything that we print can be
+//! parsed again.
 
 use super::{Body, Entry};
 use little_raft::{LogId, Membership, ReplicaID, Snapshot};
 use std::{collections::BTreeSet, str::FromStr, sync::Arc, time::Duration};
 
-/// The words of a command. What stands in brackets or braces is one word.
+/// The words of a command. Anything in brackets or braces counts as one word.
 pub(crate) struct Words(Vec<String>);
 
 impl Words {
@@ -51,7 +52,7 @@ impl Words {
         self.0.iter().filter_map(|word| word.strip_prefix('n')?.parse().ok()).collect()
     }
 
-    /// The content of the word in brackets, or nothing.
+    /// The words inside the square brackets, if there are any.
     fn in_brackets(&self) -> Words {
         let word = self.0.iter().find_map(|word| word.strip_prefix('[')?.strip_suffix(']'));
         Words::new(word.unwrap_or_default())
@@ -88,7 +89,7 @@ impl Words {
         parse_membership(word.expect("a configuration in braces"))
     }
 
-    /// What a message says, in the words in which it is printed.
+    /// Parses the body of a message, in the same notation that we print.
     pub(crate) fn body(&self, position: usize, sent_at: Duration) -> Body {
         let id =
             |name| parse_id(self.value(name).unwrap_or_else(|| panic!("`{name}=` is missing")));
@@ -166,7 +167,7 @@ pub(crate) fn show_id(id: LogId) -> String {
     format!("{}@{}", id.index, id.term)
 }
 
-/// The entries after `prev`. Several in a row that say nothing but their ids become a range.
+/// Formats the entries after `prev`. Consecutive entries with no content are shown as a range.
 pub(crate) fn show_entries(prev: LogId, entries: &[Entry]) -> String {
     let mut words = Vec::new();
     let mut range: Vec<String> = Vec::new();
@@ -182,7 +183,7 @@ pub(crate) fn show_entries(prev: LogId, entries: &[Entry]) -> String {
             range_term = entry.term;
             range.push(id);
         } else if !entry.transitions.is_empty() {
-            // The first entry of a leader also repeats the configuration. That is not shown.
+            // A leader's first entry also repeats the membership, which we don't show.
             words.push(format!("{id}={}", entry.transitions.join("+")));
         } else if let Some(membership) = &entry.membership {
             words.push(format!("{id}={}", show_membership(membership)));

@@ -72,7 +72,7 @@ fn setting_the_same_address_again_keeps_the_connection() {
     stream.read_exact(&mut [0]).expect("the message arrives through the first connection");
 }
 
-/// A replica of a cluster that replica 1 has founded.
+/// Starts a replica of a cluster that was founded by replica 1.
 fn start(id: usize) -> (TcpNetwork<Add, Sum>, Replica) {
     let (network, endpoint) = TcpNetwork::bind(identity(id), "127.0.0.1:0").unwrap();
     let config = Config::for_tests(1);

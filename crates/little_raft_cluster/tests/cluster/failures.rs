@@ -1,4 +1,4 @@
-//! Nothing fails silently, and no caller can stop a replica.
+//! Checks that nothing fails silently, and that no caller can stop a replica.
 
 use crate::{Add, Outbox, Replica, Sum, alone, keep_warnings, wait_until, warnings_with};
 use little_raft::{LogUpdate, RejectionReason, StateMachine, StateMachineTransition, Storage};
@@ -83,7 +83,8 @@ fn a_replica_that_stops_logs_why_and_can_be_waited_for() {
 
 #[test]
 fn a_snapshot_is_sent_again_as_soon_as_its_receiver_is_back() {
-    // Without a hint, the leader would wait for 100 heartbeats, which is longer than a call does.
+    // Without a hint, the leader would wait for 100 heartbeats, which is longer than a call's
+    // timeout.
     let config = Config {
         heartbeat_timeout: Duration::from_millis(400),
         election_timeout_range: (Duration::from_secs(1), Duration::from_secs(2)),
@@ -106,7 +107,7 @@ fn a_snapshot_is_sent_again_as_soon_as_its_receiver_is_back() {
 static ENTERED: Barrier = Barrier::new(2);
 static RELEASED: Barrier = Barrier::new(2);
 
-/// Stays in `apply` until the test lets it go.
+/// Blocks in `apply` until the test releases it.
 #[derive(Clone, Default)]
 struct Stuck;
 
@@ -238,7 +239,7 @@ fn a_call_that_times_out_before_the_replica_has_picked_it_up_has_no_effect() {
     let endpoint = ChannelNetwork::default().endpoint(1);
     let (enter, entered) = channel();
     let (release, released) = channel::<()>();
-    // The replica stays in the write of its second entry until we drop `release`.
+    // The replica blocks while writing its second entry, until we drop `release`.
     let storage = Hooked::new(move |update| {
         if update.first == 2 {
             let _ = enter.send(());
@@ -281,7 +282,7 @@ impl StateMachineTransition for Step {
     }
 }
 
-/// Stays in [`Step::Block`] until the other end of `released` is dropped.
+/// Blocks in [`Step::Block`] until the other end of `released` is dropped.
 struct Gate {
     enter: Sender<()>,
     released: Receiver<()>,

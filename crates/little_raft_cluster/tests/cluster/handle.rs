@@ -1,4 +1,4 @@
-//! What a handle and a test cluster promise, over channels.
+//! Tests the promises of a handle and of a test cluster, over channels.
 
 use crate::{Add, Sum, alone};
 use little_raft::{LogUpdate, RejectionReason, Snapshot, Storage};
@@ -12,7 +12,7 @@ use std::{io, thread};
 
 type Sums = TestCluster<Plain<Sum>, Add, Sum>;
 
-/// A cluster whose leader stays until the test ends that, however busy the machine is.
+/// A cluster that keeps its leader until the test replaces it, however busy the machine is.
 fn steady() -> (Sums, usize) {
     let config = Config {
         founders: (1..=3).collect(),
@@ -172,7 +172,7 @@ fn a_transition_that_a_new_leader_replaces_ends_as_overwritten() {
 
 #[test]
 fn a_crashed_leader_is_replaced_without_an_election_timeout() {
-    // Only the first election comes by itself within the time that a call waits.
+    // The timeouts are such that only the first election happens by itself before a call times out.
     let network = ChannelNetwork::default();
     let start = |id, election_timeout| {
         let config = Config {
@@ -259,7 +259,7 @@ fn the_leader_can_be_removed() {
     assert_eq!(cluster.running().count(), 2);
 }
 
-/// A state machine that is written by hand, and whose snapshots forget the state.
+/// A hand-written state machine whose snapshots lose the state.
 #[derive(Default)]
 struct Forgetful {
     count: usize,

@@ -15,7 +15,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 use std::{io, mem, thread};
 
-/// No condition takes this long, however busy the machine is.
+/// Long enough for any condition, however busy the machine is.
 const DEADLINE: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -34,7 +34,7 @@ impl State for Sum {
     }
 }
 
-/// A state machine that queues transitions of its own, and notes what becomes of all transitions.
+/// A state machine that queues its own transitions, and records what happens to every transition.
 struct Outbox<C> {
     pending: Vec<Command<C>>,
     reports: Vec<(u64, TransitionState)>,
@@ -63,7 +63,7 @@ impl<C: Clone + Debug> StateMachine<Command<C>> for Outbox<C> {
 type Add = Command<i64, i64>;
 type Replica = Handle<Plain<Sum>, Add, Sum>;
 
-/// The only replica of a cluster, once it leads.
+/// Starts a single-replica cluster, and waits until the replica is the leader.
 fn alone(storage: impl Storage<Add, Sum> + 'static) -> io::Result<Replica> {
     let endpoint = ChannelNetwork::default().endpoint(1);
     let replica =

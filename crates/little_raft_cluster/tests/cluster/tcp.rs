@@ -27,7 +27,8 @@ pub(crate) fn message(from_id: usize, to_id: usize, length: usize) -> Message<By
     Message::new(from_id, to_id, 1, body)
 }
 
-/// Sends short messages until one arrives. Those before the connection are dropped.
+/// Sends short messages until one arrives. Any that are sent before there is a connection get
+/// dropped.
 pub(crate) fn wait_until_connected(from: &mut Endpoint<Bytes>, to: &mut Endpoint<Bytes>) {
     wait_until("a message", || {
         from.send_message(to.id(), message(from.id(), to.id(), 1));
@@ -58,7 +59,7 @@ fn a_peer_that_stops_is_reported_as_down_and_is_reached_again_after_its_restart(
     wait_for_hint(&mut first, Hint::Reconnected(2));
 }
 
-/// Passes one connection on to an address, a kilobyte each millisecond or less.
+/// Forwards one connection to an address, at no more than a kilobyte per millisecond.
 fn thin_link(to: SocketAddr) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
@@ -157,11 +158,11 @@ fn a_peer_that_responds_with_nonsense_is_left() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let (network, _endpoint) = TcpNetwork::<Bytes>::bind(identity(1), "127.0.0.1:0").unwrap();
     network.set_peer(2, listener.local_addr().unwrap().to_string());
-    // Instead of the first report, and after it.
+    // Send garbage both in place of the first report and after it.
     for nonsense in [&b"S"[..], &[ALIVE, b'S']] {
         let (mut stream, _) = listener.accept().unwrap();
         stream.write_all(nonsense).unwrap();
-        // Silence would end the connection too.
+        // Keep sending reports, because silence would close the connection too.
         wait_until("the end of the connection", || stream.write_all(&[ALIVE]).is_err());
     }
 }

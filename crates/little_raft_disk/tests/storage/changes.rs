@@ -1,4 +1,4 @@
-//! A series with all kinds of updates.
+//! A sequence of updates that includes every kind.
 
 use little_raft::{Entry, LogId, LogUpdate, Snapshot, Term};
 use little_raft_protocol::{append, founding_membership};
@@ -13,7 +13,7 @@ pub(crate) fn entry(term: Term, length: usize) -> Entry<Write> {
     Entry { term, transitions: Arc::new(vec![Write { number, content }]), membership: None }
 }
 
-/// The next update after what was persisted. It has a new term and no entries.
+/// An update that follows what was persisted, with a new term and no entries.
 pub(crate) fn next_vote(persisted: &Option<Update>) -> Update {
     let Some(persisted) = persisted else {
         return LogUpdate {
@@ -37,8 +37,8 @@ pub(crate) fn next_vote(persisted: &Option<Update>) -> Update {
     }
 }
 
-/// The next update after what was persisted. It is always the same after the same writes, because
-/// the term counts them.
+/// The next update in the sequence. It only depends on the term, which counts the writes so far, so
+/// the sequence is always the same.
 pub(crate) fn next_update(persisted: &Option<Update>) -> Update {
     let mut update = next_vote(persisted);
     let term = update.term;
@@ -54,7 +54,7 @@ pub(crate) fn next_update(persisted: &Option<Update>) -> Update {
     update
 }
 
-/// Replaces the whole log by a snapshot.
+/// Replaces the whole log with a snapshot.
 fn take_snapshot(update: &mut Update) {
     update.base = LogId { term: update.term, index: update.first - 1 };
     update.membership = Arc::new(founding_membership([1, 2, update.term]));
@@ -65,7 +65,7 @@ fn take_snapshot(update: &mut Update) {
     });
 }
 
-/// What is persisted after a number of updates.
+/// What a storage should contain after `count` updates.
 pub(crate) fn persisted_after(count: usize) -> Option<Update> {
     let mut persisted = None;
     for _ in 0..count {

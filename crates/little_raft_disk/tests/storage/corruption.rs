@@ -1,4 +1,4 @@
-//! Files that are corrupt, missing or of another program.
+//! Files that are corrupt, missing, or written by another program.
 
 use crate::changes::{entry, next_update, next_vote, persisted_after};
 use crate::files::{identity, load, new_dir, open, read_files, write_files};
@@ -53,7 +53,7 @@ fn a_lost_sector_before_the_last_record_is_an_error() {
     assert!(error.contains("000000000001.segment is corrupt at byte 0: "), "{error}");
 }
 
-/// A limit of the format, which the README states.
+/// This is a limitation of the format, which the README mentions.
 #[test]
 fn a_truncated_newest_segment_is_a_shorter_log() {
     let dir = new_dir();

@@ -1,4 +1,4 @@
-//! The power fails during a write. Every state that the files may be in afterwards is tried.
+//! Simulates a power failure during a write, by trying every state that the files could be left in.
 
 use crate::changes::{Update, entry, next_update, next_vote};
 use crate::files::{Files, identity, load, new_dir, read_files, write_files};
@@ -10,7 +10,7 @@ use tempfile::TempDir;
 
 const SECTOR: usize = 512;
 
-/// The states of the files while they are changed from `before` to `after`.
+/// The states that the files go through on the way from `before` to `after`.
 struct CrashStates {
     files: Files,
     states: Vec<Files>,
@@ -73,7 +73,7 @@ impl CrashStates {
         let end = (0..new.len()).rfind(changed).expect("a write changes the file") + 1;
         let start = start / SECTOR * SECTOR;
         for length in start..end {
-            // In a file that becomes longer, anything may be missing at the end.
+            // If the file is being extended, any amount may be missing at the end.
             if is_longer {
                 self.add_with(name, new[..length].to_vec());
             }
@@ -100,7 +100,7 @@ fn last_segment(files: &Files) -> (&str, &Vec<u8>) {
     (name, content)
 }
 
-/// A storage that is checked at each write.
+/// A storage that we check after each write.
 struct Checked {
     dir: TempDir,
     storage: DiskStorage<Write>,
@@ -116,8 +116,8 @@ impl Checked {
         Checked { dir, storage, persisted }
     }
 
-    /// Persists an update. Checks that a crash at any moment leaves either the state before it or
-    /// the one after it. Returns what was tried.
+    /// Persists an update, and checks that a crash at any moment would leave either the old state
+    /// or the new one. Returns the states that we tried.
     fn persist(&mut self, update: Update) -> CrashStates {
         let before = read_files(self.dir.path());
         let persisted_before = self.persisted.clone();
@@ -135,7 +135,7 @@ impl Checked {
     }
 }
 
-/// Returns how often the file of an old segment was used again.
+/// Returns how many times the file of an old segment was reused.
 fn check_writes(segment_size: u64, count: usize) -> usize {
     let mut checked = Checked::open(new_dir(), segment_size);
     let mut reused = 0;
@@ -151,7 +151,7 @@ fn a_crash_during_a_write_leaves_all_of_it_or_nothing() {
     assert!(check_writes(2_000, 24) > 2);
 }
 
-/// The twelfth write compacts all entries, so the segments have only a term and a vote.
+/// The twelfth write compacts all entries, so the segments hold nothing but a term and a vote.
 #[test]
 fn a_crash_at_the_start_of_a_segment_loses_no_vote() {
     assert!(check_writes(1, 14) > 1);

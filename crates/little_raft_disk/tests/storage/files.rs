@@ -1,4 +1,4 @@
-//! Directories for tests, and what is in them.
+//! Helpers that create directories for tests, and read and write their files.
 
 use crate::changes::Update;
 use little_raft::Storage;
@@ -21,7 +21,7 @@ pub(crate) fn create(dir: impl AsRef<Path>) -> io::Result<()> {
     little_raft_disk::create(dir, identity().cluster, identity().replica)
 }
 
-/// An empty directory, in memory if possible, where an fsync takes no time.
+/// An empty directory. We put it in memory if possible, where an fsync takes no time.
 pub(crate) fn empty_dir() -> TempDir {
     let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir());
     dir.expect("a directory")
@@ -59,7 +59,7 @@ pub(crate) fn read_files(dir: &Path) -> Files {
     files
 }
 
-/// Makes these the segments and the snapshots of the directory.
+/// Replaces the segments and snapshots in a directory with these.
 pub(crate) fn write_files(dir: &Path, files: &Files) {
     for file in fs::read_dir(dir).expect("a directory") {
         let path = file.expect("a file").path();

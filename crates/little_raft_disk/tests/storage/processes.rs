@@ -1,4 +1,5 @@
-//! Other processes: a second one in the same directory, one on a full disk, one that is killed.
+//! Tests with other processes: a second one in the same directory, one on a full disk, and one that
+//! gets killed.
 
 use crate::changes::{entry, next_update, next_vote, persisted_after};
 use crate::files::{create, identity, load, new_dir, open};
@@ -13,8 +14,8 @@ use std::process::{Child, Command, Stdio};
 
 const DIR: &str = "LITTLE_RAFT_DISK_DIR";
 
-/// Runs a test of this file in a process of its own. If there is a `launcher`, this command starts
-/// it.
+/// Runs one of this file's tests in a separate process, through the command `launcher` if that is
+/// not empty.
 fn start(launcher: &[&str], test: &str, dir: &Path) -> Child {
     let program = std::env::current_exe().expect("this program");
     let mut words: Vec<String> = launcher.iter().map(|word| (*word).to_owned()).collect();
@@ -30,7 +31,7 @@ fn output(child: Child) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// The directory for the process that `start` has started.
+/// In a process that `start` has launched, the directory that it should use.
 fn given_dir() -> PathBuf {
     std::env::var(DIR).expect("only another test runs this one").into()
 }
@@ -131,8 +132,8 @@ fn a_killed_process_loses_nothing_that_it_acknowledged() {
                 acknowledged = term.parse().expect("a number");
                 count += 1;
             }
-            // The process goes on while it is killed. What it acknowledged meanwhile is read as
-            // well.
+            // The process keeps running until the kill arrives, so we also read what it has
+            // acknowledged in the meantime.
             if count == 1 + kill * 7 % 50 {
                 child.kill().expect("killed");
             }

@@ -1,5 +1,5 @@
-//! The first version of the program, as it was in production. `check_upgrade` compares it with the
-//! present one.
+//! The first version of the program, as it ran in production. `check_upgrade` compares it with the
+//! current one.
 
 #![allow(dead_code, unreachable_pub)] // One of the tests needs no web front.
 
@@ -13,25 +13,25 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
 
-/// The event, the row, and the number in the row.
+/// The event, the row, and the seat's number in that row.
 pub type Seat = (Uuid, u16, u16);
 
-/// What every server keeps.
+/// The replicated state, of which every server has a copy.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct Bookings {
     events: BTreeMap<Uuid, Event>,
     /// The seats that are not free.
     bookings: BTreeMap<Seat, Booking>,
-    /// When holds end, the next one first.
+    /// When each hold ends, earliest first.
     ends: BTreeSet<(DateTime<Utc>, Seat)>,
 }
 
 /// Something that people come to see.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Event {
-    /// What it is.
+    /// The event's title.
     pub name: String,
-    /// When it begins. No seat can be held after that.
+    /// When the event begins. No seats can be held after that.
     pub begins: DateTime<Utc>,
     /// What a seat costs.
     pub price: Decimal,
@@ -45,47 +45,47 @@ pub struct Event {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "state", rename_all = "snake_case")]
 pub enum Booking {
-    /// It is held for a customer, who has to pay.
+    /// The seat is held for a customer, who still has to pay.
     Held {
         /// Who holds it.
         customer: String,
-        /// When it is free again.
+        /// When the hold expires.
         until: DateTime<Utc>,
     },
-    /// It is sold.
+    /// The seat is sold.
     Paid {
-        /// Who has paid.
+        /// Who paid.
         customer: String,
-        /// How much.
+        /// How much they paid.
         price: Decimal,
     },
 }
 
-/// Why a customer does not get what he wants.
+/// Why we turned a customer down.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "problem", rename_all = "snake_case")]
 pub enum Refusal {
-    /// There is no such seat, or the event has begun.
+    /// There is no such seat, or the event has already begun.
     NotForSale,
     /// Another customer has the seat.
     Taken,
-    /// The customer does not hold the seat, or not any more.
+    /// The customer does not hold the seat, or the hold has expired.
     NotHeld,
-    /// This is what the seat costs.
+    /// The customer offered the wrong amount.
     WrongPrice {
-        /// The right price.
+        /// What the seat costs.
         price: Decimal,
     },
 }
 
 #[replicated]
 impl Bookings {
-    /// Adds an event, or changes it.
+    /// Adds an event, or replaces the one with this ID.
     pub fn set_event(&mut self, id: Uuid, event: Event) {
         self.events.insert(id, event);
     }
 
-    /// Holds a seat for a customer. Returns when it is free again.
+    /// Holds a seat for a customer, and returns when the hold expires.
     pub fn hold(&mut self, seat: Seat, customer: &str) -> Result<DateTime<Utc>, Refusal> {
         let now: DateTime<Utc> = now().into();
         let (event, row, number) = seat;
@@ -140,8 +140,7 @@ impl Bookings {
         self.events.clone()
     }
 
-    /// The seats of an event that are not free, each as its row, its number, and what has become of
-    /// it.
+    /// The seats of an event that are not free, each as its row, its number and its booking.
     pub fn bookings(&self, event: Uuid) -> Vec<(u16, u16, Booking)> {
         let seats = self.bookings.range((event, 0, 0)..=(event, u16::MAX, u16::MAX));
         seats.map(|((_, row, number), booking)| (*row, *number, booking.clone())).collect()

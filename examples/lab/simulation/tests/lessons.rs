@@ -11,8 +11,7 @@ use std::collections::BTreeSet;
 /// The longest simulated time that a lesson may take.
 const MAX_LESSON: Time = 10_000_000;
 
-/// Runs a lesson to its end, and calls `check` after everything that happens, with the number of
-/// the step.
+/// Runs a lesson to its end, calling `check` with the step's number after every event.
 fn run_lesson(name: &str, mut check: impl FnMut(&World, usize)) {
     let lesson = find(name).expect("there is this lesson");
     let last_step = lesson.steps.len() - 1;

@@ -5,7 +5,7 @@ use little_raft_sim::trace::{Recorder, ReplicaView};
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// Sends a request. Returns the kind of the answer, and its content.
+/// Sends a request, and returns the kind and the content of the response.
 fn ask(lab: &mut Lab, request: Value) -> (String, Value) {
     let answer: Value = serde_json::from_str(&lab.call(&request.to_string())).expect("it is JSON");
     let answers = answer.as_object().expect("an answer has a kind");
@@ -13,7 +13,7 @@ fn ask(lab: &mut Lab, request: Value) -> (String, Value) {
     (kind.clone(), content.clone())
 }
 
-/// Lets time pass until something is true of the view.
+/// Lets time pass until the view satisfies a condition.
 fn advance_until(lab: &mut Lab, is_reached: impl Fn(&Value) -> bool) -> Value {
     for step in 1..10_000 {
         let (kind, view) = ask(lab, json!({"do": "advance", "to": step * 1_000}));
@@ -191,7 +191,7 @@ fn a_corrupt_trace_does_no_harm() {
     let whole = record();
     let lines: Vec<&str> = whole.lines().collect();
     for corrupt in (1..lines.len()).step_by(97) {
-        // One line is missing, or numbers are as great as they can be.
+        // Either remove one line, or make its numbers as large as possible.
         let mut without = lines.clone();
         without.remove(corrupt);
         let great = whole.replace(":2", ":18446744073709551615");

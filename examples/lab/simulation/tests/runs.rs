@@ -1,4 +1,4 @@
-//! A run can go back, and a link leads to the same moment.
+//! Checks that a run can go back in time, and that a link leads to the same moment.
 
 use lab_simulation::action::{Action, Moment, Setup};
 use lab_simulation::run::Run;
@@ -15,7 +15,7 @@ fn new_run(replicas: usize, seed: u64) -> Run {
     Run::new(Setup { replicas, seed, lesson: None })
 }
 
-/// Any action, also an impossible one.
+/// A random action, which may well be impossible.
 fn draw_action(random: &mut Xoshiro256PlusPlus) -> Action {
     let id = random.random_range(0..9);
     let other = random.random_range(0..9);
@@ -91,7 +91,7 @@ fn a_step_back_undoes_one_thing() {
     let mut run = new_run(5, 3);
     run.advance(400_000);
     for _ in 0..300 {
-        // Between two events, nothing is different but the time.
+        // Nothing but the time changes between two events.
         let next = run.next_event();
         run.advance(next - 1);
         let before = describe(&run.world);
