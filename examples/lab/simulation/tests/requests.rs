@@ -191,7 +191,7 @@ fn a_corrupt_trace_does_no_harm() {
     let whole = record();
     let lines: Vec<&str> = whole.lines().collect();
     for corrupt in (1..lines.len()).step_by(97) {
-        // Either remove one line, or make its numbers as large as possible.
+        // Try three kinds of damage: a missing line, huge numbers, and a truncated end.
         let mut without = lines.clone();
         without.remove(corrupt);
         let great = whole.replace(":2", ":18446744073709551615");
