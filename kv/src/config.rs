@@ -1,18 +1,14 @@
 //! The configuration: a file in YAML that describes the cluster, the same at all nodes.
 
-use serde::{Deserialize, Serialize};
-use serde_saphyr::{Location, Spanned};
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Deserializer};
+use serde_saphyr::Spanned;
 use std::collections::HashMap;
 use std::fmt::{Display, Formatter};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// The defaults of the times, in milliseconds.
-const HEARTBEAT: u64 = 100;
-const ELECTION: [u64; 2] = [500, 1000];
-const REQUEST: u64 = 5000;
-const WATCH_PROGRESS: u64 = 5000;
 /// The release of etcd from which the responses in `conformance` were recorded.
 const ETCD_VERSION: &str = "3.5.30";
 const MAX_FOUNDERS: usize = 9;
@@ -21,8 +17,9 @@ const MIN_MEMORY: usize = 32 << 20;
 /// The greatest `transaction_bytes`. Larger messages are not read.
 pub const MAX_TRANSACTION: usize = 2 << 20;
 
-/// A cluster and its nodes, checked.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// A cluster and its nodes. [`Config::parse`] reads and validates one.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields, default = "unnamed")]
 pub struct Config {
     /// The name of the cluster. Nodes of other clusters are refused.
     pub cluster: String,
@@ -33,21 +30,27 @@ pub struct Config {
     pub replicas: Option<Replicas>,
     /// Empty nodes create the cluster themselves, without `kv bootstrap`. This comes from the command
     /// line, because it is for development only.
+    #[serde(skip)]
     pub bootstraps: bool,
     /// Each node has a directory of its name in here.
     pub data_directory: PathBuf,
     /// The host at which nodes listen, if it is not that of their addresses.
     pub listen: Option<String>,
     /// The time between two heartbeats of the leader.
+    #[serde(rename = "heartbeat_milliseconds", deserialize_with = "milliseconds")]
     pub heartbeat: Duration,
     /// The least and the greatest time without a leader before a node tries to become the leader.
+    #[serde(rename = "election_timeout_milliseconds", deserialize_with = "millisecond_range")]
     pub election_timeout: (Duration, Duration),
     /// After this time a client is told that the outcome is unknown.
+    #[serde(rename = "request_timeout_milliseconds", deserialize_with = "milliseconds")]
     pub request_timeout: Duration,
     /// How long a revision stays readable after the next one was written, unless a client compacts
     /// it or the quota is near. With `None`, history does not end because of its age.
+    #[serde(rename = "history_seconds", deserialize_with = "seconds")]
     pub history: Option<Duration>,
     /// How often a watch that asks for it is told the current revision.
+    #[serde(rename = "watch_progress_milliseconds", deserialize_with = "milliseconds")]
     pub watch_progress: Duration,
     /// The version of etcd that nodes report, as `major.minor.patch`. Clients choose features by
     /// it.
@@ -61,7 +64,7 @@ pub struct Config {
 }
 
 /// A node.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NodeConfig {
     /// Its name, unique in the cluster.
@@ -73,7 +76,6 @@ pub struct NodeConfig {
     /// Where clients reach it, as `host:port`.
     pub http: String,
     /// Where it serves health and metrics without TLS, as `host:port`.
-    #[serde(default)]
     pub metrics: Option<String>,
     /// `kv bootstrap` leaves it out. It is added later.
     #[serde(default)]
@@ -84,7 +86,7 @@ pub struct NodeConfig {
 /// stands for it. Replica 0 of the cluster `shop` has the name `shop-0`, and the id 1.
 ///
 /// An empty replica joins the cluster by itself, and takes the place of a lost one with its number.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Replicas {
     /// How many replicas `kv bootstrap` begins with. Further ones join by themselves.
@@ -94,7 +96,6 @@ pub struct Replicas {
     /// See [`NodeConfig::http`].
     pub http: String,
     /// See [`NodeConfig::metrics`].
-    #[serde(default)]
     pub metrics: Option<String>,
 }
 
@@ -114,7 +115,7 @@ impl Replicas {
 }
 
 /// How large requests and data may be.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Limits {
     /// Bytes of a transaction. Each write is one.
@@ -143,7 +144,7 @@ impl Default for Limits {
 }
 
 /// Certificates, in PEM files. `{name}` stands for the name of the node.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Tls {
     /// The certificate of the CA that has signed those of the nodes.
@@ -199,74 +200,37 @@ impl Display for ConfigError {
 
 impl std::error::Error for ConfigError {}
 
-/// The file as it is written.
+/// The text of a configuration, for finding the lines that errors are about.
+struct Source<'a> {
+    text: &'a str,
+    /// The line of each element of `nodes`, from 1.
+    node_lines: Vec<u64>,
+}
+
+/// What we need from a file that [`Config`] cannot tell us.
 #[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct File {
-    cluster: Spanned<String>,
-    #[serde(default = "no_nodes")]
-    nodes: Spanned<Vec<Spanned<NodeConfig>>>,
+struct Outline {
+    /// It has no default.
+    #[serde(rename = "cluster")]
+    _cluster: IgnoredAny,
     #[serde(default)]
-    replicas: Option<Spanned<Replicas>>,
-    #[serde(default = "default_directory")]
-    data_directory: PathBuf,
-    #[serde(default)]
-    listen: Option<String>,
-    #[serde(default = "default_heartbeat")]
-    heartbeat_milliseconds: Spanned<u64>,
-    #[serde(default = "default_election")]
-    election_timeout_milliseconds: Spanned<(u64, u64)>,
-    #[serde(default = "default_request")]
-    request_timeout_milliseconds: Spanned<u64>,
-    #[serde(default)]
-    history_seconds: Option<u64>,
-    #[serde(default = "default_watch_progress")]
-    watch_progress_milliseconds: Spanned<u64>,
-    #[serde(default = "default_etcd_version")]
-    etcd_version: Spanned<String>,
-    #[serde(default = "default_limits")]
-    limits: Spanned<Limits>,
-    #[serde(default)]
-    tls: Option<Spanned<Tls>>,
-    #[serde(default)]
-    root_token_sha256: Option<Spanned<String>>,
+    nodes: Vec<Spanned<NodeConfig>>,
 }
 
-/// A default is on no line of the file.
-fn without_line<T>(value: T) -> Spanned<T> {
-    Spanned::new(value, Location::UNKNOWN, Location::UNKNOWN)
+fn milliseconds<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
+    u64::deserialize(from).map(Duration::from_millis)
 }
 
-fn no_nodes() -> Spanned<Vec<Spanned<NodeConfig>>> {
-    without_line(Vec::new())
+fn millisecond_range<'de, D: Deserializer<'de>>(from: D) -> Result<(Duration, Duration), D::Error> {
+    Ok(<[u64; 2]>::deserialize(from)?.map(Duration::from_millis).into())
 }
 
-fn default_directory() -> PathBuf {
-    "data".into()
+fn seconds<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Duration>, D::Error> {
+    Ok(Option::deserialize(from)?.map(Duration::from_secs))
 }
 
-fn default_heartbeat() -> Spanned<u64> {
-    without_line(HEARTBEAT)
-}
-
-fn default_election() -> Spanned<(u64, u64)> {
-    without_line(ELECTION.into())
-}
-
-fn default_request() -> Spanned<u64> {
-    without_line(REQUEST)
-}
-
-fn default_watch_progress() -> Spanned<u64> {
-    without_line(WATCH_PROGRESS)
-}
-
-fn default_etcd_version() -> Spanned<String> {
-    without_line(ETCD_VERSION.to_string())
-}
-
-fn default_limits() -> Spanned<Limits> {
-    without_line(Limits::default())
+fn unnamed() -> Config {
+    Config::new("", Vec::new(), Path::new("data"))
 }
 
 impl Config {
@@ -279,11 +243,11 @@ impl Config {
             bootstraps: false,
             data_directory: data_directory.to_path_buf(),
             listen: None,
-            heartbeat: Duration::from_millis(HEARTBEAT),
-            election_timeout: ELECTION.map(Duration::from_millis).into(),
-            request_timeout: Duration::from_millis(REQUEST),
+            heartbeat: Duration::from_millis(100),
+            election_timeout: (Duration::from_millis(500), Duration::from_millis(1000)),
+            request_timeout: Duration::from_secs(5),
             history: None,
-            watch_progress: Duration::from_millis(WATCH_PROGRESS),
+            watch_progress: Duration::from_secs(5),
             etcd_version: ETCD_VERSION.to_string(),
             limits: Limits::default(),
             tls: None,
@@ -317,12 +281,22 @@ impl Config {
     /// # Errors
     /// If it is not a valid configuration.
     pub fn parse(text: &str) -> Result<Config, ConfigError> {
-        let file: File = serde_saphyr::from_str(text).map_err(|error| {
+        let unreadable = |error: serde_saphyr::Error| {
             let line = error.location().map(|location| location.line());
             let reason = without_location(error.without_snippet().to_string());
             ConfigError { line, file: None, reason }
-        })?;
-        file.check()
+        };
+        let mut config: Config = serde_saphyr::from_str(text).map_err(unreadable)?;
+        let outline: Outline = serde_saphyr::from_str(text).map_err(unreadable)?;
+        let node_lines = outline.nodes.iter().map(|node| node.referenced.line()).collect();
+        let source = Source { text, node_lines };
+        config.list_founders(&source)?;
+        config.check_names_and_keys(&source)?;
+        config.check_nodes(&source)?;
+        config.check_times(&source)?;
+        config.check_limits(&source)?;
+        config.root_token_sha256 = config.root_token_sha256.map(|hash| hash.to_lowercase());
+        Ok(config)
     }
 
     /// The node of this name.
@@ -391,9 +365,16 @@ fn without_location(text: String) -> String {
     }
 }
 
-fn refuse<T, R>(spanned: &Spanned<T>, reason: impl Into<String>) -> Result<R, ConfigError> {
-    let line = Some(spanned.referenced.line()).filter(|line| *line > 0);
-    Err(ConfigError { line, file: None, reason: reason.into() })
+impl Source<'_> {
+    /// The line on which a top-level key is set, from 1.
+    fn line_of(&self, key: &str) -> Option<u64> {
+        let position = self.text.lines().position(|line| line.starts_with(key));
+        position.map(|position| position as u64 + 1)
+    }
+
+    fn refuse(&self, key: &str, reason: impl Into<String>) -> Result<(), ConfigError> {
+        Err(ConfigError { line: self.line_of(key), file: None, reason: reason.into() })
+    }
 }
 
 /// Whether a name can be part of a path.
@@ -416,109 +397,74 @@ fn is_address(address: &str) -> bool {
     !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0)
 }
 
-fn check_node(spanned: &Spanned<NodeConfig>) -> Result<(), ConfigError> {
-    let node = &spanned.value;
-    if !is_plain(&node.name) {
-        let name = &node.name;
-        return refuse(
-            spanned,
-            format!("{name:?} cannot be the name of a node; use letters, digits, - and _"),
-        );
+fn check_node(node: &NodeConfig) -> Result<(), String> {
+    let name = &node.name;
+    if !is_plain(name) {
+        return Err(format!("{name:?} cannot be the name of a node; use letters, digits, - and _"));
     }
     if node.id == 0 {
-        return refuse(spanned, "in etcd's API, the id 0 means \"no member\"; begin with 1");
+        return Err("in etcd's API, the id 0 means \"no member\"; begin with 1".into());
     }
     for address in [&node.raft, &node.http].into_iter().chain(&node.metrics) {
         if !is_address(address) {
-            return refuse(spanned, format!("{address:?} is not an address; write host:port"));
+            return Err(format!("{address:?} is not an address; write host:port"));
         }
     }
     Ok(())
 }
 
-impl File {
-    fn check(mut self) -> Result<Config, ConfigError> {
-        if !is_plain(&self.cluster.value) {
-            let name = &self.cluster.value;
-            let reason =
-                format!("{name:?} cannot be the name of a cluster; use letters, digits, - and _");
-            return refuse(&self.cluster, reason);
+impl Config {
+    fn check_names_and_keys(&self, source: &Source) -> Result<(), ConfigError> {
+        let name = &self.cluster;
+        if !is_plain(name) {
+            let reason = format!("{name:?} cannot name a cluster; use letters, digits, - and _");
+            return source.refuse("cluster", reason);
         }
-        self.list_founders()?;
-        self.check_nodes()?;
-        self.check_times()?;
-        self.check_limits()?;
-        let version: Vec<_> = self.etcd_version.value.split('.').map(str::parse::<u32>).collect();
+        let version: Vec<_> = self.etcd_version.split('.').map(str::parse::<u32>).collect();
         if !matches!(version[..], [Ok(3), Ok(_), Ok(_)]) {
-            let reason =
-                format!("etcd_version must be a version of etcd 3, such as {ETCD_VERSION}");
-            return refuse(&self.etcd_version, reason);
+            let reason = format!("etcd_version must be one of etcd 3, such as {ETCD_VERSION}");
+            return source.refuse("etcd_version", reason);
         }
-        if let Some(tls) = &self.tls
-            && tls.value.require_client_certificates
-            && !tls.value.clients
-        {
-            return refuse(tls, "require_client_certificates needs `clients: true`");
+        if self.tls.as_ref().is_some_and(|tls| tls.require_client_certificates && !tls.clients) {
+            return source.refuse("tls", "require_client_certificates needs `clients: true`");
         }
         if let Some(hash) = &self.root_token_sha256
-            && (hash.value.len() != 64 || !hash.value.bytes().all(|byte| byte.is_ascii_hexdigit()))
+            && (hash.len() != 64 || !hash.bytes().all(|byte| byte.is_ascii_hexdigit()))
         {
             let reason = "root_token_sha256 must have 64 hexadecimal digits; `kv init` writes it, \
                           and `printf %s TOKEN | sha256sum` prints it";
-            return refuse(hash, reason);
-        }
-        let milliseconds = Duration::from_millis;
-        let (least, greatest) = self.election_timeout_milliseconds.value;
-        Ok(Config {
-            cluster: self.cluster.value,
-            nodes: self.nodes.value.into_iter().map(|node| node.value).collect(),
-            bootstraps: false,
-            replicas: self.replicas.map(|replicas| replicas.value),
-            data_directory: self.data_directory,
-            listen: self.listen,
-            heartbeat: milliseconds(self.heartbeat_milliseconds.value),
-            election_timeout: (milliseconds(least), milliseconds(greatest)),
-            request_timeout: milliseconds(self.request_timeout_milliseconds.value),
-            history: self.history_seconds.map(Duration::from_secs),
-            watch_progress: milliseconds(self.watch_progress_milliseconds.value),
-            etcd_version: self.etcd_version.value,
-            limits: self.limits.value,
-            tls: self.tls.map(|tls| tls.value),
-            root_token_sha256: self.root_token_sha256.map(|hash| hash.value.to_lowercase()),
-        })
-    }
-
-    fn list_founders(&mut self) -> Result<(), ConfigError> {
-        let Some(spanned) = &self.replicas else { return Ok(()) };
-        let replicas = &spanned.value;
-        if !self.nodes.value.is_empty() {
-            return refuse(spanned, "write either `nodes` or `replicas`");
-        }
-        if !(1..=MAX_FOUNDERS).contains(&replicas.founders) {
-            return refuse(
-                spanned,
-                format!("founders must be from 1 to {MAX_FOUNDERS}, usually 3"),
-            );
-        }
-        if !replicas.raft.contains("{}") || !replicas.http.contains("{}") {
-            return refuse(spanned, "`raft` and `http` need {} for the number of the replica");
-        }
-        for ordinal in 0..replicas.founders {
-            let node = replicas.node(&self.cluster.value, ordinal);
-            self.nodes.value.push(Spanned::new(node, spanned.referenced, spanned.defined));
+            return source.refuse("root_token_sha256", reason);
         }
         Ok(())
     }
 
-    fn check_nodes(&self) -> Result<(), ConfigError> {
-        if self.nodes.value.iter().all(|node| node.value.joining) {
+    fn list_founders(&mut self, source: &Source) -> Result<(), ConfigError> {
+        let Some(replicas) = &self.replicas else { return Ok(()) };
+        if !self.nodes.is_empty() {
+            return source.refuse("replicas", "write either `nodes` or `replicas`");
+        }
+        if !(1..=MAX_FOUNDERS).contains(&replicas.founders) {
+            let reason = format!("founders must be from 1 to {MAX_FOUNDERS}, usually 3");
+            return source.refuse("replicas", reason);
+        }
+        if !replicas.raft.contains("{}") || !replicas.http.contains("{}") {
+            let reason = "`raft` and `http` need {} for the number of the replica";
+            return source.refuse("replicas", reason);
+        }
+        self.nodes = (0..replicas.founders).map(|it| replicas.node(&self.cluster, it)).collect();
+        Ok(())
+    }
+
+    fn check_nodes(&self, source: &Source) -> Result<(), ConfigError> {
+        if self.nodes.iter().all(|node| node.joining) {
             let reason = "at least one node without `joining: true` is required, or `replicas`";
-            return refuse(&self.nodes, reason);
+            return source.refuse("nodes", reason);
         }
         let mut seen: HashMap<String, u64> = HashMap::new();
-        for spanned in &self.nodes.value {
-            let node = &spanned.value;
-            check_node(spanned)?;
+        for (position, node) in self.nodes.iter().enumerate() {
+            let line = source.node_lines.get(position).copied().or(source.line_of("replicas"));
+            let error = |reason| ConfigError { line, file: None, reason };
+            check_node(node).map_err(error)?;
             let unique = [
                 format!("the name {}", node.name),
                 format!("the id {}", node.id),
@@ -526,58 +472,54 @@ impl File {
                 format!("the address {}", node.http),
             ];
             for value in unique {
-                if let Some(other) = seen.insert(value.clone(), spanned.referenced.line()) {
-                    let reason = format!("{value} is used already, on line {other}");
-                    return refuse(spanned, reason);
+                if let Some(other) = seen.insert(value.clone(), line.unwrap_or(1)) {
+                    return Err(error(format!("{value} is used already, on line {other}")));
                 }
             }
         }
         Ok(())
     }
 
-    fn check_times(&self) -> Result<(), ConfigError> {
-        let (least, greatest) = self.election_timeout_milliseconds.value;
-        let heartbeat = self.heartbeat_milliseconds.value;
-        if heartbeat == 0 {
+    fn check_times(&self, source: &Source) -> Result<(), ConfigError> {
+        let (least, greatest) = self.election_timeout;
+        if self.heartbeat.is_zero() {
             let reason = "heartbeat_milliseconds must be greater than 0, for example 100";
-            return refuse(&self.heartbeat_milliseconds, reason);
+            return source.refuse("heartbeat_milliseconds", reason);
         }
-        if !(1..=3_600_000).contains(&self.watch_progress_milliseconds.value) {
+        if !(1..=3_600_000).contains(&self.watch_progress.as_millis()) {
             let reason = "watch_progress_milliseconds must be from 1 to 3600000, for example 5000";
-            return refuse(&self.watch_progress_milliseconds, reason);
+            return source.refuse("watch_progress_milliseconds", reason);
         }
-        if heartbeat * 2 > least || least > greatest {
+        if self.heartbeat * 2 > least || least > greatest {
+            let example = [5, 10].map(|factor| factor * self.heartbeat.as_millis());
             let reason = format!(
                 "the election timeout must be a range that begins at two heartbeats or more, for \
-                 example [{}, {}]",
-                heartbeat * 5,
-                heartbeat * 10
+                 example {example:?}"
             );
-            return refuse(&self.election_timeout_milliseconds, reason);
+            return source.refuse("election_timeout_milliseconds", reason);
         }
-        if self.request_timeout_milliseconds.value <= greatest {
+        if self.request_timeout <= greatest {
             let reason = format!(
-                "request_timeout_milliseconds must be more than {greatest}, the maximum election \
-                 timeout"
+                "request_timeout_milliseconds must be more than {}, the maximum election timeout",
+                greatest.as_millis()
             );
-            return refuse(&self.request_timeout_milliseconds, reason);
+            return source.refuse("request_timeout_milliseconds", reason);
         }
         Ok(())
     }
 
-    fn check_limits(&self) -> Result<(), ConfigError> {
-        let limits = &self.limits.value;
+    fn check_limits(&self, source: &Source) -> Result<(), ConfigError> {
+        let limits = &self.limits;
         let sizes = [limits.transaction_bytes, limits.transaction_steps, limits.key_bytes];
         if sizes.contains(&0) || limits.quota_bytes == 0 {
-            return refuse(&self.limits, "a limit of 0 would refuse everything");
+            return source.refuse("limits", "a limit of 0 would refuse everything");
         }
         if limits.memory_bytes < MIN_MEMORY {
-            let reason = format!("memory_bytes must be at least {MIN_MEMORY}");
-            return refuse(&self.limits, reason);
+            return source.refuse("limits", format!("memory_bytes must be at least {MIN_MEMORY}"));
         }
         if limits.transaction_bytes > MAX_TRANSACTION {
             let reason = format!("transaction_bytes must be at most {MAX_TRANSACTION}");
-            return refuse(&self.limits, reason);
+            return source.refuse("limits", reason);
         }
         Ok(())
     }

@@ -13,12 +13,11 @@ use crate::proto::kv::command::Action;
 use crate::proto::kv::outcome::Result as CommandResult;
 use crate::proto::kv::{Caller, Command, NodeRecord, Outcome, UnstartedMember};
 use crate::store::{DurableStore, DurableStoreClient, Retention, Store};
-use crate::tls::Certificates;
-use crate::transport::{Grpc, GrpcTransport, ReportStatus};
+use crate::tls;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use little_raft_node::{Call, CallError, Client, Connect, Node, NodeBuilder, NodeID, NodeStatus};
-use little_raft_node::{Consistency, OrStop};
+use little_raft_node::{Consistency, OrStop, Tls};
 use metrics::{Counter, Gauge, counter, gauge};
 use prost::Message;
 use std::io;
@@ -26,7 +25,7 @@ use std::mem::{replace, take};
 use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout};
@@ -44,24 +43,26 @@ const LEASE_CHECK: Duration = Duration::from_secs(1);
 const MAX_CLOCK_GAIN: Duration = Duration::from_millis(200);
 /// How long the leader waits for a member that has not started, before it tries the next one.
 const ADD_ATTEMPT: Duration = Duration::from_secs(2);
+const BEHIND: &str = "this node is far behind the others, or does not reach the leader";
 
 /// A running node with its store.
 pub struct Database {
     config: Config,
     own: NodeConfig,
     node: Node<DurableStore>,
-    /// For reads and the node's own calls. When writes wait for memory, it goes on.
+    /// For this node's own calls, which must go on while writes wait for memory.
     client: DurableStoreClient,
     /// For changes of the cluster, which may take long.
     cluster: Client,
-    grpc: Grpc,
     metrics: Metrics,
     failed_proposals: Counter,
     pending_proposals: Gauge,
-    certificates: Option<Arc<Certificates>>,
+    tls: Option<Tls>,
     store: Stores,
-    /// The position of the latest write that this node has answered.
-    answered: AtomicU64,
+    /// The log index of the latest write that this node has answered.
+    answered: Arc<AtomicUsize>,
+    /// A log index that `store` is known to include.
+    applied: AtomicUsize,
     role: watch::Receiver<Role>,
     writes: mpsc::UnboundedSender<Write>,
     /// Renewals of leases have a client of their own, so that they do not queue behind writes.
@@ -193,11 +194,7 @@ impl Database {
     pub async fn start(config: Config, name: &str) -> io::Result<Arc<Database>> {
         let own = config.node(name).map_err(io::Error::other)?.clone();
         let metrics = Metrics::new()?;
-        let files = config.tls.as_ref().map(|tls| tls.for_node(name));
-        let certificates = files.map(Certificates::load).transpose()?;
-        let transport =
-            GrpcTransport::listen(&config, &own, certificates.clone(), metrics.clone())?;
-        let grpc = transport.grpc();
+        let tls = config.tls.as_ref().map(|files| tls::open(&files.for_node(name))).transpose()?;
         let (publish, store) = watch::channel(None);
         let unknown = Role {
             leader: None,
@@ -210,7 +207,7 @@ impl Database {
         let leader_changes = metrics.scope(|| counter!("etcd_server_leader_changes_seen_total"));
         let publisher =
             RolePublisher { role: publish_role, store: publish.clone(), leader_changes };
-        let builder = open(&config, &own).transport(transport);
+        let builder = open(&config, &own, tls.clone());
         let builder = builder.on_status(move |status| publisher.publish(status));
         let registry = metrics.clone();
         let starting = tokio::task::spawn_blocking(move || registry.scope(|| builder.start()));
@@ -225,35 +222,30 @@ impl Database {
         let new_client = || node.client().with_timeout(config.request_timeout);
         let cluster = node.client().client().clone();
         let client = new_client();
-        let writes = start_writer(new_client(), &config);
-        let renewals = start_writer(new_client(), &config);
+        let answered = Arc::<AtomicUsize>::default();
+        let writes = start_writer(new_client(), &config, &answered);
+        let renewals = start_writer(new_client(), &config, &answered);
         let (reads, new_reads) = mpsc::unbounded_channel();
-        let max_wait = config.request_timeout;
-        tokio::spawn(complete_reads(
-            Batches::new(new_reads),
-            client.clone(),
-            store.clone(),
-            max_wait,
-        ));
         let database = Arc::new(Database {
             config,
             own,
             node,
             client,
             cluster,
-            grpc,
             failed_proposals: metrics.scope(|| counter!("etcd_server_proposals_failed_total")),
             pending_proposals: metrics.scope(|| gauge!("etcd_server_proposals_pending")),
             metrics,
-            certificates,
+            tls,
             store,
-            answered: AtomicU64::new(0),
+            answered,
+            applied: AtomicUsize::new(0),
             role,
             writes,
             renewals,
             reads,
         });
         let _ = std::fs::remove_dir_all(database.scratch_dir());
+        tokio::spawn(complete_reads(database.clone(), Batches::new(new_reads)));
         tokio::spawn(announce(database.clone()));
         tokio::spawn(stop_if_damaged(database.clone()));
         tokio::spawn(expire_leases(database.clone()));
@@ -287,22 +279,13 @@ impl Database {
         &self.cluster
     }
 
-    pub(crate) fn grpc(&self) -> &Grpc {
-        &self.grpc
-    }
-
     pub(crate) fn metrics(&self) -> &Metrics {
         &self.metrics
     }
 
     /// None without TLS.
-    pub(crate) fn certificates(&self) -> Option<&Arc<Certificates>> {
-        self.certificates.as_ref()
-    }
-
-    /// Sets the function that answers when another node asks for the status.
-    pub(crate) fn report_status(&self, report: ReportStatus) {
-        self.grpc.report_status(report);
+    pub(crate) fn tls(&self) -> Option<&Tls> {
+        self.tls.as_ref()
     }
 
     /// The latest store of this node. It may be a little older than that of the cluster.
@@ -344,9 +327,12 @@ impl Database {
     /// node expects to see its own writes.
     pub(crate) async fn own_store(&self) -> Result<Arc<Store>, Failure> {
         let answered = self.answered.load(Ordering::Relaxed);
-        if self.store()?.position() < answered {
+        if self.applied.load(Ordering::Relaxed) < answered {
             let (shortest_timeout, _) = self.config.election_timeout;
-            let _ = timeout(shortest_timeout, reach(&mut self.store.clone(), answered)).await;
+            let read = self.node.read_with(Consistency::AtLeast(answered), |_| ());
+            if let Ok(Ok(())) = timeout(shortest_timeout, read).await {
+                self.applied.fetch_max(answered, Ordering::Relaxed);
+            }
         }
         self.store()
     }
@@ -407,7 +393,6 @@ impl Database {
             outcome => outcome?,
         };
         let outcome = Outcome::decode(outcome).map_err(|_| Failure::OutcomeUnknown)?;
-        self.answered.fetch_max(outcome.position, Ordering::Relaxed);
         outcome.result.ok_or(Failure::OutcomeUnknown)
     }
 
@@ -513,14 +498,17 @@ impl Database {
 }
 
 /// Prepares the node whose data is in the directory of its name.
-fn open(config: &Config, own: &NodeConfig) -> NodeBuilder<DurableStore> {
+fn open(config: &Config, own: &NodeConfig, tls: Option<Tls>) -> NodeBuilder<DurableStore> {
     let nodes = config.nodes.iter().filter(|node| node.id == own.id || !node.joining);
     let nodes: Vec<_> = nodes.map(|node| (node.id, node.raft.clone())).collect();
     let builder = Node::open(config.data_directory.join(&own.name))
         .member(own.id, nodes)
         .cluster(&config.cluster)
+        .listen(config.listen_address(&own.raft))
+        .only_own_clients()
         .timeouts(config.heartbeat, config.election_timeout)
         .memory_budget(Budget::replication_share(config.limits.memory_bytes));
+    let builder = if let Some(tls) = tls { builder.tls(tls) } else { builder };
     let builder = if config.replicas.is_some() { builder.auto_join() } else { builder };
     if config.bootstraps && !own.joining { builder.bootstrap() } else { builder }
 }
@@ -538,12 +526,21 @@ fn retention(config: &Config) -> Retention {
 }
 
 /// Starts a task that carries out the writes of a queue.
-fn start_writer(client: DurableStoreClient, config: &Config) -> mpsc::UnboundedSender<Write> {
+fn start_writer(
+    client: DurableStoreClient, config: &Config, answered: &Arc<AtomicUsize>,
+) -> mpsc::UnboundedSender<Write> {
     let (queue, new) = mpsc::unbounded_channel();
     // The node keeps results of so many bytes for a client, in case that their replies get lost.
     let max_results = Budget::replication_share(config.limits.memory_bytes) / 8;
     let max_results = u32::try_from(max_results).unwrap_or(u32::MAX);
-    tokio::spawn(carry_out_writes(Batches::new(new), client, retention(config), max_results));
+    let writes = Batches::new(new);
+    tokio::spawn(carry_out_writes(
+        writes,
+        client,
+        retention(config),
+        max_results,
+        answered.clone(),
+    ));
     queue
 }
 
@@ -551,6 +548,7 @@ fn start_writer(client: DurableStoreClient, config: &Config) -> mpsc::UnboundedS
 /// most `max_results` bytes together, or are a single one.
 async fn carry_out_writes(
     mut writes: Batches<Write>, client: DurableStoreClient, retention: Retention, max_results: u32,
+    answered: Arc<AtomicUsize>,
 ) {
     let results = Arc::new(Semaphore::new(max_results as usize));
     while writes.gather().await {
@@ -571,7 +569,7 @@ async fn carry_out_writes(
         let requests = commands.len();
         let began = Instant::now();
         let call = client.apply(commands, retention);
-        let completing = tokio::spawn(complete_writes(call, waiting, permit));
+        let completing = tokio::spawn(complete_writes(call, waiting, answered.clone(), permit));
         // With many clients, what arrives meanwhile goes into the next call. Few clients are faster
         // if their calls overlap, and so are full calls.
         if (MANY..ENOUGH).contains(&requests) && size < MAX_BATCH {
@@ -583,10 +581,12 @@ async fn carry_out_writes(
 
 /// Gives each write of a call its outcome.
 async fn complete_writes(
-    call: Call<Vec<Bytes>>, waiting: Vec<Write>, _permit: OwnedSemaphorePermit,
+    mut call: Call<Vec<Bytes>>, waiting: Vec<Write>, answered: Arc<AtomicUsize>,
+    _permit: OwnedSemaphorePermit,
 ) {
-    match call.await {
+    match (&mut call).await {
         Ok(outcomes) => {
+            answered.fetch_max(call.index().unwrap_or_default(), Ordering::Relaxed);
             for (writer, outcome) in waiting.into_iter().zip(outcomes) {
                 let _ = writer.outcome.send(Ok(outcome));
             }
@@ -603,42 +603,41 @@ async fn complete_writes(
     }
 }
 
-/// Asks the leader how far it is, waits until this node is there, and gives its store to all reads
-/// that had arrived before that request.
-async fn complete_reads(
-    mut reads: Batches<Reply<Arc<Store>>>, client: DurableStoreClient, mut store: Stores,
-    max_wait: Duration,
-) {
-    while reads.gather().await {
-        let began = Instant::now();
-        let result = timeout(max_wait, latest_store(&client, &mut store)).await;
-        let is_behind = || {
-            Failure::NotDone(
-                "this node is far behind the others, or does not reach the leader".into(),
-            )
-        };
-        let result = result.unwrap_or_else(|_| Err(is_behind()));
-        reads.count_call(began, reads.gathered.len());
-        for reader in reads.gathered.drain(..) {
-            let _ = reader.send(result.clone());
+/// Makes one linearizable read (ReadIndex, thesis §6.4), and gives the store to all reads that
+/// arrived before it. The node would share a ReadIndex among them too, but it would hand each of them
+/// to the apply thread and back.
+async fn complete_reads(database: Arc<Database>, mut reads: Batches<Reply<Arc<Store>>>) {
+    let has_stopped = database.node.stopped();
+    let serving = async {
+        while reads.gather().await {
+            let began = Instant::now();
+            let result = timeout(database.config.request_timeout, latest_store(&database)).await;
+            let result = result.unwrap_or_else(|_| match database.leader() {
+                Some(_) => Err(Failure::NotDone(BEHIND.into())),
+                None => Err(Failure::NoLeader),
+            });
+            reads.count_call(began, reads.gathered.len());
+            for reader in reads.gathered.drain(..) {
+                let _ = reader.send(result.clone());
+            }
         }
+    };
+    tokio::select! {
+        () = serving => {}
+        _ = has_stopped => {}
     }
 }
 
-/// Waits until the store of this node has the position that the leader tells.
-async fn latest_store(
-    client: &DurableStoreClient, store: &mut Stores,
-) -> Result<Arc<Store>, Failure> {
-    let position = client.position().await.map_err(|_| Failure::NoLeader)?;
-    reach(store, position).await
-}
-
-/// Waits until the store of this node has a position.
-async fn reach(store: &mut Stores, position: u64) -> Result<Arc<Store>, Failure> {
-    let has_position =
-        |store: &Option<Arc<Store>>| store.as_ref().is_some_and(|it| it.position() >= position);
-    let latest = store.wait_for(has_position).await.map_err(|_| Failure::Stopped)?;
-    latest.clone().filter(|store| store.check().is_ok()).ok_or(Failure::NotCurrent)
+/// Waits until the store of this node has everything that is committed now.
+async fn latest_store(database: &Database) -> Result<Arc<Store>, Failure> {
+    // The node gives up after three seconds, but our own timeout may be longer.
+    while database.node.read_with(Consistency::Local, |_| ()).await.is_err() {
+        tokio::time::sleep(TICK).await;
+    }
+    // Our watcher runs after each change, so it has published the store that the read saw. The
+    // exception is a store from a backup, which we only publish after its first call.
+    let _ = database.store.clone().wait_for(Option::is_some).await;
+    database.store()
 }
 
 /// Stops the node when a reader finds its file damaged. A write would do that too, but an idle

@@ -4,10 +4,9 @@
 //!
 //! 1. [`store`]: what is replicated;
 //! 2. [`database`]: a running node with its store;
-//! 3. `transport`: how nodes reach each other;
-//! 4. [`api`]: the services of etcd;
-//! 5. [`http`]: the port for clients, JSON and the page;
-//! 6. `budget`, `space` and `dispatcher`: what bounds the memory, the disk, and the cost of watches.
+//! 3. [`api`]: the services of etcd;
+//! 4. [`http`]: the port for clients, JSON and the page;
+//! 5. `budget`, `space` and `dispatcher`: what bounds the memory, the disk, and the cost of watches.
 
 pub mod api;
 pub mod backup;
@@ -20,10 +19,9 @@ pub mod http;
 mod metrics;
 pub mod proto;
 mod space;
-pub mod status;
+mod status;
 pub mod store;
 mod tls;
-mod transport;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

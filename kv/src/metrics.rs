@@ -69,7 +69,17 @@ impl Recorder for Metrics {
     }
 
     fn register_counter(&self, key: &Key, metadata: &Metadata<'_>) -> Counter {
-        self.registry.register_counter(key, metadata)
+        let (name, label) = match key.name() {
+            "little_raft_peer_sent_bytes_total" => ("etcd_network_peer_sent_bytes_total", "To"),
+            "little_raft_peer_received_bytes_total" => {
+                ("etcd_network_peer_received_bytes_total", "From")
+            }
+            _ => return self.registry.register_counter(key, metadata),
+        };
+        let member = key.labels().find(|label| label.key() == "member");
+        let id: usize = member.and_then(|member| member.value().parse().ok()).unwrap_or_default();
+        let renamed = Key::from_parts(name, &[(label, format!("{id:x}"))]);
+        self.registry.register_counter(&renamed, metadata)
     }
 
     fn register_gauge(&self, key: &Key, metadata: &Metadata<'_>) -> Gauge {

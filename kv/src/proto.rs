@@ -27,7 +27,7 @@ pub mod health {
     tonic::include_proto!("grpc.health.v1");
 }
 
-/// What the nodes tell each other, and what they keep.
+/// kv's own service for operators, and what the nodes keep in their logs and files.
 pub mod kv {
     tonic::include_proto!("kv");
 }

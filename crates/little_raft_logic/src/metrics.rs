@@ -4,7 +4,6 @@ use crate::budget::Budget;
 use crate::config::{Config, NodeID};
 use crate::proto::status::{CallSite, MemberState, NodeStatus};
 use metrics::{Counter, Gauge, Histogram, Label, counter, gauge, histogram};
-use std::time::Duration;
 
 /// The metrics of one node. They cost nothing unless the program has installed a recorder.
 #[derive(Clone, Debug)]
@@ -38,6 +37,15 @@ pub struct Metrics {
     /// How long each write of the WAL takes.
     pub fsync_seconds: Histogram,
     pub(crate) commit_seconds: Histogram,
+}
+
+/// Counts the bytes that a node exchanges with one other member, before encryption.
+#[derive(Clone, Debug)]
+pub struct Traffic {
+    /// The bytes sent to it.
+    pub sent: Counter,
+    /// The bytes received from it.
+    pub received: Counter,
 }
 
 fn gauge_with(name: &'static str, labels: &[Label], more: &[(&'static str, &str)]) -> Gauge {
@@ -93,11 +101,20 @@ impl Metrics {
         }
     }
 
-    /// Sets the remaining lifetime of the node's certificate. A node without a certificate never
-    /// reports this metric.
-    pub fn set_certificate_left(&self, left: Duration) {
-        let gauge = gauge_with("little_raft_certificate_seconds_left", &self.labels, &[]);
-        gauge.set(left.as_secs() as f64);
+    /// Registers the gauge for the remaining lifetime of the node's certificate, in seconds. A node
+    /// without a certificate never reports this metric.
+    pub fn certificate_left(&self) -> Gauge {
+        gauge_with("little_raft_certificate_seconds_left", &self.labels, &[])
+    }
+
+    /// Registers the counters for the connections with another member.
+    pub fn traffic(&self, member: NodeID) -> Traffic {
+        let mut labels = self.labels.clone();
+        labels.push(Label::new("member", member.to_string()));
+        Traffic {
+            sent: counter!("little_raft_peer_sent_bytes_total", labels.clone()),
+            received: counter!("little_raft_peer_received_bytes_total", labels),
+        }
     }
 
     /// Records that another node has stopped because of an error, or that it is running again.

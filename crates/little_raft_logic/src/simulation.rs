@@ -16,7 +16,7 @@ pub use crate::proto::log::{
 };
 pub use crate::proto::message::{AdminRequest, Backup, BootstrapRequest};
 pub use crate::server::identity::Stored;
-pub use crate::server::io::{Action, DiskUsage, Event, Purpose};
+pub use crate::server::io::{Action, Allowed, DiskUsage, Event, Purpose};
 pub use crate::server::{Received, Server};
 pub use crate::session::{BackupDownload, Key, Outcome, Request, Response, Routing, Session};
 pub use crate::time::{Now, system_time};

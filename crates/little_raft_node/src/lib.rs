@@ -77,7 +77,7 @@ pub use little_raft_macros::replicated;
 #[cfg_attr(not(feature = "tls"), doc(hidden))]
 pub use net::tls::Tls;
 pub use net::transport::{Arrivals, Transport};
-pub use runtime::builder::NodeBuilder;
+pub use runtime::builder::{NodeBuilder, resolve_own};
 pub use runtime::node::{Leadership, Node};
 pub use runtime::offline::{
     DataDirSummary, Inspection, inspect, pack, recover, try_migration, unpack,

@@ -7,7 +7,9 @@ mod support;
 
 use little_raft_node::{Client, Connect, Node, NodeBuilder, NodeID, Tls};
 use metrics_exporter_prometheus::PrometheusBuilder;
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair, date_time_ymd};
+use rcgen::{
+    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, date_time_ymd,
+};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::server::Acceptor;
@@ -356,4 +358,53 @@ fn the_certificates_of_the_guide_work() {
     let node = builder.tls(tls("node").unwrap()).start().unwrap();
     let client = Client::connect_encrypted(tls("worker").unwrap(), [node.address()]);
     assert_eq!(TicketsClient::with(client).draw("a").wait(), Ok(1));
+}
+
+/// Writes an ordinary server certificate, and opens it with the rule that only those of the
+/// organization `nodes` belong to nodes. Its holder applies no such rule if it is not one of them.
+fn for_host(ca: &Ca, host: &str, organization: &str) -> Tls {
+    let name = format!("{host}-{organization}");
+    ca.sign(&name, |params| {
+        *params = CertificateParams::new([host.to_string()]).unwrap();
+        params.distinguished_name.push(DnType::OrganizationName, organization);
+    });
+    let is_node: fn(&[u8]) -> bool = match organization {
+        "nodes" => |certificate| certificate.windows(5).any(|bytes| bytes == b"nodes"),
+        _ => |_| true,
+    };
+    let [ca, certificate, key] =
+        ["ca.pem", &format!("{name}.pem"), &format!("{name}.key")].map(|file| ca.path(file));
+    Tls::open_for_hosts(ca, certificate, key, is_node).unwrap()
+}
+
+#[test]
+fn nodes_can_be_known_by_their_hosts_and_a_rule() {
+    let ca = Ca::new();
+    let tls = for_host(&ca, "127.0.0.1", "nodes");
+    let nodes = Nodes::start(|node| node.tls(tls.clone()));
+    let own = nodes.nodes[0].client().with_timeout(Duration::from_secs(60));
+    assert_eq!(own.draw("a").wait(), Ok(1));
+    let add = |id, tls, timeout| {
+        let address = free_address();
+        let node = Node::<Tickets>::open(nodes.directory.path().join(format!("{id}")));
+        let _node = node.member(id, [(id, &address)]).tls(tls).start().unwrap();
+        own.client().with_timeout(Duration::from_secs(timeout)).add_learner(id, address).wait()
+    };
+    assert!(add(4, for_host(&ca, "elsewhere.example", "nodes"), 3).is_err());
+    assert!(add(5, for_host(&ca, "127.0.0.1", "guests"), 3).is_err());
+    assert_eq!(add(6, tls, 60), Ok(()));
+}
+
+#[test]
+fn a_node_for_its_own_clients_refuses_others_whatever_their_certificate() {
+    let ca = Ca::new();
+    let tls = ca.tls("node");
+    let nodes = Nodes::start(|node| node.tls(tls.clone()).only_own_clients());
+    let own = nodes.nodes[0].client().with_timeout(Duration::from_secs(60));
+    assert_eq!(own.draw("a").wait(), Ok(1));
+    assert_eq!(own.client().status_of(2).wait().map(|status| status.id), Ok(2));
+    for certificate in [ca.tls("client"), tls] {
+        nodes.refusal(|address| Client::connect_encrypted(certificate.clone(), address));
+    }
+    assert_eq!(own.count().wait(), Ok(1));
 }

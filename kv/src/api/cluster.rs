@@ -35,13 +35,13 @@ impl Server {
         let raft_scheme = has_tls(tls.is_some());
         let http_scheme = has_tls(tls.is_some_and(|tls| tls.clients));
         let mut members = Vec::new();
-        for member in self.status.report(None).members {
-            let has_address = !member.http.is_empty();
-            let client_url = has_address.then(|| format!("{http_scheme}://{}", member.http));
+        for (id, member) in self.database.node_status().unwrap_or_default().members {
+            let (name, http) = self.database.name_and_http(id);
+            let client_url = (!http.is_empty()).then(|| format!("{http_scheme}://{http}"));
             members.push(Member {
-                id: member.id as u64,
-                name: member.name,
-                peer_ur_ls: vec![format!("{raft_scheme}://{}", member.raft)],
+                id: id as u64,
+                name,
+                peer_ur_ls: vec![format!("{raft_scheme}://{}", member.address)],
                 client_ur_ls: client_url.into_iter().collect(),
                 is_learner: !member.is_voter,
             });

@@ -76,7 +76,6 @@ fn expected_response_bytes(txn: &TxnRequest, store: &Store) -> usize {
 impl Server {
     /// Waits until the store of this node may answer a range.
     async fn prepare_range(&self, caller: &Caller, request: &RangeRequest) -> Result<(), Status> {
-        self.status.count_request();
         if request.key.is_empty() {
             return Err(Status::invalid_argument("etcdserver: key is not provided"));
         }
@@ -107,7 +106,6 @@ impl Server {
     pub(crate) async fn transact(
         &self, client: &Client, txn: TxnRequest,
     ) -> Result<TxnResponse, Status> {
-        self.status.count_request();
         let limits = &self.database.config().limits;
         let has_long_key = puts(&txn).iter().any(|put| put.key.len() > limits.key_bytes);
         if has_long_key || txn.encoded_len() > limits.transaction_bytes {

@@ -13,6 +13,7 @@ use crate::proto::health::check_response::Status as Health;
 use crate::proto::health::health_server::Health as HealthService;
 use crate::proto::health::{CheckRequest, CheckResponse};
 use crate::proto::kv::command::Action;
+use crate::status::is_learner;
 use crate::store::{Allowance, Span, Store};
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::{Bytes, BytesMut};
@@ -91,37 +92,39 @@ impl Server {
     pub(super) async fn report_status(&self, request: Request<Empty>) -> RpcResult<StatusResponse> {
         let caller = client_of(&request)?.caller.without_root_token();
         let mut alarms = BTreeSet::new();
+        let mut revision = 0;
+        // Even an empty database has a size, and tools divide by it.
+        let mut size = 1;
         // A node that is not current tells everybody why, and nothing about the data.
         if self.database.store().is_ok() {
             let may_ask = |store: &Store| store.access().check_root(&caller);
             let store = self.own_store_for(&caller, may_ask).await?;
             may_ask(&store)?;
             alarms = self.alarms(&store);
+            revision = store.revision();
+            size = store.size_with_history().max(size);
         }
         let config = self.database.config();
-        let report = self.status.report(None);
-        // Even an empty database has a size, and tools divide by it.
-        let size = report.size_bytes.max(1);
+        let node = self.database.node_status().unwrap_or_default();
         let mut errors = Vec::new();
-        if report.leader.is_none() {
+        if node.leader.is_none() {
             errors.push(NO_LEADER.to_string());
         }
-        errors.extend(report.notice);
+        errors.extend(self.database.notice());
         errors.extend(alarms.iter().map(|member| format!("memberID:{member} alarm:NOSPACE ")));
-        let node = self.database.node_status().unwrap_or_default();
         Ok(Response::new(StatusResponse {
             notes: notes(&node),
+            is_learner: is_learner(&node),
             transfer_error: node.transfer_error.unwrap_or_default(),
-            header: self.header(report.revision),
+            header: self.header(revision),
             version: config.etcd_version.clone(),
             db_size: size as i64,
-            leader: report.leader.unwrap_or_default() as u64,
-            raft_index: report.committed as u64,
-            raft_term: report.term as u64,
-            raft_applied_index: report.applied as u64,
+            leader: node.leader.unwrap_or_default() as u64,
+            raft_index: node.committed as u64,
+            raft_term: node.term as u64,
+            raft_applied_index: node.applied as u64,
             errors,
             db_size_in_use: size as i64,
-            is_learner: report.role == "learner",
             storage_version: config.etcd_cluster_version(),
             db_size_quota: i64::try_from(self.quota()).unwrap_or(i64::MAX),
             downgrade_info: Some(DowngradeInfo::default()),

@@ -1,4 +1,4 @@
-//! The API of etcd, version 3, by gRPC. [`crate::http`] offers the same as JSON.
+//! etcd's API, version 3, as gRPC services. They know nothing of ports and connections.
 
 mod access;
 mod bootstrap;
@@ -27,7 +27,7 @@ use crate::proto::kv::outcome::Result as Outcome;
 use crate::proto::kv::{Caller, Command, Refusal};
 use crate::proto::v3electionpb::election_server::ElectionServer;
 use crate::proto::v3lockpb::lock_server::LockServer;
-use crate::status::Status as NodeStatus;
+use crate::status::NOT_CURRENT;
 use crate::store::{self, Allowance, DiskError, Store};
 use futures_util::stream::{self, BoxStream, Stream, StreamExt};
 use prost::Message;
@@ -53,13 +53,10 @@ pub const NO_LEADER: &str = "etcdserver: no leader";
 /// A change may have been made or not.
 pub const TIMED_OUT: &str = "etcdserver: request timed out";
 const STOPPED: &str = "etcdserver: server stopped";
-pub(crate) const NOT_CURRENT: &str =
-    "the data of this node is not current; ask another node, or try again when it has caught up";
 
 /// What answers the clients of a node.
 pub(crate) struct Server {
     pub(crate) database: Arc<Database>,
-    pub(crate) status: Arc<NodeStatus>,
     pub(crate) budget: Arc<Budget>,
     pub(crate) dispatcher: Arc<Dispatcher>,
     hashing: Arc<Semaphore>,
@@ -156,7 +153,6 @@ fn mismatched_response() -> Status {
 
 impl Server {
     pub(crate) fn new(database: Arc<Database>) -> Arc<Server> {
-        let status = NodeStatus::of(&database);
         let is_stopping = channel::Sender::new(false);
         let config = database.config();
         Arc::new(Server {
@@ -164,7 +160,6 @@ impl Server {
             dispatcher: Dispatcher::start(database.clone()),
             hashing: Arc::new(Semaphore::new(HASHING_THREADS)),
             database,
-            status,
             reading: Arc::new(Semaphore::new(READING_THREADS)),
             backups: Arc::new(Semaphore::new(maintenance::MAX_BACKUPS)),
             is_disk_short: AtomicBool::new(false),
@@ -197,7 +192,7 @@ impl Server {
 
     /// The error of a node that cannot serve, with the reason and what to do about it.
     pub(crate) fn cannot_serve(&self) -> Status {
-        Status::unavailable(self.status.report(None).notice.unwrap_or_else(|| NOT_CURRENT.into()))
+        Status::unavailable(self.database.notice().unwrap_or_else(|| NOT_CURRENT.into()))
     }
 
     /// Answers a request of etcd's API, unless this node is no member, or the client requires a leader

@@ -10,7 +10,7 @@ use tonic::{Code, Status};
 /// The exit codes, for scripts. `--help` explains them to users.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// There is no such key, or a condition did not hold.
+    /// There is no such key, or the cluster refuses.
     Negative = 1,
     /// The command is wrong, or not permitted.
     Usage = 2,
@@ -45,11 +45,6 @@ impl Failure {
 
     pub(crate) fn other(message: impl Into<String>) -> Failure {
         Failure::new(Kind::Other, "failed", message)
-    }
-
-    /// Adds what to do about it.
-    pub(crate) fn advise(self, advice: &str) -> Failure {
-        Failure { message: format!("{}; {advice}", self.message), ..self }
     }
 
     /// Whether the output was only closed early. The command has not failed then.

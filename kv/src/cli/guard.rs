@@ -5,7 +5,7 @@
 //! time is near or the socket closes. So `kv lock` may be killed or frozen. If the guard is killed,
 //! the system kills the program, and `kv lock` the rest.
 
-use crate::cli::failure::Failure;
+use crate::cli::failure::{Failure, Kind};
 use clap::Args;
 use rustix::process::{Pid, Signal, WaitOptions, getpid, getppid, kill_process, setpgid, wait};
 use rustix::time::{ClockId, clock_gettime};
@@ -132,7 +132,8 @@ pub(crate) fn guard(guard: Guard) -> Result<ExitCode, Failure> {
     let mut socket = StdStream::connect(&guard.socket)?;
     let mut kill_time = read_time(&mut socket)?;
     if kill_time <= machine_time() + grace {
-        return Err(Failure::other("the lock was lost before the program could be started"));
+        let message = "the lock was lost before the program could be started";
+        return Err(Failure::new(Kind::Unavailable, "lock_lost", message));
     }
     socket.set_read_timeout(Some(POLL))?;
     let mut command = StdCommand::new(own_program()?);

@@ -3,20 +3,24 @@
 use crate::cli::client::{Client, Repeat};
 use crate::cli::failure::{Failure, Kind};
 use crate::cli::guard::{Guarded, machine_time};
-use crate::cli::keys::range;
 use crate::cli::serve::stop_signal;
-use crate::cli::watch;
 use clap::Args;
-use futures_util::stream;
+use futures_util::{StreamExt, stream};
+use kv::proto::etcdserverpb::kv_client::KvClient;
 use kv::proto::etcdserverpb::lease_client::LeaseClient;
+use kv::proto::etcdserverpb::watch_client::WatchClient;
 use kv::proto::etcdserverpb::watch_create_request::FilterType;
-use kv::proto::etcdserverpb::{LeaseGrantRequest, LeaseId, RangeRequest, WatchCreateRequest};
+use kv::proto::etcdserverpb::watch_request::RequestUnion;
+use kv::proto::etcdserverpb::{
+    LeaseGrantRequest, LeaseId, RangeRequest, WatchCreateRequest, WatchRequest,
+};
 use kv::proto::v3electionpb::CampaignRequest;
 use kv::proto::v3electionpb::election_client::ElectionClient;
 use kv::store::NO_LEASE;
 use std::process::ExitCode;
 use std::time::Duration;
 use tokio::sync::watch::{Receiver, Sender};
+use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Request, Response};
 
@@ -74,11 +78,8 @@ impl From<Loss> for Failure {
             Loss::Ended(reason) => reason,
             Loss::Expiring(reason) => reason.as_str(),
         };
-        Failure::new(
-            Kind::Unavailable,
-            "lock_lost",
-            format!("the key is not held any more: {reason}"),
-        )
+        let message = format!("the key is not held any more: {reason}");
+        Failure::new(Kind::Unavailable, "lock_lost", message)
     }
 }
 
@@ -165,32 +166,40 @@ async fn take(
     }
 }
 
-/// Returns when the key that was created at this revision is gone.
+/// Resolves when the key that was created at this revision is gone.
 async fn deletion(client: &Client, key: &str, created: i64) {
-    let read = RangeRequest { key: key.to_string().into(), ..RangeRequest::default() };
-    loop {
-        if let Ok(found) = range(client, read.clone()).await {
-            if found.kvs.first().is_none_or(|kv| kv.create_revision != created) {
-                return;
-            }
-            let create = WatchCreateRequest {
-                key: read.key.clone(),
-                start_revision: found.header.unwrap_or_default().revision + 1,
-                filters: vec![FilterType::Noput as i32],
-                ..WatchCreateRequest::default()
-            };
-            if let Ok(mut responses) = watch::open(client, create).await {
-                while let Ok(Some(response)) = responses.message().await
-                    && !response.canceled
-                {
-                    if !response.events.is_empty() {
-                        return;
-                    }
-                }
-            }
-        }
-        tokio::time::sleep(RETRY).await;
+    while !is_deleted(client, key, created).await.unwrap_or(false) {
+        client.move_on().await;
     }
+}
+
+/// Watches the key at one node. Resolves with true once it is gone, and with false if the node ends
+/// the watch first.
+async fn is_deleted(client: &Client, key: &str, created: i64) -> Result<bool, Failure> {
+    let read = RangeRequest { key: key.to_string().into(), ..RangeRequest::default() };
+    let found = client.call(Repeat::Yes, read.clone(), KvClient::new, KvClient::range).await?;
+    if found.kvs.first().is_none_or(|kv| kv.create_revision != created) {
+        return Ok(true);
+    }
+    let create = RequestUnion::CreateRequest(WatchCreateRequest {
+        key: read.key,
+        start_revision: found.header.unwrap_or_default().revision + 1,
+        filters: vec![FilterType::Noput as i32],
+        ..WatchCreateRequest::default()
+    });
+    let watch = async |node: &mut WatchClient<Channel>, mut request: Request<WatchRequest>| {
+        // With this, a node that has lost the others ends the watch.
+        request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
+        node.watch(request.map(|first| stream::iter([first]).chain(stream::pending()))).await
+    };
+    let request = WatchRequest { request_union: Some(create) };
+    let mut responses = client.call(Repeat::Yes, request, WatchClient::new, watch).await?;
+    while let Some(response) = responses.message().await? {
+        if response.canceled || !response.events.is_empty() {
+            return Ok(!response.canceled);
+        }
+    }
+    Ok(false)
 }
 
 impl Held {

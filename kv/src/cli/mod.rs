@@ -12,8 +12,6 @@ mod keys;
 mod lock;
 mod output;
 mod serve;
-mod token;
-mod watch;
 
 use clap::{Args, Parser, Subcommand};
 use client::{Client, TlsFiles};
@@ -38,8 +36,8 @@ To try it:
   kv demo                         three nodes in one process; then, in another terminal:
   kv put fruit apple              write
   kv get fruit                    read, from any node, never old data
-  kv cas fruit pear --revision 2  write only if the key has not changed
   kv lock deploy -- ./deploy.sh   run a program that must run only once at a time
+For ranges, transactions, watches and users, use etcdctl.
 
 A cluster:
   kv init --hosts 10.0.0.1,10.0.0.2,10.0.0.3      write a configuration with certificates
@@ -49,7 +47,7 @@ A cluster:
 
 Exit codes:
   0  done
-  1  there is no such key, or a condition is not true; nothing was done
+  1  there is no such key, or the cluster refuses; nothing was done
   2  the command is wrong, or not permitted
   3  no node could do it, and nothing was done; try again later
   4  the outcome is unknown: it may have been done or not; read to find out
@@ -109,41 +107,13 @@ enum Command {
     Demo(demo::Demo),
     /// Print the value of a key
     #[command(after_help = "Examples:\n  kv get fruit\n  kv get picture > picture.png")]
-    Get(keys::Get),
-    /// Give a key a value
-    #[command(after_help = "\
-            Examples:\n\
-            \x20 kv put fruit apple\n\
-            \x20 kv put picture --file picture.png\n\
-            \x20 date | kv put now -\n\
-            \x20 kv put session/7 alice --ttl 3600")]
-    Put(keys::Put),
+    Get { key: String },
+    /// Give a key a value; - reads it from standard input
+    #[command(after_help = "Examples:\n  kv put fruit apple\n  kv put picture - < picture.png")]
+    Put { key: String, value: String },
     /// Delete a key
     #[command(visible_alias = "delete")]
-    Del(keys::Delete),
-    /// Give a key a value, if it is as expected
-    #[command(after_help = "\
-            Examples:\n\
-            \x20 kv cas fruit pear --revision 7   if it has not changed\n\
-            \x20 kv cas fruit pear --absent       if it does not exist")]
-    Cas(keys::CompareAndSwap),
-    /// List keys, their revisions and values
-    #[command(
-        visible_alias = "ls",
-        after_help = "\
-            Examples:\n\
-            \x20 kv list\n\
-            \x20 kv list users/ --limit 10\n\
-            \x20 kv list --output json | jq -r .key"
-    )]
-    List(keys::List),
-    /// Print changes as they happen
-    #[command(after_help = "\
-            Examples:\n\
-            \x20 kv watch\n\
-            \x20 kv watch users/ --from 120\n\
-            \x20 kv watch fruit --count 1    wait for a change, then end")]
-    Watch(watch::Watch),
+    Del { key: String },
     /// Run a program while holding a lock
     #[command(after_help = "\
             Example:\n\
@@ -159,7 +129,7 @@ enum Command {
     #[command(after_help = "\
             Example:\n\
             \x20 kv elect scheduler 10.0.0.7:9000 -- ./scheduler\n\n\
-            kv list scheduler/ tells others who leads: the key with the lowest revision.")]
+            `etcdctl elect --listen scheduler` tells others who leads.")]
     Elect(lock::Elect),
     /// Print the status of all nodes
     #[command(after_help = "Exits with 3 if there is no leader.")]
@@ -175,9 +145,6 @@ enum Command {
     Members(cluster::Members),
     /// Make another node the leader
     Transfer(cluster::Transfer),
-    /// Create, list or remove users whose tokens permit reading or writing some keys
-    #[command(after_help = "Example:\n  kv token add shop --write shop/ --read prices/")]
-    Token(token::Token),
     /// Write all data to a file
     Backup(cluster::Backup),
     /// Copy the keys and leases of a running etcd into a backup
@@ -240,18 +207,14 @@ async fn execute(arguments: Arguments) -> Result<ExitCode, Failure> {
         Command::Init(arguments) => init::init(arguments),
         Command::Bootstrap(arguments) => bootstrap::bootstrap(&client, output, arguments).await,
         Command::Demo(arguments) => demo::demo(arguments).await,
-        Command::Get(arguments) => keys::get(&client, output, arguments).await,
-        Command::Put(arguments) => keys::put(&client, output, arguments).await,
-        Command::Del(arguments) => keys::delete(&client, output, arguments).await,
-        Command::Cas(arguments) => keys::cas(&client, output, arguments).await,
-        Command::List(arguments) => keys::list(&client, output, arguments).await,
-        Command::Watch(arguments) => watch::watch(&client, output, arguments).await,
+        Command::Get { key } => keys::get(&client, output, key).await,
+        Command::Put { key, value } => keys::put(&client, output, key, value).await,
+        Command::Del { key } => keys::delete(&client, output, key).await,
         Command::Lock(arguments) => return lock::lock(&client, arguments).await,
         Command::Elect(arguments) => return lock::elect(&client, arguments).await,
         Command::Status => cluster::status(&client, output).await,
         Command::Members(arguments) => cluster::members(&client, output, arguments).await,
         Command::Transfer(arguments) => cluster::transfer(&client, output, arguments).await,
-        Command::Token(arguments) => token::token(&client, output, arguments).await,
         Command::Backup(arguments) => cluster::backup(&client, output, arguments).await,
         Command::Import(arguments) => import::import(&client, output, arguments).await,
         Command::Inspect(arguments) => serve::inspect(output, &arguments),

@@ -7,19 +7,13 @@ use kv::config::Config;
 use kv::database::Database;
 use kv::http;
 use kv::store::DurableStore;
-use little_raft_node::{DataDirSummary, Inspection};
+use little_raft_node::{DataDirSummary, Inspection, resolve_own};
 use serde_json::{Value, json};
 use std::io;
-use std::net::SocketAddr;
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
-use tokio::net::{TcpListener, lookup_host};
+use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
-
-/// How long a node waits for its own name, and how often it asks for it.
-const DNS_TIMEOUT: Duration = Duration::from_secs(120);
-const DNS_RETRY: Duration = Duration::from_millis(500);
 
 #[derive(Args)]
 pub(crate) struct Serve {
@@ -43,10 +37,16 @@ pub(crate) async fn serve(serve: Serve) -> Result<(), Failure> {
     let own = config.node(&name).map_err(|error| Failure::usage(error.to_string()))?;
     let http = own.http.clone();
     let scheme = if config.tls.as_ref().is_some_and(|tls| tls.clients) { "https" } else { "http" };
-    for address in [&own.raft, &own.http] {
-        wait_for_dns(&config.listen_address(address)).await?;
-    }
-    let listener = listen(&config.listen_address(&http)).await?;
+    // These block, but nothing else runs yet, and a signal still ends the process at once.
+    let resolve = |address: &str| {
+        resolve_own(&config.listen_address(address)).map_err(|error| {
+            Failure::usage(format!(
+                "cannot listen at {address}: {error}; correct it, or set `listen`"
+            ))
+        })
+    };
+    resolve(&own.raft)?;
+    let listener = listen(&resolve(&http)?.to_string()).await?;
     let stop = stop_signal()?;
     little_raft_cli::raise_file_limit();
     if config.root_token_sha256.is_some() && config.tls.is_none() {
@@ -98,30 +98,6 @@ fn choose_node(config: &mut Config, name: Option<String>) -> Result<String, Fail
         }
     };
     config.add_replica(ordinal).map_err(|error| Failure::usage(error.to_string()))
-}
-
-/// Waits until the name in an address leads to this machine. The DNS may learn of a new container
-/// later than that starts.
-async fn wait_for_dns(address: &str) -> Result<(), Failure> {
-    if address.parse::<SocketAddr>().is_ok() {
-        return Ok(());
-    }
-    let is_own = |socket: SocketAddr| std::net::TcpListener::bind((socket.ip(), 0)).is_ok();
-    let began = Instant::now();
-    let mut has_warned = false;
-    while !lookup_host(address).await.is_ok_and(|mut sockets| sockets.any(is_own)) {
-        if began.elapsed() > DNS_TIMEOUT {
-            return Err(Failure::usage(format!(
-                "the name in {address} does not lead to this machine; correct it, or set `listen`"
-            )));
-        }
-        if !has_warned {
-            log::warn!("waiting for the name in {address} to lead to this machine");
-            has_warned = true;
-        }
-        tokio::time::sleep(DNS_RETRY).await;
-    }
-    Ok(())
 }
 
 /// A signal that asks this process to end. A terminal that is closed sends one, too.

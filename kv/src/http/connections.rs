@@ -8,8 +8,8 @@ use crate::http::one_write::OneWrite;
 use crate::http::silence::wait_for_request;
 use crate::http::{Audience, Port};
 use crate::space::report_space;
-use crate::tls::Subject;
-use crate::transport::MAX_PEER_CONNECTIONS;
+use crate::status::probe_members;
+use crate::tls;
 use hyper::Version;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -27,8 +27,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
-/// Files that the node needs beside the connections that it accepts.
-const OTHER_FILES: u64 = 64;
+/// File descriptors that we leave to the node: 48 for its connections, and 64 for its files.
+const OTHER_FILES: u64 = 48 + 64;
 const MAX_CONNECTIONS: u64 = 20_000;
 /// A connection that sends no whole request for this long is closed, unless it speaks HTTP/2.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -64,17 +64,10 @@ struct Activity {
     connections: Arc<Connections>,
 }
 
-/// The connection that a request came from.
-struct ClientConnection {
-    activity: Weak<Activity>,
-}
-
-impl ClientConnection {
-    /// Counts this moment as a request, so that this node does not close the connection. Returns
-    /// false if it is closed.
-    fn keep_open(&self) -> bool {
-        self.activity.upgrade().map(Busy::new).is_some()
-    }
+/// Counts this moment as a request, so that this node does not close the connection. Returns false
+/// if it is closed already.
+fn keep_open(activity: &Weak<Activity>) -> bool {
+    activity.upgrade().map(Busy::new).is_some()
 }
 
 /// While this exists, a request of the connection is being answered.
@@ -108,9 +101,8 @@ pub async fn serve(
     let server = Server::new(database.clone());
     let port = Arc::new(Port::new(server.clone()));
     let connections = Arc::new(Connections::new());
-    let status = server.status.clone();
     tokio::spawn(report_space(database.clone()));
-    let recording = tokio::spawn(async move { status.record_requests().await });
+    tokio::spawn(probe_members(database.clone()));
     tokio::select! {
         () = stop => {}
         () = accept(Some(&listener), Audience::Clients, &port, &connections) => {}
@@ -127,7 +119,6 @@ pub async fn serve(
     while stopped.elapsed() < max_wait && !connections.lock().is_empty() {
         tokio::time::sleep(TICK).await;
     }
-    recording.abort();
     database.stop().await
 }
 
@@ -212,15 +203,13 @@ struct Accepted {
 impl Accepted {
     async fn serve(&self, stream: TcpStream) -> io::Result<()> {
         let database = &self.port.server.database;
-        let has_tls = database.config().tls.as_ref().is_some_and(|tls| tls.clients);
-        let certificates = match database.certificates() {
-            Some(certificates) if has_tls && self.audience == Audience::Clients => certificates,
-            _ => return self.serve_requests(stream, None).await,
-        };
-        let stream = certificates.for_clients().accept(stream).await?;
-        let Some(subject) = Subject::of(&stream)? else {
+        let files = database.config().tls.as_ref();
+        let files = files.filter(|files| files.clients && self.audience == Audience::Clients);
+        let Some((tls, files)) = database.tls().zip(files) else {
             return self.serve_requests(stream, None).await;
         };
+        let (stream, subject) = tls::accept(tls, files.require_client_certificates, stream).await?;
+        let Some(subject) = subject else { return self.serve_requests(stream, None).await };
         let validity = subject.expires_at.duration_since(SystemTime::now()).unwrap_or_default();
         let serving = self.serve_requests(stream, subject.common_name.as_deref());
         timeout(validity, serving)
@@ -257,11 +246,11 @@ impl Accepted {
             if request.version() == Version::HTTP_2 {
                 activity.speaks_http2.store(true, Ordering::Relaxed);
             }
-            let connection = ClientConnection { activity: Arc::downgrade(activity) };
+            let connection = Arc::downgrade(activity);
             let client = Arc::new(Client {
                 caller: port.server.caller(request.headers(), common_name),
                 memory: account.begin_request(),
-                keep_open: Box::new(move || connection.keep_open()),
+                keep_open: Box::new(move || keep_open(&connection)),
                 requires_leader: requires_leader(request.headers()),
             });
             let port = port.clone();
@@ -324,7 +313,7 @@ async fn check_regularly(server: &Server, connections: &Connections) {
     }
 }
 
-/// Checks the free space of the disk and the certificates, on another thread. Never returns.
+/// Checks the free space of the disk, and tidies the metrics, on another thread. Never returns.
 async fn check_files_regularly(server: &Arc<Server>) {
     loop {
         let server = server.clone();
@@ -336,9 +325,6 @@ async fn check_files_regularly(server: &Arc<Server>) {
 fn check_files(server: &Server) {
     let database = &server.database;
     database.metrics().run_upkeep();
-    if let Some(certificates) = database.certificates() {
-        certificates.refresh();
-    }
     if let Ok(disk) = rustix::fs::statvfs(database.dir()) {
         let free = disk.f_bavail * disk.f_frsize;
         server.is_disk_short.store(free < BACKUP_SPACE, Ordering::Relaxed);
@@ -348,9 +334,7 @@ fn check_files(server: &Server) {
 impl Connections {
     fn new() -> Connections {
         let files = getrlimit(Resource::Nofile).current.unwrap_or(MAX_CONNECTIONS);
-        let limit = files
-            .saturating_sub(OTHER_FILES + MAX_PEER_CONNECTIONS as u64)
-            .clamp(10, MAX_CONNECTIONS);
+        let limit = files.saturating_sub(OTHER_FILES).clamp(10, MAX_CONNECTIONS);
         let connections = Mutex::default();
         Connections {
             started: Instant::now(),
@@ -424,13 +408,13 @@ mod tests {
                 speaks_http2: AtomicBool::new(false),
                 connections: connections.clone(),
             });
-            let client = ClientConnection { activity: Arc::downgrade(&activity) };
+            let client = Arc::downgrade(&activity);
             let task = tokio::spawn(async {}).abort_handle();
             connections.lock().insert(number, Connection { activity, task });
             client
         });
-        assert!(holder.keep_open());
+        assert!(keep_open(&holder));
         connections.close_idle();
-        assert!(holder.keep_open() && !silent.keep_open());
+        assert!(keep_open(&holder) && !keep_open(&silent));
     }
 }

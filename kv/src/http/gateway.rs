@@ -84,7 +84,7 @@ static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
 /// The methods that clients can call.
 pub(super) fn grpc_methods() -> Vec<MethodDescriptor> {
     let mut methods = Vec::new();
-    for service in POOL.services().filter(|service| service.full_name() != "kv.Node") {
+    for service in POOL.services() {
         methods.extend(service.methods());
     }
     methods

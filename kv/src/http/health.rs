@@ -39,8 +39,7 @@ pub(super) fn readiness(server: &Server) -> Result<Response, Status> {
     if *server.is_stopping.borrow() {
         return Err(Status::unavailable("this node is being stopped"));
     }
-    let report = server.status.report(None);
-    if let Some(notice) = report.notice {
+    if let Some(notice) = server.database.notice() {
         return Err(Status::unavailable(notice));
     }
     let Some(leader) = server.database.leader() else {
@@ -50,6 +49,6 @@ pub(super) fn readiness(server: &Server) -> Result<Response, Status> {
     if let Some(Err(reason)) = server.database.node_status().map(|status| status.health()) {
         return Err(Status::unavailable(format!("this node {reason}")));
     }
-    let (leader, _) = server.status.name_and_http(leader);
+    let (leader, _) = server.database.name_and_http(leader);
     Ok(json_response(&json!({ "ready": true, "leader": leader })))
 }

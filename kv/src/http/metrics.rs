@@ -4,6 +4,8 @@ use crate::api::Server;
 use crate::http::gateway::grpc_methods;
 use crate::http::{Response, response};
 use crate::metrics::Metrics;
+use crate::status::is_learner;
+use crate::store::Store;
 use bytes::Bytes;
 use hyper::body::Frame;
 use hyper::{HeaderMap, StatusCode};
@@ -156,30 +158,30 @@ pub(super) fn handle(server: &Server) -> Response {
 
 fn set_node_gauges(server: &Server) {
     let config = server.database.config();
-    let report = server.status.report(None);
+    let node = server.database.node_status().unwrap_or_default();
+    let store = server.database.store().ok();
+    let of_store = |read: fn(&Store) -> u64| store.as_deref().map_or(0, read);
     let gauges = [
-        ("etcd_server_has_leader", u64::from(report.leader.is_some())),
-        ("etcd_server_is_leader", u64::from(report.role == "leader")),
-        ("etcd_server_is_learner", u64::from(report.role == "learner")),
-        ("etcd_server_proposals_committed_total", report.committed as u64),
-        ("etcd_server_proposals_applied_total", report.applied as u64),
+        ("etcd_server_has_leader", u64::from(node.leader.is_some())),
+        ("etcd_server_is_leader", u64::from(node.leader == Some(node.id))),
+        ("etcd_server_is_learner", u64::from(is_learner(&node))),
+        ("etcd_server_proposals_committed_total", node.committed as u64),
+        ("etcd_server_proposals_applied_total", node.applied as u64),
         ("etcd_server_quota_backend_bytes", server.quota()),
-        ("etcd_mvcc_db_total_size_in_bytes", report.size_bytes),
-        ("etcd_mvcc_db_total_size_in_use_in_bytes", report.size_bytes),
-        ("etcd_debugging_mvcc_current_revision", report.revision as u64),
-        ("etcd_debugging_mvcc_keys_total", report.keys as u64),
+        ("etcd_mvcc_db_total_size_in_bytes", of_store(Store::size_with_history)),
+        ("etcd_mvcc_db_total_size_in_use_in_bytes", of_store(Store::size_with_history)),
+        ("etcd_debugging_mvcc_current_revision", of_store(|store| store.revision() as u64)),
+        ("etcd_debugging_mvcc_keys_total", of_store(|store| store.len() as u64)),
         ("etcd_debugging_mvcc_watcher_total", server.dispatcher.watches() as u64),
-        ("kv_leases", report.leases as u64),
+        ("kv_leases", of_store(|store| store.lease_count() as u64)),
     ];
     for (name, value) in gauges {
         gauge!(name).set(value as f64);
     }
     gauge!("etcd_server_version", "server_version" => config.etcd_version.clone()).set(1);
     gauge!("etcd_cluster_version", "cluster_version" => config.etcd_cluster_version()).set(1);
-    gauge!("etcd_server_id", "server_id" => format!("{:x}", report.id)).set(1);
-    if let Ok(store) = server.database.store() {
-        counter!("etcd_mvcc_put_total").absolute(store.puts());
-    }
+    gauge!("etcd_server_id", "server_id" => format!("{:x}", server.database.own().id)).set(1);
+    counter!("etcd_mvcc_put_total").absolute(of_store(Store::puts));
     // Dashboards expect these before anything has happened.
     for name in [
         "etcd_server_health_success",
@@ -188,10 +190,6 @@ fn set_node_gauges(server: &Server) {
         "etcd_server_heartbeat_send_failures_total",
     ] {
         counter!(name).increment(0);
-    }
-    if let Some(certificates) = server.database.certificates() {
-        let left = certificates.time_left().as_secs() as f64;
-        gauge!("little_raft_certificate_seconds_left", "node" => report.id.to_string()).set(left);
     }
 }
 

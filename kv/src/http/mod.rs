@@ -220,7 +220,7 @@ impl Port {
             "/command" => {
                 self.server.unless_cut_off(client, keys::command(&self.server, client, body)).await
             }
-            _ => self.cluster_status(parts, client).await,
+            _ => self.cluster_status(client).await,
         };
         (route, response)
     }
@@ -236,35 +236,26 @@ impl Port {
         self.server.unless_cut_off(client, self.gateway.handle(call, client, &received.bytes)).await
     }
 
-    /// `GET /cluster/status`: the status of each member, as it reports it.
-    async fn cluster_status(&self, parts: &Parts, client: &Client) -> Result<Response, Status> {
-        let query = parts.uri.query().unwrap_or_default();
-        let since = query.strip_prefix("since=").and_then(|since| since.parse().ok());
+    /// `GET /cluster/status`: the status of each member as it reports it, or null if it does not
+    /// answer.
+    async fn cluster_status(&self, client: &Client) -> Result<Response, Status> {
+        let database = &self.server.database;
         // Without a current store we cannot tell who may ask. The page then shows this error, which
         // says why the node serves nothing.
-        let store = self.server.database.store().map_err(|_| self.server.cannot_serve())?;
+        let store = database.store().map_err(|_| self.server.cannot_serve())?;
         store.access().check_user(&client.caller)?;
+        let revision = store.revision();
+        let keys = store.len();
         drop(store);
-        let own = self.server.status.report(since);
-        let ask = own.members.iter().map(|member| async {
-            let response = match member.id == own.id {
-                true => Ok(json!(own)),
-                false => match self.server.database.grpc().status(member.id, since).await {
-                    Ok(report) => serde_json::from_str(&report).map_err(|error| error.to_string()),
-                    Err(error) => Err(error),
-                },
-            };
-            let (status, error) = match response {
-                Ok(status) => (Some(status), None),
-                Err(error) => (None, Some(error)),
-            };
-            json!({
-                "id": member.id, "name": member.name, "http": member.http,
-                "status": status, "error": error
-            })
+        let members = database.node_status().unwrap_or_default().members;
+        let ask = members.into_keys().map(async |id| {
+            let (name, http) = database.name_and_http(id);
+            json!({ "id": id, "name": name, "http": http, "status": database.status_of(id).await })
         });
         let nodes = join_all(ask).await;
-        Ok(json_response(&json!({ "asked": own.name, "nodes": nodes })))
+        let asked = &database.own().name;
+        let cluster = json!({ "asked": asked, "revision": revision, "keys": keys, "nodes": nodes });
+        Ok(json_response(&cluster))
     }
 }
 

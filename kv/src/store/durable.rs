@@ -77,16 +77,11 @@ impl DurableStore {
             let result = decode(command).and_then(|it| store.carry_out(it, retention.quota_bytes));
             let result =
                 Some(result.or_else(|it| it.into_refusal().map(CommandResult::Refusal)).or_stop());
-            let outcome = Outcome { position: store.calls, result, digest: store.digest() };
+            let outcome = Outcome { result, digest: store.digest() };
             outcomes.push(outcome.encode_to_vec().into());
         }
         store.retain(retention).or_stop();
         outcomes
-    }
-
-    /// See [`Store::position`].
-    pub fn position(&self) -> u64 {
-        self.store.position()
     }
 
     /// The cluster time, in milliseconds since 1970.

@@ -120,7 +120,6 @@ impl Store {
             history_start: self.history.start(),
             history_end: self.history.end(),
             earlier_keys: 0,
-            calls: self.calls,
             time: self.time,
             term: self.term,
             history_milliseconds: self.history_milliseconds,
@@ -144,7 +143,6 @@ impl Store {
         }
         self.space = summary.space.into_iter().map(|report| (report.member, report)).collect();
         self.revision = summary.revision;
-        self.calls = summary.calls;
         self.time = summary.time;
         self.term = summary.term;
         self.history_milliseconds = summary.history_milliseconds;

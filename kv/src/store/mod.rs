@@ -122,8 +122,6 @@ pub struct Store {
     revision: i64,
     history: History,
     old_keys: OldKeys,
-    /// Grows with each call.
-    calls: u64,
     /// The cluster time of the latest call, in milliseconds since 1970.
     time: u64,
     /// The term of the latest call.
@@ -193,7 +191,6 @@ impl Store {
             revision: 1,
             history,
             old_keys: OldKeys::default(),
-            calls: 0,
             time: 0,
             term: 0,
             history_milliseconds: 0,
@@ -208,7 +205,6 @@ impl Store {
 
     /// A call begins, at this cluster time and in this term.
     fn begin_call(&mut self, time: u64, term: u64) -> Result<(), DiskError> {
-        self.calls += 1;
         self.time = time;
         self.old_keys.expire(time);
         let is_restored = take(&mut self.is_restored);
@@ -483,12 +479,6 @@ impl Store {
 
 /// Methods that only read.
 impl Store {
-    /// Grows with each call. A store with this position or a higher one contains everything that
-    /// this one contains.
-    pub fn position(&self) -> u64 {
-        self.calls
-    }
-
     /// Checks that no access to the file has failed, on any thread.
     ///
     /// # Errors

@@ -4,7 +4,7 @@ use crate::common::processes::Processes;
 use crate::common::{eventually, send};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Value, json};
-use std::io::{Read, Write};
+use std::io::Write;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use test_support::free_address;
@@ -52,7 +52,7 @@ impl Ran {
 }
 
 #[tokio::test]
-async fn keys_leases_and_locks() {
+async fn keys_locks_and_elections() {
     let cluster = Processes::start(1, "").await;
     let nodes = &cluster.addresses();
     run(nodes, &["del", "ready"]).prints("ready was deleted at revision 3\n");
@@ -60,34 +60,20 @@ async fn keys_leases_and_locks() {
     run(nodes, &["get", "fruit"]).prints("apple");
     run(nodes, &["get", "nothing"]).fails(1, "there is no key \"nothing\"");
     run(nodes, &["del", "nothing"]).fails(1, "there is no key \"nothing\"");
-    run(nodes, &["cas", "fruit", "pear", "--revision", "2"]).fails(1, "has revision 4");
-    run(nodes, &["cas", "fruit", "pear", "--absent"]).fails(1, "has revision 4");
-    run(nodes, &["cas", "fruit", "pear", "--revision", "4"]).prints("fruit is now at revision 5\n");
-    run(nodes, &["get", "fruit", "--revision", "4"]).prints("apple");
-    run(nodes, &["cas", "tea", "green", "--absent"]).prints("tea is now at revision 6\n");
     finish(program(nodes).args(["put", "bytes", "-"]), &[0, 255])
-        .prints("bytes is now at revision 7\n");
-    run(nodes, &["list", "f"]).prints("key    revision  value\nfruit         5  pear\n");
-    run(nodes, &["list", "--limit", "2", "--keys-only"])
-        .prints("key    revision\nbytes         7\nfruit         5\n");
-    run(nodes, &["list", "--count-only"]).prints("3\n");
-    let list = run(nodes, &["list", "bytes", "--output", "json"]);
-    let listed: Value = serde_json::from_str(&list.out).unwrap();
-    assert_eq!(listed, json!({ "key": "bytes", "revision": 7, "value_base64": "AP8=" }));
-    run(nodes, &["watch", "--from", "5", "--count", "2"])
-        .prints("5 put fruit pear\n6 put tea green\n");
+        .prints("bytes is now at revision 5\n");
+    let got = run(nodes, &["get", "bytes", "--output", "json"]);
+    let got: Value = serde_json::from_str(&got.out).unwrap();
+    assert_eq!(got, json!({ "key": "bytes", "revision": 5, "value_base64": "AP8=" }));
     run(nodes, &["put", "a"]).fails(2, "required");
-    run(nodes, &["get", "a", "--consistency", "lease"]).fails(2, "invalid value");
-    let short = run(nodes, &["put", "short", "x", "--ttl", "1"]);
-    assert_eq!(short.code, 0, "{short:?}");
-    eventually("it ends", async || run(nodes, &["get", "short"]).code == 1).await;
 
     // The program does not use a proxy.
     let proxied =
         finish(program(nodes).env("http_proxy", "http://127.0.0.1:9").args(["get", "fruit"]), b"");
-    proxied.prints("pear");
+    proxied.prints("apple");
 
-    // One program at a time. Each notes when it begins and ends.
+    // One program at a time. Each notes when it begins and ends. The leases are long, because on a
+    // busy machine the default of ten seconds can run out, and then the program is rightly stopped.
     let notes = cluster.dir.path().join("notes");
     let script = format!(
         "echo begin >> {0}; sleep 0.2; echo end ${{KV_KEY%/*}} >> {0}; exit 7",
@@ -96,7 +82,7 @@ async fn keys_leases_and_locks() {
     let mut children = Vec::new();
     for _ in 0..3 {
         let mut command = program(nodes);
-        command.args(["lock", "deploy", "--", "sh", "-c", &script]);
+        command.args(["lock", "deploy", "--ttl", "600", "--", "sh", "-c", &script]);
         children.push(command.spawn().unwrap());
     }
     for mut child in children {
@@ -105,10 +91,11 @@ async fn keys_leases_and_locks() {
     let expected = "begin\nend deploy\n".repeat(3);
     assert_eq!(std::fs::read_to_string(notes).unwrap(), expected);
 
-    let read = r#""$0" get "$KV_KEY""#;
-    run(nodes, &["elect", "boss", "me", "--", "sh", "-c", read, env!("CARGO_BIN_EXE_kv")])
-        .prints("me");
-    run(nodes, &["list", "boss", "--count-only"]).prints("0\n");
+    let key = cluster.dir.path().join("key");
+    let script = format!(r#""$0" get "$KV_KEY"; printf %s "$KV_KEY" > {}"#, key.display());
+    let elect = ["elect", "boss", "me", "--ttl", "600", "--", "sh", "-c", &script];
+    finish(program(nodes).args(elect).arg(env!("CARGO_BIN_EXE_kv")), b"").prints("me");
+    run(nodes, &["get", &std::fs::read_to_string(key).unwrap()]).fails(1, "there is no key");
 }
 
 #[tokio::test]
@@ -270,11 +257,6 @@ async fn the_configuration_of_init_works_without_changes() {
     };
     with(&token, &["put", "shop/tea", "green"]).prints("shop/tea is now at revision 2\n");
     with("wrong", &["get", "shop/tea"]).fails(2, "invalid auth token");
-    let shop = with(&token, &["token", "add", "shop", "--read", "shop/"]).out;
-    with(shop.trim(), &["get", "shop/tea"]).prints("green");
-    with(shop.trim(), &["put", "shop/tea", "black"]).fails(2, "permission denied");
-    with(&token, &["token", "list"]).prints("shop\n");
-    with(&token, &["token", "remove", "shop"]).prints("shop is not accepted any more\n");
     run("", &["init", dir, "--client", "shop"])
         .prints(&format!("{dir}/cluster.yaml exists; new certificates: shop\n"));
     let with_certificate = |name: &str| {
@@ -286,18 +268,6 @@ async fn the_configuration_of_init_works_without_changes() {
     };
     with_certificate("apiserver").prints("green");
     with_certificate("shop").fails(2, "permission denied");
-}
-
-#[tokio::test]
-async fn a_token_that_was_only_half_added_can_be_removed() {
-    let cluster = Processes::start(1, "").await;
-    let nodes = &cluster.addresses();
-    run(nodes, &["token", "remove", "shop"]).fails(1, "user name not found");
-    // This is the first request of `token add`.
-    send(&cluster.http[0], "POST", "/v3/auth/role/add", &[], r#"{"name": "shop"}"#).await.ok();
-    run(nodes, &["token", "add", "shop"]).fails(1, "kv token remove shop");
-    run(nodes, &["token", "remove", "shop"]).prints("shop is not accepted any more\n");
-    send(&cluster.http[0], "POST", "/v3/auth/role/add", &[], r#"{"name": "shop"}"#).await.ok();
 }
 
 #[tokio::test]
@@ -335,21 +305,6 @@ async fn with_many_keys() -> Processes {
         send(&cluster.http[0], "POST", "/v3/kv/txn", &[], txn.to_string()).await.ok();
     }
     cluster
-}
-
-#[tokio::test]
-async fn all_pages_of_a_list_show_one_revision() {
-    let cluster = with_many_keys().await;
-    let mut command = program(&cluster.addresses());
-    let mut list =
-        command.args(["list", "a", "--output", "json"]).stdout(Stdio::piped()).spawn().unwrap();
-    // The first page does not fit into the pipe, so the command waits for us before the second.
-    list.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
-    send(&cluster.http[0], "DELETE", "/kv/a2099", &[], "").await.ok();
-    assert_eq!(
-        String::from_utf8(list.wait_with_output().unwrap().stdout).unwrap().lines().count(),
-        2100
-    );
 }
 
 #[tokio::test]

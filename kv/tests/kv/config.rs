@@ -124,7 +124,7 @@ fn invalid_values_name_the_line() {
         2,
         "need {} for the number",
     );
-    refused(&SHORT.replace(" }", ", joining: true }"), 3, "at least one node");
+    refused(&SHORT.replace(" }", ", joining: true }"), 2, "at least one node");
     let more = |line: &str| format!("{SHORT}{line}\n");
     refused(&more("heartbeat_milliseconds: 0"), 5, "greater than 0");
     refused(&more("election_timeout_milliseconds: [150, 300]"), 5, "[500, 1000]");

@@ -113,7 +113,7 @@ async fn replicas_with_one_command_line_found_grow_and_heal() {
         let response = try_send(&cluster.http[ordinal], "GET", "/cluster/status", &[], "", TIMEOUT);
         response.await.is_ok_and(|response| {
             let own = &response.json()["nodes"][ordinal]["status"];
-            own["members"][ordinal]["is_voter"] == true && own["notice"].is_null()
+            own["members"][(ordinal + 1).to_string()]["is_voter"] == true && own["notice"].is_null()
         })
     };
     for ordinal in 0..4 {

@@ -1,20 +1,22 @@
 //! Certificates, and permissions over time.
 
 use crate::api::{connect, next, put};
-use crate::common::{Cluster, TIMEOUT, eventually, send};
-use kv::config::Tls;
+use crate::common::{Cluster, TIMEOUT, eventually, node_config, send};
+use kv::config::{Config, Tls};
+use kv::database::Database;
 use kv::proto::etcdserverpb::auth_client::AuthClient;
 use kv::proto::etcdserverpb::kv_client::KvClient;
 use kv::proto::etcdserverpb::{Empty, User, UserRole};
-use kv::proto::kv::node_client::NodeClient;
 use kv::proto::v3electionpb::LeaderRequest;
 use kv::proto::v3electionpb::election_client::ElectionClient;
+use little_raft_node::Client;
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, date_time_ymd,
 };
 use serde_json::{Value, json};
 use std::path::Path;
+use std::time::Duration;
 use tempfile::TempDir;
 use test_support::free_address;
 use tokio::time::timeout;
@@ -39,6 +41,10 @@ impl Ca {
         params.distinguished_name.push(DnType::CommonName, "node");
         params.extended_key_usages = vec![ClientAuth, ServerAuth];
         params.not_after = date_time_ymd(year, 1, 1);
+        self.write(dir, &params);
+    }
+
+    fn write(&self, dir: &Path, params: &CertificateParams) {
         let key = KeyPair::generate().unwrap();
         let certificate = params.signed_by(&key, &self.issuer).unwrap();
         std::fs::write(dir.join("ca.pem"), self.issuer.pem()).unwrap();
@@ -74,17 +80,21 @@ async fn try_put(channel: Channel) -> Result<(), Code> {
     KvClient::new(channel).put(put("a", 0)).await.map(drop).map_err(|status| status.code())
 }
 
+fn files_in(dir: &Path) -> Tls {
+    Tls {
+        authority: dir.join("ca.pem"),
+        certificate: dir.join("node.pem"),
+        key: dir.join("node.key"),
+        clients: true,
+        require_client_certificates: true,
+    }
+}
+
 /// One node that requires certificates. Its files are in `dir`.
 async fn start_with_tls(dir: &Path) -> Cluster {
     Cluster::start_with(1, |config| {
         config.nodes[0].metrics = Some(free_address());
-        config.tls = Some(Tls {
-            authority: dir.join("ca.pem"),
-            certificate: dir.join("node.pem"),
-            key: dir.join("node.key"),
-            clients: true,
-            require_client_certificates: true,
-        });
+        config.tls = Some(files_in(dir));
     })
     .await
 }
@@ -105,19 +115,36 @@ async fn a_certificate_is_required_and_names_the_user() {
     auth.auth_enable(Empty {}).await.unwrap();
     assert_eq!(try_put(user(Some("ann"))).await, Err(Code::PermissionDenied));
     assert_eq!(try_put(user(Some("root"))).await, Ok(()));
+    cluster.end().await;
+}
 
-    let as_node = ca.connect(&cluster.config.nodes[0].raft, Some("root"));
-    assert!(NodeClient::new(as_node).ping(Empty {}).await.is_err(), "a client is no node");
-    let ping = async |hosts: &[&str], usages| {
+#[tokio::test]
+async fn only_the_certificate_of_a_server_counts_as_that_of_a_node() {
+    let dir = TempDir::new().unwrap();
+    let ca = Ca::new();
+    let mut config = Config::new("test", vec![node_config(1)], dir.path());
+    config.tls = Some(files_in(dir.path()));
+    // A node judges its own certificate by the same rule as those of its peers.
+    let counts = async |hosts: &[&str], usages| {
         let hosts: Vec<String> = hosts.iter().map(|host| host.to_string()).collect();
         let mut params = CertificateParams::new(hosts).unwrap();
         params.extended_key_usages = usages;
-        let channel = ca.connect_with(&cluster.config.nodes[0].raft, Some(params));
-        NodeClient::new(channel).ping(Empty {}).await.is_ok()
+        ca.write(dir.path(), &params);
+        let Ok(database) = Database::start(config.clone(), "node1").await else { return false };
+        database.halt().await.unwrap();
+        true
     };
-    assert!(ping(&["127.0.0.1"], vec![ClientAuth, ServerAuth]).await);
-    assert!(!ping(&["127.0.0.1"], Vec::new()).await, "it names no usage");
-    assert!(!ping(&[], vec![ClientAuth, ServerAuth]).await, "it names no host");
+    assert!(!counts(&["127.0.0.1"], vec![ClientAuth]).await, "it is a client's");
+    assert!(!counts(&["127.0.0.1"], Vec::new()).await, "it names no usage");
+    assert!(!counts(&[], vec![ClientAuth, ServerAuth]).await, "it names no host");
+    assert!(counts(&["127.0.0.1"], vec![ClientAuth, ServerAuth]).await);
+}
+
+#[tokio::test]
+async fn no_client_gets_around_the_users_at_the_port_for_nodes() {
+    let cluster = Cluster::start(1).await;
+    let stranger = Client::connect([&cluster.config.nodes[0].raft]);
+    assert!(stranger.with_timeout(Duration::from_secs(2)).make_leader(1).await.is_err());
     cluster.end().await;
 }
 

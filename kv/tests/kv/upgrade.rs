@@ -40,10 +40,6 @@ mod next {
             self.inner.apply(commands.into_iter().map(translate).collect(), retention)
         }
 
-        pub fn position(&self) -> u64 {
-            self.inner.position()
-        }
-
         pub fn time(&self) -> u64 {
             self.inner.time()
         }
@@ -131,7 +127,7 @@ async fn has_applied_new_action(node: &Node<next::DurableStore>) {
 async fn a_new_action_is_refused_by_all_nodes_until_the_last_one_is_upgraded() {
     let mixed = Mixed::start().await;
     assert!(matches!(mixed.send_new_action(2).await, CommandResult::Refusal(_)));
-    let applied = mixed.old.read_when(|state| (state.position() > 0).then_some(()));
+    let applied = mixed.old.read_when(|state| (state.store().term() > 0).then_some(()));
     timeout(TIMEOUT, applied).await.unwrap().unwrap();
 
     let upgraded = mixed.upgrade_third().await;

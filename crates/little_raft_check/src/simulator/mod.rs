@@ -53,7 +53,7 @@ use backup::Backup;
 use bootstrap::Founding;
 use host::{Buffer, Host, Input, Output};
 use little_raft_logic::simulation::{
-    Action, Config, Event, InProcessRead, Key, Now, Request, Session,
+    Action, Allowed, Config, Event, InProcessRead, Key, Now, Request, Session,
 };
 use little_raft_node::{CallError, ConnectionID, Consistency, NodeID};
 use network::{Network, Packet, Place, Socket};
@@ -512,7 +512,7 @@ impl<'w> Cluster<'w> {
             _ => {
                 process.inputs.insert(connection, Buffer::default());
                 let accepted =
-                    Event::Accepted { connection, remote: String::new(), may_be_peer: true };
+                    Event::Accepted { connection, remote: String::new(), allowed: Allowed::BOTH };
                 process.inbox.push(Input::Event(accepted));
                 self.send(to, Packet::Connect);
             }

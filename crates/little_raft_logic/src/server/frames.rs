@@ -8,6 +8,7 @@
 use super::Server;
 use super::admission::{Need, Paused};
 use super::io::Party;
+use crate::config::NodeID;
 use crate::proto::frame::{
     Code, ConnectionID, FREE_INPUT, Frame, HEADER, Header, Kind, Malformed, Origin, check_length,
     is_tls, write_value,
@@ -82,6 +83,11 @@ impl Server {
         Received { used, limit, is_known: party != Party::Unknown, is_member }
     }
 
+    /// The member of this cluster to which a connection leads, if any.
+    pub fn member_at(&self, connection: ConnectionID) -> Option<NodeID> {
+        self.peers.member_at(connection)
+    }
+
     fn handle_frames(
         &mut self, connection: ConnectionID, input: &[u8], used: &mut usize,
     ) -> Result<(), Unhandled> {
@@ -152,15 +158,18 @@ impl Server {
             // So the other side can say why the connection is closed.
             self.io.write(id, |to| write_value(to, Kind::Handshake, 0, &VERSION));
         })?;
-        let may_be_peer = self.io.get(id).is_some_and(|connection| connection.may_be_peer);
+        let allowed = self.io.get(id).map(|connection| connection.allowed).unwrap_or_default();
         match (handshake, self.io.party(id)) {
-            (Handshake::Client, Party::Unknown | Party::Client) if !is_dialed => {
+            (Handshake::Client, Party::Unknown | Party::Client) if allowed.client => {
                 self.io.set_party(id, Party::Client);
                 self.publisher.send_handshake(id, &mut self.io);
             }
-            (Handshake::Peer(peer), Party::Unknown | Party::Peer) if may_be_peer => {
+            (Handshake::Peer(peer), Party::Unknown | Party::Peer) if allowed.peer => {
                 self.io.set_party(id, Party::Peer);
                 self.handle_peer_info(id, is_dialed, *peer);
+            }
+            (Handshake::Client, _) => {
+                return malformed("the handshake of a client, but it is accepted only as a node");
             }
             _ => return malformed("the handshake of a node, but it is accepted only as a client"),
         }

@@ -18,13 +18,31 @@ use std::mem::take;
 /// So many bytes may wait for any connection, whatever the others hold.
 const FREE_OUTPUT: usize = 64 << 10;
 
+/// What the other side of a connection may claim to be in its handshake.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Allowed {
+    /// It may be another node.
+    pub peer: bool,
+    /// It may be a client.
+    pub client: bool,
+}
+
+impl Allowed {
+    /// Either a node or a client.
+    pub const BOTH: Allowed = Allowed { peer: true, client: true };
+    /// Only a node.
+    pub const PEER: Allowed = Allowed { peer: true, client: false };
+    /// Only a client.
+    pub const CLIENT: Allowed = Allowed { peer: false, client: true };
+}
+
 /// Something that has happened. Bytes that arrive go to
 /// [`Server::receive`](super::Server::receive).
 #[derive(Debug)]
 #[allow(missing_docs)] // The variants explain their fields.
 pub enum Event {
-    /// Somebody has connected. The ID must be even. Without `may_be_peer`, it can only be a client.
-    Accepted { connection: ConnectionID, remote: String, may_be_peer: bool },
+    /// Somebody has connected. The ID must be even.
+    Accepted { connection: ConnectionID, remote: String, allowed: Allowed },
     /// A connection has ended, or could not be opened. `is_refused` means that the machine has
     /// answered, and nothing listens at the address.
     Closed { connection: ConnectionID, reason: String, is_refused: bool },
@@ -149,7 +167,7 @@ pub(super) struct Connection {
     party: Party,
     /// Where the other side is, for messages.
     pub(super) remote: String,
-    pub(super) may_be_peer: bool,
+    pub(super) allowed: Allowed,
     /// Frames for the next [`Action::Send`].
     frames: Vec<u8>,
     unsent: usize,
@@ -204,15 +222,15 @@ impl Outbox {
         self.actions.push(action);
     }
 
-    pub(super) fn open(&mut self, id: ConnectionID, remote: String, may_be_peer: bool) {
-        let connection = Connection { remote, may_be_peer, ..Connection::default() };
+    pub(super) fn open(&mut self, id: ConnectionID, remote: String, allowed: Allowed) {
+        let connection = Connection { remote, allowed, ..Connection::default() };
         self.connections.insert(id, connection);
     }
 
     pub(super) fn dial(&mut self, node: NodeID, address: &str) -> ConnectionID {
         let connection = 2 * self.dialed + 1;
         self.dialed += 1;
-        self.open(connection, address.into(), true);
+        self.open(connection, address.into(), Allowed::PEER);
         self.push(Action::Dial { connection, node, address: address.into() });
         connection
     }

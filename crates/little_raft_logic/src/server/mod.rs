@@ -289,8 +289,8 @@ impl Server {
         self.now = now;
         let now = now.monotonic;
         match event {
-            Event::Accepted { connection, remote, may_be_peer } => {
-                self.io.open(connection, remote, may_be_peer);
+            Event::Accepted { connection, remote, allowed } => {
+                self.io.open(connection, remote, allowed);
             }
             Event::Closed { connection, reason, is_refused } => {
                 self.handle_closed(connection, &reason, is_refused);

@@ -100,6 +100,12 @@ struct Route {
     send: Option<ConnectionID>,
 }
 
+impl Route {
+    fn uses(&self, connection: ConnectionID) -> bool {
+        self.receive == connection || self.send == Some(connection)
+    }
+}
+
 #[derive(Debug)]
 struct Outage {
     since: Duration,
@@ -172,8 +178,14 @@ impl Peers {
 
     /// Whether a connection leads to a replica of this cluster.
     pub(super) fn is_route(&self, connection: ConnectionID) -> bool {
-        let mut routes = self.routes.values();
-        routes.any(|route| route.receive == connection || route.send == Some(connection))
+        self.routes.values().any(|route| route.uses(connection))
+    }
+
+    /// The node to which a connection leads, if it is a [route](Self::is_route).
+    pub(super) fn member_at(&self, connection: ConnectionID) -> Option<NodeID> {
+        let mut routes = self.routes.iter();
+        let (replica, _) = routes.find(|(_, route)| route.uses(connection))?;
+        Some(self.info(*replica)?.identity.node)
     }
 
     /// Where a replica is reached at the moment.

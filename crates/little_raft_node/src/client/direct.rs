@@ -119,6 +119,12 @@ impl Cluster {
         }
     }
 
+    pub(super) fn status_of(&self, id: NodeID, timeout: Duration) -> Result<NodeStatus, CallError> {
+        let relay = self.connect(self.addresses.first().map_or("", String::as_str));
+        let response = ask(&relay, Request::StatusOf(id), timeout)?;
+        read_status(&response.result).map_err(|error| CallError::Unreadable(error.to_string()))
+    }
+
     pub(super) fn node_status(&self, address: &str) -> io::Result<NodeStatus> {
         read_status(&fetch(&self.connect(address), Request::Status)?)
     }

@@ -11,7 +11,7 @@
 //! others that have piled up by then.
 
 use super::slot::Slot;
-use crate::net::connection::{Connection, Stream, connect};
+use crate::net::connection::{Connection, Dialed, Stream, connect};
 use crate::net::pipe::PipeDialer;
 use crate::net::tls::Tls;
 use crossbeam_channel::{Receiver, bounded};
@@ -21,7 +21,6 @@ use little_raft_logic::session::{Request, Routing, Session};
 use little_raft_logic::time::{Now, microseconds};
 use mio::{Events, Poll, Registry, Token, Waker};
 use std::mem::take;
-use std::net::TcpStream;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 use std::{io, thread};
@@ -91,7 +90,7 @@ pub(super) struct State {
     /// Wakes the I/O thread. `None` until the thread has been started.
     waker: Option<Arc<Waker>>,
     /// Receives the outcome of the latest connection attempt. Replacing it abandons that attempt.
-    dial: Option<Receiver<io::Result<TcpStream>>>,
+    dial: Option<Receiver<io::Result<Dialed>>>,
     connection: Option<Connection>,
     /// True while the I/O thread is handing out several results, whose callers are likely to make
     /// new calls in response. The thread sends all of those in one write afterwards, so the callers
@@ -194,9 +193,8 @@ impl Driver {
 
     /// Handles whatever has arrived, runs the session's timers, and reconnects if necessary.
     fn work(&self, state: &mut State, registry: &Registry, waker: &Arc<Waker>) {
-        if let Some(stream) = state.dial.as_ref().and_then(|dial| dial.try_recv().ok()) {
-            let tls = self.cluster.tls.as_ref();
-            state.dialed(stream.and_then(|stream| Connection::open(stream, tls, registry, SOCKET)));
+        if let Some(dialed) = state.dial.as_ref().and_then(|dial| dial.try_recv().ok()) {
+            state.dialed(dialed.and_then(|dialed| Connection::open(dialed, registry, SOCKET)));
         }
         let now = state.began.elapsed();
         match state.receive(now) {
@@ -222,8 +220,9 @@ impl Driver {
         // still have to time out in the meantime.
         let (sender, receiver) = bounded(1);
         state.dial = Some(receiver);
+        let tls = self.cluster.tls.clone();
         let dial = move || {
-            let _ = sender.send(connect(&address));
+            let _ = sender.send(connect(&address, tls.as_ref()));
             let _ = waker.wake();
         };
         if let Err(error) = thread::Builder::new().name("dial".into()).spawn(dial) {

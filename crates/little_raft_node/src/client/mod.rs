@@ -341,6 +341,13 @@ impl Client {
         })
     }
 
+    /// Asks one member for its status, through the node at the first address. This fails if that
+    /// node does not reach the member within the client's [timeout](Self::with_timeout).
+    pub fn status_of(&self, id: NodeID) -> Call<NodeStatus> {
+        let timeout = self.timeout.unwrap_or(TIMEOUT);
+        self.work(move |cluster| cluster.status_of(id, timeout))
+    }
+
     /// Blocks until it has the status of the node at the first address. Used by the probes of
     /// `little_raft_cli`.
     #[doc(hidden)]

@@ -4,6 +4,7 @@
 use crate::net::pipe::Pipe;
 use crate::net::tls::{Tls, TlsSession};
 use little_raft_logic::config::Timeouts;
+use little_raft_logic::metrics::Traffic;
 use little_raft_logic::proto::frame::{FREE_INPUT, is_tls};
 use mio::net::TcpStream;
 use mio::{Interest, Registry, Token};
@@ -23,6 +24,8 @@ pub(crate) struct Connection {
     pub(crate) stream: Stream,
     /// The TLS session, if the connection is encrypted.
     pub(crate) session: Option<Box<TlsSession>>,
+    /// Set once we know that the other side is a member.
+    pub(crate) traffic: Option<Traffic>,
     pub(crate) input: Vec<u8>,
     /// How many upcoming bytes of input to discard, because the server has skipped the rest of a
     /// frame.
@@ -62,6 +65,13 @@ pub(crate) enum Stream {
     Transport(String),
 }
 
+/// A TCP stream that [`connect`] has opened. The TLS handshake has not begun yet.
+#[derive(Debug)]
+pub(crate) struct Dialed {
+    pub(crate) stream: TcpStream,
+    pub(crate) session: Option<Box<TlsSession>>,
+}
+
 /// Adapts a TLS session and its socket to `Read`.
 struct Encrypted<'a> {
     session: &'a mut TlsSession,
@@ -75,13 +85,14 @@ impl Read for Encrypted<'_> {
 }
 
 impl Connection {
-    pub(crate) fn new(stream: Stream, session: Option<TlsSession>) -> Connection {
+    pub(crate) fn new(stream: Stream, session: Option<Box<TlsSession>>) -> Connection {
         Connection {
             is_node: !matches!(stream, Stream::Tcp(_) | Stream::Pipe(_)),
             is_new: false,
             reported_unsent: 0,
             stream,
-            session: session.map(Box::new),
+            session,
+            traffic: None,
             input: Vec::new(),
             to_skip: 0,
             input_limit: FREE_INPUT,
@@ -96,12 +107,10 @@ impl Connection {
 
     /// Wraps a stream that a client has dialed, and registers it for events under `token`.
     pub(crate) fn open(
-        stream: std::net::TcpStream, tls: Option<&Tls>, registry: &Registry, token: Token,
+        dialed: Dialed, registry: &Registry, token: Token,
     ) -> io::Result<Connection> {
+        let Dialed { mut stream, session } = dialed;
         stream.set_nodelay(true)?;
-        stream.set_nonblocking(true)?;
-        let mut stream = TcpStream::from_std(stream);
-        let session = tls.map(Tls::connect).transpose()?;
         registry.register(&mut stream, token, Interest::READABLE | Interest::WRITABLE)?;
         Ok(Connection::new(Stream::Tcp(stream), session))
     }
@@ -233,7 +242,7 @@ fn read_what_is_there(
 }
 
 /// Resolves `address`, and connects to the first of its IP addresses that responds. This blocks.
-pub(crate) fn connect(address: &str) -> io::Result<std::net::TcpStream> {
+pub(crate) fn connect(address: &str, tls: Option<&Tls>) -> io::Result<Dialed> {
     let mut result = Err(io::Error::other("the name has no address"));
     for address in address.to_socket_addrs()? {
         result = std::net::TcpStream::connect_timeout(&address, Timeouts::DEFAULT.connect);
@@ -241,5 +250,8 @@ pub(crate) fn connect(address: &str) -> io::Result<std::net::TcpStream> {
             break;
         }
     }
-    result
+    let stream = result?;
+    stream.set_nonblocking(true)?;
+    let session = tls.map(|tls| tls.connect(address)).transpose()?;
+    Ok(Dialed { stream: TcpStream::from_std(stream), session })
 }

@@ -11,14 +11,16 @@
 //! to wait. Events are edge-triggered, so we won't be told about that data again. That is why we
 //! track which connections still have something to read, in `readable` and `held`.
 
-use crate::net::connection::{Connection, READ_AT_ONCE, Stream};
+use crate::net::connection::{Connection, Dialed, READ_AT_ONCE, Stream};
 use crate::net::pipe::{PipeDialer, PipeEvent};
 use crate::net::tls::{Tls, TlsSession};
 use crate::net::transport::{AcceptedIDs, Arrival, Transport};
 use crossbeam_channel::{Receiver, unbounded};
 use foldhash::{HashMap, HashSet};
 use little_raft_logic::config::{NodeID, Timeouts};
+use little_raft_logic::metrics::Traffic;
 use little_raft_logic::proto::frame::{ConnectionID, FREE_INPUT, append};
+use little_raft_logic::server::io::Allowed;
 use little_raft_logic::time::Warning;
 use mio::event::Event;
 use mio::net::{TcpListener, TcpStream};
@@ -35,6 +37,11 @@ const WAKER: Token = Token(usize::MAX);
 
 /// How many file descriptors we leave for files on disk. This is a generous guess.
 const OTHER_FILES: u64 = 64;
+
+/// The limit of connections if the port is only for other nodes, each of which needs two. The
+/// program probably has a port of its own for clients, and strangers at ours must not be able to
+/// use up its file descriptors.
+const MAX_PEER_CONNECTIONS: usize = 48;
 
 /// How many connections the process's limit of open files allows. The limit belongs to the program,
 /// so we only read it. Where there is none, we stop at an arbitrary 10,000.
@@ -74,6 +81,8 @@ pub(crate) struct Network {
     /// Connections may be waiting to be accepted. The listener only signals new arrivals, so after
     /// an error such as running out of file descriptors, we have to remember to try again.
     must_accept: bool,
+    /// Whether clients in other processes may connect.
+    accepts_clients: bool,
     /// Connects the clients in this process.
     pub(crate) pipes: PipeDialer,
     pipe_events: Receiver<PipeEvent>,
@@ -115,6 +124,7 @@ impl Network {
             events: Events::with_capacity(1024),
             listener,
             must_accept: false,
+            accepts_clients: true,
             pipes: PipeDialer { ids: accepted_ids.clone(), events, waker },
             pipe_events,
             connections: HashMap::default(),
@@ -157,12 +167,10 @@ impl Network {
 
     /// Takes the result of opening a TCP stream, and sends any output that was queued in the
     /// meantime.
-    pub(crate) fn dialed(&mut self, id: ConnectionID, stream: io::Result<std::net::TcpStream>) {
+    pub(crate) fn dialed(&mut self, id: ConnectionID, dialed: io::Result<Dialed>) {
         let Some(Connection { output, .. }) = self.connections.remove(&id) else { return };
-        let result = stream.and_then(|stream| {
-            stream.set_nonblocking(true)?;
-            let session = self.tls.as_ref().map(Tls::connect).transpose()?;
-            self.register(id, TcpStream::from_std(stream), session)?.is_node = true;
+        let result = dialed.and_then(|Dialed { stream, session }| {
+            self.register(id, stream, session)?.is_node = true;
             Ok(())
         });
         match result {
@@ -172,7 +180,7 @@ impl Network {
     }
 
     fn register(
-        &mut self, id: ConnectionID, mut stream: TcpStream, session: Option<TlsSession>,
+        &mut self, id: ConnectionID, mut stream: TcpStream, session: Option<Box<TlsSession>>,
     ) -> io::Result<&mut Connection> {
         stream.set_nodelay(true)?;
         probe_when_idle(&stream);
@@ -195,21 +203,37 @@ impl Network {
         }
     }
 
+    /// From now on, accepts only other nodes over TCP.
+    pub(crate) fn refuse_clients(&mut self) {
+        self.accepts_clients = false;
+        self.max_connections = self.max_connections.min(MAX_PEER_CONNECTIONS);
+    }
+
     /// The first time this is called for an accepted connection, returns where it comes from and
-    /// whether the other side is allowed to be a peer. With TLS, a peer needs a node's certificate,
-    /// and we know its certificate by the time the first bytes arrive.
-    pub(crate) fn introduce(&mut self, id: ConnectionID) -> Option<(String, bool)> {
+    /// what the other side is allowed to be. With TLS, a peer needs a node's certificate, and we
+    /// know its certificate by the time the first bytes arrive.
+    pub(crate) fn introduce(&mut self, id: ConnectionID) -> Option<(String, Allowed)> {
         let connection = self.connections.get_mut(&id).filter(|connection| connection.is_new)?;
         connection.is_new = false;
-        let may_be_peer = match (&connection.stream, &connection.session) {
-            (Stream::Transport(_), _) => true,
-            // If peers use a transport, its authentication must not have a way around it.
-            (Stream::Tcp(_), tls) if self.transport.is_none() => {
-                tls.as_ref().is_none_or(|tls| tls.is_node())
+        let allowed = match &connection.stream {
+            Stream::Transport(_) => Allowed { peer: true, client: self.accepts_clients },
+            Stream::Tcp(_) => {
+                let is_node = connection.session.as_ref().is_none_or(|tls| tls.is_node());
+                // If peers use a transport, its authentication must not have a way around it.
+                Allowed { peer: is_node && self.transport.is_none(), client: self.accepts_clients }
             }
-            _ => false,
+            Stream::Pipe(_) | Stream::Dialing => Allowed::CLIENT,
         };
-        Some((connection.describe(), may_be_peer))
+        Some((connection.describe(), allowed))
+    }
+
+    /// Starts counting the bytes of a connection with a member, unless we already do.
+    pub(crate) fn count(&mut self, id: ConnectionID, traffic: impl FnOnce() -> Option<Traffic>) {
+        if let Some(connection) = self.connections.get_mut(&id)
+            && connection.traffic.is_none()
+        {
+            connection.traffic = traffic();
+        }
     }
 
     /// Records that the other side has sent its handshake. We never evict the connections of
@@ -229,6 +253,9 @@ impl Network {
     /// Queues bytes for the next [`flush`](Self::flush).
     pub(crate) fn send(&mut self, id: ConnectionID, bytes: Vec<u8>) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
+        if let Some(traffic) = &connection.traffic {
+            traffic.sent.increment(bytes.len() as u64);
+        }
         if let (Stream::Transport(_), Some(transport)) = (&connection.stream, &mut self.transport) {
             return transport.send(id, bytes);
         }
@@ -263,8 +290,6 @@ impl Network {
         } else {
             Duration::ZERO
         };
-        #[cfg(unix)]
-        let timeout = self.lend_thread(timeout);
         if let Err(error) = self.poll.poll(&mut self.events, Some(timeout))
             && error.kind() != ErrorKind::Interrupted
         {
@@ -290,15 +315,6 @@ impl Network {
             }
         }
         Ok(arrived)
-    }
-
-    /// Lets the transport do the waiting, if it wants to. Returns how long we still have to wait
-    /// ourselves.
-    #[cfg(unix)]
-    fn lend_thread(&mut self, timeout: Duration) -> Duration {
-        let Some(transport) = &mut self.transport else { return timeout };
-        let has_waited = transport.wait(std::os::fd::AsFd::as_fd(self.poll.registry()), timeout);
-        if has_waited { Duration::ZERO } else { timeout }
     }
 
     fn handle_event(&mut self, event: &Event) {
@@ -376,13 +392,13 @@ impl Network {
         let idlest = clients.min_by_key(|(_, connection)| connection.heard_at);
         if let Some(id) = idlest.map(|(id, _)| *id) {
             let limit = self.max_connections;
-            self.too_many.warn(
-                self.began.elapsed(),
-                &format!(
-                    "closed an idle connection, because {limit} are open: raise the limit, see \
-                 `ulimit -n`"
-                ),
-            );
+            let advice = if self.accepts_clients {
+                "raise the limit, see `ulimit -n`"
+            } else {
+                "this port is only for nodes, so find out who else connects to it"
+            };
+            let text = format!("closed an idle connection, because {limit} are open: {advice}");
+            self.too_many.warn(self.began.elapsed(), &text);
             self.lose(id, ErrorKind::ConnectionAborted.into());
         }
     }
@@ -468,6 +484,9 @@ impl Network {
         &mut self, id: ConnectionID, mut input: Vec<u8>, used: usize, limit: usize,
     ) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
+        if let Some(traffic) = &connection.traffic {
+            traffic.received.increment(used as u64);
+        }
         connection.to_skip += used.saturating_sub(input.len());
         input.drain(..used.min(input.len()));
         if !connection.is_node && limit > FREE_INPUT {

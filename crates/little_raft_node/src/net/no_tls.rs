@@ -30,11 +30,11 @@ impl Tls {
         match *self {}
     }
 
-    pub(crate) fn accept(&self) -> io::Result<TlsSession> {
+    pub(crate) fn accept(&self) -> io::Result<Box<TlsSession>> {
         match *self {}
     }
 
-    pub(crate) fn connect(&self) -> io::Result<TlsSession> {
+    pub(crate) fn connect(&self, _address: &str) -> io::Result<Box<TlsSession>> {
         match *self {}
     }
 }

@@ -2,7 +2,8 @@
 //!
 //! A cluster has its own CA, and trusts everything that this CA has signed. We don't verify host
 //! names, because nodes move. Instead, one fixed name in the certificate distinguishes nodes from
-//! clients.
+//! clients. Programs that have to work with ordinary server certificates can opt out of that, with
+//! [`Tls::open_for_hosts`].
 
 use little_raft_logic::time::Warning;
 use rustls::client::danger::ServerCertVerifier;
@@ -44,13 +45,18 @@ pub struct Tls {
     loaded: Arc<Mutex<Loaded>>,
 }
 
-/// The paths of the PEM files.
+/// The paths of the PEM files, and how to interpret them.
 #[derive(Debug)]
 struct Files {
     ca: PathBuf,
     certificate: PathBuf,
     key: PathBuf,
+    /// The user's rule, if nodes are known by their hosts rather than by [`NODE_NAME`].
+    is_host: Option<IsNode>,
 }
+
+/// Says whether a certificate in DER format, which the CA has signed, is that of a node.
+type IsNode = fn(&[u8]) -> bool;
 
 /// The configuration that we last loaded from the files.
 #[derive(Debug)]
@@ -61,6 +67,8 @@ struct Loaded {
     is_node: bool,
     expires_at: Option<UnixTime>,
     server: Arc<ServerConfig>,
+    /// Like `server`, but the other side need not present a certificate.
+    lenient_server: Arc<ServerConfig>,
     client: Arc<ClientConfig>,
 }
 
@@ -73,11 +81,35 @@ impl Tls {
     pub fn open(
         ca: impl AsRef<Path>, certificate: impl AsRef<Path>, key: impl AsRef<Path>,
     ) -> io::Result<Tls> {
-        let files = Files {
-            ca: ca.as_ref().to_path_buf(),
-            certificate: certificate.as_ref().to_path_buf(),
-            key: key.as_ref().to_path_buf(),
-        };
+        Tls::load(ca.as_ref(), certificate.as_ref(), key.as_ref(), None)
+    }
+
+    /// Like [`open`](Self::open), but for ordinary server certificates, which lack the name
+    /// `little-raft-node`. A node's certificate must then be valid for the host at which it is
+    /// dialed. Whoever dials this node counts as a node if `is_node` accepts its certificate, which
+    /// it gets in DER format once we have verified that the CA signed it.
+    ///
+    /// # Errors
+    /// See [`open`](Self::open).
+    pub fn open_for_hosts(
+        ca: impl AsRef<Path>, certificate: impl AsRef<Path>, key: impl AsRef<Path>,
+        is_node: fn(&[u8]) -> bool,
+    ) -> io::Result<Tls> {
+        Tls::load(ca.as_ref(), certificate.as_ref(), key.as_ref(), Some(is_node))
+    }
+
+    /// Returns a configuration for rustls 0.23 with the current certificate, for another port of
+    /// your program. Ask again for each connection, so that renewed files take effect. Clients may
+    /// present a certificate from the CA, and must do so if `requires_certificate` is true.
+    pub fn server_config(&self, requires_certificate: bool) -> ServerConfig {
+        let loaded = self.present();
+        let config = if requires_certificate { &loaded.server } else { &loaded.lenient_server };
+        ServerConfig::clone(config)
+    }
+
+    fn load(ca: &Path, certificate: &Path, key: &Path, is_host: Option<IsNode>) -> io::Result<Tls> {
+        let files =
+            Files { ca: ca.into(), certificate: certificate.into(), key: key.into(), is_host };
         let loaded = Arc::new(Mutex::new(files.load()?));
         let files = Arc::new(files);
         let watched = files.clone();
@@ -104,16 +136,23 @@ impl Tls {
     }
 
     /// Starts the server side of a session, for a connection that we have accepted.
-    pub(crate) fn accept(&self) -> io::Result<TlsSession> {
+    pub(crate) fn accept(&self) -> io::Result<Box<TlsSession>> {
         let session =
             ServerConnection::new(self.present().server.clone()).map_err(io::Error::other)?;
-        Ok(TlsSession(session.into()))
+        Ok(Box::new(TlsSession { session: session.into(), is_node: self.files.is_node() }))
     }
 
     /// Starts the client side of a session, for a connection that we have opened to a node.
-    pub(crate) fn connect(&self) -> io::Result<TlsSession> {
-        let session = ClientConnection::new(self.present().client.clone(), node_name());
-        Ok(TlsSession(session.map_err(io::Error::other)?.into()))
+    pub(crate) fn connect(&self, address: &str) -> io::Result<Box<TlsSession>> {
+        let mut name = node_name();
+        if self.files.is_host.is_some() {
+            let (host, _port) = address.rsplit_once(':').unwrap_or_default();
+            let host = host.trim_matches(['[', ']']).to_string();
+            name = ServerName::try_from(host).map_err(io::Error::other)?;
+        }
+        let config = self.present().client.clone();
+        let session = ClientConnection::new(config, name).map_err(io::Error::other)?;
+        Ok(Box::new(TlsSession { session: session.into(), is_node: self.files.is_node() }))
     }
 }
 
@@ -149,8 +188,15 @@ impl Files {
 
     /// The error for a node that was given the certificate of a client.
     fn needs_node(&self) -> io::Error {
-        let error = format!("a node needs one that is valid for the name {NODE_NAME}");
+        let error = match self.is_host {
+            None => format!("a node needs one that is valid for the name {NODE_NAME}"),
+            Some(_) => "a node needs one that was issued to a server, for its host".into(),
+        };
         invalid(&self.certificate, &error)
+    }
+
+    fn is_node(&self) -> IsNode {
+        self.is_host.unwrap_or(has_node_name)
     }
 
     fn changed_at(&self) -> [Option<SystemTime>; 3] {
@@ -161,10 +207,11 @@ impl Files {
     fn load(&self) -> io::Result<Loaded> {
         // Note the times before reading, so that a file which changes in between is read again.
         let changed_at = self.changed_at();
-        let Files { ca, certificate, key } = self;
+        let Files { ca, certificate, key, is_host } = self;
+        let authorities = read_certificates(ca)?;
         let mut roots = RootCertStore::empty();
-        for root in read_certificates(ca)? {
-            roots.add(root).map_err(|error| invalid(ca, &error.to_string()))?;
+        for root in &authorities {
+            roots.add(root.clone()).map_err(|error| invalid(ca, &error.to_string()))?;
         }
         let roots = Arc::new(roots);
         let chain = read_certificates(certificate)?;
@@ -172,17 +219,25 @@ impl Files {
             .map_err(|error| unreadable(key, &error, "private key"))?;
 
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-        let verifier =
-            WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone()).build();
-        let verifier = verifier.map_err(|error| invalid(ca, &error.to_string()))?;
+        let builder = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone());
+        let lenient = builder.clone().allow_unauthenticated().build();
+        let lenient = lenient.map_err(|error| invalid(ca, &error.to_string()))?;
+        let verifier = builder.build().map_err(|error| invalid(ca, &error.to_string()))?;
         let now = UnixTime::now();
         verifier
             .verify_client_cert(&chain[0], &chain[1..], now)
             .map_err(|error| invalid(certificate, &reason(&error)))?;
-        let expires_at =
-            expires_at(|time| verifier.verify_client_cert(&chain[0], &chain[1..], time).err());
-        let is_node = is_node(&chain[0]);
-        if is_node {
+        let end_of = |own: &CertificateDer<'_>, issuers: &[CertificateDer<'_>]| {
+            expires_at(|time| verifier.verify_client_cert(own, issuers, time).err())
+        };
+        let mut expires_at = end_of(&chain[0], &chain[1..]);
+        // rustls ignores the dates of a CA, but the other programs that use host certificates don't.
+        if is_host.is_some() {
+            let latest_ca = authorities.iter().filter_map(|root| end_of(root, &[])).max();
+            expires_at = expires_at.into_iter().chain(latest_ca).min();
+        }
+        let is_node = self.is_node()(&chain[0]);
+        if is_node && is_host.is_none() {
             let verifier =
                 WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone());
             let verifier = verifier.build().map_err(|error| invalid(ca, &error.to_string()))?;
@@ -195,12 +250,16 @@ impl Files {
             let error = format!("it does not belong to {}: {error}", certificate.display());
             invalid(key, &error)
         };
-        let server = ServerConfig::builder_with_provider(provider.clone())
-            .with_safe_default_protocol_versions()
-            .map_err(io::Error::other)?
-            .with_client_cert_verifier(verifier)
-            .with_single_cert(chain.clone(), private_key.clone_key())
-            .map_err(keys_differ)?;
+        let server_with = |verifier| {
+            ServerConfig::builder_with_provider(provider.clone())
+                .with_safe_default_protocol_versions()
+                .map_err(io::Error::other)?
+                .with_client_cert_verifier(verifier)
+                .with_single_cert(chain.clone(), private_key.clone_key())
+                .map_err(keys_differ)
+        };
+        let server = server_with(verifier)?;
+        let lenient_server = server_with(lenient)?;
         let client = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .map_err(io::Error::other)?
@@ -212,6 +271,7 @@ impl Files {
             is_node,
             expires_at,
             server: Arc::new(server),
+            lenient_server: Arc::new(lenient_server),
             client: Arc::new(client),
         })
     }
@@ -219,17 +279,21 @@ impl Files {
 
 /// One side of an encrypted connection, without the socket.
 #[derive(Debug)]
-pub(crate) struct TlsSession(Connection);
+pub(crate) struct TlsSession {
+    session: Connection,
+    is_node: IsNode,
+}
 
 impl TlsSession {
     pub(crate) fn read(
         &mut self, socket: &mut (impl Read + Write), to: &mut [u8],
     ) -> io::Result<usize> {
         loop {
-            match self.0.reader().read(to) {
+            match self.session.reader().read(to) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}
                 Err(error)
-                    if error.kind() == ErrorKind::UnexpectedEof && self.0.is_handshaking() =>
+                    if error.kind() == ErrorKind::UnexpectedEof
+                        && self.session.is_handshaking() =>
                 {
                     let error = "it has closed the connection instead of agreeing on encryption: \
                                    does it use TLS?";
@@ -237,8 +301,8 @@ impl TlsSession {
                 }
                 result => return result,
             }
-            self.0.read_tls(socket)?;
-            let result = self.0.process_new_packets();
+            self.session.read_tls(socket)?;
+            let result = self.session.process_new_packets();
             // Flush even after an error, so that the other side gets the alert that explains it.
             match self.flush(socket) {
                 Err(error) if error.kind() != ErrorKind::WouldBlock && result.is_ok() => {
@@ -254,7 +318,7 @@ impl TlsSession {
         &mut self, socket: &mut (impl Read + Write), bytes: &[u8],
     ) -> io::Result<usize> {
         self.flush(socket)?;
-        let written = self.0.writer().write(bytes)?;
+        let written = self.session.writer().write(bytes)?;
         match self.flush(socket) {
             // Until the handshake is complete, rustls only buffers a limited amount.
             Ok(()) if written == 0 => Err(ErrorKind::WouldBlock.into()),
@@ -265,16 +329,16 @@ impl TlsSession {
 
     /// Sends any data that is already encrypted.
     pub(crate) fn flush(&mut self, socket: &mut impl Write) -> io::Result<()> {
-        while self.0.wants_write() {
-            self.0.write_tls(socket)?;
+        while self.session.wants_write() {
+            self.session.write_tls(socket)?;
         }
         Ok(())
     }
 
     /// Whether the other side presented a node's certificate.
     pub(crate) fn is_node(&self) -> bool {
-        let certificates = self.0.peer_certificates().unwrap_or_default();
-        certificates.first().is_some_and(is_node)
+        let certificates = self.session.peer_certificates().unwrap_or_default();
+        certificates.first().is_some_and(|certificate| (self.is_node)(certificate))
     }
 }
 
@@ -282,8 +346,9 @@ fn node_name() -> ServerName<'static> {
     ServerName::try_from(NODE_NAME).expect("it is a name")
 }
 
-fn is_node(certificate: &CertificateDer<'_>) -> bool {
-    let certificate = ParsedCertificate::try_from(certificate);
+fn has_node_name(certificate: &[u8]) -> bool {
+    let certificate = CertificateDer::from(certificate);
+    let certificate = ParsedCertificate::try_from(&certificate);
     certificate.is_ok_and(|certificate| verify_server_name(&certificate, &node_name()).is_ok())
 }
 
@@ -345,6 +410,11 @@ fn reason(error: &Error) -> String {
                 // We get `BadSignature` if the other CA happens to have the same name.
                 CertificateError::UnknownIssuer | CertificateError::BadSignature => {
                     "another CA has signed it"
+                }
+                CertificateError::NotValidForNameContext { expected, .. }
+                    if *expected != node_name() =>
+                {
+                    &format!("it is not valid for the host {}", expected.to_str())
                 }
                 CertificateError::NotValidForName
                 | CertificateError::NotValidForNameContext { .. } => {

@@ -5,15 +5,13 @@ use little_raft_logic::proto::frame::ConnectionID;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::{fmt, io};
-#[cfg(unix)]
-use std::{os::fd::BorrowedFd, time::Duration};
 
 /// Carries the connections between nodes in place of TCP. Clients in other processes can still
 /// connect over TCP if you tell the node to [`listen`](crate::NodeBuilder::listen).
 ///
 /// A connection is a two-way byte stream, in which bytes arrive in order and without gaps until the
 /// stream ends. The node takes care of reconnecting, and of closing connections that go silent.
-/// None of the methods may block, except for [`wait`](Self::wait).
+/// None of the methods may block. `examples/grpc_store` in the repository implements this with gRPC.
 pub trait Transport: Send + 'static {
     /// Called once, before any other method. Report everything that happens to `arrivals`.
     fn start(&mut self, arrivals: Arrivals);
@@ -27,20 +25,6 @@ pub trait Transport: Send + 'static {
 
     /// Closes a connection, after delivering what has been sent so far.
     fn close(&mut self, connection: ConnectionID);
-
-    /// Lends the node's thread to a transport that has an event loop of its own, so that messages
-    /// don't have to wait for another thread to wake up. Other transports don't need to implement
-    /// this.
-    ///
-    /// The node calls this once per iteration, instead of waiting itself. Do any work that is
-    /// ready, even if `timeout` is zero. Then keep going until `timeout` expires or `node` becomes
-    /// readable, which also happens whenever you report something to [`Arrivals`]. Never read from
-    /// `node`, which is the same descriptor in every call. Return true if you did the waiting.
-    #[cfg(unix)]
-    fn wait(&mut self, node: BorrowedFd<'_>, timeout: Duration) -> bool {
-        let _ = (node, timeout);
-        false
-    }
 }
 
 /// What a transport tells a node.

@@ -1,13 +1,15 @@
 //! Configures a node, opens its data directory, and starts its threads.
 
 use super::apply_thread::ApplyQueue;
-use super::event_loop::{Disk, EventLoop, Host, Input, Inputs, Published, StatusObserver};
+use super::event_loop::{
+    Certificate, Disk, EventLoop, Host, Input, Inputs, Published, StatusObserver,
+};
 use super::node::{Inner, Node};
 use super::observed::Observed;
 use crate::net::network::Network;
 use crate::net::tls::Tls;
 use crate::net::transport::{Arrivals, Transport};
-use little_raft_logic::config::{Config, NodeID};
+use little_raft_logic::config::{Config, NodeID, Timeouts};
 use little_raft_logic::error::{Error, ErrorKind};
 use little_raft_logic::fsm::applier::Applier;
 use little_raft_logic::fsm::service::Service;
@@ -51,6 +53,7 @@ struct Setup {
     host: Host,
     transport: Option<Box<dyn Transport>>,
     observer: Option<StatusObserver>,
+    accepts_clients: bool,
 }
 
 impl<S: Service> Node<S> {
@@ -67,6 +70,7 @@ impl<S: Service> Node<S> {
             host: Host { listen: None, tls: None, clock: SystemTime::now, before_fsync: || {} },
             transport: None,
             observer: None,
+            accepts_clients: true,
         };
         NodeBuilder { setup, service: PhantomData }
     }
@@ -128,6 +132,15 @@ impl<S: Service> NodeBuilder<S> {
     #[cfg_attr(not(feature = "tls"), doc(hidden))]
     pub fn tls(mut self, tls: Tls) -> Self {
         self.setup.host.tls = Some(tls);
+        self
+    }
+
+    /// Accepts only other nodes at this node's port, so that only [`Node::client`] can call it. Use
+    /// this if your program serves its clients in a protocol of its own and checks their rights
+    /// there, or they could go around those checks. Without [`tls`](Self::tls), a stranger can still
+    /// pose as a node.
+    pub fn only_own_clients(mut self) -> Self {
+        self.setup.accepts_clients = false;
         self
     }
 
@@ -224,7 +237,7 @@ impl Setup {
         let listen = self.host.listen.as_deref().unwrap_or(self.config.address());
         let cannot_listen = |error| explained(&error, format!("cannot listen at {listen}"));
         let uses_tcp = self.host.listen.is_some() || self.transport.is_none();
-        let socket = uses_tcp.then(|| resolve(listen, &self.config));
+        let socket = uses_tcp.then(|| resolve_own(listen));
         let socket = socket.transpose().map_err(cannot_listen)?;
         // Try the port before we create a data directory. If the user gave the wrong node ID, the
         // port is probably taken, and the directory would be tied to that ID for good.
@@ -234,6 +247,9 @@ impl Setup {
         let mut shared = Shared::new(&self.config, self.program.commands);
         let (mut stored, wal, snapshots) = self.open_data_dir(&shared)?;
         let mut network = Network::open(socket, self.host.tls.clone()).map_err(cannot_listen)?;
+        if !self.accepts_clients {
+            network.refuse_clients();
+        }
         let Setup { program, config, host, transport, observer, .. } = self;
         let address = network.local_address().map_or(config.address().into(), |at| at.to_string());
         let pipes = network.pipes.clone();
@@ -277,7 +293,11 @@ impl Setup {
 
         let published = Arc::new(Observed::default());
         published.update(|it: &mut Published| it.status = server.status().clone());
+        // The recorder may be local to this thread, so register all that we can here.
+        let others = config.seeds.keys().filter(|id| **id != config.node);
         let event_loop = EventLoop {
+            traffic: others.map(|id| (*id, shared.metrics.traffic(*id))).collect(),
+            certificate: host.tls.clone().map(|tls| Certificate::new(tls, &shared.metrics)),
             server,
             config,
             host,
@@ -347,9 +367,13 @@ impl Setup {
     }
 }
 
-/// Resolves our own address, waiting until its host name points to this machine. A new container
-/// may start before the DNS knows about it.
-fn resolve(address: &str, config: &Config) -> io::Result<SocketAddr> {
+/// Resolves an address at which this process is going to listen, given as `host:port`. This blocks
+/// until the host name points to this machine, because a new container may start before the DNS
+/// knows about it. A node does that for its own port; use this for the other ports of your program.
+///
+/// # Errors
+/// If the address is malformed, or does not lead to this machine within two minutes.
+pub fn resolve_own(address: &str) -> io::Result<SocketAddr> {
     if let Ok(socket) = address.parse() {
         return Ok(socket);
     }
@@ -362,11 +386,12 @@ fn resolve(address: &str, config: &Config) -> io::Result<SocketAddr> {
             Ok(None) => io::Error::other("the name leads to another machine"),
             Err(error) => error,
         };
-        if error.kind() == io::ErrorKind::InvalidInput || began.elapsed() > config.timeouts.resolve
+        if error.kind() == io::ErrorKind::InvalidInput
+            || began.elapsed() > Timeouts::DEFAULT.resolve
         {
             return Err(error);
         }
         warning.remind(began.elapsed(), &format!("waiting for the DNS to know {address}: {error}"));
-        thread::sleep(config.timeouts.max_backoff);
+        thread::sleep(Timeouts::DEFAULT.max_backoff);
     }
 }

@@ -9,7 +9,7 @@
 use super::apply_thread::{ApplyQueue, Job};
 use super::observed::Observed;
 use super::worker::Worker;
-use crate::net::connection::connect;
+use crate::net::connection::{Dialed, connect};
 use crate::net::network::{Change, Network};
 use crate::net::tls::Tls;
 use crate::net::transport::Arrival;
@@ -18,10 +18,10 @@ use crate::storage::files::{PLAIN_STACK, STATE_STACK};
 use crate::storage::snapshots::Snapshots;
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use little_raft::Storage;
-use little_raft_logic::config::{Config, Timeouts};
+use little_raft_logic::config::{Config, NodeID, Timeouts};
 use little_raft_logic::error::{Error, ErrorKind};
 use little_raft_logic::fsm::tasks::Report;
-use little_raft_logic::metrics::Metrics;
+use little_raft_logic::metrics::{Metrics, Traffic};
 use little_raft_logic::proto::frame::ConnectionID;
 use little_raft_logic::proto::log::NodeUpdate;
 use little_raft_logic::proto::status::NodeStatus;
@@ -29,8 +29,9 @@ use little_raft_logic::server::Server;
 use little_raft_logic::server::io::{Action, Event};
 use little_raft_logic::time::{Interval, Now, Warning, microseconds};
 
+use metrics::Gauge;
 use mio::Waker;
-use std::net::TcpStream;
+use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -58,7 +59,7 @@ pub(super) enum Input {
     /// A barrier. The loop drops the sender when it gets here, which wakes whoever is waiting on
     /// the receiver.
     Sync(Sender<()>),
-    Dialed(ConnectionID, io::Result<TcpStream>),
+    Dialed(ConnectionID, io::Result<Dialed>),
     Transport(ConnectionID, Arrival),
     /// Stop immediately, without handing over the leadership.
     Halt,
@@ -152,6 +153,8 @@ pub(super) struct EventLoop {
     pub(super) published: Arc<Observed<Published>>,
     pub(super) observer: Option<StatusObserver>,
     pub(super) metrics: Metrics,
+    pub(super) traffic: BTreeMap<NodeID, Traffic>,
+    pub(super) certificate: Option<Certificate>,
     pub(super) disk: Disk,
 }
 
@@ -184,7 +187,6 @@ impl EventLoop {
     }
 
     fn serve(&mut self) -> Result<(), Error> {
-        let mut certificate = Certificate::default();
         loop {
             let timeout = self.server.deadline().saturating_sub(self.began.elapsed());
             let readable = self.network.wait(timeout)?;
@@ -211,7 +213,9 @@ impl EventLoop {
                 }
             }
             self.handle_changes(now);
-            certificate.check(now.monotonic, self.host.tls.as_ref(), &self.metrics);
+            if let Some(certificate) = &mut self.certificate {
+                certificate.check(now.monotonic);
+            }
             for action in self.server.poll(self.now()) {
                 if let Some(result) = self.execute(action) {
                     self.network.flush();
@@ -229,13 +233,20 @@ impl EventLoop {
     }
 
     fn receive(&mut self, now: Now, connection: ConnectionID) {
-        if let Some((remote, may_be_peer)) = self.network.introduce(connection) {
-            self.server.handle(now, Event::Accepted { connection, remote, may_be_peer });
+        if let Some((remote, allowed)) = self.network.introduce(connection) {
+            self.server.handle(now, Event::Accepted { connection, remote, allowed });
         }
         let input = self.network.take_input(connection);
         let received = self.server.receive(now, connection, &input);
         if received.is_known {
             self.network.set_known(connection, received.is_member);
+        }
+        if received.is_member {
+            self.network.count(connection, || {
+                let member = self.server.member_at(connection)?;
+                let traffic = self.traffic.entry(member);
+                Some(traffic.or_insert_with(|| self.metrics.traffic(member)).clone())
+            });
         }
         self.network.put_back(connection, input, received.used, received.limit);
     }
@@ -269,7 +280,8 @@ impl EventLoop {
     /// Connects on another thread, because DNS and the remote host may be slow to respond.
     fn dial(&mut self, connection: ConnectionID, address: String) {
         let inputs = self.inputs.clone();
-        let dial = move || inputs.send(Input::Dialed(connection, connect(&address)));
+        let tls = self.host.tls.clone();
+        let dial = move || inputs.send(Input::Dialed(connection, connect(&address, tls.as_ref())));
         if let Err(error) = thread::Builder::new().name("dial".into()).spawn(dial) {
             self.network.dialed(connection, Err(error));
         }
@@ -370,21 +382,32 @@ fn event_of(connection: ConnectionID, change: Change) -> Event {
 
 /// Warns when this node's certificate is about to expire: once a day during the last 30 days, and
 /// once a minute after it has expired.
-#[derive(Default)]
-struct Certificate {
+pub(super) struct Certificate {
+    tls: Tls,
+    seconds_left: Gauge,
     checks: Interval,
     expires_soon: Interval,
     has_expired: Warning,
 }
 
 impl Certificate {
-    fn check(&mut self, now: Duration, tls: Option<&Tls>, metrics: &Metrics) {
+    pub(super) fn new(tls: Tls, metrics: &Metrics) -> Certificate {
+        Certificate {
+            tls,
+            seconds_left: metrics.certificate_left(),
+            checks: Interval::default(),
+            expires_soon: Interval::default(),
+            has_expired: Warning::default(),
+        }
+    }
+
+    fn check(&mut self, now: Duration) {
         if !self.checks.is_due(now, Duration::from_secs(5)) {
             return;
         }
-        let Some(expires_at) = tls.and_then(Tls::expires_at) else { return };
+        let Some(expires_at) = self.tls.expires_at() else { return };
         let left = expires_at.duration_since(SystemTime::now()).unwrap_or_default();
-        metrics.set_certificate_left(left);
+        self.seconds_left.set(left.as_secs() as f64);
         if left.is_zero() {
             let text = "the certificate of this node has expired, so it cannot open or accept \
                         connections: replace the file. This needs no restart";

@@ -139,5 +139,7 @@ fn the_page_explains_all_metrics() {
         documented.remove("little_raft_certificate_seconds_left"),
         "this node has no certificate"
     );
+    assert!(documented.remove("little_raft_peer_sent_bytes_total"), "this node has no peers");
+    assert!(documented.remove("little_raft_peer_received_bytes_total"));
     assert_eq!(documented, reported);
 }

@@ -10,9 +10,9 @@ use std::fs;
 /// The layers of each package, from the top. A module may import from its own layer and from those
 /// below.
 const PACKAGES: [(&str, &[&[&str]]); 2] = [
-    ("little_raft_node", &[&["lib"], &["runtime"], &["client"], &["net", "storage"]]),
+    ("crates/little_raft_node", &[&["lib"], &["runtime"], &["client"], &["net", "storage"]]),
     (
-        "little_raft_logic",
+        "crates/little_raft_logic",
         &[
             &["lib", "simulation"],
             &["server"],
@@ -28,7 +28,7 @@ const PACKAGES: [(&str, &[&[&str]]); 2] = [
 /// For each file of a package, the files that it imports from. A file is named by its path in
 /// `src`, without the extension.
 fn imports(package: &str) -> BTreeMap<String, BTreeSet<String>> {
-    let src = root().join("crates").join(package).join("src");
+    let src = root().join(package).join("src");
     let mut sources = BTreeMap::new();
     for path in files(&src, ".rs") {
         let name = path.strip_prefix(&src).unwrap().with_extension("");
@@ -85,6 +85,14 @@ fn no_module_imports_from_a_layer_above_it() {
                 assert!(!is_above, "{file} imports {import}, which is in a layer above it");
             }
         }
+    }
+}
+
+#[test]
+fn the_services_of_kv_know_nothing_of_its_ports() {
+    for (file, imports) in imports("kv") {
+        let uses_ports = imports.iter().any(|import| module_of(import) == "http");
+        assert!(!uses_ports || module_of(&file) == "http", "{file} imports from `http`");
     }
 }
 

@@ -46,9 +46,9 @@ impl Processes {
             for from in 0..nodes {
                 let inbound = processes.lines[&(from, to)].subscribe();
                 let outbound = processes.lines[&(to, from)].subscribe();
-                proxy.lines.insert((from + 1).to_string(), Lines { inbound, outbound });
+                proxy.lines.insert(from + 1, Lines { inbound, outbound });
             }
-            proxy.start();
+            proxy.start().await;
         }
         processes.run().await;
         processes

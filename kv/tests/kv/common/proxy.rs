@@ -1,24 +1,20 @@
-//! Streams between nodes that can be interrupted.
+//! Connections between nodes that can be interrupted.
 
-use futures_util::stream::{BoxStream, StreamExt};
-use kv::proto::etcdserverpb::Empty;
-use kv::proto::kv::node_client::NodeClient;
-use kv::proto::kv::node_server::{Node, NodeServer};
-use kv::proto::kv::{Envelope, StatusRequest, StatusResponse};
 use std::collections::BTreeMap;
-use tokio::sync::{mpsc, watch};
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::Server;
-use tonic::transport::server::TcpIncoming;
-use tonic::{Request, Response, Status, Streaming};
+use std::io;
+use std::sync::Arc;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::tcp::{ReadHalf, WriteHalf};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
 
 /// What happens to the messages from one node to another.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Line {
     Works,
-    /// Nothing arrives, but the stream stays open.
+    /// Nothing arrives, but the connection stays open.
     Hangs,
-    /// The stream ends, and there can be no new one.
+    /// The connection ends, and there can be no new one.
     IsBroken,
 }
 
@@ -27,7 +23,7 @@ pub(crate) struct Proxy {
     /// Where the node listens.
     pub(crate) node: String,
     /// By the id of the node that dials.
-    pub(crate) lines: BTreeMap<String, Lines>,
+    pub(crate) lines: BTreeMap<usize, Lines>,
 }
 
 /// Both directions between the node of a proxy and another one.
@@ -37,6 +33,17 @@ pub(crate) struct Lines {
     pub(crate) outbound: watch::Receiver<Line>,
 }
 
+/// How the first frame from a node begins, after its length. We only need to know who is dialing.
+#[derive(serde::Deserialize)]
+struct Handshake {
+    _kind_and_tag: [u8; 9],
+    _protocol_version: u16,
+    _variant: u8,
+    _cluster_name: String,
+    _cluster: Option<u64>,
+    node: usize,
+}
+
 impl Proxy {
     /// The address of the proxy of a node. In a configuration, the two can differ only in their
     /// hosts.
@@ -44,60 +51,53 @@ impl Proxy {
         node.replace("127.0.0.1", "127.0.0.2")
     }
 
-    /// Passes streams on until the test ends.
-    pub(crate) fn start(self) {
-        let incoming = TcpIncoming::bind(Proxy::address(&self.node).parse().unwrap()).unwrap();
-        let service = NodeServer::new(self).max_decoding_message_size(usize::MAX);
-        let server = Server::builder().add_service(service);
-        tokio::spawn(server.serve_with_incoming(incoming.with_nodelay(Some(true))));
+    /// Passes connections on until the test ends.
+    pub(crate) async fn start(self) {
+        let listener = TcpListener::bind(Proxy::address(&self.node)).await.unwrap();
+        let proxy = Arc::new(self);
+        tokio::spawn(async move {
+            while let Ok((outside, _)) = listener.accept().await {
+                tokio::spawn(proxy.clone().serve(outside));
+            }
+        });
+    }
+
+    async fn serve(self: Arc<Self>, mut outside: TcpStream) -> io::Result<()> {
+        let length = outside.read_u32_le().await?;
+        let mut frame = vec![0; length as usize];
+        outside.read_exact(&mut frame).await?;
+        let Handshake { node, .. } = postcard::from_bytes(&frame).unwrap();
+        let Lines { inbound, outbound } = self.lines[&node].clone();
+        if *inbound.borrow() == Line::IsBroken || *outbound.borrow() == Line::IsBroken {
+            return Ok(());
+        }
+        let mut inside = TcpStream::connect(&self.node).await?;
+        inside.set_nodelay(true)?;
+        outside.set_nodelay(true)?;
+        let (from_outside, to_outside) = outside.split();
+        let (from_inside, to_inside) = inside.split();
+        let first = [&length.to_le_bytes()[..], &frame].concat();
+        tokio::select! {
+            ended = pass_on(first, from_outside, to_inside, inbound) => ended,
+            ended = pass_on(Vec::new(), from_inside, to_outside, outbound) => ended,
+        }
     }
 }
 
-/// What arrives at the other end of a line.
-fn through(from: Streaming<Envelope>, line: watch::Receiver<Line>) -> ReceiverStream<Envelope> {
-    let (to, arriving) = mpsc::channel(1);
-    tokio::spawn(pass_on(from, to, line));
-    ReceiverStream::new(arriving)
-}
-
-/// Passes messages on until the line breaks.
+/// Passes on `bytes`, and then whatever arrives, until the line breaks or the connection ends.
 async fn pass_on(
-    mut from: Streaming<Envelope>, to: mpsc::Sender<Envelope>, mut line: watch::Receiver<Line>,
-) {
-    while let Ok(Some(message)) = from.message().await {
+    mut bytes: Vec<u8>, mut from: ReadHalf<'_>, mut to: WriteHalf<'_>,
+    mut line: watch::Receiver<Line>,
+) -> io::Result<()> {
+    bytes.reserve(64 << 10);
+    while !bytes.is_empty() || from.read_buf(&mut bytes).await? > 0 {
         let works =
             line.wait_for(|line| *line != Line::Hangs).await.is_ok_and(|line| *line == Line::Works);
-        if !works || to.send(message).await.is_err() {
-            return;
+        if !works {
+            break;
         }
+        to.write_all(&bytes).await?;
+        bytes.clear();
     }
-}
-
-#[tonic::async_trait]
-impl Node for Proxy {
-    type ExchangeStream = BoxStream<'static, Result<Envelope, Status>>;
-
-    async fn exchange(
-        &self, request: Request<Streaming<Envelope>>,
-    ) -> Result<Response<Self::ExchangeStream>, Status> {
-        let from = request.metadata().get("kv-from").unwrap().to_str().unwrap();
-        let Lines { inbound, outbound } = self.lines[from].clone();
-        if *inbound.borrow() == Line::IsBroken || *outbound.borrow() == Line::IsBroken {
-            return Err(Status::unavailable("the line is broken"));
-        }
-        let node = NodeClient::connect(format!("http://{}", self.node)).await;
-        let mut node = node.map_err(|_| Status::unavailable("the node does not run"))?;
-        let (metadata, extensions, messages) = request.into_parts();
-        let request = Request::from_parts(metadata, extensions, through(messages, inbound));
-        let replies = node.exchange(request).await?.into_inner();
-        Ok(Response::new(through(replies, outbound).map(Ok).boxed()))
-    }
-
-    async fn ping(&self, _: Request<Empty>) -> Result<Response<Empty>, Status> {
-        Err(Status::unimplemented("only messages pass this proxy"))
-    }
-
-    async fn status(&self, _: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
-        Err(Status::unimplemented("only messages pass this proxy"))
-    }
+    Ok(())
 }

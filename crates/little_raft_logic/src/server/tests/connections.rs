@@ -7,7 +7,7 @@ use crate::fsm::shared::Shared;
 use crate::proto::frame::{Code, ConnectionID, Frame, Kind, Origin, write_frame};
 use crate::server::admission::{Admission, Need};
 use crate::server::forwarder::Forwarder;
-use crate::server::io::{Action, Outbox, Party};
+use crate::server::io::{Action, Allowed, Outbox, Party};
 use crate::server::watchdog::Watchdog;
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ fn connections() -> (Outbox, Budget) {
     let budget = Budget::new(8 * MB);
     let mut io = Outbox::new(budget.clone());
     for id in [ANN, BOB, CARL, LEADER, FOLLOWER] {
-        io.open(id, String::new(), true);
+        io.open(id, String::new(), Allowed::BOTH);
         io.set_party(id, if id % 2 == 0 { Party::Client } else { Party::Peer });
     }
     (io, budget)
@@ -374,7 +374,7 @@ mod watchdog {
         }
 
         // An operator who connects now must be able to get the status.
-        node.io.open(CARL, String::new(), true);
+        node.io.open(CARL, String::new(), Allowed::BOTH);
         node.io.set_party(CARL, Party::Client);
         node.tick_after(SECOND);
         assert_eq!(done(&mut node.io), []);

@@ -21,7 +21,7 @@ use crate::proto::log::{Command, SessionCall, SnapshotFile};
 use crate::proto::message::{AdminRequest, BootstrapRequest, Chunk, Consistency, Fetch, Query};
 use crate::proto::status::NodeStatus;
 use crate::server::identity::Stored;
-use crate::server::io::{Action, DiskUsage, Event};
+use crate::server::io::{Action, Allowed, DiskUsage, Event};
 use crate::server::{Phase, Server};
 use crate::time::Now;
 use little_raft::Index;
@@ -446,7 +446,10 @@ impl Rig {
         self.ends.extend([(from, to), (to, from)]);
         self.inputs.extend([(from, Vec::new()), (to, Vec::new())]);
         let remote = address(from.host);
-        self.event(host, Event::Accepted { connection: to.connection, remote, may_be_peer: true });
+        self.event(
+            host,
+            Event::Accepted { connection: to.connection, remote, allowed: Allowed::BOTH },
+        );
     }
 
     /// Sends whole frames from one end of a connection.

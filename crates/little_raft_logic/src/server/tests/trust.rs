@@ -5,7 +5,7 @@ use crate::proto::frame::{Code, Kind};
 use crate::proto::handshake::{Handshake, PeerInfo};
 use crate::proto::log::{Command, IdempotencyKey, SessionCall};
 use crate::proto::message::{AdminRequest, PeerMessage};
-use crate::server::io::Event;
+use crate::server::io::{Allowed, Event};
 
 fn is_open(rig: &Rig, host: usize, end: End) -> bool {
     rig.far_end(end).is_some_and(|far| rig.server(host).io.is_open(far.connection))
@@ -73,7 +73,20 @@ fn a_connection_with_the_certificate_of_a_client_cannot_be_a_node() {
     Handshake::Peer(Box::new(rig.server(2).peers.own().clone())).write(&mut handshake);
     let end = rig.open(1);
     let connection = rig.far_end(end).unwrap().connection;
-    rig.event(1, Event::Accepted { connection, remote: String::new(), may_be_peer: false });
+    rig.event(1, Event::Accepted { connection, remote: String::new(), allowed: Allowed::CLIENT });
+    rig.send(end, &handshake);
+    rig.settle();
+    assert!(!is_open(&rig, 1, end));
+}
+
+#[test]
+fn a_connection_to_a_port_for_nodes_cannot_be_a_client() {
+    let mut rig = Rig::cluster(1);
+    let mut handshake = Vec::new();
+    Handshake::Client.write(&mut handshake);
+    let end = rig.open(1);
+    let connection = rig.far_end(end).unwrap().connection;
+    rig.event(1, Event::Accepted { connection, remote: String::new(), allowed: Allowed::PEER });
     rig.send(end, &handshake);
     rig.settle();
     assert!(!is_open(&rig, 1, end));
