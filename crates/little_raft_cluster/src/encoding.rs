@@ -2,7 +2,8 @@
 //! by [`little_raft_disk::encoding`].
 
 use crate::Error;
-use little_raft_disk::encoding::{self, MAX_DEPTH, round_trip};
+use little_raft::Snapshot;
+use little_raft_disk::encoding::{self, MAX_DEPTH, MAX_SNAPSHOT_DEPTH, round_trip};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -39,6 +40,16 @@ pub(crate) fn measure<T: Serialize + DeserializeOwned>(transition: &T) -> Result
         Err(encoding::Error::TooDeep) => Err(Error::TooDeep),
         Err(_) => Err(Error::Unreadable),
     }
+}
+
+/// Says why a snapshot must not be given to the storage, if there is a reason.
+pub(crate) type CheckSnapshot<D> = fn(&Snapshot<D>) -> Result<(), encoding::Error>;
+
+/// The [`CheckSnapshot`] for a [`DiskStorage`](little_raft_disk::DiskStorage).
+pub(crate) fn check_snapshot<D: Serialize + DeserializeOwned>(
+    snapshot: &Snapshot<D>,
+) -> Result<(), encoding::Error> {
+    round_trip(snapshot, MAX_SNAPSHOT_DEPTH).map(drop)
 }
 
 /// Returns the encoded size of a value in bytes without allocating, or 0 if it cannot be encoded.

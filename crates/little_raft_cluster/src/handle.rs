@@ -5,7 +5,7 @@
 //! waits for that report or for the timeout. Transitions and reads go through `hosted`, and
 //! membership changes and leadership transfers go through the [`Endpoint`].
 
-use crate::encoding::{STACK_BYTES, measure};
+use crate::encoding::{CheckSnapshot, STACK_BYTES, check_snapshot, measure};
 use crate::endpoint::receive;
 use crate::founders::check_founders;
 use crate::hosted::{Hosted, Shared};
@@ -128,6 +128,9 @@ where
     /// address, and it should include the founders. The replica learns the addresses of later
     /// members by itself.
     ///
+    /// If a snapshot cannot be stored, because its type cannot be read back or it is nested too
+    /// deeply, the replica logs an error and carries on without compacting its log.
+    ///
     /// # Errors
     /// Fails if [`DiskStorage::open`], [`TcpNetwork::bind`] or [`start`](Self::start) fails, if
     /// this replica is missing from `addresses`, or if the founders differ from those of the first
@@ -155,7 +158,7 @@ where
         for (id, address) in addresses {
             network.set_peer(id, address);
         }
-        Handle::start(config, endpoint, storage, machine, T::default())
+        Handle::spawn(config, endpoint, storage, machine, T::default(), check_snapshot)
     }
 
     /// Starts a replica on any network and any storage, and returns once it has loaded the storage.
@@ -175,16 +178,27 @@ where
     where
         T: Serialize + DeserializeOwned,
     {
+        Handle::spawn(config, endpoint, storage, machine, noop, |_| Ok(()))
+    }
+
+    fn spawn(
+        config: Config, endpoint: Endpoint<T, D>, storage: impl Storage<T, D> + 'static,
+        machine: S, noop: T, check_snapshot: CheckSnapshot<D>,
+    ) -> io::Result<Self>
+    where
+        T: Serialize + DeserializeOwned,
+    {
         let id = endpoint.id();
         let remote = endpoint.remote();
         let recv_msg = endpoint.notifications();
         let (notify, recv_transition) = bounded(1);
         let shared = Arc::new(Shared::new(machine, measure, notify));
+        let hosted = Hosted::new(shared.clone(), noop.clone(), check_snapshot);
         let mut replica = Replica::new(
             id,
             config.founders.iter().copied().filter(|founder| *founder != id).collect(),
             Arc::new(std::sync::Mutex::new(endpoint)),
-            Arc::new(std::sync::Mutex::new(Hosted::new(shared.clone(), noop.clone()))),
+            Arc::new(std::sync::Mutex::new(hosted)),
             noop,
             config.heartbeat_timeout,
             config.election_timeout_range,
@@ -295,9 +309,10 @@ where
     /// the same [`Config`] as the others.
     ///
     /// # Errors
-    /// The same as for [`change_members`](Self::change_members). After [`Error::Timeout`], the
-    /// replica may still be catching up as a learner. [`Error::Removed`] means that somebody
-    /// removed it in the meantime. The call is always safe to repeat.
+    /// The same as for [`change_members`](Self::change_members). After any error, even a
+    /// [definite](Error::is_definite) one, the replica may have become a learner already.
+    /// [`Error::Removed`] means that somebody removed it in the meantime. The call is always safe
+    /// to repeat.
     pub fn add_voter(&self, id: ReplicaID) -> Result<(), Error> {
         let deadline = self.config.deadline();
         self.edit_members(deadline, |members| {
@@ -479,8 +494,13 @@ impl<S, T: StateMachineTransition, D> Handle<S, T, D> {
     ///
     /// # Errors
     /// If the replica stopped by itself, because its storage failed or the state machine panicked.
-    /// The same error was logged when it happened.
+    /// The same error was logged when it happened. Inside a closure that is looking at this
+    /// replica's state, the call fails with [`io::ErrorKind::Deadlock`] instead of waiting.
     pub fn wait_until_stopped(&self) -> io::Result<()> {
+        if self.ending.get().is_none() && self.shared.is_held_by_this_thread() {
+            let error = "the replica cannot stop before the closure that waits for it has returned";
+            return Err(io::Error::new(io::ErrorKind::Deadlock, error));
+        }
         match self.ending.wait() {
             Ok(()) => Ok(()),
             Err(error) => Err(io::Error::new(error.kind(), error.to_string())),

@@ -6,7 +6,7 @@
 //! that shares two things with the callers, each behind a mutex of its own: the user's state
 //! machine, and the [`Queues`], which are only ever locked for a moment.
 
-use crate::encoding::{BATCH_BYTES, Measure};
+use crate::encoding::{BATCH_BYTES, CheckSnapshot, Measure};
 use crossbeam_channel::Sender;
 use little_raft::TransitionAbandonedReason::ConflictWithLeader;
 use little_raft::{ReadState, Snapshot, StateMachine, StateMachineTransition};
@@ -161,8 +161,9 @@ impl<S, T: StateMachineTransition> Shared<S, T> {
 
 /// The state machine as the replica sees it. It forwards every call to the user's state machine,
 /// and mixes in the transitions and reads of the handle's callers.
-pub(crate) struct Hosted<S, T: StateMachineTransition> {
+pub(crate) struct Hosted<S, T: StateMachineTransition, D> {
     shared: Arc<Shared<S, T>>,
+    check_snapshot: CheckSnapshot<D>,
     /// We need an ID for the reads of our callers that cannot clash with one of the user's, and the
     /// ID of the no-op is the only such ID that we know. One is enough, because reads end in order.
     noop: T,
@@ -171,9 +172,23 @@ pub(crate) struct Hosted<S, T: StateMachineTransition> {
     has_skipped_poll: bool,
 }
 
-impl<S, T: StateMachineTransition> Hosted<S, T> {
-    pub(crate) fn new(shared: Arc<Shared<S, T>>, noop: T) -> Self {
-        Hosted { shared, noop, has_skipped_poll: false }
+impl<S, T: StateMachineTransition, D> Hosted<S, T, D> {
+    pub(crate) fn new(
+        shared: Arc<Shared<S, T>>, noop: T, check_snapshot: CheckSnapshot<D>,
+    ) -> Self {
+        Hosted { shared, check_snapshot, noop, has_skipped_poll: false }
+    }
+
+    /// Keeps a snapshot that cannot be stored from reaching the storage. All replicas have the same
+    /// state, so they would all stop, and again after every restart. We label such a snapshot as
+    /// empty instead, which makes the replica ignore it and keep its log.
+    fn screen(&self, mut snapshot: Snapshot<D>) -> Snapshot<D> {
+        if let Err(error) = (self.check_snapshot)(&snapshot) {
+            log::error!("the log keeps growing, because a snapshot cannot be stored: {error}");
+            snapshot.last_included_index = 0;
+            snapshot.last_included_term = 0;
+        }
+        snapshot
     }
 
     /// Asks the user's state machine for what it has queued, unless a reader has it locked. If we
@@ -185,7 +200,7 @@ impl<S, T: StateMachineTransition> Hosted<S, T> {
     }
 }
 
-impl<S, T, D> StateMachine<T, D> for Hosted<S, T>
+impl<S, T, D> StateMachine<T, D> for Hosted<S, T, D>
 where
     S: StateMachine<T, D>,
     T: StateMachineTransition,
@@ -262,7 +277,8 @@ where
     }
 
     fn create_snapshot(&mut self, last_index: usize, last_term: usize) -> Snapshot<D> {
-        self.shared.machine.lock().create_snapshot(last_index, last_term)
+        let snapshot = self.shared.machine.lock().create_snapshot(last_index, last_term);
+        self.screen(snapshot)
     }
 
     fn get_finished_snapshot(&mut self) -> Option<Snapshot<D>> {
@@ -271,7 +287,9 @@ where
         if take(&mut self.has_skipped_poll) {
             self.shared.notify();
         }
-        machine.get_finished_snapshot()
+        let snapshot = machine.get_finished_snapshot()?;
+        drop(machine);
+        Some(self.screen(snapshot))
     }
 
     fn set_snapshot(&mut self, snapshot: Snapshot<D>) {

@@ -2,7 +2,7 @@
 
 use crate::{ChannelNetwork, Command, Config, Error, Handle, MemoryStorage, Plain, State};
 use little_raft::{LogUpdate, ReplicaID, StateMachine, StateMachineTransition, Storage};
-use little_raft_disk::encoding::{MAX_DEPTH, round_trip};
+use little_raft_disk::encoding::{MAX_DEPTH, MAX_SNAPSHOT_DEPTH, round_trip};
 use serde::{Serialize, de::DeserializeOwned};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Debug};
@@ -40,7 +40,7 @@ where
         let mut cluster = TestCluster::start(config, new_machine, Command::default());
         // A short test may end before a snapshot has been taken of its final state.
         cluster.final_check = |Plain(state)| {
-            if let Err(error) = round_trip(state, MAX_DEPTH) {
+            if let Err(error) = round_trip(state, MAX_SNAPSHOT_DEPTH - 1) {
                 panic!("the state could not be stored in a snapshot: {error}");
             }
         };

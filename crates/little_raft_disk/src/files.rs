@@ -163,7 +163,9 @@ pub(crate) fn explain(error: io::Error, action: &str, path: &Path) -> io::Error 
 /// The error for a file that is damaged or incomplete at `offset`.
 pub(crate) fn corrupt(path: &Path, offset: usize) -> io::Error {
     let path = path.display();
-    let message = format!("{path} is corrupt at byte {offset}: replace this replica");
+    let message = format!(
+        "{path} is corrupt at byte {offset}, or comes from another directory: replace this replica"
+    );
     io::Error::new(ErrorKind::InvalidData, message)
 }
 

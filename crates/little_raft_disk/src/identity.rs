@@ -11,6 +11,7 @@
 //! the CRC-32 of the lines before it. The file is written once, and never changes.
 
 use crate::files::{explain, write_atomically};
+use crate::segment::Segment;
 use little_raft_protocol::Identity;
 use std::fs;
 use std::io::{self, ErrorKind, Write};
@@ -34,8 +35,10 @@ pub(crate) fn check_unused(dir: &Path) -> io::Result<()> {
     // An interrupted `create` leaves the first two, and a new file system has the third.
     let harmless = ["lock", TEMPORARY_NAME, "lost+found"];
     for file in fs::read_dir(dir).map_err(|error| explain(error, "read", dir))? {
-        let name = file?.file_name();
-        if !harmless.iter().any(|harmless| name == *harmless) {
+        let file = file?;
+        // An interrupted `create` may also leave the first segment, but with nothing in it.
+        let is_empty_log = file.path() == Segment::path(dir, 1) && file.metadata()?.len() == 0;
+        if !is_empty_log && !harmless.iter().any(|name| file.file_name() == *name) {
             let message = format!(
                 "cannot create a replica in {}, because it is not empty: open it instead, or choose \
                  another directory",

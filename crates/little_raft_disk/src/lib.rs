@@ -43,11 +43,11 @@ pub use files::{create_dir, private_file, sync_dir, write_atomically};
 pub use identity::read_identity;
 pub use little_raft_protocol::{ClusterID, Identity};
 
-use encoding::MAX_DEPTH;
+use encoding::{MAX_DEPTH, MAX_SNAPSHOT_DEPTH};
 use files::{Lock, corrupt, explain, lock_dir, lock_for_reading, numbered_files};
 use identity::{check_owner, check_unused, write_identity};
 use little_raft::{Entry, Index, LogUpdate, ReplicaID, Snapshot, Storage};
-use record::{CorruptAt, read_record, write_record};
+use record::{CorruptAt, Owner, read_record, write_record};
 use segment::{Access, Segment};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::collections::{BTreeMap, VecDeque};
@@ -76,6 +76,11 @@ pub fn create(dir: impl AsRef<Path>, cluster: ClusterID, replica: ReplicaID) -> 
     check_unused(dir)?;
     let _lock = lock_dir(dir)?;
     check_unused(dir)?;
+    // A directory has a segment from the very start, so one without any has lost its log.
+    let first = Segment::path(dir, 1);
+    let file = private_file().write(true).create(true).truncate(false).open(&first);
+    file.and_then(|file| file.sync_all()).map_err(|error| explain(error, "create", &first))?;
+    sync_dir(dir)?;
     write_identity(dir, Identity { cluster, replica })
 }
 
@@ -85,6 +90,7 @@ pub fn create(dir: impl AsRef<Path>, cluster: ClusterID, replica: ReplicaID) -> 
 pub struct DiskStorage<T, D = Vec<u8>> {
     dir: PathBuf,
     identity: Identity,
+    owner: Owner,
     /// Held while the directory is in use.
     _lock: Option<Lock>,
     segment_size: u64,
@@ -136,6 +142,7 @@ impl<T, D> DiskStorage<T, D> {
             _lock: lock,
             dir,
             identity,
+            owner: Owner::of(identity),
             segment_size: SEGMENT_SIZE,
             segments: VecDeque::new(),
             next_record: 1,
@@ -155,7 +162,7 @@ impl<T, D> DiskStorage<T, D> {
             return Err(corrupt(&previous.path, previous.end as usize));
         }
         let mut segment = Segment::open(&self.dir, number, access)?;
-        let records = segment.read()?;
+        let records = segment.read(self.owner)?;
         self.next_record = number + records.len() as u64;
         Ok((segment, records))
     }
@@ -200,7 +207,7 @@ impl<T, D> DiskStorage<T, D> {
         let write = || {
             let mut file =
                 BufWriter::new(private_file().write(true).create(true).truncate(true).open(&path)?);
-            write_record(&mut file, self.next_record, content)?;
+            write_record(&mut file, self.owner, self.next_record, content)?;
             file.into_inner()?.sync_all()
         };
         write().map_err(|error| explain(error, "write", &path))?;
@@ -211,7 +218,7 @@ impl<T, D> DiskStorage<T, D> {
     fn read_snapshot(&self, number: u64) -> io::Result<Vec<u8>> {
         let path = self.snapshot_path(number);
         let bytes = fs::read(&path).map_err(|error| explain(error, "read", &path))?;
-        match read_record(&bytes, 0, number) {
+        match read_record(&bytes, 0, self.owner, number) {
             Ok(Some(record)) => Ok(record.content),
             Ok(None) => Err(corrupt(&path, 0)),
             Err(CorruptAt(offset)) => Err(corrupt(&path, offset)),
@@ -252,18 +259,19 @@ where
         }
         let snapshot = update.snapshot.take();
         if let Some(snapshot) = &snapshot {
-            self.write_snapshot(&encode_readable(snapshot, "the snapshot")?)?;
+            self.write_snapshot(&encode_readable(snapshot, MAX_SNAPSHOT_DEPTH, "the snapshot")?)?;
         }
         let last = last_index(&update);
         let base = update.base.index;
-        let record = encode_readable(&Payload { snapshot: self.snapshot, update }, "a transition")?;
+        let payload = Payload { snapshot: self.snapshot, update };
+        let record = encode_readable(&payload, MAX_DEPTH, "a transition")?;
         if self.segments.back().is_none_or(|segment| segment.end >= self.segment_size) {
             self.begin_segment()?;
         }
         let Some(segment) = self.segments.back_mut() else {
             return Err(io::Error::other("there is no segment to write to"));
         };
-        segment.append(self.next_record, &record, self.segment_size / 64)?;
+        segment.append(self.owner, self.next_record, &record, self.segment_size / 64)?;
         segment.max_index = segment.max_index.max(last);
         self.next_record += 1;
         self.base = base;
@@ -307,9 +315,8 @@ impl<T: DeserializeOwned, D: DeserializeOwned> DiskStorage<T, D> {
         }
         // A snapshot is written just before its record, so a crash can leave it one record ahead of
         // the log. If it is further ahead, the records in between are lost.
-        if let Some(&number) = numbered_files(&self.dir, "snapshot")?.last()
-            && number > self.next_record
-        {
+        let snapshot = numbered_files(&self.dir, "snapshot")?.pop();
+        if self.segments.is_empty() || snapshot.is_some_and(|number| number > self.next_record) {
             let dir = self.dir.display();
             let message = format!("{dir} has lost the end of its log: replace this replica");
             return Err(io::Error::new(ErrorKind::InvalidData, message));
@@ -349,8 +356,10 @@ fn last_index<T, D>(update: &LogUpdate<T, D>) -> Index {
 }
 
 /// Encodes a value, and proves that we will be able to decode it again.
-fn encode_readable<V: Serialize + DeserializeOwned>(value: &V, what: &str) -> io::Result<Vec<u8>> {
-    let (bytes, _) = encoding::round_trip(value, MAX_DEPTH).map_err(|error| {
+fn encode_readable<V: Serialize + DeserializeOwned>(
+    value: &V, max_depth: usize, what: &str,
+) -> io::Result<Vec<u8>> {
+    let (bytes, _) = encoding::round_trip(value, max_depth).map_err(|error| {
         let message = format!("{what} was not written, and the log is intact: {error}");
         io::Error::new(ErrorKind::InvalidInput, message)
     })?;

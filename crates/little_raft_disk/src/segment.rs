@@ -1,7 +1,9 @@
 //! A segment is one file of the log. It holds consecutive records, and is named after the first.
 
 use crate::files::{corrupt, explain, private_file, sync_dir};
-use crate::record::{CorruptAt, SECTOR, latest_record, read_record, record_length, write_record};
+use crate::record::{
+    CorruptAt, Owner, SECTOR, latest_record, read_record, record_length, write_record,
+};
 use little_raft::Index;
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -62,9 +64,11 @@ impl Segment {
 
     /// Appends a record and makes it durable. If the record does not fit, we extend the file by an
     /// extra `growth` bytes, because an fsync is slower when the file's length has changed.
-    pub(crate) fn append(&mut self, number: u64, content: &[u8], growth: u64) -> io::Result<()> {
+    pub(crate) fn append(
+        &mut self, owner: Owner, number: u64, content: &[u8], growth: u64,
+    ) -> io::Result<()> {
         let mut bytes = Vec::with_capacity(record_length(content));
-        write_record(&mut bytes, number, content)?;
+        write_record(&mut bytes, owner, number, content)?;
         let end = self.end + bytes.len() as u64;
         let zeros = if end > self.length { growth } else { 0 };
         self.write(self.end, &bytes, zeros).map_err(|error| explain(error, "write", &self.path))?;
@@ -75,13 +79,13 @@ impl Segment {
     }
 
     /// Reads all records. Only the last one may be torn.
-    pub(crate) fn read(&mut self) -> io::Result<Vec<Vec<u8>>> {
+    pub(crate) fn read(&mut self, owner: Owner) -> io::Result<Vec<Vec<u8>>> {
         let bytes = fs::read(&self.path).map_err(|error| explain(error, "read", &self.path))?;
         let mut records = Vec::new();
         let mut number = self.first_record;
         let mut end = 0;
         loop {
-            let record = read_record(&bytes, end, number);
+            let record = read_record(&bytes, end, owner, number);
             let record = record.map_err(|CorruptAt(offset)| corrupt(&self.path, offset))?;
             let Some(record) = record else { break };
             records.push(record.content);
@@ -89,7 +93,7 @@ impl Segment {
             end = record.end;
             number += 1;
         }
-        let latest = latest_record(&bytes, end);
+        let latest = latest_record(&bytes, end, owner);
         if latest > number {
             return Err(corrupt(&self.path, end));
         }

@@ -9,11 +9,12 @@ use little_raft_disk::{ClusterID, DiskStorage, Identity};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Barrier;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::{Arc, Barrier};
 use std::time::Duration;
 use std::{io, thread};
+use test_support::free_address;
 
 #[test]
 fn a_panic_in_a_closure_reaches_its_caller_and_the_replica_carries_on() {
@@ -31,6 +32,16 @@ fn a_panic_in_a_closure_reaches_its_caller_and_the_replica_carries_on() {
         assert!(catch_unwind(AssertUnwindSafe(call)).is_err());
         assert_eq!(replica.submit(1), Ok(count));
     }
+}
+
+#[test]
+fn a_closure_that_stops_its_replica_does_not_wait_for_itself() {
+    let replica = Arc::new(alone(MemoryStorage::default()).unwrap());
+    replica.wait_for(|status| status.applied == 1).unwrap();
+    let inner = replica.clone();
+    let result = replica.submit_then(1, move |_| inner.stop().map_err(|error| error.kind()));
+    assert_eq!(result, Ok(Err(io::ErrorKind::Deadlock)));
+    replica.wait_until_stopped().unwrap();
 }
 
 type Update = LogUpdate<Add, Sum>;
@@ -184,6 +195,24 @@ impl State for Documents {
 fn a_test_cluster_catches_a_state_that_cannot_be_read_back_even_after_one_command() {
     let cluster = TestCluster::of(Documents::default(), 1);
     cluster.submit(Change::Text("a letter".into())).unwrap();
+}
+
+#[test]
+fn a_replica_keeps_its_log_and_carries_on_if_its_state_cannot_be_read_back() {
+    keep_warnings();
+    let dir = tempfile::tempdir().unwrap();
+    little_raft_disk::create(&dir, ClusterID::random(), 1).unwrap();
+    for start in 1..=2 {
+        let machine = Plain(Documents::default());
+        let replica =
+            Handle::open(Config::new([1], 2), &dir, [(1, free_address())], machine).unwrap();
+        replica.wait_for(|status| status.leader == Some(1)).unwrap();
+        for _ in 0..5 {
+            assert_eq!(replica.submit(Change::Text("a letter".into())), Ok(()));
+        }
+        assert_eq!(replica.read(|Plain(Documents(documents))| documents.len()), Ok(5 * start));
+    }
+    assert!(warnings_with("the log keeps growing, because a snapshot cannot be stored") > 0);
 }
 
 #[test]

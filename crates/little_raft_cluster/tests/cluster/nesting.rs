@@ -2,8 +2,9 @@
 
 use crate::tcp::{frame, handshake, identity};
 use crate::{DEADLINE, Outbox, keep_warnings, wait_until, warnings_with};
-use little_raft::{Body, Entry, LogId, Message};
+use little_raft::{Body, Entry, LogId, Message, Snapshot};
 use little_raft_cluster::{Command, Config, Error, Handle, TestCluster, create};
+use little_raft_disk::encoding::{MAX_DEPTH, MAX_SNAPSHOT_DEPTH, round_trip};
 use serde::{Deserialize, Serialize};
 use std::io::Write;
 use std::net::TcpStream;
@@ -28,6 +29,16 @@ fn a_command_that_is_nested_too_deeply_is_refused() {
     // `Command` adds two levels.
     assert_eq!(cluster.submit(filter(127)), Err(Error::TooDeep));
     assert_eq!(cluster.submit(filter(126)), Ok(()));
+}
+
+#[test]
+fn the_deepest_snapshot_that_can_be_stored_fits_into_a_message() {
+    let data = filter(MAX_SNAPSHOT_DEPTH - 1);
+    let snapshot = Snapshot { last_included_index: 1, last_included_term: 1, data };
+    assert!(round_trip(&snapshot, MAX_SNAPSHOT_DEPTH).is_ok());
+    let body =
+        Body::InstallSnapshot { snapshot, membership: Arc::default(), sent_at: Duration::ZERO };
+    assert!(round_trip(&Message::<(), Filter>::new(2, 1, 1, body), MAX_DEPTH).is_ok());
 }
 
 /// A message from leader 2 that commits one entry, which holds a filter with this many levels.

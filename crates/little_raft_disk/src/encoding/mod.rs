@@ -22,6 +22,10 @@ use std::fmt;
 /// each level on the default stack of a thread.
 pub const MAX_DEPTH: usize = 256;
 
+/// How deeply a snapshot may be nested. This leaves room for the message that carries it to a
+/// follower, so that whatever we store can also be sent.
+pub const MAX_SNAPSHOT_DEPTH: usize = MAX_DEPTH - 8;
+
 /// Why a value cannot be encoded or decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -35,7 +39,8 @@ pub enum Error {
 /// Encodes a value. This does not prove that it can be decoded.
 ///
 /// # Errors
-/// If the value cannot be serialized, or is nested far more deeply than [`MAX_DEPTH`].
+/// If the value cannot be serialized, skips a field, or is nested far more deeply than
+/// [`MAX_DEPTH`].
 pub fn encode(value: &impl Serialize) -> Result<Vec<u8>, Error> {
     // A type may count its levels differently on the way out than on the way in, and whatever we
     // have decoded we must be able to encode. So this limit is lax, and only protects the stack.

@@ -1,11 +1,12 @@
 //! Checks the depth of a value before it is serialized, with a serializer that writes nothing and
-//! gives up as soon as it is too far down.
+//! gives up as soon as it is too far down. It also refuses a value that skips one of its fields.
+//! Postcard would read the next field in its place, and with bad luck, that succeeds.
 
 use super::Error;
 use serde::ser::{self, Serialize, Serializer};
 use std::fmt::Display;
 
-/// Fails if the value has more than this many levels.
+/// Fails if the value has more than this many levels, or skips a field.
 pub(super) fn check(value: &impl Serialize, levels: usize) -> Result<(), Error> {
     value.serialize(Probe { levels })
 }
@@ -60,7 +61,7 @@ macro_rules! containers {
 
 /// The traits through which those parts arrive.
 macro_rules! parts {
-    ($($kind:ident { $($method:ident($($type:ty)?))* })*) => {$(
+    ($($kind:ident { $($method:ident($($type:ty)?))* $(, refuse $skip:ident)? })*) => {$(
         impl ser::$kind for Probe {
             type Ok = ();
             type Error = Error;
@@ -70,6 +71,10 @@ macro_rules! parts {
             ) -> Result<(), Error> {
                 self.enter(part)
             })*
+
+            $(fn $skip(&mut self, _: &'static str) -> Result<(), Error> {
+                Err(Error::Unreadable)
+            })?
 
             fn end(self) -> Result<(), Error> {
                 Ok(())
@@ -118,8 +123,8 @@ parts! {
     SerializeSeq { serialize_element() }
     SerializeMap { serialize_key() serialize_value() }
     SerializeTuple { serialize_element() }
-    SerializeStruct { serialize_field(&'static str) }
+    SerializeStruct { serialize_field(&'static str), refuse skip_field }
     SerializeTupleStruct { serialize_field() }
     SerializeTupleVariant { serialize_field() }
-    SerializeStructVariant { serialize_field(&'static str) }
+    SerializeStructVariant { serialize_field(&'static str), refuse skip_field }
 }

@@ -60,3 +60,16 @@ fn types_see_the_same_format_as_without_the_limit() {
     assert_eq!(copy, value);
     assert_eq!(bytes, postcard::to_stdvec(&value).unwrap());
 }
+
+#[test]
+fn a_value_that_skips_a_field_is_not_encoded() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Note {
+        #[serde(skip_serializing_if = "Option::is_none")]
+        priority: Option<u8>,
+        text: Vec<u8>,
+    }
+
+    assert_eq!(encode(&Note { priority: None, text: Vec::new() }), Err(Error::Unreadable));
+    assert!(round_trip(&Note { priority: Some(1), text: Vec::new() }, MAX_DEPTH).is_ok());
+}

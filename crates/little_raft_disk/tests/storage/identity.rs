@@ -6,7 +6,7 @@ use little_raft::{Snapshot, Storage};
 use little_raft_disk::{ClusterID, DiskStorage, Identity, read_identity};
 use std::fs;
 use std::io::ErrorKind;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 fn open_error(dir: impl AsRef<Path>, identity: Identity) -> ErrorKind {
     DiskStorage::<String>::open(dir, identity).expect_err("it must be refused").kind()
@@ -45,6 +45,7 @@ fn an_interrupted_create_can_be_repeated() {
     let dir = empty_dir();
     fs::write(dir.path().join("lock"), "").unwrap();
     fs::write(dir.path().join("identity.new"), "little_ra").unwrap();
+    fs::write(dir.path().join("000000000001.segment"), "").unwrap();
     create(&dir).unwrap();
     assert_eq!(read_identity(&dir).unwrap(), identity());
 }
@@ -82,7 +83,7 @@ fn a_replica_leaves_a_directory_alone_that_has_taken_the_place_of_its_own() {
     fs::rename(&dir, parent.path().join("old")).unwrap();
     little_raft_disk::create(&dir, ClusterID::random(), 1).unwrap();
     assert_eq!(storage.persist(with_snapshot()).unwrap_err().kind(), ErrorKind::InvalidInput);
-    assert!(read_files(&dir).is_empty());
+    assert!(read_files(&dir).values().all(Vec::is_empty));
 }
 
 #[test]
@@ -96,4 +97,38 @@ fn a_snapshot_without_its_log_is_not_a_first_start() {
     fs::remove_file(dir.path().join("000000000001.segment")).unwrap();
     assert_eq!(load(dir.path()).unwrap_err().kind(), ErrorKind::InvalidData);
     assert_eq!(read_files(dir.path()).len(), 1, "the snapshot is still there");
+}
+
+/// Writes a vote to the log in this directory, and returns the path of its segment.
+fn vote(dir: &Path) -> PathBuf {
+    let mut storage = DiskStorage::open(dir, read_identity(dir).unwrap()).unwrap();
+    storage.load().unwrap();
+    storage.persist(next_vote(&None)).unwrap();
+    dir.join("000000000001.segment")
+}
+
+#[test]
+fn an_identity_without_a_log_is_not_a_first_start() {
+    let dir = new_dir();
+    fs::remove_file(vote(dir.path())).unwrap();
+    assert_eq!(load(dir.path()).unwrap_err().kind(), ErrorKind::InvalidData);
+}
+
+#[test]
+fn a_log_without_an_identity_is_not_adopted_by_a_new_replica() {
+    let dir = new_dir();
+    vote(dir.path());
+    fs::remove_file(dir.path().join("identity")).unwrap();
+    assert_eq!(create(&dir).unwrap_err().kind(), ErrorKind::AlreadyExists);
+}
+
+#[test]
+fn a_segment_of_another_replica_or_cluster_is_refused() {
+    for (cluster, replica) in [(identity().cluster, 2), (ClusterID::from(8), 1)] {
+        let other = empty_dir();
+        little_raft_disk::create(&other, cluster, replica).unwrap();
+        let dir = new_dir();
+        fs::copy(vote(other.path()), vote(dir.path())).unwrap();
+        assert_eq!(load(dir.path()).unwrap_err().kind(), ErrorKind::InvalidData);
+    }
 }

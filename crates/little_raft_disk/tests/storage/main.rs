@@ -42,13 +42,14 @@ fn persist_needs_a_loaded_storage() {
 #[test]
 fn nothing_is_persisted_after_a_failed_write() {
     let dir = files::new_dir();
-    let mut storage = files::open(dir.path());
+    let mut storage = files::open(dir.path()).with_segment_size(1);
     storage.load().expect("loaded");
-    // The first segment cannot be created, because there is a directory with its name.
-    let obstacle = dir.path().join("000000000001.segment");
+    storage.persist(changes::next_vote(&None)).expect("persisted");
+    // The second segment cannot be created, because there is a directory with its name.
+    let obstacle = dir.path().join("000000000002.segment");
     std::fs::create_dir(&obstacle).expect("created");
     let error = storage.persist(changes::next_update(&None)).expect_err("no file");
-    assert!(error.to_string().contains("000000000001.segment"), "{error}");
+    assert!(error.to_string().contains("000000000002.segment"), "{error}");
     std::fs::remove_dir(&obstacle).expect("removed");
     let error = storage.persist(changes::next_update(&None)).expect_err("a write has failed");
     assert!(error.to_string().contains("a write has failed"), "{error}");
