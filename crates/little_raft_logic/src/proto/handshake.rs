@@ -6,7 +6,7 @@ use crate::config::NodeID;
 use crate::proto::frame::{Frame, Kind, Malformed, write_value};
 use crate::proto::log::{ClusterID, RosterEntry};
 use crate::proto::status::Progress;
-use little_raft::ReplicaID;
+use little_raft::{Index, ReplicaID};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -45,6 +45,8 @@ pub(crate) struct PeerInfo {
     pub(crate) members: BTreeMap<ReplicaID, RosterEntry>,
     pub(crate) predecessors: Vec<ClusterID>,
     pub(crate) moves: u64,
+    /// The log indices of the moves that the node knows to be committed.
+    pub(crate) committed_moves: Vec<Index>,
     /// The members that the node reaches at a different address than the roster's, with that
     /// address.
     pub(crate) found_elsewhere: BTreeMap<ReplicaID, String>,

@@ -61,9 +61,9 @@ pub(crate) struct Roster {
     /// The clusters from whose backups this one was restored, directly or indirectly.
     pub(crate) predecessors: Vec<ClusterID>,
     pub(crate) replicas: BTreeMap<ReplicaID, RosterEntry>,
-    /// How many times a member has changed its address. Old machines that boot after a move have a
-    /// lower number.
-    pub(crate) moves: u64,
+    /// The log indices at which a member has changed its address. Old machines that boot after a
+    /// move know of fewer.
+    pub(crate) moves: Vec<Index>,
     /// What the programs of all the founders supported. The first leader can enable these
     /// capabilities even if some founders are down.
     pub(crate) capabilities: BTreeSet<String>,

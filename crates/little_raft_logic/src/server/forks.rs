@@ -16,16 +16,41 @@
 //! met, and then neither of us can judge the other. And the leader records each move in the roster
 //! as soon as it is elected, so old copies have a roster with fewer moves than ours.
 //!
+//! More moves do not always mean newer data, though. Somebody may have rehearsed a move with copies
+//! of the disks, while the real cluster went on. A node that has committed something else at the
+//! index of a move knows that the two logs can never be joined again (see [`Past`]). It neither
+//! talks to the other side nor believes it.
+//!
 //! A restored cluster is the other way in which old machines come back. It has a cluster ID of its
 //! own, and its roster names the clusters that it descends from.
 //!
 //! In doubt, nobody stops. The two sides merely refuse to talk to each other.
 
 use crate::proto::handshake::{Identity, PeerInfo};
+use little_raft::Index;
+
+/// What this node knows to be committed.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Past<'a> {
+    pub(super) commit: Index,
+    /// The indices of the moves up to `commit`.
+    pub(super) moves: &'a [Index],
+}
+
+impl Past<'_> {
+    /// Whether `peer` has committed a move where we have committed another entry. Within one
+    /// cluster that cannot happen (§5.4.3), so the peer belongs to a copy of ours.
+    pub(super) fn contradicts(self, peer: &PeerInfo) -> bool {
+        let differs = |index: &Index| *index <= self.commit && !self.moves.contains(index);
+        peer.committed_moves.iter().any(differs)
+    }
+}
 
 /// Whether `witness` proves that this node runs from an outdated copy of its data directory.
-pub(super) fn proves_stale(witness: &PeerInfo, own: &PeerInfo) -> bool {
-    let is_credible = !witness.identity.is_stale_to(&own.identity) && witness.moves >= own.moves;
+pub(super) fn proves_stale(witness: &PeerInfo, own: &PeerInfo, past: Past<'_>) -> bool {
+    let is_credible = !witness.identity.is_stale_to(&own.identity)
+        && witness.moves >= own.moves
+        && !past.contradicts(witness);
     is_credible && own.identity.is_stale_to(&witness.identity)
 }
 

@@ -36,7 +36,7 @@ impl Server {
         // Anybody may dial this node, so only a peer that we have dialed can prove anything.
         if is_dialed {
             let own = self.peers.own();
-            if forks::proves_stale(&peer, own) {
+            if forks::proves_stale(&peer, own, self.rosters.past(&self.raft)) {
                 let node = peer.identity.node;
                 return self.stop_as_stale(&format!("node {node} has met a later start of it"));
             }

@@ -413,7 +413,8 @@ impl Server {
             self.tick();
         }
         if !matches!(self.phase, Phase::Stopped) {
-            self.peers.poll(now.monotonic, &self.config, &mut self.metadata, &mut self.io);
+            let past = self.rosters.past(&self.raft);
+            self.peers.poll(now.monotonic, &self.config, past, &mut self.metadata, &mut self.io);
             self.metadata.persist(&mut self.io);
         }
         self.schedule.is_busy = false;

@@ -18,7 +18,7 @@
 //! We subscribe only to an incarnation whose history includes the last one that we met, and only
 //! after our metadata has recorded it durably. `forks` explains why.
 
-use super::forks;
+use super::forks::{self, Past};
 use super::identity::MetadataKeeper;
 use super::io::Outbox;
 use crate::config::{Config, NodeID, Timeouts};
@@ -477,12 +477,9 @@ impl Peers {
     fn candidates(&self, config: &Config) -> BTreeMap<ReplicaID, (NodeID, Vec<String>)> {
         let mut candidates: BTreeMap<ReplicaID, (NodeID, Vec<String>)> = BTreeMap::new();
         let mut listed: Vec<_> = self.own.members.iter().collect();
-        // Our log may be too old to show the present leader, or its address. A peer that has missed
-        // a move may be the copy that was left behind, so we do not take its word.
-        let is_ours = |peer: &&PeerInfo| peer.identity.cluster == self.own.identity.cluster;
-        let moves = self.inbound().filter(is_ours).map(|peer| peer.moves).max();
-        for peer in self.inbound().filter(is_ours) {
-            if Some(peer.moves) == moves {
+        // Our log may be too old to show the present leader, or its address.
+        for peer in self.inbound() {
+            if peer.identity.cluster == self.own.identity.cluster {
                 listed.extend(peer.members.get_key_value(&peer.identity.replica));
             }
         }
@@ -524,11 +521,18 @@ impl Peers {
 
     /// A leader that knows of more moves than we do. While we are catching up, our roster is an old
     /// one, and leads us straight to the copies that were left behind.
-    fn better_informed_leader(&self) -> Option<&PeerInfo> {
-        self.inbound().find(|peer| {
+    ///
+    /// As long as we have a leader, we do not listen to another one, which may be leading copies.
+    fn better_informed_leader(&self, past: Past<'_>) -> Option<&PeerInfo> {
+        let leads = |peer: &&PeerInfo| peer.leader == Some(peer.identity.replica);
+        let is_better_informed = |peer: &&PeerInfo| {
             let is_ours = peer.identity.cluster == self.own.identity.cluster;
-            is_ours && peer.leader == Some(peer.identity.replica) && peer.moves > self.own.moves
-        })
+            is_ours && peer.moves > self.own.moves && !past.contradicts(peer)
+        };
+        match self.routed().chain([&self.own]).find(leads) {
+            Some(leader) => Some(leader).filter(is_better_informed),
+            None => self.inbound().filter(leads).find(is_better_informed),
+        }
     }
 
     fn find_forks(&mut self) {
@@ -544,7 +548,8 @@ impl Peers {
 
     /// Chooses a route to each replica, and opens and closes connections, if anything has changed.
     pub(super) fn poll(
-        &mut self, now: Duration, config: &Config, metadata: &mut MetadataKeeper, io: &mut Outbox,
+        &mut self, now: Duration, config: &Config, past: Past<'_>, metadata: &mut MetadataKeeper,
+        io: &mut Outbox,
     ) {
         if now < self.deadline() {
             return;
@@ -552,12 +557,12 @@ impl Peers {
         self.is_dirty = false;
         self.find_forks();
         let mut wanted = self.leads_for_joining(config);
-        let leader = self.better_informed_leader().cloned();
+        let leader = self.better_informed_leader(past).cloned();
         self.routes.clear();
         for (replica, (node, addresses)) in self.candidates(config) {
             for address in addresses {
                 let keeps_address =
-                    self.try_route(replica, &address, leader.as_ref(), metadata, io);
+                    self.try_route(replica, &address, leader.as_ref(), past, metadata, io);
                 wanted.insert(address, node);
                 if keeps_address {
                     break;
@@ -585,7 +590,7 @@ impl Peers {
     /// has failed, so that the next one is tried. True is also for one that is still being dialed.
     /// `leader` is given if it knows of more moves than we do.
     fn try_route(
-        &mut self, replica: ReplicaID, address: &str, leader: Option<&PeerInfo>,
+        &mut self, replica: ReplicaID, address: &str, leader: Option<&PeerInfo>, past: Past<'_>,
         metadata: &mut MetadataKeeper, io: &mut Outbox,
     ) -> bool {
         let Some(link) = self.links.get_mut(address) else { return true };
@@ -598,7 +603,8 @@ impl Peers {
         let best_informed = leader.unwrap_or(&self.own);
         let is_outdated =
             metadata.finds_stale(identity) || forks::has_moved_away(peer, address, best_informed);
-        if !is_member || is_outdated || self.forked.contains(address) {
+        let is_forked = self.forked.contains(address) || past.contradicts(peer);
+        if !is_member || is_outdated || is_forked {
             return false;
         }
         if !metadata.remember(identity) {

@@ -3,6 +3,7 @@
 //! A roster takes effect when it is appended, like a membership (§6), and ends if that entry is
 //! truncated. It is always appended before the first membership with a replica that it introduces.
 
+use super::forks::Past;
 use crate::config::NodeID;
 use crate::proto::log::{Batch, Command, NodeRaft, Roster, RosterEntry};
 use little_raft::{Index, LogId, ReplicaID};
@@ -52,6 +53,11 @@ impl Rosters {
         self.at(Index::MAX)
     }
 
+    pub(super) fn past(&self, raft: &NodeRaft) -> Past<'_> {
+        let moves = self.at(raft.commit).map_or(&[][..], |roster| &roster.moves);
+        Past { commit: raft.commit, moves }
+    }
+
     /// The index from which the latest roster is in force.
     pub(super) fn latest_index(&self) -> Index {
         self.by_index.last_key_value().map_or(0, |(index, _)| *index)
@@ -98,7 +104,7 @@ impl Rosters {
         let mut roster = Roster { replicas: self.members(raft), ..Roster::clone(latest) };
         if roster.replicas.get(&replica).is_some_and(|old| old.address != entry.address) {
             info!("node {} has moved to {}", entry.node, entry.address);
-            roster.moves = roster.moves.saturating_add(1);
+            roster.moves.push(raft.log.last().index + 1);
         }
         roster.replicas.insert(replica, entry);
         raft.propose(Arc::new(vec![Batch { roster: Some(Arc::new(roster)), ..Batch::default() }]));

@@ -275,7 +275,8 @@ impl Server {
             address: self.config.address().into(),
             members: self.rosters.members(&self.raft),
             predecessors: latest.predecessors.clone(),
-            moves: latest.moves,
+            moves: latest.moves.len() as u64,
+            committed_moves: self.rosters.past(&self.raft).moves.to_vec(),
             found_elsewhere: self.peers.found_elsewhere(),
             leader: self.leader(),
             // Peers learn of our cluster only when that is durable. The flag bridges the gap.
@@ -347,7 +348,7 @@ impl Server {
             lineage: Lineage {
                 cluster: self.metadata.identity().cluster,
                 predecessors: committed.predecessors.clone(),
-                moves: committed.moves,
+                moves: committed.moves.len() as u64,
             },
             leader,
             term: raft.term,

@@ -66,7 +66,7 @@ fn links_lead_somewhere() {
 fn each_guarantee_names_a_test_or_an_invariant_that_exists() {
     let sources = [
         "little_raft_node/tests",
-        "little_raft_logic/src/server/tests",
+        "little_raft_logic/src",
         "little_raft_check",
         "node_sim",
     ];

@@ -202,7 +202,8 @@ fn the_moved_quorum_goes_on_when_the_third_node_sides_with_an_old_copy() {
     }
 }
 
-/// Nodes 1 and 2 have moved and taken a write, and node 3 leads their old copies.
+/// Nodes 1 and 2 have moved and taken a write, and node 3 leads their old copies, which have taken
+/// writes too.
 fn forked_cluster() -> Rig {
     let mut rig = stopped_cluster();
     move_nodes(&mut rig, &[1, 2]);
@@ -214,6 +215,9 @@ fn forked_cluster() -> Rig {
     (1..=3).for_each(|host| rig.start(host));
     until_ready(&mut rig, &[1, 2, 3]);
     assert_eq!(rig.admin(3, &AdminRequest::Transfer { to: 3 }).code, Code::Done);
+    for _ in 0..5 {
+        rig.write(3, 100);
+    }
     rig.start(11);
     rig.start(12);
     until_ready(&mut rig, &[11, 12]);
@@ -225,7 +229,7 @@ fn the_status_of_a_forked_cluster_is_that_of_the_moved_nodes_whoever_answers_fir
     let mut rig = forked_cluster();
     // The old side gets the higher term.
     for to in [1, 2, 3, 1, 2, 3] {
-        rig.admin(3, &AdminRequest::Transfer { to });
+        assert_eq!(rig.admin(3, &AdminRequest::Transfer { to }).code, Code::Done);
     }
     for hosts in [[11, 12, 3, 1, 2], [1, 2, 3, 11, 12]] {
         let mut cluster = ClusterStatus::default();
@@ -341,6 +345,96 @@ fn a_move_that_was_abandoned_does_not_stop_the_nodes_that_stayed() {
     assert_eq!(rig.read(2), 2);
 }
 
+/// Starts copies of nodes 1 and 2 where they cannot reach the originals, as in the rehearsal of a
+/// move, and waits until they have recorded their new addresses.
+fn rehearse_move(rig: &mut Rig) {
+    for node in [1, 2] {
+        let disk = rig.host(node).disk.clone();
+        rig.add_host(10 + node, node, &[(1, 11), (2, 12), (3, 3)]).disk = disk;
+        (1..=3).for_each(|original| rig.cut(10 + node, original));
+        rig.start(10 + node);
+    }
+    rig.until(|rig| [11, 12].iter().all(|host| rig.status(*host).lineage.moves == 2));
+}
+
+#[test]
+fn a_cluster_that_has_a_leader_ignores_copies_that_have_moved() {
+    for leader in [1, 3] {
+        let mut rig = Rig::cluster(3);
+        assert_eq!(rig.admin(1, &AdminRequest::Transfer { to: leader }).code, Code::Done);
+        rehearse_move(&mut rig);
+        rig.heal();
+        rig.advance(10 * SECOND);
+        assert!((1..=3).all(|host| rig.is_ready(host)));
+        assert_eq!(rig.write(3, 1), 1);
+    }
+}
+
+/// The cluster has a sum of 10, which the copies from a rehearsal lack.
+fn cluster_that_went_on_after_a_rehearsal(before_writes: fn(&mut Rig)) -> Rig {
+    let mut rig = Rig::cluster(3);
+    rehearse_move(&mut rig);
+    before_writes(&mut rig);
+    for _ in 0..10 {
+        rig.write(1, 1);
+    }
+    rig.advance(SECOND);
+    rig
+}
+
+#[test]
+fn a_node_without_a_leader_ignores_copies_that_lack_its_writes() {
+    let mut rig = cluster_that_went_on_after_a_rehearsal(|_| {});
+    rig.crash(1);
+    rig.crash(2);
+    rig.heal();
+    rig.advance(10 * SECOND);
+    rig.start(1);
+    rig.start(2);
+    until_ready(&mut rig, &[1, 2, 3]);
+    assert_eq!(rig.read(3), 10);
+}
+
+#[test]
+fn a_node_that_has_joined_the_copies_cannot_stop_the_nodes_that_went_on() {
+    let mut rig = cluster_that_went_on_after_a_rehearsal(|rig| rig.crash(3));
+    rig.heal();
+    (1..=2).for_each(|original| rig.cut(3, original));
+    rig.start(3);
+    until_ready(&mut rig, &[3]);
+    rig.heal();
+    rig.advance(10 * SECOND);
+    assert!(rig.runs(1) && rig.runs(2));
+    assert_eq!(rig.read(1), 10);
+}
+
+#[test]
+fn the_old_side_of_a_fork_cannot_win_over_a_moved_node_whose_partner_is_down() {
+    let mut rig = stopped_cluster();
+    move_nodes(&mut rig, &[1, 2]);
+    until_ready(&mut rig, &[11, 12]);
+    // After this, the two copies of node 1 no longer have the same number of starts.
+    rig.restart(11);
+    until_ready(&mut rig, &[11, 12]);
+    assert_eq!(rig.write(12, 1), 2);
+    rig.crash(11);
+    rig.crash(12);
+    rig.start(1);
+    rig.start(3);
+    until_ready(&mut rig, &[1, 3]);
+    for to in [1, 3, 1, 3, 1, 3] {
+        rig.write(3, 100);
+        rig.admin(3, &AdminRequest::Transfer { to });
+    }
+    rig.crash(1);
+    rig.start(12);
+    rig.advance(10 * SECOND);
+    assert_eq!(rig.status(12).leader, None);
+    rig.start(11);
+    until_ready(&mut rig, &[11, 12]);
+    assert_eq!(rig.read(12), 2);
+}
+
 #[test]
 fn a_single_node_that_has_moved_survives_its_old_copy() {
     let mut rig = Rig::cluster(1);
@@ -362,7 +456,7 @@ fn an_address_that_only_its_own_node_believes_in_is_not_recorded() {
     rig.restart(3);
     rig.cut(3, 3);
     rig.advance(5 * SECOND);
-    assert_eq!(rig.server(1).rosters.latest().unwrap().moves, 0);
+    assert_eq!(rig.server(1).rosters.latest().unwrap().moves, []);
 }
 
 /// Restores a backup as a cluster of machine 1 alone, and adds 1 to its sum.

@@ -75,6 +75,7 @@ fn a_replacement_is_ready_only_when_another_node_may_go_down() {
     rig.until(|rig| !rig.held.is_empty());
     rig.advance(SECOND / 10);
     assert!(rig.status(3).is_current && rig.status(3).leader.is_some());
+    assert!(rig.status(1).members[&3].awaits_vote, "only the leader knows of the joint commit");
     assert!(!rig.is_ready(3) && !all_are_ready(&rig, &[1, 2, 3]));
 
     rig.release_frames();
