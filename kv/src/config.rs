@@ -392,7 +392,7 @@ pub fn without_port(address: &str) -> &str {
 }
 
 /// Whether this is `host:port`.
-fn is_address(address: &str) -> bool {
+pub(crate) fn is_address(address: &str) -> bool {
     let Some((host, port)) = address.rsplit_once(':') else { return false };
     !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0)
 }

@@ -5,6 +5,7 @@
 //! store, which is listed at once, and which the leader carries out when the member answers.
 
 use crate::api::{Client, RpcResult, Server, client_of};
+use crate::config::is_address;
 use crate::database::own_command;
 use crate::proto::etcdserverpb::cluster_server::Cluster;
 use crate::proto::etcdserverpb::{
@@ -193,12 +194,10 @@ fn mistakes_urls_for_hosts<T>(request: &Request<T>) -> bool {
 fn address(urls: &[String]) -> Result<String, Status> {
     let url = urls.first().map(String::as_str).unwrap_or_default();
     let address = url.split_once("://").map_or(url, |(_, address)| address).trim_end_matches('/');
-    match address.rsplit_once(':') {
-        Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => {
-            Ok(address.to_string())
-        }
-        _ => Err(Status::invalid_argument("etcdserver: given member URLs are invalid")),
+    if !is_address(address) {
+        return Err(Status::invalid_argument("etcdserver: given member URLs are invalid"));
     }
+    Ok(address.to_string())
 }
 
 #[tonic::async_trait]

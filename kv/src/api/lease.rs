@@ -125,7 +125,7 @@ impl Lease for Arc<Server> {
                 false => lease.ttl.min((lease.expires_at.saturating_sub(now) / 1000) as i64),
             };
             if with_keys {
-                store.check_lease(&client.caller, id, Type::Read)?;
+                store.check_leases(&client.caller, [id], Type::Read)?;
                 response.keys = lease.keys.iter().map(|key| Bytes::copy_from_slice(key)).collect();
             }
             Ok(response)
@@ -137,12 +137,8 @@ impl Lease for Arc<Server> {
         let client = client_of(&request)?;
         self.database.read().await?;
         let response = self.respond_from_store(&client, |store| {
-            store.access().check_user(&client.caller)?;
-            let mut leases = Vec::new();
-            for id in store.leases() {
-                store.check_lease(&client.caller, id, Type::Read)?;
-                leases.push(LeaseId { id });
-            }
+            store.check_leases(&client.caller, store.leases(), Type::Read)?;
+            let leases = store.leases().map(|id| LeaseId { id }).collect();
             Ok(LeaseLeasesResponse { header: self.header(store.revision()), leases })
         });
         response.await.map(Response::new)

@@ -1,7 +1,9 @@
 //! Locks and elections. They are keys with leases: who has created the oldest one with a prefix
 //! holds the lock, or leads.
 
-use crate::api::{Client, ResponseStream, RpcResult, Server, client_of, mismatched_response};
+use crate::api::{
+    Client, ResponseStream, RpcResult, Server, client_of, mismatched_response, until,
+};
 use crate::budget::SMALL;
 use crate::database::Failure;
 use crate::dispatcher::Subscription;
@@ -23,7 +25,7 @@ use crate::proto::v3lockpb::lock_server::Lock;
 use crate::proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest};
 use crate::store::{Change, DiskError, Entry, Key, NO_LEASE, Sequence, Span, Store};
 use bytes::Bytes;
-use futures_util::stream::{self, StreamExt};
+use futures_util::stream;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -347,12 +349,13 @@ impl Election for Arc<Server> {
         check_election(&store, &client.caller, &name)?;
         let (start, end) = range(&name);
         let changes = self.dispatcher.follow(Span::new(&start, &end), &store);
+        let interrupted = self.interrupted(&client);
         let observer =
             Observer { server: self.clone(), client, changes, name, latest: None, unread: None };
         let leaders = stream::try_unfold(observer, |mut observer| async {
             Ok(Some((observer.next().await?, observer)))
         });
-        Ok(Response::new(leaders.boxed()))
+        Ok(Response::new(until(interrupted, leaders)))
     }
 }
 
@@ -395,10 +398,8 @@ impl Observer {
                 charge = None;
                 capacity = SMALL;
                 drop(store);
-                tokio::select! {
-                    () = self.changes.changed() => continue,
-                    status = self.server.interrupted(&self.client) => return Err(status),
-                }
+                self.changes.changed().await;
+                continue;
             };
             let Proclamation { key, entry, revision, unread } = news;
             let bytes = entry.response_bytes(&key, true);

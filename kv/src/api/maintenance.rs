@@ -1,7 +1,9 @@
 //! For operators: status, alarms, checksums, snapshots, leadership and health.
 
 use crate::api::cluster::change_error;
-use crate::api::{Client, NO_LEADER, ResponseStream, RpcResult, Server, client_of, run_blocking};
+use crate::api::{
+    Client, NO_LEADER, ResponseStream, RpcResult, Server, client_of, run_blocking, until,
+};
 use crate::backup::backup_trailer;
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::maintenance_server::Maintenance;
@@ -331,6 +333,7 @@ impl Maintenance for Arc<Server> {
         let (backup, permit) = opened.await.map_err(|error| backup_failed(error.into()))?;
         let backup = backup.map_err(backup_failed)?;
 
+        let interrupted = self.interrupted(&client);
         let server = self.clone();
         let (sender, mut receiver) = mpsc::channel(1);
         let sending = tokio::spawn(async move {
@@ -339,8 +342,7 @@ impl Maintenance for Arc<Server> {
         });
         let failure = stream::once(sending).filter_map(async |sent| sent.ok()?.err().map(Err));
         let pieces = stream::poll_fn(move |context| receiver.poll_recv(context));
-        let pieces = pieces.map(Ok).chain(failure);
-        Ok(Response::new(pieces.boxed()))
+        Ok(Response::new(until(interrupted, pieces.map(Ok).chain(failure))))
     }
 
     async fn move_leader(&self, request: Request<MoveLeaderRequest>) -> RpcResult<Done> {

@@ -76,6 +76,8 @@ struct WatchStream {
     is_progress_requested: bool,
     /// When quiet watches are next told their progress. None if none has asked for that.
     next_progress: Option<Instant>,
+    /// The error with which the stream ends once the `notices` have left.
+    end: Option<Status>,
 }
 
 /// One watch.
@@ -83,6 +85,8 @@ struct Watch {
     filter: Arc<Filter>,
     /// It was sent no event since the last progress notification.
     is_quiet: bool,
+    /// The revision after that of its latest event, or its start if it has had none.
+    resumes_at: i64,
     charge: SmallCharge,
 }
 
@@ -147,12 +151,16 @@ impl WatchService {
             access_revision: 0,
             is_progress_requested: false,
             next_progress: None,
+            end: None,
         };
         let frames = stream::unfold(Some((watches, interrupted.boxed())), |open| async move {
             let (mut watches, mut interrupted) = open?;
             let next = tokio::select! {
                 next = watches.next() => next,
-                status = &mut interrupted => Err(status),
+                status = &mut interrupted, if watches.end.is_none() => {
+                    watches.finish(status);
+                    watches.next().await
+                }
             };
             Some(match next {
                 Ok(response) => {
@@ -198,8 +206,11 @@ impl WatchStream {
             if let Some(notice) = self.notices.pop_front() {
                 return Ok(notice);
             }
-            if let Some((id, changes)) = self.pending.pop_first() {
-                match self.next_events(id, changes).await? {
+            if let Some(status) = self.end.take() {
+                return Err(status);
+            }
+            if let Some((id, changes)) = self.pending.first_key_value() {
+                match self.next_events(*id, changes.clone()).await? {
                     Some(response) => return Ok(response),
                     None => tokio::task::coop::consume_budget().await,
                 }
@@ -215,6 +226,22 @@ impl WatchStream {
                 () = reach(self.next_progress) => {}
             }
             self.begin_round()?;
+        }
+    }
+
+    /// Ends the stream with an error, after which the client resumes its watches elsewhere.
+    ///
+    /// It resumes each one after the last revision that it heard of. For a quiet watch, that may have
+    /// been compacted long ago, and it would be cancelled although it has missed nothing. So we tell
+    /// such watches how far they have come. Those with unsent changes must not skip them.
+    fn finish(&mut self, status: Status) {
+        self.end = Some(status);
+        let Ok((store, pending)) = self.subscription.take() else { return };
+        for (id, watch) in &self.watches {
+            let is_current = !self.pending.contains_key(id) && !pending.contains_key(id);
+            if is_current && watch.resumes_at <= store.compacted() {
+                self.notices.push_back(self.notice(*id, store.revision()));
+            }
         }
     }
 
@@ -328,7 +355,7 @@ impl WatchStream {
         }
         self.subscription.add(watch_id, span, store.history().sequence_of(start)?);
         let filter = Arc::new(Filter { request, start, compacted });
-        self.watches.insert(watch_id, Watch { filter, is_quiet: true, charge });
+        self.watches.insert(watch_id, Watch { filter, is_quiet: true, resumes_at: start, charge });
         Ok(())
     }
 
@@ -345,7 +372,10 @@ impl WatchStream {
         &mut self, id: i64, changes: Range<Sequence>,
     ) -> Result<Option<WatchResponse>, Status> {
         let WatchStream { server, client, revision, .. } = &*self;
-        let Some(watch) = self.watches.get(&id) else { return Ok(None) };
+        let Some(watch) = self.watches.get(&id) else {
+            self.pending.remove(&id);
+            return Ok(None);
+        };
         // While the budget is full, one write at a time is most likely small enough not to wait.
         let max_bytes =
             if client.memory.has_capacity_for_response(2 * MAX_EVENTS) { MAX_EVENTS } else { 0 };
@@ -356,6 +386,8 @@ impl WatchStream {
         };
         let part = server.respond_from_disk(client, build).await?;
         let header = server.header(part.complete_until().unwrap_or(*revision));
+        // Not before now, because `finish` may interrupt us, and has to see what was not sent.
+        self.pending.remove(&id);
         let Part { response, rest } = part;
         let response = WatchResponse { header, watch_id: id, ..response };
         if response.canceled {
@@ -366,10 +398,11 @@ impl WatchStream {
         if !rest.is_empty() {
             self.pending.insert(id, rest);
         }
-        if response.events.is_empty() {
-            return Ok(None);
+        let Some(Event { kv: Some(latest), .. }) = response.events.last() else { return Ok(None) };
+        if let Some(watch) = self.watches.get_mut(&id) {
+            watch.is_quiet = false;
+            watch.resumes_at = latest.mod_revision + 1;
         }
-        self.watches.entry(id).and_modify(|watch| watch.is_quiet = false);
         Ok(Some(response))
     }
 }

@@ -7,9 +7,10 @@ use crate::proto::kv::caller::Credential;
 use crate::proto::kv::command::Action;
 use crate::proto::kv::{Caller, Refusal, UserRecord};
 use crate::store::keys::Span;
-use crate::store::refuse;
+use crate::store::{Key, refuse};
 use bytes::Bytes;
-use imbl::OrdMap;
+use imbl::{OrdMap, OrdSet};
+use std::borrow::Cow;
 use tonic::Code;
 
 /// The user, and the role, that may do everything. The role can be granted without having been
@@ -41,19 +42,88 @@ pub(crate) type Permissions = OrdMap<(Bytes, Bytes), Type>;
 
 /// The end of a range of keys. The greatest one is no end.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum End {
-    Before(Vec<u8>),
+enum End<'a> {
+    Before(Cow<'a, [u8]>),
     None,
 }
 
-impl End {
-    fn of(span: Span) -> End {
+impl End<'_> {
+    fn of(span: Span<'_>) -> End<'_> {
         match span.end {
-            [] => End::Before([span.start, &[0]].concat()),
+            [] => End::Before([span.start, &[0]].concat().into()),
             [0] => End::None,
-            end => End::Before(end.to_vec()),
+            end => End::Before(end.into()),
         }
     }
+}
+
+/// The keys that a user may read, or write, through all of its roles.
+///
+/// Every node checks a write while all other writes wait, so we merge the permissions once for each
+/// request. After that, a check is one binary search, however many permissions its range crosses.
+struct Permitted<'a> {
+    /// The start and end of each range, in order. Invariant: there is a gap between any two.
+    ranges: Vec<(&'a [u8], End<'a>)>,
+}
+
+impl<'a> Permitted<'a> {
+    fn new(access: &'a Access, user: &UserRecord, needed: Type) -> Permitted<'a> {
+        let roles = user.roles.iter().filter_map(|role| access.roles.get(role));
+        let fitting = roles.flatten().filter(|(_, kind)| [needed, Type::Readwrite].contains(kind));
+        let mut spans: Vec<_> = fitting.map(|((key, end), _)| Span::new(key, end)).collect();
+        spans.sort_by_key(|span| span.start);
+        let mut ranges: Vec<(&[u8], End)> = Vec::new();
+        for span in spans {
+            match ranges.last_mut() {
+                Some((_, end)) if *end >= End::Before(span.start.into()) => {
+                    *end = End::of(span).max(end.clone());
+                }
+                _ => ranges.push((span.start, End::of(span))),
+            }
+        }
+        Permitted { ranges }
+    }
+
+    /// Checks that all keys of a span are permitted. Returns how far the permitted keys go on.
+    fn check(&self, span: Span) -> Result<&End<'a>, Refusal> {
+        let after = self.ranges.partition_point(|(start, _)| *start <= span.start);
+        match self.ranges[..after].last() {
+            Some((_, end)) if *end > End::Before(span.start.into()) && *end >= End::of(span) => {
+                Ok(end)
+            }
+            _ => denied(),
+        }
+    }
+}
+
+/// Checks all that a transaction contains against the keys that its user may `read` and `write`.
+fn check_steps(txn: &TxnRequest, read: &Permitted, write: &Permitted) -> Result<(), Refusal> {
+    for compare in &txn.compare {
+        read.check(Span::new(&compare.key, &compare.range_end))?;
+    }
+    for RequestOp { request } in txn.success.iter().chain(&txn.failure) {
+        match request {
+            Some(Op::RequestRange(range)) => {
+                read.check(Span::new(&range.key, &range.range_end))?;
+            }
+            Some(Op::RequestPut(put)) => {
+                write.check(Span::new(&put.key, &[]))?;
+                if put.prev_kv {
+                    read.check(Span::new(&put.key, &[]))?;
+                }
+            }
+            Some(Op::RequestDeleteRange(delete)) => {
+                let span = Span::new(&delete.key, &delete.range_end);
+                write.check(span)?;
+                if delete.prev_kv {
+                    read.check(span)?;
+                }
+            }
+            Some(Op::RequestTxn(inner)) => check_steps(inner, read, write)?,
+            None => {}
+        }
+    }
+    Ok(())
 }
 
 fn missing_user<T>() -> Result<T, Refusal> {
@@ -117,58 +187,34 @@ impl Access {
         &self, caller: &Caller, span: Span, needed: Type,
     ) -> Result<(), Refusal> {
         let Some(user) = self.restricted_user(caller)? else { return Ok(()) };
-        let roles = user.roles.iter().filter_map(|role| self.roles.get(role));
-        let mut permitted = Vec::new();
-        for ((key, end), kind) in roles.flatten() {
-            if *kind == needed || *kind == Type::Readwrite {
-                permitted.push(Span::new(key, end));
+        Permitted::new(self, user, needed).check(span).map(drop)
+    }
+
+    /// Checks that the caller may read, or write, each key in these sets.
+    pub(super) fn check_sets<'a>(
+        &self, caller: &Caller, sets: impl Iterator<Item = &'a OrdSet<Key>>, needed: Type,
+    ) -> Result<(), Refusal> {
+        let Some(user) = self.restricted_user(caller)? else { return Ok(()) };
+        let permitted = Permitted::new(self, user, needed);
+        for keys in sets {
+            let mut next = keys.get_min();
+            // A lease may have a million keys, so we skip all those that the same range permits.
+            while let Some(key) = next
+                && let End::Before(end) = permitted.check(Span::new(key, &[]))?
+            {
+                next = keys.get_next::<[u8]>(end);
             }
         }
-        // Several permissions can cover the range together.
-        let wanted = End::of(span);
-        let mut next = span.start.to_vec();
-        loop {
-            let fitting = permitted.iter().filter(|span| span.contains(&next));
-            match fitting.map(|span| End::of(*span)).max() {
-                None => return denied(),
-                Some(end) if end >= wanted => return Ok(()),
-                Some(End::Before(end)) => next = end,
-                Some(End::None) => return Ok(()),
-            }
-        }
+        Ok(())
     }
 
     /// Checks that the caller may do all that a transaction contains.
     pub(crate) fn check_transaction(
         &self, caller: &Caller, txn: &TxnRequest,
     ) -> Result<(), Refusal> {
-        self.check_user(caller)?;
-        for compare in &txn.compare {
-            self.check_keys(caller, Span::new(&compare.key, &compare.range_end), Type::Read)?;
-        }
-        for RequestOp { request } in txn.success.iter().chain(&txn.failure) {
-            match request {
-                Some(Op::RequestRange(range)) => {
-                    self.check_keys(caller, Span::new(&range.key, &range.range_end), Type::Read)?;
-                }
-                Some(Op::RequestPut(put)) => {
-                    self.check_keys(caller, Span::new(&put.key, &[]), Type::Write)?;
-                    if put.prev_kv {
-                        self.check_keys(caller, Span::new(&put.key, &[]), Type::Read)?;
-                    }
-                }
-                Some(Op::RequestDeleteRange(delete)) => {
-                    let span = Span::new(&delete.key, &delete.range_end);
-                    self.check_keys(caller, span, Type::Write)?;
-                    if delete.prev_kv {
-                        self.check_keys(caller, span, Type::Read)?;
-                    }
-                }
-                Some(Op::RequestTxn(txn)) => self.check_transaction(caller, txn)?,
-                None => {}
-            }
-        }
-        Ok(())
+        let Some(user) = self.restricted_user(caller)? else { return Ok(()) };
+        let read = Permitted::new(self, user, Type::Read);
+        check_steps(txn, &read, &Permitted::new(self, user, Type::Write))
     }
 
     /// Changes users, roles, and whether they count. The caller has been checked.

@@ -15,9 +15,9 @@ use tonic::Code;
 /// To read a change from the history takes about as long as so many bytes of a value.
 const CHANGE_BYTES: usize = 100;
 /// The same to find a value on the disk.
-const ROW_BYTES: usize = 1000;
+pub(super) const ROW_BYTES: usize = 1000;
 /// The same to look at a key in the index. It is an estimate for the slowest way to do so, which is
-/// a descending scan, and lets a write visit about a million keys.
+/// to sort the keys, and lets a write visit about a million keys.
 const VISIT_BYTES: usize = 64;
 /// A range of an old revision is worth caching if so many changes had to be read for it.
 const MIN_CACHED_CHANGES: u64 = 1000;
@@ -205,8 +205,11 @@ fn select<'a>(
     let needed = limit.saturating_add(1);
     let number: fn(&Entry) -> i64 = match request.sort_target() {
         SortTarget::Key if request.sort_order() == SortOrder::Descend => {
-            let descending = ranks.rev().flat_map(|rank| keys.iter(rank..rank + 1));
-            return descending.filter(is_wanted).take(needed).collect();
+            // The index only iterates forward, and looking up each rank would take far longer.
+            let first = ranks.end - visits(request, ranks.len(), needed);
+            let mut found: Vec<_> = keys.iter(first..ranks.end).filter(is_wanted).collect();
+            found.reverse();
+            return found;
         }
         SortTarget::Key => return keys.iter(ranks).filter(is_wanted).take(needed).collect(),
         SortTarget::Value => return keys.iter(ranks).filter(is_wanted).collect(),

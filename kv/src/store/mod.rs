@@ -35,7 +35,6 @@ pub(crate) use transaction::{only_reads, puts};
 use crate::proto::etcdserverpb::permission::Type;
 use crate::proto::etcdserverpb::{
     Done, KeyValue, LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveResponse, ResponseHeader,
-    TxnRequest,
 };
 use crate::proto::kv::command::Action;
 use crate::proto::kv::outcome::Result as CommandResult;
@@ -250,10 +249,11 @@ impl Store {
         match action {
             Action::Txn(txn) => {
                 self.access.check_transaction(caller, &txn)?;
-                if self.access.check_root(caller).is_err() {
-                    self.check_leases(caller, &txn)?;
-                }
-                if !puts(&txn).is_empty() {
+                let puts = puts(&txn);
+                if !puts.is_empty() {
+                    let leases: BTreeSet<i64> = puts.iter().map(|put| put.lease).collect();
+                    // Otherwise the owner of a lease might not be able to revoke it afterwards.
+                    self.check_leases(caller, leases, Type::Write)?;
                     self.check_space(quota)?;
                 }
                 self.write(txn, command.response_limit)
@@ -268,7 +268,7 @@ impl Store {
                 Ok(self.done())
             }
             Action::KeepAlive(lease) => {
-                self.check_lease(caller, lease.id, Type::Write)?;
+                self.check_leases(caller, [lease.id], Type::Write)?;
                 let ttl = self.leases.renew(lease.id, self.time).unwrap_or(0);
                 let header = self.header();
                 Ok(CommandResult::KeepAlive(LeaseKeepAliveResponse { header, id: lease.id, ttl }))
@@ -375,40 +375,18 @@ impl Store {
     }
 
     fn revoke(&mut self, caller: &Caller, id: i64) -> Result<(), Refusal> {
-        self.check_lease(caller, id, Type::Write)?;
+        self.check_leases(caller, [id], Type::Write)?;
         let Some(lease) = self.leases.remove(id) else { return refuse(Code::NotFound, NO_LEASE) };
         self.delete_all(&lease);
         Ok(())
     }
 
-    /// Checks that the caller is a user who may read, or write, all keys that a lease has.
-    pub(crate) fn check_lease(
-        &self, caller: &Caller, id: i64, needed: Type,
+    /// Checks that the caller is a user who may read, or write, all keys that these leases have.
+    pub(crate) fn check_leases(
+        &self, caller: &Caller, ids: impl IntoIterator<Item = i64>, needed: Type,
     ) -> Result<(), Refusal> {
-        self.access.check_user(caller)?;
-        let Some(Lease { keys, .. }) = self.leases.get(id) else { return Ok(()) };
-        // Usually one permission covers all of them.
-        if let Some((first, last)) = keys.get_min().zip(keys.get_max()) {
-            let end = [&last[..], &[0]].concat();
-            if self.access.check_keys(caller, Span::new(first, &end), needed).is_ok() {
-                return Ok(());
-            }
-        }
-        for key in keys {
-            self.access.check_keys(caller, Span::new(key, &[]), needed)?;
-        }
-        Ok(())
-    }
-
-    /// The same for each lease to which a transaction adds a key. Its owner might not be able to
-    /// revoke it afterwards.
-    fn check_leases(&self, caller: &Caller, txn: &TxnRequest) -> Result<(), Refusal> {
-        // A check may walk all keys of its lease, so we make it only once for each.
-        let leases: BTreeSet<i64> = puts(txn).iter().map(|put| put.lease).collect();
-        for lease in leases {
-            self.check_lease(caller, lease, Type::Write)?;
-        }
-        Ok(())
+        let leases = ids.into_iter().filter_map(|id| self.leases.get(id));
+        self.access.check_sets(caller, leases.map(|lease| &lease.keys), needed)
     }
 
     /// Deletes the keys of a lease that has ended.

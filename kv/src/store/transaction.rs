@@ -9,6 +9,7 @@ use crate::proto::etcdserverpb::{
 };
 use crate::proto::kv::Refusal;
 use crate::proto::kv::outcome::Result as CommandResult;
+use crate::store::keys::ROW_BYTES;
 use crate::store::{Allowance, Entry, Error, Key, NO_LEASE, Span, Store, refuse};
 use prost::Message;
 use std::collections::BTreeSet;
@@ -20,9 +21,6 @@ const MAX_RESPONSE: usize = 4 << 20;
 /// A write reads at most so many bytes beside its response, because all other writes wait
 /// meanwhile.
 const MAX_READS: usize = 64 << 20;
-/// A request that only reads may also read this many times what the store holds. That is enough to
-/// sort all keys by their values, however small those are.
-const READS_OF_ALL: usize = 8;
 /// The response to a transaction that only reads may have so many bytes more than all keys and
 /// values.
 const MORE_THAN_ALL: usize = 64 << 20;
@@ -50,10 +48,12 @@ enum Step {
 }
 
 impl Store {
-    /// How many bytes one request that only reads may read beside its response. Without a limit, a
-    /// few transactions of a thousand scans each would occupy all reading threads for minutes.
+    /// How many bytes one request that only reads may read beside its response. It is enough for the
+    /// costliest single range, which sorts all keys of the oldest revision by their values. Without a
+    /// limit, a few transactions of a thousand scans each would occupy all reading threads for minutes.
     pub(crate) fn max_reads(&self) -> usize {
-        MAX_READS + READS_OF_ALL * self.size_with_history() as usize
+        let changes = (self.history.end() - self.history.start()) as usize;
+        MAX_READS + self.size_with_history() as usize + (self.len() + changes) * ROW_BYTES
     }
 
     /// Answers a transaction that only reads.

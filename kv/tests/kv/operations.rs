@@ -2,13 +2,15 @@
 
 use crate::api::{connect, next, put, watch};
 use crate::common::{Cluster, TIMEOUT, eventually, node_config, send};
-use futures_util::stream::{self, StreamExt};
+use futures_util::stream::{self, StreamExt, TryStreamExt};
 use kv::proto::etcdserverpb::kv_client::KvClient;
 use kv::proto::etcdserverpb::lease_client::LeaseClient;
+use kv::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use kv::proto::etcdserverpb::request_op::Request as Op;
 use kv::proto::etcdserverpb::watch_request::RequestUnion;
 use kv::proto::etcdserverpb::{
-    LeaseId, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest, WatchCreateRequest,
+    Empty, LeaseId, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest,
+    WatchCreateRequest,
 };
 use prost::Message;
 use serde_json::{Value, json};
@@ -308,4 +310,59 @@ async fn a_client_that_requires_a_leader_gets_nothing_without_one() {
     send(cluster.address(0), "GET", stale, &[("hasleader", "true")], "").await.is(503, "no leader");
     cluster.get(0, stale).await.ok();
     cluster.end().await;
+}
+
+#[tokio::test]
+async fn a_backup_that_requires_a_leader_ends_without_one() {
+    let mut cluster = Cluster::start(2).await;
+    // More than the buffers of a connection take.
+    for number in 0..8 {
+        cluster.put(0, &format!("/kv/{number}"), &"x".repeat(1_000_000)).await.ok();
+    }
+    let mut request = tonic::Request::new(Empty {});
+    request.metadata_mut().insert("hasleader", "true".parse().unwrap());
+    let mut node = MaintenanceClient::new(connect(&cluster, 0).await);
+    let pieces = node.snapshot(request).await.unwrap().into_inner();
+    cluster.kill(1).await;
+    eventually("it has given up on a leader", async || {
+        let stale = "/kv/a?consistency=stale";
+        send(cluster.address(0), "GET", stale, &[("hasleader", "true")], "").await.status == 503
+    })
+    .await;
+    let count = pieces.try_fold(0, async |count, _| Ok(count + 1)).await;
+    assert_eq!(count.unwrap_err().message(), kv::api::NO_LEADER);
+    cluster.end().await;
+}
+
+#[tokio::test]
+async fn large_values_do_not_let_a_read_go_through_the_store_many_times() {
+    let cluster = Cluster::start(1).await;
+    for number in 0..10 {
+        cluster.put(0, &format!("/kv/a{number}"), &"x".repeat(1_000_000)).await.ok();
+    }
+    // The keys from "a" to "b", of which only the one with the smallest value is returned.
+    let range = json!({ "key": "YQ==", "range_end": "Yg==", "sort_target": "VALUE", "limit": 1 });
+    let sorts = |count| json!({ "success": vec![json!({ "request_range": range }); count] });
+    cluster.post(0, "/v3/kv/txn", &sorts(2).to_string()).await.ok();
+    cluster.post(0, "/v3/kv/txn", &sorts(10).to_string()).await.is(429, "would read too many");
+    cluster.end().await;
+}
+
+#[tokio::test]
+async fn a_node_that_stops_tells_a_quiet_watch_where_to_resume() {
+    let mut cluster = Cluster::start(1).await;
+    let create = WatchCreateRequest { key: "quiet".into(), ..WatchCreateRequest::default() };
+    let node = connect(&cluster, 0).await;
+    let mut watching = watch(node, vec![RequestUnion::CreateRequest(create)]).await;
+    let created = next(&mut watching).await;
+    for _ in 0..3 {
+        cluster.put(0, "/kv/busy", "").await.ok();
+    }
+    cluster.post(0, "/v3/kv/compaction", r#"{"revision":4}"#).await.ok();
+    cluster.get(0, "/kv/busy").await.ok();
+    cluster.stop(0).await;
+    let progress = next(&mut watching).await;
+    assert_eq!(progress.watch_id, created.watch_id);
+    assert_eq!(progress.header.unwrap().revision, 4);
+    assert_eq!(watching.message().await.unwrap_err().code(), tonic::Code::Unavailable);
 }

@@ -2,12 +2,14 @@
 
 use bytes::Bytes;
 use kv::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use kv::proto::etcdserverpb::permission::Type;
 use kv::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use kv::proto::etcdserverpb::request_op::Request as Op;
 use kv::proto::etcdserverpb::response_op::Response;
 use kv::proto::etcdserverpb::{
-    CompactRequest, Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseId, PutRequest,
-    RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse,
+    CompactRequest, Compare, DeleteRangeRequest, GrantPermissionRequest, LeaseGrantRequest,
+    LeaseId, Permission, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest,
+    TxnResponse,
 };
 use kv::proto::kv::caller::Credential;
 use kv::proto::kv::command::Action;
@@ -274,6 +276,82 @@ fn a_token_is_checked_at_the_log_index_of_its_write() {
     assert!(matches!(act(&mut store, Action::LogIn(root("old"))), CommandResult::Refusal(_)));
     let CommandResult::Refusal(refusal) = apply(&mut store, write) else { panic!() };
     assert_eq!(refusal.message, "etcdserver: invalid auth token");
+}
+
+/// The key with this number. Each is followed at once by the next, so that single keys can touch.
+fn numbered_key(number: u64) -> Bytes {
+    vec![0; 2 + number as usize].into()
+}
+
+/// Adds a user with random permissions in two roles. Returns which of `count` keys it may write.
+fn add_random_user(store: &mut Replica, random: &mut Random, name: &str, count: u64) -> Vec<bool> {
+    let roles = vec![format!("{name} 1"), format!("{name} 2")];
+    let mut is_writable = vec![false; count as usize];
+    for role in &roles {
+        act(store, Action::AddRole(role.clone()));
+        for first in 0..count {
+            if random.below(3) > 0 {
+                continue;
+            }
+            let (end, range_end) = match random.below(8) {
+                0 => (count, Bytes::from_static(&[0])),
+                length @ 1..4 => (first + length, numbered_key(first + length)),
+                _ => (first + 1, Bytes::new()),
+            };
+            let kind = [Type::Read, Type::Write, Type::Readwrite][random.below(3) as usize];
+            if kind != Type::Read {
+                is_writable[first as usize..end.min(count) as usize].fill(true);
+            }
+            let perm =
+                Some(Permission { perm_type: kind.into(), key: numbered_key(first), range_end });
+            act(
+                store,
+                Action::GrantPermission(GrantPermissionRequest { name: role.clone(), perm }),
+            );
+        }
+    }
+    act(store, Action::AddUser(UserRecord { name: name.into(), roles, ..UserRecord::default() }));
+    is_writable
+}
+
+#[test]
+fn a_range_or_a_lease_is_permitted_exactly_if_each_of_its_keys_is() {
+    const KEYS: u64 = 12;
+    let mut random = Random(3);
+    let mut store = Replica::new();
+    grant(&mut store, 1, 60);
+    for round in 0..100 {
+        let name = format!("user {round}");
+        let is_writable = add_random_user(&mut store, &mut random, &name, KEYS);
+        let caller = Caller { credential: Some(Credential::CommonName(name)), requires_user: true };
+        let is_done = |store: &mut Replica, action| {
+            let caller = Some(caller.clone());
+            let command = Command { caller, action: Some(action), ..Command::default() };
+            !matches!(apply(store, command), CommandResult::Refusal(_))
+        };
+
+        let first = random.below(KEYS);
+        let end = first + 1 + random.below(KEYS - first);
+        let deletion = DeleteRangeRequest {
+            key: numbered_key(first),
+            range_end: numbered_key(end),
+            prev_kv: false,
+        };
+        let deletion = Action::Txn(txn_of(vec![Op::RequestDeleteRange(deletion)]));
+        let is_permitted = (first..end).all(|key| is_writable[key as usize]);
+        assert_eq!(is_done(&mut store, deletion), is_permitted, "round {round}");
+
+        let mut is_permitted = true;
+        for number in 0..KEYS {
+            let is_attached = random.below(4) == 0;
+            is_permitted &= !is_attached || is_writable[number as usize];
+            let lease = i64::from(is_attached);
+            let put = PutRequest { key: numbered_key(number), lease, ..PutRequest::default() };
+            transact(&mut store, vec![Op::RequestPut(put)]).unwrap();
+        }
+        let renewal = Action::KeepAlive(LeaseId { id: 1 });
+        assert_eq!(is_done(&mut store, renewal), is_permitted, "round {round}");
+    }
 }
 
 #[test]
