@@ -1,6 +1,7 @@
 # Three replicas with TLS. Before the first start, write their configuration beside this file:
 #
-#   kv init config --replicas 'kv-{}.kv.internal' && mv config/ca.key config/root.token ~/
+#   kv init config --replicas 'kv-{}.kv.internal'
+#   mv config/ca.key config/root.token config/apiserver.* ~/    # the replicas must not have these
 #
 # Once they run, create the cluster:
 #

@@ -177,7 +177,8 @@ impl Budget {
         if self.is_huge(bytes) { &self.huge_responses } else { &self.responses }
     }
 
-    /// An evicted connection stays the largest until it has ended, so no other one follows in vain.
+    /// An evicted connection stays the largest until it is closed, so we never evict a second one
+    /// needlessly.
     fn evict_largest(&self) {
         let accounts = lock(&self.accounts);
         let open = accounts.iter().filter_map(Weak::upgrade);

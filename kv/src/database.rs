@@ -25,7 +25,7 @@ use std::mem::{replace, take};
 use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout};
@@ -58,6 +58,8 @@ pub struct Database {
     failed_proposals: Counter,
     pending_proposals: Gauge,
     tls: Option<Tls>,
+    /// The disk will soon be full, so backups have to give their space back.
+    pub(crate) is_disk_short: AtomicBool,
     store: Stores,
     /// The log index of the latest write that this node has answered.
     answered: Arc<AtomicUsize>,
@@ -142,7 +144,7 @@ struct Write {
     command: Bytes,
     response_limit: usize,
     outcome: Reply<Bytes>,
-    /// It lasts until the call has ended, even if the client has gone.
+    /// Held until the call completes, because the command takes memory even if its client is gone.
     _charge: Option<Charge>,
 }
 
@@ -175,15 +177,6 @@ pub enum Failure {
     NotDone(String),
     /// The cluster refuses it for this reason. Nothing was done.
     Refused(String),
-}
-
-impl From<CallError> for Failure {
-    fn from(error: CallError) -> Failure {
-        match error {
-            CallError::NotDone(reason) | CallError::Invalid(reason) => Failure::Refused(reason),
-            _ => Failure::OutcomeUnknown,
-        }
-    }
 }
 
 impl Database {
@@ -236,6 +229,7 @@ impl Database {
             pending_proposals: metrics.scope(|| gauge!("etcd_server_proposals_pending")),
             metrics,
             tls,
+            is_disk_short: AtomicBool::new(false),
             store,
             answered,
             applied: AtomicUsize::new(0),
@@ -530,7 +524,8 @@ fn start_writer(
     client: DurableStoreClient, config: &Config, answered: &Arc<AtomicUsize>,
 ) -> mpsc::UnboundedSender<Write> {
     let (queue, new) = mpsc::unbounded_channel();
-    // The node keeps results of so many bytes for a client, in case that their replies get lost.
+    // The node remembers an eighth of its budget in results for each client, in case their replies
+    // get lost. With more than that in flight, a retry could find its result gone.
     let max_results = Budget::replication_share(config.limits.memory_bytes) / 8;
     let max_results = u32::try_from(max_results).unwrap_or(u32::MAX);
     let writes = Batches::new(new);
@@ -570,8 +565,8 @@ async fn carry_out_writes(
         let began = Instant::now();
         let call = client.apply(commands, retention);
         let completing = tokio::spawn(complete_writes(call, waiting, answered.clone(), permit));
-        // With many clients, what arrives meanwhile goes into the next call. Few clients are faster
-        // if their calls overlap, and so are full calls.
+        // We only wait after a medium-sized call, so that what arrives meanwhile shares the next
+        // one. A few clients are served faster if their calls overlap, and a full call cannot grow.
         if (MANY..ENOUGH).contains(&requests) && size < MAX_BATCH {
             let _ = timeout(MAX_WAIT, completing).await;
         }
@@ -594,7 +589,8 @@ async fn complete_writes(
         Err(error) => {
             let failure = match error {
                 CallError::NotDone(reason) => Failure::NotDone(reason),
-                error => Failure::from(error),
+                CallError::Invalid(reason) => Failure::Refused(reason),
+                _ => Failure::OutcomeUnknown,
             };
             for writer in waiting {
                 let _ = writer.outcome.send(Err(failure.clone()));

@@ -37,6 +37,7 @@ use crate::store::{Store, bytes_on_disk};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 /// The most bytes that the file needs for one byte of the quota. redb rounds a large value up to a
@@ -54,6 +55,9 @@ const MIN_FREE: i64 = 24 << 20;
 /// A disk is tight when it has less room than this, or less than the file takes already. Only then
 /// do the free pages in the file matter enough to count them.
 const TIGHT_ROOM: i64 = 192 << 20;
+/// With less free space, backups are given up before they cost anybody a put. It is below the node's
+/// reserve of 256 MB, at which it stops writing one, so a backup that just fits can still be sent.
+const BACKUP_SPACE: i64 = 224 << 20;
 /// Smaller changes of the quota are not worth an entry in the log.
 const MIN_CHANGE: u64 = 1 << 20;
 /// How often we look at the disk. At 100 MB of puts a second, that is 25 MB of the reserve.
@@ -137,6 +141,7 @@ fn assess(
     database: &Database, store: &Store, count: &mut Option<Count>,
 ) -> io::Result<SpaceReport> {
     let mut usage = Usage::measure(&database.dir(), store)?;
+    database.is_disk_short.store(usage.free < BACKUP_SPACE, Ordering::Relaxed);
     let is_tight = usage.is_tight();
     if !is_tight {
         *count = None;

@@ -65,6 +65,7 @@ fn derive_token(user: &UserRecord, password: &str) -> Option<String> {
 fn check_password(user: &UserRecord, password: &str) -> Option<String> {
     let token = derive_token(user, password)?;
     if user.password_hash.is_empty() {
+        // Take as long as for a real user, or a timing attack could tell which names exist.
         derive_token(user, password);
         return None;
     }

@@ -302,7 +302,7 @@ impl Election for Arc<Server> {
         let LeaderChange { leader, value } = request.into_inner();
         let leader = leader.ok_or_else(|| Status::unknown("\"leader\" field must be provided"))?;
         let key = leader.key.clone();
-        // Without its lease, the key would lead for ever.
+        // Without its lease, the key would lead forever.
         let ignore_lease = leader.lease == 0;
         let put =
             PutRequest { key, value, lease: leader.lease, ignore_lease, ..PutRequest::default() };

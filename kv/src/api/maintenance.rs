@@ -189,7 +189,7 @@ impl Server {
             _ => false,
         };
         let is_crowded = node.disk_alert.is_some() && node.members.values().any(needs_snapshot);
-        is_crowded || self.is_disk_short.load(Ordering::Relaxed)
+        is_crowded || self.database.is_disk_short.load(Ordering::Relaxed)
     }
 
     /// Sends a backup piece by piece. This runs in a task of its own, because a stream is not polled

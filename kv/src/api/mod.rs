@@ -32,7 +32,6 @@ use crate::store::{self, Allowance, DiskError, Store};
 use futures_util::stream::{self, BoxStream, Stream, StreamExt};
 use prost::Message;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use tokio::sync::{Semaphore, watch as channel};
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
@@ -64,8 +63,6 @@ pub(crate) struct Server {
     reading: Arc<Semaphore>,
     /// For the backups that are being written or sent.
     backups: Arc<Semaphore>,
-    /// The disk will soon be full, so backups have to give their space back.
-    pub(crate) is_disk_short: AtomicBool,
     pub(crate) is_stopping: channel::Sender<bool>,
 }
 
@@ -162,7 +159,6 @@ impl Server {
             database,
             reading: Arc::new(Semaphore::new(READING_THREADS)),
             backups: Arc::new(Semaphore::new(maintenance::MAX_BACKUPS)),
-            is_disk_short: AtomicBool::new(false),
             is_stopping,
         })
     }

@@ -99,11 +99,11 @@ impl Guarded {
 
     async fn send_kill_time(&mut self, time: Duration) {
         self.kill_time = time;
-        // If this fails, the guard has ended, which `wait` reports.
+        // If this fails, the guard is gone, which `wait` reports.
         let _ = self.socket.write_u64_le(time.as_millis() as u64).await;
     }
 
-    /// Waits until the program has ended with all that it has started. Returns its exit code.
+    /// Waits until the program and all its descendants have exited. Returns its exit code.
     pub(super) async fn wait(&mut self) -> io::Result<ExitCode> {
         // The guard may be frozen.
         let left = self.kill_time.saturating_sub(machine_time()) + 10 * POLL;
@@ -179,7 +179,7 @@ pub(crate) fn exec(exec: Exec) -> Failure {
         return io::Error::from(error).into();
     }
     if getppid() != Pid::from_raw(exec.parent) {
-        return Failure::other("the guard of the program has ended");
+        return Failure::other("the guard of the program is gone");
     }
     let Some((program, arguments)) = exec.command.split_first() else {
         return Failure::usage("there is no program to run");

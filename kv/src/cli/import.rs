@@ -2,7 +2,7 @@
 
 use crate::cli::client::{Client, Repeat};
 use crate::cli::failure::{Failure, Kind};
-use crate::cli::output::{Output, preview, spinner};
+use crate::cli::output::{Output, spinner};
 use bytes::Bytes;
 use clap::Args;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
@@ -54,7 +54,7 @@ async fn log_in(etcd: &Client, user: &str) -> Result<Client, Failure> {
     etcd.clone().with_token(&response.token)
 }
 
-/// The lease with its full time. One that has ended meanwhile gets none, so its keys go at once.
+/// Reads a lease with its full time. If it expired in the meantime, that is 0, so its keys go at once.
 async fn read_lease(etcd: &Client, id: i64) -> Result<LeaseGrantRequest, Failure> {
     let request = LeaseTimeToLiveRequest { id, keys: false };
     let asking = etcd.call(Repeat::Yes, request, LeaseClient::new, LeaseClient::lease_time_to_live);
@@ -69,7 +69,7 @@ fn make_writable(limits: &mut Limits, kv: &KeyValue) -> Result<(), Failure> {
         return Err(Failure::other(format!(
             "writing the key {} takes {bytes} bytes, and kv accepts at most {MAX_TRANSACTION}, so \
              nothing could ever update it. Shrink or delete it in etcd, and begin again",
-            preview(&kv.key)
+            String::from_utf8_lossy(&kv.key).escape_debug().take(100).collect::<String>()
         )));
     }
     limits.transaction_bytes = limits.transaction_bytes.max(bytes);

@@ -280,7 +280,7 @@ async fn renew_until_lost(
                 deadline.send_replace(deadline_after(started, ttl));
                 pause = ttl / 4;
             }
-            Ok(Ok(false)) => return Loss::Ended("the lease has ended"),
+            Ok(Ok(false)) => return Loss::Ended("its lease is gone"),
             Ok(Err(failure))
                 if matches!(failure.kind, Kind::Unavailable | Kind::OutcomeUnknown) =>
             {

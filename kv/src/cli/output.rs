@@ -52,16 +52,6 @@ pub(crate) fn table(headings: &[&str], rows: &[Vec<String>]) -> String {
     lines.join("\n")
 }
 
-/// A value for one line: control characters are escaped, and long values are cut.
-pub(crate) fn preview(value: &[u8]) -> String {
-    const MOST: usize = 60;
-    let text: String = String::from_utf8_lossy(value).escape_debug().take(MOST + 1).collect();
-    match text.chars().count() > MOST {
-        true => text.chars().take(MOST).chain(['…']).collect(),
-        false => text,
-    }
-}
-
 /// A key and what belongs to it. Bytes that are no text are in base 64, in fields with other names.
 pub(crate) fn json_entry(kv: &KeyValue) -> Value {
     let mut entry = Map::new();

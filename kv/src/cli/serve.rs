@@ -100,10 +100,9 @@ fn choose_node(config: &mut Config, name: Option<String>) -> Result<String, Fail
     config.add_replica(ordinal).map_err(|error| Failure::usage(error.to_string()))
 }
 
-/// A signal that asks this process to end. A terminal that is closed sends one, too.
+/// Resolves when this process is asked to stop, which includes the closing of its terminal.
 pub(crate) fn stop_signal() -> Result<impl Future<Output = ()> + Send + 'static, Failure> {
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut terminate = signal(SignalKind::terminate())?;
+    let shutdown = little_raft_cli::shutdown_signal();
     let mut hangup = match ignores_hangup() {
         true => None,
         false => Some(signal(SignalKind::hangup())?),
@@ -116,8 +115,7 @@ pub(crate) fn stop_signal() -> Result<impl Future<Output = ()> + Send + 'static,
             }
         };
         tokio::select! {
-            _ = interrupt.recv() => {}
-            _ = terminate.recv() => {}
+            () = shutdown => {}
             _ = hangup => {}
         }
     })

@@ -37,9 +37,6 @@ const KEEP_ALIVE: Duration = Duration::from_secs(20);
 /// When the server stops, it waits for the last responses this much longer than a request may take.
 const LAST_REQUESTS: Duration = Duration::from_secs(2);
 const TICK: Duration = Duration::from_millis(50);
-/// With less free space, backups are given up before they cost anybody a put. It is below the node's
-/// reserve of 256 MB, at which it stops writing one, so a backup that just fits can still be sent.
-const BACKUP_SPACE: u64 = 224 << 20;
 
 /// All connections of clients.
 struct Connections {
@@ -107,7 +104,6 @@ pub async fn serve(
         () = stop => {}
         () = accept(Some(&listener), Audience::Clients, &port, &connections) => {}
         () = accept(monitoring.as_ref(), Audience::Monitoring, &port, &connections) => {}
-        () = check_files_regularly(&server) => {}
         () = check_regularly(&server, &connections) => {}
     }
     drop(listener);
@@ -304,30 +300,14 @@ async fn must_close(server: &Server) {
     }
 }
 
-/// Closes connections that are idle or too slow. Returns when the node has stopped.
+/// Closes connections that are idle or too slow, and tidies the metrics. Returns when the node has stopped.
 async fn check_regularly(server: &Server, connections: &Connections) {
     while server.database.is_running() {
         connections.close_idle();
         server.budget.evict_slow_connections();
+        let metrics = server.database.metrics().clone();
+        tokio::task::spawn_blocking(move || metrics.run_upkeep());
         tokio::time::sleep(10 * TICK).await;
-    }
-}
-
-/// Checks the free space of the disk, and tidies the metrics, on another thread. Never returns.
-async fn check_files_regularly(server: &Arc<Server>) {
-    loop {
-        let server = server.clone();
-        let _ = tokio::task::spawn_blocking(move || check_files(&server)).await;
-        tokio::time::sleep(10 * TICK).await;
-    }
-}
-
-fn check_files(server: &Server) {
-    let database = &server.database;
-    database.metrics().run_upkeep();
-    if let Ok(disk) = rustix::fs::statvfs(database.dir()) {
-        let free = disk.f_bavail * disk.f_frsize;
-        server.is_disk_short.store(free < BACKUP_SPACE, Ordering::Relaxed);
     }
 }
 

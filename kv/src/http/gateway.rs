@@ -83,11 +83,7 @@ static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
 
 /// The methods that clients can call.
 pub(super) fn grpc_methods() -> Vec<MethodDescriptor> {
-    let mut methods = Vec::new();
-    for service in POOL.services() {
-        methods.extend(service.methods());
-    }
-    methods
+    POOL.services().flat_map(|service| service.methods().collect::<Vec<_>>()).collect()
 }
 
 pub(super) struct Gateway {

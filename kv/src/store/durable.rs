@@ -129,7 +129,7 @@ impl Durable for DurableStore {
         let disk = Disk::open(dir)?;
         let summary = match disk.summary()? {
             Some(row) => export::decode_summary(&row)?,
-            None => export::first_summary(),
+            None => kv::Summary { revision: 1, ..kv::Summary::default() },
         };
         let reader = disk.roll_back(summary.history_end)?;
         let mut keys = Keys::new();

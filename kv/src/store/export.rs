@@ -19,11 +19,6 @@ const FORMAT_VERSION: u32 = 5;
 /// No record is longer. Most have one key, which came in a request of some megabytes.
 const MAX_RECORD: usize = 64 << 20;
 
-/// The summary of a new store.
-pub(super) fn first_summary() -> Summary {
-    Summary { revision: 1, ..Summary::default() }
-}
-
 pub(super) fn decode_summary(bytes: &[u8]) -> StoreResult<Summary> {
     match Summary::decode(bytes) {
         Ok(summary) if summary.format_version == FORMAT_VERSION => Ok(summary),

@@ -256,7 +256,7 @@ impl History {
         self.changes(sequence..self.end()).next().transpose()
     }
 
-    /// The first change from `low` on that does not fulfil a condition which only earlier ones do.
+    /// A binary search over `low..end()`, like `slice::partition_point`.
     fn partition_point(
         &self, mut low: Sequence, is_before: impl Fn(&Change) -> bool,
     ) -> Result<Sequence, DiskError> {

@@ -79,7 +79,7 @@ const MIN_REVISION_JUMP: i64 = 1_000_000_000;
 
 pub(crate) const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
 const FUTURE: &str = "etcdserver: mvcc: required revision is a future revision";
-/// The error for a lease that has ended, or never existed.
+/// The error for a lease that expired, was revoked, or never existed.
 pub const NO_LEASE: &str = "etcdserver: requested lease not found";
 pub(crate) const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 const TOO_LARGE: &str = "the response to this transaction is too large, so nothing was done: one \
@@ -389,7 +389,7 @@ impl Store {
         self.access.check_sets(caller, leases.map(|lease| &lease.keys), needed)
     }
 
-    /// Deletes the keys of a lease that has ended.
+    /// Deletes the keys of a lease that expired or was revoked.
     fn delete_all(&mut self, lease: &Lease) {
         let next = self.revision + 1;
         for key in &lease.keys {

@@ -293,6 +293,24 @@ async fn a_removed_node_ends_its_streams_and_does_not_greet_new_clients() {
 }
 
 #[tokio::test]
+async fn a_renewal_at_a_leader_that_is_cut_off_fails_before_that_steps_down() {
+    // The leader steps down after three of the longest timeouts, and the renewal waits for one.
+    let timeouts = (Duration::from_secs(1), Duration::from_secs(4));
+    let mut cluster = Cluster::start_with(2, |config| config.election_timeout = timeouts).await;
+    let leader = cluster.leader().await;
+    cluster.put(leader, "/kv/a", "").await.ok();
+    let mut renewal = tonic::Request::new(stream::iter([LeaseId { id: 1 }]));
+    renewal.metadata_mut().insert("hasleader", "true".parse().unwrap());
+    let mut leases = LeaseClient::new(connect(&cluster, leader).await);
+    cluster.kill(1 - leader).await;
+    let mut renewing = leases.lease_keep_alive(renewal).await.unwrap().into_inner();
+    let end = timeout(TIMEOUT, renewing.message()).await.unwrap().unwrap_err();
+    assert_eq!(end.message(), kv::api::TIMED_OUT);
+    assert_eq!(cluster.database(leader).leader(), Some(leader + 1));
+    cluster.end().await;
+}
+
+#[tokio::test]
 async fn a_client_that_requires_a_leader_gets_nothing_without_one() {
     let mut cluster = Cluster::start(2).await;
     cluster.put(0, "/kv/a", "").await.ok();

@@ -64,12 +64,8 @@ fn links_lead_somewhere() {
 
 #[test]
 fn each_guarantee_names_a_test_or_an_invariant_that_exists() {
-    let sources = [
-        "little_raft_node/tests",
-        "little_raft_logic/src",
-        "little_raft_check",
-        "node_sim",
-    ];
+    let sources =
+        ["little_raft_node/tests", "little_raft_logic/src", "little_raft_check", "node_sim"];
     let sources = sources.iter().flat_map(|dir| files(&root().join("crates").join(dir), ".rs"));
     let code: String = sources.map(|file| fs::read_to_string(file).unwrap()).collect();
     let page = read("crates/little_raft_node/docs/guarantees.md");
