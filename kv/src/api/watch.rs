@@ -203,6 +203,8 @@ async fn reach(time: Option<Instant>) {
 impl WatchStream {
     async fn next(&mut self) -> Result<WatchResponse, Status> {
         loop {
+            // A client may send a hundred thousand requests at once, and the thread serves others too.
+            tokio::task::coop::consume_budget().await;
             if let Some(notice) = self.notices.pop_front() {
                 return Ok(notice);
             }
@@ -210,9 +212,8 @@ impl WatchStream {
                 return Err(status);
             }
             if let Some((id, changes)) = self.pending.first_key_value() {
-                match self.next_events(*id, changes.clone()).await? {
-                    Some(response) => return Ok(response),
-                    None => tokio::task::coop::consume_budget().await,
+                if let Some(response) = self.next_events(*id, changes.clone()).await? {
+                    return Ok(response);
                 }
                 continue;
             }
