@@ -36,13 +36,9 @@ const MAX_COST: u32 = 14;
 /// What a header cannot hold of the name of a user, beside all that is not ASCII.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b'%').add(b' ');
 
-fn hexadecimal(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 /// The SHA-256 of a token, in hexadecimal.
 pub fn sha256(token: &str) -> String {
-    hexadecimal(digest(&SHA256, token.as_bytes()).as_ref())
+    digest(&SHA256, token.as_bytes()).as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// A new token, of 256 random bits.
@@ -113,13 +109,6 @@ impl Server {
         Caller { credential, requires_user }
     }
 
-    /// Runs bcrypt on another thread. Few do so at a time, so that guessing cannot take all cores.
-    async fn run_bcrypt<T: Send + 'static>(
-        &self, work: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T, Status> {
-        run_blocking(&self.hashing, work).await
-    }
-
     /// The hash to store for a password that root has given in plain text, or hashed.
     async fn hash_password(
         &self, client: &Client, password: String, hashed: &str,
@@ -128,7 +117,8 @@ impl Server {
         if password.is_empty() && !hashed.is_empty() {
             return decode_hash(hashed);
         }
-        let hash = self.run_bcrypt(|| bcrypt::non_truncating_hash(password, COST)).await?;
+        let hash = || bcrypt::non_truncating_hash(password, COST);
+        let hash = run_blocking(&self.hashing, hash).await?;
         hash.map_err(|error| Status::invalid_argument(format!("the password is refused: {error}")))
     }
 
@@ -180,7 +170,8 @@ impl Auth for Arc<Server> {
         }
         let user = user.unwrap_or_default();
         let checked = user.clone();
-        let token = self.run_bcrypt(move || check_password(&checked, &password)).await?;
+        let check = move || check_password(&checked, &password);
+        let token = run_blocking(&self.hashing, check).await?;
         let token = token.ok_or_else(|| Status::invalid_argument(WRONG_PASSWORD))?;
         let token_sha256 = sha256(&token);
         if token_sha256 != user.token_sha256 {
@@ -255,9 +246,7 @@ impl Auth for Arc<Server> {
         let store = self.database.read().await?;
         // Users may see what their own roles permit.
         store.access().check_root_or(&client.caller, |user| user.has_role(role))?;
-        let Some(perm) = store.access().permissions(role) else {
-            return Err(Status::failed_precondition("etcdserver: role name not found"));
-        };
+        let perm = store.access().permissions(role)?;
         Ok(Response::new(RoleGetResponse { header: self.header(store.revision()), perm }))
     }
 

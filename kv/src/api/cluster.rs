@@ -48,20 +48,15 @@ impl Server {
             });
         }
         let Ok(store) = self.database.store() else { return members };
-        for node in store.nodes().values() {
+        for (&id, node) in store.nodes() {
             let Some(UnstartedMember { raft, is_learner }) = &node.unstarted else { continue };
             let peer_ur_ls = vec![format!("{raft_scheme}://{raft}")];
-            match members.iter_mut().find(|member| member.id == node.id) {
+            match members.iter_mut().find(|member| member.id == id) {
                 Some(moving) => moving.peer_ur_ls = peer_ur_ls,
                 None => {
                     // etcd's tools take a member without a name for one that has not started.
                     let is_learner = *is_learner;
-                    members.push(Member {
-                        id: node.id,
-                        peer_ur_ls,
-                        is_learner,
-                        ..Member::default()
-                    });
+                    members.push(Member { id, peer_ur_ls, is_learner, ..Member::default() });
                 }
             }
         }

@@ -40,7 +40,7 @@ use watch::WatchService;
 pub(crate) type RpcResult<T> = Result<Response<T>, Status>;
 type ResponseStream<T> = BoxStream<'static, Result<T, Status>>;
 
-/// So many passwords are hashed at the same time.
+/// How many passwords are hashed at a time. It is small, so that guessing cannot take all cores.
 const HASHING_THREADS: usize = 2;
 /// So many threads read large responses and old revisions at a time.
 const READING_THREADS: usize = 4;

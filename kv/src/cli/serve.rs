@@ -108,15 +108,10 @@ pub(crate) fn stop_signal() -> Result<impl Future<Output = ()> + Send + 'static,
         false => Some(signal(SignalKind::hangup())?),
     };
     Ok(async move {
-        let hangup = async {
-            match &mut hangup {
-                Some(hangup) => hangup.recv().await,
-                None => std::future::pending().await,
-            }
-        };
+        let Some(hangup) = &mut hangup else { return shutdown.await };
         tokio::select! {
             () = shutdown => {}
-            _ = hangup => {}
+            _ = hangup.recv() => {}
         }
     })
 }

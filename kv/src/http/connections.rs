@@ -315,10 +315,9 @@ impl Connections {
     fn new() -> Connections {
         let files = getrlimit(Resource::Nofile).current.unwrap_or(MAX_CONNECTIONS);
         let limit = files.saturating_sub(OTHER_FILES).clamp(10, MAX_CONNECTIONS);
-        let connections = Mutex::default();
         Connections {
             started: Instant::now(),
-            connections,
+            connections: Mutex::default(),
             next_number: AtomicU64::new(0),
             limit: limit as usize,
         }

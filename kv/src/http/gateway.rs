@@ -198,9 +198,7 @@ impl Messages {
             };
             match frame.into_data() {
                 Ok(data) => self.rest.extend_from_slice(&data),
-                Err(frame) => {
-                    return frame.trailers_ref().and_then(failed).map(Err);
-                }
+                Err(frame) => return frame.trailers_ref().and_then(failed).map(Err),
             }
         }
     }

@@ -11,10 +11,10 @@ use crate::proto::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, TxnResponse,
 };
 use bytes::Bytes;
+use hyper::Method;
 use hyper::body::Incoming;
 use hyper::header::{ETAG, HeaderMap, HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH};
 use hyper::http::request::Parts;
-use hyper::{Method, StatusCode};
 use percent_encoding::percent_decode_str;
 use serde::Deserialize;
 use serde_json::json;
@@ -81,7 +81,6 @@ pub(super) async fn handle(
     let revision = header.map_or(0, |header| header.revision);
     let mut response = json_response(&json!({ "revision": revision }));
     response.headers_mut().insert(ETAG, etag(revision));
-    *response.status_mut() = StatusCode::OK;
     Ok(response)
 }
 

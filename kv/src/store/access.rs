@@ -98,6 +98,10 @@ impl<'a> Permitted<'a> {
 
 /// Checks all that a transaction contains against the keys that its user may `read` and `write`.
 fn check_steps(txn: &TxnRequest, read: &Permitted, write: &Permitted) -> Result<(), Refusal> {
+    let check_write = |span: Span, returns_old_values: bool| {
+        write.check(span)?;
+        if returns_old_values { read.check(span).map(drop) } else { Ok(()) }
+    };
     for compare in &txn.compare {
         read.check(Span::new(&compare.key, &compare.range_end))?;
     }
@@ -106,18 +110,9 @@ fn check_steps(txn: &TxnRequest, read: &Permitted, write: &Permitted) -> Result<
             Some(Op::RequestRange(range)) => {
                 read.check(Span::new(&range.key, &range.range_end))?;
             }
-            Some(Op::RequestPut(put)) => {
-                write.check(Span::new(&put.key, &[]))?;
-                if put.prev_kv {
-                    read.check(Span::new(&put.key, &[]))?;
-                }
-            }
+            Some(Op::RequestPut(put)) => check_write(Span::new(&put.key, &[]), put.prev_kv)?,
             Some(Op::RequestDeleteRange(delete)) => {
-                let span = Span::new(&delete.key, &delete.range_end);
-                write.check(span)?;
-                if delete.prev_kv {
-                    read.check(span)?;
-                }
+                check_write(Span::new(&delete.key, &delete.range_end), delete.prev_kv)?;
             }
             Some(Op::RequestTxn(inner)) => check_steps(inner, read, write)?,
             None => {}
@@ -375,14 +370,14 @@ impl Access {
         Ok(())
     }
 
-    /// What a role permits. None if it does not exist.
-    pub(crate) fn permissions(&self, role: &str) -> Option<Vec<Permission>> {
-        let role = self.roles.get(role)?;
+    /// What a role permits. Fails if there is no such role.
+    pub(crate) fn permissions(&self, role: &str) -> Result<Vec<Permission>, Refusal> {
+        let Some(role) = self.roles.get(role) else { return missing_role() };
         let mut permissions = Vec::new();
         for ((key, end), kind) in role {
             let key = key.clone();
             permissions.push(Permission { perm_type: *kind as i32, key, range_end: end.clone() });
         }
-        Some(permissions)
+        Ok(permissions)
     }
 }
