@@ -100,25 +100,18 @@ fn choose_node(config: &mut Config, name: Option<String>) -> Result<String, Fail
     config.add_replica(ordinal).map_err(|error| Failure::usage(error.to_string()))
 }
 
-/// A signal that asks this process to end. A terminal that is closed sends one, too.
+/// Resolves when this process is asked to stop, which includes the closing of its terminal.
 pub(crate) fn stop_signal() -> Result<impl Future<Output = ()> + Send + 'static, Failure> {
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut terminate = signal(SignalKind::terminate())?;
+    let shutdown = little_raft_cli::shutdown_signal();
     let mut hangup = match ignores_hangup() {
         true => None,
         false => Some(signal(SignalKind::hangup())?),
     };
     Ok(async move {
-        let hangup = async {
-            match &mut hangup {
-                Some(hangup) => hangup.recv().await,
-                None => std::future::pending().await,
-            }
-        };
+        let Some(hangup) = &mut hangup else { return shutdown.await };
         tokio::select! {
-            _ = interrupt.recv() => {}
-            _ = terminate.recv() => {}
-            _ = hangup => {}
+            () = shutdown => {}
+            _ = hangup.recv() => {}
         }
     })
 }
