@@ -30,7 +30,7 @@ fn one_wrong_bit_in_a_record_is_an_error_with_its_offset() {
             let Err(error) = loaded else { panic!("byte {offset} of {name} is wrong: {loaded:?}") };
             let error = error.to_string();
             let sector = offset / SECTOR * SECTOR;
-            let expected = format!("{name} is corrupt at byte {sector}: ");
+            let expected = format!("{name} is corrupt at byte {sector}, ");
             assert!(error.contains(&expected), "{error}, not {expected}");
         }
     }
@@ -50,7 +50,7 @@ fn a_lost_sector_before_the_last_record_is_an_error() {
     files.get_mut("000000000001.segment").expect("a segment")[..SECTOR].fill(0);
     write_files(dir.path(), &files);
     let error = load(dir.path()).expect_err("the first write is lost").to_string();
-    assert!(error.contains("000000000001.segment is corrupt at byte 0: "), "{error}");
+    assert!(error.contains("000000000001.segment is corrupt at byte 0, "), "{error}");
 }
 
 /// This is a limitation of the format, which the README mentions.
@@ -95,9 +95,9 @@ fn a_missing_file_is_an_error() {
     assert_eq!(files.len(), 6, "five segments and a snapshot");
     let expected = [
         ("000000000001.segment", "has lost entry 1: "),
-        ("000000000002.segment", "000000000001.segment is corrupt at byte 4608: "),
-        ("000000000003.segment", "000000000002.segment is corrupt at byte 4608: "),
-        ("000000000004.segment", "000000000003.segment is corrupt at byte 4608: "),
+        ("000000000002.segment", "000000000001.segment is corrupt at byte 4608, "),
+        ("000000000003.segment", "000000000002.segment is corrupt at byte 4608, "),
+        ("000000000004.segment", "000000000003.segment is corrupt at byte 4608, "),
         ("000000000003.snapshot", "000000000003.snapshot: "),
     ];
     for (name, expected) in expected {
