@@ -199,7 +199,12 @@ fn wiped_founders_found_no_cluster_beside_the_members_that_have_joined() {
     };
     let nodes = [1, 2, 3, 4, 5].map(start);
     nodes[0].bootstrap(Bootstrap::new()).wait().unwrap();
-    wait_for("all vote", || nodes.iter().all(|it| it.status().voters().len() == 5).then_some(()));
+    // While the last promotion is under way, the four old voters must still form a quorum too (§6).
+    let sees_five_voters = |node: &Node<Tickets>| {
+        let members = node.status().members;
+        members.values().filter(|it| it.is_voter && !it.awaits_vote).count() == 5
+    };
+    wait_for("all vote", || nodes.iter().all(sees_five_voters).then_some(()));
     assert_eq!(nodes[4].client().draw("a").wait(), Ok(1));
     for id in [1, 2] {
         nodes[id - 1].halt().unwrap();
