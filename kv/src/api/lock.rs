@@ -106,7 +106,7 @@ fn range(name: &[u8]) -> (Vec<u8>, Vec<u8>) {
 fn leader(store: &Store, name: &[u8]) -> Option<(Key, Entry)> {
     let (start, end) = range(name);
     let keys = store.span(Span::new(&start, &end));
-    keys.min_by_key(|(_, entry)| entry.created).map(|(key, entry)| (key.clone(), *entry))
+    keys.min_by_key(|(_, entry)| entry.created).map(|(key, entry)| (Key::from(key), *entry))
 }
 
 /// These services report all errors of the store with the code UNKNOWN.
@@ -204,7 +204,7 @@ impl Server {
                     let keys = store.span(Span::new(&start, &end));
                     let older = keys.filter(|(_, entry)| entry.created < created);
                     let next = older.max_by_key(|(_, entry)| entry.created);
-                    before = next.map(|(key, entry)| (key.clone(), entry.created));
+                    before = next.map(|(key, entry)| (Key::from(key), entry.created));
                 }
                 if before.is_none() {
                     break;

@@ -17,8 +17,10 @@ use clap::{Args, Parser, Subcommand};
 use client::{Client, TlsFiles};
 use failure::Failure;
 use output::Output;
+use std::io;
 use std::process::ExitCode;
 use std::time::Duration;
+use tokio::runtime::{Builder, Runtime};
 
 /// A replicated key-value database: run a node, or talk to a cluster.
 #[derive(Parser)]
@@ -179,8 +181,11 @@ pub(crate) fn run() -> ExitCode {
     };
     env_logger::Builder::from_env(env_logger::Env::default().default_filter_or(level)).init();
     let output = arguments.shared.output;
-    // One thread serves all connections, so that no request is handed from one thread to another.
-    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+    let threads = match &arguments.command {
+        Command::Serve(serve) => serve.client_threads(),
+        _ => 1,
+    };
+    let runtime = match runtime(threads) {
         Ok(runtime) => runtime,
         Err(error) => return fail(output, &error.into()),
     };
@@ -189,6 +194,14 @@ pub(crate) fn run() -> ExitCode {
         Err(failure) if failure.is_harmless() => ExitCode::SUCCESS,
         Err(failure) => fail(output, &failure),
     }
+}
+
+fn runtime(threads: usize) -> io::Result<Runtime> {
+    // With a single thread, no request is ever handed from one thread to another.
+    if threads == 1 {
+        return Builder::new_current_thread().enable_all().build();
+    }
+    Builder::new_multi_thread().worker_threads(threads).enable_all().build()
 }
 
 fn fail(output: Output, failure: &Failure) -> ExitCode {

@@ -2,7 +2,7 @@
 
 use crate::cli::failure::Failure;
 use crate::cli::output::Output;
-use clap::Args;
+use clap::{Args, value_parser};
 use kv::config::Config;
 use kv::database::Database;
 use kv::http;
@@ -28,6 +28,17 @@ pub(crate) struct Serve {
     /// you get a new, empty cluster without a warning
     #[arg(long, env = "KV_BOOTSTRAP")]
     bootstrap: bool,
+    /// How many threads serve the connections of clients [default: half of the cores]
+    #[arg(long, env = "KV_CLIENT_THREADS", value_name = "N", value_parser = value_parser!(u16).range(1..=1024))]
+    client_threads: Option<u16>,
+}
+
+impl Serve {
+    /// By default, we leave half of the cores to the node's own threads and to reads from the disk.
+    pub(crate) fn client_threads(&self) -> usize {
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        self.client_threads.map_or((cores / 2).max(1), usize::from)
+    }
 }
 
 pub(crate) async fn serve(serve: Serve) -> Result<(), Failure> {

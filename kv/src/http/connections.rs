@@ -100,11 +100,13 @@ pub async fn serve(
     let connections = Arc::new(Connections::new());
     tokio::spawn(report_space(database.clone()));
     tokio::spawn(probe_members(database.clone()));
+    // These checks have to run on the threads that serve clients, so that they slow down with them.
+    let checks = tokio::spawn(check_regularly(server.clone(), connections.clone()));
     tokio::select! {
         () = stop => {}
         () = accept(Some(&listener), Audience::Clients, &port, &connections) => {}
         () = accept(monitoring.as_ref(), Audience::Monitoring, &port, &connections) => {}
-        () = check_regularly(&server, &connections) => {}
+        _ = checks => {}
     }
     drop(listener);
     drop(monitoring);
@@ -166,7 +168,7 @@ async fn accept(
         };
         let number = connections.next_number.fetch_add(1, Ordering::Relaxed);
         let all = connections.clone();
-        let task = tokio::spawn(async move {
+        let serving = async move {
             tokio::select! {
                 served = accepted.serve(stream) => {
                     if let Err(error) = served {
@@ -176,8 +178,8 @@ async fn accept(
                 () = account.evicted() => {}
             }
             all.lock().remove(&number);
-        });
-        connections.lock().insert(number, Connection { activity, task: task.abort_handle() });
+        };
+        connections.spawn(number, activity, serving);
         // A connection that was evicted closes its file before the next one is opened.
         tokio::task::yield_now().await;
     }
@@ -301,7 +303,7 @@ async fn must_close(server: &Server) {
 }
 
 /// Closes connections that are idle or too slow, and tidies the metrics. Returns when the node has stopped.
-async fn check_regularly(server: &Server, connections: &Connections) {
+async fn check_regularly(server: Arc<Server>, connections: Arc<Connections>) {
     while server.database.is_running() {
         connections.close_idle();
         server.budget.evict_slow_connections();
@@ -329,6 +331,16 @@ impl Connections {
 
     fn now(&self) -> u64 {
         self.started.elapsed().as_millis() as u64
+    }
+
+    fn spawn(
+        &self, number: u64, activity: Arc<Activity>,
+        serving: impl Future<Output = ()> + Send + 'static,
+    ) {
+        // We take the lock first, or a short connection could remove itself before it was added.
+        let mut connections = self.lock();
+        let task = tokio::spawn(serving).abort_handle();
+        connections.insert(number, Connection { activity, task });
     }
 
     /// At the limit, evicts an idle connection. Returns false if all others are busy.

@@ -16,12 +16,13 @@ pub(super) struct Digest {
 }
 
 impl Digest {
-    pub(super) fn add(&mut self, hash: u32) {
-        self.sum = self.sum.wrapping_add(u64::from(hash));
+    /// Adds the elements of another set.
+    pub(super) fn add(&mut self, other: Digest) {
+        self.sum = self.sum.wrapping_add(other.sum);
     }
 
-    pub(super) fn remove(&mut self, hash: u32) {
-        self.sum = self.sum.wrapping_sub(u64::from(hash));
+    pub(super) fn remove(&mut self, other: Digest) {
+        self.sum = self.sum.wrapping_sub(other.sum);
     }
 }
 
@@ -37,12 +38,10 @@ impl From<Digest> for u64 {
     }
 }
 
-/// The hash of an element that consists of a name and some numbers.
-pub(super) fn hash(name: &[u8], numbers: &[i64]) -> u32 {
+/// The digest of one element, which consists of a name and some numbers.
+pub(super) fn hash<const N: usize>(name: &[u8], numbers: [i64; N]) -> Digest {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(name);
-    for number in numbers {
-        hasher.update(&number.to_le_bytes());
-    }
-    hasher.finalize()
+    hasher.update(numbers.map(i64::to_le_bytes).as_flattened());
+    Digest { sum: hasher.finalize().into() }
 }

@@ -32,11 +32,13 @@
 //! The first error of any kind, on any thread, blows the [`Fuse`]. From then on nothing is read,
 //! committed or exported.
 
+use crate::proto::kv::Summary;
+use crate::store::Entry;
 use crate::store::digest::Digest;
 use crate::store::history::{Change, Sequence};
-use crate::store::{Entry, Key};
 use bytes::Bytes;
 use little_raft_node::Records;
+use prost::Message;
 use redb::{
     CompactionMode, Database, Durability, ReadOnlyTable, ReadableDatabase, ReadableTable,
     ReadableTableMetadata, TableDefinition, WriteTransaction,
@@ -45,7 +47,7 @@ use std::fs::File;
 use std::ops::Bound;
 use std::os::unix::fs::MetadataExt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, OnceLock};
 use std::{error, fmt, thread};
@@ -77,6 +79,8 @@ pub struct DiskError(String);
 #[derive(Clone, Default)]
 pub(super) struct Fuse {
     failure: Arc<OnceLock<DiskError>>,
+    /// We create this file when the fuse blows, so that the next start verifies the whole store.
+    marker: Arc<PathBuf>,
     /// Tests set this to make the next operation panic.
     #[cfg(test)]
     pub(super) must_panic: Arc<std::sync::atomic::AtomicBool>,
@@ -145,7 +149,11 @@ impl Fuse {
             operation()
         }));
         let result = result.unwrap_or_else(|_| Err(corrupt("the storage engine panicked")));
-        result.map_err(|error| self.failure.get_or_init(|| error).clone())
+        result.map_err(|error| {
+            // Without the marker, the next start would merely find the damage later.
+            let _ = File::create(&*self.marker);
+            self.failure.get_or_init(|| error).clone()
+        })
     }
 }
 
@@ -171,8 +179,9 @@ fn verify_checksum<'a>(key: &[u8], stored: &'a [u8]) -> Result<&'a [u8], DiskErr
 }
 
 /// A stored row ends with a checksum of its key and its content, which serves as its hash.
-fn hash_of_row(stored: &[u8]) -> u32 {
-    stored.last_chunk().map_or(0, |checksum| u32::from_le_bytes(*checksum))
+fn hash_of_row(stored: &[u8]) -> Digest {
+    let checksum = stored.last_chunk().map_or(0, |checksum| u32::from_le_bytes(*checksum));
+    Digest::from(u64::from(checksum))
 }
 
 fn records_digest(table: &impl ReadableTable<(), u64>) -> Result<Digest, DiskError> {
@@ -230,14 +239,18 @@ impl Disk {
             std::fs::rename(new, &path)?;
             File::open(dir)?.sync_all()?;
         }
-        let fuse = Fuse::default();
+        let fuse = Fuse { marker: Arc::new(dir.join("store.suspect")), ..Fuse::default() };
+        let is_suspect = fuse.marker.exists();
         let database = fuse.guard(|| {
             let mut builder = Database::builder();
-            builder.set_cache_size(CACHE_BYTES).set_check_integrity_on_open(true);
+            builder.set_cache_size(CACHE_BYTES).set_check_integrity_on_open(is_suspect);
             let mut database = builder.open(&path)?;
             shrink(&mut database, &path)?;
             Ok(database)
         })?;
+        if is_suspect {
+            std::fs::remove_file(&*fuse.marker)?;
+        }
         Ok(Disk { database, fuse, write_back: start_write_back(&path)? })
     }
 
@@ -253,13 +266,18 @@ impl Disk {
         })
     }
 
-    /// Removes the changes from this one on, with their values. Creates all tables.
-    pub(super) fn roll_back(&self, end: Sequence) -> Result<Reader, DiskError> {
+    /// Removes the changes that were written after the checkpoint with this summary, along with their
+    /// values. Also creates any tables that do not exist yet.
+    pub(super) fn roll_back(&self, summary: &Summary) -> Result<Reader, DiskError> {
+        let end = summary.history_end;
         self.fuse.guard(|| {
             let writer = self.begin()?;
             let transaction = &writer.transaction;
             transaction.open_table(VALUES)?.retain_in(end.., |_, _| false)?;
             transaction.open_table(CHANGES)?.retain_in(end.., |_, _| false)?;
+            for deletion in &summary.unwritten_deletions {
+                transaction.open_table(CHANGES)?.retain_in(deletion.sequences(), |_, _| false)?;
+            }
             transaction.open_table(BASE)?;
             transaction.open_table(LEASES)?;
             transaction.open_table(RECORDS)?;
@@ -268,12 +286,12 @@ impl Disk {
         })
     }
 
-    pub(super) fn read_base(&self, mut add: impl FnMut(Key, Entry)) -> Result<(), DiskError> {
+    pub(super) fn read_base(&self, mut add: impl FnMut(&[u8], Entry)) -> Result<(), DiskError> {
         self.fuse.guard(|| {
             for row in self.database.begin_read()?.open_table(BASE)?.iter()? {
                 let (key, entry) = row?;
                 let entry = postcard::from_bytes(verify_checksum(key.value(), entry.value())?);
-                add(Key::from(key.value()), entry.map_err(corrupt)?);
+                add(key.value(), entry.map_err(corrupt)?);
             }
             Ok(())
         })
@@ -326,13 +344,11 @@ impl Disk {
 
     /// Commits durably, with a new summary.
     pub(super) fn checkpoint(
-        &self, mut writer: Writer, summary: Vec<u8>,
+        &self, mut writer: Writer, summary: &Summary,
     ) -> Result<Reader, DiskError> {
+        let row = append_checksum(&[], summary.encode_to_vec());
         self.fuse.guard(|| {
-            writer
-                .transaction
-                .open_table(SUMMARY)?
-                .insert((), &append_checksum(&[], summary)[..])?;
+            writer.transaction.open_table(SUMMARY)?.insert((), &row[..])?;
             // This commits in two phases, so redb can tell a damaged checkpoint from an interrupted
             // one, and does not silently fall back to the one before.
             writer.transaction.set_quick_repair(true);

@@ -20,8 +20,8 @@ use crate::proto::kv::outcome::Result as CommandResult;
 use crate::proto::kv::{self, Command, Outcome};
 use crate::store::disk::{Disk, corrupt};
 use crate::store::history::History;
-use crate::store::keys::Keys;
-use crate::store::{DiskError, Error, Retention, Span, Store, export, refuse};
+use crate::store::index::Keys;
+use crate::store::{DiskError, Error, Retention, Store, export, refuse};
 use bytes::Bytes;
 use little_raft_node::{
     Durable, Export, OrStop, Records, StoreResult, now, replicated, term, version,
@@ -131,19 +131,16 @@ impl Durable for DurableStore {
             Some(row) => export::decode_summary(&row)?,
             None => kv::Summary { revision: 1, ..kv::Summary::default() },
         };
-        let reader = disk.roll_back(summary.history_end)?;
-        let mut keys = Keys::new();
+        let reader = disk.roll_back(&summary)?;
+        let mut keys = Keys::default();
         disk.read_base(|key, entry| _ = keys.insert(key, entry))?;
-        let known = summary.history_start..summary.history_end;
-        let mut store = Store::new(History::open(reader, known, |change| change.redo(&mut keys))?);
+        let mut store = Store::new(History::open(reader, &summary, &mut keys)?);
         store.history.compact(summary.compacted)?;
         for row in disk.leases()? {
             store.leases.load(kv::Lease::decode(&row[..]).map_err(corrupt)?);
         }
         store.leases.take_changed();
-        for (key, entry) in Span::ALL.of(&keys) {
-            store.add_traces(key, entry);
-        }
+        keys.visit_leased(0..keys.len(), |key, entry| store.leases.attach(entry.lease, key));
         store.keys = keys;
         store.adopt_summary(summary)?;
         Ok(DurableStore { store, disk })
@@ -161,8 +158,8 @@ impl Durable for DurableStore {
         writer.set_leases(
             leases.map(|id| (id, store.leases.record(id).map(|it| it.encode_to_vec()))),
         )?;
-        let summary = store.summary().encode_to_vec();
-        Ok(store.history.checkpoint(&self.disk, writer, summary, store.time)?)
+        let summary = store.summary();
+        Ok(store.history.checkpoint(&self.disk, writer, summary)?)
     }
 
     fn export(&self) -> StoreResult<Export> {
@@ -242,15 +239,17 @@ mod tests {
     }
 
     #[test]
-    fn a_store_that_has_lost_a_key_is_not_imported() {
+    fn an_export_that_lacks_a_key_of_its_summary_is_not_imported() {
         let dir = TempDir::new().unwrap();
         let mut store = DurableStore::open(dir.path()).unwrap();
         apply(&mut store, swap(&["a", "b"]));
         apply(&mut store, swap(&["c"]));
         store.store.history.compact(3).unwrap();
-        store.store.keys.remove(b"a");
         let mut export = Vec::new();
         store.export().unwrap()(&mut export).unwrap();
+        // The field for a key of one byte, so this renames `a` to `d`.
+        let key = export.windows(3).position(|field| field == b"\x1a\x01a").unwrap();
+        export[key + 2] = b'd';
         let other = TempDir::new().unwrap();
         assert!(DurableStore::open(other.path()).unwrap().import(&mut &export[..]).is_err());
     }

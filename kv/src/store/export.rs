@@ -15,7 +15,7 @@ use prost::Message;
 use std::io::{self, Read, Write};
 
 /// Of the stream and of the file.
-const FORMAT_VERSION: u32 = 5;
+const FORMAT_VERSION: u32 = 6;
 /// No record is longer. Most have one key, which came in a request of some megabytes.
 const MAX_RECORD: usize = 64 << 20;
 
@@ -127,6 +127,7 @@ impl Store {
             roles,
             digest: self.digest(),
             space: self.space.values().copied().collect(),
+            unwritten_deletions: Vec::new(),
         }
     }
 

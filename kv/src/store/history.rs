@@ -3,14 +3,16 @@
 //! The latest changes are in memory, and the others on the [disk](super::disk). Where they are
 //! differs between the nodes, so no result may depend on it.
 
+use crate::proto::kv::Summary;
 use crate::store::Key;
-use crate::store::disk::{CHUNK_SPAN, Chunk, Disk, DiskError, Reader, Writer, corrupt};
-use crate::store::keys::{Entry, Keys, Span};
+use crate::store::deletion::Deletion;
+use crate::store::disk::{CHUNK_SPAN, Disk, DiskError, Reader, Writer, corrupt};
+use crate::store::index::{Keys, Totals};
+use crate::store::keys::{Entry, Span};
 use bytes::Bytes;
-use imbl::Vector;
+use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 use std::collections::HashSet;
-use std::iter::from_fn;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -71,9 +73,12 @@ struct Unflushed {
 #[derive(Clone)]
 pub(crate) struct History {
     disk: Arc<Reader>,
-    /// The sequence number of the first of `unflushed`.
-    flushed: Sequence,
-    unflushed: Vector<Arc<Unflushed>>,
+    /// The sequence number of the next change.
+    end: Sequence,
+    /// Each change is in exactly one place: here, in `deletions`, or on the disk.
+    unflushed: OrdMap<Sequence, Arc<Unflushed>>,
+    /// By the sequence number of their first change.
+    deletions: OrdMap<Sequence, Deletion>,
     /// The work of the puts since the latest flush.
     put_work: u64,
     /// The oldest change that can be read.
@@ -99,7 +104,13 @@ pub(crate) struct History {
 pub(crate) struct Changes<'a> {
     history: &'a History,
     remaining: Range<Sequence>,
-    chunk: Option<Chunk>,
+    /// The rest of the chunk or the deletion that the previous change came from.
+    run: Option<Box<dyn Iterator<Item = Result<Change, DiskError>> + Send + 'a>>,
+}
+
+/// The total [size](Change::size) of the changes that delete these keys.
+pub(super) fn size_of_changes(keys: Totals) -> u64 {
+    CHANGE_OVERHEAD * keys.keys as u64 + keys.key_bytes + keys.value_bytes
 }
 
 /// The work to write or to collect a change, in bytes.
@@ -108,13 +119,18 @@ fn work(key: &[u8], value_bytes: usize) -> u64 {
 }
 
 impl Change {
+    /// The deletion of a key that had this entry. The caller has to set the offset.
+    pub(super) fn deletion(revision: i64, time: u64, key: &[u8], old: &Entry) -> Change {
+        Change { revision, time, key: Key::from(key), new: None, old: Some(*old), offset: 0 }
+    }
+
     /// The old entry, if nothing later has its value. A put with `ignore_value` keeps it.
     pub(super) fn freed(&self) -> Option<Entry> {
         self.old.filter(|old| self.new.is_none_or(|new| new.value_id != old.value_id))
     }
 
     /// The new value does not count: it is a current one, or the old one of a later change.
-    fn size(&self) -> u64 {
+    pub(super) fn size(&self) -> u64 {
         let old_value = self.old.map_or(0, |entry| entry.value_bytes);
         CHANGE_OVERHEAD + (self.key.len() + old_value) as u64
     }
@@ -122,24 +138,27 @@ impl Change {
     /// Does to the keys what it has done.
     pub(super) fn redo(self, keys: &mut Keys) {
         match self.new {
-            Some(entry) => _ = keys.insert(self.key, entry),
+            Some(entry) => _ = keys.insert(&self.key, entry),
             None => keys.remove(&self.key),
         }
     }
 }
 
 impl History {
-    /// The history on a disk, with these sequence numbers. Shows all its changes to `redo`, also
-    /// earlier ones. It must be compacted next.
+    /// Opens the history of the checkpoint with this summary, and replays all changes that are on the
+    /// disk onto `keys`, including compacted ones. The caller has to compact it next.
     pub(super) fn open(
-        disk: Reader, known: Range<Sequence>, mut redo: impl FnMut(Change),
+        disk: Reader, summary: &Summary, keys: &mut Keys,
     ) -> Result<History, DiskError> {
-        let Range { start, end } = known;
-        let oldest = disk.oldest()?.unwrap_or(end);
+        let Summary { history_start: start, history_end: end, unwritten_deletions: gaps, .. } =
+            summary;
+        let oldest = disk.oldest()?.unwrap_or(*end).min(gaps.first().map_or(*end, |it| it.start));
+        let start = *start;
         let mut history = History {
             disk: Arc::new(disk),
-            flushed: end,
-            unflushed: Vector::new(),
+            end: oldest,
+            unflushed: OrdMap::new(),
+            deletions: OrdMap::new(),
             put_work: 0,
             start: start.max(oldest),
             first: start.max(oldest),
@@ -152,21 +171,31 @@ impl History {
             superseded_at: None,
             latest: 0,
         };
-        let mut end_offset = 0;
-        for change in history.changes(oldest..end) {
+        for gap in gaps {
+            history.replay_until(gap.start, keys)?;
+            history.push_deletion(Deletion::redo(gap, keys)?);
+        }
+        history.replay_until(*end, keys)?;
+        history.oldest_offset = history.get(oldest)?.map_or(history.end_offset, |it| it.offset);
+        Ok(history)
+    }
+
+    fn replay_until(&mut self, end: Sequence, keys: &mut Keys) -> Result<(), DiskError> {
+        let mut end_offset = self.end_offset;
+        for change in self.changes(self.end..end) {
             let change = change?;
             end_offset = change.offset + change.size();
-            redo(change);
+            change.redo(keys);
         }
-        history.end_offset = end_offset;
-        history.oldest_offset = history.get(oldest)?.map_or(end_offset, |oldest| oldest.offset);
-        Ok(history)
+        self.end = end;
+        self.end_offset = end_offset;
+        Ok(())
     }
 
     /// Lets a history without changes begin with the sequence number `start`. Before that change
     /// come so many imported keys.
     pub(super) fn begin_at(&mut self, start: Sequence, keys: u64) -> Result<(), DiskError> {
-        self.flushed = start.checked_sub(keys).ok_or_else(|| corrupt("more keys than changes"))?;
+        self.end = start.checked_sub(keys).ok_or_else(|| corrupt("more keys than changes"))?;
         self.start = start;
         self.first = start;
         Ok(())
@@ -206,7 +235,7 @@ impl History {
 
     /// The sequence number of the next change.
     pub(crate) fn end(&self) -> Sequence {
-        self.flushed + self.unflushed.len() as Sequence
+        self.end
     }
 
     /// The revision of the latest change since the start of the node, or 0.
@@ -223,23 +252,59 @@ impl History {
     pub(super) fn add(&mut self, change: Change, value: Option<Bytes>) {
         let change = Change { offset: self.end_offset, ..change };
         self.end_offset += change.size();
-        self.latest = change.revision;
-        if change.revision > self.compacted {
-            self.superseded_at.get_or_insert(change.time);
-        }
+        self.note_write(change.revision, change.time);
         if change.new.is_some() {
             self.put_work += work(&change.key, value.as_ref().map_or(0, Bytes::len));
         }
-        self.unflushed.push_back(Arc::new(Unflushed { change, value }));
+        self.unflushed.insert(self.end, Arc::new(Unflushed { change, value }));
+        self.end += 1;
+    }
+
+    /// Adds the changes that delete the keys with these ranks.
+    pub(super) fn add_deletion(
+        &mut self, revision: i64, time: u64, keys: &Keys, ranks: Range<usize>,
+    ) {
+        if ranks.len() < FLUSH_SLICE as usize {
+            for (key, entry) in keys.iter(ranks) {
+                self.add(Change::deletion(revision, time, key, entry), None);
+            }
+            return;
+        }
+        self.note_write(revision, time);
+        let keys = keys.slice(ranks);
+        self.push_deletion(Deletion {
+            revision,
+            time,
+            start: self.end,
+            offset: self.end_offset,
+            keys,
+        });
+    }
+
+    fn note_write(&mut self, revision: i64, time: u64) {
+        self.latest = revision;
+        if revision > self.compacted {
+            self.superseded_at.get_or_insert(time);
+        }
+    }
+
+    fn push_deletion(&mut self, deletion: Deletion) {
+        self.end = deletion.end();
+        self.end_offset = deletion.end_offset();
+        self.deletions.insert(deletion.start, deletion);
+    }
+
+    /// The deleted keys whose changes have yet to be written to the disk.
+    pub(super) fn unwritten_deletions(&self) -> Totals {
+        self.deletions.values().map(Deletion::totals).sum()
     }
 
     /// The value of a current entry, or of one in a change that can be read.
     pub(super) fn value(&self, entry: &Entry) -> Result<Bytes, DiskError> {
-        let Some(position) = entry.value_id.checked_sub(self.flushed) else {
-            return self.disk.value(entry);
-        };
-        let unflushed = self.unflushed.get(position as usize);
-        unflushed.and_then(|it| it.value.clone()).ok_or_else(|| corrupt("a value is missing"))
+        match self.unflushed.get(&entry.value_id) {
+            Some(put) => put.value.clone().ok_or_else(|| corrupt("a value is missing")),
+            None => self.disk.value(entry),
+        }
     }
 
     /// The changes with these sequence numbers. None if some of them are not known.
@@ -249,7 +314,7 @@ impl History {
     }
 
     pub(super) fn changes(&self, range: Range<Sequence>) -> Changes<'_> {
-        Changes { history: self, remaining: range, chunk: None }
+        Changes { history: self, remaining: range, run: None }
     }
 
     fn get(&self, sequence: Sequence) -> Result<Option<Change>, DiskError> {
@@ -341,9 +406,12 @@ impl History {
 
     /// Flushes if enough changes are in memory. `now` is the cluster time.
     pub(super) fn flush_if_due(&mut self, disk: &Disk, now: u64) -> Result<(), DiskError> {
-        if self.put_work >= FLUSH_WORK || self.unflushed.len() as u64 >= FLUSH_SLICE {
+        let has_slice = self.unflushed.len() as u64 >= FLUSH_SLICE || !self.deletions.is_empty();
+        if self.put_work >= FLUSH_WORK || has_slice {
             let writer = disk.begin()?;
-            self.flush(&writer, (FLUSH_SLICE + self.put_work / CHANGE_WORK) as usize, now)?;
+            let slice = (FLUSH_SLICE + self.put_work / CHANGE_WORK) as usize;
+            self.flush(&writer, slice, now)?;
+            self.flush_deletions(&writer, slice)?;
             self.disk = Arc::new(disk.commit(writer)?);
         }
         Ok(())
@@ -351,11 +419,17 @@ impl History {
 
     /// Flushes, and makes that durable with a summary and with all that the writer has.
     pub(super) fn checkpoint(
-        &mut self, disk: &Disk, writer: Writer, summary: Vec<u8>, now: u64,
+        &mut self, disk: &Disk, writer: Writer, mut summary: Summary,
     ) -> Result<(), DiskError> {
-        self.flush(&writer, usize::MAX, now)?;
-        self.disk = Arc::new(disk.checkpoint(writer, summary)?);
-        self.collectable = self.first;
+        self.flush(&writer, usize::MAX, summary.time)?;
+        // The values of deleted keys can only be collected once their changes are on the disk.
+        if self.is_collection_urgent {
+            self.flush_deletions(&writer, (URGENT_COLLECTION / CHANGE_WORK) as usize)?;
+        }
+        summary.unwritten_deletions = self.deletions.values().map(Deletion::record).collect();
+        self.disk = Arc::new(disk.checkpoint(writer, &summary)?);
+        let first_gap = self.deletions.keys().next().copied();
+        self.collectable = self.first.min(first_gap.unwrap_or(self.end));
         self.is_collection_urgent = false;
         Ok(())
     }
@@ -364,11 +438,40 @@ impl History {
     /// caller commits that, and replaces the reader.
     fn flush(&mut self, writer: &Writer, max_changes: usize, now: u64) -> Result<(), DiskError> {
         let collected = self.collect(writer, now)?;
-        let slice: Vec<_> = from_fn(|| self.unflushed.pop_front()).take(max_changes).collect();
-        writer.append(self.flushed, slice.iter().map(|it| (&it.change, it.value.as_ref())))?;
+        let slice: Vec<_> = self.unflushed.iter().take(max_changes).collect();
+        // Deletions may have left gaps between them.
+        for run in slice.chunk_by(|(one, _), (next, _)| **one + 1 == **next) {
+            let (first, _) = run[0];
+            writer.append(*first, run.iter().map(|(_, it)| (&it.change, it.value.as_ref())))?;
+        }
+        if slice.len() == self.unflushed.len() {
+            self.unflushed.clear();
+        } else {
+            let written: Vec<Sequence> = slice.iter().map(|(sequence, _)| **sequence).collect();
+            for sequence in written {
+                self.unflushed.remove(&sequence);
+            }
+        }
         self.start = self.start.max(collected);
-        self.flushed += slice.len() as Sequence;
         self.put_work = 0;
+        Ok(())
+    }
+
+    /// Writes at most `max_changes` changes of the oldest deletions.
+    fn flush_deletions(
+        &mut self, writer: &Writer, mut max_changes: usize,
+    ) -> Result<(), DiskError> {
+        while max_changes > 0
+            && let Some(oldest) = self.deletions.values().next().cloned()
+        {
+            let changes: Vec<Change> = oldest.changes(0).take(max_changes).collect();
+            writer.append(oldest.start, changes.iter().map(|change| (change, None)))?;
+            self.deletions.remove(&oldest.start);
+            if let Some(rest) = oldest.skip(changes.len()) {
+                self.deletions.insert(rest.start, rest);
+            }
+            max_changes -= changes.len();
+        }
         Ok(())
     }
 
@@ -399,15 +502,20 @@ impl History {
 
 impl Changes<'_> {
     fn read(&mut self, sequence: Sequence) -> Result<Change, DiskError> {
-        let History { disk, flushed, unflushed, .. } = self.history;
-        if let Some(position) = sequence.checked_sub(*flushed) {
-            return Ok(unflushed[position as usize].change.clone());
-        }
+        let History { disk, unflushed, deletions, .. } = self.history;
         loop {
-            if let Some(change) = self.chunk.as_mut().and_then(Chunk::next) {
+            if let Some(change) = self.run.as_mut().and_then(Iterator::next) {
                 return change;
             }
-            self.chunk = Some(disk.chunk(sequence)?);
+            if let Some(unflushed) = unflushed.get(&sequence) {
+                return Ok(unflushed.change.clone());
+            }
+            self.run = Some(match deletions.get_prev(&sequence) {
+                Some((start, deletion)) if sequence < deletion.end() => {
+                    Box::new(deletion.changes((sequence - start) as usize).map(Ok))
+                }
+                _ => Box::new(disk.chunk(sequence)?),
+            });
         }
     }
 }

@@ -2,10 +2,10 @@
 
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::{KeyValue, RangeRequest, RangeResponse};
-use crate::store::digest::hash;
+use crate::store::digest::{Digest, hash};
 use crate::store::history::{Change, Sequence};
-use crate::store::index::{Index, Iter};
-use crate::store::{COMPACTED, DiskError, Error, FUTURE, Key, Store, refuse};
+use crate::store::index::{Iter, Keys};
+use crate::store::{COMPACTED, DiskError, Error, FUTURE, Store, refuse};
 use bytes::Bytes;
 use prost::encoding::encoded_len_varint;
 use serde::{Deserialize, Serialize};
@@ -22,11 +22,8 @@ const VISIT_BYTES: usize = 64;
 /// A range of an old revision is worth caching if so many changes had to be read for it.
 const MIN_CACHED_CHANGES: u64 = 1000;
 
-/// All keys. Clones share their contents.
-pub(crate) type Keys = Index<Entry>;
-
 /// What belongs to a key. [`Store::value`] reads its value.
-#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
     /// The revision that created the key.
     pub created: i64,
@@ -63,8 +60,8 @@ pub(crate) struct Allowance {
 
 impl Entry {
     /// The hash of this entry with its key. It is the same on all nodes.
-    pub(super) fn hash(&self, key: &[u8]) -> u32 {
-        hash(key, &[self.created, self.modified, self.version, self.lease, self.value_bytes as i64])
+    pub(super) fn hash(&self, key: &[u8]) -> Digest {
+        hash(key, [self.created, self.modified, self.version, self.lease, self.value_bytes as i64])
     }
 
     /// The bytes of this entry with its key in a response, or a few more.
@@ -115,7 +112,7 @@ impl<'a> Span<'a> {
     }
 
     /// The keys in this range, in order.
-    pub(crate) fn of(self, keys: &Keys) -> Iter<'_, Entry> {
+    pub(crate) fn of(self, keys: &Keys) -> Iter<'_> {
         if self.end.is_empty() { keys.find(self.start) } else { keys.iter(self.ranks(keys)) }
     }
 }
@@ -199,8 +196,8 @@ fn sort<T, K: Ord>(items: &mut [T], request: &RangeRequest, by: impl Fn(&T) -> K
 /// order by value is left to the caller.
 fn select<'a>(
     keys: &'a Keys, ranks: Range<usize>, request: &RangeRequest, limit: usize,
-) -> Vec<(&'a Key, &'a Entry)> {
-    let is_wanted = |(_, entry): &(&Key, &Entry)| passes(request, entry);
+) -> Vec<(&'a [u8], &'a Entry)> {
+    let is_wanted = |(_, entry): &(&[u8], &Entry)| passes(request, entry);
     // One more than the limit shows that there are more.
     let needed = limit.saturating_add(1);
     let number: fn(&Entry) -> i64 = match request.sort_target() {
@@ -229,7 +226,7 @@ impl Store {
     }
 
     /// The keys in a range, in order.
-    pub(crate) fn span(&self, span: Span) -> Iter<'_, Entry> {
+    pub(crate) fn span(&self, span: Span) -> Iter<'_> {
         span.of(&self.keys)
     }
 
@@ -248,7 +245,7 @@ impl Store {
 
     /// The same for many keys, if they fit into a response.
     pub(crate) fn key_values(
-        &self, keys: &[(&Key, &Entry)], with_values: bool, allowance: &mut Allowance,
+        &self, keys: &[(&[u8], &Entry)], with_values: bool, allowance: &mut Allowance,
     ) -> Result<Vec<KeyValue>, Error> {
         allowance.add_to_response(
             keys.iter().map(|(key, entry)| entry.response_bytes(key, with_values)).sum(),
@@ -288,7 +285,7 @@ impl Store {
     /// The first `limit` of these keys, in the order of their values. It holds few others
     /// meanwhile.
     fn first_by_value(
-        &self, keys: &[(&Key, &Entry)], request: &RangeRequest, limit: usize,
+        &self, keys: &[(&[u8], &Entry)], request: &RangeRequest, limit: usize,
         allowance: &mut Allowance,
     ) -> Result<Vec<KeyValue>, Error> {
         let mut sizes: Vec<_> = keys.iter().map(|(key, it)| it.response_bytes(key, true)).collect();

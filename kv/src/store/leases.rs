@@ -39,8 +39,8 @@ impl Lease {
         Lease { ttl, expires_at: now.saturating_add(milliseconds), keys: OrdSet::new() }
     }
 
-    fn hash(&self, id: i64) -> u32 {
-        hash(&[], &[id, self.ttl, self.expires_at as i64])
+    fn hash(&self, id: i64) -> Digest {
+        hash(&[], [id, self.ttl, self.expires_at as i64])
     }
 }
 
@@ -93,11 +93,11 @@ impl Leases {
         self.leases.get(&id)
     }
 
-    pub(crate) fn attach(&mut self, id: i64, key: &Key) {
+    pub(crate) fn attach(&mut self, id: i64, key: &[u8]) {
         if id != 0
             && let Some(lease) = self.leases.get_mut(&id)
         {
-            lease.keys.insert(key.clone());
+            lease.keys.insert(Key::from(key));
         }
     }
 

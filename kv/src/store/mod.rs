@@ -7,6 +7,7 @@
 //! The apply thread has the [`DurableStore`], and requests read from clones of its [`Store`].
 
 mod access;
+mod deletion;
 mod digest;
 mod disk;
 mod durable;
@@ -25,7 +26,6 @@ pub(crate) use disk::bytes_on_disk;
 pub use durable::{DurableStore, DurableStoreClient};
 pub use history::Change;
 pub(crate) use history::{History, Sequence};
-pub use index::Key;
 pub use keys::Entry;
 pub(crate) use keys::{Allowance, Span};
 pub use leases::Lease;
@@ -40,14 +40,14 @@ use crate::proto::kv::command::Action;
 use crate::proto::kv::outcome::Result as CommandResult;
 use crate::proto::kv::{Caller, Command, Import, NodeRecord, Refusal, SpaceReport};
 use bytes::Bytes;
-use digest::Digest;
 use imbl::{OrdMap, OrdSet};
-use keys::Keys;
+use index::Keys;
 use leases::Leases;
 use old_keys::OldKeys;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::mem::take;
+use std::sync::Arc;
 use tonic::Code;
 
 /// What a key counts towards the quota beside its own bytes and those of its value: about the
@@ -88,6 +88,9 @@ const TOO_LARGE: &str = "the response to this transaction is too large, so nothi
 const TOO_SLOW: &str = "this transaction would read too many values, keys or changes, so nothing \
                         was done. Split it up, and read large ranges with requests of their own";
 
+/// A key that is cheap to clone.
+pub type Key = Arc<[u8]>;
+
 /// How much history is kept if no client compacts it. It is an argument of each call, so that all
 /// nodes compact alike even while their configurations differ.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -109,12 +112,6 @@ impl Retention {
 #[derive(Clone)]
 pub struct Store {
     keys: Keys,
-    /// The bytes of all keys and values.
-    bytes: u64,
-    /// The bytes of the keys alone.
-    key_bytes: u64,
-    /// The digest of `keys`.
-    key_digest: Digest,
     /// The puts that this node applied since it opened its file. Only the metrics use this.
     puts: u64,
     /// The number of the latest write that changed keys. The first one has the number 2.
@@ -182,10 +179,7 @@ pub(crate) fn refuse<T>(code: Code, message: impl Into<String>) -> Result<T, Ref
 impl Store {
     fn new(history: History) -> Store {
         Store {
-            keys: Keys::new(),
-            bytes: 0,
-            key_bytes: 0,
-            key_digest: Digest::default(),
+            keys: Keys::default(),
             puts: 0,
             revision: 1,
             history,
@@ -404,11 +398,11 @@ impl Store {
             entry.value_id = self.history.end();
             entry.value_bytes = value.len();
         }
-        let old = self.keys.insert(key.clone(), entry);
+        let old = self.keys.insert(&key, entry);
         if let Some(old) = &old {
-            self.remove_traces(&key, old);
+            self.leases.detach(old.lease, &key);
         }
-        self.add_traces(&key, &entry);
+        self.leases.attach(entry.lease, &key);
         let change = Change { revision, time: self.time, key, new: Some(entry), old, offset: 0 };
         self.history.add(change, value);
     }
@@ -421,32 +415,10 @@ impl Store {
     }
 
     fn delete_keys(&mut self, span: Span, revision: i64) {
-        let before = self.keys.clone();
-        let ranks = span.ranks(&before);
-        for (key, entry) in before.iter(ranks.clone()) {
-            self.remove_traces(key, entry);
-            let (key, old) = (key.clone(), Some(*entry));
-            let change = Change { revision, time: self.time, key, new: None, old, offset: 0 };
-            self.history.add(change, None);
-        }
-        // Otherwise the removal would copy nodes of the index.
-        drop(before);
+        let ranks = span.ranks(&self.keys);
+        self.keys.visit_leased(ranks.clone(), |key, entry| self.leases.detach(entry.lease, key));
+        self.history.add_deletion(revision, self.time, &self.keys, ranks.clone());
         self.keys.remove_ranks(ranks);
-    }
-
-    /// Counts an entry, and attaches its key to its lease.
-    fn add_traces(&mut self, key: &Key, entry: &Entry) {
-        self.bytes += (key.len() + entry.value_bytes) as u64;
-        self.key_bytes += key.len() as u64;
-        self.key_digest.add(entry.hash(key));
-        self.leases.attach(entry.lease, key);
-    }
-
-    fn remove_traces(&mut self, key: &[u8], old: &Entry) {
-        self.bytes -= (key.len() + old.value_bytes) as u64;
-        self.key_bytes -= key.len() as u64;
-        self.key_digest.remove(old.hash(key));
-        self.leases.detach(old.lease, key);
     }
 
     /// The revision moves if a key was changed.
@@ -473,7 +445,7 @@ impl Store {
 
     /// The digest of all keys and leases.
     fn digest(&self) -> u64 {
-        u64::from(self.key_digest).wrapping_add(self.leases.digest.into())
+        u64::from(self.keys.totals().digest).wrapping_add(self.leases.digest.into())
     }
 
     /// It comes from a backup, and still has the revision of the old cluster. It must not be shown.
@@ -515,15 +487,15 @@ impl Store {
 
     /// The bytes of all keys and values.
     pub fn bytes(&self) -> u64 {
-        self.bytes
+        self.keys.totals().key_bytes + self.keys.totals().value_bytes
     }
 
     /// The bytes that keys, values and leases count towards the quota.
     pub fn size(&self) -> u64 {
         let keys = self.keys.len() as u64;
         let leases = self.leases.len() as u64;
-        let copies = (KEY_COPIES - 1) * self.key_bytes;
-        self.bytes + copies + keys * KEY_OVERHEAD + leases * LEASE_OVERHEAD
+        let copies = (KEY_COPIES - 1) * self.keys.totals().key_bytes;
+        self.bytes() + copies + keys * KEY_OVERHEAD + leases * LEASE_OVERHEAD
     }
 
     /// The quota in force, in bytes: the `configured` one, or what the smallest disk can hold.
@@ -545,7 +517,9 @@ impl Store {
     /// How much the file would grow if all keys were deleted, in bytes. Each deletion is a change
     /// in the history, on pages that may be half empty.
     pub(crate) fn deletion_bytes(&self) -> u64 {
-        2 * (self.key_bytes + self.keys.len() as u64 * DELETION_BYTES)
+        let mut keys = self.keys.totals();
+        keys += self.history.unwritten_deletions();
+        2 * (keys.key_bytes + keys.keys as u64 * DELETION_BYTES)
     }
 
     /// The bytes of the file that are in use. This reads all of it.

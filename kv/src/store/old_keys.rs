@@ -1,7 +1,8 @@
 //! A cache of the keys at old revisions, so that only the first page of a list reads the history.
 
 use crate::lock;
-use crate::store::keys::{Keys, Span};
+use crate::store::index::Keys;
+use crate::store::keys::Span;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 

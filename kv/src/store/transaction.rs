@@ -211,7 +211,7 @@ impl Store {
             return refuse(Code::NotFound, NO_LEASE)?;
         }
         let prev_kv = match &old {
-            Some(old) if put.prev_kv => self.key_values(&[(&key, old)], true, allowance)?.pop(),
+            Some(old) if put.prev_kv => self.key_values(&[(&key[..], old)], true, allowance)?.pop(),
             _ => None,
         };
         let mut entry = old.unwrap_or(Entry { created: revision, ..Entry::default() });

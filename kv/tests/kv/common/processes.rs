@@ -129,6 +129,8 @@ impl Processes {
     }
 
     fn spawn_command(&mut self, index: usize, mut command: Command) {
+        // The default depends on the machine, and in-process tests cover the case of one thread.
+        command.env("KV_CLIENT_THREADS", "3");
         let log = self.dir.path().join(format!("node{}.log", index + 1));
         let log = File::options().create(true).append(true).open(log).unwrap();
         command.args(["serve", "--name", &format!("node{}", index + 1), "--config"]);
