@@ -1,4 +1,5 @@
-//! Compiles the protocols, for gRPC and for JSON. It needs no `protoc` on the system.
+//! Generates the gRPC code from `proto`, and saves the descriptors for the JSON gateway. We use
+//! `protox`, so that building does not need `protoc`.
 
 use prost::Message;
 use std::error::Error;

@@ -1,4 +1,4 @@
-# etcdctl, and with it the client for Go. run.sh runs this.
+# Exercises etcdctl, and through it the Go client. Started by run.sh.
 set -euo pipefail
 export ETCDCTL_API=3 ETCDCTL_ENDPOINTS=127.0.0.1:$PORT
 dir=$(mktemp -d)

@@ -1,4 +1,4 @@
-// Node's etcd3. run.sh runs this.
+// Exercises the etcd3 package for Node. Started by run.sh.
 const assert = require("assert");
 const { execFileSync } = require("child_process");
 const { once } = require("events");

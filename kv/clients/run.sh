@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# Runs the clients of etcd against three processes of kv. Each client takes a lease and a lock, and
-# watches a key. Then it kills the leader with `kill-leader`, and looks whether all that goes on.
-# Exits with 0 if it does for all clients.
+# Runs etcd's client libraries against three kv processes. Each client takes a lease and a lock, and
+# watches a key. It then kills the leader with `kill-leader`, and checks that all three still work.
+# Exits with 0 if every client passes.
 #
-# Usage: run.sh [CLIENT…], of etcdctl, etcd3, etcd3gw, aetcd, node and rust. KV names a program
-# other than that of `cargo build --release`. Needs Python, Node, and Debian's etcd-client and
+# Usage: run.sh [CLIENT…], where CLIENT is etcdctl, etcd3, etcd3gw, aetcd, node or rust. Set KV to
+# use a binary other than the release build. Needs Python, Node, and Debian's etcd-client and
 # protobuf-compiler.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
@@ -14,7 +14,7 @@ if [ -z "${KV:-}" ]; then
     (cd "$here" && cargo build --release -p kv)
     KV=$here/../../target/release/kv
 fi
-# The clients talk to the first node. The third one leads.
+# The clients talk to the first node, and the third is the leader.
 export PORT=23791 KV_NODES=127.0.0.1:23791 PATH=$dir:$PATH
 trap 'kill -9 $(cat "$dir"/*.pid) 2>/dev/null || true; rm -rf "$dir"' EXIT
 
@@ -38,7 +38,7 @@ chmod +x "$dir/kill-leader"
 start() {
     "$KV" serve --bootstrap --config "$dir/cluster.yaml" --name "$1" >>"$dir/$1.log" 2>&1 &
     echo $! >"$dir/$1.pid"
-    # Otherwise the shell reports each process that is killed.
+    # Keep the shell from reporting each process that we kill.
     disown
 }
 
@@ -59,7 +59,7 @@ try() {
         NODE_PATH=$cache/node/node_modules timeout 60 node "$here/node.js"
         ;;
     rust)
-        # A copy, so that nothing is written into the repository.
+        # Build a copy, so that nothing is written into the repository.
         mkdir -p "$cache" && cp -rp "$here/rust" "$cache"
         cargo build --quiet --manifest-path "$cache/rust/Cargo.toml" --target-dir "$cache/rust/target"
         timeout 60 "$cache/rust/target/debug/with_etcd_client"

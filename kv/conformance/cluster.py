@@ -16,7 +16,7 @@ def store_file(id): return glob.glob(f"{data(id)}/state/*/store.redb")[0]
 
 
 def configure(ids=(1, 2, 3), settings=""):
-    """Each node has a directory disk<id> of its own, as if it ran on its own machine. Timeouts suit a busy one."""
+    """Each node gets its own directory disk<id>, as if on its own machine. Timeouts allow for a busy host."""
     settings += "\nelection_timeout_milliseconds: [1500, 2500]"
     nodes = "".join(f'  - {{ name: node{id}, id: {id}, raft: "{raft(id)}", http: "{web(id)}" }}\n' for id in ids)
     for id in ids:
@@ -82,7 +82,7 @@ def get(id, key, token=None, **more): return call(id, "kv/range", {"key": b64(ke
 
 
 def kv(*words, nodes=(), timeout=60):
-    """Runs a command of kv. Returns its exit code, and what it has printed."""
+    """Runs a kv command, and returns its exit code and output."""
     environment = dict(os.environ, KV_NODES=",".join(map(web, nodes))) if nodes else None
     try:
         result = subprocess.run([KV, *words], env=environment, capture_output=True, text=True, timeout=timeout)

@@ -4,14 +4,14 @@
     conform.py check                               a fresh etcd, started for this (`etcd` in the PATH)
     conform.py record                              writes the answers of a fresh etcd into the scenarios
 
-A step of a scenario is a line with a method and a request. The indented lines below it are the answers:
+Each step of a scenario is a line with a method and a request, followed by the expected answers, indented:
 
     Put {"key": "@a", "value": "1"}             one call; the answer comes before the next step
     Watch#w {"create_request": {"key": "@a"}}   a stream or a call that blocks, named w
     #w {"progress_request": {}}                 one more message on the stream w
     Put as root {…}                             with the token of the last Authenticate of that user
     POST /v3/kv/range {…}                       by HTTP; POST#w for a stream
-    wait 3                                      for at most so many seconds, for answers on the streams
+    wait 3                                      waits up to 3 seconds for answers on the streams
 
 Values that differ from run to run have names: "@" at the start of a key is a prefix used by this scenario alone,
 "r" is the revision when the scenario starts, "r+1" the next one, and "lease1" the first lease.
@@ -173,7 +173,7 @@ class Protocol:
 
 
 class Run:
-    """One scenario on its way."""
+    """A scenario that is being played."""
 
     def __init__(self, address, protocol):
         self.address, self.protocol = address, protocol
@@ -236,7 +236,7 @@ class Run:
     def failure(error):
         if not hasattr(error, "code"):
             return "cancelled"
-        # The texts of etcd itself belong to the protocol: its own client knows the errors by them.
+        # etcd's error texts are part of the protocol, because its client recognizes errors by them.
         own = re.match(r"(etcdserver|election|mvcc|auth): ", error.details())
         return f"{error.code().name} {error.details()}" if own else error.code().name
 

@@ -5,10 +5,10 @@
 
 Requests: puts, deletes, nested transactions, ranges with every option and old revisions, leases, compactions, and
 watches from old revisions with prev_kv and filters. Large values make kv flush, collect garbage and compact its log.
-Faults, at kv only: kill -9 of one node or of all (also during a write), SIGTERM, a follower that must load an export,
+Faults, injected only into kv: kill -9 of one node or of all (also during a write), SIGTERM, a follower that must load an export,
 and a new cluster from `kv backup`, `kv recover` or `kv import`. After each fault all keys, an old revision, the leases
-and the hashes of all nodes are compared. One watch at each node runs all the time, resumes after a crash, and must get
-each event once. Exit 0: no difference. 1: a difference. 2: could not run.
+and the hashes of all nodes are compared. One watch per node runs throughout, resumes after a crash, and must see
+each event exactly once. Exits with 0 if nothing differs, 1 if something does, and 2 if it could not run.
 
 Left out on purpose: the order of ties in a sort, a limit with a sort target but no order (etcd cuts before it sorts),
 which of two errors of a write is reported, and what kv's README lists as different.

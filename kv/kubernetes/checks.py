@@ -1,11 +1,11 @@
-"""Runs the control plane of Kubernetes 1.34.3 on a store that speaks etcd's API, and says what holds.
+"""Runs the control plane of Kubernetes 1.34.3 on a store that speaks etcd's API, and checks it.
 
     checks.py 127.0.0.1:2379,127.0.0.1:2380,127.0.0.1:2381
 
 It needs kube-apiserver, kube-controller-manager, kubectl and openssl. With https:// endpoints it reads ETCDCTL_CACERT,
 ETCDCTL_CERT and ETCDCTL_KEY. It writes about 100 MB and compacts the store, so give it one whose history nobody needs.
 KEEP_LOGS=1 keeps the logs of the servers. FIRST_PORT=N uses eight ports from N on instead of free ones.
-STORE_IS_KILLED=1 repeats a request once that ends with 500: a write at a member that dies has an unknown outcome.
+STORE_IS_KILLED=1 retries a request once after a 500, because a write at a member that dies has an unknown outcome.
 """
 import asyncio, base64, http.client, itertools, json, os, re, secrets, shutil, signal, socket, ssl
 import subprocess, sys, tempfile, threading, time
@@ -41,7 +41,7 @@ def wait_for(seconds, condition, reason):
 
 
 def check(function):
-    """Runs a check at once, and prints its line."""
+    """Runs a check right away, and prints its result."""
     name = function.__name__.replace("_", "-")
     try:
         need(time.monotonic() < LATEST_START, "not tried, because the checks before it took too long")
@@ -72,7 +72,7 @@ def start(name, *command):
 
 
 def ask_store(path, body=None, endpoint=ENDPOINTS[0], with_certificate=True):
-    """Asks the store itself, by HTTP."""
+    """Queries the store directly, over HTTP."""
     if endpoint.scheme == "https":
         context = ssl.create_default_context(cafile=CA)
         if CERTIFICATE and with_certificate:
@@ -93,7 +93,7 @@ OWN_KEYS = {"key": encode(PREFIX + "/"), "range_end": encode(PREFIX + "0")}
 
 
 class Relay:
-    """Stands between an API server and the store, so that a check can end their connections."""
+    """A proxy between an API server and the store, so that a check can cut their connections."""
 
     def __init__(self):
         self.loop, self.writers, self.urls, self.is_open = asyncio.new_event_loop(), set(), [], True
@@ -196,7 +196,7 @@ class Api:
         return "/api/v1/namespaces/" + name
 
     def watch(self, path, query, seconds=10):
-        """Begins a watch at once, and returns its events one by one. An event that is an error falls short."""
+        """Starts a watch right away, and yields its events. An error event fails the check."""
         connection = self.connect()
         connection.timeout = seconds + 10
         connection.request("GET", f"{path}?watch=1&timeoutSeconds={seconds}&{query}", None, {"Authorization": "Bearer " + TOKEN})

@@ -1,17 +1,17 @@
 #!/usr/bin/env bash
-# Runs the real API server and controllers of Kubernetes on three processes of kv. Exits with 0 if
-# all checks hold.
+# Runs Kubernetes' real API server and controllers against three kv processes. Exits with 0 if all
+# checks pass.
 #
 # Usage: run.sh [plain|init|kubeadm] [--kill-leader]
 #
 #   plain          without TLS
 #   init           with the configuration and the certificates of `kv init`
-#   kubeadm        with the certificates that kubeadm makes for etcd; a client must show one
+#   kubeadm        with the certificates that kubeadm makes for etcd; clients must present one
 #   --kill-leader  kills the leader with SIGKILL in the middle of the checks, and starts it again
 #
-# KV names a program other than that of `cargo build --release`. Needs Python, openssl, and the
-# ports 2379 to 2381, 7101 to 7103 and 7201 to 7203. If the programs of Kubernetes are not in the
-# PATH, micromamba installs them into ~/.cache.
+# Set KV to use a binary other than the release build. Needs Python, openssl, and ports 2379 to
+# 2381, 7101 to 7103 and 7201 to 7203. If the Kubernetes binaries are not in the PATH, micromamba
+# installs them into ~/.cache.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 mode=${1:-plain}
@@ -31,7 +31,7 @@ cd "$dir"
 start() {
     "$KV" serve --bootstrap --config cluster.yaml --name "$1" >>"$1.log" 2>&1 &
     echo $! >"$1.pid"
-    # Otherwise the shell reports each process that is killed.
+    # Keep the shell from reporting each process that we kill.
     disown
 }
 

@@ -1,9 +1,9 @@
-# Three replicas with TLS. Before the first start, write their configuration beside this file:
+# Runs three replicas with TLS. Before the first start, write their configuration next to this file:
 #
 #   kv init config --replicas 'kv-{}.kv.internal'
 #   mv config/ca.key config/root.token config/apiserver.* ~/    # the replicas must not have these
 #
-# Once they run, create the cluster:
+# Once they are running, create the cluster:
 #
 #   docker compose exec kv-0 kv bootstrap --token "$(cat ~/root.token)"
 x-replica: &replica

@@ -1,17 +1,17 @@
-# Three replicas with TLS, in the namespace `default`. Before this, make their Secret:
+# Runs three replicas with TLS in the `default` namespace. Create their Secret first:
 #
 #   kv init config --replicas 'kv-{}.kv.default.svc'
 #   cd config && kubectl create secret generic kv \
 #     --from-file=cluster.yaml --from-file=ca.pem --from-file=replica.pem --from-file=replica.key
 #
-# Clients connect to https://kv.default.svc:2379. The replicas are not ready until you have run
-# `kv bootstrap`, once. The README shows that, and how to grow, shrink and restore the cluster.
+# Clients connect to https://kv.default.svc:2379. The replicas only become ready once you have run
+# `kv bootstrap`. kv's README shows how to do that, and how to grow, shrink and restore the cluster.
 apiVersion: v1
 kind: Service
 metadata: { name: kv }
 spec:
   clusterIP: None
-  # No node is ready before the nodes have found each other.
+  # Nodes have to find each other in DNS before any of them can become ready.
   publishNotReadyAddresses: true
   selector: { app: kv }
   ports:
@@ -25,7 +25,8 @@ metadata: { name: kv }
 spec:
   serviceName: kv
   replicas: 3
-  # For the same reason.
+  # Start all pods at once. By default, the second would wait for the first to become ready, which
+  # it cannot do alone.
   podManagementPolicy: Parallel
   # Kubernetes keeps the volumes when you scale down or delete this, unless a
   # `persistentVolumeClaimRetentionPolicy` says otherwise. Do not add one: with `Delete`, scaling to
@@ -53,7 +54,7 @@ spec:
           volumeMounts:
             - { name: data, mountPath: /var/lib/kv }
             - { name: config, mountPath: /etc/kv, readOnly: true }
-          # The port opens when the snapshot is loaded.
+          # A node only answers once it has verified and loaded its store. This allows ten minutes.
           startupProbe:
             httpGet: { path: /livez, port: 7201 }
             periodSeconds: 2

@@ -1,4 +1,13 @@
-//! Backups as files: how they are sent, unpacked, and made from other data.
+//! Backup files: how we frame them for download, verify them, and build one from etcd's data.
+//!
+//! A backup is in the node's own format, but we want `etcdctl snapshot save` to download it, and
+//! that tool checks the length of what it receives. So a downloaded backup has a trailer, which we
+//! strip again before the node reads the file:
+//!
+//! ```text
+//! backup │ zeros │ length of the backup (8 bytes) │ SHA-256 of everything before (32 bytes)
+//! └──────────── a multiple of 512 bytes ──────────┘
+//! ```
 
 use crate::database::own_command;
 use crate::proto::etcdserverpb::{KeyValue, LeaseGrantRequest};
@@ -15,23 +24,25 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tempfile::{NamedTempFile, TempDir};
 
-/// A call of [`BackupBuilder`] gets no further keys when it has this many bytes.
+/// [`BackupBuilder`] closes a batch of keys at this many bytes. That leaves room for one more large
+/// key within the 4 MB that a node accepts in a call.
 const IMPORT_BYTES: usize = 1 << 20;
-/// The leases in one such call.
+/// The number of leases in one batch. At about 20 bytes each, they stay well below that limit too.
 const IMPORT_LEASES: usize = 10_000;
-/// How long such a call may take.
+/// How long one batch may take. Nothing else is waiting for it, so we are generous.
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(120);
-/// A database of etcd has this number after the header of its first page.
+/// etcd's database files (bbolt) have this number right after the first page header. We look for it
+/// so that we can give a helpful error.
 const BBOLT_MAGIC: u32 = 0xED0C_DAED;
 const BBOLT_PAGE_HEADER: u64 = 16;
 
-/// `etcdctl snapshot save` accepts only backups whose length is a multiple of this, before the
-/// checksum.
+/// `etcdctl snapshot save` only accepts a download whose length, without the checksum, is a
+/// multiple of this.
 const BACKUP_BLOCK: u64 = 512;
 const CHECKSUM: usize = 32;
 
-/// What follows a backup when it is sent: zeros, and its length. A checksum of everything comes
-/// last.
+/// The padding and the length field for a backup of `length` bytes. The sender appends the
+/// checksum.
 pub(crate) fn backup_trailer(length: u64) -> Vec<u8> {
     let zeros = BACKUP_BLOCK - (length + 8) % BACKUP_BLOCK;
     let mut trailer = vec![0; zeros as usize];
@@ -39,14 +50,14 @@ pub(crate) fn backup_trailer(length: u64) -> Vec<u8> {
     trailer
 }
 
-/// The length of a backup without the trailer of one that was sent. Files that a node has written
-/// itself have none.
+/// The length of a backup without its trailer. A file that does not end in a valid checksum is
+/// taken to have none, like those that `kv recover` and `kv import` write.
 fn length_without_trailer(mut file: &File) -> io::Result<u64> {
     let mut magic = [0; 4];
     let has_magic = file.read_exact_at(&mut magic, BBOLT_PAGE_HEADER).is_ok();
     if has_magic && magic == BBOLT_MAGIC.to_le_bytes() {
         return Err(io::Error::other(
-            "it is a database of etcd; run etcd with it, and make a backup for kv with `kv import \
+            "it is a database of etcd; start etcd on it, and convert the data with `kv import \
              FILE --from HOST:PORT`",
         ));
     }
@@ -68,20 +79,20 @@ fn length_without_trailer(mut file: &File) -> io::Result<u64> {
     Ok(u64::from_le_bytes(length).min(checked))
 }
 
-/// Cuts the trailer off a copy of a backup.
+/// Strips the trailer, if there is one, by truncating `copy`.
 pub(crate) fn unpack(copy: NamedTempFile) -> io::Result<NamedTempFile> {
     let length = length_without_trailer(&copy.reopen()?)?;
     copy.as_file().set_len(length)?;
     Ok(copy)
 }
 
-/// Verifies a backup, or the data directory of a node that does not run, without changing it.
+/// Verifies a backup, or the data directory of a stopped node, without changing it.
 ///
-/// The only proof that data can be restored is to do it, so this loads all of it into a temporary
-/// directory, which needs room for the store and a backup.
+/// The only proof that data can be restored is to restore it, so this loads everything into a
+/// temporary directory, which needs room for the store and a backup.
 ///
 /// # Errors
-/// If it is corrupt, is not a backup, or cannot be read.
+/// Fails if `path` is corrupt, is not a backup or a data directory, or cannot be read.
 pub fn inspect(path: &Path) -> io::Result<Inspection> {
     let scratch = TempDir::with_prefix("kv-inspect-")?;
     if path.is_dir() {
@@ -95,13 +106,15 @@ pub fn inspect(path: &Path) -> io::Result<Inspection> {
     io::copy(&mut File::open(path)?, &mut copy)?;
     let plain = unpack(copy)?;
     let inspection = little_raft_node::inspect::<DurableStore>(plain.path())?;
-    // This loads the backup, and brings it to the version of this release.
+    // This loads the backup and migrates it to this release's version.
     little_raft_node::try_migration::<DurableStore>(plain.path())?;
     Ok(inspection)
 }
 
-/// Makes a backup of keys and leases that come from elsewhere. It runs a node of its own for that,
-/// whose data lies beside the backup meanwhile.
+/// Builds a backup from keys and leases that come from another system, for `kv import`.
+///
+/// Rather than write the format a second time, we run a private single-node cluster, feed it the
+/// data, and ask it for a backup. Its data lives in a temporary directory next to the backup.
 pub struct BackupBuilder {
     node: Node<DurableStore>,
     client: DurableStoreClient,
@@ -110,7 +123,7 @@ pub struct BackupBuilder {
     _dir: TempDir,
 }
 
-/// The transport of a node that is alone in its cluster, and so never dials anybody.
+/// The transport for a node that is alone in its cluster, and so never connects to anyone.
 struct NoPeers;
 
 impl Transport for NoPeers {
@@ -121,10 +134,10 @@ impl Transport for NoPeers {
 }
 
 impl BackupBuilder {
-    /// Begins a backup of this revision. The file appears in [`finish`](Self::finish).
+    /// Starts a backup as of `revision`. The file is only created by [`finish`](Self::finish).
     ///
     /// # Errors
-    /// If the directory of the file cannot be written.
+    /// Fails if the directory that will contain `file` is not writable.
     pub fn new(file: &Path, revision: i64) -> io::Result<BackupBuilder> {
         let parent = file.parent().filter(|parent| !parent.as_os_str().is_empty());
         let dir = TempDir::with_prefix_in("kv-import-", parent.unwrap_or(Path::new(".")))?;
@@ -137,10 +150,10 @@ impl BackupBuilder {
         Ok(BackupBuilder { node, client, file: file.to_path_buf(), revision, _dir: dir })
     }
 
-    /// Adds leases with new ids, and their times in seconds.
+    /// Adds leases, with their TTLs in seconds. Each ID may only be added once.
     ///
     /// # Errors
-    /// If the log cannot be written.
+    /// Fails if the temporary node cannot write its log.
     pub async fn add_leases(&self, leases: Vec<LeaseGrantRequest>) -> io::Result<()> {
         for leases in leases.chunks(IMPORT_LEASES) {
             self.add(Import { leases: leases.to_vec(), ..Import::default() }).await?;
@@ -148,10 +161,11 @@ impl BackupBuilder {
         Ok(())
     }
 
-    /// Adds new keys, with their revisions. Their leases must have been added.
+    /// Adds keys, keeping their revisions. Add their leases first.
     ///
     /// # Errors
-    /// If the log cannot be written, or a key and its value have more than 3 MB.
+    /// Fails if the temporary node cannot write its log, and may fail if a key and its value exceed
+    /// 3 MB.
     pub async fn add_keys(&self, keys: Vec<KeyValue>) -> io::Result<()> {
         let mut part = Import::default();
         let mut bytes = 0;
@@ -173,12 +187,12 @@ impl BackupBuilder {
         call.await.map(drop).map_err(io::Error::other)
     }
 
-    /// Writes the file. This blocks.
+    /// Writes the backup file. This blocks the thread while it writes.
     ///
     /// # Errors
-    /// If it cannot be written.
+    /// Fails if the file cannot be written.
     pub async fn finish(self) -> io::Result<()> {
-        // Even a backup without keys has the revision.
+        // Record the revision even if there were no keys.
         self.add(Import::default()).await?;
         self.node.backup(&self.file)?;
         Ok(self.node.shutdown().await?)

@@ -1,4 +1,7 @@
-//! The configuration: a file in YAML that describes the cluster, the same at all nodes.
+//! The configuration: one YAML file that describes the cluster, and that all nodes share.
+//!
+//! We validate everything up front, and report each error with its line, so that a typo stops a
+//! node when it starts and not at some later request.
 
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer};
@@ -9,87 +12,100 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// The release of etcd from which the responses in `conformance` were recorded.
+/// The etcd release whose responses are recorded in `conformance`, and so the one we claim to be.
 const ETCD_VERSION: &str = "3.5.30";
+/// A sanity limit. Every voter adds work to each write, and few clusters need more than five.
 const MAX_FOUNDERS: usize = 9;
-/// The least `memory_bytes`. Each share of the budget must hold the largest request or response.
+/// The smallest `memory_bytes`. A request may take a sixteenth of the budget, which at this size is
+/// just the largest one that we accept.
 const MIN_MEMORY: usize = 32 << 20;
-/// The greatest `transaction_bytes`. Larger messages are not read.
+/// The upper limit for `transaction_bytes`, and the largest gRPC request that a node reads. A write
+/// has to fit into the node's 4 MB call together with the rest of its batch.
 pub const MAX_TRANSACTION: usize = 2 << 20;
 
-/// A cluster and its nodes. [`Config::parse`] reads and validates one.
+/// The configuration of a cluster. Use [`Config::load`] or [`Config::parse`] to read and validate
+/// one.
+///
+/// ```
+/// let config = kv::config::Config::parse(
+///     "cluster: shop\nnodes: [{ name: a, id: 1, raft: 'a:7101', http: 'a:2379' }]",
+/// )?;
+/// assert_eq!(config.node("a")?.http, "a:2379");
+/// # Ok::<(), kv::config::ConfigError>(())
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default = "unnamed")]
 pub struct Config {
-    /// The name of the cluster. Nodes of other clusters are refused.
+    /// The name of the cluster. A node refuses peers that have a different one.
     pub cluster: String,
-    /// The nodes.
+    /// The nodes of the cluster. With `replicas`, parsing fills this with the founders.
     pub nodes: Vec<NodeConfig>,
-    /// If the nodes are numbered replicas: what their addresses look like. `nodes` has the
-    /// founders.
+    /// Address patterns for numbered replicas, as an alternative to listing `nodes`.
     pub replicas: Option<Replicas>,
-    /// Empty nodes create the cluster themselves, without `kv bootstrap`. This comes from the command
-    /// line, because it is for development only.
+    /// Whether empty nodes create the cluster themselves, without `kv bootstrap`. This is for
+    /// development only, so it comes from the command line and cannot be set in the file.
     #[serde(skip)]
     pub bootstraps: bool,
-    /// Each node has a directory of its name in here.
+    /// Where the data goes. Each node uses a subdirectory named after itself.
     pub data_directory: PathBuf,
-    /// The host at which nodes listen, if it is not that of their addresses.
+    /// The host to bind to, such as `0.0.0.0`. By default, a node binds to its own addresses.
     pub listen: Option<String>,
-    /// The time between two heartbeats of the leader.
+    /// The interval between the leader's heartbeats.
     #[serde(rename = "heartbeat_milliseconds", deserialize_with = "milliseconds")]
     pub heartbeat: Duration,
-    /// The least and the greatest time without a leader before a node tries to become the leader.
+    /// How long a node goes without hearing from a leader before it starts an election. It picks a
+    /// random time between these two.
     #[serde(rename = "election_timeout_milliseconds", deserialize_with = "millisecond_range")]
     pub election_timeout: (Duration, Duration),
-    /// After this time a client is told that the outcome is unknown.
+    /// How long a request may take before the client is told that it timed out.
     #[serde(rename = "request_timeout_milliseconds", deserialize_with = "milliseconds")]
     pub request_timeout: Duration,
-    /// How long a revision stays readable after the next one was written, unless a client compacts
-    /// it or the quota is near. With `None`, history does not end because of its age.
+    /// How long a revision stays readable after it is superseded, unless a client compacts it or
+    /// space runs short. With `None`, history is never compacted because of its age.
     #[serde(rename = "history_seconds", deserialize_with = "seconds")]
     pub history: Option<Duration>,
-    /// How often a watch that asks for it is told the current revision.
+    /// How often a quiet watch gets a progress notification, if it asked for them.
     #[serde(rename = "watch_progress_milliseconds", deserialize_with = "milliseconds")]
     pub watch_progress: Duration,
-    /// The version of etcd that nodes report, as `major.minor.patch`. Clients choose features by
-    /// it.
+    /// The etcd version that nodes report, as `major.minor.patch`. Clients use it to decide which
+    /// features to use.
     pub etcd_version: String,
-    /// Larger requests are refused.
+    /// Limits on requests, memory and the size of the store.
     pub limits: Limits,
     /// The certificates. Without them, nothing is encrypted.
     pub tls: Option<Tls>,
-    /// The SHA-256 of the token that permits everything. Without it, clients need no token.
+    /// The SHA-256 of the root token, in hexadecimal. If it is set, clients have to authenticate
+    /// even before `auth enable`.
     pub root_token_sha256: Option<String>,
 }
 
-/// A node.
+/// One node of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NodeConfig {
-    /// Its name, unique in the cluster.
+    /// A name that is unique in the cluster.
     pub name: String,
-    /// Its id, unique in the cluster.
+    /// An ID that is unique in the cluster, and not 0.
     pub id: usize,
     /// Where the other nodes reach it, as `host:port`.
     pub raft: String,
     /// Where clients reach it, as `host:port`.
     pub http: String,
-    /// Where it serves health and metrics without TLS, as `host:port`.
+    /// An extra address that serves only health checks and metrics, without TLS, as `host:port`.
     pub metrics: Option<String>,
-    /// `kv bootstrap` leaves it out. It is added later.
+    /// If true, `kv bootstrap` leaves this node out, and you add it later with `kv members add`.
     #[serde(default)]
     pub joining: bool,
 }
 
-/// Nodes that differ only in a number, such as those of a StatefulSet. In their addresses, `{}`
-/// stands for it. Replica 0 of the cluster `shop` has the name `shop-0`, and the id 1.
+/// Nodes that differ only in a number, such as the pods of a StatefulSet. In the addresses, `{}`
+/// stands for that number. Replica 0 of the cluster `shop` has the name `shop-0` and the ID 1.
 ///
-/// An empty replica joins the cluster by itself, and takes the place of a lost one with its number.
+/// An empty replica joins the cluster by itself, replacing any lost one that had its number.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Replicas {
-    /// How many replicas `kv bootstrap` begins with. Further ones join by themselves.
+    /// How many replicas `kv bootstrap` creates the cluster with. Any others join by themselves.
     pub founders: usize,
     /// See [`NodeConfig::raft`].
     pub raft: String,
@@ -104,7 +120,7 @@ impl Replicas {
         let address = |pattern: &str| pattern.replace("{}", &ordinal.to_string());
         NodeConfig {
             name: format!("{cluster}-{ordinal}"),
-            // In etcd's API, the id 0 stands for no member.
+            // In etcd's API, the ID 0 means "no member".
             id: ordinal.saturating_add(1),
             raft: address(&self.raft),
             http: address(&self.http),
@@ -114,20 +130,21 @@ impl Replicas {
     }
 }
 
-/// How large requests and data may be.
+/// Limits on requests and data. The defaults for transactions and the quota are etcd's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Limits {
-    /// Bytes of a transaction. Each write is one.
+    /// The maximum size of a transaction, in bytes. A single put or delete counts as one too.
     pub transaction_bytes: usize,
-    /// Bytes of a key that is put. Every node keeps all keys in memory, and searches them often.
+    /// The maximum length of a key in a put, in bytes. Every node keeps all keys in memory and
+    /// compares them often, so they should be short.
     pub key_bytes: usize,
-    /// Compares of a transaction, and operations in each of its branches.
+    /// The maximum number of compares in a transaction, and of operations in each of its branches.
     pub transaction_steps: usize,
-    /// The memory budget: bytes that a node spends on requests, responses and replication.
+    /// How many bytes of memory a node may spend on requests, responses and replication.
     pub memory_bytes: usize,
-    /// Bytes for keys, values, leases and history. History gives way. When the others
-    /// have this many, puts and new leases are refused.
+    /// How many bytes keys, values, leases and history may take. History is compacted to make room.
+    /// Once the rest reaches the quota, puts and new leases are refused.
     pub quota_bytes: u64,
 }
 
@@ -143,26 +160,26 @@ impl Default for Limits {
     }
 }
 
-/// Certificates, in PEM files. `{name}` stands for the name of the node.
+/// The paths of the PEM files for TLS. In each, `{name}` stands for the node's name.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Tls {
-    /// The certificate of the CA that has signed those of the nodes.
+    /// The certificate of the CA that signed the nodes' and clients' certificates.
     pub authority: PathBuf,
     /// The certificate of this node.
     pub certificate: PathBuf,
     /// Its private key.
     pub key: PathBuf,
-    /// Whether clients are served with TLS, too.
+    /// Whether the client port uses TLS too. Traffic between nodes always does.
     #[serde(default)]
     pub clients: bool,
-    /// Whether a client must show a certificate of the CA. Otherwise it may.
+    /// Whether clients must present a certificate signed by the CA. Otherwise that is optional.
     #[serde(default)]
     pub require_client_certificates: bool,
 }
 
 impl Tls {
-    /// The paths for the node of this name.
+    /// Returns a copy with `{name}` replaced by `name` in each path.
     #[must_use]
     pub fn for_node(&self, name: &str) -> Tls {
         let path = |path: &Path| PathBuf::from(path.to_string_lossy().replace("{name}", name));
@@ -178,9 +195,9 @@ impl Tls {
 /// An error in a configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigError {
-    /// The line, from 1. None if it is about the whole file.
+    /// The line of the error, counting from 1, or `None` if no single line is to blame.
     pub line: Option<u64>,
-    /// The file, if there is one.
+    /// The file, if the configuration was loaded from one.
     pub file: Option<PathBuf>,
     /// What is wrong, and what to do.
     pub reason: String,
@@ -207,10 +224,11 @@ struct Source<'a> {
     node_lines: Vec<u64>,
 }
 
-/// What we need from a file that [`Config`] cannot tell us.
+/// A second view of the file, for what deserializing a [`Config`] cannot tell us: whether `cluster`
+/// is present, and on which line each node is.
 #[derive(Deserialize)]
 struct Outline {
-    /// It has no default.
+    /// [`Config`] has defaults for all its fields, so this is what makes `cluster` required.
     #[serde(rename = "cluster")]
     _cluster: IgnoredAny,
     #[serde(default)]
@@ -234,7 +252,7 @@ fn unnamed() -> Config {
 }
 
 impl Config {
-    /// A cluster of these nodes, with the defaults for everything else.
+    /// Creates a configuration for `nodes`, with defaults for everything else. It is not validated.
     pub fn new(cluster: &str, nodes: Vec<NodeConfig>, data_directory: &Path) -> Config {
         Config {
             cluster: cluster.to_string(),
@@ -255,10 +273,10 @@ impl Config {
         }
     }
 
-    /// Reads a file. Paths in it are relative to its directory.
+    /// Reads and validates a configuration file. Paths in it are relative to the file's directory.
     ///
     /// # Errors
-    /// If it cannot be read, or is not a valid configuration.
+    /// Fails if the file cannot be read, or is not a valid configuration.
     pub fn load(file: &Path) -> Result<Config, ConfigError> {
         let with_file = |error| ConfigError { file: Some(file.to_path_buf()), ..error };
         let text = std::fs::read_to_string(file).map_err(|error| {
@@ -276,10 +294,10 @@ impl Config {
         Ok(config)
     }
 
-    /// Reads the content of a file.
+    /// Parses and validates a configuration in YAML.
     ///
     /// # Errors
-    /// If it is not a valid configuration.
+    /// Fails if `text` is not a valid configuration.
     pub fn parse(text: &str) -> Result<Config, ConfigError> {
         let unreadable = |error: serde_saphyr::Error| {
             let line = error.location().map(|location| location.line());
@@ -299,10 +317,10 @@ impl Config {
         Ok(config)
     }
 
-    /// The node of this name.
+    /// Looks up a node by its name.
     ///
     /// # Errors
-    /// If there is none.
+    /// Fails if there is no such node.
     pub fn node(&self, name: &str) -> Result<&NodeConfig, ConfigError> {
         let found = self.nodes.iter().find(|node| node.name == name);
         found.ok_or_else(|| {
@@ -313,10 +331,10 @@ impl Config {
         })
     }
 
-    /// Makes sure that `nodes` has the replica with this number. Returns its name.
+    /// Adds replica number `ordinal` to `nodes`, unless it is already there, and returns its name.
     ///
     /// # Errors
-    /// If the configuration has no `replicas`.
+    /// Fails if the configuration has no `replicas`.
     pub fn add_replica(&mut self, ordinal: usize) -> Result<String, ConfigError> {
         let Some(replicas) = &self.replicas else {
             let reason = "the configuration lists `nodes`, and has no `replicas`".to_string();
@@ -329,13 +347,13 @@ impl Config {
         Ok(node.name)
     }
 
-    /// The version of etcd without its patch level, as etcd reports it for a whole cluster.
+    /// `etcd_version` with its patch level set to 0, which is how etcd reports a cluster's version.
     pub(crate) fn etcd_cluster_version(&self) -> String {
         let (minor_version, _) = self.etcd_version.rsplit_once('.').unwrap_or_default();
         format!("{minor_version}.0")
     }
 
-    /// Where a node listens that others reach at this address.
+    /// The address to bind to in order to be reachable at `address`, taking `listen` into account.
     pub fn listen_address(&self, address: &str) -> String {
         match (&self.listen, address.rsplit_once(':')) {
             (Some(host), Some((_, port))) => format!("{host}:{port}"),
@@ -343,8 +361,9 @@ impl Config {
         }
     }
 
-    /// Where a node listens whose `metrics` is this address. The port has neither TLS nor users, so
-    /// if it is on the loopback interface, `listen` does not open it to the network.
+    /// Like [`listen_address`](Self::listen_address), for the `metrics` address. That port has
+    /// neither TLS nor authentication, so if it is on loopback, `listen` does not expose it to the
+    /// network.
     pub fn monitoring_address(&self, address: &str) -> String {
         let host = without_port(address).trim_matches(['[', ']']);
         let is_loopback =
@@ -353,8 +372,7 @@ impl Config {
     }
 }
 
-/// Removes the line number from the message of the parser, because [`ConfigError`] shows it in
-/// front.
+/// Strips the position from the parser's message, because [`ConfigError`] prints the line itself.
 fn without_location(text: String) -> String {
     let text = text.strip_prefix("error: ").map(str::to_string).unwrap_or(text);
     let location = text.find("line ").filter(|at| text[*at..].contains("column"));
@@ -377,13 +395,14 @@ impl Source<'_> {
     }
 }
 
-/// Whether a name can be part of a path.
+/// Whether `name` is safe to use as a file name: it consists of letters, digits, `-`, `_` and `.`,
+/// and does not start with a dot.
 pub fn is_plain(name: &str) -> bool {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
     !name.is_empty() && !name.starts_with('.') && name.bytes().all(is_plain)
 }
 
-/// The host of an address.
+/// Returns the host part of `host:port`, or all of `address` if it has no port.
 pub fn without_port(address: &str) -> &str {
     match address.rsplit_once(':') {
         Some((host, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => host,
@@ -391,7 +410,7 @@ pub fn without_port(address: &str) -> &str {
     }
 }
 
-/// Whether this is `host:port`.
+/// Whether `address` has the form `host:port`.
 pub(crate) fn is_address(address: &str) -> bool {
     let Some((host, port)) = address.rsplit_once(':') else { return false };
     !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0)
@@ -400,7 +419,7 @@ pub(crate) fn is_address(address: &str) -> bool {
 fn check_node(node: &NodeConfig) -> Result<(), String> {
     let name = &node.name;
     if !is_plain(name) {
-        return Err(format!("{name:?} cannot be the name of a node; use letters, digits, - and _"));
+        return Err(format!("{name:?} is not a valid node name; use letters, digits, - and _"));
     }
     if node.id == 0 {
         return Err("in etcd's API, the id 0 means \"no member\"; begin with 1".into());
@@ -417,12 +436,13 @@ impl Config {
     fn check_names_and_keys(&self, source: &Source) -> Result<(), ConfigError> {
         let name = &self.cluster;
         if !is_plain(name) {
-            let reason = format!("{name:?} cannot name a cluster; use letters, digits, - and _");
+            let reason =
+                format!("{name:?} is not a valid cluster name; use letters, digits, - and _");
             return source.refuse("cluster", reason);
         }
         let version: Vec<_> = self.etcd_version.split('.').map(str::parse::<u32>).collect();
         if !matches!(version[..], [Ok(3), Ok(_), Ok(_)]) {
-            let reason = format!("etcd_version must be one of etcd 3, such as {ETCD_VERSION}");
+            let reason = format!("etcd_version must be a 3.x.y version, such as {ETCD_VERSION}");
             return source.refuse("etcd_version", reason);
         }
         if self.tls.as_ref().is_some_and(|tls| tls.require_client_certificates && !tls.clients) {
@@ -441,7 +461,7 @@ impl Config {
     fn list_founders(&mut self, source: &Source) -> Result<(), ConfigError> {
         let Some(replicas) = &self.replicas else { return Ok(()) };
         if !self.nodes.is_empty() {
-            return source.refuse("replicas", "write either `nodes` or `replicas`");
+            return source.refuse("replicas", "use either `nodes` or `replicas`, not both");
         }
         if !(1..=MAX_FOUNDERS).contains(&replicas.founders) {
             let reason = format!("founders must be from 1 to {MAX_FOUNDERS}, usually 3");
@@ -493,7 +513,7 @@ impl Config {
         if self.heartbeat * 2 > least || least > greatest {
             let example = [5, 10].map(|factor| factor * self.heartbeat.as_millis());
             let reason = format!(
-                "the election timeout must be a range that begins at two heartbeats or more, for \
+                "the election timeout must be a range that starts at two heartbeats or more, for \
                  example {example:?}"
             );
             return source.refuse("election_timeout_milliseconds", reason);

@@ -1,12 +1,13 @@
-//! A replicated key-value database on [`little_raft_node`].
+//! A replicated key-value database that speaks etcd's API, built on [`little_raft_node`].
 //!
-//! Read it in this order:
+//! `ARCHITECTURE.md` explains the design, and follows one write through the code. After that, we
+//! suggest reading the modules in this order:
 //!
-//! 1. [`store`]: what is replicated;
-//! 2. [`database`]: a running node with its store;
-//! 3. [`api`]: the services of etcd;
-//! 4. [`http`]: the port for clients, JSON and the page;
-//! 5. `budget`, `space` and `dispatcher`: what bounds the memory, the disk, and the cost of watches.
+//! 1. [`store`] is the replicated state machine.
+//! 2. [`database`] runs a node with that store, and batches requests for it.
+//! 3. [`api`] implements etcd's gRPC services.
+//! 4. [`http`] serves them on the client port, along with JSON, metrics and the status page.
+//! 5. `budget`, `space` and `dispatcher` put bounds on memory, disk space and the cost of watches.
 
 pub mod api;
 pub mod backup;
@@ -25,12 +26,13 @@ mod tls;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Locks a mutex, even if a thread has panicked with it.
+/// Locks a mutex, ignoring poisoning.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The first cause of an error, which tells most.
+/// The message of an error's root cause. The outer layers tend to say no more than "transport
+/// error".
 pub fn cause(error: &dyn std::error::Error) -> String {
     let mut cause = error;
     while let Some(source) = cause.source() {

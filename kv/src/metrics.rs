@@ -1,5 +1,5 @@
-//! The metrics of a node: those of the library, and kv's own under the names that etcd has for
-//! them.
+//! A node's metrics registry. It collects the library's metrics and kv's own, and renames or
+//! duplicates those that etcd's dashboards know under another name.
 
 use metrics::{
     Counter, Gauge, Histogram, HistogramFn, Key, KeyName, Metadata, Recorder, SharedString, Unit,
@@ -8,20 +8,21 @@ use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusRecorder};
 use std::io;
 use std::sync::Arc;
 
-/// The upper bounds of all histograms, in seconds. They include the thresholds of etcd's alerts.
+/// The bucket boundaries of all histograms, in seconds. They include the thresholds of etcd's
+/// alerts.
 const BUCKETS: [f64; 15] =
     [0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.15, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
 
 /// etcd calls a request slow if it takes longer than this, in seconds.
 const SLOW: f64 = 0.1;
 
-/// The registry of one node. Several nodes in a process each have their own.
+/// The registry of one node. Nodes that share a process, as in `kv demo`, each have their own.
 #[derive(Clone)]
 pub(crate) struct Metrics {
     registry: Arc<PrometheusRecorder>,
 }
 
-/// A histogram of the library that is also reported under etcd's name.
+/// One of the library's histograms that we also report under etcd's name.
 struct Aliased {
     original: Histogram,
     alias: Histogram,
@@ -33,18 +34,18 @@ impl Metrics {
     pub(crate) fn new() -> io::Result<Metrics> {
         let builder = PrometheusBuilder::new().set_buckets(&BUCKETS).map_err(io::Error::other)?;
         let metrics = Metrics { registry: Arc::new(builder.build_recorder()) };
-        // The threads of the node register a few metrics late. Those go to the first registry of
-        // the process.
+        // The node's threads register a few metrics later, outside any `scope`. Those go to the
+        // global recorder, which is the first registry created in this process.
         let _ = metrics::set_global_recorder(metrics.clone());
         Ok(metrics)
     }
 
-    /// Runs a function whose metrics are registered here.
+    /// Runs `register` so that the metrics it creates end up in this registry.
     pub(crate) fn scope<T>(&self, register: impl FnOnce() -> T) -> T {
         metrics::with_local_recorder(self, register)
     }
 
-    /// All metrics, in the text format of Prometheus.
+    /// Renders all metrics in Prometheus' text format.
     pub(crate) fn render(&self) -> String {
         self.registry.handle().render()
     }

@@ -1,10 +1,11 @@
-//! Keeps the disks from filling up, and keeps a way out if they do.
+//! Keeps the disks from filling up, and leaves a way out if one does.
 //!
-//! A node stops when its log or a checkpoint meets a full disk. Every node applies every put, so it
-//! is not enough for the node that receives a put to look at its own disk. Instead each member works
-//! out how large a quota its disk can hold, and writes that into the log as a [`SpaceReport`]. The
-//! store goes by the smallest one, so all nodes refuse the same puts, and history gives way to the
-//! disk just as it does to the configured quota. A member with enough space reports nothing.
+//! A node stops if the disk is full when it writes its log or a checkpoint. Every node applies
+//! every put, so it is not enough for the node that receives a put to check its own disk. Instead,
+//! each member works out how large a quota its disk can hold, and writes that to the log as a
+//! [`SpaceReport`]. The store enforces the smallest one, so all nodes refuse the same puts, and
+//! history is compacted to fit the disk just as it is to fit the configured quota. A member with
+//! plenty of space reports nothing.
 //!
 //! ```text
 //! ├──────────── free space, plus all that the node's directory takes ────────────┤
@@ -15,20 +16,21 @@
 //! quota = what the store holds now + room / EXPANSION
 //! ```
 //!
-//! We assume the worst only for the data that is yet to come, so the quota grows as data turns out
-//! to need less, and settles where the room is used up. Deleting is always possible, because its
-//! space is set aside. The file does not shrink afterwards, but its free pages count as room again.
+//! We only assume the worst case for data that is yet to be written. So the quota grows as the data
+//! turns out to need less, and settles where the room is used up. Deleting always works, because we
+//! set aside the space for it. The file does not shrink afterwards, but its free pages count as
+//! room again.
 //!
-//! Compacted changes stay on the disk for some seconds, and count as available meanwhile. If puts
-//! outrun their collection, the room becomes negative, and at [`OVERDRAFT`] the member reports that
-//! it is full. Garbage is collected during checkpoints, which only follow writes, so a member that
-//! is waiting for that repeats its report to cause some.
+//! Compacted changes stay on the disk for a few seconds, and we treat their space as available in
+//! the meantime. If puts outrun the garbage collector, the room becomes negative, and at
+//! [`OVERDRAFT`] the member reports that it is full. The collector only runs when there are writes,
+//! so a member that is waiting for it keeps repeating its report in order to cause some.
 //!
-//! We go by the smallest disk and not by a quorum of them, because stopping a member is worse than
-//! refusing puts: it cannot come back until somebody enlarges its disk. The report of a member that
-//! is down stays in force for the same reason, until an operator disarms its alarm or removes it.
-//! Exports and backups have no share here. They give way instead, and the node's status warns as
-//! soon as one would not fit.
+//! We go by the smallest disk rather than a quorum of them, because losing a member is worse than
+//! refusing puts: it cannot come back until someone enlarges its disk. For the same reason, the
+//! report of a member that is down stays in force until an operator disarms its alarm or removes
+//! it. No space is set aside for exports and backups. They are aborted when space runs short, and
+//! the node's status warns as soon as one would not fit.
 
 use crate::database::Database;
 use crate::proto::kv::SpaceReport;
@@ -40,8 +42,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-/// The most bytes that the file needs for one byte of the quota. redb rounds a large value up to a
-/// power of two, and only merges pages of small ones when they are less than a third full.
+/// How many bytes of file one byte of quota can take in the worst case. redb rounds a large value
+/// up to a power of two, and only merges pages of small values when they are less than a third
+/// full.
 const EXPANSION: i64 = 3;
 /// What the store must leave free: 240 MB for the node's log at its longest, and 64 MB for the
 /// [`OVERDRAFT`] and for what is written between two measurements.
@@ -49,45 +52,48 @@ const RESERVE: i64 = (240 + 64) << 20;
 /// How far the room may fall below zero. This lets puts go on right after a large deletion, while
 /// the deleted values are still on the disk.
 const OVERDRAFT: i64 = 32 << 20;
-/// With less free space than this, the disk is full whatever our account says. Free pages inside the
-/// file are of no use to the log, and may be too scattered for a large value.
+/// With less free space than this, we call the disk full whatever our calculation says. Free pages
+/// inside the file are no use to the log, and may be too scattered for a large value.
 const MIN_FREE: i64 = 24 << 20;
-/// A disk is tight when it has less room than this, or less than the file takes already. Only then
-/// do the free pages in the file matter enough to count them.
+/// A disk is tight when its room is less than this, or less than the size of the file. Counting the
+/// file's free pages means reading all of it, so we only do that on a tight disk.
 const TIGHT_ROOM: i64 = 192 << 20;
-/// With less free space, backups are given up before they cost anybody a put. It is below the node's
-/// reserve of 256 MB, at which it stops writing one, so a backup that just fits can still be sent.
+/// With less free space than this, we abort backups before they cause puts to be refused. It is
+/// below the 256 MB at which the node stops writing a backup, so one that only just fits can still
+/// be sent.
 const BACKUP_SPACE: i64 = 224 << 20;
-/// Smaller changes of the quota are not worth an entry in the log.
+/// A smaller change in the quota is not worth a log entry. The number is arbitrary.
 const MIN_CHANGE: u64 = 1 << 20;
-/// How often we look at the disk. At 100 MB of puts a second, that is 25 MB of the reserve.
+/// How often we measure the disk. At 100 MB of puts per second, 25 MB of the reserve can be used up
+/// between two measurements.
 const PERIOD: Duration = Duration::from_millis(250);
-/// After counting the free pages, we wait this many times as long before we do it again, so that it
-/// takes a tenth of one thread at most.
+/// After counting the free pages, we wait this many times as long as that took before we count
+/// again, so that counting uses at most a tenth of one thread.
 const COUNTING_PAUSE: u32 = 9;
 
-/// One look at the disk and the store. All numbers are bytes.
+/// One measurement of the disk and the store, all in bytes.
 #[derive(Clone, Copy, Debug, Default)]
 struct Usage {
-    /// Free on the file system.
+    /// The free space on the file system.
     free: i64,
-    /// The log, exports and backups of this node, which the reserve covers or which give way.
+    /// This node's log, exports and backups. We count them as available, because the reserve covers
+    /// the log, and the others can be aborted.
     other_files: i64,
-    /// The file of the store.
+    /// The size of the store's file.
     file: i64,
     /// The free pages in that file, as far as we know.
     reusable: i64,
     /// See [`Store::deletion_bytes`].
     deletion: i64,
-    /// What the store holds, as the quota counts it, including garbage.
+    /// The store's contents as the quota counts them, plus garbage that has not been collected yet.
     held: i64,
 }
 
 /// The latest count of the free pages in the file.
 struct Count {
     reusable: i64,
-    /// The quota that followed from it. Puts use the free pages up without our noticing, so the
-    /// quota must not rise until we count again.
+    /// The quota that we derived from this count. Puts use up free pages without our noticing, so
+    /// the quota must not rise until we count again.
     quota: u64,
     next_at: Instant,
 }
@@ -123,7 +129,8 @@ impl Usage {
     }
 }
 
-/// The space that all files below a directory take. Files come and go meanwhile, so we skip errors.
+/// The disk space taken by all files under `dir`. Files come and go while we look, so we ignore
+/// errors.
 fn bytes_below(dir: &Path) -> u64 {
     let mut bytes = 0;
     for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
@@ -136,7 +143,7 @@ fn bytes_below(dir: &Path) -> u64 {
     bytes
 }
 
-/// Looks at the disk, and returns what this member should report. This blocks.
+/// Measures the disk, and returns what this member should report. This blocks.
 fn assess(
     database: &Database, store: &Store, count: &mut Option<Count>,
 ) -> io::Result<SpaceReport> {
@@ -166,16 +173,17 @@ fn assess(
     })
 }
 
-/// Whether a report differs enough from the one in the store, whose keys and leases take `size`.
+/// Whether `report` differs enough from the `known` one to be worth a log entry. `size` is what the
+/// keys and leases take now.
 fn is_news(report: SpaceReport, known: Option<SpaceReport>, size: u64) -> bool {
     let Some(known) = known else { return report.quota_bytes.is_some() };
     let (Some(new), Some(old)) = (report.quota_bytes, known.quota_bytes) else { return true };
-    // The closer the store is to its quota, the more exact that has to be.
+    // The closer the store is to its quota, the more precise the quota has to be.
     let headroom = new.min(old).saturating_sub(size);
     report.is_full != known.is_full || new.abs_diff(old) > MIN_CHANGE.max(headroom / 8)
 }
 
-/// While the node runs, keeps the report about its disk up to date.
+/// Keeps this member's space report up to date for as long as the node runs.
 pub(crate) async fn report_space(database: Arc<Database>) {
     let mut count = None;
     while let Some(status) = database.node_status() {

@@ -11,9 +11,11 @@ use std::time::{Duration, Instant};
 pub(crate) const NOT_CURRENT: &str =
     "the data of this node is not current; ask another node, or try again when it has caught up";
 
-/// How long another member may take to report its status. The page gives up after five seconds.
+/// How long we wait for another member's status. It has to be less than the five seconds after
+/// which the status page gives up on us.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often we measure the round trip to each member. etcd's alert looks at five minutes of them.
+/// How often we measure the round trip to each member. etcd's alert looks at a five-minute window,
+/// which gives it 60 samples.
 const PROBE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Whether a node is a member that does not vote.
@@ -22,7 +24,7 @@ pub(crate) fn is_learner(status: &NodeStatus) -> bool {
 }
 
 impl Database {
-    /// If this node cannot serve, the reason and what to do about it.
+    /// Explains why this node cannot serve and what to do about it, or returns `None` if it can.
     pub(crate) fn notice(&self) -> Option<String> {
         let status = self.node_status().unwrap_or_default();
         if let Some(call) = status.stuck_in {
@@ -34,8 +36,8 @@ impl Database {
         self.store().is_err().then(|| NOT_CURRENT.into())
     }
 
-    /// The name of a node, and where it serves clients. The configuration takes precedence over what
-    /// the node has announced.
+    /// A node's name and client address. The configuration takes precedence over what the node has
+    /// announced.
     pub(crate) fn name_and_http(&self, id: NodeID) -> (String, String) {
         if let Some(node) = self.config().nodes.iter().find(|node| node.id == id) {
             return (node.name.clone(), node.http.clone());
@@ -60,7 +62,7 @@ impl Database {
     }
 }
 
-/// The node's advice names the commands of `little_raft_cli`. This puts ours in their place.
+/// The library's advice refers to the commands of `little_raft_cli`, so we substitute kv's own.
 fn with_our_commands(advice: &str, own: &NodeConfig) -> String {
     let NodeConfig { name, id, raft, .. } = own;
     advice

@@ -1,5 +1,6 @@
-//! Certificates. The node loads and renews them, and warns before they expire. What is left for us
-//! is to say which of them belong to nodes, and to serve clients with the same files.
+//! TLS. The library loads and reloads the certificates, and warns before they expire. That leaves
+//! two jobs for us: deciding which certificates belong to nodes, and serving clients with the same
+//! files.
 
 use crate::config::Tls as TlsFiles;
 use little_raft_node::Tls;
@@ -18,9 +19,10 @@ use x509_cert::ext::pkix::{ExtendedKeyUsage, SubjectAltName};
 pub(crate) struct Subject {
     pub(crate) common_name: Option<String>,
     pub(crate) expires_at: SystemTime,
-    /// The CA issued it for a server: it says so, and names a host. Only such a certificate opens the
-    /// port for nodes. One that names no usage at all does not count, although TLS would let a server
-    /// use it, because that is how `openssl` makes the certificates of users by default.
+    /// Whether this is a server certificate: it lists the `serverAuth` usage and names a host.
+    /// Clients share the CA with the nodes, so this is all that keeps them off the Raft port. TLS
+    /// would also let a server use a certificate that lists no usage at all, but we do not, because
+    /// that is what `openssl` issues to users by default.
     is_node: bool,
 }
 
@@ -45,7 +47,7 @@ impl Subject {
     }
 }
 
-/// Reads the files of one node. They are ordinary server certificates, such as those of kubeadm.
+/// Loads a node's TLS files. Ordinary server certificates work, such as those from kubeadm.
 pub(crate) fn open(files: &TlsFiles) -> io::Result<Tls> {
     let is_node = |certificate: &[u8]| Subject::read(certificate).is_ok_and(|it| it.is_node);
     Tls::open_for_hosts(&files.authority, &files.certificate, &files.key, is_node).map_err(
@@ -53,7 +55,8 @@ pub(crate) fn open(files: &TlsFiles) -> io::Result<Tls> {
     )
 }
 
-/// Accepts a client. Also returns what its certificate says, if it has shown one.
+/// Performs the TLS handshake with a client. Also returns the subject of its certificate, if it
+/// presented one.
 pub(crate) async fn accept(
     tls: &Tls, requires_certificate: bool, stream: TcpStream,
 ) -> io::Result<(TlsStream<TcpStream>, Option<Subject>)> {

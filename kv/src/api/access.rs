@@ -1,8 +1,14 @@
-//! Users: their passwords and tokens, and the requests that manage them.
+//! Authentication, and the RPCs that manage users and roles.
 //!
-//! The store has a bcrypt hash of each password. The token of a user is derived from the password
-//! itself, and the store has only its SHA-256. So every node can check a token, it ends when the
-//! password changes, and neither the log nor a backup lets its reader log in.
+//! A token has to work at every node, but we do not want anything in the log or in a backup that
+//! would let its reader log in. So the store keeps two one-way hashes for each user: a bcrypt hash
+//! of the password, and the SHA-256 of the token. The token itself is derived from the password,
+//! which means that every login produces the same one. Only the first login needs a write, any node
+//! can check a token with one cheap hash, and changing the password invalidates it. The trade-off
+//! is that tokens do not expire, as etcd's do.
+//!
+//! This file only works out who is calling. What that caller may do is decided in
+//! `store/access.rs`.
 
 use crate::api::{Client, RpcResult, Server, client_of, run_blocking};
 use crate::database::own_command;
@@ -29,26 +35,31 @@ use tonic::{Request, Response, Status};
 const TOKEN: HeaderName = HeaderName::from_static("token");
 const NOT_ENABLED: &str = "etcdserver: authentication is not enabled";
 const NO_PASSWORD: &str = "auth: authentication failed, password was given for no password user";
-/// The cost of bcrypt, as in etcd.
+/// The bcrypt cost for new passwords, which is etcd's default.
 const COST: u32 = 10;
-/// With a higher cost, each attempt to log in would take seconds.
+/// The highest cost that we accept in a hash supplied by a client. Each step doubles the work, and
+/// beyond this a single login attempt would take seconds.
 const MAX_COST: u32 = 14;
-/// What a header cannot hold of the name of a user, beside all that is not ASCII.
+/// The ASCII characters that we percent-encode in a user name, so that the token is a valid header
+/// value. Anything outside ASCII is always encoded.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b'%').add(b' ');
 
-/// The SHA-256 of a token, in hexadecimal.
+/// Returns the SHA-256 of `token` as 64 hexadecimal digits.
 pub fn sha256(token: &str) -> String {
     digest(&SHA256, token.as_bytes()).as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// A new token, of 256 random bits.
+/// Generates a root token with 256 random bits.
 pub fn new_token() -> String {
     let bits: [u128; 2] = rand::random();
     format!("kv_{:032x}{:032x}", bits[0], bits[1])
 }
 
-/// The token that belongs to a password, whether that is the right one or not. Its salt depends on
-/// the stored hash, and differs from the salt of that.
+/// Derives the token for `password`, without checking that the password is correct.
+///
+/// We run bcrypt again so that guessing the password from `token_sha256` is as slow as guessing it
+/// from `password_hash`. The salt must differ from the stored one, or the result would be the
+/// stored hash, and anyone with a backup could compute the token.
 fn derive_token(user: &UserRecord, password: &str) -> Option<String> {
     let salt = *digest(&SHA256, user.password_hash.as_bytes()).as_ref().first_chunk()?;
     let cost = user.password_hash.parse().map_or(COST, |hash: HashParts| hash.get_cost());
@@ -57,7 +68,8 @@ fn derive_token(user: &UserRecord, password: &str) -> Option<String> {
     Some(format!("{name}.{}", sha256(&secret.to_string())))
 }
 
-/// The token of a user, if the password is right. A wrong one takes the same time for any user.
+/// Returns the user's token if `password` is correct. For an unknown name, the caller passes an
+/// empty record, and the check takes as long as it does for a wrong password.
 fn check_password(user: &UserRecord, password: &str) -> Option<String> {
     let token = derive_token(user, password)?;
     if user.password_hash.is_empty() {
@@ -70,14 +82,14 @@ fn check_password(user: &UserRecord, password: &str) -> Option<String> {
     is_right.then_some(token)
 }
 
-/// Reads the field `hashedPassword`.
+/// Decodes and validates the `hashedPassword` field of a request.
 fn decode_hash(encoded: &str) -> Result<String, Status> {
     let decoded = BASE64_STANDARD.decode(encoded).unwrap_or_default();
     let hash = String::from_utf8(decoded).unwrap_or_default();
     match hash.parse::<HashParts>() {
         Ok(parts) if (4..=MAX_COST).contains(&parts.get_cost()) => Ok(hash),
         _ => Err(Status::invalid_argument(format!(
-            "hashedPassword must be a bcrypt hash with a cost from 4 to {MAX_COST}, in base 64"
+            "hashedPassword must be a base64-encoded bcrypt hash with a cost from 4 to {MAX_COST}"
         ))),
     }
 }
@@ -87,8 +99,9 @@ impl Server {
         self.database.config().root_token_sha256.as_ref().is_some_and(|root| sha256(token) == *root)
     }
 
-    /// Who has sent a request with these headers, through a connection with this certificate. A
-    /// token comes first, as in etcd. Whether the user exists is not checked here.
+    /// Identifies the caller from the request's headers and the common name of its client
+    /// certificate. As in etcd, a token takes precedence. The store checks later whether the user
+    /// exists.
     pub(crate) fn caller(&self, headers: &HeaderMap, common_name: Option<&str>) -> Caller {
         let requires_user = self.database.config().root_token_sha256.is_some();
         let header = headers.get(TOKEN).or(headers.get(AUTHORIZATION));
@@ -101,7 +114,7 @@ impl Server {
                 let user = percent_decode_str(name).decode_utf8_lossy().into_owned();
                 Some(Credential::Token(Token { user, sha256: sha256(token) }))
             }
-            // With a root token, this user exists without having been added.
+            // When a root token is configured, `root` exists even if nobody has added that user.
             (None, Some(ROOT)) if requires_user => Some(Credential::Root(true)),
             (None, Some(name)) => Some(Credential::CommonName(name.to_string())),
             (None, None) => None,
@@ -109,7 +122,8 @@ impl Server {
         Caller { credential, requires_user }
     }
 
-    /// The hash to store for a password that root has given in plain text, or hashed.
+    /// Checks that the caller is root, and returns the hash to store. The request carries either a
+    /// plain `password` or one that is already `hashed`.
     async fn hash_password(
         &self, client: &Client, password: String, hashed: &str,
     ) -> Result<String, Status> {
@@ -119,10 +133,10 @@ impl Server {
         }
         let hash = || bcrypt::non_truncating_hash(password, COST);
         let hash = run_blocking(&self.hashing, hash).await?;
-        hash.map_err(|error| Status::invalid_argument(format!("the password is refused: {error}")))
+        hash.map_err(|error| Status::invalid_argument(format!("cannot use this password: {error}")))
     }
 
-    /// Makes a change of the users or roles.
+    /// Turns a request into an action on users or roles, and proposes it.
     async fn manage<T>(
         &self, request: Request<T>, action: impl FnOnce(T) -> Action,
     ) -> RpcResult<Done> {
@@ -147,7 +161,7 @@ impl Auth for Arc<Server> {
         Ok(Response::new(AuthStatusResponse {
             header: self.header(store.revision()),
             enabled: store.access().is_enabled || caller.requires_user,
-            // etcd's begins with 1.
+            // etcd counts from 1, and we count from 0.
             auth_revision: store.access().revision + 1,
         }))
     }

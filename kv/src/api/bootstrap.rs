@@ -1,4 +1,5 @@
-//! What kv's own commands need from a node that cannot serve: `kv bootstrap` and `kv status`.
+//! kv's own `Operator` service, which backs `kv bootstrap` and `kv status`. Unlike etcd's services,
+//! it also answers on a node that is not part of a cluster.
 
 use crate::api::{RpcResult, Server, client_of};
 use crate::backup::unpack;
@@ -14,11 +15,12 @@ use tokio::io::AsyncWriteExt;
 use tonic::{Request, Response, Status, Streaming};
 
 fn unusable(error: io::Error) -> Status {
-    Status::internal(format!("the backup cannot be used, and nothing was done: {error}"))
+    Status::internal(format!("cannot use the backup, so nothing was done: {error}"))
 }
 
 impl Server {
-    /// Stores the backup that a client sends, if it sends one, in the form that the node reads.
+    /// Saves an uploaded backup to a temporary file and strips its trailer. Returns `None` if the
+    /// stream is empty, which asks for an empty cluster.
     async fn receive_backup(
         &self, mut pieces: Streaming<BackupPiece>,
     ) -> Result<Option<NamedTempFile>, Status> {
@@ -45,10 +47,11 @@ impl Operator for Arc<Server> {
     }
 
     async fn bootstrap(&self, request: Request<Streaming<BackupPiece>>) -> RpcResult<Empty> {
-        // An empty node has no users, so only the root token can count.
+        // An empty node has no users yet, so the root token is the only thing we can check.
         Access::default().check_root(&client_of(&request)?.caller)?;
-        // The node would refuse too, but only after we had stored the backup. In a cluster with
-        // users, the check above lets anybody through, who could then fill the disk.
+        // The node would refuse as well, but only after we had stored the backup. Without a root
+        // token the check above lets everyone through, so a stranger could fill the disk of a
+        // running cluster.
         if self.database.node_status().is_some_and(|status| !status.members.is_empty()) {
             return Err(Status::failed_precondition(
                 "this node already belongs to a cluster, and `kv bootstrap` needs empty nodes. To \

@@ -1,8 +1,14 @@
-//! The members of the cluster.
+//! etcd's `Cluster` service, which lists and changes the members.
 //!
-//! A change runs only while its client waits for it. The exception is etcd's order of doing things,
-//! in which a member is added, or given a new address, before it runs there. That is a record in the
-//! store, which is listed at once, and which the leader carries out when the member answers.
+//! There are two ways to add a node. With `kv members add`, the node is started first, and the
+//! request waits while it catches up. etcd's tools do it the other way round: they add the member,
+//! or change its address, and only then start it. They expect the call to return at once and the
+//! member to be listed.
+//!
+//! Adding a voter that is not running would weaken the quorum, so for that second order we only
+//! record the plan in the store, as an `UnstartedMember`. The member list includes it straight
+//! away, and the leader makes the real change once the node answers (see `add_unstarted_members` in
+//! `database.rs`).
 
 use crate::api::{Client, RpcResult, Server, client_of};
 use crate::config::is_address;
@@ -22,8 +28,9 @@ const NOT_IN_SYNC: &str =
     "etcdserver: can only promote a learner member which is in sync with leader";
 
 impl Caller {
-    /// The caller for the status and the list of members. Tools ask for those before they log in,
-    /// so they need a user only after `auth enable`, as in etcd.
+    /// The caller as it would be if no root token were configured. Tools ask for the status and the
+    /// member list before they log in, so, as in etcd, those two only require a user after
+    /// `auth enable`.
     pub(super) fn without_root_token(&self) -> Caller {
         Caller { requires_user: false, ..self.clone() }
     }
@@ -54,7 +61,7 @@ impl Server {
             match members.iter_mut().find(|member| member.id == id) {
                 Some(moving) => moving.peer_ur_ls = peer_ur_ls,
                 None => {
-                    // etcd's tools take a member without a name for one that has not started.
+                    // etcd's tools treat a member without a name as one that has not started.
                     let is_learner = *is_learner;
                     members.push(Member { id, peer_ur_ls, is_learner, ..Member::default() });
                 }
@@ -73,8 +80,8 @@ impl Server {
         member.ok_or_else(|| Status::not_found("etcdserver: member not found"))
     }
 
-    /// Records a new member that does not run yet, and returns its id. The leader adds it as soon as
-    /// it answers.
+    /// Records a new member that is not running yet, and returns its ID. The leader adds it as soon
+    /// as it answers.
     async fn plan_member(&self, client: &Client, planned: UnstartedMember) -> Result<u64, Status> {
         loop {
             let id = self.id_for(&planned.raft)?;
@@ -82,7 +89,8 @@ impl Server {
                 NodeRecord { id, unstarted: Some(planned.clone()), ..NodeRecord::default() };
             let added = self.change_only(client, Action::AddMember(record)).await;
             match added {
-                // Another request took the id first. After the read below, we know of its member.
+                // Another request took this ID first. The read below brings in its member, so the
+                // next attempt picks a different ID.
                 Err(status) if status.code() == Code::AlreadyExists => {}
                 Err(status) => return Err(status),
                 Ok(_) => {
@@ -94,7 +102,7 @@ impl Server {
         }
     }
 
-    /// Refuses an address that another member has.
+    /// Fails if a member other than `except` already has the address `raft`.
     fn check_unused(&self, raft: &str, except: Option<u64>) -> Result<(), Status> {
         let is_there = |member: &Member| address(&member.peer_ur_ls).is_ok_and(|own| own == raft);
         if self.members().iter().any(|member| Some(member.id) != except && is_there(member)) {
@@ -103,7 +111,8 @@ impl Server {
         Ok(())
     }
 
-    /// The id of a new member at an address: that of the configuration, or else the next free one.
+    /// Chooses the ID for a new member at `raft`: the one in the configuration if the address is
+    /// listed there, and otherwise the next free one.
     fn id_for(&self, raft: &str) -> Result<u64, Status> {
         self.check_unused(raft, None)?;
         let members = self.members();
@@ -119,11 +128,11 @@ impl Server {
         Ok(node.id as u64)
     }
 
-    /// Adds a node that runs, or changes its address or whether it votes.
+    /// Adds a running node, or changes its address or whether it votes.
     async fn set_member(&self, id: u64, urls: &[String], is_learner: bool) -> Result<(), Status> {
         let raft = address(urls)?;
         if self.planned(id)?.is_some_and(|planned| planned.raft != raft) {
-            // Otherwise the leader would go on looking for the member at that other address.
+            // Drop the old plan, or the leader would keep looking for the member at that address.
             self.database.write(&own_command(Action::Forget(id)), None).await?;
         }
         let cluster = self.database.cluster();
@@ -132,21 +141,21 @@ impl Server {
             false => cluster.add_node(id as usize, &raft),
         };
         change.await.map_err(change_error)?;
-        // After a read, the status of this node has the change.
+        // Catch up with the leader, so that our member list includes the change.
         self.database.read().await?;
         Ok(())
     }
 
-    /// The change that the leader has yet to make for a member.
+    /// The planned change for this member that the leader has not made yet, if there is one.
     fn planned(&self, id: u64) -> Result<Option<UnstartedMember>, Status> {
         Ok(self.database.store()?.nodes().get(&id).and_then(|node| node.unstarted.clone()))
     }
 
-    /// Removes a member, for a caller that has been checked.
+    /// Removes a member. The caller's permissions must already have been checked.
     async fn remove_member(&self, id: u64) -> Result<MembersResponse, Status> {
         let forget = own_command(Action::Forget(id));
         if self.planned(id)?.is_some() {
-            // Otherwise the leader would add it again.
+            // Drop the plan first, or the leader would add the member right back.
             self.database.write(&forget, None).await?;
         }
         let cluster = self.database.cluster().with_timeout(self.database.config().request_timeout);
@@ -157,8 +166,8 @@ impl Server {
             self.database.read().await?;
             return Ok(self.members_response());
         }
-        // The leader answers only members, so we may never get its reply. But we do learn that we
-        // are no member any more.
+        // We are removing ourselves. The leader only replies to members, so its answer may never
+        // arrive, but finding that we are no longer a member is just as good.
         let mut response = self.members_response();
         response.members.retain(|member| member.id != id);
         tokio::select! {
@@ -177,15 +186,16 @@ pub(super) fn change_error(error: CallError) -> Status {
     }
 }
 
-/// Whether a client is an `etcdctl` before 3.5.1. That takes the URL of a member for the name of
-/// its host, and HTTP/2 permits no `http://` in one.
+/// Detects `etcdctl` before 3.5.1 by the version of its gRPC library. It uses a member's whole URL
+/// as the host name, and HTTP/2 does not allow `http://` there, so we give it URLs without a
+/// scheme.
 fn mistakes_urls_for_hosts<T>(request: &Request<T>) -> bool {
     let agent = request.metadata().get("user-agent").and_then(|agent| agent.to_str().ok());
     let version = agent.and_then(|agent| agent.strip_prefix("grpc-go/1.")?.split('.').next());
     version.and_then(|minor| minor.parse::<u32>().ok()).is_some_and(|minor| minor <= 38)
 }
 
-/// The address in the first of these URLs.
+/// Extracts `host:port` from the first of `urls`.
 fn address(urls: &[String]) -> Result<String, Status> {
     let url = urls.first().map(String::as_str).unwrap_or_default();
     let address = url.split_once("://").map_or(url, |(_, address)| address).trim_end_matches('/');
@@ -242,7 +252,8 @@ impl Cluster for Arc<Server> {
         let is_learner = self.member(id)?.is_learner;
         let raft = address(&peer_ur_ls)?;
         self.check_unused(&raft, Some(id))?;
-        // A new voter is a learner until it has caught up, and moving it must not make that final.
+        // A new voter is a learner until it has caught up. If it moves during that time, it must
+        // still get its vote in the end.
         let status = self.database.node_status().unwrap_or_default();
         let awaits_vote = status.members.get(&(id as usize)).is_some_and(|it| it.awaits_vote);
         let unstarted = Some(UnstartedMember { raft, is_learner: is_learner && !awaits_vote });
@@ -259,7 +270,7 @@ impl Cluster for Arc<Server> {
             let message = "etcdserver: can only promote a learner member";
             return Err(Status::failed_precondition(message));
         }
-        // Only a node that has caught up announces its name.
+        // A node clears `unstarted` by announcing itself, which it only does once it has caught up.
         let store = self.database.store()?;
         let has_started = store.nodes().get(&member.id).is_none_or(|node| node.unstarted.is_none());
         let status = self.database.node_status();

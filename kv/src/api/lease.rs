@@ -1,4 +1,8 @@
-//! Leases.
+//! etcd's `Lease` service.
+//!
+//! Grants, renewals and revocations all go through the log, so any node can handle them and every
+//! node knows each lease's deadline. Expiry is up to the leader: see `expire_leases` in
+//! `database.rs`.
 
 use crate::api::{
     Client, ResponseStream, RpcResult, Server, client_of, mismatched_response, until,
@@ -19,8 +23,8 @@ use std::sync::Arc;
 use tokio::time::timeout;
 use tonic::{Request, Response, Status, Streaming};
 
-/// So many renewals of one stream are carried out at the same time. A client sends those of all its
-/// leases through one.
+/// How many renewals from one stream may be in flight. A client renews all its leases over a single
+/// stream, so handling them one by one would cost a commit each. The exact number is arbitrary.
 const RENEWALS_AT_ONCE: usize = 1000;
 
 impl Server {
@@ -43,6 +47,7 @@ impl Server {
     pub(crate) async fn keep_alive(
         &self, client: &Client, lease: LeaseId,
     ) -> Result<LeaseKeepAliveResponse, Status> {
+        // A stream is charged as one request, but each renewal in flight takes memory too.
         let _pending = client.memory.charge_small(REQUEST_OVERHEAD);
         let Outcome::KeepAlive(mut response) =
             self.change(client, Action::KeepAlive(lease)).await?
@@ -55,9 +60,9 @@ impl Server {
 
     /// Renews a lease, but gives up after one election timeout if the client requires a leader.
     ///
-    /// A leader that is cut off takes three election timeouts to step down. Meanwhile the others have
-    /// elected a new one, and a lease of five seconds would run out while its client waits here. The
-    /// error sends the client to another node, and renewing twice does no harm.
+    /// A leader that is cut off takes three election timeouts to step down. By then the others have
+    /// elected a new one, and a five-second lease would run out while its client was waiting here.
+    /// The error sends the client to another node, and renewing twice does no harm.
     async fn keep_alive_promptly(
         &self, client: &Client, lease: LeaseId,
     ) -> Result<LeaseKeepAliveResponse, Status> {
@@ -91,7 +96,7 @@ impl Lease for Arc<Server> {
     ) -> RpcResult<Self::LeaseKeepAliveStream> {
         let client = client_of(&request)?;
         if client.requires_leader && self.database.leader().is_none() {
-            // Other requests wait for an election to end, but a short lease has no time for that.
+            // Other requests wait for an election to finish, but a short lease cannot afford to.
             return Err(Failure::NoLeader.into());
         }
         let interrupted = self.interrupted(&client);
@@ -120,7 +125,7 @@ impl Lease for Arc<Server> {
             let Some(lease) = store.lease(id) else { return Ok(response) };
             response.granted_ttl = lease.ttl;
             response.ttl = match store.term() < self.database.term() {
-                // The first call of this term renews it.
+                // The first call of the new term will renew every lease.
                 true => lease.ttl,
                 false => lease.ttl.min((lease.expires_at.saturating_sub(now) / 1000) as i64),
             };

@@ -1,5 +1,13 @@
-//! Locks and elections. They are keys with leases: who has created the oldest one with a prefix
-//! holds the lock, or leads.
+//! etcd's `Lock` and `Election` services.
+//!
+//! Both are a queue made of ordinary keys. A contender creates the key `NAME/LEASE_ID`, attached to
+//! its lease, and whoever has the key with the lowest create revision holds the lock, or is the
+//! leader. Everyone else waits for the keys ahead of theirs to be deleted, either by an unlock or
+//! because a lease expired. This is the layout that etcd's client libraries use, so their locks and
+//! ours exclude each other.
+//!
+//! The hard part is a caller that gives up while it waits. Its key has to leave the queue, or it
+//! would get the lock later without anyone knowing. [`Place`] takes care of that.
 
 use crate::api::{
     Client, ResponseStream, RpcResult, Server, client_of, mismatched_response, until,
@@ -33,19 +41,20 @@ use tokio::sync::oneshot;
 use tokio::time::sleep;
 use tonic::{Request, Response, Status};
 
-/// The time of a lease that the caller of `Lock` or `Campaign` did not bring, in seconds.
+/// The TTL, in seconds, of the lease that we create when the caller does not bring one. It is the
+/// same as in etcd.
 const OWN_TTL: i64 = 60;
 const NOT_LEADER: &str = "election: not leader";
 
-/// A place in the queue for a lock. It is given up when this is dropped, unless its turn has come.
+/// A caller's place in the queue. Dropping it leaves the queue, unless it has reached the front.
 struct Place {
     server: Arc<Server>,
     client: Arc<Client>,
     name: Bytes,
     key: Bytes,
     created: i64,
-    /// The revision of the store when the caller asked for it. That is later than `created` if it
-    /// had the place already.
+    /// The store's revision when the caller asked. This is later than `created` if the key already
+    /// existed.
     asked: i64,
     is_kept: bool,
 }
@@ -55,8 +64,9 @@ impl Drop for Place {
         if self.is_kept {
             return;
         }
-        // The key that holds the lock stays. The client may have asked again with the same lease,
-        // here or at another node, and been told that it has the lock.
+        // We only delete the key if it is still waiting behind another. Once it is at the front,
+        // the client may have retried with the same lease, here or at another node, and been told
+        // that it holds the lock.
         let deletion = delete_if_created(self.key.clone(), self.created);
         let txn = TxnRequest {
             compare: none_is_older(&self.name, self.created),
@@ -73,7 +83,7 @@ fn operation(request: Op) -> Vec<RequestOp> {
     vec![RequestOp { request: Some(request) }]
 }
 
-/// True if the key was created at this revision, 0 if it must not exist.
+/// A condition that holds if `key` was created at `revision`. With 0, the key must not exist.
 fn created_at(key: &Bytes, revision: i64) -> Vec<Compare> {
     let mut compare = Compare { key: key.clone(), ..Compare::default() };
     compare.set_target(CompareTarget::Create);
@@ -81,7 +91,7 @@ fn created_at(key: &Bytes, revision: i64) -> Vec<Compare> {
     vec![compare]
 }
 
-/// True if no key with this name was created before this revision.
+/// A condition that holds if no key in the queue `name` was created before `revision`.
 fn none_is_older(name: &[u8], revision: i64) -> Vec<Compare> {
     let (start, end) = range(name);
     let mut compare = Compare { key: start.into(), range_end: end.into(), ..Compare::default() };
@@ -97,19 +107,20 @@ fn delete_if_created(key: Bytes, revision: i64) -> TxnRequest {
     TxnRequest { compare, success: operation(Op::RequestDeleteRange(delete)), failure: Vec::new() }
 }
 
-/// The prefix of the keys of a lock or an election, as a range.
+/// The range of all keys that start with `NAME/`. In ASCII, `0` comes right after `/`.
 fn range(name: &[u8]) -> (Vec<u8>, Vec<u8>) {
     ([name, b"/"].concat(), [name, b"0"].concat())
 }
 
-/// The oldest key of an election.
+/// The key at the front of the queue.
 fn leader(store: &Store, name: &[u8]) -> Option<(Key, Entry)> {
     let (start, end) = range(name);
     let keys = store.span(Span::new(&start, &end));
     keys.min_by_key(|(_, entry)| entry.created).map(|(key, entry)| (key.clone(), *entry))
 }
 
-/// These services report all errors of the store with the code UNKNOWN.
+/// etcd's lock and election services report every error of the store as `Unknown`. We keep
+/// `Unavailable`, which tells the client to try another node.
 fn as_unknown(status: Status) -> Status {
     match status.code() {
         tonic::Code::Unavailable => status,
@@ -118,10 +129,11 @@ fn as_unknown(status: Status) -> Status {
 }
 
 impl Server {
-    /// Waits until the caller has the oldest key with a name. If it has brought no lease, it gets
-    /// one that it is not told of. So this node renews that lease, and revokes it if this call is
-    /// given up. A lock has no value. Returns the key, and the revision of the store when the
-    /// caller asked for it.
+    /// Joins the queue and waits until the caller is at the front. `value` is `None` for a lock.
+    /// Returns the caller's key, and the store's revision when the caller asked.
+    ///
+    /// A caller without a lease gets one that it knows nothing about, so this node has to renew it,
+    /// and to revoke it if the call is cancelled.
     async fn obtain(
         self: &Arc<Self>, request: Request<LockRequest>, value: Option<Bytes>,
     ) -> Result<(LeaderKey, i64), Status> {
@@ -133,8 +145,8 @@ impl Server {
             lease = self.grant(&client, grant).await?.id;
             tokio::spawn(self.clone().maintain_lease(client.clone(), lease, obtained));
         }
-        // This goes on even if the caller does not wait for it. Then the place is dropped, and so
-        // given up.
+        // If the call were cancelled in the middle of this write, the key could be created with no
+        // `Place` to remove it. A separate task always finishes, and then drops the place.
         let entering = tokio::spawn(self.clone().enter_queue(client, name.clone(), lease, value));
         let mut place = entering.await.map_err(|_| Failure::Stopped)??;
         self.wait_for_turn(&place).await?;
@@ -144,7 +156,7 @@ impl Server {
         Ok((leader, place.asked))
     }
 
-    /// Creates the key of a lease, unless it exists.
+    /// Creates the key for `lease`, or finds the one that it already has.
     async fn enter_queue(
         self: Arc<Self>, client: Arc<Client>, name: Bytes, lease: i64, value: Option<Bytes>,
     ) -> Result<Place, Status> {
@@ -167,7 +179,7 @@ impl Server {
         if let Some(OpResponse::ResponseRange(range)) =
             response.responses.into_iter().next().and_then(|response| response.response)
         {
-            // The same lease has the key already.
+            // This lease is already in the queue. It keeps its place, but may have a new value.
             let known = range.kvs.into_iter().next().ok_or_else(mismatched_response)?;
             created = known.create_revision;
             if value.is_some_and(|value| value != known.value) {
@@ -180,7 +192,7 @@ impl Server {
         Ok(Place { server: self, client, name, key, created, asked, is_kept: false })
     }
 
-    /// Waits until no key with this name is older than that of the caller.
+    /// Waits until no key in the queue is older than the caller's.
     async fn wait_for_turn(self: &Arc<Self>, place: &Place) -> Result<(), Status> {
         let Place { client, name, key, .. } = place;
         let created = place.created;
@@ -188,7 +200,7 @@ impl Server {
         let (start, end) = range(name);
         let changes = self.dispatcher.follow(Span::new(&start, &end), &*self.database.store()?);
         let mut stopped = pin!(self.interrupted(client));
-        // The youngest of the older keys. As long as it exists, nothing else needs to be looked at.
+        // The key right ahead of ours. While it exists, we need not scan the queue again.
         let mut before: Option<(Key, i64)> = None;
         loop {
             let (store, _) = changes.take()?;
@@ -210,34 +222,36 @@ impl Server {
                     break;
                 }
             }
-            // An old store must not stay in memory while this waits.
+            // Holding a clone of the store while we wait would pin its memory and its disk pages.
             drop(store);
             tokio::select! {
                 () = changes.changed() => {}
                 status = &mut stopped => return Err(status),
             }
         }
-        // This node may be behind, and the lease may have ended meanwhile.
+        // This node may be behind, so confirm with a linearizable read that the lease has not
+        // expired in the meantime.
         match self.database.read().await?.get(key).filter(is_own) {
             Some(_) => Ok(()),
             None => Err(Status::unknown(NO_LEASE)),
         }
     }
 
-    /// Renews a lease of this node. Revokes it if `obtained` ends without a message.
+    /// Keeps alive a lease that we created for a caller. If the sender of `obtained` is dropped
+    /// without a message, the call was cancelled, and we revoke the lease.
     async fn maintain_lease(
         self: Arc<Self>, client: Arc<Client>, id: i64, obtained: oneshot::Receiver<()>,
     ) {
         tokio::select! {
             () = self.renew_while_connected(&client, id) => {}
             Err(_) = obtained => {
-                // If this fails, the lease ends by itself.
+                // If this fails, the lease simply expires.
                 let _ = self.change_only(&client, Action::Revoke(LeaseId { id })).await;
             }
         }
     }
 
-    /// Renews a lease while it has a key, and the connection of the caller is open.
+    /// Renews a lease for as long as it has a key and the caller's connection is open.
     async fn renew_while_connected(&self, client: &Client, id: i64) {
         loop {
             sleep(Duration::from_secs(OWN_TTL as u64 / 4)).await;
@@ -245,7 +259,7 @@ impl Server {
             if !is_connected || !self.database.is_running() {
                 return;
             }
-            // If something fails, the lease has time for two more attempts.
+            // We renew at a quarter of the TTL, so a failure leaves time for two more attempts.
             let Ok(store) = self.database.read().await else { continue };
             let Some(lease) = store.lease(id) else { return };
             if !lease.keys.is_empty() {
@@ -273,7 +287,7 @@ impl Lock for Arc<Server> {
 }
 
 impl Server {
-    /// Does something with the key of a leader, if it still leads.
+    /// Applies `change`, provided that the leader's key still exists.
     async fn change_leader(
         &self, client: &Client, leader: &LeaderKey, change: Op,
     ) -> RpcResult<Done> {
@@ -302,7 +316,8 @@ impl Election for Arc<Server> {
         let LeaderChange { leader, value } = request.into_inner();
         let leader = leader.ok_or_else(|| Status::unknown("\"leader\" field must be provided"))?;
         let key = leader.key.clone();
-        // Without its lease, the key would lead forever.
+        // If the request names no lease, keep the current one. Detaching the key from it would make
+        // this leader permanent.
         let ignore_lease = leader.lease == 0;
         let put =
             PutRequest { key, value, lease: leader.lease, ignore_lease, ..PutRequest::default() };
@@ -339,11 +354,11 @@ impl Election for Arc<Server> {
         let name = request.into_inner().name;
         if name.len() > MAX_OBSERVED_NAME {
             let text =
-                format!("an election to observe has a name of {MAX_OBSERVED_NAME} bytes at most");
+                format!("cannot observe an election whose name exceeds {MAX_OBSERVED_NAME} bytes");
             return Err(Status::invalid_argument(text));
         }
         client.memory.wait_without_timeout();
-        // Otherwise the stream would keep the whole request.
+        // `name` is a slice of the request's buffer, and would keep all of it alive.
         let name = Bytes::copy_from_slice(&name);
         let store = self.database.read().await?;
         check_election(&store, &client.caller, &name)?;
@@ -359,34 +374,35 @@ impl Election for Arc<Server> {
     }
 }
 
-/// A stream keeps several copies of the name, outside of the budget.
+/// An `Observe` stream keeps several copies of the name that the memory budget does not count, so
+/// we cap its length. The number is arbitrary, but far above any sensible name.
 const MAX_OBSERVED_NAME: usize = 1024;
 
-/// A client that observes an election.
+/// The state of one `Observe` stream.
 struct Observer {
     server: Arc<Server>,
     client: Arc<Client>,
     changes: Subscription,
     name: Bytes,
-    /// The key that it was last told. Its value may be gone from the disk.
+    /// The key and entry that we sent last. Its value may no longer be on the disk.
     latest: Option<(Key, Entry)>,
-    /// The first change of the election that it may have to be told.
+    /// The first change to the election that we may still have to report.
     unread: Option<Sequence>,
 }
 
-/// A value that an observer is to be told.
+/// The next value to send to an observer.
 struct Proclamation {
     key: Key,
     entry: Entry,
-    /// For the header.
+    /// The revision for the response's header.
     revision: i64,
-    /// The first change that the observer has to look at afterwards.
+    /// Where in the history to continue after this value.
     unread: Option<Sequence>,
 }
 
 impl Observer {
     async fn next(&mut self) -> Result<LeaderResponse, Status> {
-        // A large value is read only when the budget has capacity for it.
+        // We only read a large value once the budget has room for it.
         let mut charge = None;
         let mut capacity = SMALL;
         loop {
@@ -420,8 +436,9 @@ impl Observer {
         }
     }
 
-    /// What the same leader has proclaimed next, even if it has been replaced since, or else the
-    /// value of a new leader.
+    /// Finds the next value to report. If the leader that we reported last has proclaimed another
+    /// value, that comes first, even if it has been replaced since. Otherwise we report the current
+    /// leader, if it is new.
     fn news(&self, store: &Store) -> Result<Option<Proclamation>, DiskError> {
         let is_latest = |key: &Key, entry: &Entry| {
             self.latest

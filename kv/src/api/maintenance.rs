@@ -1,4 +1,10 @@
-//! For operators: status, alarms, checksums, snapshots, leadership and health.
+//! etcd's `Maintenance` service (status, alarms, hashes, backups and leadership transfer), and
+//! gRPC's standard health check.
+//!
+//! Most of this file is about backups, which etcd calls snapshots. We write a backup to a temporary
+//! file and then stream it, so it occupies disk space for as long as the client takes to read it.
+//! To keep a slow client from filling the disk, we limit the number of backups, and abort one that
+//! stalls or whose space is needed for something more important.
 
 use crate::api::cluster::change_error;
 use crate::api::{
@@ -38,14 +44,16 @@ use tonic::{Code, Request, Response, Status};
 /// Each backup needs as much disk space as the data. We allow two, so that a slow scheduled backup
 /// does not lock the operator out.
 pub(super) const MAX_BACKUPS: usize = 2;
-/// A backup is given up when its client has read nothing for this long.
+/// We abort a backup if its client reads nothing for this long. The number is arbitrary, but long
+/// enough to ride out a hiccup in the network.
 const BACKUP_STALL: Duration = Duration::from_secs(30);
-/// How often a backup that is waiting for its client looks whether the disk needs its space.
+/// How often a backup that is waiting for its client checks whether the disk needs its space. That
+/// is about as often as `space.rs` measures the disk.
 const DISK_CHECK: Duration = Duration::from_millis(200);
-/// Bytes of a snapshot in one message.
+/// The size of each message of a backup, in bytes. etcd uses the same.
 const PIECE: usize = 32 << 10;
 
-/// A checksum of the keys at a revision. It is the same at all nodes.
+/// Hashes the keys and values as of `revision`. All nodes get the same result.
 fn hash(store: &Store, revision: i64) -> Result<u32, Status> {
     let mut context = Context::new(&SHA256);
     let keys = store.keys_at(revision, Span::ALL, &mut Allowance::new(0, usize::MAX))?;
@@ -58,8 +66,8 @@ fn hash(store: &Store, revision: i64) -> Result<u32, Status> {
 }
 
 impl Server {
-    /// The members with the alarm NOSPACE. At the configured quota all are full, and this one speaks
-    /// for them.
+    /// The members that have a `NOSPACE` alarm. When the store reaches the configured quota, all
+    /// members are equally full, and we name only ourselves.
     pub(crate) fn alarms(&self, store: &Store) -> BTreeSet<u64> {
         let mut members = store.alarms();
         if store.size() >= self.database.config().limits.quota_bytes {
@@ -83,21 +91,22 @@ impl Server {
             return Ok(true);
         }
         if self.alarms(&store).contains(&member) {
-            let message = "the alarm NOSPACE ends by itself when there is space: free the disk if \
-                           it is full, and otherwise delete keys or raise `quota_bytes`";
+            let message = "the NOSPACE alarm ends by itself once there is space: free up the \
+                           disk if it is full, and otherwise delete keys or raise `quota_bytes`";
             return Err(Status::failed_precondition(message));
         }
         Ok(false)
     }
 
-    /// The status of this node, whether it can serve or not.
+    /// Reports this node's status, even if it cannot serve.
     pub(super) async fn report_status(&self, request: Request<Empty>) -> RpcResult<StatusResponse> {
         let caller = client_of(&request)?.caller.without_root_token();
         let mut alarms = BTreeSet::new();
         let mut revision = 0;
-        // Even an empty database has a size, and tools divide by it.
+        // Tools divide by the size, so it must never be 0.
         let mut size = 1;
-        // A node that is not current tells everybody why, and nothing about the data.
+        // A node that is not current cannot check permissions. It tells anyone why it cannot serve,
+        // but reveals nothing about the data.
         if self.database.store().is_ok() {
             let may_ask = |store: &Store| store.access().check_root(&caller);
             let store = self.own_store_for(&caller, may_ask).await?;
@@ -142,10 +151,10 @@ impl Server {
     }
 }
 
-/// A backup that is being sent. Its directory is deleted with it.
+/// A backup that is being sent. Dropping it deletes the file.
 struct Backup {
     file: File,
-    /// What follows the file, so that `etcdctl snapshot save` accepts it. See [`backup_trailer`].
+    /// The padding that `etcdctl snapshot save` expects after the file. See [`backup_trailer`].
     trailer: Vec<u8>,
     remaining: u64,
     context: Context,
@@ -167,7 +176,7 @@ impl Backup {
         Ok(Backup { file, trailer, remaining, context: Context::new(&SHA256), _dir: dir })
     }
 
-    /// The next piece. It is empty after the last one.
+    /// Reads the next piece, which is empty at the end.
     async fn next(&mut self) -> io::Result<Bytes> {
         let mut piece = BytesMut::with_capacity(PIECE);
         if self.file.read_buf(&mut piece).await? == 0 {
@@ -180,7 +189,8 @@ impl Backup {
 }
 
 impl Server {
-    /// Puts matter more than a backup, and so does bringing a follower back.
+    /// Whether backups have to give up their disk space. Accepting puts matters more than a backup,
+    /// and so does the snapshot that a follower needs in order to catch up.
     fn needs_space_of_backups(&self) -> bool {
         let node = self.database.node_status().unwrap_or_default();
         let needs_snapshot = |member: &Member| match member.state {
@@ -192,8 +202,9 @@ impl Server {
         is_crowded || self.database.is_disk_short.load(Ordering::Relaxed)
     }
 
-    /// Sends a backup piece by piece. This runs in a task of its own, because a stream is not polled
-    /// while its client is not reading, and so could never give the disk space back.
+    /// Sends a backup piece by piece, followed by its SHA-256. This runs in its own task, because a
+    /// response stream is not polled while its client is not reading, and so could never notice
+    /// that it has to give the disk space back.
     async fn send_backup(
         &self, mut backup: Backup, client: &Client, to: &mpsc::Sender<SnapshotResponse>,
     ) -> Result<(), Status> {
@@ -201,15 +212,15 @@ impl Server {
             let began = Instant::now();
             let room = loop {
                 if self.needs_space_of_backups() {
-                    let text = "the backup was given up, because the disk is running short";
+                    let text = "aborted the backup because the disk is running short";
                     return Err(Status::resource_exhausted(text));
                 }
                 if began.elapsed() > BACKUP_STALL {
-                    let text = "the backup was given up, because the client stopped reading it";
+                    let text = "aborted the backup because the client stopped reading it";
                     return Err(Status::deadline_exceeded(text));
                 }
                 if let Ok(room) = timeout(DISK_CHECK, to.reserve()).await {
-                    break room.map_err(|_| Status::cancelled("the client has left"))?;
+                    break room.map_err(|_| Status::cancelled("the client disconnected"))?;
                 }
             };
             self.database.store()?.access().check_root(&client.caller)?;
@@ -224,7 +235,7 @@ impl Server {
     }
 }
 
-/// What the operator should know about long work and disk space.
+/// Notes for the operator about long-running work, stopped members and disk space.
 fn notes(node: &NodeStatus) -> Vec<String> {
     let mut notes = Vec::new();
     for (id, Member { state, .. }) in &node.members {
@@ -252,7 +263,7 @@ fn backup_failed(error: io::Error) -> Status {
         io::ErrorKind::StorageFull => Code::ResourceExhausted,
         _ => Code::Internal,
     };
-    Status::new(code, format!("the backup was not written: {error}"))
+    Status::new(code, format!("cannot write the backup: {error}"))
 }
 
 #[tonic::async_trait]
@@ -270,7 +281,7 @@ impl Maintenance for Arc<Server> {
                 BTreeSet::from([member])
             }
             (AlarmAction::Activate, AlarmType::Corrupt) => {
-                let message = "kv has no alarm CORRUPT: a node that finds corruption stops";
+                let message = "kv has no alarm CORRUPT, because a node that finds corruption stops";
                 return Err(Status::unimplemented(message));
             }
             (AlarmAction::Deactivate, AlarmType::Nospace) => {
@@ -295,13 +306,13 @@ impl Maintenance for Arc<Server> {
 
     async fn defragment(&self, request: Request<Empty>) -> RpcResult<Done> {
         match self.store_for_root(&client_of(&request)?.caller).await {
-            // etcd has another error for this request than for others.
+            // etcd uses a different error here than for its other requests.
             Err(status) if status.code() == Code::PermissionDenied => {
                 return Err(Status::unknown("auth: permission denied"));
             }
             checked => drop(checked?),
         }
-        // There is nothing to do: free space in the file is used again.
+        // There is nothing to defragment, because the file reuses its free space.
         Ok(Response::new(Done::default()))
     }
 
@@ -319,15 +330,16 @@ impl Maintenance for Arc<Server> {
 
     type SnapshotStream = ResponseStream<SnapshotResponse>;
 
-    /// Sends a backup for `kv bootstrap --from`, and its SHA-256 in the last message.
+    /// Streams a backup for `kv bootstrap --from`. The last message is its SHA-256.
     async fn snapshot(&self, request: Request<Empty>) -> RpcResult<Self::SnapshotStream> {
         let client = client_of(&request)?;
-        // After this, the node has everything that was acknowledged before.
+        // This is a linearizable read, so the backup will include every acknowledged write.
         self.store_for_root(&client.caller).await?;
         let permit = self.backups.clone().try_acquire_owned().map_err(|_| {
-            Status::resource_exhausted("other backups are in progress: try again later")
+            Status::resource_exhausted("other backups are in progress; try again later")
         })?;
-        // In a task, so that the permit is held until the file is gone, even if the client leaves.
+        // Writing the file cannot be cancelled. The task keeps the permit until the file is gone,
+        // even if the client disconnects.
         let server = self.clone();
         let opened = tokio::spawn(async move { (Backup::open(&server).await, permit) });
         let (backup, permit) = opened.await.map_err(|error| backup_failed(error.into()))?;
@@ -350,7 +362,7 @@ impl Maintenance for Arc<Server> {
         let member = self.member(request.into_inner().target_id)?;
         let client = self.database.cluster().with_timeout(self.database.config().request_timeout);
         client.make_leader(member.id as usize).await.map_err(change_error)?;
-        // This response of etcd has no header, and a client's test says so.
+        // etcd sends no header here, and one client's test suite checks for that.
         Ok(Response::new(Done::default()))
     }
 }

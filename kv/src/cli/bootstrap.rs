@@ -1,4 +1,4 @@
-//! `kv bootstrap`.
+//! `kv bootstrap`, which creates a cluster, either empty or from a backup.
 
 use crate::cli::client::{Client, Repeat};
 use crate::cli::cluster::CHANGE_TIMEOUT;
@@ -17,23 +17,24 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use tonic::Request;
 
-/// Well below the 4 MB that gRPC accepts in one message.
+/// The size of each message of the upload, well below the 4 MB that gRPC accepts.
 const PIECE: u64 = 256 << 10;
 
 #[derive(Args)]
 pub(crate) struct Bootstrap {
-    /// Begin with the data of this backup, which is only needed here; /dev/stdin works too
+    /// Restore this backup. It is uploaded, so the nodes need no copy; /dev/stdin works too
     #[arg(long, value_name = "BACKUP")]
     from: Option<PathBuf>,
 }
 
-/// The content of a file. The first piece is empty, because a stream without any pieces would ask
-/// for an empty cluster. If reading fails, the stream ends early, and the node refuses the backup.
+/// Streams a file in pieces. We always send an empty piece first, because a stream with no pieces
+/// at all asks for an empty cluster, and an empty file must not do that. If reading fails, the
+/// stream ends early and the node rejects the truncated backup.
 fn pieces(file: Arc<File>) -> impl Stream<Item = BackupPiece> {
     let rest = std::iter::from_fn(move || {
         let mut bytes = Vec::new();
         if let Err(error) = (&*file).take(PIECE).read_to_end(&mut bytes) {
-            log::error!("the backup cannot be read: {error}");
+            log::error!("cannot read the backup: {error}");
             return None;
         }
         (!bytes.is_empty()).then(|| BackupPiece { bytes: bytes.into() })
@@ -63,7 +64,7 @@ pub(crate) async fn bootstrap(
     progress.finish_and_clear();
     result?;
     let text = || match &bootstrap.from {
-        Some(path) => format!("the cluster is running, with the data of {}", path.display()),
+        Some(path) => format!("the cluster is running with the data from {}", path.display()),
         None => "the cluster is running".into(),
     };
     Ok(output.print(&json!({ "backup": bootstrap.from }), text)?)

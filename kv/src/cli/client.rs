@@ -1,4 +1,9 @@
-//! Talks to a cluster by gRPC: to one node, and to the next one if that cannot help.
+//! The gRPC client behind kv's commands, which fails over from one node to the next.
+//!
+//! Whether it is safe to try another node depends on how the attempt failed. If we could not
+//! connect, or the node answered `Unavailable`, nothing was done and we move on. If the request
+//! timed out or the connection broke, it may have taken effect, so we only retry it when the caller
+//! says that repeating it is harmless ([`Repeat`]).
 
 use crate::cli::failure::{Failure, Kind};
 use clap::Args;
@@ -14,14 +19,18 @@ use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 use tonic::{Code, ConnectError, Request, Response, Status};
 
-/// The pause after all nodes were asked in vain.
+/// How long we pause once every node has failed, so that we do not spin during an election.
 const PAUSE: Duration = Duration::from_millis(200);
+/// Long enough for TCP to resend a lost SYN, but a dead machine does not use up the whole timeout.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often a silent connection is checked.
+/// How often we ping a silent connection, and how long we wait for the reply. Without pings, a long
+/// call such as `Campaign` would never notice that its node is gone.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
-/// A node gets this long for a read, even if less time is left: else it would seem not to answer.
+/// A repeatable request gets at least this long at each node, even if the deadline is closer.
+/// Otherwise we would blame a healthy node for not answering.
 const MIN_READ_TIMEOUT: Duration = Duration::from_millis(500);
-/// A write may take this much longer, because a response that nothing was done is better than none.
+/// How long past the deadline we wait for a request that cannot be repeated. A late answer, even a
+/// refusal, is more useful than "the outcome is unknown".
 const RESPONSE_GRACE: Duration = Duration::from_secs(3);
 
 /// Whether a request may be sent again when its outcome is unknown.
@@ -35,13 +44,13 @@ pub(crate) enum Repeat {
 
 #[derive(Args)]
 pub(crate) struct TlsFiles {
-    /// Use TLS, and trust the nodes that this CA has certified
+    /// Use TLS, and trust node certificates signed by this CA
     #[arg(long, env = "KV_CA", global = true, value_name = "FILE")]
     ca: Option<PathBuf>,
-    /// Show this client certificate; its common name is the user
+    /// Authenticate with this client certificate; its common name is the user name
     #[arg(long, env = "KV_CERT", global = true, value_name = "FILE")]
     cert: Option<PathBuf>,
-    /// The private key of that certificate
+    /// The private key for --cert
     #[arg(long, env = "KV_CERT_KEY", global = true, value_name = "FILE")]
     cert_key: Option<PathBuf>,
 }
@@ -70,13 +79,13 @@ impl TlsFiles {
     }
 }
 
-/// A client of a cluster.
+/// A client for a whole cluster.
 #[derive(Clone)]
 pub(crate) struct Client {
     nodes: Vec<Node>,
-    /// The position of the node that has answered last. It is asked first.
+    /// The index of the node that answered last, which we try first next time.
     preferred: Arc<AtomicUsize>,
-    /// How long to try.
+    /// How long a call keeps trying, over all nodes.
     pub(crate) timeout: Duration,
     token: Option<MetadataValue<Ascii>>,
     tls: Option<ClientTlsConfig>,
@@ -102,11 +111,12 @@ impl Client {
     }
 
     pub(crate) fn with_token(self, token: &str) -> Result<Client, Failure> {
-        let token = token.parse().map_err(|_| Failure::usage("the token is not plain text"))?;
+        let token =
+            token.parse().map_err(|_| Failure::usage("the token contains invalid characters"))?;
         Ok(Client { token: Some(token), ..self })
     }
 
-    /// The same client for other nodes.
+    /// A client with the same settings that talks to `nodes` instead.
     pub(crate) fn only(&self, nodes: &[String]) -> Result<Client, Failure> {
         let mut client = Client { nodes: Vec::new(), preferred: Arc::default(), ..self.clone() };
         for node in nodes.iter().filter(|node| !node.is_empty()) {
@@ -119,22 +129,21 @@ impl Client {
         Ok(client)
     }
 
-    /// Prefers the next node from now on, after a pause. That is for a stream that has failed: its
-    /// node may well accept the next one too, and fail it again.
+    /// Pauses, and makes the next node the preferred one. Call this after a stream fails, because
+    /// its node may well accept another stream and then fail that one too.
     pub(crate) async fn move_on(&self) {
         self.preferred.fetch_add(1, Ordering::Relaxed);
         tokio::time::sleep(PAUSE).await;
     }
 
-    /// Calls a method of a service at one node after the other until one has answered, or time is
-    /// up.
+    /// Calls `method` on one node after another, until one answers or the timeout passes.
     pub(crate) async fn call<Q: Clone, A, S>(
         &self, repeat: Repeat, message: Q, service: fn(Channel) -> S,
         method: impl AsyncFn(&mut S, Request<Q>) -> Result<Response<A>, Status>,
     ) -> Result<A, Failure> {
         let deadline = Instant::now() + self.timeout;
         let mut latest =
-            Failure::usage("there is no node to ask; name some with --nodes or KV_NODES");
+            Failure::usage("no nodes to connect to; list them with --nodes or KV_NODES");
         let mut unknown = None;
         while !self.nodes.is_empty() {
             let first = self.preferred.load(Ordering::Relaxed);
@@ -143,11 +152,11 @@ impl Client {
                 let node = &self.nodes[position];
                 let mut left = deadline.saturating_duration_since(Instant::now());
                 if left.is_zero() {
-                    // An attempt that may have succeeded matters most.
+                    // If any attempt may have succeeded, we must not claim that nothing was done.
                     return Err(unknown.unwrap_or(latest));
                 }
                 left = match repeat {
-                    // Time remains to ask the other nodes, if this one does not answer.
+                    // Split the remaining time, so that a silent node cannot use it all up.
                     Repeat::Yes => MIN_READ_TIMEOUT.max(left / (self.nodes.len() - asked) as u32),
                     Repeat::No => left + RESPONSE_GRACE,
                 };
@@ -188,7 +197,7 @@ impl Client {
     }
 }
 
-/// Prepares a connection, which is opened when it is needed.
+/// Creates a channel that connects on first use.
 fn connect(
     address: &str, tls: Option<&ClientTlsConfig>,
 ) -> Result<Channel, tonic::transport::Error> {
@@ -204,24 +213,25 @@ fn connect(
     Ok(endpoint.connect_lazy())
 }
 
-/// Whether the node was not reached at all.
+/// Whether we failed to connect, in which case the request was certainly not sent.
 fn is_refused(error: &(dyn Error + 'static)) -> bool {
     error.is::<ConnectError>() || error.source().is_some_and(is_refused)
 }
 
 fn unreachable(node: &str, status: &Status) -> Failure {
     let message = format!(
-        "no node can be reached ({node}: {}), and nothing was done; start one, or name others with \
-         --nodes or KV_NODES. If the cluster uses TLS, name its CA with --ca or KV_CA",
+        "no node can be reached ({node}: {}), so nothing was done; start one, or list others \
+         with --nodes or KV_NODES. If the cluster uses TLS, pass its CA with --ca or KV_CA",
         cause(status)
     );
     Failure::new(Kind::Unavailable, "unreachable", message)
 }
 
 fn no_response(node: &str, status: &Status) -> Failure {
-    let reason = if status.source().is_some() { cause(status) } else { "it took too long".into() };
+    let reason = if status.source().is_some() { cause(status) } else { "timed out".into() };
     let message = format!(
-        "{node} did not answer ({reason}): a change may have been made or not; read to find out"
+        "{node} did not answer ({reason}), so a change may or may not have been made; read to \
+         find out"
     );
     Failure::new(Kind::OutcomeUnknown, "outcome_unknown", message)
 }

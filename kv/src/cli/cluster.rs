@@ -1,4 +1,4 @@
-//! `kv status`, `members`, `transfer` and `backup`.
+//! The commands for operators: `kv status`, `kv members`, `kv transfer` and `kv backup`.
 
 use crate::cli::client::{Client, Repeat};
 use crate::cli::failure::{Failure, Kind};
@@ -19,11 +19,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tempfile::NamedTempFile;
 
-/// How long a node may take to report its status.
+/// How long we wait for a node's status. We ask the nodes in turn, so a dead one must not hold us
+/// up for long.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often `members add` and `backup` print their progress.
+/// How often `members add` and `backup` print their progress. This is a matter of taste.
 const REPORT_PERIOD: Duration = Duration::from_secs(2);
-/// A new member has to get all data first, and a backup has to be written.
+/// The timeout for commands that copy the whole store, such as adding a member or writing a backup.
+/// An hour is arbitrary, but should be ample.
 pub(super) const CHANGE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 async fn list(client: &Client) -> Result<Vec<Member>, Failure> {
@@ -32,7 +34,7 @@ async fn list(client: &Client) -> Result<Vec<Member>, Failure> {
     Ok(listing.await?.members)
 }
 
-/// Asks each member for its status. None if it does not answer.
+/// Asks each member for its status, which is `None` if it does not answer.
 async fn ask(client: &Client) -> Result<Vec<(Member, Option<StatusResponse>)>, Failure> {
     let mut responses = Vec::new();
     for member in list(client).await? {
@@ -48,7 +50,8 @@ async fn ask(client: &Client) -> Result<Vec<(Member, Option<StatusResponse>)>, F
     Ok(responses)
 }
 
-/// Why the first node that answers serves nothing. An empty node has no members to list.
+/// Asks the first node that answers why it cannot serve. We fall back on this when we cannot get
+/// the member list, as with nodes that are still empty.
 async fn first_notice(client: &Client) -> Option<String> {
     let mut client = client.clone();
     client.timeout = client.timeout.min(STATUS_TIMEOUT);
@@ -109,7 +112,8 @@ pub(crate) async fn status(client: &Client, output: Output) -> Result<(), Failur
     let headings = ["node", ">id", "role", ">term", ">applied", ">behind", ">revision", "address"];
     output.print(&json!({ "nodes": report }), || table(&headings, &rows) + &notices)?;
     if !has_leader {
-        let message = "there is no leader; a majority of the nodes must run and reach each other";
+        let message = "there is no leader; a majority of the nodes must be running and able to \
+                       reach each other";
         return Err(Failure::new(Kind::Unavailable, "no_leader", message));
     }
     Ok(())
@@ -117,7 +121,7 @@ pub(crate) async fn status(client: &Client, output: Output) -> Result<(), Failur
 
 #[derive(Args)]
 pub(crate) struct Transfer {
-    /// The next leader; without it, the node that has the most data
+    /// The node that should lead; by default, the most up-to-date follower
     to: Option<String>,
 }
 
@@ -137,7 +141,7 @@ pub(crate) async fn transfer(
                     best = Some((member, status.raft_applied_index));
                 }
             }
-            let message = "there is no other voter that could lead";
+            let message = "there is no other voter that could take over";
             best.ok_or_else(|| Failure::new(Kind::Negative, "no_other_voter", message))?.0
         }
     };
@@ -156,22 +160,22 @@ pub(crate) struct Members {
 
 #[derive(Subcommand)]
 enum Change {
-    /// Add a node, which votes as soon as it has all data, or take back one that has lost its disk
+    /// Add a node, or bring back one that lost its disk; it votes once it has caught up
     Add {
         #[command(flatten)]
         node: NewNode,
-        /// It gets all data, but never votes
+        /// Replicate to the node, but never let it vote
         #[arg(long)]
         learner: bool,
     },
-    /// Remove a node for good
+    /// Remove a node permanently
     Remove {
-        /// Its name or its id
+        /// The node's name or ID
         name: String,
     },
-    /// Add a node, and remove another one after that
+    /// Add a new node, then remove an old one
     Replace {
-        /// The old node
+        /// The name or ID of the node to remove
         old: String,
         #[command(flatten)]
         node: NewNode,
@@ -180,24 +184,25 @@ enum Change {
 
 #[derive(Args)]
 struct NewNode {
-    /// Its name
+    /// The name of the node to add
     name: String,
-    /// Its id; not needed for a member: a learner that is to vote, or one that has lost its disk
+    /// The node's ID; not needed for an existing member, such as a learner to promote or a node
+    /// that lost its disk
     #[arg(long, requires = "raft")]
     id: Option<u64>,
-    /// Where the other nodes reach it
+    /// The address at which the other nodes reach it
     #[arg(long, value_name = "HOST:PORT", requires = "id")]
     raft: Option<String>,
 }
 
-/// The member with this name or id.
+/// Finds a member by its name or ID.
 fn find(members: Vec<Member>, name: &str) -> Result<Member, Failure> {
     let mut members = members.into_iter();
     let found = members.find(|member| member.name == name || member.id.to_string() == name);
     found.ok_or_else(|| Failure::usage(format!("{name} is not a member; see `kv members`")))
 }
 
-/// Returns the id of the node.
+/// Adds a node and waits for it to catch up. Returns its ID.
 async fn add(client: &Client, node: &NewNode, is_learner: bool) -> Result<u64, Failure> {
     let (id, peer_ur_ls) = match (node.id, &node.raft) {
         (Some(id), Some(raft)) => (id, vec![raft.clone()]),
@@ -214,8 +219,8 @@ async fn add(client: &Client, node: &NewNode, is_learner: bool) -> Result<u64, F
     }
 }
 
-/// Prints how far the nodes' long work has come. Returns only if something stops `new_member` that
-/// needs the operator.
+/// Keeps printing the nodes' progress notes. Only returns if `new_member` is stuck on a problem
+/// that the operator has to fix.
 async fn report_progress(client: &Client, new_member: Option<u64>) -> Failure {
     loop {
         tokio::time::sleep(REPORT_PERIOD).await;
@@ -228,8 +233,8 @@ async fn report_progress(client: &Client, new_member: Option<u64>) -> Failure {
                 && !transfer_error.is_empty()
             {
                 return Failure::other(format!(
-                    "member {} {transfer_error}. Member {id} stays in the cluster, and catches up \
-                     by itself once that is mended",
+                    "member {} {transfer_error}. Member {id} stays in the cluster, and will \
+                     catch up by itself once that is fixed",
                     member.id
                 ));
             }
@@ -261,7 +266,7 @@ pub(crate) async fn members(
         Some(Change::Replace { old, node }) => {
             let old = find(list(client).await?, &old)?;
             let new = add(&patient, &node, false).await?;
-            // A node with the same id has taken the place of the old one already.
+            // If the new node has the same ID, it has already replaced the old one.
             if new == old.id {
                 list(client).await?
             } else {
@@ -291,7 +296,8 @@ pub(crate) struct Backup {
 }
 
 pub(crate) async fn backup(client: &Client, output: Output, backup: Backup) -> Result<(), Failure> {
-    // A node answers only when it has written the whole backup, so we first find one that is alive.
+    // A node only answers once it has written the whole backup, so the timeout below is long. A
+    // quick request first steers us to a node that is alive.
     let _ = list(client).await;
     let mut patient = client.clone();
     patient.timeout = patient.timeout.max(CHANGE_TIMEOUT);
@@ -302,20 +308,20 @@ pub(crate) async fn backup(client: &Client, output: Output, backup: Backup) -> R
         obstacle = report_progress(client, None) => return Err(obstacle),
     };
     let failed = |error: std::io::Error| {
-        Failure::other(format!("{} cannot be written: {error}", backup.file.display()))
+        Failure::other(format!("cannot write {}: {error}", backup.file.display()))
     };
     let cut = |reason: &str| {
-        let message = format!("the backup is truncated ({reason}); begin again");
+        let message = format!("the backup is truncated ({reason}); try again");
         Failure::new(Kind::Unavailable, "backup_cut", message)
     };
-    // The file appears when it is complete.
+    // Download to a temporary file, so that a partial backup never has the final name.
     let dir = backup.file.parent().filter(|dir| !dir.as_os_str().is_empty());
     let mut file = NamedTempFile::new_in(dir.unwrap_or(Path::new("."))).map_err(failed)?;
     let progress = spinner("{spinner} {bytes} of {total_bytes}, {bytes_per_sec}, {eta} left");
     let mut context = Context::new(&SHA256);
     let mut is_complete = false;
     while let Some(piece) = pieces.message().await.map_err(|status| cut(status.message()))? {
-        // The last one has the checksum of all others.
+        // The last message is the checksum of all the others.
         is_complete = context.clone().finish().as_ref() == &piece.blob[..];
         context.update(&piece.blob);
         file.write_all(&piece.blob).map_err(failed)?;
@@ -330,5 +336,5 @@ pub(crate) async fn backup(client: &Client, output: Output, backup: Backup) -> R
     progress.finish_and_clear();
     let bytes = progress.position();
     let report = json!({ "file": backup.file, "bytes": bytes });
-    Ok(output.print(&report, || format!("{} has {bytes} bytes", backup.file.display()))?)
+    Ok(output.print(&report, || format!("wrote {} ({bytes} bytes)", backup.file.display()))?)
 }

@@ -11,15 +11,17 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 use tokio::net::TcpListener;
 
-/// Where the first node serves clients. The others use the next ports.
+/// The first node's client port, which is where `etcdctl` looks by default. The other nodes use the
+/// ports after it.
 const PORT: u16 = 2379;
 const NODES: u16 = 3;
-/// How long the first election may take.
+/// How long we wait for the first election. It normally takes about a second.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Args)]
 pub(crate) struct Demo {
-    /// Serve clients at this port and the next ones; without it, any free ports will do
+    /// Serve clients on this port and the next two; by default from 2379, or on any free ports if
+    /// those are taken
     #[arg(long)]
     port: Option<u16>,
 }
@@ -46,7 +48,8 @@ pub(crate) async fn demo(demo: Demo) -> Result<(), Failure> {
     let started = Instant::now();
     while nodes[0].read().await.is_err() {
         if started.elapsed() > TIMEOUT {
-            let message = "there is no leader after 30 s; try again, with RUST_LOG=info to see why";
+            let message =
+                "no leader was elected within 30 s; run again with RUST_LOG=info to see why";
             return Err(Failure::new(Kind::Unavailable, "no_leader", message));
         }
     }
@@ -59,7 +62,7 @@ pub(crate) async fn demo(demo: Demo) -> Result<(), Failure> {
     Ok(dir.close()?)
 }
 
-/// Listens for clients at this port and the next ones. With 0, the system chooses all of them.
+/// Binds one client port for each node, counting up from `first`. With 0, the system chooses them.
 async fn listeners(first: u16) -> Result<Vec<TcpListener>, Failure> {
     let mut listeners = Vec::new();
     for number in 0..NODES {
@@ -71,7 +74,7 @@ async fn listeners(first: u16) -> Result<Vec<TcpListener>, Failure> {
 
 fn config(listeners: &[TcpListener], dir: &Path) -> Result<Config, Failure> {
     let mut nodes = Vec::new();
-    // These listeners keep their ports until all are chosen, so that the ports are different.
+    // Hold each port until all are chosen, or the system could hand out the same one twice.
     let mut chosen = Vec::new();
     for (id, listener) in (1..).zip(listeners) {
         let raft = StdListener::bind("127.0.0.1:0")?;
@@ -88,7 +91,7 @@ fn config(listeners: &[TcpListener], dir: &Path) -> Result<Config, Failure> {
     Ok(Config { bootstraps: true, ..Config::new("demo", nodes, dir) })
 }
 
-/// What to try, as lines to paste.
+/// The welcome text, with commands that are ready to paste.
 fn banner(node: &Database, dir: &Path) -> String {
     let addresses: Vec<_> = node.config().nodes.iter().map(|node| node.http.as_str()).collect();
     let program = std::env::args().next().unwrap_or("kv".into());
@@ -102,8 +105,8 @@ fn banner(node: &Database, dir: &Path) -> String {
         endpoint = format!("--endpoints {one} ");
     }
     format!(
-        "three nodes run; the page is at http://{one}/\n\
-         data is in {}; it is deleted on exit\n\
+        "three nodes are running; the status page is at http://{one}/\n\
+         data is in {} and will be deleted on exit\n\
          \n\
          Try, in another terminal:\n\
          \n\

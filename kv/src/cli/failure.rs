@@ -1,4 +1,4 @@
-//! Why a command has failed, and the exit code for it.
+//! The errors of the command line, and the exit code for each.
 
 use kv::api::NO_LEADER;
 use serde_json::{Value, json};
@@ -7,14 +7,14 @@ use std::io::ErrorKind;
 use std::process::ExitCode;
 use tonic::{Code, Status};
 
-/// The exit codes, for scripts. `--help` explains them to users.
+/// The exit codes. Scripts rely on these numbers, and `--help` documents them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// There is no such key, or the cluster refuses.
+    /// The key does not exist, or the cluster refused the request.
     Negative = 1,
-    /// The command is wrong, or not permitted.
+    /// The command is invalid, or the user lacks permission.
     Usage = 2,
-    /// No node could do it, and it was not done.
+    /// No node could serve the request, and nothing was done.
     Unavailable = 3,
     /// It may or may not have been done.
     OutcomeUnknown = 4,
@@ -22,14 +22,14 @@ pub(crate) enum Kind {
     Other = 5,
 }
 
-/// The code if the output was closed by the program that reads it, such as `head`.
+/// The error code for a closed standard output, as in `kv status | head -1`.
 const BROKEN_PIPE: &str = "broken_pipe";
 
 /// Why a command failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Failure {
     pub(crate) kind: Kind,
-    /// A code for programs, as the nodes give it.
+    /// A stable name for the error, which `--output json` prints.
     code: String,
     message: String,
 }
@@ -47,12 +47,12 @@ impl Failure {
         Failure::new(Kind::Other, "failed", message)
     }
 
-    /// Whether the output was only closed early. The command has not failed then.
+    /// Whether all that happened is that the reader closed our output, which is not a failure.
     pub(crate) fn is_harmless(&self) -> bool {
         self.code == BROKEN_PIPE
     }
 
-    /// There is no such key.
+    /// The error for a key that does not exist.
     pub(crate) fn missing(key: &str) -> Failure {
         Failure::new(Kind::Negative, "not_found", format!("there is no key {key:?}"))
     }
@@ -88,8 +88,8 @@ impl From<Status> for Failure {
         };
         let message = match status.message() {
             NO_LEADER => {
-                "there is no leader, so nothing was done; a quorum of the nodes must run and reach \
-                 each other, and a new cluster needs `kv bootstrap` first"
+                "there is no leader, so nothing was done; a quorum of the nodes must be running \
+                 and able to reach each other, and a new cluster needs `kv bootstrap` first"
             }
             message => message,
         };

@@ -1,9 +1,21 @@
-//! Runs a program so that it cannot outlive a lock.
+//! Runs a program so that it cannot outlive the lock that protects it.
 //!
-//! `kv lock` starts a guard, which starts the program. Through a socket, the guard is told until
-//! when the lock is certainly held. It ends the program, and all that this has started, when that
-//! time is near or the socket closes. So `kv lock` may be killed or frozen. If the guard is killed,
-//! the system kills the program, and `kv lock` the rest.
+//! It is not enough for `kv lock` to kill the program when it loses the lock, because `kv lock`
+//! itself may be killed or frozen. The lease would then expire, and the next holder would start
+//! while our program was still running. So a second process watches the clock:
+//!
+//! ```text
+//! kv lock ──deadlines──► kv guard ──► kv exec, which becomes the program ──► its children
+//! ```
+//!
+//! After each renewal, `kv lock` tells the guard over a socket how long the lock is certain to be
+//! held. When that time gets close, or the socket closes, the guard sends SIGTERM to the program
+//! and all its descendants, and SIGKILL after a grace period. If the guard is the one that gets
+//! killed, the kernel kills the program (`kv exec` arranges that), and `kv lock` kills what is
+//! left.
+//!
+//! Finding descendants and dying with the parent only work on Linux. Nothing helps if both
+//! `kv lock` and the guard are frozen, which is why the program also gets a fencing token.
 
 use crate::cli::failure::{Failure, Kind};
 use clap::Args;
@@ -21,9 +33,10 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::process::{Child, Command};
 
-/// How often the guard looks at the time and at the program.
+/// How often the guard checks the clock and the program. This must be small compared with the 150
+/// ms that the shortest lease has left after SIGKILL.
 const POLL: Duration = Duration::from_millis(10);
-/// The exit code if the program was ended by a signal.
+/// Our exit code if the program was killed by a signal. It is the code for "other failure".
 const KILLED: u8 = 5;
 
 #[derive(Args)]
@@ -42,17 +55,17 @@ pub(crate) struct Exec {
     command: Vec<String>,
 }
 
-/// A program under a guard, as `kv lock` sees it.
+/// `kv lock`'s handle on a guard and its program.
 pub(super) struct Guarded {
     guard: Child,
     socket: UnixStream,
     grace: Duration,
-    /// What the guard was last told.
+    /// The time for SIGKILL that we last sent to the guard.
     kill_time: Duration,
 }
 
-/// The time on a clock that all processes of the machine share. On Linux, it goes on while the
-/// machine is suspended.
+/// Reads a clock that all processes on this machine share. On Linux it keeps counting during a
+/// suspend, as the lease does.
 pub(super) fn machine_time() -> Duration {
     #[cfg(target_os = "linux")]
     let clock = ClockId::Boottime;
@@ -62,7 +75,7 @@ pub(super) fn machine_time() -> Duration {
 }
 
 impl Guarded {
-    /// Starts the guard. It starts the program when it has got the first deadline.
+    /// Starts the guard, which waits for its first deadline before it starts the program.
     pub(super) async fn start(
         command: &[String], environment: [(&str, String); 2], grace: Duration,
     ) -> io::Result<Guarded> {
@@ -81,18 +94,18 @@ impl Guarded {
         let (socket, _) = tokio::select! {
             accepted = listener.accept() => accepted?,
             status = guard.wait() => {
-                return Err(io::Error::other(format!("its guard ended: {}", status?)));
+                return Err(io::Error::other(format!("its guard process exited: {}", status?)));
             }
         };
         Ok(Guarded { guard, socket, grace, kill_time: Duration::ZERO })
     }
 
-    /// The program gets SIGTERM at this [`machine_time`], and SIGKILL when the grace is over too.
+    /// Schedules SIGTERM for `deadline`, a [`machine_time`], and SIGKILL one grace period later.
     pub(super) async fn set_deadline(&mut self, deadline: Duration) {
         self.send_kill_time(deadline + self.grace).await;
     }
 
-    /// The program gets SIGKILL at once.
+    /// Tells the guard to send SIGKILL right away.
     pub(super) async fn kill(&mut self) {
         self.send_kill_time(Duration::ZERO).await;
     }
@@ -105,13 +118,14 @@ impl Guarded {
 
     /// Waits until the program and all its descendants have exited. Returns its exit code.
     pub(super) async fn wait(&mut self) -> io::Result<ExitCode> {
-        // The guard may be frozen.
+        // If the guard is still there after the kill time, it must be frozen, and we take over.
         let left = self.kill_time.saturating_sub(machine_time()) + 10 * POLL;
         if tokio::time::timeout(left, self.guard.wait()).await.is_err() {
             self.guard.start_kill()?;
         }
         let status = self.guard.wait().await?;
-        // Something is left only if the guard was killed. Other children are not the program's.
+        // A guard that exits normally leaves nothing behind. If it was killed, we have inherited
+        // the program's descendants, and have to kill them ourselves.
         while status.code().is_none() && signal_descendants(None, Signal::KILL) {
             reap(None);
             std::thread::sleep(POLL);
@@ -121,10 +135,11 @@ impl Guarded {
     }
 }
 
-/// The hidden command `kv guard`.
+/// The hidden command `kv guard`, which runs the program and enforces the deadlines.
 pub(crate) fn guard(guard: Guard) -> Result<ExitCode, Failure> {
     adopt_orphans()?;
-    // If all processes of a service get a signal, the program must still have its grace time.
+    // systemd signals all processes of a service at once. The guard has to survive that, or the
+    // program would die with it and lose its grace period.
     for signal in [SIGTERM, SIGINT, SIGHUP] {
         signal_hook::flag::register(signal, Arc::default())?;
     }
@@ -138,9 +153,10 @@ pub(crate) fn guard(guard: Guard) -> Result<ExitCode, Failure> {
     socket.set_read_timeout(Some(POLL))?;
     let mut command = StdCommand::new(own_program()?);
     command.args(["exec", &std::process::id().to_string(), "--"]).args(&guard.command);
-    // `reap` waits for it.
+    // We do not keep the `Child`, because `reap` waits for it.
     let mut program = Some(Pid::from_child(&command.spawn()?));
-    // The program stays in the job of the terminal. A signal for that job must not end the guard.
+    // Leave the terminal's process group, so that a signal for the whole job, such as Ctrl-Z,
+    // reaches the program but not the guard.
     setpgid(None, None).map_err(io::Error::from)?;
     let mut exit_code = KILLED;
     let mut is_ending = false;
@@ -172,14 +188,15 @@ pub(crate) fn guard(guard: Guard) -> Result<ExitCode, Failure> {
     }
 }
 
-/// The hidden command `kv exec`: becomes a program that is killed when its parent ends.
+/// The hidden command `kv exec`. It asks the kernel to kill it when its parent dies, and then
+/// replaces itself with the program. Doing that between `fork` and `exec` would need `unsafe`.
 pub(crate) fn exec(exec: Exec) -> Failure {
     #[cfg(target_os = "linux")]
     if let Err(error) = rustix::process::set_parent_process_death_signal(Some(Signal::KILL)) {
         return io::Error::from(error).into();
     }
     if getppid() != Pid::from_raw(exec.parent) {
-        return Failure::other("the guard of the program is gone");
+        return Failure::other("the program's guard process is gone");
     }
     let Some((program, arguments)) = exec.command.split_first() else {
         return Failure::usage("there is no program to run");
@@ -188,7 +205,7 @@ pub(crate) fn exec(exec: Exec) -> Failure {
     Failure::usage(format!("{program} cannot be started: {error}"))
 }
 
-/// On Linux, this works even if the file was replaced by an upgrade.
+/// The path of our own executable. On Linux, it works even after an upgrade has replaced the file.
 fn own_program() -> io::Result<PathBuf> {
     let link = PathBuf::from("/proc/self/exe");
     if link.is_symlink() { Ok(link) } else { std::env::current_exe() }
@@ -200,7 +217,7 @@ fn read_time(socket: &mut StdStream) -> io::Result<Duration> {
     Ok(Duration::from_millis(u64::from_le_bytes(milliseconds)))
 }
 
-/// Descendants whose parent ends become children of this process, so that it can find them.
+/// Makes orphaned descendants our children instead of init's, so that we can still find them.
 fn adopt_orphans() -> io::Result<()> {
     #[cfg(target_os = "linux")]
     rustix::process::set_child_subreaper(Some(getpid()))?;
@@ -208,12 +225,12 @@ fn adopt_orphans() -> io::Result<()> {
 }
 
 struct Reaped {
-    /// The exit code of the program, if it was among the children that have ended.
+    /// The program's exit code, if it was one of the children that exited.
     program_code: Option<u8>,
     has_children: bool,
 }
 
-/// Collects the children that have ended.
+/// Reaps all children that have exited, without blocking.
 fn reap(program: Option<Pid>) -> Reaped {
     let mut program_code = None;
     loop {
@@ -234,13 +251,14 @@ struct Process {
     parent: Pid,
 }
 
-/// The processes of the machine. Empty on a system without `/proc`.
+/// Lists all processes on this machine, or none if there is no `/proc`.
 fn processes() -> Vec<Process> {
     let read = |entry: std::fs::DirEntry| {
         let id = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
         let stat = std::fs::read(entry.path().join("stat")).ok()?;
         let stat = String::from_utf8_lossy(&stat);
-        // The name of the program is in brackets. The state and the parent follow.
+        // The command name is in parentheses and may contain anything. After it come the state and
+        // the parent's ID.
         let (_, fields) = stat.rsplit_once(") ")?;
         let parent = Pid::from_raw(fields.split(' ').nth(1)?.parse().ok()?)?;
         Some(Process { id, parent })
@@ -248,7 +266,7 @@ fn processes() -> Vec<Process> {
     std::fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(read).collect()
 }
 
-/// Sends a signal to the program and all descendants of this process. Returns whether any got it.
+/// Sends `signal` to the program and to all our descendants. Returns whether any process got it.
 fn signal_descendants(program: Option<Pid>, signal: Signal) -> bool {
     let processes = processes();
     let mut family: Vec<Pid> = [getpid()].into_iter().chain(program).collect();

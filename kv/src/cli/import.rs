@@ -1,4 +1,7 @@
-//! `kv import`: copies a running etcd into a backup for `kv bootstrap --from`.
+//! `kv import`, which copies a running etcd into a backup for `kv bootstrap --from`.
+//!
+//! We read through etcd's API rather than its files, so we do not depend on its storage format. All
+//! pages are read at the same revision, which makes the copy consistent.
 
 use crate::cli::client::{Client, Repeat};
 use crate::cli::failure::{Failure, Kind};
@@ -20,20 +23,23 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use tonic::transport::Channel;
 
-/// The number of keys in a page is chosen so that it has about so many bytes.
+/// The size that we aim for in a page of keys. etcd only takes a limit on the number of keys, so we
+/// estimate that from the previous page.
 const PAGE_BYTES: usize = 4 << 20;
+/// The first page is small, because we know nothing about the size of the values yet.
 const FIRST_PAGE: usize = 16;
+/// Caps a page of tiny keys, in case much larger ones follow. The number is arbitrary.
 const MAX_PAGE: usize = 2000;
-/// So many leases are asked for at the same time.
+/// How many leases we look up concurrently. Each needs its own request; the number is arbitrary.
 const LEASES_AT_ONCE: usize = 64;
-/// What a put needs beside its key and its value, in bytes: a lease, flags and framing.
+/// A generous estimate of a put's size beyond its key and value: the lease, flags and framing.
 const PUT_OVERHEAD: usize = 64;
 
 #[derive(Args)]
 pub(crate) struct Import {
-    /// The backup to write
+    /// The backup file to write
     file: PathBuf,
-    /// The members of etcd, as host:port; --ca, --cert and --cert-key apply to them
+    /// The etcd members to read from, as host:port; --ca, --cert and --cert-key apply to them
     #[arg(long, required = true, value_delimiter = ',', value_name = "MEMBER,MEMBER")]
     from: Vec<String>,
     /// Log in to etcd as this user
@@ -48,27 +54,30 @@ async fn range(etcd: &Client, request: RangeRequest) -> Result<RangeResponse, Fa
 
 async fn log_in(etcd: &Client, user: &str) -> Result<Client, Failure> {
     let (name, password) =
-        user.split_once(':').ok_or_else(|| Failure::usage("write --user as NAME:PASSWORD"))?;
+        user.split_once(':').ok_or_else(|| Failure::usage("--user must be NAME:PASSWORD"))?;
     let user = User { name: name.into(), password: password.into(), ..User::default() };
     let response = etcd.call(Repeat::Yes, user, AuthClient::new, AuthClient::authenticate).await?;
     etcd.clone().with_token(&response.token)
 }
 
-/// Reads a lease with its full time. If it expired in the meantime, that is 0, so its keys go at once.
+/// Looks up the TTL that a lease was granted with. For a lease that has expired in the meantime,
+/// that is 0, so its keys are deleted right after the restore.
 async fn read_lease(etcd: &Client, id: i64) -> Result<LeaseGrantRequest, Failure> {
     let request = LeaseTimeToLiveRequest { id, keys: false };
     let asking = etcd.call(Repeat::Yes, request, LeaseClient::new, LeaseClient::lease_time_to_live);
     Ok(LeaseGrantRequest { id, ttl: asking.await?.granted_ttl })
 }
 
-/// Raises `limits` until a key could be put again. Fails if no configuration would allow that.
+/// Raises `limits` far enough that a client could update `kv`. Fails if no configuration would
+/// allow that.
 fn make_writable(limits: &mut Limits, kv: &KeyValue) -> Result<(), Failure> {
-    // Kubernetes names the key three times: it compares its revision, puts it, or else reads it.
+    // A Kubernetes update names the key three times: in the compare, in the put, and in the read
+    // for when the compare fails.
     let bytes = 3 * kv.key.len() + kv.value.len() + PUT_OVERHEAD;
     if bytes > MAX_TRANSACTION {
         return Err(Failure::other(format!(
-            "writing the key {} takes {bytes} bytes, and kv accepts at most {MAX_TRANSACTION}, so \
-             nothing could ever update it. Shrink or delete it in etcd, and begin again",
+            "writing the key {} takes {bytes} bytes, but kv accepts at most {MAX_TRANSACTION}, \
+             so it could never be updated. Shrink or delete it in etcd, and try again",
             String::from_utf8_lossy(&kv.key).escape_debug().take(100).collect::<String>()
         )));
     }
@@ -111,14 +120,14 @@ pub(crate) async fn import(client: &Client, output: Output, import: Import) -> R
     request.limit = FIRST_PAGE as i64;
     loop {
         let page = range(&etcd, request.clone()).await.map_err(|failure| {
-            let message = format!("revision {revision} cannot be read: {failure}; begin again");
+            let message = format!("cannot read revision {revision}: {failure}; try again");
             Failure::new(Kind::Unavailable, "import_cut", message)
         })?;
         let Some(last) = page.kvs.last() else { break };
         request.key = [&last.key[..], &[0]].concat().into();
         let fitting = PAGE_BYTES * page.kvs.len() / page.encoded_len();
         request.limit = fitting.clamp(1, MAX_PAGE) as i64;
-        // A lease may have ended after the revision, and before the leases were listed.
+        // A key may refer to a lease that expired between our revision and the listing above.
         let attached = page.kvs.iter().map(|kv| kv.lease).collect();
         copy_leases(&etcd, &backup, &mut leases, attached).await?;
         page.kvs.iter().try_for_each(|kv| make_writable(&mut limits, kv))?;

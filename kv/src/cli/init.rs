@@ -1,5 +1,7 @@
-//! `kv init`: writes a configuration that works without changes, with certificates and a root
-//! token.
+//! `kv init`, which writes a ready-to-use configuration, with certificates and a root token.
+//!
+//! It never overwrites a file. Running it again only creates the certificates that are missing,
+//! which is how you renew one, or get one for a new node.
 
 use crate::cli::failure::Failure;
 use clap::Args;
@@ -18,13 +20,13 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 #[derive(Args)]
 pub(crate) struct Init {
-    /// Where to write the files
+    /// The directory to write the files to
     #[arg(default_value = ".")]
     dir: PathBuf,
     /// The name of the cluster
     #[arg(long, default_value = "kv")]
     cluster: String,
-    /// The machines, by name or IP address; the same one can be named several times
+    /// The host name or IP address of each node; repeat a host to run several nodes on it
     #[arg(
         long,
         value_delimiter = ',',
@@ -32,7 +34,7 @@ pub(crate) struct Init {
         default_value = "127.0.0.1,127.0.0.1,127.0.0.1"
     )]
     hosts: Vec<String>,
-    /// In place of --hosts: the host name of numbered replicas, such as kv-{}.kv.default.svc
+    /// Instead of --hosts, a host name pattern for numbered replicas, such as kv-{}.kv.default.svc
     #[arg(long, value_name = "PATTERN", conflicts_with = "hosts")]
     replicas: Option<String>,
     /// Also write a client certificate for this user, as USER.pem and USER.key
@@ -40,23 +42,23 @@ pub(crate) struct Init {
     clients: Vec<String>,
 }
 
-/// The files of the certificate for the API server of Kubernetes are named after this.
+/// The file name, without its extension, of the client certificate for Kubernetes' API server.
 const API_SERVER: &str = "apiserver";
-/// The same for the certificate that all replicas share.
+/// The file name of the certificate that all replicas share.
 const REPLICA: &str = "replica";
 
 const DAY: Duration = Duration::from_secs(86_400);
-/// Nothing revokes a certificate, so one that leaks is valid until it expires. Like kubeadm, we give
-/// the CA ten years, and the others one.
+/// We have no way to revoke a certificate, so a leaked one stays valid until it expires. Like
+/// kubeadm, we give the CA ten years and all other certificates one.
 const CA_DAYS: u32 = 3650;
 const CERTIFICATE_DAYS: u32 = 365;
 
-/// A certificate that the directory must have.
+/// A certificate that should exist in the directory.
 struct Wanted<'a> {
     /// The name of its files, without the extension.
     file: &'a str,
     common_name: &'a str,
-    /// The names of a node. A client has none.
+    /// The host names of a node. Empty for a client certificate.
     hosts: Vec<String>,
 }
 
@@ -69,17 +71,19 @@ impl<'a> Wanted<'a> {
         Wanted { file: &node.name, common_name: &node.name, hosts }
     }
 
-    /// One certificate for any number of replicas, whose host names differ in their first part.
+    /// A wildcard certificate for any number of replicas, whose host names may only differ in their
+    /// first label.
     fn replicas(replicas: &Replicas) -> Result<Wanted<'a>, Failure> {
         let mut hosts = vec!["localhost".to_string(), "127.0.0.1".to_string()];
         for address in [&replicas.raft, &replicas.http] {
             let (_, domain) = without_port(address).split_once('.').unwrap_or_default();
             if !domain.contains('.') || domain.contains("{}") {
                 return Err(Failure::usage(format!(
-                    "no certificate fits all of {address}; use a name like kv-{{}}.kv.default.svc"
+                    "a wildcard certificate cannot cover {address}; use a name like \
+                     kv-{{}}.kv.default.svc"
                 )));
             }
-            // The domain itself is the name of a headless service.
+            // In Kubernetes, the bare domain is the headless service that clients connect to.
             hosts.extend([format!("*.{domain}"), domain.to_string()]);
         }
         hosts.sort();
@@ -95,7 +99,7 @@ impl<'a> Wanted<'a> {
 pub(crate) fn init(init: Init) -> Result<(), Failure> {
     if let Some(user) = init.clients.iter().find(|user| !is_plain(user)) {
         return Err(Failure::usage(format!(
-            "{user:?} cannot name a file; use letters, digits, - and _"
+            "{user:?} cannot be used as a file name; use letters, digits, - and _"
         )));
     }
     std::fs::create_dir_all(&init.dir)?;
@@ -129,31 +133,31 @@ pub(crate) fn init(init: Init) -> Result<(), Failure> {
     }
     if config.replicas.is_some() {
         println!(
-            "{dir} has a configuration, certificates and the root token; each replica needs \
-                  cluster.yaml, ca.pem, {REPLICA}.pem and {REPLICA}.key. When the replicas run, \
-             create the cluster with `kv bootstrap`"
+            "wrote a configuration, certificates and the root token to {dir}. Each replica needs \
+             cluster.yaml, ca.pem, {REPLICA}.pem and {REPLICA}.key. Once the replicas are \
+             running, create the cluster with `kv bootstrap`"
         );
         return Ok(());
     }
     let addresses: Vec<_> = config.nodes.iter().map(|node| node.http.as_str()).collect();
     print!(
-        "{dir} has a configuration, certificates and the root token.\n\
+        "Wrote a configuration, certificates and the root token to {dir}.\n\
          Give each machine only cluster.yaml, ca.pem, and the .pem and .key of its own node.\n\
-         Keep the other files to yourself. Then start each node:\n\
+         Keep the other files secret. Then start each node:\n\
          \n\
          \x20 kv serve --config {dir}/cluster.yaml --name {}\n\
          \n\
-         For the other commands:\n\
+         Tell the other commands how to reach the cluster:\n\
          \n\
          \x20 export KV_NODES={} KV_CA={dir}/ca.pem KV_TOKEN=$(cat {dir}/root.token)\n\
          \n\
-         When all nodes run, create the cluster, once:\n\
+         When all nodes are running, create the cluster (you only do this once):\n\
          \n\
          \x20 kv bootstrap\n\
          \n\
-         {API_SERVER}.pem is a client certificate of the user root, for Kubernetes.\n\
-         The certificates expire in a year. To renew one, delete its two files, and run `kv init {dir}`.\n\
-         To add a node later, add it to cluster.yaml, and run `kv init {dir}` again.\n",
+         {API_SERVER}.pem is a client certificate for Kubernetes, with the rights of root.\n\
+         The certificates expire in a year. To renew one, delete its two files and run `kv init {dir}`.\n\
+         To add a node later, add it to cluster.yaml and run `kv init {dir}` again.\n",
         names.first().unwrap_or(&"node1"),
         addresses.join(",")
     );
@@ -215,7 +219,8 @@ impl Ca {
         if dir.join("ca.pem").exists() {
             let dir = dir.display();
             return Err(Failure::usage(format!(
-                "{dir} has no ca.key; run this where that file is"
+                "{dir} has no ca.key, which is needed to sign certificates; run this where you \
+                 keep that file"
             )));
         }
         let key = KeyPair::generate().map_err(failed)?;
@@ -226,7 +231,7 @@ impl Ca {
         Ok(Ca { issuer: Issuer::new(params, key) })
     }
 
-    /// Writes a certificate and its key.
+    /// Issues a certificate, and writes it and its key to `dir`.
     fn certify(&self, wanted: Wanted, dir: &Path) -> Result<(), Failure> {
         let Wanted { file, common_name, hosts } = wanted;
         let mut usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
@@ -245,7 +250,7 @@ impl Ca {
     }
 }
 
-/// Lets a certificate begin yesterday, in case a clock is behind, and end after `days`.
+/// Makes a certificate valid for `days`. We backdate it by a day, in case a clock is behind.
 fn set_lifetime(params: &mut CertificateParams, days: u32) {
     let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let now = rcgen::date_time_ymd(1970, 1, 1) + since_1970;
@@ -257,10 +262,10 @@ fn failed(error: rcgen::Error) -> Failure {
     Failure::other(format!("cannot create a certificate: {error}"))
 }
 
-/// Writes a file that does not exist yet. Only its owner may read it if it is secret.
+/// Creates a file, and fails if it already exists. A secret file is only readable by its owner.
 fn write_new(path: &Path, text: &str, is_secret: bool) -> Result<(), Failure> {
     let mode = if is_secret { 0o600 } else { 0o644 };
     let file = OpenOptions::new().write(true).create_new(true).mode(mode).open(path);
     file.and_then(|mut file| file.write_all(text.as_bytes()))
-        .map_err(|error| Failure::other(format!("{} cannot be written: {error}", path.display())))
+        .map_err(|error| Failure::other(format!("cannot write {}: {error}", path.display())))
 }

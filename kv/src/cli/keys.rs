@@ -1,4 +1,4 @@
-//! `kv get`, `put` and `del`, which are enough to try a cluster. `etcdctl` does the rest.
+//! `kv get`, `kv put` and `kv del`. They are enough to try out a cluster; `etcdctl` does the rest.
 
 use crate::cli::client::{Client, Repeat};
 use crate::cli::failure::Failure;
@@ -15,7 +15,8 @@ pub(crate) async fn get(client: &Client, output: Output, key: String) -> Result<
     if output == Output::Json {
         return Ok(output.print(&json_entry(found), String::new)?);
     }
-    // Print exactly the value, so that it can go into a file. Only on a terminal, end the line.
+    // Print the exact bytes, so that the output can be redirected to a file. We only add a newline
+    // on a terminal.
     let mut out = stdout().lock();
     out.write_all(&found.value)?;
     if out.is_terminal() && !found.value.ends_with(b"\n") {

@@ -1,4 +1,17 @@
-//! `kv lock` and `kv elect`: one program at a time holds a key, while it runs.
+//! `kv lock` and `kv elect`, which run a program while holding a lock.
+//!
+//! We take a lease, campaign with it, and keep renewing it while the program runs. The cluster may
+//! give the lock to someone else one TTL after the last renewal, so the program has to be gone by
+//! then. We count from the moment we *sent* that renewal, which errs on the safe side:
+//!
+//! ```text
+//! 0            1/4               3/4           19/20       1 TTL
+//! renewal ──── next renewal ──── SIGTERM ───── SIGKILL ─── the lease may expire
+//! ```
+//!
+//! Each successful renewal restarts this timeline. The signals come from a separate process, in
+//! case this one is killed or frozen (see `guard.rs`). We also watch our key, because someone may
+//! delete it or revoke the lease.
 
 use crate::cli::client::{Client, Repeat};
 use crate::cli::failure::{Failure, Kind};
@@ -26,7 +39,7 @@ use tonic::{Request, Response};
 
 #[derive(Args)]
 pub(crate) struct Lock {
-    /// The name of the lock, the same as for `etcdctl lock`
+    /// The name of the lock, shared with `etcdctl lock`
     name: String,
     #[command(flatten)]
     options: HoldOptions,
@@ -34,9 +47,9 @@ pub(crate) struct Lock {
 
 #[derive(Args)]
 pub(crate) struct Elect {
-    /// The name of the election, the same as for `etcdctl elect`
+    /// The name of the election, shared with `etcdctl elect`
     name: String,
-    /// What others read there while this program leads
+    /// The value that observers see while this program is the leader
     value: String,
     #[command(flatten)]
     options: HoldOptions,
@@ -44,31 +57,30 @@ pub(crate) struct Elect {
 
 #[derive(Args)]
 struct HoldOptions {
-    /// The key becomes free if this client does not reach the cluster for this long
+    /// Release the lock if this client cannot reach the cluster for this long
     #[arg(long, value_name = "SECONDS", default_value_t = 10,
           value_parser = clap::value_parser!(u64).range(3..=86_400))]
     ttl: u64,
-    /// Run this while the key is held; without it, hold the key until Ctrl-C
+    /// The program to run; without one, hold the lock until Ctrl-C
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<String>,
 }
 
-/// A key that is held.
+/// A lock that we hold.
 struct Held {
     key: String,
     ttl: Duration,
-    /// The machine time at which the program must begin to end, unless the lease is renewed.
+    /// The [`machine_time`] at which the program gets SIGTERM, unless we renew the lease first.
     deadline: Receiver<Duration>,
-    /// The revision at which it was created. It is greater each time, so that others can recognize
-    /// an old holder.
+    /// The key's create revision. It is higher for each new holder, so it works as a fencing token.
     revision: i64,
 }
 
-/// Why a key cannot be relied on any more.
+/// How we lost the lock.
 enum Loss {
-    /// Another client may hold it already.
+    /// The key or its lease is gone, so another client may already hold the lock.
     Ended(&'static str),
-    /// Its lease could not be renewed, and expires soon.
+    /// We could not renew the lease, and it is about to expire.
     Expiring(String),
 }
 
@@ -83,7 +95,7 @@ impl From<Loss> for Failure {
     }
 }
 
-/// The last quarter of a lease is left for the program to end.
+/// When the program gets SIGTERM. That leaves it the last quarter of the lease to shut down.
 fn deadline_after(renewed_at: Duration, ttl: Duration) -> Duration {
     renewed_at + ttl * 3 / 4
 }
@@ -105,7 +117,7 @@ async fn hold(
     let grant = LeaseGrantRequest { ttl: options.ttl as i64, id: 0 };
     let ttl = Duration::from_secs(options.ttl);
     let deadline = Sender::new(Duration::ZERO);
-    // The lease begins with the attempt that succeeds.
+    // The lease starts with the attempt that succeeds, so each attempt resets the deadline.
     let attempt = async |leases: &mut LeaseClient<Channel>, request: Request<LeaseGrantRequest>| {
         deadline.send_replace(deadline_after(machine_time(), ttl));
         leases.lease_grant(request).await
@@ -137,14 +149,14 @@ async fn hold(
     result
 }
 
-/// Waits for the key. Returns it, and the revision at which it was created.
+/// Waits for the lock. Returns our key and its create revision.
 async fn take(
     client: &Client, name: String, value: String, lease: i64,
 ) -> Result<(String, i64), Failure> {
     let campaign = CampaignRequest { name: name.into(), lease, value: value.into() };
     loop {
-        // The key belongs to the lease, so a second attempt continues the first one. It may take
-        // any time.
+        // The key is named after the lease, so a retry picks up where the last attempt left off.
+        // There is no limit on how long we wait.
         let mut client = client.clone();
         client.timeout = MAX_WAIT;
         let campaign = campaign.clone();
@@ -158,15 +170,16 @@ async fn take(
             Err(failure) if matches!(failure.kind, Kind::Unavailable | Kind::OutcomeUnknown) => {
                 log::debug!("{failure}");
             }
-            // A node that stops gives up the key. If the lease has really ended, its renewal says
-            // so. The API has no code for this error, only the text.
+            // A node that shuts down removes our key from the queue, which looks like a lost lease.
+            // If the lease is really gone, the next renewal will tell us. The API has no code for
+            // this error, so we have to match its text.
             Err(failure) if failure.to_string() == NO_LEASE => tokio::time::sleep(RETRY).await,
             Err(failure) => return Err(failure),
         }
     }
 }
 
-/// Resolves when the key that was created at this revision is gone.
+/// Resolves once `key` no longer exists with the create revision `created`.
 async fn deletion(client: &Client, key: &str, created: i64) {
     while !is_deleted(client, key, created).await.unwrap_or(false) {
         client.move_on().await;
@@ -188,7 +201,7 @@ async fn is_deleted(client: &Client, key: &str, created: i64) -> Result<bool, Fa
         ..WatchCreateRequest::default()
     });
     let watch = async |node: &mut WatchClient<Channel>, mut request: Request<WatchRequest>| {
-        // With this, a node that has lost the others ends the watch.
+        // Ask a node that is cut off to end the watch, or we would never hear of a deletion.
         request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
         node.watch(request.map(|first| stream::iter([first]).chain(stream::pending()))).await
     };
@@ -203,7 +216,8 @@ async fn is_deleted(client: &Client, key: &str, created: i64) -> Result<bool, Fa
 }
 
 impl Held {
-    /// Runs a command while the key is held. When this returns, nothing of the command runs.
+    /// Runs `command` while we hold the lock. By the time this returns, the program and all its
+    /// descendants have exited.
     async fn run(
         mut self, command: &[String], lost: impl Future<Output = Loss>,
         stop: impl Future<Output = ()>,
@@ -235,7 +249,7 @@ impl Held {
                 },
                 () = &mut stop => {
                     guarded.set_deadline(deadline.min(machine_time())).await;
-                    // The grace time ends with the lock.
+                    // If we lose the lock during the grace period, we cut it short.
                     tokio::select! {
                         _ = &mut lost => guarded.kill().await,
                         _ = guarded.wait() => {}
@@ -253,14 +267,16 @@ impl Held {
     }
 }
 
-/// The most time between SIGTERM and SIGKILL.
+/// Caps the time between SIGTERM and SIGKILL for long leases. It is Kubernetes' default too.
 const MAX_GRACE: Duration = Duration::from_secs(30);
-/// How long to wait before something is tried or looked at again.
+/// The pause before a retry. It is short, so that even a three-second lease gets several attempts.
 const RETRY: Duration = Duration::from_millis(100);
-/// After this time, a client that waits for a lock asks again.
+/// How long a single `Campaign` call may wait. We then just call again, so the number hardly
+/// matters.
 const MAX_WAIT: Duration = Duration::from_secs(3600);
 
-/// Renews a lease again and again. Returns when it is lost.
+/// Renews the lease four times per TTL, moving `deadline` each time. Only returns once the lock is
+/// lost.
 async fn renew_until_lost(
     client: &Client, lease: i64, ttl: Duration, deadline: &Sender<Duration>,
 ) -> Loss {

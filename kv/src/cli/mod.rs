@@ -1,4 +1,4 @@
-//! The command line.
+//! The `kv` command line: its arguments, its help, and the dispatch to each command.
 
 mod bootstrap;
 mod client;
@@ -20,7 +20,7 @@ use output::Output;
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// A replicated key-value database: run a node, or talk to a cluster.
+/// A replicated key-value database that speaks etcd's API. Run a node, or talk to a cluster.
 #[derive(Parser)]
 #[command(version, max_term_width = 100, after_help = AFTER_HELP, subcommand_required = true,
           arg_required_else_help = true)]
@@ -33,29 +33,29 @@ pub(crate) struct Arguments {
 
 const AFTER_HELP: &str = "\
 To try it:
-  kv demo                         three nodes in one process; then, in another terminal:
-  kv put fruit apple              write
-  kv get fruit                    read, from any node, never old data
-  kv lock deploy -- ./deploy.sh   run a program that must run only once at a time
+  kv demo                         start three nodes in one process; then, in another terminal:
+  kv put fruit apple              write a key
+  kv get fruit                    read it from any node, always up to date
+  kv lock deploy -- ./deploy.sh   run a program while holding a lock
 For ranges, transactions, watches and users, use etcdctl.
 
-A cluster:
+To set up a cluster:
   kv init --hosts 10.0.0.1,10.0.0.2,10.0.0.3      write a configuration with certificates
   kv serve --config cluster.yaml --name node1     on each machine, with the name of its node
-  export KV_NODES=10.0.0.1:2379,10.0.0.2:2379     which nodes the commands ask
-  kv bootstrap                                    once, when all nodes run
+  export KV_NODES=10.0.0.1:2379,10.0.0.2:2379     tell the other commands where the nodes are
+  kv bootstrap                                    create the cluster once all nodes are running
 
 Exit codes:
-  0  done
-  1  there is no such key, or the cluster refuses; nothing was done
-  2  the command is wrong, or not permitted
-  3  no node could do it, and nothing was done; try again later
-  4  the outcome is unknown: it may have been done or not; read to find out
-  5  something else has failed, a disk for example";
+  0  success
+  1  the key does not exist, or the cluster refused the request; nothing was done
+  2  the command is invalid, or you lack permission
+  3  no node could serve the request, and nothing was done; try again later
+  4  the request may or may not have taken effect; read to find out
+  5  any other failure, such as a full disk";
 
 #[derive(Args)]
 struct Shared {
-    /// The nodes to ask, as host:port, one after the other until one answers
+    /// The nodes to connect to, as host:port; they are tried in turn until one answers
     #[arg(
         long,
         env = "KV_NODES",
@@ -67,13 +67,13 @@ struct Shared {
     nodes: Vec<String>,
     #[command(flatten)]
     tls: TlsFiles,
-    /// The token to send
+    /// The token to authenticate with
     #[arg(long, env = "KV_TOKEN", global = true, hide_env_values = true)]
     token: Option<String>,
-    /// The format of the output
+    /// The output format
     #[arg(long, global = true, value_enum, default_value_t)]
     output: Output,
-    /// How long to try, in seconds
+    /// How long to keep trying, in seconds
     #[arg(long, env = "KV_TIMEOUT", global = true, default_value_t = 15, value_name = "SECONDS")]
     timeout: u64,
 }
@@ -82,33 +82,33 @@ struct Shared {
 enum Command {
     /// Run a node
     #[command(after_help = "\
-            Ctrl-C, SIGTERM and SIGHUP stop the node. Before that, it answers the requests that \
-            are in flight, and transfers the leadership.\n\
-            RUST_LOG=debug logs more.")]
+            Ctrl-C, SIGTERM and SIGHUP stop the node gracefully: it first answers the requests \
+            in flight and hands over leadership.\n\
+            Set RUST_LOG=debug for more detailed logs.")]
     Serve(serve::Serve),
     /// Write a configuration, certificates and a root token for a new cluster
     #[command(after_help = "\
             Examples:\n\
             \x20 kv init                      three nodes on this machine\n\
             \x20 kv init shop --hosts 10.0.0.1,10.0.0.2,10.0.0.3\n\n\
-            If the configuration exists, only certificates that are missing are written: for \
-            nodes that you have added to it, for --client, and for those that you have deleted \
-            to renew them.")]
+            If the configuration already exists, only missing certificates are written: for \
+            nodes that you have added to it, for --client, and for any that you have deleted \
+            in order to renew them.")]
     Init(init::Init),
-    /// Create the cluster, once, when all its nodes run and are empty
+    /// Create the cluster; run this once, when all nodes are up and still empty
     #[command(after_help = "\
             Examples:\n\
             \x20 kv bootstrap\n\
             \x20 kv bootstrap --from monday.backup\n\n\
-            The members are the nodes in the configuration of the node that is asked, except \
+            The members are taken from the configuration of the node that answers, leaving out \
             those with `joining: true`.")]
     Bootstrap(bootstrap::Bootstrap),
-    /// Run three nodes in this process, with data in a temporary directory
+    /// Run three nodes in this process, with their data in a temporary directory
     Demo(demo::Demo),
     /// Print the value of a key
     #[command(after_help = "Examples:\n  kv get fruit\n  kv get picture > picture.png")]
     Get { key: String },
-    /// Give a key a value; - reads it from standard input
+    /// Set the value of a key; a value of - is read from standard input
     #[command(after_help = "Examples:\n  kv put fruit apple\n  kv put picture - < picture.png")]
     Put { key: String, value: String },
     /// Delete a key
@@ -118,23 +118,22 @@ enum Command {
     #[command(after_help = "\
             Example:\n\
             \x20 kv lock deploy -- ./deploy.sh\n\n\
-            The program finds the key in KV_KEY, and in KV_REVISION a number that is greater \
-            for each holder.\n\
-            It ends before the lock does, with all that it has started: SIGTERM comes a quarter \
-            of --ttl before the lease\n\
-            may expire, and SIGKILL in time before that happens. If somebody deletes the key, \
-            SIGKILL comes at once.")]
+            The program gets the lock's key in KV_KEY, and a fencing token in KV_REVISION: \
+            a number that is higher for each new holder.\n\n\
+            If the lease cannot be renewed, the program and its descendants get SIGTERM a \
+            quarter of --ttl before the lease can expire, and SIGKILL shortly before it does. \
+            If someone deletes the key, they get SIGKILL at once.")]
     Lock(lock::Lock),
-    /// Run a program while being the elected leader
+    /// Wait to be elected, and run a program while leading
     #[command(after_help = "\
             Example:\n\
             \x20 kv elect scheduler 10.0.0.7:9000 -- ./scheduler\n\n\
-            `etcdctl elect --listen scheduler` tells others who leads.")]
+            `etcdctl elect --listen scheduler` shows who the current leader is.")]
     Elect(lock::Elect),
     /// Print the status of all nodes
-    #[command(after_help = "Exits with 3 if there is no leader.")]
+    #[command(after_help = "Exits with code 3 if there is no leader.")]
     Status,
-    /// Print the members of the cluster, or change them
+    /// List the members of the cluster, or change them
     #[command(after_help = "\
             Examples:\n\
             \x20 kv members\n\
@@ -145,23 +144,23 @@ enum Command {
     Members(cluster::Members),
     /// Make another node the leader
     Transfer(cluster::Transfer),
-    /// Write all data to a file
+    /// Save a backup of the cluster to a file
     Backup(cluster::Backup),
     /// Copy the keys and leases of a running etcd into a backup
     #[command(after_help = "\
             Example:\n\
             \x20 kv import etcd.backup --from 10.0.0.1:2379 --ca ca.crt --cert client.crt \
             --cert-key client.key\n\n\
-            Stop the clients of etcd first: later writes are not copied. Neither are users and \
+            Stop etcd's clients first, because later writes are not copied. Nor are users and \
             roles.")]
     Import(import::Import),
     /// Verify a backup, or the data directory of a stopped node, and say what it holds
     Inspect(serve::Inspect),
-    /// Write a backup from the data directory of a stopped node, when the quorum is lost for good
+    /// Make a backup from a stopped node's data directory, after losing the quorum for good
     #[command(after_help = "\
             Example:\n\
             \x20 kv recover data/node1 last.backup\n\n\
-            Take the node for which `kv inspect` shows the greatest term, and then the greatest \
+            Use the node with the highest term in `kv inspect`, and among those the highest \
             index.")]
     Recover(serve::Recover),
     #[command(hide = true)]
@@ -170,7 +169,7 @@ enum Command {
     Exec(guard::Exec),
 }
 
-/// Runs the command.
+/// Parses the arguments, runs the command, and returns its exit code.
 pub(crate) fn run() -> ExitCode {
     let arguments = Arguments::parse();
     let level = match arguments.command {
@@ -179,7 +178,7 @@ pub(crate) fn run() -> ExitCode {
     };
     env_logger::Builder::from_env(env_logger::Env::default().default_filter_or(level)).init();
     let output = arguments.shared.output;
-    // One thread serves all connections, so that no request is handed from one thread to another.
+    // A single thread serves all connections, which saves handing requests between threads.
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => return fail(output, &error.into()),

@@ -12,15 +12,15 @@ use std::time::Duration;
 /// The format of the output.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Output {
-    /// For people
+    /// Text for people to read
     #[default]
     Text,
-    /// For programs: one JSON value a line
+    /// One JSON value per line, for programs
     Json,
 }
 
 impl Output {
-    /// Prints the value as JSON, or the text.
+    /// Prints either `json` or the result of `text`, depending on the format.
     pub(crate) fn print(self, json: &impl Serialize, text: impl FnOnce() -> String) -> Result<()> {
         match self {
             Output::Json => {
@@ -32,7 +32,7 @@ impl Output {
     }
 }
 
-/// A table. A column whose heading begins with `>` is aligned to the right.
+/// Formats a table. A heading that starts with `>` makes its column right-aligned.
 pub(crate) fn table(headings: &[&str], rows: &[Vec<String>]) -> String {
     let mut lines = vec![String::new(); 1 + rows.len()];
     for (column, heading) in headings.iter().enumerate() {
@@ -52,7 +52,8 @@ pub(crate) fn table(headings: &[&str], rows: &[Vec<String>]) -> String {
     lines.join("\n")
 }
 
-/// A key and what belongs to it. Bytes that are no text are in base 64, in fields with other names.
+/// A key-value pair as JSON. A key or value that is not valid UTF-8 goes into `key_base64` or
+/// `value_base64` instead.
 pub(crate) fn json_entry(kv: &KeyValue) -> Value {
     let mut entry = Map::new();
     for (name, bytes) in [("key", &kv.key), ("value", &kv.value)] {
@@ -68,7 +69,7 @@ pub(crate) fn json_entry(kv: &KeyValue) -> Value {
     Value::Object(entry)
 }
 
-/// Shows that long work goes on. Drawn on a terminal only.
+/// A progress indicator, which is only drawn on a terminal.
 pub(crate) fn spinner(template: &str) -> ProgressBar {
     let style = ProgressStyle::with_template(template).unwrap_or(ProgressStyle::default_spinner());
     let spinner = ProgressBar::new_spinner().with_style(style);

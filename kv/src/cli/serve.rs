@@ -1,4 +1,4 @@
-//! `kv serve`, and the commands for the files of a node: `inspect` and `recover`.
+//! `kv serve`, and the two commands that work on a node's files: `kv inspect` and `kv recover`.
 
 use crate::cli::failure::Failure;
 use crate::cli::output::Output;
@@ -17,15 +17,15 @@ use tokio::signal::unix::{SignalKind, signal};
 
 #[derive(Args)]
 pub(crate) struct Serve {
-    /// The name of this node in the configuration; with `replicas` there, the number at the end of
-    /// the host name is enough
+    /// This node's name in the configuration; with `replicas`, it defaults to the replica whose
+    /// number ends the host name
     #[arg(long, env = "KV_NAME")]
     name: Option<String>,
-    /// The configuration of the cluster
+    /// The cluster's configuration file
     #[arg(long, env = "KV_CONFIG", value_name = "FILE", default_value = "cluster.yaml")]
     config: PathBuf,
-    /// For development: create the cluster without `kv bootstrap`. If all nodes lose their disks,
-    /// you get a new, empty cluster without a warning
+    /// Create the cluster without `kv bootstrap`. For development only: if all nodes lose their
+    /// disks, you silently get a new, empty cluster
     #[arg(long, env = "KV_BOOTSTRAP")]
     bootstrap: bool,
 }
@@ -37,7 +37,8 @@ pub(crate) async fn serve(serve: Serve) -> Result<(), Failure> {
     let own = config.node(&name).map_err(|error| Failure::usage(error.to_string()))?;
     let http = own.http.clone();
     let scheme = if config.tls.as_ref().is_some_and(|tls| tls.clients) { "https" } else { "http" };
-    // These block, but nothing else runs yet, and a signal still ends the process at once.
+    // Resolving may block until our name appears in DNS. That is fine: nothing else is running yet,
+    // and a signal still kills the process.
     let resolve = |address: &str| {
         resolve_own(&config.listen_address(address)).map_err(|error| {
             Failure::usage(format!(
@@ -51,14 +52,14 @@ pub(crate) async fn serve(serve: Serve) -> Result<(), Failure> {
     little_raft_cli::raise_file_limit();
     if config.root_token_sha256.is_some() && config.tls.is_none() {
         log::warn!(
-            "the root token protects only the port for clients: without `tls`, anybody who reaches \
-             the port for nodes can act as a node"
+            "the root token only protects the port for clients: without `tls`, anyone who can \
+             reach the port for nodes can pose as a node"
         );
     }
     let database = Database::start(config, &name)
         .await
         .map_err(|error| Failure::other(format!("{name} cannot start: {error}")))?;
-    // On standard output, so that scripts can wait for it.
+    // This goes to standard output rather than the log, so that scripts can wait for it.
     println!("{name} serves clients at {scheme}://{http}/; Ctrl-C ends it");
     if let Err(error) = notify_systemd() {
         log::warn!("cannot tell systemd that the node has started: {error}");
@@ -82,11 +83,11 @@ fn notify_systemd() -> io::Result<()> {
     socket.send_to(b"READY=1", path).map(drop)
 }
 
-/// The name of the node to run. A replica that is no founder is added to the configuration.
+/// Works out which node to run. A replica that is not one of the founders is added to `config`.
 fn choose_node(config: &mut Config, name: Option<String>) -> Result<String, Failure> {
     let ordinal = match (&config.replicas, name) {
         (None, Some(name)) => return Ok(name),
-        (None, None) => return Err(Failure::usage("say with --name which node this is")),
+        (None, None) => return Err(Failure::usage("use --name to say which node to run")),
         (Some(_), None) => little_raft_cli::ordinal()
             .map_err(|error| Failure::usage(format!("{error}; name the node with --name")))?,
         (Some(_), Some(name)) => {
@@ -100,7 +101,7 @@ fn choose_node(config: &mut Config, name: Option<String>) -> Result<String, Fail
     config.add_replica(ordinal).map_err(|error| Failure::usage(error.to_string()))
 }
 
-/// Resolves when this process is asked to stop, which includes the closing of its terminal.
+/// Resolves on Ctrl-C, SIGTERM or SIGHUP, unless SIGHUP is being ignored.
 pub(crate) fn stop_signal() -> Result<impl Future<Output = ()> + Send + 'static, Failure> {
     let shutdown = little_raft_cli::shutdown_signal();
     let mut hangup = match ignores_hangup() {
@@ -116,7 +117,7 @@ pub(crate) fn stop_signal() -> Result<impl Future<Output = ()> + Send + 'static,
     })
 }
 
-/// Whether this process was started with `nohup`, so that it goes on when the terminal is closed.
+/// Whether we were started with `nohup`. Installing a handler for SIGHUP would undo that.
 fn ignores_hangup() -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
@@ -140,7 +141,7 @@ fn load(path: &Path) -> Result<Config, Failure> {
 
 #[derive(Args)]
 pub(crate) struct Inspect {
-    /// A backup, or the directory of one node, such as data/node1
+    /// A backup file, or the data directory of one node, such as data/node1
     path: PathBuf,
 }
 
@@ -157,11 +158,11 @@ pub(crate) fn inspect(output: Output, inspect: &Inspect) -> Result<(), Failure> 
 
 #[derive(Args)]
 pub(crate) struct Recover {
-    /// The directory of one node, such as data/node1
+    /// The data directory of one node, such as data/node1
     dir: PathBuf,
-    /// The backup to write
+    /// The backup file to write
     file: PathBuf,
-    /// Leave out the entry with this log index, and all later ones
+    /// Leave out the log entry at this index and everything after it
     #[arg(long, value_name = "INDEX")]
     before: Option<usize>,
 }

@@ -1,4 +1,8 @@
-//! The API of etcd as JSON: each request becomes a gRPC request, whatever its method is.
+//! etcd's JSON API, under `/v3/`.
+//!
+//! There is no code here for individual methods. We use protobuf reflection to turn the JSON into a
+//! gRPC request, pass that to the same services that gRPC clients reach, and turn the response back
+//! into JSON. A streaming response becomes one JSON object per line.
 
 use crate::api::Client;
 use crate::http::{Response, json_response, response};
@@ -19,10 +23,11 @@ use tonic::codegen::Service;
 use tonic::service::Routes;
 use tonic::{Code, Status};
 
-/// Bytes of a request. In base 64, its bytes are a third more.
+/// The largest JSON request, in bytes. Base64 makes the largest transaction a third bigger, and the
+/// rest is headroom for field names.
 pub(super) const MAX_JSON: usize = 4 << 20;
 
-/// The paths after `/v3/`, with their services and methods.
+/// Maps each path under `/v3/` to its gRPC service and method.
 const PATHS: [(&str, &str); 50] = [
     ("kv/range", "etcdserverpb.KV/Range"),
     ("kv/put", "etcdserverpb.KV/Put"),
@@ -81,7 +86,7 @@ static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
     DescriptorPool::decode(protocols.as_slice()).unwrap_or_default()
 });
 
-/// The methods that clients can call.
+/// All gRPC methods that we serve.
 pub(super) fn grpc_methods() -> Vec<MethodDescriptor> {
     POOL.services().flat_map(|service| service.methods().collect::<Vec<_>>()).collect()
 }
@@ -139,7 +144,7 @@ impl Gateway {
     }
 }
 
-/// The body of a gRPC request. Only a stream has several messages.
+/// Converts JSON to the body of a gRPC request. Only a streaming method takes several messages.
 fn read_messages(method: &MethodDescriptor, json: &[u8]) -> serde_json::Result<Bytes> {
     let json = if matches!(json.trim_ascii(), b"" | b"null") { b"{}" } else { json };
     let most = if method.is_client_streaming() { usize::MAX } else { 1 };
@@ -152,8 +157,9 @@ fn read_messages(method: &MethodDescriptor, json: &[u8]) -> serde_json::Result<B
     Ok(frames.freeze())
 }
 
-/// Removes what etcd ignores: unknown fields, and line breaks in base 64. The option of
-/// `prost_reflect` for unknown fields would also read a misspelled `NOT_EQUAL` as `EQUAL`.
+/// Removes what etcd ignores: unknown fields, and line breaks in base64. `prost_reflect` has an
+/// option to skip unknown fields, but it skips unknown enum values too, and would silently read a
+/// misspelled `NOT_EQUAL` as `EQUAL`.
 fn remove_ignored(value: &mut Value, kind: &Kind) {
     match (value, kind) {
         (Value::Array(list), _) => list.iter_mut().for_each(|entry| remove_ignored(entry, kind)),
@@ -179,7 +185,7 @@ fn grpc_request(
     Ok(request)
 }
 
-/// The messages of a response.
+/// Splits the body of a gRPC response into its messages.
 struct Messages {
     body: Body,
     rest: BytesMut,
@@ -203,7 +209,7 @@ impl Messages {
         }
     }
 
-    /// A message that has arrived as a whole.
+    /// Takes the next message out of the buffer, if all of it has arrived.
     fn take_message(&mut self) -> Option<Bytes> {
         let length = grpc_frame_length(&self.rest)?;
         if self.rest.len() < length {
@@ -211,7 +217,7 @@ impl Messages {
         }
         let frame = self.rest.split_to(length).freeze();
         if self.rest.is_empty() {
-            // A quiet stream must not keep the buffer of its largest message.
+            // Free the buffer, or a quiet stream would hold on to the space of its largest message.
             self.rest = BytesMut::new();
         }
         Some(frame.slice(GRPC_PREFIX..))
@@ -223,7 +229,7 @@ impl Messages {
             .skip_default_fields(true)
             .stringify_64_bit_integers(true);
         let internal =
-            |error: String| Status::internal(format!("the response cannot be written: {error}"));
+            |error: String| Status::internal(format!("cannot encode the response: {error}"));
         let message = DynamicMessage::decode(self.method.output(), message.as_ref())
             .map_err(|error| internal(error.to_string()))?;
         message
@@ -232,7 +238,7 @@ impl Messages {
     }
 }
 
-/// The error in the headers or trailers of a gRPC response.
+/// The error in the headers or trailers of a gRPC response, if there is one.
 fn failed(headers: &HeaderMap) -> Option<Status> {
     Status::from_header_map(headers).filter(|status| status.code() != Code::Ok)
 }
@@ -250,7 +256,7 @@ fn status_code(status: &Status) -> StatusCode {
         Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
         Code::FailedPrecondition => StatusCode::PRECONDITION_FAILED,
         Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,
-        // It may have been done or not.
+        // The request may have taken effect, whereas 503 tells clients that it is safe to retry.
         Code::Unavailable if status.message() == crate::api::TIMED_OUT => {
             StatusCode::GATEWAY_TIMEOUT
         }
@@ -263,7 +269,7 @@ fn error_body(status: &Status) -> Value {
     json!({ "error": status.message(), "code": status.code() as i32, "message": status.message() })
 }
 
-/// An error as JSON.
+/// An HTTP error response, with the JSON body that etcd's clients expect.
 pub(super) fn failure(status: &Status) -> Response {
     let mut response = json_response(&error_body(status));
     *response.status_mut() = status_code(status);

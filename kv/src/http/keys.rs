@@ -1,4 +1,5 @@
-//! `GET`, `PUT` and `DELETE /kv/{key}`, and `POST /command`, for `curl`.
+//! A plain REST interface for `curl`: `GET`, `PUT` and `DELETE /kv/{key}`, and `POST /command`. A
+//! key's revision serves as its `ETag`, so `If-Match` gives you compare-and-swap.
 
 use crate::api::{Client, Server};
 use crate::config::MAX_TRANSACTION;
@@ -27,7 +28,7 @@ struct CommandBody {
     value: String,
 }
 
-/// `POST /command`
+/// `POST /command`, which puts a key given as `{"key": "…", "value": "…"}`.
 pub(super) async fn command(
     server: &Arc<Server>, client: &Client, body: Incoming,
 ) -> Result<Response, Status> {
@@ -70,8 +71,8 @@ pub(super) async fn handle(
     let txn = TxnRequest { compare, success, failure: Vec::new() };
     let TxnResponse { header, succeeded, responses } = server.transact(client, txn).await?;
     if !succeeded {
-        let message = "the condition is not true, so nothing was done; read the key again before \
-                       you decide what to write";
+        let message =
+            "the condition is not true, so nothing was done; read the key again before you retry";
         return Err(Status::failed_precondition(message));
     }
     let response = responses.into_iter().next().and_then(|response| response.response);
@@ -92,8 +93,8 @@ fn etag(revision: i64) -> HeaderValue {
     HeaderValue::try_from(format!("\"{revision}\"")).unwrap_or(HeaderValue::from_static("\"0\""))
 }
 
-/// The condition of a write: `If-Match` with the revision that `ETag` has shown, `If-Match: *` if
-/// the key must exist, or `If-None-Match: *` if it must not.
+/// Turns a write's headers into a compare: `If-Match` with a revision from an `ETag`, `If-Match: *`
+/// if the key must exist, or `If-None-Match: *` if it must not.
 fn condition(headers: &HeaderMap, key: &Bytes) -> Result<Option<Compare>, Status> {
     let text = |name: HeaderName| headers.get(name).map(|value| value.to_str().unwrap_or("?"));
     let (result, revision) = match (text(IF_MATCH), text(IF_NONE_MATCH)) {

@@ -1,4 +1,5 @@
-//! `GET /metrics`, and the metrics of requests. The README lists them.
+//! `GET /metrics`, and the metrics that we record for each request. We use etcd's names, so that
+//! its dashboards and alerts work. The README explains the few whose meaning differs.
 
 use crate::api::Server;
 use crate::http::gateway::grpc_methods;
@@ -16,7 +17,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tonic::Code;
 
-/// A method of gRPC, with its metrics.
+/// The metrics of one gRPC method, registered once so that a request need not look them up.
 pub(super) struct GrpcMethod {
     pub(super) has_request_stream: bool,
     pub(super) received_bytes: Counter,
@@ -24,14 +25,14 @@ pub(super) struct GrpcMethod {
     started: Counter,
     client_requests: Counter,
     succeeded: Counter,
-    /// How a call counts that its client has given up.
+    /// The code that we record when the client gives up on a call.
     abandoned: Code,
     seconds: Histogram,
     labels: Vec<Label>,
     metrics: Metrics,
 }
 
-/// A call of such a method. It counts as handled when this is dropped.
+/// A gRPC call in progress. Dropping it records its duration and its status.
 pub(super) struct GrpcCall {
     method: Arc<GrpcMethod>,
     started: Instant,
@@ -39,7 +40,7 @@ pub(super) struct GrpcCall {
 }
 
 impl GrpcMethod {
-    /// All methods, by their paths.
+    /// All methods, keyed by their request path.
     pub(super) fn all(metrics: &Metrics) -> HashMap<String, Arc<GrpcMethod>> {
         let mut methods = HashMap::new();
         for method in grpc_methods() {
@@ -60,11 +61,13 @@ impl GrpcMethod {
             Label::new("grpc_service", method.parent_service().full_name().to_string()),
             Label::new("grpc_type", kind),
         ];
-        // A stream usually ends so, and a lock may wait as long as it likes.
+        // Cancelling is the normal way to end a stream, or to stop waiting for a lock. For any
+        // other call it means that we were too slow, which should count towards etcd's alerts.
         let is_prompt = kind == "unary" && method.parent_service().package_name() == "etcdserverpb";
         let abandoned = if is_prompt { Code::DeadlineExceeded } else { Code::Cancelled };
         let request_type = if kind == "unary" { "unary" } else { "stream" };
-        // A rate does not show the first increment of a series that begins with it.
+        // Start these series at 0, because Prometheus' `rate` misses the increment that creates
+        // one.
         for code in [Code::Unavailable, abandoned] {
             metrics.scope(|| handled(&labels, code)).increment(0);
         }
@@ -90,7 +93,7 @@ impl GrpcMethod {
 }
 
 fn handled(labels: &[Label], code: Code) -> Counter {
-    // The names are those of gRPC for Go.
+    // Dashboards expect the names that Go's gRPC library uses.
     let name = match code {
         Code::Ok => "OK".to_string(),
         Code::Cancelled => "Canceled".to_string(),
@@ -100,14 +103,14 @@ fn handled(labels: &[Label], code: Code) -> Counter {
 }
 
 impl GrpcCall {
-    /// Notes the status, if these headers or trailers have it.
+    /// Records the call's status, if these headers or trailers carry it.
     pub(super) fn observe_status(&mut self, headers: &HeaderMap) {
         if let Some(code) = headers.get("grpc-status") {
             self.code = Code::from_bytes(code.as_bytes());
         }
     }
 
-    /// Notes a frame of the response.
+    /// Records a frame of the response.
     pub(super) fn observe(&mut self, frame: &Frame<Bytes>) {
         if let Some(data) = frame.data_ref() {
             self.method.sent_bytes.increment(data.len() as u64);
@@ -129,7 +132,7 @@ impl Drop for GrpcCall {
     }
 }
 
-/// Records the time until the response to a request began that is not gRPC.
+/// Records how long a plain HTTP request took until its response started.
 pub(super) fn record_http(
     metrics: &Metrics, route: &'static str, status: StatusCode, time: Duration,
 ) {
@@ -195,7 +198,7 @@ fn set_node_gauges(server: &Server) {
 
 fn set_process_gauges() {
     let process = metrics_process::collector::collect();
-    // A counter of this registry holds no fractions.
+    // This is really a counter, but counters in this registry only hold integers.
     if let Some(seconds) = process.cpu_seconds_total {
         gauge!("process_cpu_seconds_total").set(seconds);
     }

@@ -1,4 +1,9 @@
-//! The port for clients: gRPC, the same as JSON, keys for `curl`, metrics and the page.
+//! The client port, which serves gRPC, the JSON API, REST for `curl`, metrics and the status page.
+//!
+//! `connections` accepts connections and runs HTTP on them. This file routes each request: one that
+//! is gRPC goes to the services in [`crate::api`], and the others are dispatched by their path.
+//! Except for streams, we read a request's whole body here first, because that is where we can make
+//! it wait for the memory budget.
 
 mod body;
 mod connections;
@@ -42,15 +47,15 @@ use tonic::{Code, Status};
 
 pub(crate) type Response = hyper::Response<Body>;
 
-/// In the metrics, the route of all paths that do not exist.
+/// The route label for all paths that do not exist, so that clients cannot create new series.
 const UNKNOWN: &str = "unknown";
-/// The gRPC methods for keys begin with this.
+/// The path prefix of etcd's `KV` service.
 const KEYS_ROUTES: &str = "/etcdserverpb.KV/";
-/// A node answers the gRPC methods that begin with these even if it is no member.
+/// The path prefixes of the gRPC services that a node answers even when it is not a member.
 const OPERATOR_ROUTES: [&str; 2] = ["/kv.Operator/", "/grpc.health."];
-/// The versions of the JSON API. Both are the same.
+/// The path prefixes of the JSON API. Older clients use `/v3beta/`, which behaves the same.
 const JSON_PATHS: [&str; 2] = ["/v3/", "/v3beta/"];
-/// The paths that need no user, and that the port for monitoring serves too.
+/// The paths that need no authentication. The monitoring port serves only these.
 const MONITORING_PATHS: [&str; 6] =
     ["/metrics", "/livez", "/healthz", "/health", "/readyz", "/version"];
 
@@ -62,7 +67,7 @@ enum Audience {
     Monitoring,
 }
 
-/// Answers all requests of a node.
+/// Routes the requests of all connections to a node.
 pub(crate) struct Port {
     server: Arc<Server>,
     grpc: Routes,
@@ -80,17 +85,18 @@ impl Port {
         Port { server, grpc, keys, methods, gateway }
     }
 
-    /// Returns the response, and for gRPC the call that ends with it.
+    /// Answers a request. For gRPC, it also returns the call's metrics, which the caller must keep
+    /// until the response has been sent.
     async fn handle(
         &self, request: hyper::Request<Incoming>, client: &Arc<Client>, audience: Audience,
     ) -> (Response, Option<GrpcCall>) {
         let kind = request.headers().get(CONTENT_TYPE);
-        // Without TLS, no browser speaks HTTP/2. So a page cannot get around the checks of its
-        // origin.
+        // gRPC skips the origin checks. That is safe without TLS, because browsers only speak
+        // HTTP/2 over TLS, so a web page cannot pass its request off as gRPC.
         let is_grpc = request.version() == Version::HTTP_2
             && kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
         if !is_grpc || audience == Audience::Monitoring {
-            // This future is large. Without the box, each gRPC request would copy its space.
+            // This future is large. Unboxed, it would bloat the future of every gRPC request too.
             return (Box::pin(self.handle_http(request, client, audience)).await, None);
         }
         let path = request.uri().path();
@@ -134,7 +140,7 @@ impl Port {
         method.received_bytes.increment(received.bytes.len() as u64);
         let request = hyper::Request::from_parts(parts, Full::new(received.bytes.clone()));
         let Ok(response) = match request.uri().path().starts_with(KEYS_ROUTES) {
-            // Most requests are these. They do not need the router.
+            // Most requests are for keys, so we save them the trip through the router.
             true => self.keys.clone().call(request).await,
             false => self.grpc.clone().call(request).await,
         };
@@ -157,7 +163,7 @@ impl Port {
             None => self.handle_path(&parts, body, client).await,
         };
         let mut response = response.unwrap_or_else(|status| gateway::failure(&status));
-        // A value may contain HTML from a client. Browsers must not show it as a page.
+        // A client can store HTML in a value, and a browser must never render that as our page.
         response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
         let registry = self.server.database.metrics();
         metrics::record_http(registry, route, response.status(), started.elapsed());
@@ -187,7 +193,7 @@ impl Port {
         }
     }
 
-    /// Returns the name of the route, and the response.
+    /// Dispatches a request by its path. Also returns the route's label for the metrics.
     async fn handle_path(
         &self, parts: &Parts, body: Incoming, client: &Arc<Client>,
     ) -> (&'static str, Result<Response, Status>) {
@@ -208,7 +214,7 @@ impl Port {
             "/command" => ("/command", "POST"),
             "/cluster/status" => ("/cluster/status", "GET"),
             _ => {
-                let message = format!("there is nothing at {path}; the README of kv has a list");
+                let message = format!("there is nothing at {path}; kv's README lists the paths");
                 return (UNKNOWN, Err(Status::not_found(message)));
             }
         };
@@ -236,12 +242,12 @@ impl Port {
         self.server.unless_cut_off(client, self.gateway.handle(call, client, &received.bytes)).await
     }
 
-    /// `GET /cluster/status`: the status of each member as it reports it, or null if it does not
-    /// answer.
+    /// `GET /cluster/status`, which feeds the status page. It has each member's own status, or null
+    /// for a member that does not answer.
     async fn cluster_status(&self, client: &Client) -> Result<Response, Status> {
         let database = &self.server.database;
-        // Without a current store we cannot tell who may ask. The page then shows this error, which
-        // says why the node serves nothing.
+        // Without a current store we cannot check permissions. The page shows this error instead,
+        // which explains why the node cannot serve.
         let store = database.store().map_err(|_| self.server.cannot_serve())?;
         store.access().check_user(&client.caller)?;
         let revision = store.revision();
@@ -276,14 +282,14 @@ fn json_response(value: &impl Serialize) -> Response {
 }
 
 fn wrong_method(needed: &'static str) -> Response {
-    let status = Status::new(Code::Unimplemented, format!("send {needed}"));
+    let status = Status::new(Code::Unimplemented, format!("this path only accepts {needed}"));
     let mut response = gateway::failure(&status);
     *response.status_mut() = StatusCode::METHOD_NOT_ALLOWED;
     response.headers_mut().insert(hyper::header::ALLOW, HeaderValue::from_static(needed));
     response
 }
 
-/// The page. It may load nothing from elsewhere.
+/// The status page. Its content security policy forbids loading anything from other sites.
 fn page() -> Response {
     const POLICY: &str = "default-src 'none'; script-src 'unsafe-inline'; style-src \
                           'unsafe-inline'; img-src data:; connect-src 'self'; base-uri 'none'; \

@@ -1,15 +1,15 @@
-//! A connection through which a short response leaves with one write.
+//! Makes a short gRPC response go out in a single write.
 //!
-//! If a connection can write several buffers at once, the crate `h2` sends a body of 256 bytes or
-//! more first, and the status after it in a second packet. If it cannot, that happens only from
-//! 1,024 bytes on.
+//! On a connection that supports vectored writes, `h2` sends a body of 256 bytes or more on its
+//! own, and the trailers in a second packet. Without vectored writes, it copies bodies of up to
+//! 1,024 bytes into its buffer, and sends everything together. So we hide that support from it.
 
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// A stream that can write only one buffer at a time.
+/// Wraps a stream, and passes on everything except vectored writes.
 pub(super) struct OneWrite<S> {
     pub(super) stream: S,
 }

@@ -1,4 +1,9 @@
-//! Refuses requests that a page of another site sends through the browser of a user.
+//! Stops other web sites from using a visitor's browser to reach a node.
+//!
+//! A developer runs `kv demo` and then opens some page, whose script sends requests to
+//! `127.0.0.1:2379`. The browser will not show it the responses, but a write would still happen, so
+//! we check `Origin`. With DNS rebinding, the page can even make its own host name resolve to our
+//! address and read the responses too, so we also check `Host`.
 
 use crate::config::{Config, without_port};
 use hyper::Method;
@@ -11,17 +16,16 @@ fn text(parts: &Parts, name: HeaderName) -> Option<&str> {
     parts.headers.get(name).and_then(|value| value.to_str().ok())
 }
 
-/// Checks any request.
+/// Checks both the host name and the origin of a request.
 pub(super) fn check(parts: &Parts, config: &Config) -> Result<(), Status> {
-    // In HTTP/2, the name of the host is a part of the address.
+    // HTTP/2 carries the host name in the URI rather than in a header.
     let authority = parts.uri.authority().map(|authority| authority.as_str());
     let host = authority.or(text(parts, HOST)).unwrap_or_default();
-    // With DNS rebinding, a page of another site can reach this node under its own name. But it has
-    // no token.
+    // With a root token, DNS rebinding gains an attacker nothing, so any host name will do.
     if config.root_token_sha256.is_none() && !is_known_host(host, config) {
         let message = format!(
-            "this node is not known as {host:?}; use its address in the configuration or its IP \
-             address, or protect the cluster with tokens, see `kv init --help`"
+            "this node is not known as {host:?}; use its configured address or its IP address, \
+             or protect the cluster with a root token (see `kv init --help`)"
         );
         return Err(Status::permission_denied(message));
     }
@@ -35,14 +39,14 @@ pub(super) fn check(parts: &Parts, config: &Config) -> Result<(), Status> {
     Ok(())
 }
 
-/// Checks a request with the method POST. Only browsers send an origin with it, and they always do.
-/// So other clients can use any name for the node.
+/// Checks a POST request, but only if it comes from a browser. Browsers always send `Origin` with a
+/// POST and other clients do not, so those can reach the node under any name.
 pub(super) fn check_page(parts: &Parts, config: &Config) -> Result<(), Status> {
     if parts.headers.contains_key(ORIGIN) { check(parts, config) } else { Ok(()) }
 }
 
-/// Whether another site cannot have this name: it is an IP address, a name without a domain, or
-/// that of a node.
+/// Whether `host` is a name that no other site can have: an IP address, a name without a domain, or
+/// the configured name of a node.
 fn is_known_host(host: &str, config: &Config) -> bool {
     let name = without_port(host);
     let is_ip = name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();

@@ -5,10 +5,10 @@
 //! would fail. etcd simply exits in those states. We cannot close the port, because `kv bootstrap`,
 //! `kv status`, the health checks and the page need it most at exactly that time.
 //!
-//! What tells them apart is who speaks first. A client that balances its load only counts a connection
-//! as ready once the server has sent its HTTP/2 settings, and sends no request before that. All the
-//! others send their request straight away. So a node that cannot serve says nothing until it has seen
-//! a request, and closes the connection if none comes.
+//! We can tell the two kinds of client apart by who speaks first. A load-balancing client only
+//! considers a connection ready once the server has sent its HTTP/2 settings, and sends no request
+//! until then. All other clients send their request straight away. So a node that cannot serve says
+//! nothing until it has seen a request, and closes the connection if none comes.
 
 use std::io;
 use std::time::Duration;
@@ -17,20 +17,21 @@ use tokio::time::timeout;
 
 /// What every HTTP/2 client sends first (RFC 9113, section 3.4).
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-/// A frame begins with three bytes for its length, one for its type, and five more.
+/// An HTTP/2 frame header has three bytes of length, one of type, and five that we do not need.
 const FRAME_HEADER: usize = 9;
 /// The type of the frame that begins a request.
 const HEADERS: u8 = 1;
 /// How long we wait for a request. It is sent right behind the preface, so this is generous.
 const MAX_WAIT: Duration = Duration::from_secs(2);
-/// Before its first request, a client sends some settings, which take far fewer bytes than this.
+/// How much we read while looking for a request. Only a few short frames of settings come first.
 const MAX_BYTES: usize = 4096;
 
-/// Reads until a request begins or `can_serve` resolves, and returns all bytes that were read.
+/// Reads until a request starts or `can_serve` resolves. Returns the bytes that it read, which the
+/// caller must replay to the HTTP server.
 pub(super) async fn wait_for_request(
     stream: &mut (impl AsyncRead + Unpin), can_serve: impl Future<Output = ()>,
 ) -> io::Result<Vec<u8>> {
-    let refused = || io::Error::other("it sent no request, and this node cannot serve");
+    let refused = || io::Error::other("the client sent no request, and this node cannot serve");
     let mut bytes = Vec::with_capacity(MAX_BYTES);
     let reading = async {
         while !has_request(&bytes) {
@@ -50,7 +51,7 @@ pub(super) async fn wait_for_request(
 /// Whether the first bytes of a connection include the beginning of a request.
 fn has_request(bytes: &[u8]) -> bool {
     let Some(mut frames) = bytes.strip_prefix(PREFACE) else {
-        // Whatever does not begin like HTTP/2 is a request of HTTP/1.
+        // Anything that does not start like HTTP/2 must be an HTTP/1 request.
         return !PREFACE.starts_with(bytes);
     };
     while let Some(&[high, middle, low, kind, ..]) = frames.first_chunk::<FRAME_HEADER>() {

@@ -1,5 +1,5 @@
-//! The API of etcd over real connections: what the recorded scenarios do not show, because it needs
-//! several nodes, or differs from etcd on purpose.
+//! Tests etcd's API over real connections. These are the cases that the recorded scenarios cannot
+//! cover, because they need several nodes, or because we differ from etcd on purpose.
 
 use crate::common::{Cluster, TIMEOUT, eventually};
 use futures_util::{StreamExt, stream};
@@ -67,7 +67,7 @@ async fn a_header_names_no_revision_whose_events_have_yet_to_come() {
 
 #[tokio::test]
 async fn a_client_that_stays_at_a_follower_sees_its_own_writes() {
-    // A long timeout, so that the follower is patient on a busy machine.
+    // The timeout is long so that the follower keeps waiting even on a busy machine.
     let timeouts = (Duration::from_secs(2), Duration::from_secs(3));
     let cluster = Cluster::start_with(3, |config| config.election_timeout = timeouts).await;
     let follower = connect(&cluster, (cluster.leader().await + 1) % 3).await;
@@ -93,7 +93,7 @@ async fn an_observer_sees_all_that_a_leader_proclaims() {
     let mut leader = client.campaign(campaign).await.unwrap().into_inner().leader.unwrap();
     let mut values = client.observe(LeaderRequest { name: "e".into() }).await.unwrap().into_inner();
     next(&mut values).await;
-    // The key keeps its lease, although these requests do not name it.
+    // The key keeps its lease even though these requests do not name it.
     let lease = std::mem::take(&mut leader.lease);
     let change = LeaderChange { leader: Some(leader), value: "news".into() };
     let proclaim = async |_| client.clone().proclaim(change.clone()).await.unwrap();
@@ -113,7 +113,7 @@ async fn progress_comes_after_everything_that_it_promises() {
         writer.put(put("a", 0)).await.unwrap();
     }
     for index in 0..3 {
-        // After this, the node has everything.
+        // A linearizable read makes the node catch up.
         cluster.get(index, "/kv/a").await.ok();
         let create = WatchCreateRequest {
             key: "a".into(),
@@ -214,7 +214,7 @@ async fn a_lock_without_a_lease_is_held_while_its_client_is_connected() {
     let left = leases.lease_time_to_live(query).await.unwrap().into_inner().ttl;
     assert!(left <= least + 1, "the lease of a lock that was given back was renewed: {left} s");
 
-    // A client that does not wait any more leaves the queue.
+    // A client that stops waiting leaves the queue.
     let waiting = connect(&cluster, 0).await;
     let lock_again = async || LockClient::new(waiting.clone()).lock(lock.clone()).await;
     assert!(timeout(Duration::from_millis(300), lock_again()).await.is_err());
@@ -234,8 +234,8 @@ async fn grant(node: &Channel) -> i64 {
     LeaseClient::new(node.clone()).lease_grant(lease).await.unwrap().into_inner().id
 }
 
-/// Asks for the lock `door`, and gives up after so many milliseconds. Returns its key, if there was
-/// a response.
+/// Requests the lock `door`, with a timeout in milliseconds. Returns the lock's key if the call
+/// succeeded in time.
 async fn try_lock(node: &Channel, lease: i64, milliseconds: u64) -> Option<bytes::Bytes> {
     let mut client = LockClient::new(node.clone());
     let asking = client.lock(LockRequest { name: "door".into(), lease });
@@ -243,7 +243,7 @@ async fn try_lock(node: &Channel, lease: i64, milliseconds: u64) -> Option<bytes
     Some(response.unwrap().into_inner().key)
 }
 
-/// The leases of those that hold the lock `door`, or wait for it.
+/// The leases of the clients that hold the lock `door` or are waiting for it.
 async fn queue(node: &Channel) -> Vec<i64> {
     let keys =
         RangeRequest { key: "door/".into(), range_end: "door0".into(), ..Default::default() };
@@ -325,7 +325,7 @@ async fn renewals_of_one_stream_do_not_wait_for_each_other() {
 #[tokio::test]
 async fn a_node_that_may_be_behind_does_not_decide_who_is_root() {
     let mut cluster = Cluster::start(3).await;
-    // The others may have begun to ask for users meanwhile.
+    // The other nodes may have enabled authentication in the meantime.
     cluster.kill(1).await;
     cluster.kill(2).await;
     let response = cluster.post(0, "/v3/cluster/member/promote", r#"{"ID": 9}"#).await;
@@ -381,12 +381,12 @@ async fn streams_end_when_a_node_stops_and_when_it_has_lost_the_others() {
     let mut client = ElectionClient::new(connect(&cluster, leader).await);
     let observing = client.observe(LeaderRequest { name: "e".into() }).await.unwrap().into_inner();
     cluster.stop(leader).await;
-    // Only after this code do the clients of etcd go on at another node.
+    // This is the only code that makes etcd's clients try another node.
     assert_eq!(end_of(watching).await, Code::Unavailable);
     assert_eq!(end_of(renewing).await, Code::Unavailable);
     assert_eq!(end_of(observing).await, Code::Unavailable);
 
-    // There is hardly a moment without a leader.
+    // Leadership is handed over, so the cluster is hardly ever without a leader.
     let other = (leader + 1) % 3;
     let node = connect(&cluster, other).await;
     KvClient::new(node.clone()).put(put("a", 0)).await.unwrap();
@@ -450,7 +450,7 @@ async fn large_writes_that_arrive_together_are_done() {
         let write = PutRequest { value: value.clone(), ..put(&number.to_string(), 0) };
         async move { client.put(write).await }
     });
-    // Together they have more than fits into one call of the node.
+    // Together, these writes are too large for a single call to the node.
     for response in futures_util::future::join_all(writes).await {
         response.unwrap();
     }

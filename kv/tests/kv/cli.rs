@@ -1,4 +1,4 @@
-//! The program as users run it: what it prints, and how it ends.
+//! Runs the `kv` program as a user would, and checks its output and exit codes.
 
 use crate::common::processes::Processes;
 use crate::common::{eventually, send};
@@ -27,7 +27,7 @@ pub(crate) fn program(nodes: &str) -> Command {
 fn finish(command: &mut Command, input: &[u8]) -> Ran {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().unwrap();
-    // The program may end without reading its input.
+    // The program may exit without reading its input.
     let _ = child.stdin.take().unwrap().write_all(input);
     let output = child.wait_with_output().unwrap();
     let text = |bytes| String::from_utf8(bytes).unwrap();
@@ -72,8 +72,9 @@ async fn keys_locks_and_elections() {
         finish(program(nodes).env("http_proxy", "http://127.0.0.1:9").args(["get", "fruit"]), b"");
     proxied.prints("apple");
 
-    // One program at a time. Each notes when it begins and ends. The leases are long, because on a
-    // busy machine the default of ten seconds can run out, and then the program is rightly stopped.
+    // Only one program may run at a time, so each records when it starts and finishes. The leases
+    // are long because the default of ten seconds can run out on a busy machine, and the program
+    // would then rightly be stopped.
     let notes = cluster.dir.path().join("notes");
     let script = format!(
         "echo begin >> {0}; sleep 0.2; echo end ${{KV_KEY%/*}} >> {0}; exit 7",
@@ -101,7 +102,7 @@ async fn keys_locks_and_elections() {
 #[tokio::test]
 async fn without_a_majority_commands_say_that_nothing_was_done() {
     let mut cluster = Processes::start(3, "").await;
-    // The leader last: otherwise node 1 could become the leader before it is alone.
+    // Stop the leader last, or node 1 could be elected before it is alone.
     let status = send(&cluster.http[0], "GET", "/readyz", &[], "").await.json();
     let last = if status["leader"] == "node2" { 1 } else { 2 };
     cluster.kill(3 - last);
@@ -123,8 +124,8 @@ async fn without_a_majority_commands_say_that_nothing_was_done() {
 
 #[tokio::test]
 async fn writes_survive_a_leader_that_is_paused() {
-    // A request could wait for a minute. It must not, because another node leads after a second or
-    // two.
+    // The timeout would let a request wait for a minute, but it should not have to, because another
+    // node takes over within a second or two.
     let settings = "request_timeout_milliseconds: 60000\n";
     let cluster = Processes::start(3, settings).await;
     let ready = send(&cluster.http[0], "GET", "/readyz", &[], "").await.json();
@@ -165,7 +166,7 @@ async fn a_closed_terminal_stops_a_node_in_order() {
         u64::from_str_radix(ignored.trim(), 16).unwrap() & 1 == 1
     }
     let mut cluster = Processes::start(1, "").await;
-    // These tests may run with `nohup` themselves.
+    // These tests may themselves be running under `nohup`.
     if !ignores_hangup("self") {
         cluster.signal(0, "-HUP");
         assert_eq!(cluster.wait(0), Some(0));
@@ -208,7 +209,7 @@ async fn members_come_and_go_and_a_backup_begins_a_new_cluster() {
     let status = run(&nodes, &["status"]).out;
     assert!(!status.contains("node3"), "it is forgotten: {status}");
 
-    // Other machines, and one of the nodes that was not in the first configuration.
+    // Use other hosts, and a node that was not in the original configuration.
     let mut other = Processes::prepare(3, "");
     other.spawn_all();
     let restore = ["bootstrap", "--from", backup];
@@ -293,7 +294,7 @@ async fn systemd_is_told_when_the_node_has_started() {
     assert_eq!(&message[..length], b"READY=1");
 }
 
-/// One node with the keys `a0000` to `a2099`, whose values have 300 bytes.
+/// Starts one node with the keys `a0000` to `a2099`, each with a 300-byte value.
 async fn with_many_keys() -> Processes {
     let cluster = Processes::start(1, "").await;
     for first in (0..2100).step_by(100) {

@@ -1,4 +1,4 @@
-//! The configuration: its defaults, its options, and errors that name the line.
+//! Tests the configuration's defaults and options, and that errors point to the right line.
 
 use kv::config::{Config, Limits};
 use std::path::Path;
@@ -79,7 +79,8 @@ fn paths_are_relative_to_the_dir_of_the_file() {
     assert_eq!(Config::load(&file).unwrap().data_directory, Path::new("/var/lib/kv"));
 }
 
-/// Checks that a text is refused, with this line and a reason that contains this text.
+/// Asserts that a configuration is rejected at the given line, with a reason that contains the
+/// given text.
 #[track_caller]
 fn refused(text: &str, line: u64, reason: &str) {
     let error = Config::parse(text).expect_err(reason);

@@ -1,5 +1,5 @@
-//! The responses of a cluster are those of etcd, as the scenarios in `conformance` have recorded
-//! them. Without Python, or its packages for gRPC, this test is skipped.
+//! Checks that a cluster gives the responses that were recorded from etcd in `conformance`. The
+//! test is skipped if Python or its gRPC packages are missing.
 
 use crate::common::processes::Processes;
 use std::process::Output;
@@ -10,7 +10,7 @@ async fn run_script(arguments: &[&str]) -> Option<Output> {
     Command::new("bash").arg(script).args(arguments).output().await.ok()
 }
 
-/// Plays all scenarios at a node.
+/// Runs all scenarios against one node.
 async fn play(address: &str) {
     let output = run_script(&["check", "--endpoint", address]).await.unwrap();
     let text = String::from_utf8_lossy(&output.stdout);
@@ -26,7 +26,7 @@ async fn the_responses_are_those_of_etcd() {
     let mut cluster = Processes::start(3, "").await;
     cluster.make_first_lead().await;
     play(&cluster.http[0]).await;
-    // The same at a follower, whose leader is killed meanwhile.
+    // Run them again at a follower, and kill the leader along the way.
     let follower = cluster.http[1].clone();
     let revision = async || {
         let status =

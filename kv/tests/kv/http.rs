@@ -1,4 +1,4 @@
-//! What is served beside gRPC, over real connections: keys for `curl`, and JSON.
+//! Tests the REST and JSON interfaces over real connections.
 
 use crate::common::{Cluster, HttpResponse, eventually, send};
 use bytes::Bytes;
@@ -82,7 +82,7 @@ async fn wrong_paths_methods_and_hosts_are_refused() {
         send(cluster.address(0), "PUT", "/kv/a", headers, "x").await
     };
     put(&[("origin", "http://evil.example")]).await.is(403, "may not write here");
-    // With DNS rebinding, the name of another site leads to this node.
+    // With DNS rebinding, another site's name resolves to this node.
     let rebound = [("host", "evil.example:2379"), ("origin", "http://evil.example:2379")];
     put(&rebound).await.is(403, "is not known as");
     put(&rebound[..1]).await.is(403, "is not known as");
@@ -110,7 +110,7 @@ async fn without_a_majority_clients_soon_learn_that_nothing_was_done() {
         cluster.get(0, "/kv/a?consistency=stale").await.status == 200
     })
     .await;
-    // The leader last: otherwise node 1 could become the leader before it is alone.
+    // Stop the leader last, or node 1 could be elected before it is alone.
     let last = if cluster.leader().await == 1 { 1 } else { 2 };
     cluster.kill(3 - last).await;
     cluster.kill(last).await;
@@ -138,12 +138,12 @@ async fn a_token_permits_only_its_keys() {
     };
     cluster.get(0, "/kv/a").await.is(400, "user name is empty");
     cluster.get(0, "/healthz").await.ok();
-    // `etcdctl` asks for these without its user.
+    // `etcdctl` asks for these without logging in.
     cluster.post(0, "/v3/cluster/member/list", "{}").await.ok();
     cluster.post(0, "/v3/maintenance/status", "{}").await.ok();
     ask("wrong", "GET", "/kv/a", "").await.is(401, "invalid auth token");
     manage("role/add", json!({ "name": "shop" })).await;
-    // `price/` to `price0`, and in two parts `shop/` to `shop0`.
+    // Grant `price/` to `price0` as one range, and `shop/` to `shop0` as two.
     for (kind, key, end) in [
         ("READ", "cHJpY2Uv", "cHJpY2Uw"),
         ("READWRITE", "c2hvcC8=", "c2hvcC9t"),
@@ -174,7 +174,7 @@ async fn a_token_permits_only_its_keys() {
     {
         ask(ann, "POST", &format!("/v3/{path}"), "{}").await.is(403, "permission denied");
     }
-    // Ending a lease deletes its keys.
+    // Revoking a lease deletes its keys.
     ask(ROOT, "POST", "/v3/lease/grant", "{\"ID\":7,\"TTL\":100}").await.ok();
     ask(ROOT, "POST", "/v3/kv/put", "{\"key\":\"c2VjcmV0\",\"lease\":7}").await.ok();
     ask(ann, "POST", "/v3/lease/revoke", "{\"ID\":7}").await.is(403, "permission denied");

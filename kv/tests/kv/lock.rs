@@ -1,4 +1,4 @@
-//! A program that `kv lock` has started never outlives the lock.
+//! Checks that a program started by `kv lock` never outlives the lock.
 
 use crate::cli::{program, run};
 use crate::common::eventually;
@@ -6,7 +6,8 @@ use crate::common::processes::Processes;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-/// `kv lock` with a program that ignores SIGTERM, and whose child has left its session.
+/// A `kv lock` whose program is hard to kill: it ignores SIGTERM, and its child has left its
+/// session.
 struct Holder {
     lock: Child,
     guard: String,
@@ -71,7 +72,7 @@ async fn the_program_has_ended_when_the_next_one_begins() {
 #[tokio::test]
 async fn the_program_ends_when_somebody_deletes_the_key() {
     let cluster = Processes::start(1, "").await;
-    // No renewal comes in time to notice it.
+    // The next renewal is too far off to be what notices the loss.
     let mut holder = Holder::start(&cluster, "deploy", "86400").await;
     assert!(!holder.has_ended());
     assert_eq!(run(&cluster.addresses(), &["del", &holder.key]).code, 0);

@@ -1,4 +1,4 @@
-//! All tests of kv, in one program, because each program takes long to link.
+//! All of kv's integration tests. They share one binary, because linking is slow.
 
 mod api;
 mod cli;

@@ -1,4 +1,5 @@
-//! What operators and Kubernetes need beside keys: health, metrics, alarms, members and limits.
+//! Tests what operators and Kubernetes need besides keys: health, metrics, alarms, members and
+//! limits.
 
 use crate::api::{connect, next, put, watch};
 use crate::common::{Cluster, TIMEOUT, eventually, node_config, send};
@@ -74,7 +75,7 @@ async fn the_port_for_monitoring_has_the_metrics_of_etcd_and_no_keys() {
 
 #[tokio::test]
 async fn a_write_that_its_client_gives_up_counts_as_failed() {
-    // No election ends the wait of the write.
+    // Make sure that no election cuts the write's wait short.
     let timeouts = (Duration::from_secs(3), Duration::from_secs(4));
     let mut cluster = Cluster::start_with(2, |config| config.election_timeout = timeouts).await;
     cluster.put(0, "/kv/a", "").await.ok();
@@ -126,7 +127,7 @@ async fn a_learner_is_added_before_it_runs() {
     assert_eq!(added["member"], json!({ "ID": "2", "peerURLs": [url], "isLearner": true }));
     change(&cluster, "add", add).await.is(412, "Peer URLs already exists");
     change(&cluster, "promote", json!({ "ID": 2 })).await.is(412, "in sync with leader");
-    // One that never runs can be removed again.
+    // A member that never starts can be removed again.
     change(&cluster, "add", json!({ "peerURLs": ["http://127.0.0.1:9"] })).await.ok();
     change(&cluster, "remove", json!({ "ID": 3 })).await.ok();
 
@@ -195,7 +196,7 @@ async fn a_write_gets_a_response_that_is_larger_than_expected() {
 
 #[tokio::test]
 async fn requests_that_never_end_cost_their_connections_and_nothing_else() {
-    // The share for requests has capacity for two of them.
+    // The budget's share for requests has room for two of these.
     let cluster = Cluster::start_with(1, |config| config.limits.memory_bytes = 32 << 20).await;
     let start = "PUT /kv/a HTTP/1.1\r\nhost: localhost\r\ncontent-length: 2000000\r\n\r\n";
     let mut unfinished = Vec::new();
@@ -220,7 +221,7 @@ async fn silent_connections_to_the_port_for_nodes_are_limited() {
     for _ in 0..100 {
         silent.push(TcpStream::connect(&cluster.config.nodes[0].raft).await.unwrap());
     }
-    // The other node gets in all the same.
+    // The other node joins regardless.
     cluster.kill(1).await;
     cluster.run(1).await;
     eventually("a write", async || cluster.put(0, "/kv/a", "").await.status == 200).await;
@@ -258,7 +259,7 @@ async fn a_member_is_given_its_new_address_before_it_moves_there() {
         cluster.database(0).node_status().unwrap().members[&3].address == address
     })
     .await;
-    // The quorum needs it now.
+    // From here on, there is no quorum without this node.
     cluster.kill(1).await;
     eventually("a write", async || cluster.put(2, "/kv/a", "").await.status == 200).await;
     cluster.end().await;
@@ -294,7 +295,8 @@ async fn a_removed_node_ends_its_streams_and_does_not_greet_new_clients() {
 
 #[tokio::test]
 async fn a_renewal_at_a_leader_that_is_cut_off_fails_before_that_steps_down() {
-    // The leader steps down after three of the longest timeouts, and the renewal waits for one.
+    // The leader takes three maximum election timeouts to step down, but the renewal only waits for
+    // one.
     let timeouts = (Duration::from_secs(1), Duration::from_secs(4));
     let mut cluster = Cluster::start_with(2, |config| config.election_timeout = timeouts).await;
     let leader = cluster.leader().await;
@@ -333,7 +335,7 @@ async fn a_client_that_requires_a_leader_gets_nothing_without_one() {
 #[tokio::test]
 async fn a_backup_that_requires_a_leader_ends_without_one() {
     let mut cluster = Cluster::start(2).await;
-    // More than the buffers of a connection take.
+    // More data than a connection can buffer.
     for number in 0..8 {
         cluster.put(0, &format!("/kv/{number}"), &"x".repeat(1_000_000)).await.ok();
     }
@@ -358,7 +360,7 @@ async fn large_values_do_not_let_a_read_go_through_the_store_many_times() {
     for number in 0..10 {
         cluster.put(0, &format!("/kv/a{number}"), &"x".repeat(1_000_000)).await.ok();
     }
-    // The keys from "a" to "b", of which only the one with the smallest value is returned.
+    // Scans the keys from "a" to "b", but only returns the one with the smallest value.
     let range = json!({ "key": "YQ==", "range_end": "Yg==", "sort_target": "VALUE", "limit": 1 });
     let sorts = |count| json!({ "success": vec![json!({ "request_range": range }); count] });
     cluster.post(0, "/v3/kv/txn", &sorts(2).to_string()).await.ok();

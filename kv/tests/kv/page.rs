@@ -1,10 +1,10 @@
-//! The page in a browser. Without chromium, this test is skipped.
+//! Loads the status page in a browser. The test is skipped if Chromium is missing.
 
 use crate::common::{Cluster, eventually};
 use std::process::Stdio;
 use tokio::process::Command;
 
-/// The page as a browser shows it after some seconds.
+/// The page as the browser shows it after a few seconds.
 async fn show(address: &str) -> Option<String> {
     let profile = tempfile::tempdir().unwrap();
     let mut command = Command::new("chromium");

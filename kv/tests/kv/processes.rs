@@ -1,9 +1,9 @@
-//! Clusters of processes under load, while nodes are killed, paused, partitioned, replaced, and run
-//! out of disk. What the clients saw must be linearizable, and nothing that was acknowledged may be
-//! lost.
+//! Runs clusters of real processes under load, while nodes are killed, paused, partitioned,
+//! replaced, or run out of disk. The history that the clients saw must be linearizable, and no
+//! acknowledged write may be lost.
 //!
-//! `SOAK_SECONDS` (10) and `SOAK_NODES` (3) make it longer and larger. `SOAK_SEED`
-//! repeats the decisions of a run.
+//! Set `SOAK_SECONDS` (default 10) and `SOAK_NODES` (default 3) for a longer or larger run, and
+//! `SOAK_SEED` to repeat the random choices of an earlier one.
 
 use crate::common::processes::Processes;
 use crate::common::proxy::Line;
@@ -29,7 +29,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 const SETTINGS: &str = "heartbeat_milliseconds: 50\nelection_timeout_milliseconds: [300, 600]\n\
                         request_timeout_milliseconds: 1500\n";
 
-/// What a client does with a key, and what it learns.
+/// An operation on a key, together with its result.
 #[derive(Clone, Debug, PartialEq)]
 enum Operation {
     /// The value that was found.
@@ -38,11 +38,11 @@ enum Operation {
     Delete {
         existed: Option<bool>,
     },
-    /// Puts a value if the key does not exist, and learns whether that was so.
+    /// Puts a value if the key does not exist, and reports whether it did so.
     Create(u64, Option<bool>),
 }
 
-/// A key.
+/// The sequential model of one key.
 struct Register;
 
 impl Model for Register {
@@ -76,7 +76,7 @@ impl Model for Register {
 /// The outcome of a request.
 enum Outcome {
     Done(Operation),
-    /// It certainly had no effect.
+    /// The request certainly had no effect.
     NotDone,
     Unknown,
 }
@@ -85,9 +85,9 @@ enum Outcome {
 #[derive(Clone)]
 struct Shared {
     started: Instant,
-    /// The nodes that they ask.
+    /// The nodes that the clients talk to.
     http: Arc<Mutex<Vec<String>>>,
-    /// Their calls for each key.
+    /// The history of calls for each key.
     history: Arc<Mutex<BTreeMap<usize, Vec<Call<Operation>>>>>,
     is_over: Arc<AtomicBool>,
 }
@@ -163,7 +163,7 @@ impl Client {
     }
 }
 
-/// The outcome that a response stands for.
+/// Classifies a response.
 fn understand(wanted: &Operation, response: &HttpResponse) -> Outcome {
     let operation = match (response.status.as_u16(), wanted) {
         (200, Operation::Get(_)) => Operation::Get(Some(response.text().parse().unwrap())),
@@ -180,7 +180,7 @@ fn understand(wanted: &Operation, response: &HttpResponse) -> Outcome {
     Outcome::Done(operation)
 }
 
-/// Clients at work.
+/// A set of running clients.
 struct Load {
     shared: Shared,
     clients: Vec<tokio::task::JoinHandle<usize>>,
@@ -203,7 +203,7 @@ impl Load {
         Load { shared, clients }
     }
 
-    /// Ends the clients, reads every key once more at every node, and checks everything.
+    /// Stops the clients, reads every key once more at every node, and checks the whole history.
     async fn finish(self, processes: &Processes) {
         self.shared.is_over.store(true, Ordering::Relaxed);
         let mut answered = 0;
@@ -252,7 +252,7 @@ fn seed() -> u64 {
     seed
 }
 
-/// Causes one fault, and ends it again.
+/// Injects one fault, and then heals it.
 async fn cause_fault(processes: &mut Processes, random: &mut StdRng) {
     let nodes = processes.http.len();
     let first = random.random_range(0..nodes);
@@ -281,7 +281,7 @@ async fn cause_fault(processes: &mut Processes, random: &mut StdRng) {
         7..9 => {
             let to = json!({ "targetID": random.random_range(1..=nodes) }).to_string();
             let path = "/v3/maintenance/transfer-leadership";
-            // It may fail for many reasons.
+            // This may fail for many legitimate reasons.
             let _ = try_send(&processes.http[first], "POST", path, &[], to, CALL_TIMEOUT).await;
         }
         9..13 => {
@@ -336,7 +336,7 @@ async fn a_leader_that_is_partitioned_answers_no_read_with_old_data() {
 
 #[tokio::test]
 async fn a_reply_of_the_leader_that_got_lost_is_asked_for_again() {
-    // No election and no timeout may help.
+    // Make sure that neither an election nor a timeout comes to the rescue.
     let settings =
         "election_timeout_milliseconds: [8000, 9000]\nrequest_timeout_milliseconds: 600000\n";
     let processes = Processes::start_with_proxies(3, settings).await;
@@ -348,7 +348,7 @@ async fn a_reply_of_the_leader_that_got_lost_is_asked_for_again() {
     let repair = async {
         let is_done = async || send(leader, "GET", "/kv/a", &[], "").await.status == 200;
         eventually("the leader has done the write", is_done).await;
-        // The reply gets lost with the stream.
+        // The reply is lost along with the stream.
         line.send_replace(Line::IsBroken);
         processes.wait_until_writable(0).await;
         line.send_replace(Line::Works);
@@ -373,13 +373,13 @@ async fn every_process_is_replaced_under_load() {
         let remove = json!({ "ID": round + 1 }).to_string();
         for (path, change) in [("add", add), ("remove", remove)] {
             let path = format!("/v3/cluster/member/{path}");
-            // A change that was interrupted continues when it is asked for again.
+            // Repeating an interrupted change resumes it.
             eventually("the change", async || {
                 let http = &processes.http[round + 1];
                 let response = try_send(http, "POST", &path, &[], &change, TIMEOUT / 6).await;
                 let response = response.map(|response| (response.status.as_u16(), response.text()));
                 eprintln!("{response:?}");
-                // 404: an attempt without a response has removed the node.
+                // A 404 means that an earlier attempt removed the node, but its response was lost.
                 response.is_ok_and(|(status, _)| [200, 404].contains(&status))
             })
             .await;
@@ -394,9 +394,9 @@ async fn every_process_is_replaced_under_load() {
 #[tokio::test]
 async fn a_full_disk_ends_one_process_and_loses_nothing() {
     let mut processes = Processes::start(3, SETTINGS).await;
-    // Its log soon reaches this limit, in blocks of a kilobyte.
+    // The node's log will soon reach this file size limit, which is in kilobytes.
     processes.kill(0);
-    // Without the trap, a signal would end the node before it can log the reason.
+    // Without the trap, SIGXFSZ would kill the node before it could log the reason.
     processes.spawn_after(0, "trap '' XFSZ; ulimit -f 3000");
     processes.wait_until_writable(0).await;
     let value = "x".repeat(200_000);
@@ -412,7 +412,7 @@ async fn a_full_disk_ends_one_process_and_loses_nothing() {
     }
     assert_eq!(processes.wait(0), Some(5), "it reports the failure\n{}", processes.logs());
     assert!(processes.logs().contains("has failed"), "{}", processes.logs());
-    // With space again, everything is there.
+    // Once there is space again, no data is missing.
     processes.spawn(0);
     processes.wait_until_writable(0).await;
     for path in written {
@@ -421,7 +421,7 @@ async fn a_full_disk_ends_one_process_and_loses_nothing() {
     }
 }
 
-/// Copies the data of the third node while it is paused, as for the image of a machine.
+/// Copies the third node's data while it is paused, as a snapshot of its VM would.
 fn copy_third_node(processes: &Processes, to: &Path) {
     processes.signal(2, "-STOP");
     let from = processes.dir.path().join("data/node3");
@@ -464,8 +464,8 @@ async fn a_cloned_machine_does_not_take_the_place_of_the_original() {
     assert_eq!(clone.wait(2), Some(5), "{}", clone.logs());
     assert!(clone.logs().contains("node 3 is running twice"), "{}", clone.logs());
 
-    // Only the first node and the original have this write. Then only the original and the second
-    // one run.
+    // Only the first node and the original have this write. Afterwards, only the original and the
+    // second node are running.
     processes.kill(1);
     processes.wait_until_writable(0).await;
     crate::common::send(&processes.http[0], "PUT", "/kv/fruit", &[], "apple").await.ok();
@@ -485,7 +485,7 @@ async fn a_node_can_move_to_another_address() {
     processes.write_config(2, 3);
     processes.spawn(2);
     change_members(&processes, &["add", "node3", "--id", "3", "--raft", &processes.raft[2]]).await;
-    // The cluster needs it now.
+    // From here on, there is no quorum without this node.
     processes.kill(1);
     processes.wait_until_writable(2).await;
 }
@@ -499,7 +499,7 @@ async fn change_members(processes: &Processes, arguments: &[&str]) {
     assert!(output.status.success(), "{output:?}\n{}", processes.logs());
 }
 
-/// Starts a node again with an empty disk, and waits until it says what to do.
+/// Restarts a node with an empty disk, and waits until it tells the operator what to do.
 async fn wipe(processes: &mut Processes, index: usize, notice: &str) {
     processes.kill(index);
     let name = format!("node{}", index + 1);
@@ -522,7 +522,7 @@ async fn a_node_that_has_lost_its_disk_serves_nothing_until_it_is_added() {
         wipe(&mut processes, 2, "run `kv members add node3").await;
         change_members(&processes, change).await;
     }
-    // The cluster needs it now.
+    // From here on, there is no quorum without this node.
     processes.kill(1);
     processes.wait_until_writable(2).await;
 }

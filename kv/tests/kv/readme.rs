@@ -1,6 +1,7 @@
-//! The commands in README.md print what it shows, and its configuration has the defaults.
+//! Checks that the commands in README.md print what it says, and that its sample configuration
+//! shows the real defaults.
 //!
-//! In the output that it shows, `…` stands for any text in a line, and for any lines if it is
+//! In the expected output, `…` matches any text within a line, or any number of lines if it stands
 //! alone.
 
 use kv::config::{Config, Limits};
@@ -12,7 +13,7 @@ use std::process::{Child, Command, Stdio};
 const README: &str = include_str!("../../README.md");
 const PROGRAM: &str = env!("CARGO_BIN_EXE_kv");
 
-/// The commands of the README, each with the output that it shows.
+/// The README's commands, each with its expected output.
 fn commands() -> Vec<(String, String)> {
     let mut commands: Vec<(String, String)> = Vec::new();
     for block in README.split("```console\n").skip(1) {
@@ -46,7 +47,7 @@ fn compare(command: &str, shown: &str, printed: &str) {
     assert!(matches, "$ {command}\n{printed}instead of\n{shown}");
 }
 
-/// The demo, which ends with the test.
+/// A running `kv demo`, which is stopped when the test ends.
 struct Demo(Child);
 
 impl Drop for Demo {
@@ -66,7 +67,7 @@ fn the_commands_print_what_it_shows() {
     while !banner.contains("Ctrl-C ends it") {
         assert_ne!(output.read_line(&mut banner).unwrap(), 0, "{banner}");
     }
-    // If the usual ports are in use, the demo takes others, and says which.
+    // If the usual ports are taken, the demo picks others and prints them.
     let address = Regex::new(r"127\.0\.0\.1:\d+").unwrap();
     let usual = ["127.0.0.1:2379", "127.0.0.1:2380", "127.0.0.1:2381"].map(str::to_string);
     let export = banner.lines().find(|line| line.contains("KV_NODES="));

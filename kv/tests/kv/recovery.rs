@@ -1,4 +1,4 @@
-//! Ways into a new cluster, and replicas that all have one command line.
+//! Tests restoring and importing data into a new cluster, and numbered replicas.
 
 use crate::cli::{program, run};
 use crate::common::processes::Processes;
@@ -8,7 +8,7 @@ use std::io::{Read, Write};
 use std::process::Stdio;
 use test_support::free_address;
 
-/// A cluster of one node that begins with a backup.
+/// Starts a single-node cluster from a backup.
 async fn restored(backup: &str) -> Processes {
     let mut cluster = Processes::prepare(1, "");
     cluster.spawn_all();
@@ -24,7 +24,7 @@ async fn post(cluster: &Processes, path: &str, body: Value) -> Value {
 
 #[tokio::test]
 async fn an_import_keeps_leases_and_the_revisions_of_keys() {
-    // It speaks the API of etcd.
+    // kv speaks etcd's API, so it can stand in for etcd here.
     let source = Processes::start(1, "").await;
     post(&source, "lease/grant", json!({ "ID": 7, "TTL": 600 })).await;
     post(&source, "lease/grant", json!({ "ID": 8, "TTL": 700 })).await;
@@ -127,7 +127,7 @@ async fn replicas_with_one_command_line_found_grow_and_heal() {
     std::fs::remove_dir_all(cluster.dir.path().join("data/kv-0")).unwrap();
     start(&mut cluster, 0);
     eventually("the first votes again", async || votes(&cluster, 0).await).await;
-    // The quorum needs it now.
+    // From here on, there is no quorum without this node.
     cluster.kill(1);
     run(&cluster.http[0], &["get", "fruit"]).prints("apple");
 }
@@ -135,7 +135,7 @@ async fn replicas_with_one_command_line_found_grow_and_heal() {
 #[tokio::test]
 async fn clients_that_do_not_read_hold_two_backups_at_most() {
     let cluster = Processes::start(1, "").await;
-    // More than the buffers of a connection take.
+    // More data than a connection can buffer.
     for number in 0..24 {
         let path = format!("/kv/{number}");
         send(&cluster.http[0], "PUT", &path, &[], "x".repeat(1_000_000)).await.ok();
@@ -162,7 +162,7 @@ async fn clients_that_do_not_read_hold_two_backups_at_most() {
 async fn inspect_finds_a_damaged_value_and_no_node_starts_with_it() {
     let mut cluster = Processes::start(1, "").await;
     send(&cluster.http[0], "PUT", "/kv/a", &[], "The quick brown fox.").await.ok();
-    // A backup begins with a checkpoint, so the value is in the file afterwards.
+    // A backup starts with a checkpoint, which puts the value into the file.
     let backup = cluster.dir.path().join("backup");
     assert_eq!(run(&cluster.addresses(), &["backup", backup.to_str().unwrap()]).code, 0);
     cluster.kill(0);

@@ -1,4 +1,4 @@
-//! Certificates, and permissions over time.
+//! Tests certificates, and what happens when permissions change or expire.
 
 use crate::api::{connect, next, put};
 use crate::common::{Cluster, TIMEOUT, eventually, node_config, send};
@@ -35,7 +35,7 @@ impl Ca {
         Ca { issuer }
     }
 
-    /// Writes the files of a node, whose certificate expires when this year begins.
+    /// Writes a node's TLS files, with a certificate that expires at the start of the given year.
     fn write_node(&self, dir: &Path, year: i32) {
         let mut params = CertificateParams::new(["127.0.0.1".to_string()]).unwrap();
         params.distinguished_name.push(DnType::CommonName, "node");
@@ -52,7 +52,7 @@ impl Ca {
         std::fs::write(dir.join("node.key"), key.serialize_pem()).unwrap();
     }
 
-    /// A connection with the certificate of a user, or without one.
+    /// Connects with a user's certificate, or without any.
     fn connect(&self, address: &str, user: Option<&str>) -> Channel {
         let params = user.map(|user| {
             let mut params = CertificateParams::default();
@@ -90,7 +90,7 @@ fn files_in(dir: &Path) -> Tls {
     }
 }
 
-/// One node that requires certificates. Its files are in `dir`.
+/// Starts one node that requires client certificates, with its files in `dir`.
 async fn start_with_tls(dir: &Path) -> Cluster {
     Cluster::start_with(1, |config| {
         config.nodes[0].metrics = Some(free_address());
@@ -124,7 +124,7 @@ async fn only_the_certificate_of_a_server_counts_as_that_of_a_node() {
     let ca = Ca::new();
     let mut config = Config::new("test", vec![node_config(1)], dir.path());
     config.tls = Some(files_in(dir.path()));
-    // A node judges its own certificate by the same rule as those of its peers.
+    // A node holds its own certificate to the same rule as its peers'.
     let counts = async |hosts: &[&str], usages| {
         let hosts: Vec<String> = hosts.iter().map(|host| host.to_string()).collect();
         let mut params = CertificateParams::new(hosts).unwrap();
@@ -173,7 +173,7 @@ async fn renewed_certificates_are_used_without_a_restart() {
     cluster.end().await;
 }
 
-/// A node with a root token, and the token of a user who has the role root.
+/// Starts a node with a root token, and also returns the token of a user with the root role.
 async fn start_with_user() -> (Cluster, String) {
     let root = Some(kv::api::sha256("root"));
     let cluster = Cluster::start_with(1, |config| config.root_token_sha256 = root).await;
@@ -237,7 +237,7 @@ async fn a_restarted_node_never_serves_with_the_rights_of_an_older_state() {
     cluster.post(0, "/v3/auth/enable", "{}").await.ok();
     let path = "/kv/secret?consistency=stale";
     assert!(cluster.get(0, path).await.text().contains("user name is empty"));
-    // Most likely before the next checkpoint.
+    // This most likely happens before the next checkpoint.
     cluster.kill(0).await;
     cluster.kill(1).await;
     cluster.run(0).await;

@@ -1,4 +1,4 @@
-//! The replicated state, without a cluster.
+//! Tests the state machine directly, without a network.
 
 use bytes::Bytes;
 use kv::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -130,7 +130,7 @@ fn grant(store: &mut Replica, id: i64, ttl: i64) {
     assert!(matches!(granted, CommandResult::Grant(_)), "{granted:?}");
 }
 
-/// Small random numbers, the same in each run.
+/// Small pseudo-random numbers that are the same in every run.
 struct Random(u64);
 
 impl Random {
@@ -232,7 +232,7 @@ fn a_transaction_ends_as_soon_as_its_response_is_too_large() {
     let steps = vec![put_op("b", "1", 0), reads(3), reads(3), put_op("c", "1", 99)];
     assert!(transact(&mut store, steps).unwrap_err().contains("too large"));
     assert!(store.get(b"b").is_none());
-    // This one changes nothing, but its response is sent between the nodes all the same.
+    // This one changes nothing, but its response still has to travel between nodes.
     let steps = vec![delete_op("missing"), reads(5)];
     assert!(transact(&mut store, steps).unwrap_err().contains("too large"));
 }
@@ -272,13 +272,14 @@ fn a_token_is_checked_at_the_log_index_of_its_write() {
     };
     assert!(matches!(apply(&mut store, write.clone()), CommandResult::Txn(_)));
     act(&mut store, Action::ChangePassword(root("new")));
-    // A login with the old password that was on its way does not bring the token back.
+    // A login with the old password that was still in flight must not bring the token back.
     assert!(matches!(act(&mut store, Action::LogIn(root("old"))), CommandResult::Refusal(_)));
     let CommandResult::Refusal(refusal) = apply(&mut store, write) else { panic!() };
     assert_eq!(refusal.message, "etcdserver: invalid auth token");
 }
 
-/// The key with this number. Each is followed at once by the next, so that single keys can touch.
+/// The key with the given number. No other key sorts between two consecutive ones, so permissions
+/// for single keys can be adjacent.
 fn numbered_key(number: u64) -> Bytes {
     vec![0; 2 + number as usize].into()
 }
@@ -404,7 +405,7 @@ fn compact(store: &mut Replica, revision: i64) {
     assert!(matches!(done, CommandResult::Done(_)), "{done:?}");
 }
 
-/// A value of 1 MB that compresses to nothing, so that a test is fast.
+/// A 1 MB value that compresses to almost nothing, which keeps the tests fast.
 fn megabyte(letter: u64) -> String {
     char::from(b'a' + (letter % 26) as u8).to_string().repeat(1 << 20)
 }
@@ -467,7 +468,7 @@ fn the_pages_of_an_old_revision_add_up_to_it() {
     };
     fill(&mut store, "a", 30, "old");
     fill(&mut store, "b", 30, "old");
-    // So many changes that the keys of the old revision are cached.
+    // Make enough changes that the old revision's keys get cached.
     fill(&mut store, "a", 600, "new");
     fill(&mut store, "b", 600, "new");
     store.checkpoint();
@@ -574,8 +575,8 @@ fn a_corrupt_value_is_never_served_and_stops_the_node() {
     assert!(DurableStore::open(dir.path()).is_err());
 }
 
-/// Real servers and clients in simulated clusters, which crash between checkpoints and exchange
-/// exports. All replicas must answer alike.
+/// Runs real servers and clients in simulated clusters, where nodes crash between checkpoints and
+/// catch up from exports. All replicas must give the same answers.
 #[test]
 fn the_store_is_deterministic_in_the_simulator() {
     let mut actions = vec![
@@ -624,7 +625,7 @@ fn a_lease_ends_in_time_but_not_while_the_cluster_is_away() {
             for (key, lease) in [("short", 1), ("long", 2), ("moved", 1)] {
                 transact(&mut store, vec![put_op(key, "", lease)]).unwrap();
             }
-            // A key belongs to the lease with which it was put last.
+            // A key belongs to the lease of its most recent put.
             put(&mut store, "moved", "");
         })
     });
@@ -632,9 +633,9 @@ fn a_lease_ends_in_time_but_not_while_the_cluster_is_away() {
         let action = Action::ExpireLeases((1_000_000 + now) * 1000);
         at_term(term, || at(second(now), || act(store, action)));
     };
-    // The leader has lost its quorum, and still writes entries that are committed later.
+    // The leader has lost its quorum, but still appends entries that get committed later.
     at_term(1, || at(second(6), || put(&mut store, "other", "")));
-    // After an hour without a leader, in which no client could renew its lease.
+    // An hour passes without a leader, during which no client can renew its lease.
     expire(&mut store, 2, 3600);
     expire(&mut store, 2, 3604);
     assert!(store.get(b"short").is_some());
@@ -700,7 +701,7 @@ fn a_restored_store_repeats_no_revisions() {
 #[test]
 fn an_export_of_another_format_version_is_refused() {
     let mut export = Replica::new().export();
-    // After the length of the summary, and the tag of its first field.
+    // Skip the summary's length and the tag of its first field.
     export[5] += 1;
     let error = Replica::imported(&export).err().unwrap();
     assert!(error.to_string().contains("another format version"), "{error}");
@@ -717,7 +718,7 @@ fn delete_everything(store: &mut Replica) {
     transact(store, vec![Op::RequestDeleteRange(delete)]).unwrap();
 }
 
-/// What member 3 says about its disk.
+/// A space report from member 3.
 fn report(quota_bytes: Option<u64>, is_full: bool) -> Action {
     Action::ReportSpace(SpaceReport { member: 3, quota_bytes, is_full, is_tight: true })
 }
@@ -768,7 +769,7 @@ fn a_full_disk_gets_the_space_of_deleted_keys_back_without_any_put() {
     assert!(bytes_on_disk(&store.reopened()) < 1 << 20);
 }
 
-/// The sizes are just above those at which redb needs twice as many pages.
+/// Each size is just above a point where redb needs twice as many pages.
 #[test]
 fn the_file_takes_at_most_three_times_the_quota_even_when_all_is_deleted() {
     const QUOTA: u64 = 6 << 20;
@@ -777,7 +778,7 @@ fn the_file_takes_at_most_three_times_the_quota_even_when_all_is_deleted() {
         let value = random.bytes(value_bytes);
         let mut store = Replica::new();
         act(&mut store, report(Some(QUOTA), false));
-        // The keys differ only at their end, so that no prefix can stand for them in a branch.
+        // The keys only differ at the end, so a branch page cannot shorten them to a prefix.
         let mut key = || [&vec![1; key_bytes - 8][..], &random.bytes(8)].concat();
         let mut puts = 0;
         while at(second(puts), || put_bytes(&mut store, key(), value.clone())) {

@@ -1,4 +1,4 @@
-//! A cluster in which some nodes run this release, and some a later one with a new action.
+//! Tests a rolling upgrade, with a made-up later release that adds a new action.
 
 use crate::common::{TIMEOUT, eventually};
 use bytes::Bytes;
@@ -13,7 +13,8 @@ use test_support::free_address;
 use tokio::time::timeout;
 
 const RETENTION: Retention = Retention { milliseconds: Retention::ANY_AGE, quota_bytes: 1 << 20 };
-/// The new action, as it is encoded: the field 99, with the value 1. It raises the alarm of member 7.
+/// The encoding of the new action, which is field 99 with the value 1. It raises the alarm for
+/// member 7.
 const NEW_ACTION: [u8; 3] = [0x98, 0x06, 0x01];
 
 /// The later release. `#[replicated]` exports only methods that are `pub`.

@@ -1,4 +1,5 @@
-//! What watches promise: no gap for one that has kept up, and no leader to begin.
+//! Tests two promises of watches: one that keeps up never misses an event, and starting one does
+//! not need a leader.
 
 use crate::api::{connect, next, put, watch};
 use crate::common::{Cluster, eventually};
@@ -33,7 +34,7 @@ async fn a_watch_that_has_kept_up_outlasts_any_compaction() {
     keys.delete_range(delete).await.unwrap();
     keys.put(put("other", 0)).await.unwrap();
     keys.put(put("quiet", 0)).await.unwrap();
-    // The quota may have been faster.
+    // The quota may have forced a compaction first.
     let _ = keys.compact(CompactRequest { revision: 24, physical: false }).await;
 
     let mut revisions = Vec::new();

@@ -1,4 +1,4 @@
-//! Clusters in the process of a test, and a client that checks every response.
+//! Clusters that run inside the test's process, and an HTTP client that checks every response.
 
 pub(crate) mod processes;
 pub(crate) mod proxy;
@@ -22,7 +22,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-/// Every step takes less time than this, even on a busy machine.
+/// A deadline that no step should come near, even on a busy machine.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) fn node_config(id: usize) -> NodeConfig {
@@ -74,7 +74,7 @@ impl Cluster {
         cluster
     }
 
-    /// Starts a node that does not run.
+    /// Starts a node that is not running.
     pub(crate) async fn run(&mut self, index: usize) {
         let node = self.config.nodes[index].clone();
         let database = Database::start(self.config.clone(), &node.name).await.unwrap();
@@ -85,14 +85,14 @@ impl Cluster {
         self.nodes[index] = Some(Running { database, stop, serving });
     }
 
-    /// Stops a node, as a signal would.
+    /// Stops a node gracefully, as a signal would.
     pub(crate) async fn stop(&mut self, index: usize) {
         let node = self.nodes[index].take().expect("the node runs");
         node.stop.send(()).unwrap();
         timeout(TIMEOUT, node.serving).await.expect("it stops in time").unwrap().unwrap();
     }
 
-    /// Stops a node like a crash.
+    /// Stops a node abruptly, as a crash would.
     pub(crate) async fn kill(&mut self, index: usize) {
         let node = self.nodes[index].take().expect("the node runs");
         node.serving.abort();
@@ -100,7 +100,7 @@ impl Cluster {
         node.database.halt().await.unwrap();
     }
 
-    /// Ends everything at once.
+    /// Stops all nodes at once.
     pub(crate) async fn end(mut self) {
         for index in 0..self.nodes.len() {
             if self.nodes[index].is_some() {
@@ -169,7 +169,7 @@ pub(crate) struct HttpResponse {
     pub(crate) body: Bytes,
 }
 
-/// Sends a request. If the response is a refusal, checks its form.
+/// Sends a request. If the response is an error, checks that it is well formed.
 pub(crate) async fn send(
     address: &str, method: &str, path: &str, headers: &[(&str, &str)], body: impl AsRef<[u8]>,
 ) -> HttpResponse {
@@ -178,7 +178,7 @@ pub(crate) async fn send(
         .unwrap_or_else(|was_sent| panic!("no answer to {method} {path}; was it sent? {was_sent}"))
 }
 
-/// The same, for a node that may not answer. The error says whether the request was sent.
+/// Sends a request to a node that may not answer. The error says whether the request was sent.
 pub(crate) async fn try_send(
     address: &str, method: &str, path: &str, headers: &[(&str, &str)], body: impl AsRef<[u8]>,
     max_wait: Duration,
@@ -224,14 +224,15 @@ impl HttpResponse {
         self.headers.get(name).map_or("", |value| value.to_str().unwrap())
     }
 
-    /// Every refusal has a code of gRPC, and a sentence for people.
+    /// Every error must have a gRPC code and a readable message.
     fn check_refusal(&self) {
         let body = self.json();
         assert!((1..17).contains(&body["code"].as_u64().unwrap()), "{body}");
         assert!(body["message"].as_str().unwrap().contains(' '), "{body}");
     }
 
-    /// Checks that it is a refusal with this status, whose message contains this text.
+    /// Asserts that the response is an error with this status, and that its message contains the
+    /// text.
     #[track_caller]
     pub(crate) fn is(&self, status: u16, text: &str) {
         let body = self.json();
@@ -244,7 +245,7 @@ impl HttpResponse {
         );
     }
 
-    /// Checks that it is a success.
+    /// Asserts that the request succeeded.
     #[track_caller]
     pub(crate) fn ok(self) -> HttpResponse {
         assert!(self.status.is_success(), "{}: {}", self.status, self.text());

@@ -13,15 +13,15 @@ use tempfile::TempDir;
 use test_support::free_address;
 use tokio::sync::watch;
 
-/// The nodes of a cluster, each a process.
+/// A cluster in which each node is a separate process.
 pub(crate) struct Processes {
     pub(crate) dir: TempDir,
     pub(crate) http: Vec<String>,
     pub(crate) raft: Vec<String>,
     pub(crate) children: Vec<Option<Child>>,
-    /// From one node to another, by their indices. There are none without proxies.
+    /// The links between nodes, keyed by their indices. Empty if the cluster has no proxies.
     pub(crate) lines: BTreeMap<(usize, usize), watch::Sender<Line>>,
-    /// Further lines of the configuration.
+    /// Extra lines for the configuration file.
     settings: &'static str,
 }
 
@@ -67,7 +67,7 @@ impl Processes {
 
     pub(crate) async fn run(&mut self) {
         self.spawn_all();
-        // The proxies run on this thread, and must go on meanwhile.
+        // The proxies run on this thread, so we must not block it.
         let addresses = self.addresses();
         let bootstrap = tokio::task::spawn_blocking(move || run(&addresses, &["bootstrap"]));
         bootstrap.await.unwrap().prints("the cluster is running\n");
@@ -87,7 +87,7 @@ impl Processes {
         self.dir.path().join(format!("node{}.yaml", index + 1))
     }
 
-    /// Writes the configuration of a node. The nodes from an index on join later.
+    /// Writes a node's configuration. Nodes from the given index on are marked as joining.
     pub(crate) fn write_config(&self, index: usize, joining_from: usize) {
         let mut text = format!("cluster: test\nlisten: 127.0.0.1\n{}nodes:\n", self.settings);
         for (other, (http, raft)) in self.http.iter().zip(&self.raft).enumerate() {
@@ -107,7 +107,7 @@ impl Processes {
         self.http.join(",")
     }
 
-    /// Cuts some nodes off from the others, or only stops what they send.
+    /// Cuts some nodes off from the others, either in both directions or only for what they send.
     pub(crate) fn cut(&self, some: &[usize], both_ways: bool) {
         for ((from, to), line) in &self.lines {
             let is_sent = some.contains(from) && !some.contains(to);
@@ -120,7 +120,7 @@ impl Processes {
         self.spawn_command(index, Command::new(env!("CARGO_BIN_EXE_kv")));
     }
 
-    /// Starts a node from a shell that runs these commands before.
+    /// Starts a node from a shell that first runs the given commands.
     pub(crate) fn spawn_after(&mut self, index: usize, commands: &str) {
         let mut command = Command::new("bash");
         let script = format!("{commands}; exec \"$0\" \"$@\"");
@@ -150,7 +150,7 @@ impl Processes {
         }
     }
 
-    /// Waits until a process ends by itself, and returns its exit code.
+    /// Waits for a process to exit by itself, and returns its exit code.
     pub(crate) fn wait(&mut self, index: usize) -> Option<i32> {
         let mut child = self.children[index].take().expect("it runs");
         let started = Instant::now();
@@ -163,7 +163,7 @@ impl Processes {
         }
     }
 
-    /// Fails if a node has ended by itself.
+    /// Fails if any node has exited by itself.
     pub(crate) fn check_alive(&mut self) {
         for index in 0..self.children.len() {
             let child = self.children[index].as_mut();
@@ -193,7 +193,7 @@ impl Processes {
         .await;
     }
 
-    /// Waits until a write at a node is done.
+    /// Waits until a write succeeds at the given node.
     pub(crate) async fn wait_until_writable(&self, index: usize) {
         let address = &self.http[index];
         eventually(&format!("node{} takes writes", index + 1), async || {

@@ -1,4 +1,4 @@
-//! Connections between nodes that can be interrupted.
+//! A TCP proxy between nodes, which lets tests partition the network.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,19 +14,20 @@ pub(crate) enum Line {
     Works,
     /// Nothing arrives, but the connection stays open.
     Hangs,
-    /// The connection ends, and there can be no new one.
+    /// The connection is closed, and new ones are refused.
     IsBroken,
 }
 
-/// Stands in front of a node. The log has one address for each node, so all use the same proxy.
+/// A proxy in front of one node. The cluster knows only one address for each node, so all its peers
+/// go through the same proxy.
 pub(crate) struct Proxy {
     /// Where the node listens.
     pub(crate) node: String,
-    /// By the id of the node that dials.
+    /// Keyed by the ID of the node that connects.
     pub(crate) lines: BTreeMap<usize, Lines>,
 }
 
-/// Both directions between the node of a proxy and another one.
+/// The two directions between the proxy's node and one peer.
 #[derive(Clone)]
 pub(crate) struct Lines {
     pub(crate) inbound: watch::Receiver<Line>,
@@ -45,13 +46,13 @@ struct Handshake {
 }
 
 impl Proxy {
-    /// The address of the proxy of a node. In a configuration, the two can differ only in their
-    /// hosts.
+    /// The address of a node's proxy. It has the same port as the node, because `listen` can only
+    /// change the host.
     pub(crate) fn address(node: &str) -> String {
         node.replace("127.0.0.1", "127.0.0.2")
     }
 
-    /// Passes connections on until the test ends.
+    /// Forwards connections until the test ends.
     pub(crate) async fn start(self) {
         let listener = TcpListener::bind(Proxy::address(&self.node)).await.unwrap();
         let proxy = Arc::new(self);
@@ -84,7 +85,8 @@ impl Proxy {
     }
 }
 
-/// Passes on `bytes`, and then whatever arrives, until the line breaks or the connection ends.
+/// Forwards `bytes` and then everything that arrives, until the link is cut or the connection
+/// closes.
 async fn pass_on(
     mut bytes: Vec<u8>, mut from: ReadHalf<'_>, mut to: WriteHalf<'_>,
     mut line: watch::Receiver<Line>,
