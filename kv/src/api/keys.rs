@@ -1,4 +1,8 @@
-//! Keys: ranges, puts, deletions, transactions and compaction.
+//! etcd's `KV` service: ranges, puts, deletes, transactions and compaction.
+//!
+//! Every write is wrapped in a transaction, so the store has only one way to change keys. Reads,
+//! and transactions that cannot write, never enter the log: we answer them from this node's store
+//! once it has caught up with the leader.
 
 use crate::api::{
     Client, ResponseStream, RpcResult, Server, client_of, mismatched_response, until,
@@ -24,23 +28,26 @@ use prost::Message;
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
-/// A message of `RangeStream` gets no further keys when it has this many bytes.
+/// `RangeStream` closes a message at this many bytes, which leaves room for one more large value
+/// within the 4 MB that most clients accept.
 const MAX_CHUNK: usize = 1 << 20;
-/// Bytes of the response to one operation without its keys, and of a key without its own bytes.
+/// For estimating a response: the overhead of each operation, and of each key beyond its own bytes.
+/// Both are rough. If we guess too low, the write just takes a second attempt.
 const OPERATION_BYTES: usize = 32;
 const KEY_BYTES: usize = 64;
-/// A guess for the bytes of a range that a write reads.
+/// Our guess for the size of a range that a write returns. It is below [`SMALL`], so that the first
+/// attempt need not wait for memory.
 const RANGE_BYTES: usize = 8 << 10;
 
-/// Where a `RangeStream` stands. It holds no keys while its client does not read.
+/// The position of a `RangeStream`. It holds no keys, so a client that stops reading costs little.
 #[derive(Clone)]
 struct RangeCursor {
     server: Arc<Server>,
     client: Arc<Client>,
-    /// With the revision that the stream shows, and the first key that was not sent yet.
+    /// The request, pinned to the stream's revision, and starting at the first key not yet sent.
     request: RangeRequest,
     sent: i64,
-    /// The revision of the store when the stream began.
+    /// The store's revision when the stream started.
     header_revision: i64,
 }
 
@@ -48,7 +55,8 @@ fn check_range(store: &Store, caller: &Caller, request: &RangeRequest) -> Result
     store.access().check_keys(caller, Span::new(&request.key, &request.range_end), Type::Read)
 }
 
-/// About how many bytes the response to a transaction has, as far as this node's store tells.
+/// Estimates the size of a transaction's response from this node's store, which may be a little
+/// behind.
 fn expected_response_bytes(txn: &TxnRequest, store: &Store) -> usize {
     let keys = |key: &Bytes, end: &Bytes| {
         if !end.is_empty() {
@@ -74,7 +82,7 @@ fn expected_response_bytes(txn: &TxnRequest, store: &Store) -> usize {
 }
 
 impl Server {
-    /// Waits until the store of this node may answer a range.
+    /// Validates a range request, and waits until this node's store is recent enough to answer it.
     async fn prepare_range(&self, caller: &Caller, request: &RangeRequest) -> Result<(), Status> {
         if request.key.is_empty() {
             return Err(Status::invalid_argument("etcdserver: key is not provided"));
@@ -127,8 +135,12 @@ impl Server {
         Ok(response)
     }
 
-    /// The response is sent between the nodes, and must fit into the budget. So the command says
-    /// how large it may be. If that was too little, nothing is done, and it is proposed again.
+    /// Proposes a transaction that may write.
+    ///
+    /// Its response travels between nodes and has to fit into the memory budget, but we only learn
+    /// its size when it is applied. So we reserve memory for an estimate, and put that limit into
+    /// the command. If the response turns out to be larger, the store changes nothing and tells us
+    /// the real size, and we try again.
     async fn write_transaction(
         &self, client: &Client, txn: TxnRequest,
     ) -> Result<TxnResponse, Status> {
@@ -160,7 +172,7 @@ impl Server {
         }
     }
 
-    /// Carries out one operation, as a transaction.
+    /// Runs a single operation as a transaction.
     async fn operate(
         &self, client: &Client, operation: Op,
     ) -> Result<(Option<ResponseHeader>, OpResponse), Status> {
@@ -193,7 +205,7 @@ impl Server {
 }
 
 impl RangeCursor {
-    /// The next keys. Only the last chunk has a header, `more` and `count`.
+    /// Reads the next chunk of keys. Only the last chunk has a header, `more` and `count`.
     fn chunk(
         &self, store: &Store, allowance: &mut Allowance,
     ) -> Result<RangeResponse, store::Error> {
@@ -228,7 +240,7 @@ impl RangeCursor {
         })
     }
 
-    /// The next message, and the cursor unless that is the last one.
+    /// Returns the next message, and the cursor to continue with unless that was the last one.
     async fn next(mut self) -> Result<(RangeStreamResponse, Option<RangeCursor>), Status> {
         let cursor = self.clone();
         let build = move |store: &Store, allowance: &mut Allowance| cursor.chunk(store, allowance);
