@@ -1,4 +1,11 @@
-//! etcd's API, version 3, as gRPC services. They know nothing of ports and connections.
+//! Version 3 of etcd's API, as gRPC services. They know nothing about ports or connections.
+//!
+//! Each submodule implements one or two services on the shared `Server`. This file has what they
+//! all need: proposing a command, getting a store that is recent enough for a request, and building
+//! a response within the memory budget.
+//!
+//! etcd's clients recognize errors by their text, so every message that starts with `etcdserver:`
+//! is part of the protocol and must not be reworded.
 
 mod access;
 mod bootstrap;
@@ -40,40 +47,44 @@ use watch::WatchService;
 pub(crate) type RpcResult<T> = Result<Response<T>, Status>;
 type ResponseStream<T> = BoxStream<'static, Result<T, Status>>;
 
-/// How many passwords are hashed at a time. It is small, so that guessing cannot take all cores.
+/// How many passwords we hash at a time. bcrypt is slow by design, and someone guessing passwords
+/// must not be able to occupy every core.
 const HASHING_THREADS: usize = 2;
-/// So many threads read large responses and old revisions at a time.
+/// How many threads may build large responses or read old revisions at a time. The number is a
+/// reasonable guess: one slow read does not block the rest, and many cannot swamp the machine.
 const READING_THREADS: usize = 4;
-/// The thread that serves all clients reads at most so many bytes beside a small response.
+/// How much a request may read, beyond a small response, on the thread that serves all clients. In
+/// the units of an [`Allowance`], that is about a hundred values. Anything more moves to another
+/// thread.
 const MAX_QUICK_READS: usize = 100_000;
 
-/// The texts of etcd, by which its clients know these errors.
+/// etcd's error for a node that has no leader. Nothing was done.
 pub const NO_LEADER: &str = "etcdserver: no leader";
-/// A change may have been made or not.
+/// etcd's error for a request that may or may not have taken effect.
 pub const TIMED_OUT: &str = "etcdserver: request timed out";
 const STOPPED: &str = "etcdserver: server stopped";
 
-/// What answers the clients of a node.
+/// The state that all services of a node share.
 pub(crate) struct Server {
     pub(crate) database: Arc<Database>,
     pub(crate) budget: Arc<Budget>,
     pub(crate) dispatcher: Arc<Dispatcher>,
     hashing: Arc<Semaphore>,
-    /// For the threads that read much from the disk.
+    /// Limits the threads that do large reads.
     reading: Arc<Semaphore>,
-    /// For the backups that are being written or sent.
+    /// Limits the backups that are being written or sent.
     backups: Arc<Semaphore>,
     pub(crate) is_stopping: channel::Sender<bool>,
 }
 
-/// The sender of one request. The port adds it to the extensions of each.
+/// The sender of a request. The port attaches one to the extensions of every request.
 pub(crate) struct Client {
     pub(crate) caller: Caller,
     pub(crate) memory: RequestMemory,
-    /// Counts this moment as a request, so that the port does not close the connection as idle.
-    /// Returns false if it is closed already.
+    /// Marks the connection as active, so that it is not closed for being idle. Returns false if it
+    /// is already closed.
     pub(crate) keep_open: Box<dyn Fn() -> bool + Send + Sync>,
-    /// The request is only for a node that has a leader. See [`Server::unless_cut_off`].
+    /// The client wants an error if this node has no leader. See [`Server::unless_cut_off`].
     pub(crate) requires_leader: bool,
 }
 
@@ -115,7 +126,7 @@ impl From<Failure> for Status {
     }
 }
 
-/// Does work on another thread, as soon as one of `threads` is free.
+/// Runs `work` on a blocking thread, once a permit from `threads` is available.
 async fn run_blocking<T: Send + 'static>(
     threads: &Arc<Semaphore>, work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Status> {
@@ -143,7 +154,7 @@ fn until<T: Send + 'static>(
     messages.boxed()
 }
 
-/// A response that does not fit its request.
+/// The error for an outcome of the wrong type for its request, which would be a bug.
 fn mismatched_response() -> Status {
     Status::internal("the response does not fit the request; please report this as a bug")
 }
@@ -163,15 +174,15 @@ impl Server {
         })
     }
 
-    /// Returns when the node is being stopped, which ends all streams.
+    /// Resolves when the node starts to shut down.
     pub(crate) fn stopping(&self) -> impl Future<Output = ()> + Send + use<> {
         let mut is_stopping = self.is_stopping.subscribe();
         async move { drop(is_stopping.wait_for(|is_stopping| *is_stopping).await) }
     }
 
-    /// Resolves with the error that ends a stream, when the node is being stopped, is no member any
-    /// more, or has lost the leader that the client requires. After this error, clients go on at
-    /// another node. After a plain end, they give up.
+    /// Resolves with the error that should end a stream: the node is shutting down, is no longer a
+    /// member, or has lost the leader that the client requires. It has to be an error, because that
+    /// makes clients resume at another node. If the stream simply ended, they would give up.
     fn interrupted(
         self: &Arc<Self>, client: &Client,
     ) -> impl Future<Output = Status> + Send + use<> {
@@ -186,13 +197,13 @@ impl Server {
         }
     }
 
-    /// The error of a node that cannot serve, with the reason and what to do about it.
+    /// The error for a node that cannot serve, which says why and what to do about it.
     pub(crate) fn cannot_serve(&self) -> Status {
         Status::unavailable(self.database.notice().unwrap_or_else(|| NOT_CURRENT.into()))
     }
 
-    /// Answers a request of etcd's API, unless this node is no member, or the client requires a leader
-    /// and this node has none. That is how a client learns that it should try another node.
+    /// Runs `answer`, unless this node is not a member, or the client requires a leader and we have
+    /// none. The error tells the client to try another node.
     pub(crate) async fn unless_cut_off<T>(
         &self, client: &Client, answer: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Status> {
@@ -206,13 +217,13 @@ impl Server {
         tokio::select! {
             biased;
             answer = answer => answer,
-            // Not "no leader", which would promise that nothing was done.
+            // We cannot say "no leader" here, because that promises that nothing was done.
             () = self.database.lost_leader() => Err(Failure::OutcomeUnknown.into()),
         }
     }
 
-    /// The services for gRPC. The port limits the size of a request, but not of the messages in a
-    /// stream of requests.
+    /// All gRPC services. The port limits the size of an ordinary request, but does not look inside
+    /// a stream, so streaming services need limits of their own.
     pub(crate) fn routes(self: &Arc<Server>) -> Routes {
         Routes::new(KvServer::new(self.clone()))
             .add_service(WatchService { server: self.clone() })
@@ -227,10 +238,10 @@ impl Server {
             .prepare()
     }
 
-    /// The header of a response, with the revision of the store that it comes from.
+    /// A response header for data as of `revision`.
     fn header(&self, revision: i64) -> Option<ResponseHeader> {
         let config = self.database.config();
-        // Any number will do that is the same at all nodes, and not 0.
+        // Any nonzero number will do, as long as all nodes agree on it, so we hash the name.
         let cluster_id = config
             .cluster
             .bytes()
@@ -243,15 +254,16 @@ impl Server {
         })
     }
 
-    /// Adds what this node knows to a header of the store.
+    /// Fills in a header that came from the store, which only sets the revision.
     fn complete(&self, header: &mut Option<ResponseHeader>) {
         let revision = header.as_ref().map_or(0, |header| header.revision);
 
         *header = self.header(revision);
     }
 
-    /// The store of this node, or the latest one if `check` refuses the caller there: its token or
-    /// its permission may be new. The result is not checked.
+    /// Returns this node's store, without asking the leader if possible. If `check` rejects the
+    /// caller there, its token or permission may be newer than our store, so we catch up first.
+    /// Either way, the caller of this function still has to check the store that it gets.
     async fn own_store_for(
         &self, caller: &Caller, check: impl Fn(&Store) -> Result<(), Refusal>,
     ) -> Result<Arc<Store>, Failure> {
@@ -266,35 +278,40 @@ impl Server {
         }
     }
 
-    /// The store of this node, for a caller who is a user if one is needed.
+    /// Returns this node's store, after checking that the caller is authenticated if it has to be.
     pub(crate) async fn store_for_user(&self, caller: &Caller) -> Result<Arc<Store>, Status> {
         let check = |store: &Store| store.access().check_user(caller);
         let mut store = self.database.wait_for_store().await?;
         if check(&store).is_err() {
-            // This is rare, and without the box it would enlarge the future of each request.
+            // This path is rare. Boxing it keeps the future of every request small.
             store = Box::pin(self.own_store_for(caller, check)).await?;
             check(&store)?;
         }
         Ok(store)
     }
 
-    /// The latest store, for a caller that may do everything. An older one may not know yet that
-    /// users are needed.
+    /// Returns an up-to-date store, after checking that the caller is root. A stale store would not
+    /// do, because it might not know yet that authentication has been enabled.
     async fn store_for_root(&self, caller: &Caller) -> Result<Arc<Store>, Status> {
         let store = self.database.read().await?;
         store.access().check_root(caller)?;
         Ok(store)
     }
 
-    /// Builds a response that is cheap to build again, as soon as the budget has capacity.
+    /// Builds a response within the memory budget. `build` should be cheap, because we throw its
+    /// result away and call it again later if there is no room.
     async fn respond_from_store<T: Message>(
         &self, client: &Client, build: impl Fn(&Store) -> Result<T, Status>,
     ) -> Result<T, Status> {
         client.memory.build_response(T::encoded_len, || build(&*self.database.store()?)).await
     }
 
-    /// Builds a response with values, which are read only when the budget has capacity for them.
-    /// One that is large, or reads much, is built in another thread.
+    /// Builds a response that reads values from disk, without reading them before the budget has
+    /// room.
+    ///
+    /// We first try with a small [`Allowance`] on this thread, which is enough for most requests.
+    /// If `build` needs more, it fails before doing the expensive part. We then reserve the memory
+    /// that it asked for, and run it again on a blocking thread.
     async fn respond_from_disk<T: Send + 'static>(
         &self, client: &Client,
         mut build: impl FnMut(&Store, &mut Allowance) -> Result<T, store::Error> + Send + 'static,
@@ -315,7 +332,8 @@ impl Server {
             };
             let was_quick = std::mem::take(&mut is_quick);
             match result {
-                // It may grow meanwhile, and a transaction has counted only its first steps.
+                // Ask for extra, because the data may grow while we wait, and a transaction has
+                // only counted the steps up to the one that failed.
                 Err(store::Error::TooLarge(needed)) => bytes = (needed + needed / 8).max(2 * bytes),
                 Err(store::Error::TooSlow) if was_quick => {}
                 result => {
@@ -329,11 +347,11 @@ impl Server {
         }
     }
 
-    /// Proposes a command as soon as the budget has capacity, and returns its outcome.
+    /// Waits for room in the budget, proposes `command`, and returns its outcome.
     async fn propose(&self, client: &Client, command: &Command) -> Result<Outcome, Status> {
         let bytes = command.encoded_len() + command.response_limit as usize;
         let charge = match command.action {
-            // A lease must not expire because others write much.
+            // Renewals never wait, or heavy writing by others could make a lease expire.
             Some(Action::KeepAlive(_)) => None,
             _ => Some(client.memory.charge_write(bytes).await?),
         };
@@ -343,15 +361,15 @@ impl Server {
         }
     }
 
-    /// Carries out a change. The store checks the caller at the log index of the change. The
-    /// check here only keeps unauthorized requests out of the log.
+    /// Proposes `action` on behalf of a client. The check that counts is the store's, when it
+    /// applies the command. The one here only keeps unauthenticated requests out of the log.
     async fn change(&self, client: &Client, action: Action) -> Result<Outcome, Status> {
         self.store_for_user(&client.caller).await?;
         let caller = Some(client.caller.clone());
         self.propose(client, &Command { caller, action: Some(action), ..Command::default() }).await
     }
 
-    /// Carries out a change that has no result.
+    /// Like [`Self::change`], for an action whose response is only a header.
     async fn change_only(&self, client: &Client, action: Action) -> RpcResult<Done> {
         let Outcome::Done(mut done) = self.change(client, action).await? else {
             return Err(mismatched_response());
@@ -360,15 +378,15 @@ impl Server {
         Ok(Response::new(done))
     }
 
-    /// Keeps puts out of the log that the store would refuse for lack of space. They would take disk
-    /// space there all the same.
+    /// Rejects a put early if the store has no space for it. The store would refuse it too, but by
+    /// then it would have taken up disk space in the log.
     async fn check_space(&self) -> Result<(), Status> {
         let quota = self.database.config().limits.quota_bytes;
         if self.database.store()?.check_space(quota).is_ok() {
             return Ok(());
         }
-        // The client may just have deleted keys, and this node may not have applied that yet. This
-        // is rare, and without the box it would enlarge the future of each request.
+        // The client may have just deleted keys without this node having applied that yet, so catch
+        // up before we refuse. This path is rare, and boxing it keeps every request's future small.
         Ok(Box::pin(self.database.read()).await?.check_space(quota)?)
     }
 }
