@@ -1,7 +1,14 @@
-//! Watches: the changes of keys, as they happen and from the past. A stream can have many of them.
+//! etcd's `Watch` service, which streams changes to keys, both past and future.
 //!
-//! A stream works in rounds. A round sends each watch its changes up to one revision, and only then
-//! reports progress. Each message is built when the client can take it.
+//! A client can open many watches on one stream. Each must see every change in its range exactly
+//! once and in order, even if the client is slow. We do not queue events for it. Instead, the
+//! dispatcher tells us which part of the history each watch has to look at, and we build a message
+//! from the history only when the client is ready for one.
+//!
+//! A stream works in rounds. A round picks the current revision, sends each watch its changes up to
+//! that revision, and only then reports progress or handles the next request. That order matters: a
+//! progress notification promises that nothing earlier is still to come, and Kubernetes serves
+//! reads from its cache on the strength of that promise.
 
 use crate::api::{Client, Server, client_of};
 use crate::budget::{SMALL, SmallCharge};
@@ -37,17 +44,19 @@ use tonic::codegen::Service;
 use tonic::server::NamedService;
 use tonic::{Status, Streaming};
 
-/// A message gets no further events when it has this many bytes. Most clients take in 4 MB.
+/// We close a message at this many bytes of events, which leaves room for one more large event
+/// within the 4 MB that most clients accept.
 const MAX_EVENTS: usize = 1 << 20;
-/// After so many changes from the history, other watches and requests have their turn.
+/// After scanning this many changes for one message, we yield to other requests. Otherwise a watch
+/// that starts far in the past could occupy a thread for a long time. The number is arbitrary.
 const MAX_CHANGES: usize = 10_000;
-/// About how many bytes a watch needs beside the copies of its keys.
+/// A rough estimate of the memory that a watch takes, not counting the copies of its keys.
 const WATCH_OVERHEAD: usize = 512;
-/// The id in responses that belong to no watch.
+/// The watch ID of a response that does not belong to any one watch.
 const NO_WATCH: i64 = -1;
 
-/// The gRPC service. It frames its messages itself, because the encoder of `tonic` would keep the
-/// buffer of the largest message for as long as the stream lives.
+/// The gRPC service. It frames its own messages, because tonic's encoder would keep the buffer of
+/// the largest message for as long as the stream lives.
 #[derive(Clone)]
 pub(super) struct WatchService {
     pub(super) server: Arc<Server>,
@@ -57,35 +66,36 @@ pub(super) struct WatchService {
 struct WatchStream {
     server: Arc<Server>,
     client: Arc<Client>,
-    /// None when the client has sent its last request.
+    /// `None` once the client has closed its side of the stream. Its watches keep running.
     requests: Option<Streaming<WatchRequest>>,
     subscription: Subscription,
     watches: BTreeMap<i64, Watch>,
-    /// Watches that this node has cancelled. Clients cancel them as well, and wait for the
-    /// response.
+    /// Watches that we have cancelled. We remember them, because clients then cancel them too, and
+    /// wait for a response.
     cancelled: BTreeMap<i64, SmallCharge>,
     next_id: i64,
-    /// Responses without events, which leave before the next events.
+    /// Responses without events. They are sent before any further events.
     notices: VecDeque<WatchResponse>,
-    /// The revision up to which this round sends changes.
+    /// The revision up to which the current round sends changes.
     revision: i64,
-    /// What this round has not sent yet.
+    /// What the current round still has to send.
     pending: Pending,
-    /// The revision of the permissions with which all watches were last checked.
+    /// The revision of the permissions that all watches were last checked against.
     access_revision: u64,
     is_progress_requested: bool,
-    /// When quiet watches are next told their progress. None if none has asked for that.
+    /// When quiet watches get their next progress notification. `None` if no watch has asked for
+    /// them.
     next_progress: Option<Instant>,
-    /// The error with which the stream ends once the `notices` have left.
+    /// The error to end the stream with, once all `notices` have been sent.
     end: Option<Status>,
 }
 
 /// One watch.
 struct Watch {
     filter: Arc<Filter>,
-    /// It was sent no event since the last progress notification.
+    /// Whether it has had no event since the last round of progress notifications.
     is_quiet: bool,
-    /// The revision after that of its latest event, or its start if it has had none.
+    /// The revision at which the client would resume: the one after its last event, or its start.
     resumes_at: i64,
     charge: SmallCharge,
 }
@@ -93,16 +103,17 @@ struct Watch {
 /// Which events a watch gets.
 struct Filter {
     request: WatchCreateRequest,
-    /// The first revision that it wants.
+    /// The first revision that the watch wants.
     start: i64,
-    /// The oldest readable revision when it began. What came before that is not shown as `prev_kv`.
+    /// The oldest readable revision when the watch was created. Older values are not sent as
+    /// `prev_kv`, even if we still have them.
     compacted: i64,
 }
 
 /// The next message for a watch.
 struct Part {
     response: WatchResponse,
-    /// The pending changes after it.
+    /// The changes that are still pending after this message.
     rest: Range<Sequence>,
 }
 
@@ -203,7 +214,7 @@ async fn reach(time: Option<Instant>) {
 impl WatchStream {
     async fn next(&mut self) -> Result<WatchResponse, Status> {
         loop {
-            // A client may send a hundred thousand requests at once, and the thread serves others too.
+            // A client may send a hundred thousand requests at once, so let other tasks run.
             tokio::task::coop::consume_budget().await;
             if let Some(notice) = self.notices.pop_front() {
                 return Ok(notice);
@@ -232,9 +243,10 @@ impl WatchStream {
 
     /// Ends the stream with an error, after which the client resumes its watches elsewhere.
     ///
-    /// It resumes each one after the last revision that it heard of. For a quiet watch, that may have
-    /// been compacted long ago, and it would be cancelled although it has missed nothing. So we tell
-    /// such watches how far they have come. Those with unsent changes must not skip them.
+    /// The client resumes each watch after the last revision that it heard about. For a quiet
+    /// watch, that revision may have been compacted long ago, and the watch would be cancelled even
+    /// though it missed nothing. So we first tell such watches how far they have got. We leave out
+    /// those with unsent changes, which would otherwise skip them.
     fn finish(&mut self, status: Status) {
         self.end = Some(status);
         let Ok((store, pending)) = self.subscription.take() else { return };
@@ -252,7 +264,8 @@ impl WatchStream {
         self.pending = pending;
         if store.access().revision != self.access_revision {
             self.access_revision = store.access().revision;
-            // Permissions are checked before each message, also before an empty one.
+            // Give every watch something pending, even if it is empty. That makes us check its
+            // permissions, and cancel it if they are gone.
             let end = store.history().end();
             for id in self.watches.keys() {
                 self.pending.entry(*id).or_insert(end..end);
@@ -265,9 +278,9 @@ impl WatchStream {
         WatchResponse { header: self.server.header(revision), watch_id, ..WatchResponse::default() }
     }
 
-    /// At the end of a round: tells that everything up to its revision was sent. A watch that began
-    /// at a node which is further ahead is told nothing, or it would go on from too early a
-    /// revision.
+    /// Sends the progress notifications that are due at the end of a round. A watch that starts at
+    /// a revision we have not reached yet, because its client came from a node that is further
+    /// ahead, gets none. Otherwise the client would later resume from too early a revision.
     fn report_progress(&mut self) {
         let revision = self.revision;
         let has_begun = |watch: &Watch| watch.filter.start <= revision + 1;
@@ -368,7 +381,7 @@ impl WatchStream {
         self.next_id - 1
     }
 
-    /// The next message for a watch, if any of these changes is an event for it.
+    /// Builds the next message for watch `id`, or returns `None` if no event is due after all.
     async fn next_events(
         &mut self, id: i64, changes: Range<Sequence>,
     ) -> Result<Option<WatchResponse>, Status> {
@@ -377,7 +390,8 @@ impl WatchStream {
             self.pending.remove(&id);
             return Ok(None);
         };
-        // While the budget is full, one write at a time is most likely small enough not to wait.
+        // When memory is short, send one revision at a time. That is usually a small message, which
+        // does not have to wait.
         let max_bytes =
             if client.memory.has_capacity_for_response(2 * MAX_EVENTS) { MAX_EVENTS } else { 0 };
         let filter = watch.filter.clone();
@@ -387,7 +401,8 @@ impl WatchStream {
         };
         let part = server.respond_from_disk(client, build).await?;
         let header = server.header(part.complete_until().unwrap_or(*revision));
-        // Not before now, because `finish` may interrupt us, and has to see what was not sent.
+        // This has to come after the `await`. `finish` may interrupt us there, and must still see
+        // these changes as unsent.
         self.pending.remove(&id);
         let Part { response, rest } = part;
         let response = WatchResponse { header, watch_id: id, ..response };
@@ -419,8 +434,9 @@ impl Part {
         Part { response: WatchResponse { canceled: true, ..response }, rest: 0..0 }
     }
 
-    /// The revision for the header, unless the watch has the whole round with this part. Some
-    /// clients go on after that revision when they have lost their connection.
+    /// The revision to put in the header, or `None` if this part completes the round. Some clients
+    /// resume after the header's revision when they reconnect, so it must not be ahead of what we
+    /// have sent.
     fn complete_until(&self) -> Option<i64> {
         if self.response.canceled {
             return Some(0);
@@ -440,12 +456,12 @@ impl Filter {
             && !self.request.filters.contains(&(filtered as i32))
     }
 
-    /// The old entry, if the event shows it.
+    /// The entry to send as `prev_kv`, if any.
     fn previous(&self, change: &Change) -> Option<Entry> {
         if self.request.prev_kv && change.revision > self.compacted { change.old } else { None }
     }
 
-    /// About how many bytes an event has.
+    /// Estimates the size of the event for `change`.
     fn event_bytes(&self, change: &Change) -> usize {
         let bytes = |entry: Entry| entry.response_bytes(&change.key, true);
         bytes(change.new.unwrap_or_default()) + self.previous(change).map_or(0, bytes)
@@ -463,7 +479,8 @@ impl Filter {
         Ok(Event { r#type: EventType::Put as i32, kv: Some(kv), prev_kv })
     }
 
-    /// The first events among these changes: a message gets no more once it has `max_bytes`.
+    /// Builds a message from the first of the `pending` changes, stopping once it exceeds
+    /// `max_bytes`.
     fn next_part(
         &self, store: &Store, caller: &Caller, pending: Range<Sequence>, max_bytes: usize,
         allowance: &mut Allowance,
@@ -475,7 +492,8 @@ impl Filter {
         }
         let end = pending.end;
         let Some(changes) = store.history().slice(pending.clone()) else {
-            // The client has to begin again, with this revision at the earliest.
+            // These changes are gone. Tell the client the earliest revision that it can restart
+            // from.
             response.compact_revision = store.compacted();
             return Ok(Part::cancellation(response));
         };
@@ -494,7 +512,8 @@ impl Filter {
             if !self.wants(&change) {
                 continue;
             }
-            // Only clients that have asked for it can put the parts of one write together.
+            // The events of one revision belong in one message, unless the client has said that it
+            // can reassemble fragments.
             let may_split = !is_same_write || (self.request.fragment && bytes > SMALL / 2);
             if bytes > max_bytes && may_split {
                 response.fragment = is_same_write;
@@ -503,7 +522,7 @@ impl Filter {
             }
             bytes += self.event_bytes(&change);
             latest_revision = change.revision;
-            // Otherwise this only finds out how much capacity is needed.
+            // Once we are over the allowance, we only keep counting to learn how much to ask for.
             if allowance.has(bytes) {
                 wanted.push(change);
             }
