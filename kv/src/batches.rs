@@ -1,29 +1,35 @@
-//! Requests that are batched. A call is work for all nodes, however few requests it has.
+//! Decides how long requests wait for each other, so that they can share one call to the node.
 //!
-//! A client that has got its response often sends the next request at once. So after a call with
-//! many requests, the next one waits a little for as many. With few clients, or after a pause,
-//! nothing waits.
+//! A call costs about the same whether it carries one request or many, so under load we want large
+//! batches. Simply taking whatever has arrived gives small ones: the first client to send its next
+//! request gets a call to itself, and the others arrive just too late.
+//!
+//! But a client that has just had its response often sends another request right away. So after a
+//! call with many requests, we wait briefly for about as many to come back. With only a few
+//! clients, or after a pause, nothing waits.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::{Instant, timeout_at};
 
-/// It is worth waiting for this many requests, but not for fewer.
+/// We only wait if we expect at least this many requests. With fewer, the delay is not worth the
+/// calls that it saves. The exact threshold is a judgement call.
 pub(crate) const MANY: usize = 8;
-/// So many requests leave at once, even if more keep arriving.
+/// We stop waiting at this many requests, because by then the cost of the call is spread thin.
 pub(crate) const ENOUGH: usize = 200;
-/// Requests wait for others twice as long as the latest call took, but no longer than this.
+/// We wait for twice as long as the last call took, but never longer than this. It bounds the
+/// latency that batching adds when the clients do not come back.
 pub(crate) const MAX_WAIT: Duration = Duration::from_millis(10);
 
-/// Gathers requests for one call after the other.
+/// Gathers the requests for one call after another.
 pub(crate) struct Batches<R> {
     new: UnboundedReceiver<R>,
-    /// The requests for the next call. What it does not take stays for the one after it.
+    /// The requests for the next call. Any that the caller leaves here go into the call after it.
     pub(crate) gathered: VecDeque<R>,
-    /// The requests of the latest call, and those that arrived during it.
+    /// How many requests we expect: those in the last call, plus those that arrived during it.
     expected: usize,
-    /// Until when to wait for them.
+    /// When we stop waiting for them.
     deadline: Instant,
 }
 
@@ -50,7 +56,7 @@ impl<R> Batches<R> {
         true
     }
 
-    /// Takes note of a call that began at this time, and had so many requests.
+    /// Records a call that started at `began` and carried this many `requests`.
     pub(crate) fn count_call(&mut self, began: Instant, requests: usize) {
         self.expected = requests + self.new.len();
         self.deadline = Instant::now() + MAX_WAIT.min(2 * began.elapsed());
@@ -63,9 +69,9 @@ mod tests {
     use tokio::sync::mpsc::unbounded_channel;
     use tokio::time::sleep;
 
-    /// After a call with so many requests that took so long, others arrive after these pauses.
-    /// Returns how many the next call gets, and when. All times are milliseconds on a simulated
-    /// clock.
+    /// Simulates a call with this many `requests` that `took` some time, after which new requests
+    /// arrive with the given `pauses`. Returns the size of the next call, and when it starts. All
+    /// times are in milliseconds on a simulated clock.
     async fn next_call(requests: usize, took: u64, pauses: &'static [u64]) -> (usize, u128) {
         let (sender, new) = unbounded_channel();
         let mut batches = Batches::new(new);
