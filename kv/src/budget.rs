@@ -1,14 +1,22 @@
-//! The memory budget: what requests and responses may occupy, whatever clients do.
+//! The memory budget, which bounds what requests and responses can occupy, whatever clients do.
 //!
-//! The README lists its shares.
+//! A thousand clients may each ask for a 40 MB list, and then never read it. So before we read a
+//! large request or build a large response, we reserve its size from a [`Share`] of the budget,
+//! waiting in line if necessary. The resulting [`Charge`] travels with the bytes, and gives the
+//! memory back when they are dropped. The README lists the shares and their sizes.
 //!
-//! A request takes from these shares in the order requests, responses, writes, so waiting cannot
-//! deadlock. While others wait for a share, connections that move their large messages too slowly
-//! are closed. Small messages never wait: health checks, most reads, and renewals of leases go on.
+//! A request always takes its shares in the same order (requests, responses, writes), so waiting
+//! cannot deadlock. A slow client could still sit on its share, so while others are waiting, we
+//! close connections that transfer their large messages too slowly.
 //!
-//! Responses wait in two lines, so that a value of 20 KB does not queue behind lists of 40 MB. A
-//! list may legitimately take a minute, so its deadline alone would let a client that has stopped
-//! reading hold up the line for that long. We therefore also watch whether its bytes are moving.
+//! Small messages never wait, which keeps health checks, lease renewals and most reads going under
+//! overload. We count them per connection instead, and if they add up to too much, we close the
+//! connection that has the most.
+//!
+//! Responses wait in two separate lines, so that a 20 KB value does not queue behind 40 MB lists.
+//! Such a list may legitimately take a minute, so with only a deadline, a client that has stopped
+//! reading could hold up the line for that long. That is why we also check that its bytes are
+//! moving.
 
 use crate::lock;
 use bytes::Bytes;
@@ -20,34 +28,38 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, timeout};
 use tonic::Status;
 
-/// A message with more bytes than this is large.
+/// Messages up to this size never wait for memory. It is meant to cover a typical single object,
+/// and is also HTTP/2's default frame size.
 pub(crate) const SMALL: usize = 16 << 10;
-/// Bytes of a request that a client may send before they are read.
+/// HTTP/2's flow control window for one request: how much a client may send before we read it.
 pub(crate) const REQUEST_WINDOW: u32 = 256 << 10;
-/// The same for a whole connection.
+/// The flow control window for a whole connection, which has room for 16 such requests.
 pub(crate) const CONNECTION_WINDOW: u32 = 4 << 20;
-/// So many requests of a connection may wait unread. They must leave a part of its window free,
-/// or the requests that they wait for could not arrive.
+/// How many of a connection's requests may wait unread. They must leave part of its window free, or
+/// the requests that they are waiting for could never finish arriving.
 const MAX_UNREAD_REQUESTS: usize = (CONNECTION_WINDOW / REQUEST_WINDOW) as usize - 2;
-/// About how many bytes an open request needs beside its messages.
+/// A rough estimate of the memory that an open request takes, not counting its messages.
 pub(crate) const REQUEST_OVERHEAD: usize = 2 << 10;
-/// While others wait, a large message may take this long, and the time of its bytes at `MIN_RATE`.
+/// While others are waiting, a large message may take this long, plus the time that its bytes need
+/// at `MIN_RATE`. The grace period absorbs a brief stall, such as a lost packet.
 const TRANSFER_GRACE: Duration = Duration::from_secs(2);
-/// In bytes a second.
+/// The slowest transfer that we tolerate, in bytes per second. Any healthy link in a data centre is
+/// far faster.
 const MIN_RATE: f64 = 1_000_000.0;
-/// While others wait, a response is given up when this many checks in a row find that it has not
-/// moved, which takes two seconds. We count checks instead of time, because they run on the thread
-/// that sends the responses: when that is busy, it is not the client's fault.
+/// While others are waiting, we give up on a response that has not moved for this many checks in a
+/// row, which is two seconds. We count checks rather than time because they run on the thread that
+/// sends the responses, and if that thread is busy, it is not the client's fault.
 const MAX_IDLE_CHECKS: usize = 4;
-/// A huge response waits this many times as long as other things do, a minute by default. When many
-/// controllers list everything at once, each of them takes seconds, and all should be served.
+/// A huge response may wait this many times longer than anything else, which is a minute by
+/// default. When many controllers list everything at once, each list takes seconds, and we want to
+/// serve them all.
 const HUGE_WAITS: u32 = 12;
 
-/// The memory of a node for its clients.
+/// The memory that a node may spend on its clients.
 pub(crate) struct Budget {
     requests: Share,
     writes: Share,
-    /// For responses of up to half its size.
+    /// For responses up to half the size of this share. Larger ones go to `huge_responses`.
     responses: Share,
     huge_responses: Share,
     small_bytes: AtomicUsize,
@@ -57,33 +69,34 @@ pub(crate) struct Budget {
     max_wait: Duration,
 }
 
-/// A part of the budget for which requests wait in order.
+/// A part of the budget that requests wait for, first come, first served.
 struct Share {
     free: Arc<Semaphore>,
-    /// No charge takes more than this. So one huge response is possible, and leaves capacity for
-    /// others.
+    /// A larger message is only charged this much, which is half the share. That way even one that
+    /// exceeds the whole share can be sent, and it leaves room for others.
     max_charge: u32,
     transfers: Mutex<Vec<Weak<Transfer>>>,
-    /// Each request that waits holds a clone of this.
+    /// Every waiting request holds a clone, so the reference count tells us whether anyone is
+    /// waiting.
     waiters: Arc<()>,
 }
 
-/// A large message that a connection must send or receive.
+/// A large message that a connection has to finish sending or receiving by a deadline.
 struct Transfer {
     account: Arc<Account>,
     deadline: Instant,
-    /// For a response: the checks since the connection last took a piece of it.
+    /// For a response, the number of checks since the connection last took a piece of it.
     idle_checks: Option<Arc<AtomicUsize>>,
 }
 
-/// Bytes of a [`Share`], until this is dropped.
+/// Bytes reserved from a [`Share`]. Dropping the charge gives them back.
 pub(crate) struct Charge {
     _permit: OwnedSemaphorePermit,
     bytes: usize,
     transfer: Option<Arc<Transfer>>,
 }
 
-/// What one connection has of the budget.
+/// One connection's use of the budget.
 pub(crate) struct Account {
     budget: Arc<Budget>,
     small_bytes: AtomicUsize,
@@ -91,16 +104,16 @@ pub(crate) struct Account {
     is_evicted: watch::Sender<bool>,
 }
 
-/// Bytes of the share for small things, until this is dropped.
+/// Bytes counted against the share for small things. Dropping the charge gives them back.
 pub(crate) struct SmallCharge {
     account: Arc<Account>,
     bytes: usize,
 }
 
-/// What one request has of the budget.
+/// One request's use of the budget.
 pub(crate) struct RequestMemory {
     overhead: SmallCharge,
-    /// For the next frame of the response.
+    /// The charges that the next frame of the response will take with it.
     response: Mutex<Vec<Charge>>,
     /// See [`Transfer::idle_checks`].
     idle_checks: Arc<AtomicUsize>,
@@ -108,7 +121,7 @@ pub(crate) struct RequestMemory {
     is_patient: AtomicBool,
 }
 
-/// A part of a response. It stays charged until the connection has written it.
+/// A frame of a response, which stays charged until the connection has written it.
 struct ChargedFrame {
     data: Bytes,
     _large: Vec<Charge>,
@@ -119,7 +132,8 @@ fn too_many_requests() -> Status {
     Status::resource_exhausted("etcdserver: too many requests")
 }
 
-/// Adds to a list, and now and then removes what is gone.
+/// Adds `element` to `list`. When the list is full, we first drop its dead entries, which takes
+/// amortized constant time.
 fn register<T>(list: &Mutex<Vec<Weak<T>>>, element: &Arc<T>) {
     let mut list = lock(list);
     if list.len() == list.capacity() {
@@ -131,7 +145,7 @@ fn register<T>(list: &Mutex<Vec<Weak<T>>>, element: &Arc<T>) {
 }
 
 impl Budget {
-    /// A budget of so many bytes, with the share of the node.
+    /// Divides `bytes` into shares. A quarter is left for [`Self::replication_share`].
     pub(crate) fn new(bytes: usize, max_wait: Duration) -> Arc<Budget> {
         Arc::new(Budget {
             requests: Share::new(bytes / 8),
@@ -145,7 +159,7 @@ impl Budget {
         })
     }
 
-    /// The bytes that the node gets of a budget.
+    /// The part of a budget of `bytes` that goes to the node for replication.
     pub(crate) fn replication_share(bytes: usize) -> usize {
         bytes / 4
     }
@@ -177,8 +191,8 @@ impl Budget {
         if self.is_huge(bytes) { &self.huge_responses } else { &self.responses }
     }
 
-    /// An evicted connection stays the largest until it is closed, so we never evict a second one
-    /// needlessly.
+    /// Evicts the connection with the most small charges. It stays the largest until it has
+    /// actually closed, so calling this again in the meantime does not evict a second one.
     fn evict_largest(&self) {
         let accounts = lock(&self.accounts);
         let open = accounts.iter().filter_map(Weak::upgrade);
@@ -215,8 +229,8 @@ impl Share {
         timeout(max_wait, self.charge(bytes)).await.map_err(|_| too_many_requests())?
     }
 
-    /// From now on, a connection has limited time to give the charge back: `extra`, and the time
-    /// to move its bytes.
+    /// Starts the clock on a transfer. The connection has to give the charge back within the time
+    /// allowed for its bytes, plus `extra`.
     fn begin_transfer(
         &self, charge: &mut Charge, account: &Arc<Account>, extra: Duration,
         idle_checks: Option<Arc<AtomicUsize>>,
@@ -244,7 +258,7 @@ impl Share {
 }
 
 impl Account {
-    /// Returns when the connection must be closed.
+    /// Resolves when the connection has been evicted and must be closed.
     pub(crate) async fn evicted(&self) {
         let _ = self.is_evicted.subscribe().wait_for(|is_evicted| *is_evicted).await;
     }
@@ -303,7 +317,9 @@ impl RequestMemory {
         let mut charge = match budget.requests.try_charge(bytes) {
             Some(charge) => charge,
             None => {
-                // What the client sends meanwhile lies in the buffers of its connection.
+                // While we wait, the client can fill its window, and that takes memory too. We
+                // refuse before the small share is full, so that waiting does not get anyone
+                // evicted.
                 let unread = bytes.min(REQUEST_WINDOW as usize);
                 let small_bytes = budget.small_bytes.load(Ordering::Relaxed);
                 if small_bytes + unread > budget.small_limit / 8 * 7 {
@@ -319,7 +335,8 @@ impl RequestMemory {
         Ok(charge)
     }
 
-    /// A large request has arrived. It now has time to wait for memory, and to be carried out.
+    /// Extends the deadline of a large request that has fully arrived. The client has done its
+    /// part, and the request now needs time to wait for other shares and to run.
     pub(crate) fn request_has_arrived(&self, charge: &mut Charge) {
         let budget = self.budget();
         budget.requests.begin_transfer(charge, self.account(), 4 * budget.max_wait, None);
@@ -331,14 +348,14 @@ impl RequestMemory {
         budget.writes.charge_within(bytes + REQUEST_OVERHEAD, budget.max_wait).await
     }
 
-    /// Lets the messages of this response wait for memory as long as it takes. That is for watches,
+    /// Lets this response's messages wait for memory for as long as it takes. This is for watches,
     /// whose clients do not retry after "too many requests".
     pub(crate) fn wait_without_timeout(&self) {
         self.is_patient.store(true, Ordering::Relaxed);
     }
 
-    /// Waits until there is memory for a large response. Give the charge to [`Self::attach`] when
-    /// the response is there.
+    /// Waits until there is memory for a large response. Pass the charge to [`Self::attach`] once
+    /// the response is built.
     pub(crate) async fn charge_response(&self, bytes: usize) -> Result<Charge, Status> {
         let budget = self.budget();
         let share = budget.share_for_response(bytes);
@@ -349,12 +366,12 @@ impl RequestMemory {
         share.charge_within(bytes, waits * budget.max_wait).await
     }
 
-    /// Notes that the connection has taken a piece of the response.
+    /// Records that the connection has taken a piece of the response.
     pub(crate) fn note_progress(&self) {
         self.idle_checks.store(0, Ordering::Relaxed);
     }
 
-    /// Lets the next frame of the response carry a charge.
+    /// Hands `charge` to the next frame of the response, and starts the clock on sending it.
     pub(crate) fn attach(&self, mut charge: Charge) {
         self.note_progress();
         let share = self.budget().share_for_response(charge.bytes);
@@ -363,13 +380,13 @@ impl RequestMemory {
         lock(&self.response).push(charge);
     }
 
-    /// Whether a response of this size would not have to wait now.
+    /// Whether a response of this size could be charged without waiting.
     pub(crate) fn has_capacity_for_response(&self, bytes: usize) -> bool {
         self.budget().share_for_response(bytes).free.available_permits() >= bytes
     }
 
-    /// Builds the next message of the response. If the budget has no capacity for its `size`, the
-    /// message is dropped, and built again when there is.
+    /// Builds the next message of the response. If the budget has no room for its `size`, we drop
+    /// the message, wait for room, and build it again.
     pub(crate) async fn build_response<T>(
         &self, size: impl Fn(&T) -> usize, mut build: impl FnMut() -> Result<T, Status>,
     ) -> Result<T, Status> {
@@ -389,12 +406,12 @@ impl RequestMemory {
                 return Ok(message);
             }
             drop(message);
-            // It may grow a little meanwhile.
+            // Ask for a little extra, in case the message grows while we wait.
             reserved = Some(self.charge_response(bytes + bytes / 8).await?);
         }
     }
 
-    /// The same bytes, which stay charged as long as any part of them exists.
+    /// Ties the pending charges to `data`, so that they last as long as any slice of it does.
     pub(crate) fn charge_frame(&self, data: Bytes) -> Bytes {
         let large = take(&mut *lock(&self.response));
         let small = large.is_empty().then(|| self.charge_small(data.len()));
