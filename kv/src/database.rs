@@ -1,8 +1,14 @@
-//! A running node with its store.
+//! A running node with its store: the layer between etcd's services and the Raft library.
 //!
-//! Writes that arrive together are sent as one call. Reads that arrive together share one ReadIndex
-//! request to the leader, and are then answered from the store of this node. `batches` decides what
-//! "together" means.
+//! The services need two things from it. They propose commands, which we batch into calls to the
+//! node. And they read from a [`Store`], of which the apply thread publishes a fresh clone after
+//! every change. For a linearizable read, we first ask the leader how far we have to catch up, and
+//! reads that arrive together share that request. `batches.rs` decides what "together" means.
+//!
+//! Some work needs a clock or the network, and so cannot happen inside the state machine. It runs
+//! in the background tasks at the end of this file, which expire leases, announce this node's
+//! address, and finish membership changes. Each of them polls for something to do, and acts by
+//! proposing a command, so it does not matter if leadership changes halfway through.
 
 use crate::batches::{Batches, ENOUGH, MANY, MAX_WAIT};
 use crate::budget::{Budget, Charge};
@@ -30,18 +36,20 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout};
 
-/// A call gets no further writes when it has this many bytes. With the last one, it must have less
-/// than the 4 MB that a node takes in.
+/// We close a batch of writes at this many bytes. With one more write of the largest size, it is
+/// still below the 4 MB that a node accepts in a call.
 const MAX_BATCH: usize = 1 << 20;
-/// How often this node looks whether it must make a call of its own.
+/// How often the background tasks check for work. This is also the precision of lease expiry.
 const TICK: Duration = Duration::from_millis(100);
-/// The leader looks at the leases at least this often. No new one expires sooner.
+/// The longest that the leader sleeps between checks of the leases. It is below the shortest TTL,
+/// so a lease granted in the meantime cannot be overdue when we wake up.
 const LEASE_CHECK: Duration = Duration::from_secs(1);
-/// If the cluster time gains more than this on the monotonic clock between two looks, the clocks
-/// were set ahead. It is twice what the node itself tolerates as jitter, and a tenth of the shortest
-/// lease.
+/// If the cluster time gains more than this on our monotonic clock between two readings, we
+/// conclude that the clocks were set forward. It is twice the jitter that the node itself
+/// tolerates, and a tenth of the shortest lease.
 const MAX_CLOCK_GAIN: Duration = Duration::from_millis(200);
-/// How long the leader waits for a member that has not started, before it tries the next one.
+/// How long the leader waits for a member that has not started, before it tries the next one. The
+/// number is arbitrary.
 const ADD_ATTEMPT: Duration = Duration::from_secs(2);
 const BEHIND: &str = "this node is far behind the others, or does not reach the leader";
 
@@ -50,43 +58,45 @@ pub struct Database {
     config: Config,
     own: NodeConfig,
     node: Node<DurableStore>,
-    /// For this node's own calls, which must go on while writes wait for memory.
+    /// For the node's own calls, which have to get through even while writes are waiting for
+    /// memory.
     client: DurableStoreClient,
-    /// For changes of the cluster, which may take long.
+    /// For membership changes, which can take a long time.
     cluster: Client,
     metrics: Metrics,
     failed_proposals: Counter,
     pending_proposals: Gauge,
     tls: Option<Tls>,
-    /// The disk will soon be full, so backups have to give their space back.
+    /// The disk is nearly full, so backups have to give their space back.
     pub(crate) is_disk_short: AtomicBool,
     store: Stores,
-    /// The log index of the latest write that this node has answered.
+    /// The log index of the latest write that this node has acknowledged.
     answered: Arc<AtomicUsize>,
     /// A log index that `store` is known to include.
     applied: AtomicUsize,
     role: watch::Receiver<Role>,
     writes: mpsc::UnboundedSender<Write>,
-    /// Renewals of leases have a client of their own, so that they do not queue behind writes.
+    /// Lease renewals have their own queue and client, so that they do not wait behind other
+    /// writes.
     renewals: mpsc::UnboundedSender<Write>,
     reads: mpsc::UnboundedSender<Reply<Arc<Store>>>,
 }
 
-/// Where a request waits for its response.
+/// The channel on which a request gets its result.
 type Reply<T> = oneshot::Sender<Result<T, Failure>>;
 
-/// The latest store of this node. None until the state of the node is current.
+/// This node's latest store, or `None` until the node has caught up after starting.
 type Stores = watch::Receiver<Option<Arc<Store>>>;
 
-/// What requests need of the status of the node.
+/// The parts of the node's status that requests need, in a form that is cheap to read.
 #[derive(Clone, Copy, Debug)]
 struct Role {
-    /// None if this node knows no leader.
+    /// `None` if this node does not know of a leader.
     leader: Option<NodeID>,
     term: u64,
-    /// When the leader has last changed.
+    /// When `leader` last changed.
     since: Instant,
-    /// The node takes no part in a cluster, so its store must not be shown.
+    /// The node is not taking part in a cluster and is not current, so we must not serve its store.
     is_sidelined: bool,
     /// The node is empty, was removed, or belongs to a cluster that was restored elsewhere.
     is_outsider: bool,
@@ -115,7 +125,7 @@ impl RolePublisher {
         if has_new_leader && status.leader.is_some() {
             self.leader_changes.increment(1);
         }
-        // Those who follow the store must learn that it is not valid any more.
+        // Wake up everyone who follows the store, so that they notice that it is no longer valid.
         self.store.send_if_modified(|store| is_sidelined && store.is_some());
     }
 }
@@ -126,20 +136,20 @@ impl Drop for RolePublisher {
     }
 }
 
-/// Tells when the [store](Database::store) has changed.
+/// Signals changes to the [store](Database::store). See [`Database::follow`].
 pub struct Changes(Stores);
 
 impl Changes {
     /// Waits for the next change.
     ///
     /// # Errors
-    /// If the node has stopped.
+    /// Fails if the node has stopped.
     pub async fn changed(&mut self) -> Result<(), Failure> {
         self.0.changed().await.map_err(|_| Failure::Stopped)
     }
 }
 
-/// A command that waits for its outcome.
+/// A command that is waiting for its outcome.
 struct Write {
     command: Bytes,
     response_limit: usize,
@@ -148,7 +158,7 @@ struct Write {
     _charge: Option<Charge>,
 }
 
-/// Counts a write in the metrics when it ends, also because its client has given up.
+/// Updates the metrics when a write ends, even if that is because its client gave up.
 struct Proposal<'a> {
     database: &'a Database,
     has_failed: bool,
@@ -161,29 +171,29 @@ impl Drop for Proposal<'_> {
     }
 }
 
-/// Why a request has no response.
+/// Why a request failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Failure {
     /// There is no leader. Nothing was done.
     NoLeader,
-    /// It may have been done or not.
+    /// The request may or may not have taken effect.
     OutcomeUnknown,
-    /// The node is being stopped, or has failed. Nothing was done.
+    /// The node is shutting down or has failed. Nothing was done.
     Stopped,
-    /// The store of this node may be older than one that it has shown before, or belong to another
+    /// This node's store may be older than one that it has served before, or may belong to another
     /// cluster. Nothing was done.
     NotCurrent,
-    /// Nothing was done for this reason. It may work later.
+    /// Nothing was done, for the given reason. A retry may succeed.
     NotDone(String),
-    /// The cluster refuses it for this reason. Nothing was done.
+    /// The cluster rejected the request, for the given reason. Nothing was done.
     Refused(String),
 }
 
 impl Database {
-    /// Starts the node of this name.
+    /// Starts the node called `name` in `config`, along with its background tasks.
     ///
     /// # Errors
-    /// If an address is in use, or a file cannot be read.
+    /// Fails if there is no such node, its Raft address is in use, or its files cannot be read.
     pub async fn start(config: Config, name: &str) -> io::Result<Arc<Database>> {
         let own = config.node(name).map_err(io::Error::other)?.clone();
         let metrics = Metrics::new()?;
@@ -253,12 +263,12 @@ impl Database {
         &self.config
     }
 
-    /// This node in the configuration.
+    /// This node's entry in the configuration.
     pub fn own(&self) -> &NodeConfig {
         &self.own
     }
 
-    /// A directory for backups that are being sent or received. It is deleted at each start.
+    /// A directory for backups that are being sent or received. It is wiped at every start.
     pub(crate) fn scratch_dir(&self) -> PathBuf {
         self.dir().join("scratch")
     }
@@ -268,7 +278,7 @@ impl Database {
         self.config.data_directory.join(&self.own.name)
     }
 
-    /// The client for changes of the cluster.
+    /// The client for membership changes.
     pub(crate) fn cluster(&self) -> &Client {
         &self.cluster
     }
@@ -277,15 +287,15 @@ impl Database {
         &self.metrics
     }
 
-    /// None without TLS.
+    /// The node's certificates, or `None` without TLS.
     pub(crate) fn tls(&self) -> Option<&Tls> {
         self.tls.as_ref()
     }
 
-    /// The latest store of this node. It may be a little older than that of the cluster.
+    /// This node's latest store, which may lag behind the rest of the cluster.
     ///
     /// # Errors
-    /// If the state of the node is not [current](NodeStatus::is_current), or its file has failed.
+    /// Fails if the node's state is not [current](NodeStatus::is_current), or its file is damaged.
     pub fn store(&self) -> Result<Arc<Store>, Failure> {
         if self.role.borrow().is_sidelined {
             return Err(Failure::NotCurrent);
@@ -298,11 +308,11 @@ impl Database {
     /// Like [`store`](Self::store), but gives a node that has just started time to catch up.
     ///
     /// # Errors
-    /// If the state is not current in time, or cannot become so because there is no leader.
+    /// Fails if the node does not catch up within the request timeout, or has no leader.
     pub async fn wait_for_store(&self) -> Result<Arc<Store>, Failure> {
         match self.store() {
             Ok(store) => Ok(store),
-            // This is rare, and without the box it would enlarge the future of each request.
+            // This path is rare. Boxing it keeps the future of every request small.
             Err(_) => Box::pin(self.catch_up()).await,
         }
     }
@@ -316,9 +326,11 @@ impl Database {
         }
     }
 
-    /// The store of this node, which needs no leader. A follower answers a write before its own
-    /// store has it. So it catches up first, if it can do that soon: a client that stays at one
-    /// node expects to see its own writes.
+    /// This node's store, for a read that does not need a leader.
+    ///
+    /// A follower can acknowledge a write before it has applied that write itself, but a client
+    /// that stays with one node expects to read its own writes. So we first wait for everything
+    /// that we have acknowledged, as long as that is quick.
     pub(crate) async fn own_store(&self) -> Result<Arc<Store>, Failure> {
         let answered = self.answered.load(Ordering::Relaxed);
         if self.applied.load(Ordering::Relaxed) < answered {
@@ -331,17 +343,18 @@ impl Database {
         self.store()
     }
 
-    /// Follows the changes of the store from now on.
+    /// Subscribes to changes of the store from now on.
     pub fn follow(&self) -> Changes {
         let mut store = self.store.clone();
         store.mark_unchanged();
         Changes(store)
     }
 
-    /// A store that contains everything that was acknowledged before this call.
+    /// A linearizable read: returns a store with every write that was acknowledged before this
+    /// call.
     ///
     /// # Errors
-    /// If there is no leader.
+    /// Fails if there is no leader, or this node does not catch up within the request timeout.
     pub async fn read(&self) -> Result<Arc<Store>, Failure> {
         self.wait_for_leader().await?;
         let (reply, store) = oneshot::channel();
@@ -355,7 +368,8 @@ impl Database {
         self.client.time().await.map_err(|_| Failure::NoLeader)
     }
 
-    /// Carries out a command. The charge is given back when nothing of it is left in this node.
+    /// Proposes a command and waits for its result. `charge` is held until the call completes, even
+    /// if this future is dropped.
     ///
     /// # Errors
     /// See [`Failure`].
@@ -382,7 +396,7 @@ impl Database {
         let command = command.encode_to_vec().into();
         let _ = queue.send(Write { command, response_limit, outcome: reply, _charge: charge });
         let outcome = match outcome.await.unwrap_or(Err(Failure::Stopped)) {
-            // Clients of etcd know this error by its text.
+            // etcd's clients recognize "no leader" by its text, so prefer that error.
             Err(Failure::NotDone(_)) if self.leader().is_none() => return Err(Failure::NoLeader),
             outcome => outcome?,
         };
@@ -390,15 +404,15 @@ impl Database {
         outcome.result.ok_or(Failure::OutcomeUnknown)
     }
 
-    /// Carries out a command of the node itself, past all queues. Returns whether it is known to be
-    /// applied.
+    /// Proposes a command on the node's own behalf, bypassing the queues. Returns true if it is
+    /// known to have been applied.
     pub(crate) async fn make_own_call(&self, action: Action) -> bool {
         let command = own_command(action).encode_to_vec().into();
         self.client.apply(vec![command], retention(&self.config)).await.is_ok()
     }
 
-    /// Waits while an election may be in progress. If there has been no leader for longer than
-    /// that, clients learn at once that nothing was done, and can ask another node.
+    /// Waits for a leader, but only while an election could still be in progress. Once we have been
+    /// without one for longer than that, we fail at once, so that clients can try another node.
     pub(crate) async fn wait_for_leader(&self) -> Result<(), Failure> {
         let Role { leader, since, .. } = *self.role.borrow();
         if leader.is_some() {
@@ -413,22 +427,22 @@ impl Database {
         }
     }
 
-    /// The status of the node, if it runs.
+    /// The node's status, or `None` if it has stopped.
     pub fn node_status(&self) -> Option<NodeStatus> {
         self.node.is_running().then(|| self.node.status())
     }
 
-    /// The leader. Without one, no requests are carried out.
+    /// The current leader, as far as this node knows.
     pub fn leader(&self) -> Option<NodeID> {
         self.role.borrow().leader
     }
 
-    /// The term in which the leader was seen.
+    /// The latest term that this node knows of.
     pub(crate) fn term(&self) -> u64 {
         self.role.borrow().term
     }
 
-    /// Returns when this node has known no leader for longer than an election takes.
+    /// Resolves once this node has been without a leader for longer than an election takes.
     pub(crate) async fn lost_leader(&self) {
         let mut role = self.role.clone();
         while role.wait_for(|role| role.leader.is_none()).await.is_ok() {
@@ -438,60 +452,60 @@ impl Database {
                 Err(_) => break,
             }
         }
-        // The node has stopped, which callers learn in other ways.
+        // The node has stopped, which callers find out in other ways.
         std::future::pending().await
     }
 
-    /// Whether this node is no member of a cluster: it is empty, was removed, or was superseded by a
-    /// restore. Only an operator can change that, so its clients should go elsewhere.
+    /// Whether this node is outside the cluster: it is empty, was removed, or was superseded by a
+    /// restore. That usually takes an operator to fix, so its clients should go elsewhere.
     pub(crate) fn is_outsider(&self) -> bool {
         self.role.borrow().is_outsider
     }
 
-    /// Resolves once this node is an [outsider](Self::is_outsider), or once it is none.
+    /// Resolves once [`is_outsider`](Self::is_outsider) equals `wanted`.
     pub(crate) fn until_outsider(&self, wanted: bool) -> impl Future<Output = ()> + Send + use<> {
         let mut role = self.role.clone();
         async move {
             if role.wait_for(|role| role.is_outsider == wanted).await.is_err() {
-                // The node has stopped, which callers learn in other ways.
+                // The node has stopped, which callers find out in other ways.
                 std::future::pending().await
             }
         }
     }
 
-    /// Whether the node runs.
+    /// Whether the node is still running.
     pub fn is_running(&self) -> bool {
         self.node.is_running()
     }
 
-    /// Writes a backup of the present state into a file.
+    /// Writes a backup of the current state to `path`.
     ///
     /// # Errors
-    /// If the file cannot be written.
+    /// Fails if the file cannot be written.
     pub async fn backup(&self, path: PathBuf) -> io::Result<()> {
         let node = self.node.clone();
         tokio::task::spawn_blocking(move || node.backup(path)).await.map_err(io::Error::other)?
     }
 
-    /// Stops the node. If it leads, it transfers the leadership first.
+    /// Shuts the node down. If it is the leader, it hands over leadership first.
     ///
     /// # Errors
-    /// The reason, if the node had already failed.
+    /// If the node had already failed, returns the reason.
     pub async fn stop(&self) -> io::Result<()> {
         Ok(self.node.shutdown().await?)
     }
 
-    /// Stops the node like a crash, without handing the leadership over.
+    /// Stops the node abruptly, as a crash would, without handing over leadership.
     ///
     /// # Errors
-    /// The reason, if the node had already failed.
+    /// If the node had already failed, returns the reason.
     pub async fn halt(&self) -> io::Result<()> {
         let node = self.node.clone();
         Ok(tokio::task::spawn_blocking(move || node.halt()).await.map_err(io::Error::other)??)
     }
 }
 
-/// Prepares the node whose data is in the directory of its name.
+/// Translates our configuration into a builder for the node.
 fn open(config: &Config, own: &NodeConfig, tls: Option<Tls>) -> NodeBuilder<DurableStore> {
     let nodes = config.nodes.iter().filter(|node| node.id == own.id || !node.joining);
     let nodes: Vec<_> = nodes.map(|node| (node.id, node.raft.clone())).collect();
@@ -507,7 +521,7 @@ fn open(config: &Config, own: &NodeConfig, tls: Option<Tls>) -> NodeBuilder<Dura
     if config.bootstraps && !own.joining { builder.bootstrap() } else { builder }
 }
 
-/// A command of the node itself, which may do everything.
+/// A command that the node issues on its own behalf, with root's permissions.
 pub(crate) fn own_command(action: Action) -> Command {
     let caller = Caller { credential: Some(Credential::Root(true)), requires_user: false };
     Command { caller: Some(caller), action: Some(action), ..Command::default() }
@@ -519,13 +533,13 @@ fn retention(config: &Config) -> Retention {
     Retention { milliseconds, quota_bytes: config.limits.quota_bytes }
 }
 
-/// Starts a task that carries out the writes of a queue.
+/// Starts a task that proposes writes, and returns the queue that feeds it.
 fn start_writer(
     client: DurableStoreClient, config: &Config, answered: &Arc<AtomicUsize>,
 ) -> mpsc::UnboundedSender<Write> {
     let (queue, new) = mpsc::unbounded_channel();
-    // The node remembers an eighth of its budget in results for each client, in case their replies
-    // get lost. With more than that in flight, a retry could find its result gone.
+    // The node remembers each client's results in case a reply gets lost, up to an eighth of its
+    // budget. If we had more than that in flight, a retry could find its result gone.
     let max_results = Budget::replication_share(config.limits.memory_bytes) / 8;
     let max_results = u32::try_from(max_results).unwrap_or(u32::MAX);
     let writes = Batches::new(new);
@@ -539,8 +553,8 @@ fn start_writer(
     queue
 }
 
-/// Sends the writes that have arrived together as one call. The calls in flight have results of at
-/// most `max_results` bytes together, or are a single one.
+/// Sends the writes that arrive together as one call. We keep the results of the calls in flight
+/// within `max_results` bytes, except that a single call may exceed that on its own.
 async fn carry_out_writes(
     mut writes: Batches<Write>, client: DurableStoreClient, retention: Retention, max_results: u32,
     answered: Arc<AtomicUsize>,
@@ -565,8 +579,9 @@ async fn carry_out_writes(
         let began = Instant::now();
         let call = client.apply(commands, retention);
         let completing = tokio::spawn(complete_writes(call, waiting, answered.clone(), permit));
-        // We only wait after a medium-sized call, so that what arrives meanwhile shares the next
-        // one. A few clients are served faster if their calls overlap, and a full call cannot grow.
+        // We only wait after a medium-sized call, so that whatever arrives in the meantime shares
+        // the next one. A few clients are served faster if their calls overlap, and a full call
+        // cannot grow anyway.
         if (MANY..ENOUGH).contains(&requests) && size < MAX_BATCH {
             let _ = timeout(MAX_WAIT, completing).await;
         }
@@ -574,7 +589,7 @@ async fn carry_out_writes(
     }
 }
 
-/// Gives each write of a call its outcome.
+/// Waits for a call, and hands each of its writes its outcome.
 async fn complete_writes(
     mut call: Call<Vec<Bytes>>, waiting: Vec<Write>, answered: Arc<AtomicUsize>,
     _permit: OwnedSemaphorePermit,
@@ -599,9 +614,9 @@ async fn complete_writes(
     }
 }
 
-/// Makes one linearizable read (ReadIndex, thesis §6.4), and gives the store to all reads that
-/// arrived before it. The node would share a ReadIndex among them too, but it would hand each of them
-/// to the apply thread and back.
+/// Serves linearizable reads in batches. We do one ReadIndex (thesis §6.4), and give the resulting
+/// store to all reads that arrived before it started. The node would share a ReadIndex among them
+/// too, but it would send each read to the apply thread and back.
 async fn complete_reads(database: Arc<Database>, mut reads: Batches<Reply<Arc<Store>>>) {
     let has_stopped = database.node.stopped();
     let serving = async {
@@ -624,34 +639,35 @@ async fn complete_reads(database: Arc<Database>, mut reads: Batches<Reply<Arc<St
     }
 }
 
-/// Waits until the store of this node has everything that is committed now.
+/// Waits until this node's store has everything that is committed right now.
 async fn latest_store(database: &Database) -> Result<Arc<Store>, Failure> {
     // The node gives up after three seconds, but our own timeout may be longer.
     while database.node.read_with(Consistency::Local, |_| ()).await.is_err() {
         tokio::time::sleep(TICK).await;
     }
-    // Our watcher runs after each change, so it has published the store that the read saw. The
-    // exception is a store from a backup, which we only publish after its first call.
+    // Our watcher runs after every change, so it has already published the store that the read saw.
+    // The exception is a store restored from a backup, which we only publish after its first call.
     let _ = database.store.clone().wait_for(Option::is_some).await;
     database.store()
 }
 
-/// Stops the node when a reader finds its file damaged. A write would do that too, but an idle
-/// cluster has none, and the node would go on leading and passing its liveness probe.
+/// Stops the node when a reader finds that its file is damaged. The next write would do that too,
+/// but an idle cluster has none, and the node would keep leading and passing its liveness probe.
 async fn stop_if_damaged(database: Arc<Database>) {
     while database.is_running() {
         tokio::time::sleep(TICK).await;
         let has_failed = database.store.borrow().as_ref().is_some_and(|it| it.check().is_err());
         if has_failed {
-            // Our copy also fails if the node closed its file to load a snapshot. So the store on
-            // the apply thread decides.
+            // Our clone also fails if the node merely closed its file to load a snapshot, so we let
+            // the store on the apply thread decide.
             let check = |state: &DurableStore| state.store().check().or_stop();
             let _ = database.node.read_with(Consistency::Stale, check).await;
         }
     }
 }
 
-/// While the node runs, keeps its name and its address for clients in the store.
+/// Keeps this node's name and client address up to date in the store, so that the other nodes can
+/// list them.
 async fn announce(database: Arc<Database>) {
     let own = &database.own;
     let id = own.id as u64;
@@ -663,8 +679,8 @@ async fn announce(database: Arc<Database>) {
         let Ok(known) = database.store().map(|store| store.nodes().get(&id).cloned()) else {
             continue;
         };
-        // The announcement replaces what was planned for this node, so it has to wait until the leader
-        // has carried all of that out.
+        // Announcing erases any change that is planned for this node, so we have to wait until the
+        // leader has carried all of it out.
         let unstarted = known.as_ref().and_then(|known| known.unstarted.as_ref());
         let is_added = unstarted.is_none_or(|planned| {
             planned.raft == member.address && (planned.is_learner || member.is_voter)
@@ -675,7 +691,7 @@ async fn announce(database: Arc<Database>) {
     }
 }
 
-/// The cluster time as the leader of a term saw it, no earlier than `asked_at`.
+/// A reading of the cluster time by the leader of `term`, taken no earlier than `asked_at`.
 #[derive(Clone, Copy)]
 struct ClockReading {
     term: u64,
@@ -685,22 +701,25 @@ struct ClockReading {
 }
 
 impl ClockReading {
-    /// Whether the cluster time has kept pace with our monotonic clock since an `earlier` reading.
+    /// Whether this reading is from the same term as `earlier`, and the cluster time has not run
+    /// ahead of our monotonic clock in between.
     fn follows(&self, earlier: &ClockReading) -> bool {
         let passed = Duration::from_millis(self.time.saturating_sub(earlier.time));
         self.term == earlier.term && passed <= earlier.asked_at.elapsed() + MAX_CLOCK_GAIN
     }
 }
 
-/// While this node leads, ends the leases whose time is over.
+/// Expires leases while this node is the leader.
 ///
-/// The time of a log entry will not do for that: a leader that has lost its quorum goes on writing
-/// entries for a while, in which no renewal succeeds, and they may be committed later. The time of
-/// a linearizable read is one at which there was a quorum.
+/// The obvious way would be for the store to expire them by the timestamp of each log entry. But a
+/// leader that has lost its quorum keeps appending entries for a while. No renewal can succeed
+/// during that time, yet those entries may be committed later, and would expire leases whose
+/// holders never had a chance. So we use the time of a linearizable read, which proves that there
+/// was a quorum at that moment.
 ///
-/// The cluster time follows the wall clocks, though. If NTP sets them a minute ahead, every lease
-/// would end while its holder still relies on it. So unless we have watched the time pass on our own
-/// monotonic clock, we renew all leases instead. That also covers the beginning of a term.
+/// The cluster time follows the wall clocks, though. If NTP set them a minute ahead, every lease
+/// would expire while its holder was still relying on it. So unless we have seen the time pass on
+/// our own monotonic clock, we renew all leases instead. That also covers the start of a term.
 async fn expire_leases(database: Arc<Database>) {
     let mut pause = TICK;
     let mut trusted: Option<ClockReading> = None;
@@ -730,8 +749,8 @@ async fn expire_leases(database: Arc<Database>) {
     }
 }
 
-/// While this node leads, deletes what the store still has about former members. Whoever removes a
-/// member usually does that, but it may have crashed, or have been that member.
+/// While this node is the leader, deletes the store's records of former members. The node that
+/// removes a member normally does that, but it may have crashed, or have removed itself.
 async fn forget_former_members(database: Arc<Database>) {
     while let Some(status) = database.node_status() {
         if status.leader == Some(status.id)
@@ -748,8 +767,8 @@ async fn forget_former_members(database: Arc<Database>) {
     }
 }
 
-/// While this node leads, adds or moves the members that did not run at their address yet, as soon
-/// as they answer there.
+/// While this node is the leader, carries out the membership changes that were planned before their
+/// node was running (see `api/cluster.rs`), as soon as it answers at its address.
 async fn add_unstarted_members(database: Arc<Database>) {
     let cluster = database.cluster.with_timeout(ADD_ATTEMPT);
     while database.is_running() {
