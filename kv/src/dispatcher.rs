@@ -1,7 +1,12 @@
-//! Finds the watches that a change concerns, so that a write costs nothing for the others.
+//! Finds the watches that a change affects, so that a write costs nothing for all the others.
 //!
-//! The changes stay in the history of the store. A subscriber is only told their sequence numbers,
-//! so one that stalls holds two numbers for each of its watches, and no data.
+//! A node may have tens of thousands of watches, and testing each against every change would be far
+//! too slow. So one task follows the store, looks up each changed key in an [`Index`] of the
+//! watched ranges, and wakes only the streams that match.
+//!
+//! The changes themselves stay in the store's history. A subscriber's inbox only gets their
+//! sequence numbers, merged into one range per watch. So a client that stalls costs us two numbers
+//! for each of its watches, however far it falls behind.
 
 use crate::database::{Database, Failure};
 use crate::lock;
@@ -12,17 +17,18 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use tokio::sync::Notify;
 
-/// By watch: a part of the history with all changes that concern it, and maybe others between them.
+/// For each watch ID, a stretch of the history that contains all its undelivered changes. It may
+/// have unrelated changes in between, which the subscriber has to filter out.
 pub(crate) type Pending = BTreeMap<i64, Range<Sequence>>;
 
-/// Follows the store of a node, and wakes those who wait for its changes.
+/// Follows a node's store, and wakes the subscribers that its changes affect.
 pub(crate) struct Dispatcher {
     database: Arc<Database>,
     state: Mutex<State>,
 }
 
-/// Invariant: each change before `position` is in the inbox of the watches that it concerns, or was
-/// taken from there.
+/// Invariant: every change before `position` is either in the inbox of each watch that it affects,
+/// or has already been taken from there.
 #[derive(Default)]
 struct State {
     position: Sequence,
@@ -51,15 +57,16 @@ struct KeyRange {
     end: Vec<u8>,
 }
 
-/// The watched ranges, by the prefix that all their keys share. To find the ranges of a key takes
-/// one lookup for each length of a prefix.
+/// The watched ranges, grouped by the prefix that all keys in a range share. Finding the ranges
+/// that contain a key takes one hash lookup for each distinct prefix length. Almost all watches are
+/// for one key or one prefix, so few of the candidates turn out not to match.
 #[derive(Default)]
 struct Index {
     by_prefix: BTreeMap<usize, HashMap<Vec<u8>, HashSet<Arc<KeyRange>>>>,
     watches: HashMap<Arc<KeyRange>, HashSet<WatchID>>,
 }
 
-/// The watches of one stream. They end when this is dropped.
+/// The watches of one stream. Dropping the subscription removes them.
 pub(crate) struct Subscription {
     dispatcher: Arc<Dispatcher>,
     inbox: u64,
@@ -101,7 +108,7 @@ impl Dispatcher {
         Subscription { dispatcher: self.clone(), inbox, wake, ranges: HashMap::new() }
     }
 
-    /// A subscription with one watch, which begins after this store.
+    /// Subscribes to the changes in `span` that come after `store`.
     pub(crate) fn follow(self: &Arc<Self>, span: Span, store: &Store) -> Subscription {
         let mut subscription = self.subscribe();
         subscription.add(0, span, store.history().end());
@@ -110,7 +117,7 @@ impl Dispatcher {
 }
 
 impl State {
-    /// Dispatches the changes up to the latest store, and returns that.
+    /// Dispatches all changes up to the latest store, and returns that store.
     fn catch_up(&mut self, database: &Database) -> Result<Arc<Store>, Failure> {
         if self.has_stopped {
             return Err(Failure::Stopped);
@@ -134,7 +141,8 @@ impl State {
             }
             unread.start = sequence + 1;
         }
-        // The node has loaded a snapshot, or its disk has failed. The watches will find out.
+        // We could not read some changes, because the node loaded a snapshot or its disk failed.
+        // Give them to every watch, so that each runs into the problem and tells its client.
         if !unread.is_empty() {
             for range in self.index.watches.keys() {
                 concerned.entry(range).or_insert(unread.clone()).end = unread.end;
@@ -170,7 +178,7 @@ impl KeyRange {
         Span::new(&self.start, &self.end)
     }
 
-    /// A beginning that all keys in the range have.
+    /// A prefix that all keys in the range share.
     fn prefix(&self) -> &[u8] {
         let length = match &self.end[..] {
             [] => self.start.len(),
@@ -208,7 +216,7 @@ impl Index {
         }
     }
 
-    /// The watched ranges whose prefix the key has.
+    /// The watched ranges whose prefix matches `key`. They do not necessarily contain it.
     fn candidates<'a>(&'a self, key: &[u8]) -> impl Iterator<Item = &'a KeyRange> {
         let lengths = self.by_prefix.range(..=key.len());
         let sets = lengths.filter_map(|(length, prefixes)| prefixes.get(&key[..*length]));
@@ -222,11 +230,11 @@ impl Index {
 }
 
 impl Subscription {
-    /// Adds a watch with a new id. It is told of the changes from this sequence number on.
+    /// Adds a watch, whose ID must not be in use. It gets the changes starting at `from`.
     pub(crate) fn add(&mut self, watch: i64, span: Span, from: Sequence) {
         let range = Arc::new(KeyRange { start: span.start.to_vec(), end: span.end.to_vec() });
         let mut state = lock(&self.dispatcher.state);
-        // After this, `from` is not ahead. If it fails, so does the next `take`.
+        // Catch up, so that `from` is not ahead of us. If this fails, the next `take` fails too.
         let _ = state.catch_up(&self.dispatcher.database);
         state.index.insert(&range, WatchID { inbox: self.inbox, watch });
         self.ranges.insert(watch, range);
@@ -247,12 +255,12 @@ impl Subscription {
         }
     }
 
-    /// Waits until a change may concern a watch, permissions have changed, or the node has failed.
+    /// Waits until a change may affect a watch, permissions have changed, or the node has failed.
     pub(crate) async fn changed(&self) {
         self.wake.notified().await;
     }
 
-    /// The latest store, and the changes up to it that have not been taken yet.
+    /// Empties the inbox. Returns the latest store, and the pending changes up to that store.
     pub(crate) fn take(&self) -> Result<(Arc<Store>, Pending), Failure> {
         let mut state = lock(&self.dispatcher.state);
         let store = state.catch_up(&self.dispatcher.database)?;
