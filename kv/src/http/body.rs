@@ -1,4 +1,4 @@
-//! The bodies of requests and responses, within the memory budget.
+//! Reads request bodies and writes response bodies, keeping both within the memory budget.
 
 use crate::api::Client;
 use crate::budget::{Charge, RequestMemory, SMALL};
@@ -16,28 +16,31 @@ use tokio::time::timeout;
 use tonic::Status;
 use tonic::body::Body;
 
-/// How long a body may take to arrive.
+/// How long a request's body may take to arrive. This is generous, and only there so that a silent
+/// client cannot hold on to a partial request indefinitely.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
-/// A connection gets a response in pieces of this size, because HTTP/1 copies what it gets.
+/// We hand a response to the connection in pieces of this size. HTTP/1 copies what it is given, and
+/// that copy is outside the budget. It also lets us see whether the client is still reading.
 pub(super) const PIECE: usize = 64 << 10;
 
-/// What says in advance how long a body is.
+/// How we learn the length of a body before it has arrived.
 #[derive(Clone, Copy)]
 pub(super) enum Framing {
-    /// `Content-Length`, if there is one.
+    /// From `Content-Length`, if there is one.
     Http,
-    /// The prefix of its only message.
+    /// From the prefix of its only gRPC message.
     Grpc,
 }
 
-/// The body of a request that has arrived. Keep this until the request is answered.
+/// A complete request body. Keep it until the request has been answered, because it holds the
+/// charge.
 pub(super) struct Received {
     pub(super) bytes: Bytes,
     _charge: Option<Charge>,
 }
 
-/// Receives a body of at most `limit` bytes. A large one is read when the budget has capacity for
-/// it.
+/// Reads a body of at most `limit` bytes. Once it turns out to be large, we stop reading until the
+/// budget has room for all of it.
 pub(super) async fn receive(
     body: Incoming, framing: Framing, limit: usize, memory: &RequestMemory,
 ) -> Result<Received, Status> {
@@ -65,7 +68,7 @@ async fn collect(
             return Err(too_large(length.min(limit)));
         }
         if length > limit {
-            // A client of HTTP/1 reads no response before it has sent the body.
+            // An HTTP/1 client will not read our error until it has finished sending.
             drop(bytes);
             discard(body, limit).await;
             return Err(too_large(limit));
@@ -83,7 +86,7 @@ async fn collect(
     Ok(Received { bytes: bytes.freeze(), _charge: large })
 }
 
-/// Reads a body to its end, or a few times as far as the limit.
+/// Reads and drops the rest of a body, but gives up at a few times `limit`.
 async fn discard(mut body: Incoming, limit: usize) {
     let mut discarded = 0;
     while discarded < 4 * limit
@@ -97,10 +100,10 @@ fn too_large(limit: usize) -> Status {
     Status::resource_exhausted(format!("the body has more than {limit} bytes"))
 }
 
-/// The body of a response. Its bytes are charged until they have left.
+/// A response body whose bytes stay charged to the budget until they have been sent.
 pub(super) struct Outgoing {
     body: Body,
-    /// What the connection has not taken yet of the latest frame.
+    /// The part of the current frame that the connection has not taken yet.
     rest: Bytes,
     client: Arc<Client>,
     call: Option<GrpcCall>,
