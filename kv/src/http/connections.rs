@@ -1,4 +1,10 @@
-//! The connections of the clients. One thread serves them all.
+//! Accepts client connections, runs HTTP on them, and decides when to close them.
+//!
+//! One thread serves all connections. Each takes a file descriptor, and if clients used them all
+//! up, the node could not open its next log file. So we cap their number, and at the cap we close
+//! the connection that has been idle the longest to make room for a new one. We also close a
+//! connection when the memory budget evicts it, when its certificate expires, and when this node
+//! shuts down or leaves the cluster.
 
 use crate::api::{Client, Server};
 use crate::budget::{Account, CONNECTION_WINDOW, REQUEST_WINDOW};
@@ -29,16 +35,22 @@ use tokio::time::timeout;
 
 /// File descriptors that we leave to the node: 48 for its connections, and 64 for its files.
 const OTHER_FILES: u64 = 48 + 64;
+/// A cap for when file descriptors are plentiful, because each connection also has buffers outside
+/// the memory budget. The number is arbitrary.
 const MAX_CONNECTIONS: u64 = 20_000;
-/// A connection that sends no whole request for this long is closed, unless it speaks HTTP/2.
+/// We close an HTTP/1 connection that has been idle for this long, which is a common default. gRPC
+/// clients keep their connections open on purpose, so for HTTP/2 we use pings instead.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How often a silent connection with HTTP/2 is checked.
+/// How often we ping a silent HTTP/2 connection, to find out whether its client has vanished.
 const KEEP_ALIVE: Duration = Duration::from_secs(20);
-/// When the server stops, it waits for the last responses this much longer than a request may take.
+/// When shutting down, we wait for the request timeout plus this long, so that even a request that
+/// times out gets its response.
 const LAST_REQUESTS: Duration = Duration::from_secs(2);
+/// The polling interval for the waits in this file. Ten ticks make the half second that the budget
+/// expects between its checks.
 const TICK: Duration = Duration::from_millis(50);
 
-/// All connections of clients.
+/// All open client connections.
 struct Connections {
     started: Instant,
     connections: Mutex<HashMap<u64, Connection>>,
@@ -51,23 +63,23 @@ struct Connection {
     task: AbortHandle,
 }
 
-/// What happens in a connection.
+/// Tracks whether a connection is idle, and since when.
 struct Activity {
-    /// Requests whose responses were not sent as a whole.
+    /// The number of requests whose responses have not been sent completely.
     requests: AtomicUsize,
-    /// When the latest of them ended, in milliseconds since the server was started.
+    /// When the last request finished, in milliseconds since the server started.
     idle_since: AtomicU64,
     speaks_http2: AtomicBool,
     connections: Arc<Connections>,
 }
 
-/// Counts this moment as a request, so that this node does not close the connection. Returns false
-/// if it is closed already.
+/// Resets a connection's idle time, so that we do not close it. Returns false if it is already
+/// closed.
 fn keep_open(activity: &Weak<Activity>) -> bool {
     activity.upgrade().map(Busy::new).is_some()
 }
 
-/// While this exists, a request of the connection is being answered.
+/// Marks a connection as busy with a request for as long as it exists.
 pub(super) struct Busy {
     activity: Arc<Activity>,
 }
@@ -86,11 +98,11 @@ impl Drop for Busy {
     }
 }
 
-/// Serves clients until `stop`, or until the node fails. Then it answers what is in flight, and
-/// stops the node, which hands its leadership over first.
+/// Serves clients until `stop` resolves or the node fails. It then finishes the requests in flight
+/// and shuts the node down, handing over leadership first.
 ///
 /// # Errors
-/// What has stopped the node, or that the address for metrics is in use.
+/// Fails if the metrics address is in use, or with the error that stopped the node.
 pub async fn serve(
     database: Arc<Database>, listener: TcpListener, stop: impl Future<Output = ()>,
 ) -> io::Result<()> {
@@ -108,7 +120,7 @@ pub async fn serve(
     }
     drop(listener);
     drop(monitoring);
-    // Each connection ends after its last response, and streams end now.
+    // This ends all streams now, and closes each connection after its last response.
     server.is_stopping.send_replace(true);
     let max_wait = database.config().request_timeout + LAST_REQUESTS;
     let stopped = Instant::now();
@@ -130,7 +142,7 @@ async fn listen_for_monitoring(database: &Database) -> io::Result<Option<TcpList
     })
 }
 
-/// Never returns.
+/// Accepts connections in an endless loop. Without a listener, it never resolves either.
 async fn accept(
     listener: Option<&TcpListener>, audience: Audience, port: &Arc<Port>,
     connections: &Arc<Connections>,
@@ -178,17 +190,17 @@ async fn accept(
             all.lock().remove(&number);
         });
         connections.lock().insert(number, Connection { activity, task: task.abort_handle() });
-        // A connection that was evicted closes its file before the next one is opened.
+        // Let an evicted connection close its socket before we accept the next one.
         tokio::task::yield_now().await;
     }
 }
 
-/// A connection of any kind. With a box of this, the HTTP server is compiled only once.
+/// A connection with or without TLS. Boxing it means that the HTTP server is only compiled once.
 trait Socket: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Socket for S {}
 
-/// What a connection needs to be served.
+/// Everything that we need to serve one connection.
 struct Accepted {
     port: Arc<Port>,
     audience: Audience,
@@ -222,7 +234,8 @@ impl Accepted {
         if can_serve() || self.audience == Audience::Monitoring {
             return self.answer(Box::new(stream), common_name).await;
         }
-        // After a restart, this takes only a moment, and the client need not dial again.
+        // We stay silent for now (see `silence.rs`). After a restart, catching up only takes a
+        // moment, so keep checking, and spare the client from having to reconnect.
         let caught_up = async {
             while !can_serve() {
                 tokio::time::sleep(TICK).await;
@@ -250,7 +263,7 @@ impl Accepted {
                 requires_leader: requires_leader(request.headers()),
             });
             let port = port.clone();
-            // The future is moved several times on its way to a task. In a box, that costs little.
+            // This future is moved several times on its way into a task, which is cheaper in a box.
             Box::pin(async move {
                 let (response, call) = port.handle(request, &client, audience).await;
                 Ok::<_, Infallible>(response.map(|body| Outgoing::new(body, client, call, busy)))
@@ -266,7 +279,7 @@ impl Accepted {
             .initial_stream_window_size(REQUEST_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)
             .max_send_buf_size(2 * PIECE)
-            // One client may have thousands of watches. The budget limits them.
+            // One client may have thousands of watches. The memory budget is what limits them.
             .max_concurrent_streams(u32::MAX);
         let stream = TokioIo::new(OneWrite { stream });
         let mut serving = pin!(builder.serve_connection(stream, service_fn(handler)));
@@ -281,14 +294,14 @@ impl Accepted {
     }
 }
 
-/// Whether a client has marked its request as only for a node with a leader. JSON requests name
-/// gRPC's metadata with a prefix.
+/// Whether the client wants an error if this node has no leader. JSON clients send gRPC metadata
+/// with a prefix.
 fn requires_leader(headers: &hyper::HeaderMap) -> bool {
     let mark = headers.get("hasleader").or_else(|| headers.get("grpc-metadata-hasleader"));
     mark.is_some_and(|value| value == "true")
 }
 
-/// Resolves when the node is being stopped, or ceases to be a member.
+/// Resolves when the node shuts down, or goes from being a member to not being one.
 async fn must_close(server: &Server) {
     let left_cluster = async {
         server.database.until_outsider(false).await;
@@ -300,7 +313,8 @@ async fn must_close(server: &Server) {
     }
 }
 
-/// Closes connections that are idle or too slow, and tidies the metrics. Returns when the node has stopped.
+/// Twice a second, closes connections that are idle or too slow, and tidies up the metrics. Returns
+/// when the node has stopped.
 async fn check_regularly(server: &Server, connections: &Connections) {
     while server.database.is_running() {
         connections.close_idle();
@@ -331,12 +345,12 @@ impl Connections {
         self.started.elapsed().as_millis() as u64
     }
 
-    /// At the limit, evicts an idle connection. Returns false if all others are busy.
+    /// Makes room for a new connection if we are at the limit. Returns false if all are busy.
     fn ensure_capacity(&self) -> bool {
         self.lock().len() < self.limit || self.evict_idle()
     }
 
-    /// Closes the connection that was idle for the longest time. Returns false if all are busy.
+    /// Closes the connection that has been idle the longest. Returns false if all are busy.
     fn evict_idle(&self) -> bool {
         let mut connections = self.lock();
         let idle = connections.iter().filter(|(_, connection)| connection.activity.is_idle());
@@ -350,7 +364,7 @@ impl Connections {
         true
     }
 
-    /// Closes connections that were idle for too long.
+    /// Closes HTTP/1 connections that have been idle for too long.
     fn close_idle(&self) {
         let latest = self.now().checked_sub(IDLE_TIMEOUT.as_millis() as u64);
         self.lock().retain(|_, Connection { activity, task }| {
