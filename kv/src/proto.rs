@@ -1,4 +1,4 @@
-//! The messages of all protocols, generated from the files in `proto`.
+//! The messages and services generated from the files in `proto`, and helpers for gRPC's framing.
 #![allow(missing_docs, clippy::all, clippy::pedantic)]
 
 use bytes::{BufMut, Bytes};
@@ -7,22 +7,22 @@ use std::marker::PhantomData;
 use tonic::codec::{BufferSettings, Codec};
 use tonic_prost::ProstCodec;
 
-/// The API of etcd.
+/// etcd's main API.
 pub mod etcdserverpb {
     tonic::include_proto!("etcdserverpb");
 }
 
-/// Its locks.
+/// etcd's lock service.
 pub mod v3lockpb {
     tonic::include_proto!("v3lockpb");
 }
 
-/// Its elections.
+/// etcd's election service.
 pub mod v3electionpb {
     tonic::include_proto!("v3electionpb");
 }
 
-/// The health check of gRPC.
+/// gRPC's standard health check.
 pub mod health {
     tonic::include_proto!("grpc.health.v1");
 }
@@ -32,10 +32,10 @@ pub mod kv {
     tonic::include_proto!("kv");
 }
 
-/// Before each message of gRPC stand a byte for its compression, and four for its length.
+/// Each gRPC message is preceded by a one-byte compression flag and a four-byte length.
 pub(crate) const GRPC_PREFIX: usize = 5;
 
-/// A message as gRPC sends it.
+/// Encodes a message with its gRPC prefix.
 pub(crate) fn grpc_frame(message: &impl Message) -> Bytes {
     let length = message.encoded_len();
     let mut frame = Vec::with_capacity(GRPC_PREFIX + length);
@@ -45,19 +45,21 @@ pub(crate) fn grpc_frame(message: &impl Message) -> Bytes {
     frame.into()
 }
 
-/// The bytes of the message with which this begins, with its prefix. None if that is not there yet.
+/// The length, including the prefix, of the message at the beginning of `start`. Returns `None` if
+/// the prefix has not fully arrived.
 pub(crate) fn grpc_frame_length(start: &[u8]) -> Option<usize> {
     let [_compression, length @ ..] = *start.first_chunk::<GRPC_PREFIX>()?;
     Some(GRPC_PREFIX.saturating_add(u32::from_be_bytes(length) as usize))
 }
 
-/// Reads and writes the messages of a call. By default, each call begins with two buffers of 8 KB.
-/// Most need far less, and small ones are faster to allocate.
+/// tonic's protobuf codec with smaller initial buffers. By default, every call allocates two 8 KB
+/// buffers. Most calls need far less, and small buffers are faster to allocate.
 pub struct SmallBuffers<T, U>(PhantomData<(T, U)>);
 
-/// The size of a buffer at first. It grows if a message needs more.
+/// The initial size of each buffer, which fits a small put or get. It grows when needed.
 const FIRST_BUFFER: usize = 512;
-/// A stream sends its messages when they have so many bytes together, even if more are ready.
+/// A stream flushes its messages at this many bytes, even if more are ready. This is tonic's
+/// default.
 const SEND_AFTER: usize = 32 << 10;
 
 impl<T, U> Default for SmallBuffers<T, U> {
