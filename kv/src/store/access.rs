@@ -1,4 +1,8 @@
-//! Users, and the keys that their roles permit.
+//! Users, roles, and the permission checks based on them.
+//!
+//! As in etcd, a user has roles, and a role grants read or write access to ranges of keys. All of
+//! this is part of the replicated state, so every node reaches the same verdict on a write.
+//! Passwords and tokens are handled in `api/access.rs`, and only their hashes get here.
 
 use crate::proto::etcdserverpb::permission::Type;
 use crate::proto::etcdserverpb::request_op::Request as Op;
@@ -13,34 +17,35 @@ use imbl::{OrdMap, OrdSet};
 use std::borrow::Cow;
 use tonic::Code;
 
-/// The user, and the role, that may do everything. The role can be granted without having been
-/// added.
+/// The name of both the user and the role that may do everything. The role is built in, so it can
+/// be granted without being added first.
 pub(crate) const ROOT: &str = "root";
 pub(crate) const WRONG_PASSWORD: &str =
     "etcdserver: authentication failed, invalid user ID or password";
 
-/// The most that users and roles may take together, in bytes. They are rewritten at each checkpoint,
-/// and must fit into one record of an export. This is room for about 100,000 permissions.
+/// The most that all users and roles may take together, in bytes. They are rewritten at every
+/// checkpoint, and must fit into one record of an export. This is enough for about 100,000
+/// permissions.
 const MAX_BYTES: usize = 16 << 20;
-/// What a user or a permission counts beside its names and keys: framing, and the hash of a token.
+/// The overhead that we count for each user or permission, which covers framing and a token's hash.
 const ITEM_BYTES: usize = 100;
 
 /// All users and roles.
 #[derive(Clone, Debug, Default)]
 pub struct Access {
-    /// Whether requests without a user are refused.
+    /// Whether `auth enable` is in effect, so that anonymous requests are refused.
     pub(crate) is_enabled: bool,
-    /// The number of changes of users, roles and `is_enabled`.
+    /// Counts the changes to users, roles and `is_enabled`.
     pub(crate) revision: u64,
-    /// The users, by their names.
+    /// The users, by name.
     pub(crate) users: OrdMap<String, UserRecord>,
-    /// The roles: what they permit, by key and end.
+    /// The permissions of each role, by the role's name.
     pub(crate) roles: OrdMap<String, Permissions>,
 }
 
 pub(crate) type Permissions = OrdMap<(Bytes, Bytes), Type>;
 
-/// The end of a range of keys. The greatest one is no end.
+/// The exclusive end of a range of keys. `None` means unbounded, and sorts after everything else.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum End<'a> {
     Before(Cow<'a, [u8]>),
@@ -57,12 +62,12 @@ impl End<'_> {
     }
 }
 
-/// The keys that a user may read, or write, through all of its roles.
+/// The keys that a user may read, or may write, merged over all of that user's roles.
 ///
-/// Every node checks a write while all other writes wait, so we merge the permissions once for each
-/// request. After that, a check is one binary search, however many permissions its range crosses.
+/// All other writes wait while a write is being checked, so we merge the permissions once per
+/// request. After that, each check is one binary search, however many permissions its range spans.
 struct Permitted<'a> {
-    /// The start and end of each range, in order. Invariant: there is a gap between any two.
+    /// The start and end of each range, sorted. Invariant: no two ranges overlap or touch.
     ranges: Vec<(&'a [u8], End<'a>)>,
 }
 
@@ -84,7 +89,8 @@ impl<'a> Permitted<'a> {
         Permitted { ranges }
     }
 
-    /// Checks that all keys of a span are permitted. Returns how far the permitted keys go on.
+    /// Checks that all keys in `span` are permitted. Returns the end of the permitted range around
+    /// it.
     fn check(&self, span: Span) -> Result<&End<'a>, Refusal> {
         let after = self.ranges.partition_point(|(start, _)| *start <= span.start);
         match self.ranges[..after].last() {
@@ -96,7 +102,8 @@ impl<'a> Permitted<'a> {
     }
 }
 
-/// Checks all that a transaction contains against the keys that its user may `read` and `write`.
+/// Checks every step of a transaction, in both branches, against the keys that its user may `read`
+/// and `write`.
 fn check_steps(txn: &TxnRequest, read: &Permitted, write: &Permitted) -> Result<(), Refusal> {
     let check_write = |span: Span, returns_old_values: bool| {
         write.check(span)?;
@@ -140,7 +147,8 @@ impl UserRecord {
 }
 
 impl Access {
-    /// The user whose permissions limit the caller. None if the caller may do everything.
+    /// Authenticates the caller. Returns the user whose permissions apply, or `None` if the caller
+    /// may do everything.
     pub(crate) fn restricted_user(&self, caller: &Caller) -> Result<Option<&UserRecord>, Refusal> {
         if !self.is_enabled && !caller.requires_user {
             return Ok(None);
@@ -160,7 +168,7 @@ impl Access {
         Ok(if user.has_role(ROOT) { None } else { Some(user) })
     }
 
-    /// Checks that the caller is a user, if one is needed.
+    /// Checks that the caller is authenticated, if it has to be.
     pub(crate) fn check_user(&self, caller: &Caller) -> Result<(), Refusal> {
         self.restricted_user(caller).map(drop)
     }
@@ -170,14 +178,14 @@ impl Access {
         self.check_root_or(caller, |_| false)
     }
 
-    /// Checks that the caller may do everything, or is a user who fulfils a condition.
+    /// Checks that the caller may do everything, or is a user for whom `is_permitted` holds.
     pub(crate) fn check_root_or(
         &self, caller: &Caller, is_permitted: impl FnOnce(&UserRecord) -> bool,
     ) -> Result<(), Refusal> {
         if self.restricted_user(caller)?.is_none_or(is_permitted) { Ok(()) } else { denied() }
     }
 
-    /// Checks that the caller may read, or write, all keys of a range.
+    /// Checks that the caller has the `needed` access to all keys in `span`.
     pub(crate) fn check_keys(
         &self, caller: &Caller, span: Span, needed: Type,
     ) -> Result<(), Refusal> {
@@ -185,7 +193,7 @@ impl Access {
         Permitted::new(self, user, needed).check(span).map(drop)
     }
 
-    /// Checks that the caller may read, or write, each key in these sets.
+    /// Checks that the caller has the `needed` access to every key in `sets`.
     pub(super) fn check_sets<'a>(
         &self, caller: &Caller, sets: impl Iterator<Item = &'a OrdSet<Key>>, needed: Type,
     ) -> Result<(), Refusal> {
@@ -193,7 +201,7 @@ impl Access {
         let permitted = Permitted::new(self, user, needed);
         for keys in sets {
             let mut next = keys.get_min();
-            // A lease may have a million keys, so we skip all those that the same range permits.
+            // A lease may have a million keys, so we skip ahead to the end of each permitted range.
             while let Some(key) = next
                 && let End::Before(end) = permitted.check(Span::new(key, &[]))?
             {
@@ -203,7 +211,7 @@ impl Access {
         Ok(())
     }
 
-    /// Checks that the caller may do all that a transaction contains.
+    /// Checks that the caller may perform every step of a transaction.
     pub(crate) fn check_transaction(
         &self, caller: &Caller, txn: &TxnRequest,
     ) -> Result<(), Refusal> {
@@ -212,7 +220,8 @@ impl Access {
         check_steps(txn, &read, &Permitted::new(self, user, Type::Write))
     }
 
-    /// Changes users, roles, and whether they count. The caller has been checked.
+    /// Applies an action to users, roles or `is_enabled`. If it fails, nothing changes. The
+    /// caller's permissions must already have been checked.
     pub(crate) fn change(&mut self, action: Action) -> Result<(), Refusal> {
         let mut changed = self.clone();
         changed.carry_out(action)?;
@@ -225,7 +234,7 @@ impl Access {
         Ok(())
     }
 
-    /// At least as many bytes as the users and roles take in a summary.
+    /// An upper bound on the size of the users and roles in a summary.
     fn bytes(&self) -> usize {
         let mut bytes = 0;
         for user in self.users.values() {
@@ -370,7 +379,7 @@ impl Access {
         Ok(())
     }
 
-    /// What a role permits. Fails if there is no such role.
+    /// Lists a role's permissions. Fails if there is no such role.
     pub(crate) fn permissions(&self, role: &str) -> Result<Vec<Permission>, Refusal> {
         let Some(role) = self.roles.get(role) else { return missing_role() };
         let mut permissions = Vec::new();
