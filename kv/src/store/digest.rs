@@ -1,13 +1,13 @@
-//! A digest of a set, which shows whether an element is missing, stale or extra.
+//! A digest of a set, which reveals whether an element is missing, stale or extra.
 //!
-//! It is the sum of the elements' hashes, so it does not depend on their order, and a write updates
-//! it in constant time. The store keeps one of its keys and leases. It goes into each checkpoint and
-//! each export, and we verify it when we load those, which reads all keys anyway. It also goes into
-//! the outcome of each command, where the nodes compare it with each other.
+//! The digest is the sum of the elements' hashes, so it does not depend on their order, and a write
+//! can update it in constant time. The store keeps one over its keys and leases. We save it in
+//! every checkpoint and export, and verify it when we load those, since that reads all keys anyway.
+//! It also goes into the outcome of every command, which the nodes compare with each other.
 //!
-//! The digest leaves out the content of values, because updating it would then mean reading the old
-//! value from the disk. Values have checksums of their own. It guards against accidents, not against
-//! an attacker, and misses about one in four billion of them.
+//! It does not cover the contents of values, because an update would then have to read the old
+//! value from disk. Values have checksums of their own. The digest protects against accidents, not
+//! attackers, and misses about one accident in four billion.
 
 /// The sum of the hashes of a set's elements.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -37,7 +37,7 @@ impl From<Digest> for u64 {
     }
 }
 
-/// The hash of an element that consists of a name and some numbers.
+/// Hashes an element that consists of a name and some numbers.
 pub(super) fn hash(name: &[u8], numbers: &[i64]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(name);
