@@ -1,19 +1,24 @@
-//! The file of the store, a database of [`redb`].
+//! The store's file, which is a [`redb`] database.
 //!
-//! | table | holds |
+//! Updating a B-tree of keys on every put would mean writing pages all over the file. We avoid that
+//! by storing the keys as an old base plus a history of changes, so that a write only has to
+//! append:
+//!
+//! | Table | Contents |
 //! | --- | --- |
-//! | `values` | each value, compressed, by the sequence number of the change that has put it |
-//! | `changes` | the history without values, in chunks, by the sequence number of their first change |
+//! | `values` | compressed values, by the sequence number of the change that wrote them |
+//! | `changes` | the history without values, in chunks, by their first sequence number |
 //! | `base` | the keys as they were before the first chunk, without values |
-//! | `leases`, `summary`, `records` | the rest of the state, and the records of the node |
+//! | `leases`, `summary`, `records` | the rest of the state, and the node's own records |
 //!
-//! A write only appends to the first two. The index in memory is `base` with all `changes`
-//! replayed. Garbage collection moves compacted changes into `base`, and removes the values they
-//! replaced.
+//! At startup, we build the index in memory by loading `base` and replaying `changes`. Garbage
+//! collection later folds compacted changes into `base`, and deletes the values that they replaced.
 //!
-//! Invariant: a commit between two checkpoints adds only changes after the latest checkpoint, and
-//! collects only changes that were compacted before it. So it does no harm if it becomes durable,
-//! which redb makes it when the file is closed: [`Disk::roll_back`] returns to the checkpoint.
+//! Only checkpoints are guaranteed to be durable, and after a restart the node expects the state of
+//! the last one. The commits in between may survive too, for example because redb persists them
+//! when it closes the file. That is harmless because of this invariant: such a commit only adds
+//! changes that come after the last checkpoint, and only collects changes that were compacted
+//! before it. So [`Disk::roll_back`] can always return to the checkpoint.
 //!
 //! # Damage
 //!
@@ -58,22 +63,24 @@ const SUMMARY: TableDefinition<(), &[u8]> = TableDefinition::new("summary");
 const RECORDS: TableDefinition<&[u8], &[u8]> = TableDefinition::new("records");
 const RECORDS_DIGEST: TableDefinition<(), u64> = TableDefinition::new("records digest");
 
-/// redb's own cache. The page cache of the operating system holds the rest.
+/// The size of redb's own cache. It can be small, because the operating system's page cache holds
+/// the rest.
 const CACHE_BYTES: usize = 16 << 20;
-/// A chunk of changes with at most so many bytes fits into one page.
+/// The target size of a chunk of changes, chosen so that it fits into one 4 KB page.
 const CHUNK_BYTES: usize = 4000;
-/// A chunk also ends once its changes count this many bytes towards the quota. Chunks are collected
-/// as a whole, so otherwise a single change that is still needed could pin a hundred large values.
+/// We also end a chunk once its changes count this many bytes towards the quota. Chunks are
+/// collected as a whole, so otherwise a single change that is still needed could pin a hundred
+/// large values.
 pub(super) const CHUNK_SPAN: u64 = 1 << 20;
 /// We shrink the file when we open it if more than half of it, and more than this many bytes, are
 /// unused. The number is arbitrary; it spares small stores the work.
 const WORTH_SHRINKING: u64 = 32 << 20;
 
-/// The file of the store cannot be read or written, or is corrupt.
+/// The store's file cannot be read or written, or is corrupt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DiskError(String);
 
-/// Remembers the first failure of a file, for all threads that use it.
+/// Remembers a file's first failure, so that every thread stops using it.
 #[derive(Clone, Default)]
 pub(super) struct Fuse {
     failure: Arc<OnceLock<DiskError>>,
@@ -82,14 +89,14 @@ pub(super) struct Fuse {
     pub(super) must_panic: Arc<std::sync::atomic::AtomicBool>,
 }
 
-/// The open file. Only the apply thread has it.
+/// The open file, which belongs to the apply thread.
 pub(super) struct Disk {
     database: Database,
     fuse: Fuse,
     write_back: SyncSender<()>,
 }
 
-/// Values and changes as of one commit. It can be read from any thread until the file is closed.
+/// A snapshot of the file as of one commit. Any thread can read from it until the file is closed.
 pub(super) struct Reader {
     values: ReadOnlyTable<Sequence, &'static [u8]>,
     changes: ReadOnlyTable<Sequence, &'static [u8]>,
@@ -98,15 +105,15 @@ pub(super) struct Reader {
     pub(super) fuse: Fuse,
 }
 
-/// One commit.
+/// A write transaction.
 pub(super) struct Writer {
     transaction: WriteTransaction,
     fuse: Fuse,
 }
 
-/// Consecutive changes.
+/// An iterator over the changes in one chunk.
 pub(super) struct Chunk {
-    /// The sequence number of the next one.
+    /// The sequence number of the next change.
     pub(super) sequence: Sequence,
     rest: Bytes,
 }
@@ -138,7 +145,7 @@ impl Fuse {
     /// Runs an operation on the file, unless an earlier one failed.
     fn guard<T>(&self, operation: impl FnOnce() -> Result<T, DiskError>) -> Result<T, DiskError> {
         self.check()?;
-        // Nobody sees what a panic leaves behind, because this is the last operation.
+        // Unwind safety does not matter here, because after a panic nothing touches the file again.
         let result = catch_unwind(AssertUnwindSafe(|| {
             #[cfg(test)]
             assert!(!self.must_panic.swap(false, std::sync::atomic::Ordering::Relaxed));
@@ -156,7 +163,8 @@ fn checksum(key: &[u8], row: &[u8]) -> [u8; 4] {
     hasher.finalize().to_le_bytes()
 }
 
-/// Appends a checksum. redb verifies its own only when it opens the file.
+/// Appends our own checksum to a row, because redb only verifies its checksums when it opens the
+/// file.
 fn append_checksum(key: &[u8], mut row: Vec<u8>) -> Vec<u8> {
     let checksum = checksum(key, &row);
     row.extend(checksum);
@@ -170,7 +178,7 @@ fn verify_checksum<'a>(key: &[u8], stored: &'a [u8]) -> Result<&'a [u8], DiskErr
     }
 }
 
-/// A stored row ends with a checksum of its key and its content, which serves as its hash.
+/// A stored row ends with a checksum of its key and contents, which we reuse as its hash.
 fn hash_of_row(stored: &[u8]) -> u32 {
     stored.last_chunk().map_or(0, |checksum| u32::from_le_bytes(*checksum))
 }
@@ -179,8 +187,9 @@ fn records_digest(table: &impl ReadableTable<(), u64>) -> Result<Digest, DiskErr
     Ok(Digest::from(table.get(())?.map_or(0, |row| row.value())))
 }
 
-/// Starts a thread that syncs the file when asked to, so that little is left for a checkpoint,
-/// during which calls wait. It has its own file description: the checkpoint sees any error too.
+/// Starts a thread that syncs the file in the background. All calls wait during a checkpoint, so we
+/// want little to be left for it to write. The thread can ignore errors: it opens the file
+/// separately, so the checkpoint's own fsync still reports them.
 fn start_write_back(path: &Path) -> Result<SyncSender<()>, DiskError> {
     let file = File::options().write(true).open(path)?;
     let (sender, requests) = sync_channel(1);
@@ -188,8 +197,8 @@ fn start_write_back(path: &Path) -> Result<SyncSender<()>, DiskError> {
         for () in requests {
             let _ = file.sync_data();
         }
-        // The database is closed. If the node has deleted it, an import needs its space, but any
-        // reader that is still around would keep the file open.
+        // The database has been closed. If the node has also deleted it, an import is about to need
+        // its space, but any remaining reader would keep the file alive. Truncating frees it now.
         if file.metadata().is_ok_and(|file| file.nlink() == 0) {
             let _ = file.set_len(0);
         }
@@ -197,8 +206,8 @@ fn start_write_back(path: &Path) -> Result<SyncSender<()>, DiskError> {
     Ok(sender)
 }
 
-/// Gives unused pages back to the file system, if there are many. redb cannot do that while anybody
-/// reads, so this is our only chance.
+/// Returns unused pages to the file system, if there are many. redb cannot do that while anyone is
+/// reading, so opening the file is our only chance.
 fn shrink(database: &mut Database, path: &Path) -> Result<(), DiskError> {
     let on_disk = bytes_on_disk(&path.metadata()?);
     if on_disk <= WORTH_SHRINKING {
@@ -212,18 +221,20 @@ fn shrink(database: &mut Database, path: &Path) -> Result<(), DiskError> {
     Ok(())
 }
 
-/// The space that a file takes. redb's file is sparse, so that can be far less than its length.
+/// The disk space that a file takes. redb's file is sparse, so that can be far less than its
+/// length.
 pub(crate) fn bytes_on_disk(file: &std::fs::Metadata) -> u64 {
     // POSIX systems count in blocks of 512 bytes here, whatever the file system uses.
     file.blocks() * 512
 }
 
 impl Disk {
-    /// Opens the file in a directory, or creates it.
+    /// Opens the store's file in `dir`, creating it if necessary.
     pub(super) fn open(dir: &Path) -> Result<Disk, DiskError> {
         let path = dir.join("store.redb");
         if !path.exists() {
-            // redb never opens a file whose creation was interrupted.
+            // redb refuses to open a file whose creation was interrupted, so we create it under
+            // another name and rename it.
             let new = dir.join("store.new");
             File::create(&new)?;
             Database::create(&new)?.close()?;
@@ -241,7 +252,7 @@ impl Disk {
         Ok(Disk { database, fuse, write_back: start_write_back(&path)? })
     }
 
-    /// The summary of the latest checkpoint. None if the file is new.
+    /// The summary of the last checkpoint, or `None` if there has not been one.
     pub(super) fn summary(&self) -> Result<Option<Vec<u8>>, DiskError> {
         self.fuse.guard(|| {
             let table = match self.database.begin_read()?.open_table(SUMMARY) {
@@ -253,7 +264,8 @@ impl Disk {
         })
     }
 
-    /// Removes the changes from this one on, with their values. Creates all tables.
+    /// Deletes the changes from `end` onwards, along with their values. Also creates any missing
+    /// tables.
     pub(super) fn roll_back(&self, end: Sequence) -> Result<Reader, DiskError> {
         self.fuse.guard(|| {
             let writer = self.begin()?;
@@ -314,7 +326,7 @@ impl Disk {
         })
     }
 
-    /// Commits without waiting for the disk.
+    /// Commits without an fsync.
     pub(super) fn commit(&self, mut writer: Writer) -> Result<Reader, DiskError> {
         self.fuse.guard(|| {
             writer.transaction.set_durability(Durability::None)?;
@@ -324,7 +336,7 @@ impl Disk {
         })
     }
 
-    /// Commits durably, with a new summary.
+    /// Commits durably, together with a new summary.
     pub(super) fn checkpoint(
         &self, mut writer: Writer, summary: Vec<u8>,
     ) -> Result<Reader, DiskError> {
@@ -333,8 +345,8 @@ impl Disk {
                 .transaction
                 .open_table(SUMMARY)?
                 .insert((), &append_checksum(&[], summary)[..])?;
-            // This commits in two phases, so redb can tell a damaged checkpoint from an interrupted
-            // one, and does not silently fall back to the one before.
+            // This makes redb commit in two phases. It can then tell a damaged checkpoint from an
+            // interrupted one, and will not silently fall back to the previous one.
             writer.transaction.set_quick_repair(true);
             writer.transaction.commit()?;
             self.reader()
@@ -354,7 +366,7 @@ impl Disk {
 }
 
 impl Writer {
-    /// Appends changes with their values. The first one has this sequence number.
+    /// Appends changes and their values, numbering them from `first`.
     pub(super) fn append<'a>(
         &self, first: Sequence, changes: impl Iterator<Item = (&'a Change, Option<&'a Bytes>)>,
     ) -> Result<(), DiskError> {
@@ -391,8 +403,9 @@ impl Writer {
         })
     }
 
-    /// Collects the oldest chunks, as long as `is_garbage` holds. It gets the changes of a chunk,
-    /// and the sequence number after them. Returns that of the last chunk that was collected, or 0.
+    /// Collects the oldest chunks for as long as `is_garbage` agrees. It is called with a chunk's
+    /// changes and the sequence number that follows them. Returns the sequence number after the
+    /// last chunk collected, or 0 if there was none.
     pub(super) fn collect(
         &self, mut is_garbage: impl FnMut(&[Change], Sequence) -> bool,
     ) -> Result<Sequence, DiskError> {
@@ -429,7 +442,7 @@ impl Writer {
         })
     }
 
-    /// Inserts or replaces a lease, or removes it.
+    /// Writes each lease, or deletes it if it is `None`.
     pub(super) fn set_leases(
         &self, leases: impl Iterator<Item = (i64, Option<Vec<u8>>)>,
     ) -> Result<(), DiskError> {
@@ -482,12 +495,12 @@ impl Reader {
         })
     }
 
-    /// The sequence number of the oldest change that was not collected, if there is one.
+    /// The sequence number of the oldest change that has not been collected, if there is one.
     pub(super) fn oldest(&self) -> Result<Option<Sequence>, DiskError> {
         self.fuse.guard(|| Ok(self.changes.first()?.map(|(start, _)| start.value())))
     }
 
-    /// This change, and those after it in its chunk.
+    /// The chunk that contains the change `sequence`, positioned at that change.
     pub(super) fn chunk(&self, sequence: Sequence) -> Result<Chunk, DiskError> {
         self.fuse.guard(|| {
             let missing = || corrupt("a change is missing");
@@ -502,7 +515,7 @@ impl Reader {
         })
     }
 
-    /// The bytes of the pages that are in use. This reads the whole file.
+    /// The total size of the pages in use. This reads the whole file.
     pub(super) fn used_bytes(&self) -> Result<u64, DiskError> {
         self.fuse.guard(|| {
             let tables = [
