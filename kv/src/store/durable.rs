@@ -1,10 +1,13 @@
-//! The store as the node sees it: its replicated methods, its checkpoints and its exports.
+//! Connects the store to the node: its replicated methods, checkpoints and exports.
+//!
+//! The node sees just one method for all commands, [`DurableStore::apply`], which takes a batch of
+//! encoded `Command`s and returns their `Outcome`s.
 //!
 //! # Changing the commands
 //!
-//! During a rolling upgrade, two releases apply the same log. The node cannot protect us, because to
-//! it every command is just bytes, and protocol buffers silently drop what they do not know. So a
-//! release that adds an action or a field, or changes what one does, has to follow these rules:
+//! During a rolling upgrade, two releases apply the same log. The node cannot protect us, because
+//! to it every command is just bytes, and protobuf silently drops fields that it does not know. So
+//! a release that adds an action or a field, or changes what one does, has to follow these rules:
 //!
 //! 1. Raise `version` in the attribute `#[replicated]` below. The cluster moves to that version at
 //!    one index of its log, once all members run the new release.
@@ -32,10 +35,11 @@ use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tonic::Code;
 
-/// History is compacted this many milliseconds late, so that an idle cluster rarely writes for it.
+/// We compact by age this many milliseconds late. That lets one log entry cover a whole second of
+/// changes, instead of waking up the cluster for each.
 const COMPACTION_DELAY: u64 = 1000;
 
-/// A [`Store`] with its file.
+/// A [`Store`] together with its file. This is the state machine that the node replicates.
 pub struct DurableStore {
     store: Store,
     disk: Disk,
@@ -46,8 +50,8 @@ fn cluster_time() -> u64 {
     now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
 }
 
-/// Decodes a command, or refuses it in the same way as all other nodes do. Stops this node if the
-/// others may understand more of the command than it does.
+/// Decodes a command, or refuses it in the same way as every other node will. If other nodes may
+/// understand more of the command than we do, this stops the node instead.
 fn decode(bytes: Bytes) -> Result<Command, Error> {
     let length = bytes.len();
     let command = match Command::decode(bytes) {
@@ -59,7 +63,7 @@ fn decode(bytes: Bytes) -> Result<Command, Error> {
                        done; finish the upgrade first";
         return refuse(Code::FailedPrecondition, message)?;
     }
-    // Nodes encode commands with the same library, so one that shrinks has lost unknown fields.
+    // All nodes use the same encoder, so if the command got shorter, we dropped unknown fields.
     if command.encoded_len() != length {
         Err("the log has a command from a newer release of kv; upgrade this node").or_stop()
     }
@@ -68,7 +72,8 @@ fn decode(bytes: Bytes) -> Result<Command, Error> {
 
 #[replicated(durable, version = 1)]
 impl DurableStore {
-    /// Carries out commands in order. Each is a `Command`, and each result an `Outcome`.
+    /// Applies `commands` in order. Each is an encoded `Command`, and each result an encoded
+    /// `Outcome`.
     pub fn apply(&mut self, commands: Vec<Bytes>, retention: Retention) -> Vec<Bytes> {
         self.begin_call().or_stop();
         let store = &mut self.store;
@@ -101,7 +106,8 @@ impl DurableStore {
         UNIX_EPOCH.checked_add(Duration::from_millis(next))
     }
 
-    /// Ends the history whose time is over, and that of a backup.
+    /// Compacts the history that has outlived its retention. The node also calls this right after a
+    /// restore, so that the revision jumps even if no client writes.
     #[call_at(next_compaction)]
     fn compact_by_age(&mut self) {
         self.begin_call().or_stop();
@@ -111,14 +117,15 @@ impl DurableStore {
 }
 
 impl DurableStore {
-    /// The present state. A clone of it can be read from any thread, until this is dropped.
+    /// The current state. A clone of it can be read from any thread until `self` is dropped.
     pub fn store(&self) -> &Store {
         &self.store
     }
 
     fn begin_call(&mut self) -> Result<(), DiskError> {
         self.store.check()?;
-        // Not at the end of a call: then watches find its changes in memory.
+        // We flush at the start of the next call rather than at the end of this one, so that
+        // watches still find the latest changes in memory.
         self.store.history.flush_if_due(&self.disk, self.store.time)?;
         self.store.begin_call(cluster_time(), term() as u64)
     }
@@ -196,7 +203,7 @@ mod tests {
         store.apply(vec![command.encode_to_vec().into()], retention);
     }
 
-    /// A transaction that puts these keys, and reads what they had before.
+    /// A transaction that puts `keys` and returns their previous values.
     fn swap(keys: &[&'static str]) -> Action {
         let put = |key: &&'static str| {
             let put = PutRequest { key: (*key).into(), prev_kv: true, ..PutRequest::default() };
@@ -205,7 +212,7 @@ mod tests {
         Action::Txn(TxnRequest { success: keys.iter().map(put).collect(), ..TxnRequest::default() })
     }
 
-    /// A store whose next access to the file panics. The key `b` is on the disk.
+    /// A store whose next access to the file panics. The key `b` has been written to disk.
     fn about_to_panic(dir: &TempDir) -> DurableStore {
         let mut store = DurableStore::open(dir.path()).unwrap();
         apply(&mut store, swap(&["b"]));
