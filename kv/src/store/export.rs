@@ -1,7 +1,9 @@
-//! The store as a stream, for a peer or a backup: records in the format of protocol buffers.
+//! Exports and imports the whole store as a stream, for a follower's snapshot or a backup.
 //!
-//! It has the summary, the leases, the keys as they were before the history, and then the history.
-//! What was compacted is left out.
+//! We do not copy the file itself, which contains garbage and free pages. The stream is a sequence
+//! of protobuf messages, each prefixed with its length: the summary, the leases, the keys as they
+//! were before the history starts, the history, and an end marker. Compacted changes are left out.
+//! Importing replays those changes, which rebuilds the index and the history together.
 
 use crate::proto::etcdserverpb::permission::Type;
 use crate::proto::etcdserverpb::{GrantPermissionRequest, Permission};
@@ -14,9 +16,10 @@ use little_raft_node::StoreResult;
 use prost::Message;
 use std::io::{self, Read, Write};
 
-/// Of the stream and of the file.
+/// The format version of both the stream and the file.
 const FORMAT_VERSION: u32 = 5;
-/// No record is longer. Most have one key, which came in a request of some megabytes.
+/// A sanity limit, so that a corrupt length cannot make us allocate gigabytes. The largest real
+/// record is the summary, with up to 16 MB of users and roles.
 const MAX_RECORD: usize = 64 << 20;
 
 pub(super) fn decode_summary(bytes: &[u8]) -> StoreResult<Summary> {
@@ -71,12 +74,13 @@ pub(super) fn write(store: &Store, to: &mut dyn Write) -> StoreResult<()> {
             new: change.new.map(|entry| store.key_value(&[], &entry)).transpose()?,
         }))?;
     }
-    // Another thread may have found damage meanwhile. Without its end, nobody loads this export.
+    // Another thread may have found damage in the meantime. Without the end marker, no node will
+    // accept this export.
     store.check()?;
     Ok(write(Content::End(true))?)
 }
 
-/// Reads what [`write`] has written into a new store.
+/// Loads an export into a new, empty store.
 pub(super) fn read(store: &mut Store, disk: &Disk, from: &mut dyn Read) -> StoreResult<()> {
     let summary = decode_summary(&read_message(from)?)?;
     store.history.begin_at(summary.history_start, summary.earlier_keys)?;
@@ -100,7 +104,7 @@ pub(super) fn read(store: &mut Store, disk: &Disk, from: &mut dyn Read) -> Store
 }
 
 impl Store {
-    /// All of the state but keys, history and leases.
+    /// All of the state except for keys, history and leases.
     pub(super) fn summary(&self) -> Summary {
         let mut roles = Vec::new();
         for name in self.access.roles.keys() {
@@ -130,8 +134,8 @@ impl Store {
         }
     }
 
-    /// Takes over a summary, except for what it says about the history. The keys and leases must be
-    /// loaded already, and this fails unless they are the ones that the summary was written for.
+    /// Restores the state from a summary, except for the part about the history. The keys and
+    /// leases must already be loaded, and this fails if they do not match the summary's digest.
     pub(super) fn adopt_summary(&mut self, summary: Summary) -> Result<(), DiskError> {
         if self.digest() != summary.digest {
             return Err(corrupt("keys or leases are missing or out of date"));
