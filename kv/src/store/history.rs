@@ -1,7 +1,22 @@
-//! The changes of keys, with their values: for reads, also of old revisions, and for watches.
+//! The history: every change to a key, in order, along with its value.
 //!
-//! The latest changes are in memory, and the others on the [disk](super::disk). Where they are
-//! differs between the nodes, so no result may depend on it.
+//! It serves three purposes. Watches stream it, reads of an old revision undo it, and it is where
+//! the values of the current keys are stored. Each change has a sequence number:
+//!
+//! ```text
+//!     start          first                flushed           end()
+//! ──────┼──────────────┼─────────────────────┼────────────────┤
+//!       │  compacted   │       readable      ╎                │
+//!       └───────────── on disk ──────────────┴── in memory ───┘
+//! ```
+//!
+//! New changes collect in memory, and are flushed to the [disk](super::disk) in bulk. Compaction
+//! only moves `first`, which is instant. The changes before it stay for a grace period, so that a
+//! running watch that lags a little is not cancelled. After that they are garbage, and each flush
+//! collects a slice of it. We work in slices because all writes wait in the meantime.
+//!
+//! `first` and `end()` are the same on all nodes. `start` and `flushed` depend on when a node
+//! happened to flush, so the result of a command must never depend on them.
 
 use crate::store::Key;
 use crate::store::disk::{CHUNK_SPAN, Chunk, Disk, DiskError, Reader, Writer, corrupt};
@@ -14,112 +29,121 @@ use std::iter::from_fn;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// What a change counts towards the quota, beside its key and the old value.
+/// What each change counts towards the quota, in addition to its key and its old value.
 const CHANGE_OVERHEAD: u64 = 200;
-/// A compacted change stays for running watches until it is this old, in milliseconds…
+/// We keep a compacted change for running watches until it is this many milliseconds old, and until
+/// it is `GRACE_BYTES` behind. Both are meant to cover a brief hiccup, and are otherwise arbitrary.
 const GRACE_MILLISECONDS: u64 = 5000;
-/// …and until later compacted changes have this many bytes.
+/// See `GRACE_MILLISECONDS`.
 const GRACE_BYTES: u64 = 16 << 20;
-/// To write or to collect a change takes about as long as so many bytes of its value.
+/// We measure the work of flushing and collecting in bytes of values. This is our estimate of the
+/// fixed cost of one change, in those units.
 const CHANGE_WORK: u64 = 1000;
-/// The changes in memory are flushed when they are so much work, in bytes.
+/// We flush once this much work has piled up in memory. A larger number would mean fewer commits,
+/// but a longer pause for each.
 const FLUSH_WORK: u64 = 1 << 20;
-/// A flush between checkpoints writes so many changes, beside as many as its puts have earned. So
-/// a large delete is written in slices.
+/// How many changes a flush between checkpoints writes, on top of an allowance for its puts. This
+/// spreads a delete of a million keys over many flushes.
 const FLUSH_SLICE: u64 = 2000;
-/// A flush collects garbage for this many times the work of its puts. A put causes at most twice
-/// its own, so the collector catches up, in slices, and the file stops growing.
+/// Each flush collects garbage worth this many times the work of its puts. A put creates at most
+/// twice its own work in garbage, so the collector catches up and the file stops growing.
 const COLLECTION_RATE: u64 = 3;
-/// A flush with fewer puts counts as one with so much work.
+/// A flush counts as at least this much work, so that garbage is collected even if there are few
+/// puts.
 const MIN_COLLECTION: u64 = 100 << 10;
-/// When a disk is short of space, a checkpoint collects at least this much work. Calls wait
-/// meanwhile, so this trades their latency for getting 2 GB back in about a minute.
+/// When a disk is short of space, each checkpoint does at least this much collecting. Calls wait in
+/// the meantime, so this trades their latency for getting 2 GB back in about a minute.
 const URGENT_COLLECTION: u64 = 32 << 20;
 
-/// The number of changes before a change. It is the same at all nodes.
+/// The position of a change in the history, counting from 0. It is the same on all nodes.
 pub(crate) type Sequence = u64;
 
-/// A change of one key.
+/// A change to one key.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Change {
-    /// The revision of the write that it is part of. 0 if the key was imported.
+    /// The revision of the write that made this change, or 0 if the key was imported.
     pub revision: i64,
     /// The cluster time of that write, in milliseconds since 1970.
     pub time: u64,
     /// The key.
     pub key: Key,
-    /// What the key has now. None if it was deleted.
+    /// The key's entry after the change, or `None` if it was deleted.
     pub new: Option<Entry>,
-    /// What it had before. None if it was created.
+    /// The key's entry before the change, or `None` if it was created.
     pub old: Option<Entry>,
-    /// The sizes of all changes before it. Only differences of these are the same at all nodes.
+    /// The total size of all earlier changes, so that the size of any stretch of history is one
+    /// subtraction. Nodes only agree on the differences between offsets.
     pub(super) offset: u64,
 }
 
-/// A change that is not on the disk yet.
+/// A change that has not been written to disk yet.
 struct Unflushed {
     change: Change,
     /// The new value, if there is one.
     value: Option<Bytes>,
 }
 
-/// The changes, in order.
+/// All changes that we still have, in order.
 ///
-/// Invariant: `start <= first <= end()`. Those before `first` are compacted. They only serve
-/// watches that ran before the compaction: no result of a command depends on them, and exports
-/// leave them out.
+/// Invariant: `start <= first <= end()`. The changes before `first` are compacted, and only serve
+/// watches that were already running. No command's result depends on them, and exports leave them
+/// out.
 #[derive(Clone)]
 pub(crate) struct History {
     disk: Arc<Reader>,
-    /// The sequence number of the first of `unflushed`.
+    /// The sequence number of the first change in `unflushed`.
     flushed: Sequence,
     unflushed: Vector<Arc<Unflushed>>,
-    /// The work of the puts since the latest flush.
+    /// The work of the puts since the last flush.
     put_work: u64,
-    /// The oldest change that can be read.
+    /// The oldest change that a running watch can still read.
     start: Sequence,
+    /// The oldest change that is not compacted.
     first: Sequence,
-    /// What `first` was at the latest checkpoint, or less. Only earlier changes may be collected.
+    /// At most the value of `first` at the last checkpoint. We may only collect changes before
+    /// this, because a crash would undo any later compaction.
     collectable: Sequence,
-    /// The next checkpoint collects a large slice, and keeps no [`GRACE_BYTES`].
+    /// If true, the next checkpoint collects a large slice, and ignores [`GRACE_BYTES`].
     pub(super) is_collection_urgent: bool,
-    /// The offsets of the oldest change on the disk, of `first`, and of `end()`.
+    /// The offsets of the oldest change on disk, of `first`, and of `end()`.
     oldest_offset: u64,
     first_offset: u64,
     end_offset: u64,
-    /// The oldest revision that can be read. The changes that led to it are known, too.
+    /// The oldest revision that can be read. We also keep that revision's own changes, for watches
+    /// that start there.
     compacted: i64,
-    /// The time of the first change after that revision.
+    /// The time of the first change after `compacted`.
     superseded_at: Option<u64>,
     /// The revision of the latest change.
     latest: i64,
 }
 
-/// Changes in order, from the disk or from memory.
+/// An iterator over changes, whether they are on disk or in memory.
 pub(crate) struct Changes<'a> {
     history: &'a History,
     remaining: Range<Sequence>,
     chunk: Option<Chunk>,
 }
 
-/// The work to write or to collect a change, in bytes.
+/// Estimates the work of writing or collecting a change. See [`CHANGE_WORK`].
 fn work(key: &[u8], value_bytes: usize) -> u64 {
     CHANGE_WORK + (key.len() + value_bytes) as u64
 }
 
 impl Change {
-    /// The old entry, if nothing later has its value. A put with `ignore_value` keeps it.
+    /// The old entry, if this change made its value obsolete. A put with `ignore_value` does not.
     pub(super) fn freed(&self) -> Option<Entry> {
         self.old.filter(|old| self.new.is_none_or(|new| new.value_id != old.value_id))
     }
 
-    /// The new value does not count: it is a current one, or the old one of a later change.
+    /// What this change counts towards the quota. The new value is left out, because it is already
+    /// counted either as a current value or as the old value of a later change.
     fn size(&self) -> u64 {
         let old_value = self.old.map_or(0, |entry| entry.value_bytes);
         CHANGE_OVERHEAD + (self.key.len() + old_value) as u64
     }
 
-    /// Does to the keys what it has done.
+    /// Applies this change to `keys`.
     pub(super) fn redo(self, keys: &mut Keys) {
         match self.new {
             Some(entry) => _ = keys.insert(self.key, entry),
@@ -129,8 +153,9 @@ impl Change {
 }
 
 impl History {
-    /// The history on a disk, with these sequence numbers. Shows all its changes to `redo`, also
-    /// earlier ones. It must be compacted next.
+    /// Opens the history on disk, whose readable changes are `known`. Calls `redo` for every change
+    /// in the file, including earlier ones. The caller must call [`compact`](Self::compact) next,
+    /// which initializes the remaining fields.
     pub(super) fn open(
         disk: Reader, known: Range<Sequence>, mut redo: impl FnMut(Change),
     ) -> Result<History, DiskError> {
@@ -163,8 +188,8 @@ impl History {
         Ok(history)
     }
 
-    /// Lets a history without changes begin with the sequence number `start`. Before that change
-    /// come so many imported keys.
+    /// Prepares an empty history for an import whose changes begin at `start`. The `keys` that
+    /// existed before then are imported as changes too, and get the numbers just below it.
     pub(super) fn begin_at(&mut self, start: Sequence, keys: u64) -> Result<(), DiskError> {
         self.flushed = start.checked_sub(keys).ok_or_else(|| corrupt("more keys than changes"))?;
         self.start = start;
@@ -176,17 +201,18 @@ impl History {
         self.compacted
     }
 
-    /// The sizes of the changes that are not compacted.
+    /// The total size of the changes that are not compacted.
     pub(super) fn bytes(&self) -> u64 {
         self.end_offset - self.first_offset
     }
 
-    /// The sizes of the compacted changes that are still on the disk. This differs between nodes.
+    /// The total size of the compacted changes that are still on disk. This differs between nodes.
     pub(crate) fn garbage_bytes(&self) -> u64 {
         self.first_offset.saturating_sub(self.oldest_offset)
     }
 
-    /// Whether there is more garbage than what may share a chunk with a change that is needed.
+    /// Whether there is garbage worth collecting. A smaller amount may share its chunk with a
+    /// change that we still need.
     pub(crate) fn has_garbage(&self) -> bool {
         self.garbage_bytes() >= CHUNK_SPAN
     }
@@ -204,12 +230,12 @@ impl History {
         self.first
     }
 
-    /// The sequence number of the next change.
+    /// The sequence number that the next change will get.
     pub(crate) fn end(&self) -> Sequence {
         self.flushed + self.unflushed.len() as Sequence
     }
 
-    /// The revision of the latest change since the start of the node, or 0.
+    /// The revision of the latest change since the node started, or 0.
     pub(super) fn latest(&self) -> i64 {
         self.latest
     }
@@ -219,7 +245,7 @@ impl History {
         self.superseded_at
     }
 
-    /// Adds a change. A new value must have the `value_id` [`end`](Self::end).
+    /// Appends a change. If it has a new value, its `value_id` must be [`end`](Self::end).
     pub(super) fn add(&mut self, change: Change, value: Option<Bytes>) {
         let change = Change { offset: self.end_offset, ..change };
         self.end_offset += change.size();
@@ -233,7 +259,7 @@ impl History {
         self.unflushed.push_back(Arc::new(Unflushed { change, value }));
     }
 
-    /// The value of a current entry, or of one in a change that can be read.
+    /// Reads the value of `entry`, which must be current or belong to a change that we still have.
     pub(super) fn value(&self, entry: &Entry) -> Result<Bytes, DiskError> {
         let Some(position) = entry.value_id.checked_sub(self.flushed) else {
             return self.disk.value(entry);
@@ -242,7 +268,7 @@ impl History {
         unflushed.and_then(|it| it.value.clone()).ok_or_else(|| corrupt("a value is missing"))
     }
 
-    /// The changes with these sequence numbers. None if some of them are not known.
+    /// The changes in `range`, or `None` if we do not have all of them.
     pub(crate) fn slice(&self, range: Range<Sequence>) -> Option<Changes<'_>> {
         let is_known = self.start <= range.start && range.end <= self.end();
         is_known.then(|| self.changes(range))
@@ -261,7 +287,7 @@ impl History {
         &self, mut low: Sequence, is_before: impl Fn(&Change) -> bool,
     ) -> Result<Sequence, DiskError> {
         let mut high = self.end();
-        // Most searches end there.
+        // Most searches are for the very end, so we look there first.
         let mut probe = high.saturating_sub(1);
         while low < high {
             if self.get(probe)?.is_some_and(|change| is_before(&change)) {
@@ -274,18 +300,19 @@ impl History {
         Ok(low)
     }
 
-    /// The last change that is not compacted, and fulfils a condition which only earlier ones do.
+    /// The last uncompacted change for which `is_before` holds. It must hold for a prefix of the
+    /// history, and for nothing after that.
     fn last_with(&self, is_before: impl Fn(&Change) -> bool) -> Result<Option<Change>, DiskError> {
         let after = self.partition_point(self.first, is_before)?;
         if after == self.first { Ok(None) } else { self.get(after - 1) }
     }
 
-    /// The sequence number of the first known change of this revision or a later one.
+    /// The sequence number of the first change that we have at or after `revision`.
     pub(crate) fn sequence_of(&self, revision: i64) -> Result<Sequence, DiskError> {
         self.partition_point(self.start, |change| change.revision < revision)
     }
 
-    /// Makes the revisions before this one unreadable.
+    /// Makes all revisions before `revision` unreadable.
     pub(super) fn compact(&mut self, revision: i64) -> Result<(), DiskError> {
         let compacted = self.compacted.max(revision);
         self.compacted = compacted;
@@ -296,13 +323,12 @@ impl History {
         Ok(())
     }
 
-    /// Compacts until the changes have at most so many bytes, but not beyond the `current`
-    /// revision.
+    /// Compacts until the history takes at most `bytes`, but never beyond the `current` revision.
     pub(super) fn compact_to_size(&mut self, bytes: u64, current: i64) -> Result<(), DiskError> {
         if self.bytes() <= bytes {
             return Ok(());
         }
-        // A little more, so that this is not needed at each call.
+        // Compact a little extra, so that we do not have to do this on every call.
         let keep_from = self.end_offset - (bytes - bytes / 16);
         match self.last_with(|change| change.offset < keep_from)? {
             Some(change) => self.compact(current.min(change.revision + 1)),
@@ -310,7 +336,7 @@ impl History {
         }
     }
 
-    /// Compacts the revisions that were superseded at this time or before it.
+    /// Compacts the revisions that were superseded at or before `time`.
     pub(super) fn compact_until(&mut self, time: u64) -> Result<(), DiskError> {
         match self.last_with(|change| change.time <= time)? {
             Some(change) => self.compact(change.revision),
@@ -318,8 +344,9 @@ impl History {
         }
     }
 
-    /// Takes back the changes of these keys, from this one on. Returns the number of their keys.
-    /// `charge` gets each change that is read, and can end the work with an error.
+    /// Rolls the keys in `span` back to how they were before the change `from`, and returns how
+    /// many of them differed. `charge` is called for each change that we read, and can abort with
+    /// an error.
     pub(super) fn undo<E: From<DiskError>>(
         &self, keys: &mut Keys, span: Span, from: Sequence,
         mut charge: impl FnMut(&Change) -> Result<(), E>,
@@ -328,7 +355,7 @@ impl History {
         for change in self.changes(from..self.end()) {
             let change = change?;
             charge(&change)?;
-            // Only the first change of a key tells what it had.
+            // A key's first change has the entry that we want, so we skip its later ones.
             if span.contains(&change.key) && undone.insert(change.key.clone()) {
                 Change { new: change.old, ..change }.redo(keys);
                 if span.end.is_empty() {
@@ -339,7 +366,7 @@ impl History {
         Ok(undone.len())
     }
 
-    /// Flushes if enough changes are in memory. `now` is the cluster time.
+    /// Flushes if enough changes have piled up in memory. `now` is the cluster time.
     pub(super) fn flush_if_due(&mut self, disk: &Disk, now: u64) -> Result<(), DiskError> {
         if self.put_work >= FLUSH_WORK || self.unflushed.len() as u64 >= FLUSH_SLICE {
             let writer = disk.begin()?;
@@ -349,7 +376,7 @@ impl History {
         Ok(())
     }
 
-    /// Flushes, and makes that durable with a summary and with all that the writer has.
+    /// Flushes everything, and commits it durably along with `summary` and whatever is in `writer`.
     pub(super) fn checkpoint(
         &mut self, disk: &Disk, writer: Writer, summary: Vec<u8>, now: u64,
     ) -> Result<(), DiskError> {
@@ -360,8 +387,8 @@ impl History {
         Ok(())
     }
 
-    /// Writes at most so many of the changes in memory, and collects a slice of the garbage. The
-    /// caller commits that, and replaces the reader.
+    /// Writes up to `max_changes` of the changes in memory, and collects a slice of garbage. The
+    /// caller has to commit, and then replace our reader.
     fn flush(&mut self, writer: &Writer, max_changes: usize, now: u64) -> Result<(), DiskError> {
         let collected = self.collect(writer, now)?;
         let slice: Vec<_> = from_fn(|| self.unflushed.pop_front()).take(max_changes).collect();
@@ -372,7 +399,7 @@ impl History {
         Ok(())
     }
 
-    /// Collects a slice of the garbage. Returns the sequence number after it, or 0.
+    /// Collects a slice of garbage. Returns the sequence number after it, or 0 if there was none.
     fn collect(&mut self, writer: &Writer, now: u64) -> Result<Sequence, DiskError> {
         let mut work_left = COLLECTION_RATE * self.put_work.max(MIN_COLLECTION);
         let mut grace_bytes = GRACE_BYTES;
