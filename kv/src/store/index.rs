@@ -1,19 +1,25 @@
-//! All keys, in order and in memory: a B+ tree whose clones share their nodes.
+//! The in-memory index of all keys: a persistent B+ tree.
 //!
-//! Each branch knows how many keys its children have. So the rank of a key, and with it the `count`
-//! of a range, takes logarithmic time. The persistent maps on crates.io cannot tell ranks.
+//! Readers work on clones of the store while the apply thread keeps writing, so cloning has to be
+//! cheap. Clones share their nodes, and a write copies only the shared nodes on its path.
+//!
+//! We wrote our own because every range response includes `count`, the number of keys in the whole
+//! range. Counting them one by one would make a paginated list quadratic. Here each branch knows
+//! how many keys are under each child, so a key's rank, and with it a count, takes logarithmic
+//! time. We found no persistent map on crates.io that offers ranks.
 
 use std::ops::Range;
 use std::slice;
 use std::sync::Arc;
 
-/// A node with more keys or children than this is split. Nodes are never merged, only removed.
+/// We split a node that has more keys or children than this. Nodes are small because a write may
+/// have to copy one at each level. We never merge them, and only remove those that are empty.
 const MAX_NODE: usize = 16;
 
-/// A key.
+/// A key. Its bytes are shared between the index, the history and the leases.
 pub type Key = Arc<[u8]>;
 
-/// An ordered map from keys. The rank of a key is the number of smaller ones.
+/// An ordered map whose keys can also be addressed by rank, which is the number of smaller keys.
 #[derive(Clone, Debug)]
 pub(crate) struct Index<V> {
     root: Arc<Node<V>>,
@@ -27,22 +33,22 @@ enum Node<V> {
 
 #[derive(Clone, Debug)]
 struct Child<V> {
-    /// Smaller keys belong to earlier children. That of the first child means nothing. It is never
-    /// a key that was removed, whose memory would count towards no quota.
+    /// Keys smaller than this belong to earlier children. The first child's separator is unused. We
+    /// never keep a removed key here, because its memory would not count towards the quota.
     separator: Key,
     len: usize,
     node: Arc<Node<V>>,
 }
 
-/// Keys with their values, in order.
+/// An iterator over keys and their values, in order.
 pub(crate) struct Iter<'a, V> {
-    /// For each level above the leaf: the children that come later.
+    /// For each level above the leaf, the children that we have yet to visit.
     branches: Vec<slice::Iter<'a, Child<V>>>,
     leaf: slice::Iter<'a, (Key, V)>,
     remaining: usize,
 }
 
-/// The position of the child to which a key belongs.
+/// The index of the child that `key` belongs to.
 fn position<V>(children: &[Child<V>], key: &[u8]) -> usize {
     children[1..].partition_point(|child| *child.separator <= *key)
 }
@@ -60,7 +66,7 @@ impl<V: Clone> Index<V> {
         self.find(key).next().map(|(_, value)| value)
     }
 
-    /// This one key, if it exists.
+    /// An iterator over just `key`, which is empty if it does not exist.
     pub(crate) fn find(&self, key: &[u8]) -> Iter<'_, V> {
         let mut node = &*self.root;
         loop {
@@ -75,7 +81,7 @@ impl<V: Clone> Index<V> {
         }
     }
 
-    /// The number of keys that are smaller than this one, which need not exist.
+    /// The number of keys smaller than `key`, which need not exist.
     pub(crate) fn rank(&self, key: &[u8]) -> usize {
         let mut rank = 0;
         let mut node = &*self.root;
@@ -93,7 +99,7 @@ impl<V: Clone> Index<V> {
         }
     }
 
-    /// The keys with these ranks, as far as they exist.
+    /// Iterates over the keys with these `ranks`, stopping early at the end of the index.
     pub(crate) fn iter(&self, ranks: Range<usize>) -> Iter<'_, V> {
         let remaining = ranks.end.min(self.len()).saturating_sub(ranks.start);
         let mut iter = Iter { branches: Vec::new(), leaf: [].iter(), remaining };
@@ -103,7 +109,7 @@ impl<V: Clone> Index<V> {
         iter
     }
 
-    /// Returns the value that the key had.
+    /// Inserts or replaces a key, and returns its previous value.
     pub(crate) fn insert(&mut self, key: Key, value: V) -> Option<V> {
         let root = Arc::make_mut(&mut self.root);
         let old = root.insert(key, value);
@@ -140,7 +146,7 @@ impl<V: Clone> Node<V> {
         }
     }
 
-    /// The smallest key. Only the root can be without one.
+    /// The smallest key. Only the root can be empty, so this is safe to call on any other node.
     fn first_key(&self) -> &Key {
         match self {
             Node::Leaf(entries) => {
@@ -179,7 +185,7 @@ impl<V: Clone> Node<V> {
         }
     }
 
-    /// Gives away its second half, if it is too large.
+    /// If this node is too large, splits off its second half and returns it.
     fn split(&mut self) -> Option<Child<V>> {
         let (separator, node) = match self {
             Node::Leaf(entries) if entries.len() > MAX_NODE => {
@@ -197,7 +203,7 @@ impl<V: Clone> Node<V> {
         Some(Child { separator, len: node.len(), node: Arc::new(node) })
     }
 
-    /// Removes some of its keys, but not all.
+    /// Removes the keys with these `ranks`, which must leave at least one.
     fn remove(&mut self, ranks: Range<usize>) {
         match self {
             Node::Leaf(entries) => {
@@ -223,7 +229,7 @@ impl<V: Clone> Node<V> {
 }
 
 impl<'a, V> Iter<'a, V> {
-    /// Goes down to the key that has this rank within a node.
+    /// Descends to the key that has `rank` within `node`.
     fn descend(&mut self, mut node: &'a Node<V>, mut rank: usize) {
         loop {
             match node {
