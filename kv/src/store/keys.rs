@@ -1,4 +1,9 @@
-//! Keys with their values, and ranges of them.
+//! Reading keys: single ones and ranges, at the current revision or an old one.
+//!
+//! One request can ask for a huge amount of work, so every read is charged to an [`Allowance`]
+//! before it happens. When that runs out, the read fails early, and the caller either refuses the
+//! request or retries it with more memory on another thread. To keep it to one number, we express
+//! all work as the bytes of values that would take about as long to read.
 
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::{KeyValue, RangeRequest, RangeResponse};
@@ -12,62 +17,65 @@ use serde::{Deserialize, Serialize};
 use std::ops::Range;
 use tonic::Code;
 
-/// To read a change from the history takes about as long as so many bytes of a value.
+/// The estimated cost of reading one change from the history.
 const CHANGE_BYTES: usize = 100;
-/// The same to find a value on the disk.
+/// The estimated cost of finding a value on disk, before reading its bytes.
 pub(super) const ROW_BYTES: usize = 1000;
-/// The same to look at a key in the index. It is an estimate for the slowest way to do so, which is
-/// to sort the keys, and lets a write visit about a million keys.
+/// The estimated cost of visiting a key in the index. It assumes the slowest case, in which the
+/// keys get sorted, and lets a write visit about a million of them.
 const VISIT_BYTES: usize = 64;
-/// A range of an old revision is worth caching if so many changes had to be read for it.
+/// We cache a range at an old revision if it took at least this many changes to reconstruct.
+/// Cheaper ones are not worth a slot. The number is arbitrary.
 const MIN_CACHED_CHANGES: u64 = 1000;
 
 /// All keys. Clones share their contents.
 pub(crate) type Keys = Index<Entry>;
 
-/// What belongs to a key. [`Store::value`] reads its value.
+/// What the index knows about a key. The value itself is read with [`Store::value`].
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct Entry {
     /// The revision that created the key.
     pub created: i64,
-    /// The revision that put it last.
+    /// The revision of the last put.
     pub modified: i64,
-    /// How often it was put since it was created.
+    /// The number of puts since the key was created, including the first.
     pub version: i64,
-    /// The key is deleted when this lease ends. 0 if it has none.
+    /// The ID of the lease that the key is attached to, or 0 for none.
     pub lease: i64,
-    /// The length of the value.
+    /// The length of the value, in bytes.
     pub value_bytes: usize,
-    /// The change that has put the value. It differs between nodes.
+    /// The sequence number under which the value is stored. An import renumbers old values, so this
+    /// can differ between nodes.
     pub(super) value_id: Sequence,
 }
 
-/// One key, or those from `start` to before `end`.
+/// A single key, or the keys from `start` up to but not including `end`, in etcd's encoding.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Span<'a> {
     pub(crate) start: &'a [u8],
-    /// Empty for one key. A single zero byte stands for no end.
+    /// Empty for a single key. A single zero byte means that there is no upper bound.
     pub(crate) end: &'a [u8],
 }
 
-/// What a request may take. It is counted before anything is read from the disk.
+/// Limits the size of a request's response, and how much else it may read.
 #[derive(Debug)]
 pub(crate) struct Allowance {
     response_bytes: usize,
     max_response: usize,
-    /// So many more bytes may be read that are not in the response.
+    /// How many more bytes may be read, apart from those in the response.
     reads_left: usize,
-    /// A write must cost the same on all nodes, so it cannot use what only some have cached.
+    /// A write must cost the same on all nodes, so it may not use a cache that only some of them
+    /// have.
     is_write: bool,
 }
 
 impl Entry {
-    /// The hash of this entry with its key. It is the same on all nodes.
+    /// Hashes this entry and its key for the digest. All nodes get the same result.
     pub(super) fn hash(&self, key: &[u8]) -> u32 {
         hash(key, &[self.created, self.modified, self.version, self.lease, self.value_bytes as i64])
     }
 
-    /// The bytes of this entry with its key in a response, or a few more.
+    /// An upper bound on the size of this entry and its key in a response.
     pub(crate) fn response_bytes(&self, key: &[u8], with_value: bool) -> usize {
         let value_bytes = if with_value { self.value_bytes } else { 0 };
         let numbers = [self.created, self.modified, self.version, self.lease].map(|it| it as u64);
@@ -76,7 +84,7 @@ impl Entry {
         fields.sum::<usize>() + key.len() + value_bytes
     }
 
-    /// The key and this entry as clients see them, with this value.
+    /// Combines this entry with its key and value into the form that clients see.
     pub(crate) fn with_value(&self, key: &[u8], value: Bytes) -> KeyValue {
         KeyValue {
             key: Bytes::copy_from_slice(key),
@@ -121,17 +129,17 @@ impl<'a> Span<'a> {
 }
 
 impl Allowance {
-    /// Allows a response of so many bytes, and reading so many others.
+    /// Allows a response of `max_response` bytes, and `max_reads` bytes of other work.
     pub(crate) fn new(max_response: usize, max_reads: usize) -> Allowance {
         Allowance { response_bytes: 0, max_response, reads_left: max_reads, is_write: false }
     }
 
-    /// The same for a transaction that every node applies.
+    /// Like [`new`](Self::new), for a transaction that every node applies.
     pub(super) fn for_write(max_response: usize, max_reads: usize) -> Allowance {
         Allowance { is_write: true, ..Allowance::new(max_response, max_reads) }
     }
 
-    /// Whether the response can have so many more bytes.
+    /// Whether the response has room for `bytes` more.
     pub(crate) fn has(&self, bytes: usize) -> bool {
         self.response_bytes + bytes <= self.max_response
     }
@@ -162,7 +170,7 @@ impl Allowance {
     }
 }
 
-/// Whether a number is in a range whose limits are 0 if there are none.
+/// Whether `number` is within the inclusive bounds, where 0 means no bound.
 fn is_between(number: i64, least: i64, greatest: i64) -> bool {
     number >= least && (greatest == 0 || number <= greatest)
 }
@@ -172,14 +180,14 @@ fn passes(request: &RangeRequest, entry: &Entry) -> bool {
         && is_between(entry.created, request.min_create_revision, request.max_create_revision)
 }
 
-/// How many of the `count` keys in its range [`select`] may have to look at for a request.
+/// How many of the `count` keys in a request's range [`select`] may have to visit.
 fn visits(request: &RangeRequest, count: usize, limit: usize) -> usize {
     let can_stop_early = request.sort_target() == SortTarget::Key && !request.has_filter();
     if can_stop_early { count.min(limit) } else { count }
 }
 
 impl RangeRequest {
-    /// Whether it leaves out keys because of their revisions.
+    /// Whether the request filters keys by their revisions.
     pub(crate) fn has_filter(&self) -> bool {
         let modified = [self.min_mod_revision, self.max_mod_revision];
         let created = [self.min_create_revision, self.max_create_revision];
@@ -187,7 +195,7 @@ impl RangeRequest {
     }
 }
 
-/// Sorts stably, in the order that a request asks for.
+/// Sorts stably, in the direction that the request asks for.
 fn sort<T, K: Ord>(items: &mut [T], request: &RangeRequest, by: impl Fn(&T) -> K) {
     match request.sort_order() {
         SortOrder::Descend => items.sort_by_key(|item| std::cmp::Reverse(by(item))),
@@ -195,17 +203,17 @@ fn sort<T, K: Ord>(items: &mut [T], request: &RangeRequest, by: impl Fn(&T) -> K
     }
 }
 
-/// The keys of these ranks that a request wants, in its order, and maybe more than `limit`. An
-/// order by value is left to the caller.
+/// Filters and sorts the keys with these `ranks` as the request asks. The result may be longer than
+/// `limit`. Sorting by value needs the disk, so that is left to the caller.
 fn select<'a>(
     keys: &'a Keys, ranks: Range<usize>, request: &RangeRequest, limit: usize,
 ) -> Vec<(&'a Key, &'a Entry)> {
     let is_wanted = |(_, entry): &(&Key, &Entry)| passes(request, entry);
-    // One more than the limit shows that there are more.
+    // Taking one more than the limit tells us whether to set `more`.
     let needed = limit.saturating_add(1);
     let number: fn(&Entry) -> i64 = match request.sort_target() {
         SortTarget::Key if request.sort_order() == SortOrder::Descend => {
-            // The index only iterates forward, and looking up each rank would take far longer.
+            // The index only iterates forwards, and looking up each rank would be much slower.
             let first = ranks.end - visits(request, ranks.len(), needed);
             let mut found: Vec<_> = keys.iter(first..ranks.end).filter(is_wanted).collect();
             found.reverse();
@@ -223,7 +231,7 @@ fn select<'a>(
 }
 
 impl Store {
-    /// The entry of a key.
+    /// Looks up a key's current entry.
     pub fn get(&self, key: &[u8]) -> Option<&Entry> {
         self.keys.get(key)
     }
@@ -233,20 +241,21 @@ impl Store {
         span.of(&self.keys)
     }
 
-    /// Reads the value of an entry of this store, or of one of its changes.
+    /// Reads the value of an entry that came from this store or from one of its changes.
     ///
     /// # Errors
-    /// If the disk fails.
+    /// Fails if the file cannot be read or is corrupt.
     pub fn value(&self, entry: &Entry) -> Result<Bytes, DiskError> {
         self.history.value(entry)
     }
 
-    /// The key, its entry and its value, as clients see them.
+    /// Reads an entry's value, and returns the key-value pair as clients see it.
     pub(crate) fn key_value(&self, key: &[u8], entry: &Entry) -> Result<KeyValue, DiskError> {
         Ok(entry.with_value(key, self.value(entry)?))
     }
 
-    /// The same for many keys, if they fit into a response.
+    /// Like [`key_value`](Self::key_value) for many keys. Fails before reading any value if they do
+    /// not fit into the `allowance`.
     pub(crate) fn key_values(
         &self, keys: &[(&Key, &Entry)], with_values: bool, allowance: &mut Allowance,
     ) -> Result<Vec<KeyValue>, Error> {
@@ -261,7 +270,7 @@ impl Store {
         Ok(kvs)
     }
 
-    /// Reads keys, also of an old revision.
+    /// Answers a range request, at the current revision or an old one.
     pub(crate) fn range(
         &self, request: &RangeRequest, allowance: &mut Allowance,
     ) -> Result<RangeResponse, Error> {
@@ -285,8 +294,8 @@ impl Store {
         Ok(RangeResponse { header: None, kvs, more, count })
     }
 
-    /// The first `limit` of these keys, in the order of their values. It holds few others
-    /// meanwhile.
+    /// Returns the first `limit` of `keys`, ordered by value. We have to read all their values, but
+    /// hold no more than twice `limit` of them at a time.
     fn first_by_value(
         &self, keys: &[(&Key, &Entry)], request: &RangeRequest, limit: usize,
         allowance: &mut Allowance,
@@ -309,9 +318,10 @@ impl Store {
         Ok(kvs)
     }
 
-    /// The keys as they were at a revision, if they are in this range. 0 is the present.
+    /// Returns an index in which the keys in `span` are as they were at `revision`, where 0 means
+    /// now. Keys outside `span` may be from any revision.
     ///
-    /// This reads all changes since that revision, unless it was asked for a moment ago.
+    /// This reads all changes since `revision`, unless the result is still in the cache.
     pub(crate) fn keys_at(
         &self, revision: i64, span: Span, allowance: &mut Allowance,
     ) -> Result<Keys, Error> {
