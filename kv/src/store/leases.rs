@@ -1,28 +1,30 @@
-//! Leases: a lease that is not renewed in time expires, and its keys are deleted.
+//! Leases. A lease expires unless it is renewed in time, and its keys are deleted along with it.
+//!
+//! This file only does the bookkeeping. The leader decides when time is up, in `database.rs`.
 
 use crate::proto::kv;
 use crate::store::Key;
 use crate::store::digest::{Digest, hash};
 use imbl::{OrdMap, OrdSet};
 
-/// All leases. Invariant: `deadlines` has one element for each of them.
+/// All leases. Invariant: `deadlines` has exactly one element for each lease.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Leases {
     leases: OrdMap<i64, Lease>,
     deadlines: OrdSet<Deadline>,
-    /// Those that were added, renewed or removed since the latest checkpoint.
+    /// The leases that were added, renewed or removed since the last checkpoint.
     changed: OrdSet<i64>,
     pub(super) digest: Digest,
 }
 
-/// A lease.
+/// A lease, and the keys attached to it.
 #[derive(Clone, Debug, Default)]
 pub struct Lease {
     /// How long it lasts without being renewed, in seconds.
     pub ttl: i64,
-    /// When it expires: the cluster time, in milliseconds since 1970.
+    /// When it expires, as a cluster time in milliseconds since 1970.
     pub expires_at: u64,
-    /// The keys that are deleted when it ends.
+    /// The keys that are deleted when it expires or is revoked.
     pub keys: OrdSet<Key>,
 }
 
@@ -33,7 +35,7 @@ struct Deadline {
 }
 
 impl Lease {
-    /// A lease of so many seconds that begins at this time.
+    /// A lease that lasts `ttl` seconds from `now`.
     pub(crate) fn new(ttl: i64, now: u64) -> Lease {
         let milliseconds = u64::try_from(ttl).unwrap_or_default().saturating_mul(1000);
         Lease { ttl, expires_at: now.saturating_add(milliseconds), keys: OrdSet::new() }
@@ -45,7 +47,7 @@ impl Lease {
 }
 
 impl Leases {
-    /// Adds a lease whose id is not in use.
+    /// Adds a lease. Its ID must not be in use.
     pub(crate) fn insert(&mut self, id: i64, lease: Lease) {
         self.deadlines.insert(Deadline { time: lease.expires_at, lease: id });
         self.digest.add(lease.hash(id));
@@ -53,12 +55,13 @@ impl Leases {
         self.changed.insert(id);
     }
 
-    /// Adds a lease that was persisted.
+    /// Adds a lease from a checkpoint or an export. Its keys are attached later, as they are
+    /// loaded.
     pub(crate) fn load(&mut self, kv::Lease { id, ttl, expires_at }: kv::Lease) {
         self.insert(id, Lease { ttl, expires_at, keys: OrdSet::new() });
     }
 
-    /// A lease as it is persisted.
+    /// A lease in the form in which we persist it.
     pub(crate) fn record(&self, id: i64) -> Option<kv::Lease> {
         self.get(id).map(|lease| kv::Lease { id, ttl: lease.ttl, expires_at: lease.expires_at })
     }
@@ -75,7 +78,7 @@ impl Leases {
         Some(lease)
     }
 
-    /// Renews a lease, and returns its time in seconds.
+    /// Renews a lease and returns its TTL in seconds, or `None` if there is no such lease.
     pub(crate) fn renew(&mut self, id: i64, now: u64) -> Option<i64> {
         let Lease { ttl, keys, .. } = self.remove(id)?;
         self.insert(id, Lease { keys, ..Lease::new(ttl, now) });
@@ -114,7 +117,7 @@ impl Leases {
         self.deadlines.get_min().map(|deadline| deadline.time)
     }
 
-    /// Removes one lease that has expired.
+    /// Removes and returns the lease that expires first, if it has expired by `now`.
     pub(crate) fn take_expired(&mut self, now: u64) -> Option<Lease> {
         let next = *self.deadlines.get_min()?;
         if next.time > now {
