@@ -1,10 +1,19 @@
-//! The replicated state: keys, leases, users and the addresses of the nodes.
+//! The replicated state: keys and their history, leases, users, and the nodes' addresses.
 //!
-//! Each node applies the same commands in the same order, and must get the same result. So nothing
-//! in here may depend on the configuration, on random numbers, or on the clock of the machine.
+//! Every node applies the same commands in the same order, and must get the same results. So
+//! nothing in here may depend on the local configuration, on random numbers or on the machine's
+//! clock. Whatever a command needs of those comes through the log: see [`Retention`], for example.
 //!
-//! Values and history are on the disk (`disk`), and the index of the keys is in memory (`index`).
-//! The apply thread has the [`DurableStore`], and requests read from clones of its [`Store`].
+//! The apply thread owns the [`DurableStore`], and requests read from clones of its [`Store`]. A
+//! clone is a consistent snapshot that shares its memory with the original, so reading needs no
+//! lock.
+//!
+//! This file dispatches the commands and does the accounting for the quota. For the rest:
+//!
+//! * `index` has the current keys in memory, and `keys` answers reads from it.
+//! * `transaction` makes all writes to keys.
+//! * `history` has the changes and the values, which `disk` stores in a file.
+//! * `durable` and `export` connect all this to the node, for checkpoints and snapshots.
 
 mod access;
 mod digest;
@@ -50,26 +59,27 @@ use std::collections::BTreeSet;
 use std::mem::take;
 use tonic::Code;
 
-/// What a key counts towards the quota beside its own bytes and those of its value: about the
-/// memory that it takes in the index.
+/// What each key counts towards the quota, in addition to its own bytes and its value. This is
+/// roughly the memory that it takes in the index.
 const KEY_OVERHEAD: u64 = 200;
-/// The same for a lease.
+/// What each lease counts towards the quota, so that clients cannot create any number of them.
 const LEASE_OVERHEAD: u64 = 200;
-/// How many times the bytes of a key count towards the quota. On the disk, a long key is in a leaf
-/// of the B-tree, in a branch above it, and once more in the history when it is deleted.
+/// How many times a key's bytes count towards the quota. On disk, a long key can be in a leaf of
+/// the B-tree, in a branch above it, and once more in the history when it is deleted.
 const KEY_COPIES: u64 = 3;
-/// What a deletion writes beside its key, in bytes: a [`Change`] with numbers of the greatest length.
+/// The most that a deletion writes in addition to its key: a [`Change`] with every number at its
+/// longest encoding.
 const DELETION_BYTES: u64 = 90;
-/// The shortest time of a lease, in seconds.
+/// The shortest TTL of a lease, in seconds. Shorter ones are rounded up, as with etcd's defaults.
 const MIN_TTL: i64 = 2;
-/// The longest one.
+/// The longest TTL of a lease, in seconds. This is etcd's limit.
 const MAX_TTL: i64 = 9_000_000_000;
 
-/// After a restore, clients of the old cluster may know later revisions than the backup has. If we
-/// used those again, their watches would silently miss events. So the revision jumps to this many
-/// for each millisecond since [`REVISION_EPOCH`], which is more than any cluster has written, even
-/// one that began with a restore itself. It stays below 10^14 until the year 2056, which matters
-/// because Lua's cjson writes numbers with 14 digits.
+/// After a restore, clients of the old cluster may have seen later revisions than the backup
+/// contains. If we reused those numbers, their watches would silently miss events. So the revision
+/// jumps to this many times the milliseconds since [`REVISION_EPOCH`], which is more than any
+/// cluster can have written, even one that started from a restore itself. It stays below 10^14
+/// until the year 2056, which matters because Lua's cjson writes numbers with only 14 digits.
 const REVISIONS_PER_MILLISECOND: i64 = 100;
 /// The beginning of 2025, in milliseconds since 1970.
 const REVISION_EPOCH: i64 = 1_735_689_600_000;
@@ -88,11 +98,11 @@ const TOO_LARGE: &str = "the response to this transaction is too large, so nothi
 const TOO_SLOW: &str = "this transaction would read too many values, keys or changes, so nothing \
                         was done. Split it up, and read large ranges with requests of their own";
 
-/// How much history is kept if no client compacts it. It is an argument of each call, so that all
-/// nodes compact alike even while their configurations differ.
+/// How much history to keep if no client compacts it. We pass this with every call, so that all
+/// nodes compact in the same way even while their configurations differ.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Retention {
-    /// How long a revision stays readable after the next one was written, in milliseconds, or
+    /// How long a revision stays readable after it is superseded, in milliseconds, or
     /// [`Retention::ANY_AGE`].
     pub milliseconds: u64,
     /// The configured quota. Puts are refused once keys and leases take this many bytes, and history
@@ -101,23 +111,24 @@ pub struct Retention {
 }
 
 impl Retention {
-    /// History does not end because of its age.
+    /// Never compact history because of its age.
     pub const ANY_AGE: u64 = u64::MAX;
 }
 
-/// The replicated state. Clones share their contents, so cloning takes no time.
+/// The replicated state. Clones share their contents, so cloning is cheap.
 #[derive(Clone)]
 pub struct Store {
     keys: Keys,
-    /// The bytes of all keys and values.
+    /// The total length of all keys and values.
     bytes: u64,
-    /// The bytes of the keys alone.
+    /// The total length of the keys alone.
     key_bytes: u64,
     /// The digest of `keys`.
     key_digest: Digest,
-    /// The puts that this node applied since it opened its file. Only the metrics use this.
+    /// The number of puts that this node has applied since it opened its file. Only used for
+    /// metrics.
     puts: u64,
-    /// The number of the latest write that changed keys. The first one has the number 2.
+    /// The revision of the latest write that changed a key. As in etcd, an empty store is at 1.
     revision: i64,
     history: History,
     old_keys: OldKeys,
@@ -127,24 +138,25 @@ pub struct Store {
     term: u64,
     /// [`Retention::milliseconds`] of the latest call.
     history_milliseconds: u64,
-    /// The store comes from a backup, and there was no call since.
+    /// The store was restored from a backup, and no call has been applied since.
     is_restored: bool,
     leases: Leases,
     access: Access,
     nodes: OrdMap<u64, NodeRecord>,
-    /// The members for which an operator has raised the alarm NOSPACE.
+    /// The members for which an operator has raised the NOSPACE alarm.
     alarms: OrdSet<u64>,
-    /// The latest reports of the members whose disks cannot hold the configured quota.
+    /// The latest report from each member whose disk is tight, or too small for the configured
+    /// quota.
     space: OrdMap<u64, SpaceReport>,
 }
 
-/// Why the store has no response.
+/// Why the store could not answer a request.
 #[derive(Debug)]
 pub(crate) enum Error {
     Refused(Refusal),
-    /// The response needs at least so many bytes, which is more than its [`Allowance`].
+    /// The response needs at least this many bytes, which exceeds its [`Allowance`].
     TooLarge(usize),
-    /// It would read more from the disk than its [`Allowance`] allows.
+    /// The request would read more than its [`Allowance`] permits.
     TooSlow,
     Disk(DiskError),
 }
@@ -162,7 +174,8 @@ impl From<DiskError> for Error {
 }
 
 impl Error {
-    /// What the client is told, unless it is this node that has failed.
+    /// Converts this to an error for the client. A disk error is this node's own problem, and must
+    /// never become a command's outcome, so it is returned separately.
     pub(crate) fn into_refusal(self) -> Result<Refusal, DiskError> {
         let message = match self {
             Error::Refused(refusal) => return Ok(refusal),
@@ -174,7 +187,7 @@ impl Error {
     }
 }
 
-/// A refusal with a code of gRPC.
+/// Shorthand for failing with a gRPC status code and a message.
 pub(crate) fn refuse<T>(code: Code, message: impl Into<String>) -> Result<T, Refusal> {
     Err(Refusal { code: code as i32, message: message.into() })
 }
@@ -202,12 +215,13 @@ impl Store {
         }
     }
 
-    /// A call begins, at this cluster time and in this term.
+    /// Prepares for a call at the given cluster time and term.
     fn begin_call(&mut self, time: u64, term: u64) -> Result<(), DiskError> {
         self.time = time;
         self.old_keys.expire(time);
         let is_restored = take(&mut self.is_restored);
-        // No client can renew its lease while there is no leader.
+        // A new term means that there may have been no leader for a while. Clients could not renew
+        // their leases then, so we do not hold that time against them.
         if term != self.term || is_restored {
             self.term = term;
             self.leases.renew_all(self.time);
@@ -223,14 +237,14 @@ impl Store {
         Ok(())
     }
 
-    /// Compacts the history for which there is no space.
+    /// Compacts as much history as is needed to stay within the quota.
     fn retain(&mut self, retention: Retention) -> Result<(), DiskError> {
         self.history_milliseconds = retention.milliseconds;
         let limit = self.quota(retention.quota_bytes).saturating_sub(self.size()) / 2;
         self.history.compact_to_size(limit, self.revision)?;
         // Compaction keeps the changes of the current revision, for watches that start there. If
-        // that revision deleted everything, they hold all the space, and while a disk is full no put
-        // can supersede them. So we move on to a revision without changes.
+        // that revision deleted everything, those changes hold all the space, and while a disk is
+        // full no put can supersede them. So we advance to a revision that has no changes.
         let is_stuck = self.space.values().any(|report| report.is_full)
             && self.history.bytes() > limit.max(disk::CHUNK_SPAN);
         if is_stuck {
@@ -240,7 +254,7 @@ impl Store {
         Ok(())
     }
 
-    /// Carries out a command. `quota` is the configured one, in bytes.
+    /// Applies a command. `quota` is the configured quota, in bytes.
     fn carry_out(&mut self, command: Command, quota: u64) -> Result<CommandResult, Error> {
         let caller = &command.caller.unwrap_or_default();
         let Some(action) = command.action else {
@@ -252,7 +266,9 @@ impl Store {
                 let puts = puts(&txn);
                 if !puts.is_empty() {
                     let leases: BTreeSet<i64> = puts.iter().map(|put| put.lease).collect();
-                    // Otherwise the owner of a lease might not be able to revoke it afterwards.
+                    // Attaching a key to a lease needs write access to the lease's other keys.
+                    // Otherwise anyone could add a key that its owner may not delete, and so block
+                    // revoking it.
                     self.check_leases(caller, leases, Type::Write)?;
                     self.check_space(quota)?;
                 }
@@ -281,7 +297,7 @@ impl Store {
         }
     }
 
-    /// Carries out what only root may do.
+    /// Applies an action that only root may request.
     fn administer(&mut self, action: Action) -> Result<(), Error> {
         match action {
             Action::Compact(request) => self.compact(request.revision)?,
@@ -321,11 +337,11 @@ impl Store {
         Ok(())
     }
 
-    /// Takes over keys with their revisions, and leases, that this store does not have yet.
+    /// Adds leases and keys from `kv import`, keeping their revisions. They must not exist yet.
     fn import(&mut self, import: Import) -> Result<(), DiskError> {
         self.revision = import.revision;
         for lease in import.leases {
-            // Its time begins when the backup is restored.
+            // The TTL only starts to run when the backup is restored.
             let waiting = Lease { ttl: lease.ttl, expires_at: u64::MAX, ..Lease::default() };
             self.leases.insert(lease.id, waiting);
         }
@@ -335,7 +351,7 @@ impl Store {
         self.history.compact(import.revision)
     }
 
-    /// Refuses a put or a new lease if there is no space for it. `quota` is the configured one.
+    /// Fails if there is no space for a put or a new lease. `quota` is the configured quota.
     pub(crate) fn check_space(&self, quota: u64) -> Result<(), Refusal> {
         if self.size() >= quota || !self.alarms().is_empty() {
             return refuse(Code::ResourceExhausted, NO_SPACE);
@@ -347,7 +363,8 @@ impl Store {
         CommandResult::Done(Done { header: self.header() })
     }
 
-    /// The node that sends a response adds the rest.
+    /// A response header with only the revision. The node that sends the response fills in the
+    /// rest.
     pub(crate) fn header(&self) -> Option<ResponseHeader> {
         Some(ResponseHeader { revision: self.revision, ..ResponseHeader::default() })
     }
@@ -381,7 +398,7 @@ impl Store {
         Ok(())
     }
 
-    /// Checks that the caller is a user who may read, or write, all keys that these leases have.
+    /// Checks that the caller has the `needed` access to every key attached to these leases.
     pub(crate) fn check_leases(
         &self, caller: &Caller, ids: impl IntoIterator<Item = i64>, needed: Type,
     ) -> Result<(), Refusal> {
@@ -398,7 +415,8 @@ impl Store {
         self.finish_write();
     }
 
-    /// Gives a key an entry in a change of this revision. Without a value, the entry keeps its own.
+    /// Sets a key's entry, and records the change under `revision`. If `value` is `None`, the entry
+    /// keeps the value that it has.
     fn put_key(&mut self, key: Key, mut entry: Entry, value: Option<Bytes>, revision: i64) {
         if let Some(value) = &value {
             entry.value_id = self.history.end();
@@ -413,7 +431,7 @@ impl Store {
         self.history.add(change, value);
     }
 
-    /// Puts a key whose revisions come from elsewhere.
+    /// Puts a key from an import, keeping the revisions that it already has.
     fn load_key(&mut self, key: &[u8], kv: KeyValue, revision: i64) {
         let KeyValue { create_revision: created, mod_revision: modified, version, lease, .. } = kv;
         let entry = Entry { created, modified, version, lease, ..Entry::default() };
@@ -429,12 +447,12 @@ impl Store {
             let change = Change { revision, time: self.time, key, new: None, old, offset: 0 };
             self.history.add(change, None);
         }
-        // Otherwise the removal would copy nodes of the index.
+        // While the clone exists, removing keys would have to copy the nodes that it shares.
         drop(before);
         self.keys.remove_ranks(ranks);
     }
 
-    /// Counts an entry, and attaches its key to its lease.
+    /// Adds an entry to the totals and the digest, and attaches its key to its lease.
     fn add_traces(&mut self, key: &Key, entry: &Entry) {
         self.bytes += (key.len() + entry.value_bytes) as u64;
         self.key_bytes += key.len() as u64;
@@ -449,7 +467,7 @@ impl Store {
         self.leases.detach(old.lease, key);
     }
 
-    /// The revision moves if a key was changed.
+    /// Advances the revision, if the write changed any key.
     fn finish_write(&mut self) {
         self.revision = self.revision.max(self.history.latest());
     }
@@ -460,7 +478,8 @@ impl Store {
     /// Checks that no access to the file has failed, on any thread.
     ///
     /// # Errors
-    /// The first failure. The store must not be shown any more, and its node has to stop.
+    /// Returns the first failure. After that, the store must not be served, and its node has to
+    /// stop.
     pub fn check(&self) -> Result<(), DiskError> {
         self.history.disk().fuse.check()
     }
@@ -476,15 +495,17 @@ impl Store {
         u64::from(self.key_digest).wrapping_add(self.leases.digest.into())
     }
 
-    /// It comes from a backup, and still has the revision of the old cluster. It must not be shown.
+    /// Whether the store was just restored from a backup. It then still has the old cluster's
+    /// revision, and must not be served to clients yet.
     pub fn is_restored(&self) -> bool {
         self.is_restored
     }
 
-    /// The known changes from a revision on. Shortly after a compaction, older ones are known too.
+    /// The changes from revision `from` onwards that we still have. Shortly after a compaction,
+    /// that includes some compacted ones.
     ///
     /// # Errors
-    /// If the disk fails.
+    /// Fails if the file cannot be read or is corrupt.
     pub fn changes(&self, from: i64) -> Result<Vec<Change>, DiskError> {
         self.history.changes(self.history.sequence_of(from)?..self.history.end()).collect()
     }
@@ -513,12 +534,12 @@ impl Store {
         self.len() == 0
     }
 
-    /// The bytes of all keys and values.
+    /// The total length of all keys and values, in bytes.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// The bytes that keys, values and leases count towards the quota.
+    /// How many bytes the keys, values and leases count towards the quota.
     pub fn size(&self) -> u64 {
         let keys = self.keys.len() as u64;
         let leases = self.leases.len() as u64;
@@ -531,7 +552,8 @@ impl Store {
         self.space.values().filter_map(|report| report.quota_bytes).fold(configured, u64::min)
     }
 
-    /// The ids of the nodes that have announced themselves or reported on their disks, some twice.
+    /// The IDs of the nodes that have announced themselves or reported on their disks. An ID may
+    /// appear twice.
     pub(crate) fn members_heard_from(&self) -> impl Iterator<Item = u64> {
         let announced = self.nodes.values().filter(|node| node.unstarted.is_none());
         announced.map(|node| node.id).chain(self.space.keys().copied())
@@ -548,12 +570,12 @@ impl Store {
         2 * (self.key_bytes + self.keys.len() as u64 * DELETION_BYTES)
     }
 
-    /// The bytes of the file that are in use. This reads all of it.
+    /// How many bytes of the file are in use. This reads all of it.
     pub(crate) fn used_file_bytes(&self) -> Result<u64, DiskError> {
         self.history.disk().used_bytes()
     }
 
-    /// The same with the history.
+    /// Like [`size`](Self::size), but including the history that has not been compacted.
     pub fn size_with_history(&self) -> u64 {
         self.size() + self.history.bytes()
     }
@@ -562,7 +584,7 @@ impl Store {
         self.puts
     }
 
-    /// The ids of the leases.
+    /// The IDs of all leases.
     pub fn leases(&self) -> impl Iterator<Item = i64> {
         self.leases.iter().map(|(id, _)| *id)
     }
@@ -572,12 +594,12 @@ impl Store {
         self.leases.len()
     }
 
-    /// When the next lease expires: the cluster time, in milliseconds since 1970.
+    /// When the next lease expires, as a cluster time in milliseconds since 1970.
     pub fn next_expiry(&self) -> Option<u64> {
         self.leases.next_expiry()
     }
 
-    /// A lease.
+    /// Looks up a lease by its ID.
     pub fn lease(&self, id: i64) -> Option<&Lease> {
         self.leases.get(id)
     }
@@ -587,7 +609,7 @@ impl Store {
         self.term
     }
 
-    /// The members with the alarm NOSPACE, because an operator raised it or their disk is full.
+    /// The members that have a NOSPACE alarm, because an operator raised it or their disk is full.
     pub fn alarms(&self) -> BTreeSet<u64> {
         let is_full = |report: &&SpaceReport| {
             report.is_full || report.quota_bytes.is_some_and(|quota| self.size() >= quota)
@@ -596,12 +618,12 @@ impl Store {
         full.chain(self.alarms.iter().copied()).collect()
     }
 
-    /// The users and their rights.
+    /// The users, roles and permissions.
     pub fn access(&self) -> &Access {
         &self.access
     }
 
-    /// The names and addresses of the nodes, by their ids.
+    /// The names and addresses of the nodes, by ID.
     pub fn nodes(&self) -> &OrdMap<u64, NodeRecord> {
         &self.nodes
     }
