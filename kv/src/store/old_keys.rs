@@ -1,19 +1,25 @@
-//! A cache of the keys at old revisions, so that only the first page of a list reads the history.
+//! A cache of the index as it was at old revisions.
+//!
+//! A client that lists keys page by page asks for the same revision each time. Reconstructing that
+//! revision means reading every change since, so without this cache, each page would be slower than
+//! the one before.
 
 use crate::lock;
 use crate::store::keys::{Keys, Span};
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 
-/// The cache has at most so many ranges.
+/// How many ranges we cache, and so how many slow lists can run side by side. The number is
+/// arbitrary.
 const MAX_RANGES: usize = 8;
-/// The ranges beside the newest one differ from the index in at most so many keys together.
+/// Bounds the cache's memory. Not counting the newest range, the ranges may differ from the index
+/// in at most this many keys in total.
 const MAX_UNDONE: usize = 200_000;
-/// A range is dropped when it was not used for so many milliseconds. With each write, it shares
-/// less of its memory with the index.
+/// We drop a range that has not been used for this many milliseconds, because its list is probably
+/// finished. With each write, it shares less of its memory with the index.
 const MAX_IDLE: u64 = 10_000;
 
-/// All clones share one cache.
+/// The cache, which all clones of a store share.
 #[derive(Clone, Default)]
 pub(super) struct OldKeys(Arc<Mutex<VecDeque<OldRange>>>);
 
@@ -28,7 +34,7 @@ struct OldRange {
 }
 
 impl OldKeys {
-    /// The keys for a range that was cached, or for the rest of one.
+    /// Looks for a cached range that is `span`, or of which `span` is the remainder.
     pub(super) fn get(&self, revision: i64, span: Span, now: u64) -> Option<Keys> {
         let mut ranges = lock(&self.0);
         let range = ranges.iter_mut().find(|range| {
@@ -39,7 +45,7 @@ impl OldKeys {
         Some(range.keys.clone())
     }
 
-    /// Caches a range in which so many keys were undone.
+    /// Caches a range. `undone` is the number of keys in which it differs from the index.
     pub(super) fn insert(&self, revision: i64, span: Span, now: u64, keys: Keys, undone: usize) {
         let (start, end) = (span.start.to_vec(), span.end.to_vec());
         let mut ranges = lock(&self.0);
