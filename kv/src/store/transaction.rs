@@ -1,4 +1,15 @@
-//! Transactions. Each write of keys is one.
+//! Transactions, which are the only way for a client to write keys.
+//!
+//! A transaction is a list of compares and two lists of operations: one to run if all compares
+//! hold, and one to run otherwise. An operation can be another transaction. We handle one in three
+//! stages:
+//!
+//! 1. [`check_transaction`] rejects it if it is malformed, before it reaches the log.
+//! 2. `plan` evaluates all compares, including nested ones, against the state before any write.
+//! 3. `carry_out_plan` runs the chosen operations. All their changes share one revision.
+//!
+//! An operation can still fail halfway through, for example because its lease does not exist. There
+//! is no undo log for that: we keep a clone of the store from before, and put it back.
 
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::proto::etcdserverpb::request_op::Request as Op;
@@ -16,25 +27,26 @@ use std::collections::BTreeSet;
 use std::ops::Bound;
 use tonic::Code;
 
-/// The response to a write has at most so many bytes, because it is sent between the nodes.
+/// The largest response to a write, in bytes. It has to be sent between nodes, and most clients
+/// would not accept more anyway.
 const MAX_RESPONSE: usize = 4 << 20;
-/// A write reads at most so many bytes beside its response, because all other writes wait
-/// meanwhile.
+/// How much a write may read in addition to its response. All other writes wait in the meantime, so
+/// there has to be a limit, but this particular one is a judgement call.
 const MAX_READS: usize = 64 << 20;
-/// The response to a transaction that only reads may have so many bytes more than all keys and
-/// values.
+/// The response to a read-only transaction may exceed the size of the whole store by this much.
+/// Without a limit, a transaction could list everything a thousand times over.
 const MORE_THAN_ALL: usize = 64 << 20;
-/// With its inner transactions, a transaction may have this many times as many steps as one of its
-/// lists.
+/// Including its nested transactions, a transaction may have this many times the steps allowed in
+/// one list. Otherwise nesting would get around `transaction_steps`. The factor is arbitrary.
 const MAX_LISTS: usize = 10;
-/// How deep transactions may be nested. Each level is two messages, and the decoder gives up at 100,
-/// so without this limit a request could be decoded while the command or the outcome around it
-/// could not.
+/// How deeply transactions may be nested. Each level is two messages, and the decoder gives up at a
+/// depth of 100. Without this limit, we could decode a request and then fail to decode the command
+/// or outcome that wraps it.
 const MAX_DEPTH: usize = 40;
 
 const TOO_MANY: &str = "etcdserver: too many operations in txn request";
 
-/// A transaction after its compares were evaluated.
+/// A transaction whose compares have been evaluated.
 struct Plan {
     succeeded: bool,
     steps: Vec<Step>,
@@ -48,15 +60,16 @@ enum Step {
 }
 
 impl Store {
-    /// How many bytes one request that only reads may read beside its response. It is enough for the
-    /// costliest single range, which sorts all keys of the oldest revision by their values. Without a
-    /// limit, a few transactions of a thousand scans each would occupy all reading threads for minutes.
+    /// How much a read-only request may read in addition to its response. This is enough for the
+    /// most expensive single range, which sorts all keys of the oldest revision by value. Without a
+    /// limit, a few transactions with a thousand scans each would occupy all reading threads for
+    /// minutes.
     pub(crate) fn max_reads(&self) -> usize {
         let changes = (self.history.end() - self.history.start()) as usize;
         MAX_READS + self.size_with_history() as usize + (self.len() + changes) * ROW_BYTES
     }
 
-    /// Answers a transaction that only reads.
+    /// Answers a read-only transaction.
     pub(crate) fn look(
         &self, txn: TxnRequest, allowance: &mut Allowance,
     ) -> Result<TxnResponse, Error> {
@@ -71,14 +84,16 @@ impl Store {
         }
     }
 
-    /// Carries out a transaction, or nothing of it. If its response has more than `response_limit`
-    /// bytes, nothing is done either, and the node may ask again when it has memory for them.
+    /// Applies a transaction atomically. If its response would exceed `response_limit` bytes, this
+    /// changes nothing and returns the size, so that the proposer can reserve more memory and
+    /// retry.
     pub(super) fn write(
         &mut self, txn: TxnRequest, response_limit: u64,
     ) -> Result<CommandResult, Error> {
         let mut allowance = Allowance::for_write(MAX_RESPONSE, MAX_READS);
         let plan = self.plan(txn, &mut allowance)?;
-        // A single put has a short response, and is refused before it changes anything.
+        // The most common write needs no clone to roll back to. A single put has a short response,
+        // and if it fails, it does so before changing anything.
         let is_single_put =
             matches!(plan.steps[..], [Step::Put(PutRequest { prev_kv: false, .. })]);
         let before = if is_single_put { None } else { Some(self.clone()) };
@@ -100,7 +115,7 @@ impl Store {
         failure
     }
 
-    /// Decides all compares, also those of inner transactions, before anything is written.
+    /// Evaluates all compares, including those of nested transactions, before anything is written.
     fn plan(&self, txn: TxnRequest, allowance: &mut Allowance) -> Result<Plan, Error> {
         let mut succeeded = true;
         for compare in &txn.compare {
@@ -119,8 +134,8 @@ impl Store {
         Ok(Plan { succeeded, steps })
     }
 
-    /// Whether all keys of the range fulfil a compare. No key at all counts as one without value
-    /// and with zeros.
+    /// Whether `compare` holds for every key in its range. As in etcd, an empty range counts as one
+    /// key whose numbers are all 0, and for which any comparison of the value is false.
     fn holds(&self, compare: &Compare, allowance: &mut Allowance) -> Result<bool, Error> {
         let mut is_empty = true;
         for (_, entry) in self.span(Span::new(&compare.key, &compare.range_end)) {
@@ -237,7 +252,7 @@ impl Store {
     }
 }
 
-/// The operations of a transaction, without those of inner ones.
+/// The operations in both branches of a transaction, without descending into nested ones.
 fn operations(txn: &TxnRequest) -> impl Iterator<Item = &Op> {
     txn.success.iter().chain(&txn.failure).filter_map(|operation| operation.request.as_ref())
 }
@@ -251,7 +266,7 @@ pub(crate) fn only_reads(txn: &TxnRequest) -> bool {
     })
 }
 
-/// The puts in all branches of a transaction, including those of inner ones.
+/// The puts in all branches of a transaction, including nested ones.
 pub(crate) fn puts(txn: &TxnRequest) -> Vec<&PutRequest> {
     let mut found = Vec::new();
     for operation in operations(txn) {
@@ -279,7 +294,8 @@ impl<'a> Written<'a> {
         })
     }
 
-    /// Adds what another operation writes, unless it puts a key that is written already.
+    /// Adds another operation's writes. Fails if that would put a key twice, or both put and delete
+    /// it.
     fn add(&mut self, mut other: Written<'a>) -> Result<(), Refusal> {
         let is_double = !self.puts.is_disjoint(&other.puts)
             || self.deletes_any(&other.puts)
@@ -293,11 +309,11 @@ impl<'a> Written<'a> {
     }
 }
 
-/// Refuses a transaction that can never be carried out. This happens before it is written to the
-/// log.
+/// Rejects a transaction that could never succeed, so that it does not enter the log. `max_steps`
+/// limits the length of each list of compares or operations.
 ///
 /// # Errors
-/// What is wrong with it.
+/// Fails if the transaction is too large, writes a key twice, or has an invalid operation.
 pub fn check_transaction(txn: &TxnRequest, max_steps: usize) -> Result<(), Refusal> {
     if count_steps(txn) > max_steps.saturating_mul(MAX_LISTS) || depth(txn) > MAX_DEPTH {
         return refuse(Code::InvalidArgument, TOO_MANY);
@@ -313,7 +329,7 @@ fn depth(txn: &TxnRequest) -> usize {
     1 + operations(txn).map(depth_of).max().unwrap_or(0)
 }
 
-/// The compares and operations of a transaction, and of its inner ones.
+/// Counts the compares and operations of a transaction, including nested ones.
 fn count_steps(txn: &TxnRequest) -> usize {
     let mut steps = txn.compare.len();
     for RequestOp { request } in txn.success.iter().chain(&txn.failure) {
@@ -325,7 +341,7 @@ fn count_steps(txn: &TxnRequest) -> usize {
     steps
 }
 
-/// Checks a transaction, and returns what it may write.
+/// Validates a transaction, and returns the keys that it may write.
 fn written_by(txn: &TxnRequest, max_steps: usize) -> Result<Written<'_>, Refusal> {
     let lists = [txn.compare.len(), txn.success.len(), txn.failure.len()];
     if lists.iter().any(|list| *list > max_steps) {
@@ -334,7 +350,7 @@ fn written_by(txn: &TxnRequest, max_steps: usize) -> Result<Written<'_>, Refusal
     if txn.compare.iter().any(|compare| compare.key.is_empty()) {
         return refuse(Code::InvalidArgument, "etcdserver: key is not provided");
     }
-    // Only one of the two branches is carried out, so both may write a key.
+    // Only one of the two branches runs, so it is fine for both to write the same key.
     let mut written = written(&txn.success, max_steps)?;
     let other = self::written(&txn.failure, max_steps)?;
     written.puts.extend(other.puts);
@@ -342,7 +358,7 @@ fn written_by(txn: &TxnRequest, max_steps: usize) -> Result<Written<'_>, Refusal
     Ok(written)
 }
 
-/// Checks operations, and returns what they write.
+/// Validates a list of operations, and returns the keys that they write.
 fn written(operations: &[RequestOp], max_steps: usize) -> Result<Written<'_>, Refusal> {
     let mut all = Written::default();
     for RequestOp { request } in operations {
