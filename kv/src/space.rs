@@ -45,7 +45,7 @@ use std::time::{Duration, Instant};
 /// How many bytes of file one byte of quota can take in the worst case. redb rounds a large value
 /// up to a power of two, and only merges pages of small values when they are less than a third
 /// full.
-const EXPANSION: i64 = 3;
+pub(crate) const EXPANSION: i64 = 3;
 /// What the store must leave free: 240 MB for the node's log at its longest, and 64 MB for the
 /// [`OVERDRAFT`] and for what is written between two measurements.
 const RESERVE: i64 = (240 + 64) << 20;
@@ -108,7 +108,7 @@ impl Usage {
             file: file as i64,
             reusable: 0,
             deletion: store.deletion_bytes() as i64,
-            held: (store.size_with_history() + store.history().garbage_bytes()) as i64,
+            held: store.held_bytes() as i64,
         })
     }
 

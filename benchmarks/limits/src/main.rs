@@ -3,8 +3,8 @@
 #[path = "../../../crates/little_raft_node/docs/on-disk/with_redb.rs"]
 mod with_redb;
 
-use little_raft_logic::simulation::{Command, SessionCall, arguments};
 use little_raft_cli::serve_with;
+use little_raft_logic::simulation::{Command, SessionCall, arguments};
 use little_raft_node::{Client, Connect, Consistency, replicated};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
@@ -74,7 +74,10 @@ impl Nodes {
         let mut command = process::Command::new(env::current_exe()?);
         command.args([self.program, "--id", &id.to_string(), "--nodes", &nodes.join(",")]);
         command.arg("--data").arg(self.dir.path().join(id.to_string()));
-        Ok(command.args((id <= founders).then_some("--bootstrap")).env("RUST_LOG", "warn").spawn()?)
+        Ok(command
+            .args((id <= founders).then_some("--bootstrap"))
+            .env("RUST_LOG", "warn")
+            .spawn()?)
     }
 
     /// The peak resident memory of each, in MB.

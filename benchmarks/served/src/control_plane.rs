@@ -19,6 +19,10 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 
+/// The names of the figures that the chart shows.
+pub const UPDATES: &str = "updates/s";
+pub const RESTART: &str = "restart until a linearizable read, ms";
+
 const PREFIX: &str = "/registry/pods/";
 const PREFIX_END: &str = "/registry/pods0";
 const OBJECT_BYTES: usize = 4096;
@@ -37,6 +41,10 @@ type Revisions = Arc<Vec<AtomicI64>>;
 /// Takes the name of a figure, and its value.
 type Figures<'a> = &'a mut dyn FnMut(&str, f64);
 
+pub fn table_name(objects: usize) -> String {
+    format!("{objects} objects")
+}
+
 pub fn measure(servers: &mut [Process], objects: usize, add: Figures) -> Result<()> {
     runtime()?.block_on(create_update_and_list(servers, objects, add))?;
     std::thread::sleep(IDLE_TIME);
@@ -49,7 +57,7 @@ pub fn measure(servers: &mut [Process], objects: usize, add: Figures) -> Result<
     let follower = (retry(|| runtime()?.block_on(leader()))? + 1) % servers.len();
     servers[follower].restart()?;
     runtime()?.block_on(async {
-        add("restart until a linearizable read, ms", milliseconds(time_to_serve(follower).await?));
+        add(RESTART, milliseconds(time_to_serve(follower).await?));
         compact_and_delete(add).await
     })
 }
@@ -89,7 +97,7 @@ async fn create_update_and_list(
     timeout(TIMEOUT, all_events).await.map_err(|_| "the watchers have missed events")?;
     drop(watchers);
     let cpu = cpu_time(servers)? - cpu_before;
-    add("updates/s", updates.calls as f64 / updates.elapsed.as_secs_f64());
+    add(UPDATES, updates.calls as f64 / updates.elapsed.as_secs_f64());
     add("update p99 latency, ms", milliseconds(updates.p99));
     add("CPU time per update, µs", cpu.as_secs_f64() * 1e6 / updates.calls as f64);
     let old_list = list(&clients[0], before_updates, objects).await?;

@@ -66,7 +66,8 @@ fn start_kv(dir: &Path) -> Result<Vec<Process>> {
     let mut commands = Vec::new();
     for id in 1..=3 {
         let mut command = Command::new(repository.join("target/release/kv"));
-        command.args(["serve", "--name", &format!("node{id}"), "--config"]).arg(&path);
+        command.args(["serve", "--bootstrap", "--name", &format!("node{id}")]);
+        command.arg("--config").arg(&path);
         commands.push(command);
     }
     start(commands)

@@ -3,6 +3,8 @@
 
 mod baseline;
 mod baseline_client;
+mod budgets;
+mod chart;
 mod control_plane;
 mod etcd;
 mod hiqlite;
@@ -21,6 +23,7 @@ use std::time::Duration;
 
 const USAGE: &str = "\
 Usage: cargo run --release -p served -- [OPTION …] [SYSTEM …]
+       cargo run --release -p served -- budgets [--update]
 
 Each run measures every system once, in a new cluster. The tables show the medians of the runs.
 
@@ -32,6 +35,9 @@ Each run measures every system once, in a new cluster. The tables show the media
 SYSTEM         baseline, node, node-tls, hiqlite, hiqlite-embedded, hiqlite-async,
                node-sqlite, hiqlite-sqlite, hiqlite-sqlite-embedded, kv or etcd.
                Default: all. etcd must be on the PATH
+
+`budgets` counts the instructions and allocations of a write, and fails if they exceed
+write-budgets.json. It needs valgrind.
 ";
 
 const MEASUREMENTS: [&str; 5] = ["write", "read", "watch", "failover", "control-plane"];
@@ -87,6 +93,8 @@ fn main() -> ExitCode {
         Some("serve-node") => node::serve(&arguments[1..]),
         Some("serve-sqlite") => node::serve_sqlite(&arguments[1..]),
         Some("serve-baseline") => baseline::serve(&arguments[1..]),
+        Some("budgets") if arguments.len() == 1 => budgets::check(false),
+        Some("budgets") if arguments[1..] == ["--update"] => budgets::check(true),
         _ => match parse(&arguments) {
             Some(options) => measure_all(&options),
             None => {
@@ -159,6 +167,9 @@ fn measure_all(options: &Options) -> Result<()> {
     let results = Path::new(env!("CARGO_MANIFEST_DIR")).join("../results");
     fs::create_dir_all(&results)?;
     fs::write(results.join("served.md"), report.to_string())?;
+    if options.measurements.contains(&"control-plane") {
+        chart::draw(&report, &options.objects, &results.join("growth.svg"))?;
+    }
     Ok(())
 }
 
@@ -203,7 +214,7 @@ fn measure_control_plane(system: &System, options: &Options, report: &mut Report
     for &objects in &options.objects {
         let dir = tempfile::tempdir_in(".")?;
         let mut servers = (system.start)(dir.path())?;
-        let table = format!("{objects} objects");
+        let table = control_plane::table_name(objects);
         let mut add = |figure: &str, value| report.add(&table, figure, system.name, value);
         control_plane::measure(&mut servers, objects, &mut add)?;
     }

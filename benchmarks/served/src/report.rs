@@ -21,6 +21,12 @@ impl Report {
         let sample = Sample { table: table.into(), row: row.into(), column: column.into(), value };
         self.samples.push(sample);
     }
+
+    pub fn median(&self, table: &str, row: &str, column: &str) -> Option<f64> {
+        let samples: Vec<_> = self.samples.iter().filter(|sample| sample.table == table).collect();
+        let values = sorted_values(&samples, row, column);
+        values.get(values.len() / 2).copied()
+    }
 }
 
 impl fmt::Display for Report {
@@ -53,16 +59,21 @@ fn distinct<'a>(samples: &[&'a Sample], key: fn(&Sample) -> &str) -> Vec<&'a str
     keys
 }
 
-fn cell(samples: &[&Sample], row: &str, column: &str) -> String {
+fn sorted_values(samples: &[&Sample], row: &str, column: &str) -> Vec<f64> {
     let matching = samples.iter().filter(|sample| sample.row == row && sample.column == column);
     let mut values: Vec<f64> = matching.map(|sample| sample.value).collect();
     values.sort_by(f64::total_cmp);
+    values
+}
+
+fn cell(samples: &[&Sample], row: &str, column: &str) -> String {
+    let values = sorted_values(samples, row, column);
     let (Some(&min), Some(&max)) = (values.first(), values.last()) else { return String::new() };
     format!("{} ({} to {})", number(values[values.len() / 2]), number(min), number(max))
 }
 
 /// One decimal below 10, and thousands separators above.
-fn number(value: f64) -> String {
+pub fn number(value: f64) -> String {
     if value < 10.0 {
         return format!("{value:.1}");
     }

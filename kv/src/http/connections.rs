@@ -10,7 +10,7 @@ use crate::api::{Client, Server};
 use crate::budget::{Account, CONNECTION_WINDOW, REQUEST_WINDOW};
 use crate::database::Database;
 use crate::http::body::{Outgoing, PIECE};
-use crate::http::one_write::OneWrite;
+use crate::http::cork::{Corked, Socket};
 use crate::http::silence::wait_for_request;
 use crate::http::{Audience, Port};
 use crate::space::report_space;
@@ -197,11 +197,6 @@ async fn accept(
     }
 }
 
-/// A connection with or without TLS. Boxing it means that the HTTP server is only compiled once.
-trait Socket: AsyncRead + AsyncWrite + Unpin + Send {}
-
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> Socket for S {}
-
 /// Everything that we need to serve one connection.
 struct Accepted {
     port: Arc<Port>,
@@ -283,16 +278,20 @@ impl Accepted {
             .max_send_buf_size(2 * PIECE)
             // One client may have thousands of watches. The memory budget is what limits them.
             .max_concurrent_streams(u32::MAX);
-        let stream = TokioIo::new(OneWrite { stream });
-        let mut serving = pin!(builder.serve_connection(stream, service_fn(handler)));
-        let served = tokio::select! {
-            served = &mut serving => served,
-            () = must_close(&port.server) => {
-                serving.as_mut().graceful_shutdown();
-                serving.await
-            }
+        let socket = Corked::new(stream);
+        let serving = builder.serve_connection(TokioIo::new(socket.clone()), service_fn(handler));
+        let mut serving = pin!(serving);
+        let until_closed = async {
+            let served = tokio::select! {
+                served = &mut serving => served,
+                () = must_close(&port.server) => {
+                    serving.as_mut().graceful_shutdown();
+                    serving.await
+                }
+            };
+            served.map_err(io::Error::other)
         };
-        served.map_err(io::Error::other)
+        socket.drive(until_closed).await
     }
 }
 

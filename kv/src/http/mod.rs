@@ -7,11 +7,11 @@
 
 mod body;
 mod connections;
+mod cork;
 mod gateway;
 mod health;
 mod keys;
 mod metrics;
-mod one_write;
 mod origin;
 mod silence;
 

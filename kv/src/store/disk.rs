@@ -22,8 +22,10 @@
 //!
 //! # Damage
 //!
-//! A damaged file must stop this node before it gives a wrong answer. redb verifies its page
-//! checksums only when it opens the file, so damage that happens later can surface in three ways:
+//! A damaged file must stop this node before it gives a wrong answer. redb can verify its page
+//! checksums, but only while it opens the file, and by reading all of it. That would make a restart
+//! take as long as the store is large, and would still miss any later damage. So we check what we
+//! read ourselves. Damage can surface in three ways:
 //!
 //! * **A row has changed.** Every row has a checksum of ours, which also covers its key.
 //! * **A row is missing,** because a pointer leads to the wrong page. Values and changes are looked
@@ -35,9 +37,11 @@
 //!   into a [`DiskError`].
 //!
 //! The first error of any kind, on any thread, blows the [`Fuse`]. From then on nothing is read,
-//! committed or exported.
+//! committed or exported. The next start then does let redb verify the whole file, so that a node
+//! which is restarted automatically does not return to service with a file that is known to be bad.
 
 use crate::proto::kv::Summary;
+use crate::space::EXPANSION;
 use crate::store::Entry;
 use crate::store::digest::Digest;
 use crate::store::history::{Change, Sequence};
@@ -96,6 +100,7 @@ pub(super) struct Fuse {
 /// The open file, which belongs to the apply thread.
 pub(super) struct Disk {
     database: Database,
+    path: PathBuf,
     fuse: Fuse,
     write_back: SyncSender<()>,
 }
@@ -215,21 +220,6 @@ fn start_write_back(path: &Path) -> Result<SyncSender<()>, DiskError> {
     Ok(sender)
 }
 
-/// Returns unused pages to the file system, if there are many. redb cannot do that while anyone is
-/// reading, so opening the file is our only chance.
-fn shrink(database: &mut Database, path: &Path) -> Result<(), DiskError> {
-    let on_disk = bytes_on_disk(&path.metadata()?);
-    if on_disk <= WORTH_SHRINKING {
-        return Ok(());
-    }
-    let stats = database.begin_write()?.stats()?;
-    let used = stats.allocated_pages() * stats.page_size() as u64;
-    if on_disk.saturating_sub(used) > used.max(WORTH_SHRINKING) {
-        database.compact(CompactionMode::Balanced)?;
-    }
-    Ok(())
-}
-
 /// The disk space that a file takes. redb's file is sparse, so that can be far less than its
 /// length.
 pub(crate) fn bytes_on_disk(file: &std::fs::Metadata) -> u64 {
@@ -255,14 +245,33 @@ impl Disk {
         let database = fuse.guard(|| {
             let mut builder = Database::builder();
             builder.set_cache_size(CACHE_BYTES).set_check_integrity_on_open(is_suspect);
-            let mut database = builder.open(&path)?;
-            shrink(&mut database, &path)?;
-            Ok(database)
+            Ok(builder.open(&path)?)
         })?;
         if is_suspect {
             std::fs::remove_file(&*fuse.marker)?;
         }
-        Ok(Disk { database, fuse, write_back: start_write_back(&path)? })
+        Ok(Disk { database, fuse, write_back: start_write_back(&path)?, path })
+    }
+
+    /// Gives unused pages back to the file system, if there are many. redb cannot do that while
+    /// anybody reads, so this has to happen right after opening the file.
+    pub(super) fn shrink(&mut self, summary: &Summary) -> Result<(), DiskError> {
+        self.fuse.guard(|| {
+            let on_disk = bytes_on_disk(&self.path.metadata()?);
+            // Counting the pages means reading all of them, which would take most of a restart. So we
+            // only do that if the file is larger than its contents can explain, or if space is short.
+            let is_oversized = on_disk / EXPANSION as u64 > summary.held_bytes;
+            let is_tight = summary.space.iter().any(|report| report.is_tight);
+            if on_disk <= WORTH_SHRINKING || !(is_oversized || is_tight) {
+                return Ok(());
+            }
+            let stats = self.database.begin_write()?.stats()?;
+            let used = stats.allocated_pages() * stats.page_size() as u64;
+            if on_disk.saturating_sub(used) > used.max(WORTH_SHRINKING) {
+                self.database.compact(CompactionMode::Balanced)?;
+            }
+            Ok(())
+        })
     }
 
     /// The summary of the last checkpoint, or `None` if there has not been one.
@@ -392,12 +401,16 @@ impl Writer {
                 chunks.insert(start, &append_checksum(&start.to_le_bytes(), chunk)[..]).map(drop)
             };
             let mut end_of_values = values.upper_bound_mut(Bound::<Sequence>::Unbounded)?;
+            let mut row = Vec::new();
             let mut chunk = Vec::new();
             let mut chunk_start = first;
             let mut chunk_offset = None;
             for (sequence, (change, value)) in (first..).zip(changes) {
                 if let Some(value) = value {
-                    let row = append_checksum(&sequence.to_le_bytes(), lz4_flex::compress(value));
+                    row.resize(lz4_flex::block::get_maximum_output_size(value.len()), 0);
+                    let length = lz4_flex::compress_into(value, &mut row).map_err(corrupt)?;
+                    row.truncate(length);
+                    row = append_checksum(&sequence.to_le_bytes(), row);
                     end_of_values.insert_before(sequence, &row[..])?;
                 }
                 let length = chunk.len();

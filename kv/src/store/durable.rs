@@ -133,11 +133,12 @@ impl DurableStore {
 
 impl Durable for DurableStore {
     fn open(dir: &Path) -> StoreResult<DurableStore> {
-        let disk = Disk::open(dir)?;
+        let mut disk = Disk::open(dir)?;
         let summary = match disk.summary()? {
             Some(row) => export::decode_summary(&row)?,
             None => kv::Summary { revision: 1, ..kv::Summary::default() },
         };
+        disk.shrink(&summary)?;
         let reader = disk.roll_back(&summary)?;
         let mut keys = Keys::default();
         disk.read_base(|key, entry| _ = keys.insert(key, entry))?;
@@ -165,7 +166,7 @@ impl Durable for DurableStore {
         writer.set_leases(
             leases.map(|id| (id, store.leases.record(id).map(|it| it.encode_to_vec()))),
         )?;
-        let summary = store.summary();
+        let summary = kv::Summary { held_bytes: store.held_bytes(), ..store.summary() };
         Ok(store.history.checkpoint(&self.disk, writer, summary)?)
     }
 

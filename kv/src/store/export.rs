@@ -132,6 +132,7 @@ impl Store {
             digest: self.digest(),
             space: self.space.values().copied().collect(),
             unwritten_deletions: Vec::new(),
+            held_bytes: 0,
         }
     }
 

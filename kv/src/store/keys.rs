@@ -15,6 +15,7 @@ use bytes::Bytes;
 use prost::encoding::encoded_len_varint;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
+use std::thread;
 use tonic::Code;
 
 /// The estimated cost of reading one change from the history.
@@ -27,6 +28,11 @@ const VISIT_BYTES: usize = 64;
 /// We cache a range at an old revision if it took at least this many changes to reconstruct.
 /// Cheaper ones are not worth a slot. The number is arbitrary.
 const MIN_CACHED_CHANGES: u64 = 1000;
+/// The values of a range lie all over the file, so we read those of a large one on several threads.
+/// That helps even with few cores, because the disk can work on several reads at once.
+const MAX_READ_THREADS: usize = 4;
+/// Reading this many values takes several times as long as starting a thread.
+const MIN_VALUES_PER_THREAD: usize = 100;
 
 /// What the index knows about a key. The value itself is read with [`Store::value`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -259,12 +265,32 @@ impl Store {
         allowance.add_to_response(
             keys.iter().map(|(key, entry)| entry.response_bytes(key, with_values)).sum(),
         )?;
-        let mut kvs = Vec::with_capacity(keys.len());
-        for (key, entry) in keys {
-            let value = if with_values { self.value(entry)? } else { Bytes::new() };
-            kvs.push(entry.with_value(key, value));
+        if !with_values {
+            return Ok(keys
+                .iter()
+                .map(|(key, entry)| entry.with_value(key, Bytes::new()))
+                .collect());
         }
-        Ok(kvs)
+        let read = |keys: &[(&[u8], &Entry)]| -> Result<Vec<KeyValue>, DiskError> {
+            keys.iter().map(|(key, entry)| self.key_value(key, entry)).collect()
+        };
+        if keys.len() < 2 * MIN_VALUES_PER_THREAD {
+            return Ok(read(keys)?);
+        }
+        let threads = MAX_READ_THREADS.min(keys.len() / MIN_VALUES_PER_THREAD);
+        let (own, others) = keys.split_at(keys.len() / threads);
+        thread::scope(|scope| {
+            let parts = others.chunks(others.len().div_ceil(threads - 1));
+            let spawn = |part| thread::Builder::new().spawn_scoped(scope, move || read(part));
+            let helpers: Vec<_> = parts.clone().map(spawn).collect();
+            let mut kvs = read(own)?;
+            for (part, helper) in parts.zip(helpers) {
+                // If the system had no thread for us, we read that part ourselves.
+                let result = helper.ok().and_then(|helper| helper.join().ok());
+                kvs.extend(result.unwrap_or_else(|| read(part))?);
+            }
+            Ok(kvs)
+        })
     }
 
     /// Answers a range request, at the current revision or an old one.

@@ -554,6 +554,11 @@ impl Store {
         self.size() + self.history.bytes()
     }
 
+    /// The same, plus the compacted changes that this node has not collected yet.
+    pub(crate) fn held_bytes(&self) -> u64 {
+        self.size_with_history() + self.history.garbage_bytes()
+    }
+
     pub(crate) fn puts(&self) -> u64 {
         self.puts
     }

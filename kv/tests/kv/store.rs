@@ -15,7 +15,7 @@ use kv::proto::kv::caller::Credential;
 use kv::proto::kv::command::Action;
 use kv::proto::kv::outcome::Result as CommandResult;
 use kv::proto::kv::{Caller, Command, Outcome, SpaceReport, Token, UserRecord};
-use kv::store::{DurableStore, Retention, Store, check_transaction};
+use kv::store::{Change, DurableStore, Entry, Retention, Store, check_transaction};
 use little_raft_check::Check;
 use little_raft_node::{Durable, Records, StoreResult, at, at_term, run_timers};
 use prost::Message;
@@ -486,21 +486,82 @@ fn the_pages_of_an_old_revision_add_up_to_it() {
     assert_eq!(page("a", "c", 4), (20, 630, true, "new".into()));
 }
 
-#[test]
-fn a_large_delete_is_whole_while_it_is_flushed_in_slices() {
+/// Everything that a watch learns from the changes since `revision`, and what they cost.
+fn history_of(store: &Store, revision: i64) -> (Vec<String>, u64) {
+    let describe = |change: &Change| {
+        let value = |entry: Option<Entry>| entry.map(|entry| store.value(&entry).unwrap());
+        let key = String::from_utf8_lossy(&change.key);
+        format!("{} {key} {:?} {:?}", change.revision, value(change.old), value(change.new))
+    };
+    (store.changes(revision).unwrap().iter().map(describe).collect(), store.size_with_history())
+}
+
+/// A store with 18,000 keys from revision 2, of which those from `a02000` to `a15999` were deleted at
+/// revision 3. Every hundredth key belongs to lease 1.
+fn after_a_large_delete() -> Replica {
     let mut store = Replica::new();
-    let puts = (0..5000).map(|key| put_op(&format!("a{key}"), "1", 0));
-    transact(&mut store, puts.collect()).unwrap();
-    let all = DeleteRangeRequest { key: "a".into(), range_end: "b".into(), prev_kv: false };
-    transact(&mut store, vec![Op::RequestDeleteRange(all)]).unwrap();
-    for round in 0..2 {
-        put(&mut store, "other", &round.to_string());
-        assert_eq!(store.changes(3).unwrap().len(), 5001 + round);
-        assert_eq!(store.value(store.get(b"other").unwrap()).unwrap(), round.to_string());
+    grant(&mut store, 1, 600);
+    let put = |key: i64| put_op(&format!("a{key:05}"), &key.to_string(), i64::from(key % 100 == 0));
+    transact(&mut store, (0..18_000).map(put).collect()).unwrap();
+    let most =
+        DeleteRangeRequest { key: "a02000".into(), range_end: "a16000".into(), prev_kv: false };
+    transact(&mut store, vec![Op::RequestDeleteRange(most)]).unwrap();
+    store
+}
+
+#[test]
+fn a_large_delete_is_whole_at_every_stage_of_being_written() {
+    let mut store = after_a_large_delete();
+    let (deletions, _) = history_of(&store, 3);
+    let expected = |key| format!("3 a{key:05} Some(b\"{key}\") None");
+    assert!(deletions.into_iter().eq((2000..16_000).map(expected)));
+    // An import replays the deletions one by one.
+    assert!(history_of(&Replica::imported(&store.export()).unwrap(), 0) == history_of(&store, 0));
+
+    // Each put writes another slice. The second one is lost in a crash, along with its slice.
+    for round in 0..8 {
+        put(&mut store, "a09000", &round.to_string());
+        store.checkpoint();
+        let at_checkpoint = history_of(&store, 3);
+        put(&mut store, "lost", "");
+        store = store.reopened();
+        assert!(history_of(&store, 3) == at_checkpoint, "round {round}");
+        assert_eq!(store.len(), 4001);
+        assert_eq!(store.lease(1).unwrap().keys.len(), 40);
+    }
+    assert_eq!(read(&mut store, 2).unwrap().count, 18_000);
+}
+
+#[test]
+fn a_checkpoint_does_not_wait_for_a_large_delete() {
+    let mut store = after_a_large_delete();
+    store.checkpoint();
+    let mentions = |store: &Replica| {
+        let content = std::fs::read(store.file()).unwrap();
+        regex::bytes::Regex::new("a15999").unwrap().find_iter(&content).count()
+    };
+    let before = mentions(&store);
+    for _ in 0..7 {
+        put(&mut store, "other", "");
     }
     store.checkpoint();
-    let mut store = store.reopened();
-    assert_eq!((store.len(), read(&mut store, 2).unwrap().count), (1, 5000));
+    assert_eq!([before, mentions(&store)], [1, 2], "its put, and later its deletion");
+}
+
+#[test]
+fn garbage_is_collected_in_order_around_a_large_delete() {
+    let mut store = at(second(0), after_a_large_delete);
+    at(second(1), || put(&mut store, "a09000", "again"));
+    at(second(2), || put(&mut store, "last", ""));
+    at(second(3), || compact(&mut store, 5));
+    for time in 10..16 {
+        // A tight disk is what makes a checkpoint collect everything that it can.
+        at(second(time), || act(&mut store, report(Some(50 << 20), false)));
+        store.checkpoint();
+        store = store.reopened();
+        assert_eq!(store.value(store.get(b"a09000").unwrap()).unwrap(), "again");
+    }
+    assert!(store.changes(0).unwrap().len() <= 2);
 }
 
 #[test]
@@ -555,7 +616,7 @@ fn a_corrupt_value_is_never_served_and_stops_the_node() {
         put_bytes(&mut store, key, ballast.clone());
     }
     store.checkpoint();
-    // Opening the file would verify it, so we damage it afterwards.
+    // The damage happens while the node is running.
     let mut store = store.reopened();
     let content = std::fs::read(store.file()).unwrap();
     let file = std::fs::File::options().write(true).open(store.file()).unwrap();
