@@ -15,7 +15,9 @@ use crate::proto::kv::Import;
 use crate::proto::kv::command::Action;
 use crate::store::{DurableStore, DurableStoreClient, Retention};
 use aws_lc_rs::digest;
-use little_raft_node::{Arrivals, Connect, ConnectionID, Inspection, Node, NodeID, Transport};
+use little_raft_node::offline::Inspection;
+use little_raft_node::transport::{Arrivals, ConnectionID, Transport};
+use little_raft_node::{Connect, Node, NodeID};
 use prost::Message;
 use std::fs::File;
 use std::io::{self, Read};
@@ -96,18 +98,22 @@ pub(crate) fn unpack(copy: NamedTempFile) -> io::Result<NamedTempFile> {
 pub fn inspect(path: &Path) -> io::Result<Inspection> {
     let scratch = TempDir::with_prefix("kv-inspect-")?;
     if path.is_dir() {
-        let inspection = little_raft_node::inspect::<DurableStore>(path)?;
+        let inspection = little_raft_node::offline::inspect::<DurableStore>(path)?;
         if matches!(&inspection, Inspection::DataDir(summary) if summary.last_index > 0) {
-            little_raft_node::recover::<DurableStore>(path, scratch.path().join("backup"), None)?;
+            little_raft_node::offline::recover::<DurableStore>(
+                path,
+                scratch.path().join("backup"),
+                None,
+            )?;
         }
         return Ok(inspection);
     }
     let mut copy = NamedTempFile::new_in(&scratch)?;
     io::copy(&mut File::open(path)?, &mut copy)?;
     let plain = unpack(copy)?;
-    let inspection = little_raft_node::inspect::<DurableStore>(plain.path())?;
+    let inspection = little_raft_node::offline::inspect::<DurableStore>(plain.path())?;
     // This loads the backup and migrates it to this release's version.
-    little_raft_node::try_migration::<DurableStore>(plain.path())?;
+    little_raft_node::offline::try_migration::<DurableStore>(plain.path())?;
     Ok(inspection)
 }
 

@@ -86,7 +86,7 @@ pub struct NodeConfig {
     /// A name that is unique in the cluster.
     pub name: String,
     /// An ID that is unique in the cluster, and not 0.
-    pub id: usize,
+    pub id: u64,
     /// Where the other nodes reach it, as `host:port`.
     pub raft: String,
     /// Where clients reach it, as `host:port`.
@@ -121,7 +121,7 @@ impl Replicas {
         NodeConfig {
             name: format!("{cluster}-{ordinal}"),
             // In etcd's API, the ID 0 means "no member".
-            id: ordinal.saturating_add(1),
+            id: (ordinal as u64).saturating_add(1),
             raft: address(&self.raft),
             http: address(&self.http),
             metrics: self.metrics.as_deref().map(address),

@@ -22,7 +22,9 @@ use crate::store::{DurableStore, DurableStoreClient, Retention, Store};
 use crate::tls;
 use bytes::Bytes;
 use futures_util::FutureExt;
-use little_raft_node::{Call, CallError, Client, Connect, Node, NodeBuilder, NodeID, NodeStatus};
+use little_raft_node::status::NodeStatus;
+use little_raft_node::testing::NodeExt;
+use little_raft_node::{Call, CallError, Client, Connect, Node, NodeBuilder, NodeID};
 use little_raft_node::{Consistency, OrStop, Tls};
 use metrics::{Counter, Gauge, counter, gauge};
 use prost::Message;
@@ -433,8 +435,8 @@ impl Database {
     }
 
     /// The current leader, as far as this node knows.
-    pub fn leader(&self) -> Option<NodeID> {
-        self.role.borrow().leader
+    pub fn leader(&self) -> Option<u64> {
+        self.role.borrow().leader.map(u64::from)
     }
 
     /// The latest term that this node knows of.
@@ -484,7 +486,8 @@ impl Database {
     /// Fails if the file cannot be written.
     pub async fn backup(&self, path: PathBuf) -> io::Result<()> {
         let node = self.node.clone();
-        tokio::task::spawn_blocking(move || node.backup(path)).await.map_err(io::Error::other)?
+        let backup = tokio::task::spawn_blocking(move || node.backup(path));
+        Ok(backup.await.map_err(io::Error::other)??)
     }
 
     /// Shuts the node down. If it is the leader, it hands over leadership first.
@@ -670,12 +673,12 @@ async fn stop_if_damaged(database: Arc<Database>) {
 /// list them.
 async fn announce(database: Arc<Database>) {
     let own = &database.own;
-    let id = own.id as u64;
+    let id = own.id;
     let record = NodeRecord { id, name: own.name.clone(), http: own.http.clone(), unstarted: None };
     loop {
         tokio::time::sleep(TICK).await;
         let Some(status) = database.node_status() else { return };
-        let Some(member) = status.members.get(&own.id) else { continue };
+        let Some(member) = status.members.get(&NodeID(own.id)) else { continue };
         let Ok(known) = database.store().map(|store| store.nodes().get(&id).cloned()) else {
             continue;
         };
@@ -756,7 +759,7 @@ async fn forget_former_members(database: Arc<Database>) {
         if status.leader == Some(status.id)
             && let Ok(store) = database.store()
         {
-            let is_former = |id: &u64| !status.members.contains_key(&(*id as NodeID));
+            let is_former = |id: &u64| !status.members.contains_key(&NodeID(*id));
             let former = store.members_heard_from().find(is_former);
             drop(store);
             if let Some(id) = former {
@@ -786,8 +789,8 @@ async fn add_unstarted_members(database: Arc<Database>) {
                 while unstarted(id).as_ref() == Some(&member) && changes.changed().await.is_ok() {}
             };
             let adding = match is_learner {
-                true => cluster.add_learner(id as NodeID, raft),
-                false => cluster.add_node(id as NodeID, raft),
+                true => cluster.add_learner(id, raft),
+                false => cluster.add_node(id, raft),
             };
             tokio::select! {
                 Err(error) = adding => {

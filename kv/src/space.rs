@@ -166,7 +166,7 @@ fn assess(
     }
     let is_limit = is_tight || usage.is_full() || quota < database.config().limits.quota_bytes;
     Ok(SpaceReport {
-        member: database.own().id as u64,
+        member: database.own().id,
         quota_bytes: is_limit.then_some(quota),
         is_full: usage.is_full(),
         is_tight,
@@ -189,7 +189,7 @@ pub(crate) async fn report_space(database: Arc<Database>) {
     while let Some(status) = database.node_status() {
         let can_report = status.leader.is_some() && status.members.contains_key(&status.id);
         if can_report && let Ok(store) = database.store() {
-            let known = store.space_report(status.id as u64);
+            let known = store.space_report(status.id.into());
             let size = store.size();
             let has_garbage = store.history().has_garbage();
             let measured = database.clone();

@@ -3,7 +3,8 @@
 
 use crate::config::NodeConfig;
 use crate::database::Database;
-use little_raft_node::{MemberState, NodeID, NodeStatus};
+use little_raft_node::NodeID;
+use little_raft_node::status::{MemberState, NodeStatus};
 use metrics::{counter, histogram};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -39,11 +40,11 @@ impl Database {
     /// A node's name and client address. The configuration takes precedence over what the node has
     /// announced.
     pub(crate) fn name_and_http(&self, id: NodeID) -> (String, String) {
-        if let Some(node) = self.config().nodes.iter().find(|node| node.id == id) {
+        if let Some(node) = self.config().nodes.iter().find(|node| NodeID(node.id) == id) {
             return (node.name.clone(), node.http.clone());
         }
         let store = self.store().ok();
-        match store.as_ref().and_then(|store| store.nodes().get(&(id as u64))) {
+        match store.as_ref().and_then(|store| store.nodes().get(&u64::from(id))) {
             Some(node) if !node.name.is_empty() => (node.name.clone(), node.http.clone()),
             _ => (format!("node{id}"), String::new()),
         }
@@ -82,7 +83,7 @@ pub(crate) async fn probe_members(database: Arc<Database>) {
             let began = Instant::now();
             let has_answered = database.status_of(id).await.is_some();
             // etcd writes the IDs of members in hexadecimal.
-            let to = [("To", format!("{id:x}"))];
+            let to = [("To", format!("{:x}", u64::from(id)))];
             database.metrics().scope(|| {
                 let failures = counter!("etcd_network_peer_sent_failures_total", &to);
                 failures.increment(u64::from(!has_answered));

@@ -64,7 +64,7 @@ impl Nodes {
         for id in 1..=count {
             nodes.processes.push(nodes.spawn(id, count)?);
         }
-        client().make_leader(1).wait()?;
+        client().transfer_leadership(1).wait()?;
         Ok(nodes)
     }
 

@@ -162,7 +162,7 @@ fn read(load: &Load) -> Result<Run> {
 fn failover(fault: Fault) -> Result<Duration> {
     let admin: RegisterClient = connect(&ADDRESSES);
     let leader_id = retry(|| Ok(admin.client().status().wait()?.leader().ok_or("no leader")?))?;
-    let leader = leader_id - 1;
+    let leader = u64::from(leader_id) as usize - 1;
     let follower = ADDRESSES[(leader + 1) % ADDRESSES.len()];
     let client = connect::<RegisterClient>(&[follower]).with_timeout(TIMEOUT);
     client.set(&VALUE).wait()?;

@@ -7,7 +7,8 @@ use crate::simulator::Binary;
 use crate::simulator::held::Held;
 use little_raft_logic::fsm::machine::check_host_failure;
 use little_raft_logic::simulation::{self, Program};
-use little_raft_node::{Capture, NoResult, Records, Service};
+use little_raft_node::service::{Capture, NoResult};
+use little_raft_node::{Records, Service};
 use std::any::type_name;
 use std::io::{Read, Result};
 use std::ops::RangeInclusive;
@@ -47,7 +48,7 @@ pub(crate) trait AnyState {
     fn capture(&self) -> Capture;
     /// The state as text, if it has such a format.
     fn text(&self) -> Vec<u8>;
-    /// See [`State::digest`](little_raft_node::State::digest).
+    /// See [`State::digest`](little_raft_node::service::State::digest).
     fn digest(&self) -> Option<u64>;
     fn checkpoint(&self, changed: &Records, removed: &[Vec<u8>]) -> Result<()>;
     /// See [`Held::reopen`].

@@ -22,7 +22,7 @@ mod report;
 pub mod simulator;
 mod upgrade;
 
-pub use memory_network::MemoryNetwork;
+pub use memory_network::{MemoryNetwork, MemoryTransport};
 
 use crate::simulator::Violation;
 use crate::simulator::{BEGIN, Cluster, SAME_RESULTS, Scenario};

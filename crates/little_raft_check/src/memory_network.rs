@@ -1,6 +1,7 @@
 //! A [`Transport`] for tests that run real nodes in one process.
 
-use little_raft_node::{Arrivals, ConnectionID, NodeID, Transport};
+use little_raft_node::NodeID;
+use little_raft_node::transport::{Arrivals, ConnectionID, Transport};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -29,26 +30,29 @@ struct End {
     connection: ConnectionID,
 }
 
-struct MemoryTransport {
+/// One node's end of a [`MemoryNetwork`].
+#[derive(Debug)]
+pub struct MemoryTransport {
     network: MemoryNetwork,
     number: usize,
 }
 
 impl MemoryNetwork {
     /// The transport of a node.
-    pub fn transport(&self, node: NodeID) -> impl Transport + use<> {
+    pub fn transport(&self, node: impl Into<NodeID>) -> MemoryTransport {
         let transports = &mut self.lock().transports;
-        transports.push((node, None));
+        transports.push((node.into(), None));
         MemoryTransport { network: self.clone(), number: transports.len() - 1 }
     }
 
     /// From now on, what one node sends to the other gets lost.
-    pub fn cut(&self, from: NodeID, to: NodeID) {
-        self.lock().cut.insert((from, to));
+    pub fn cut(&self, from: impl Into<NodeID>, to: impl Into<NodeID>) {
+        self.lock().cut.insert((from.into(), to.into()));
     }
 
     /// From now on, nothing passes between this node and the others.
-    pub fn isolate(&self, node: NodeID) {
+    pub fn isolate(&self, node: impl Into<NodeID>) {
+        let node = node.into();
         let Links { listeners, cut, .. } = &mut *self.lock();
         cut.extend(listeners.keys().flat_map(|other| [(node, *other), (*other, node)]));
     }

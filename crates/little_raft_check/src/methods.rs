@@ -4,7 +4,7 @@ use crate::corpus::{Corpus, Value};
 use crate::generator::{Refusal, draw, draw_like, short_name};
 use crate::simulator::Random;
 use little_raft_logic::simulation::{self, Code};
-use little_raft_node::{Methods, NoResult, decode};
+use little_raft_node::service::{Methods, NoResult, decode};
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use serde::de::DeserializeOwned;

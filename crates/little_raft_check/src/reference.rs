@@ -6,7 +6,9 @@ use crate::methods::Call;
 use crate::panics::{Unwinding, caught, unwinding_of};
 use crate::simulator::{BEGIN, term_at};
 use little_raft_logic::simulation::{Code, system_time as time_of};
-use little_raft_node::{NoResult, Records, at, at_term, at_version};
+use little_raft_node::Records;
+use little_raft_node::service::NoResult;
+use little_raft_node::testing::{at, at_term, at_version};
 
 /// How often two instances run the same steps, to see whether they diverge. A `HashMap` with two
 /// entries has the same order in every other instance.
@@ -183,6 +185,9 @@ impl<'s> Instance<'s> {
             }
             Ok(Err(NoResult::Arguments(error))) => {
                 Err(Failure::new(Defect::UnreadableArguments, index, error))
+            }
+            Ok(Err(other)) => {
+                Err(Failure::new(Defect::UnreadableArguments, index, format!("{other:?}")))
             }
             Ok(Ok(())) => match call.try_read(&reply[1..]) {
                 Ok(()) => Ok(reply),

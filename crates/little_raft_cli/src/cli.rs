@@ -5,8 +5,10 @@ use crate::ordinal::ordinal;
 use crate::signals::{request_shutdown, shutdown_signal};
 use clap::{Args, Parser, Subcommand};
 use crossbeam_channel::{Receiver, bounded, never, select};
-use little_raft_node::{Bootstrap, Client, Inspection, Node, NodeBuilder, NodeID, Service, Tls};
-use little_raft_node::{Call, inspect, pack, recover, try_migration, unpack};
+use little_raft_node::offline::{
+    Inspection, MigrationTrial, inspect, pack, recover, try_migration, unpack,
+};
+use little_raft_node::{Bootstrap, Call, Client, Node, NodeBuilder, NodeID, Service, Tls};
 use signal_hook::consts::TERM_SIGNALS;
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -18,7 +20,7 @@ use std::{env, fmt, thread};
 
 /// When `--nodes` is a pattern, nodes and commands look for the cluster at these replicas. Three is
 /// the usual size of a cluster, and a larger one includes these three as well.
-const FIRST_REPLICAS: [NodeID; 3] = [0, 1, 2];
+const FIRST_REPLICAS: [NodeID; 3] = [NodeID(0), NodeID(1), NodeID(2)];
 /// How often the `wait` command polls the nodes.
 const ASK_AGAIN: Duration = Duration::from_millis(100);
 /// How often `add` prints its progress.
@@ -308,7 +310,10 @@ fn configure<S: Service>(arguments: Arguments) -> Result<NodeBuilder<S>, AnyErro
     }
     let id = match options.id {
         Some(id) => id,
-        None => ordinal().map_err(|error| format!("--id is missing, and {error}"))?,
+        None => {
+            let ordinal = ordinal().map_err(|error| format!("--id is missing, and {error}"))?;
+            NodeID(ordinal as u64)
+        }
     };
     builder = match arguments.pattern() {
         Some(pattern) => {
@@ -449,7 +454,7 @@ fn administer<S: Service>(command: &Command, arguments: &Arguments) -> Result<St
             lines.join("\n")
         }
         Command::MakeLeader { id } => {
-            arguments.client()?.make_leader(*id).wait()?;
+            arguments.client()?.transfer_leadership(*id).wait()?;
             format!("node {id} leads")
         }
         Command::ResetTime => {
@@ -460,15 +465,17 @@ fn administer<S: Service>(command: &Command, arguments: &Arguments) -> Result<St
             arguments.client()?.migrate().wait()?;
             "the cluster has the version of its nodes' program".into()
         }
-        Command::TryMigration { backup } => match try_migration::<S>(backup)? {
-            (version, _) if version == S::VERSION => {
-                format!("the backup has version {version} already")
+        Command::TryMigration { backup } => {
+            let MigrationTrial { from_version, duration, .. } = try_migration::<S>(backup)?;
+            if from_version == S::VERSION {
+                format!("the backup has version {from_version} already")
+            } else {
+                format!(
+                    "the migration from version {from_version} to {} succeeded in {duration:.1?}",
+                    S::VERSION
+                )
             }
-            (version, time) => format!(
-                "the migration from version {version} to {} succeeded in {time:.1?}",
-                S::VERSION
-            ),
-        },
+        }
         Command::Backup { file } => {
             arguments.client()?.backup(file).wait()?;
             format!("wrote the backup {}", file.display())

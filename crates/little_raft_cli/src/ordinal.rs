@@ -1,7 +1,6 @@
 //! Derives a node's ID from its host name, which is how the pods of a StatefulSet tell themselves
 //! apart.
 
-use little_raft_node::NodeID;
 use std::io;
 
 /// Returns the number at the end of this machine's host name, such as 2 for `queue-2.example.com`.
@@ -9,7 +8,7 @@ use std::io;
 ///
 /// # Errors
 /// If the name does not end with a hyphen and a number.
-pub fn ordinal() -> io::Result<NodeID> {
+pub fn ordinal() -> io::Result<usize> {
     let name = std::env::var("HOSTNAME").ok();
     #[cfg(unix)]
     let name = name.or_else(|| Some(rustix::system::uname().nodename().to_str().ok()?.into()));

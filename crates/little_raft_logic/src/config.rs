@@ -1,14 +1,71 @@
 //! A node's configuration, including all its timeouts and limits.
 
 use crate::error::{Error, ErrorKind};
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::num::ParseIntError;
 use std::path::PathBuf;
+use std::str::FromStr;
 use std::time::Duration;
 
 /// The ID by which operators know a node, such as 1, 2 or 3. A replacement can reuse it, because
 /// Raft never sees it. Raft uses the random [`ReplicaID`](little_raft::ReplicaID) that each data
-/// directory has.
-pub type NodeID = usize;
+/// directory has, and having a type of its own keeps this ID from being mistaken for that one.
+///
+/// Methods that take a node ID also accept a plain `u64`. An ID is printed, parsed and serialized
+/// as that number.
+///
+/// ```
+/// use little_raft_node::NodeID;
+/// use std::collections::BTreeMap;
+///
+/// let id: NodeID = "2".parse()?;
+/// assert_eq!(id, NodeID(2));
+/// assert_eq!(u64::from(id), 2);
+///
+/// let addresses = BTreeMap::from([(id, "10.0.0.2:7000")]);
+/// assert_eq!(format!("node {id:<3}|{addresses:?}"), r#"node 2  |{2: "10.0.0.2:7000"}"#);
+/// # Ok::<(), std::num::ParseIntError>(())
+/// ```
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct NodeID(pub u64);
+
+// Keep this the only conversion from an integer. It lets the compiler infer the type of a literal,
+// and it rejects a `ReplicaID`, a term or an index, which are all `usize`.
+impl From<u64> for NodeID {
+    fn from(number: u64) -> NodeID {
+        NodeID(number)
+    }
+}
+
+impl From<NodeID> for u64 {
+    fn from(NodeID(number): NodeID) -> u64 {
+        number
+    }
+}
+
+impl FromStr for NodeID {
+    type Err = ParseIntError;
+
+    fn from_str(text: &str) -> Result<NodeID, ParseIntError> {
+        text.parse().map(NodeID)
+    }
+}
+
+impl fmt::Display for NodeID {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(&u64::from(*self), f)
+    }
+}
+
+/// Prints only the number, so that a set of nodes reads as `{1, 2}` in a message.
+impl fmt::Debug for NodeID {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
 
 /// The default name of a cluster.
 const UNNAMED: &str = "little-raft";
@@ -197,8 +254,8 @@ impl Default for Config {
         Config {
             data_dir: PathBuf::new(),
             cluster: UNNAMED.into(),
-            node: 1,
-            seeds: BTreeMap::from([(1, "127.0.0.1:7000".to_string())]),
+            node: NodeID(1),
+            seeds: BTreeMap::from([(NodeID(1), "127.0.0.1:7000".to_string())]),
             bootstraps: false,
             is_standalone: false,
             auto_joins: false,

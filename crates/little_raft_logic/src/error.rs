@@ -57,10 +57,11 @@ impl fmt::Display for Error {
     }
 }
 
-/// Prints the same text as `Display`, because this is what users see when `main` returns an error.
+/// Prints the kind and then the message. The message is not quoted or escaped, because this is also
+/// what users see when `main` returns an error.
 impl fmt::Debug for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.text)
+        write!(f, "{:?}: {}", self.kind, self.text)
     }
 }
 
@@ -90,6 +91,7 @@ impl From<Error> for io::Error {
 
 /// Why a call failed.
 #[derive(Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum CallError {
     /// The method did not run, and this call will never make it run. The text says why. A new call
     /// may succeed later.
@@ -148,11 +150,33 @@ impl fmt::Display for CallError {
     }
 }
 
-/// Prints the same text as `Display`, because this is what users see when `main` returns an error.
+/// Prints the variant and then the message. This is also what users see when `main` returns an
+/// error, and a bare `Unknown` would not tell them much.
 impl fmt::Debug for CallError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
+        let variant = match self {
+            CallError::NotDone(_) => "NotDone",
+            CallError::Invalid(_) => "Invalid",
+            CallError::Panicked => "Panicked",
+            CallError::Unknown => "Unknown",
+            CallError::Expired => "Expired",
+            CallError::Unreadable(_) => "Unreadable",
+        };
+        write!(f, "{variant}: {self}")
     }
 }
 
 impl std::error::Error for CallError {}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_unwrap_shows_the_kind_and_the_message() {
+        let error = Error::new(ErrorKind::Corrupt, "the log is \"gone\"");
+        assert_eq!(format!("{error:?}"), "Corrupt: the log is \"gone\"");
+        let error = CallError::Unknown;
+        assert_eq!(format!("{error:?}"), format!("Unknown: {error}"));
+    }
+}

@@ -1017,7 +1017,7 @@ mod tests {
     fn a_refused_change_is_not_done_only_if_no_earlier_attempt_can_take_effect() {
         for loses_an_attempt in [false, true] {
             let mut client = client();
-            let request = Request::Admin(AdminRequest::Remove { node: 1 });
+            let request = Request::Admin(AdminRequest::Remove { node: NodeID(1) });
             let tag = client.begin(Now::default(), (), request);
             client.wait(ZERO, tag, Duration::MAX);
             connect(&mut client, ZERO);
@@ -1037,8 +1037,13 @@ mod tests {
     fn a_client_behind_nat_soon_goes_back_to_the_node_that_it_can_reach() {
         let mut client = Session::new(Routing::Leader, vec!["mapped:1".into()], None);
         let tag = command(&mut client, 0);
-        let addresses = (1..=3).map(|node| (node, format!("inside:{node}"))).collect();
-        let info = ServerInfo { node: 3, leader: Some(1), addresses, ..ServerInfo::default() };
+        let addresses = (1..=3).map(|node| (NodeID(node), format!("inside:{node}"))).collect();
+        let info = ServerInfo {
+            node: NodeID(3),
+            leader: Some(NodeID(1)),
+            addresses,
+            ..ServerInfo::default()
+        };
         assert_eq!(client.poll(ZERO).as_deref(), Some("mapped:1"));
         client.connected(ZERO, false);
         client.handle_handshake(ZERO, &info);
@@ -1063,8 +1068,13 @@ mod tests {
     #[test]
     fn a_leader_that_cannot_be_reached_gets_the_calls_through_another_node() {
         let mut client = client();
-        let addresses = (1..).zip(client.addresses.all.clone()).collect();
-        let info = ServerInfo { node: 2, leader: Some(1), addresses, ..ServerInfo::default() };
+        let addresses = (1..).map(NodeID).zip(client.addresses.all.clone()).collect();
+        let info = ServerInfo {
+            node: NodeID(2),
+            leader: Some(NodeID(1)),
+            addresses,
+            ..ServerInfo::default()
+        };
         for was_tried in [false, true, false, true] {
             client.connected(ZERO, false);
             client.handle_handshake(ZERO, &info);
@@ -1075,10 +1085,10 @@ mod tests {
     #[test]
     fn only_a_leader_can_make_a_client_forget_an_address_that_it_was_given() {
         let mut client = client();
-        client.learn((1..).zip(client.addresses.all.clone()).collect(), true);
-        client.learn([(4, "joins:1".to_string())].into(), false);
+        client.learn((1..).map(NodeID).zip(client.addresses.all.clone()).collect(), true);
+        client.learn([(NodeID(4), "joins:1".to_string())].into(), false);
         assert_eq!(client.addresses(), ["one:1", "two:1", "joins:1"]);
-        client.learn([(1, "moved:1".to_string())].into(), true);
+        client.learn([(NodeID(1), "moved:1".to_string())].into(), true);
         assert_eq!(client.addresses(), ["moved:1", "one:1"]);
     }
 
@@ -1087,9 +1097,12 @@ mod tests {
         let mut client = client();
         let leader_of = |cluster, addresses: &[&str]| ServerInfo {
             lineage: Lineage { cluster: Some(cluster), ..Lineage::default() },
-            node: 1,
-            leader: Some(1),
-            addresses: (1..).zip(addresses.iter().map(|address| address.to_string())).collect(),
+            node: NodeID(1),
+            leader: Some(NodeID(1)),
+            addresses: (1..)
+                .map(NodeID)
+                .zip(addresses.iter().map(|address| address.to_string()))
+                .collect(),
             ..ServerInfo::default()
         };
         client.handle_handshake(ZERO, &leader_of(1, &["one:1", "two:1", "three:1"]));

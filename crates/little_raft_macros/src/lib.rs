@@ -192,7 +192,7 @@ fn generate(block: &ItemImpl, timers: &[(Ident, Ident)], options: Options) -> Re
     let service = service(state, &client, &methods, &options);
     let storable = options.is_durable.then(|| {
         quote! {
-            impl ::little_raft_node::Storable for #state {
+            impl ::little_raft_node::service::Storable for #state {
                 const KIND: ::little_raft_node::macros::Kind<Self> =
                     ::little_raft_node::macros::Kind::DURABLE;
             }
@@ -234,7 +234,7 @@ fn generate(block: &ItemImpl, timers: &[(Ident, Ident)], options: Options) -> Re
             pub fn connect(
                 addresses: impl ::std::iter::IntoIterator<Item = impl ::std::convert::Into<::std::string::String>>,
             ) -> Self {
-                #client(::little_raft_node::Client::connect(addresses))
+                <Self as ::little_raft_node::Connect>::connect(addresses)
             }
 
             #(#calls)*
@@ -394,7 +394,7 @@ fn service(state: &Type, client: &Ident, methods: &[Method], options: &Options) 
         options.sqlite.as_ref().map_or_else(|| options.version.to_token_stream(), sqlite::version);
     let migrate = options.migrate.as_ref().map(|migrate| {
         quote! {
-            const MIGRATE: ::std::option::Option<::little_raft_node::Migrate<Self>> =
+            const MIGRATE: ::std::option::Option<::little_raft_node::service::Migrate<Self>> =
                 ::std::option::Option::Some(#migrate);
         }
     });
@@ -409,7 +409,7 @@ fn service(state: &Type, client: &Ident, methods: &[Method], options: &Options) 
         let text = method.name.to_string();
         let types = method.arguments.iter().map(|argument| argument.ty);
         quote_spanned! {
-            name_span(method)=> #text => ::little_raft_node::decode::<(#(#types,)*)>(arguments).map(|_| ()),
+            name_span(method)=> #text => ::little_raft_node::service::decode::<(#(#types,)*)>(arguments).map(|_| ()),
         }
     });
     let list = methods.iter().map(listed);
@@ -443,35 +443,35 @@ fn service(state: &Type, client: &Ident, methods: &[Method], options: &Options) 
 
             fn apply(
                 &mut self, method: &str, arguments: &[u8], reply: &mut ::std::vec::Vec<u8>,
-            ) -> ::std::result::Result<(), ::little_raft_node::NoResult> {
+            ) -> ::std::result::Result<(), ::little_raft_node::service::NoResult> {
                 match method {
                     #(#apply)*
-                    _ => ::std::result::Result::Err(::little_raft_node::NoResult::Method),
+                    _ => ::std::result::Result::Err(::little_raft_node::service::NoResult::Method),
                 }
             }
 
             fn check(
                 method: &str, arguments: &[u8],
-            ) -> ::std::result::Result<(), ::little_raft_node::NoResult> {
+            ) -> ::std::result::Result<(), ::little_raft_node::service::NoResult> {
                 match method {
                     #(#check)*
-                    _ => ::std::result::Result::Err(::little_raft_node::NoResult::Method),
+                    _ => ::std::result::Result::Err(::little_raft_node::service::NoResult::Method),
                 }
             }
 
             fn query(
                 &self, method: &str, arguments: &[u8], reply: &mut ::std::vec::Vec<u8>,
-            ) -> ::std::result::Result<(), ::little_raft_node::NoResult> {
+            ) -> ::std::result::Result<(), ::little_raft_node::service::NoResult> {
                 match method {
                     #(#query)*
-                    _ => ::std::result::Result::Err(::little_raft_node::NoResult::Method),
+                    _ => ::std::result::Result::Err(::little_raft_node::service::NoResult::Method),
                 }
             }
 
             #next_timer
 
             #[allow(unused_variables)]
-            fn list_methods(methods: &mut impl ::little_raft_node::Methods) {
+            fn list_methods(methods: &mut impl ::little_raft_node::service::Methods) {
                 #(#list)*
             }
         }
@@ -510,7 +510,7 @@ fn arm(method: &Method) -> Tokens {
     let names: Vec<_> = indices.map(|index| format_ident!("argument{index}")).collect();
     let types = method.arguments.iter().map(|argument| argument.ty);
     let decode = quote_spanned! {
-        name_span(method)=> let (#(#names,)*): (#(#types,)*) = ::little_raft_node::decode(arguments)?;
+        name_span(method)=> let (#(#names,)*): (#(#types,)*) = ::little_raft_node::service::decode(arguments)?;
     };
     let mut result = quote!(self.#name(#(#names),*));
     if method.waits {
@@ -518,7 +518,7 @@ fn arm(method: &Method) -> Tokens {
             match #result {
                 ::std::task::Poll::Ready(result) => result,
                 ::std::task::Poll::Pending => {
-                    return ::std::result::Result::Err(::little_raft_node::NoResult::NotYet);
+                    return ::std::result::Result::Err(::little_raft_node::service::NoResult::NotYet);
                 }
             }
         };
@@ -526,7 +526,7 @@ fn arm(method: &Method) -> Tokens {
     let answer = if is_bytes(reply) {
         quote!(::little_raft_node::macros::answer_bytes)
     } else {
-        quote!(::little_raft_node::answer::<#reply>)
+        quote!(::little_raft_node::service::answer::<#reply>)
     };
     quote! {
         #text => {

@@ -56,36 +56,59 @@ mod net;
 mod runtime;
 mod storage;
 
+pub mod testing;
+
 pub use client::{Bootstrap, Call, Client, Connect};
-pub use little_raft::ReplicaID;
 pub use little_raft_logic::config::NodeID;
 pub use little_raft_logic::error::{CallError, Error, ErrorKind};
 pub use little_raft_logic::fsm::context::{
-    OrStop, at, at_term, at_version, now, should_yield, term, version, yield_to_writes,
+    OrStop, now, should_yield, term, version, yield_to_writes,
 };
-pub use little_raft_logic::fsm::service::{Methods, Migrate, NoResult, Service, answer, decode};
-pub use little_raft_logic::fsm::state::{
-    Capture, Durable, Export, Records, State, Storable, StoreResult,
-};
-pub use little_raft_logic::fsm::timers::run_timers;
-pub use little_raft_logic::proto::frame::ConnectionID;
+pub use little_raft_logic::fsm::service::Service;
+pub use little_raft_logic::fsm::state::{Durable, Export, Records, StoreResult};
 pub use little_raft_logic::proto::message::Consistency;
-pub use little_raft_logic::proto::status::{
-    CallSite, CatchUpStep, ClusterStatus, Member, MemberState, NodeStatus, Progress,
-};
 pub use little_raft_macros::replicated;
 #[cfg_attr(not(feature = "tls"), doc(hidden))]
 pub use net::tls::Tls;
-pub use net::transport::{Arrivals, Transport};
-pub use runtime::builder::{NodeBuilder, resolve_own};
-pub use runtime::node::{Leadership, Node};
-pub use runtime::offline::{
-    DataDirSummary, Inspection, inspect, pack, recover, try_migration, unpack,
-};
+pub use runtime::builder::NodeBuilder;
+pub use runtime::node::Node;
 pub use runtime::pending::Pending;
 // For `little_raft_check`, which copies the store of a durable state to simulate a crash.
 #[doc(hidden)]
 pub use storage::state_dir::copy_dir;
+
+/// What nodes report about themselves and their cluster. You get these from [`Node::status`] and
+/// [`Client::status`].
+pub mod status {
+    pub use crate::runtime::node::Leadership;
+    pub use little_raft::ReplicaID;
+    pub use little_raft_logic::proto::status::{
+        CallSite, CatchUpStep, ClusterStatus, Member, MemberState, NodeStatus, Progress,
+    };
+}
+
+/// For writing by hand what you normally get for free: a [`State`](service::State) with a snapshot
+/// format of your own instead of serde's, or a [`Service`] without `#[replicated]`.
+pub mod service {
+    pub use little_raft_logic::fsm::service::{Methods, Migrate, NoResult, answer, decode};
+    pub use little_raft_logic::fsm::state::{Capture, State, Storable};
+}
+
+/// For programs that do networking of their own, either to connect the nodes through something
+/// other than TCP or to open more ports next to the node's.
+pub mod transport {
+    pub use crate::net::transport::{Arrivals, Transport};
+    pub use crate::runtime::builder::resolve_own;
+    pub use little_raft_logic::proto::frame::ConnectionID;
+}
+
+/// Tools for backups and for the data directory of a stopped node. None of them needs a running
+/// cluster, and none of them modifies its input.
+pub mod offline {
+    pub use crate::runtime::offline::{
+        DataDirSummary, Inspection, MigrationTrial, inspect, pack, recover, try_migration, unpack,
+    };
+}
 
 /// Used by the code that `#[replicated]` generates.
 #[doc(hidden)]

@@ -5,7 +5,7 @@
 #[path = "node/support/mod.rs"]
 mod support;
 
-use little_raft_node::{Client, Connect, Node, NodeBuilder, NodeID, Tls};
+use little_raft_node::{Client, Connect, Error, Node, NodeBuilder, NodeID, Tls};
 use metrics_exporter_prometheus::PrometheusBuilder;
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, date_time_ymd,
@@ -56,7 +56,7 @@ impl Ca {
         fs::write(self.path(&format!("{name}.key")), key.serialize_pem()).unwrap();
     }
 
-    fn open(&self, name: &str) -> std::io::Result<Tls> {
+    fn open(&self, name: &str) -> Result<Tls, Error> {
         let certificate = self.path(&format!("{name}.pem"));
         Tls::open(self.path("ca.pem"), certificate, self.path(&format!("{name}.key")))
     }
@@ -69,7 +69,7 @@ impl Ca {
 
 struct Nodes {
     directory: tempfile::TempDir,
-    addresses: BTreeMap<NodeID, String>,
+    addresses: BTreeMap<u64, String>,
     nodes: Vec<Node<Tickets>>,
 }
 
@@ -280,7 +280,7 @@ fn files_that_cannot_be_used_are_refused_with_the_reason() {
         params.not_before = date_time_ymd(2001, 1, 1);
         params.not_after = date_time_ymd(2002, 1, 1);
     });
-    let error = |tls: std::io::Result<Tls>| tls.unwrap_err().to_string();
+    let error = |tls: Result<Tls, Error>| tls.unwrap_err().to_string();
     assert!(error(ca.open("old")).contains("it has expired"));
     ca.sign("new", |params| params.not_before = date_time_ymd(3000, 1, 1));
     assert!(error(ca.open("new")).contains("do the clocks agree"));
@@ -402,7 +402,7 @@ fn a_node_for_its_own_clients_refuses_others_whatever_their_certificate() {
     let nodes = Nodes::start(|node| node.tls(tls.clone()).only_own_clients());
     let own = nodes.nodes[0].client().with_timeout(Duration::from_secs(60));
     assert_eq!(own.draw("a").wait(), Ok(1));
-    assert_eq!(own.client().status_of(2).wait().map(|status| status.id), Ok(2));
+    assert_eq!(own.client().status_of(2).wait().map(|status| status.id), Ok(NodeID(2)));
     for certificate in [ca.tls("client"), tls] {
         nodes.refusal(|address| Client::connect_encrypted(certificate.clone(), address));
     }

@@ -6,7 +6,7 @@
 //! least once.
 
 use crate::{Bookings, BookingsClient};
-use little_raft_node::{Error, Leadership, Node};
+use little_raft_node::{Error, Node};
 use std::thread;
 use std::time::Duration;
 use ureq::Agent;
@@ -25,8 +25,8 @@ pub fn run(node: &Node<Bookings>, url: &str) -> Result<(), Error> {
     loop {
         let term = node.elected().wait()?;
         node.read_when(|bookings| bookings.outbox.first().copied()).wait()?;
-        let id = node.status().id;
-        if node.leadership() != (Leadership { term, leader: Some(id) }) {
+        let leadership = node.leadership();
+        if leadership.term != term || leadership.leader != Some(node.status().id) {
             continue;
         }
         if let Err(error) = deliver(&bookings, term, &agent, url) {

@@ -5,7 +5,7 @@ mod version_1;
 use bookings::{Booking, Bookings, Event, Refusal, Seat};
 use chrono::{DateTime, TimeDelta, Utc};
 use little_raft_check::Check;
-use little_raft_node::{at, run_timers};
+use little_raft_node::testing::{at, run_timers};
 use rust_decimal::dec;
 use uuid::Uuid;
 

@@ -4,6 +4,7 @@
 #![allow(unreachable_pub)] // Only public methods can be called over the network.
 
 use clap::Parser;
+use little_raft_node::testing::NodeExt;
 use little_raft_node::{CallError, Node, replicated};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -69,7 +70,7 @@ fn main() -> Result<(), Box<dyn Error>> {
 
 /// Starts a guest's node. Its id is the position of its address in the sorted list of addresses.
 fn seat(own: &str, addresses: &BTreeSet<String>, directory: &Path) -> io::Result<Node<Table>> {
-    let id = 1 + addresses.iter().take_while(|address| *address != own).count();
+    let id = 1 + addresses.iter().take_while(|address| *address != own).count() as u64;
     Ok(Node::open(directory).member(id, (1..).zip(addresses)).bootstrap().start()?)
 }
 

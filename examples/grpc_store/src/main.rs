@@ -53,11 +53,11 @@ enum Command {
     /// Delete a key, and print its value
     Delete { key: String },
     /// Add a running node, which votes once it has caught up
-    Add { id: u32, at: String },
+    Add { id: u64, at: String },
     /// Remove a node
-    Remove { id: u32 },
+    Remove { id: u64 },
     /// Transfer the leadership to a node
-    MakeLeader { id: u32 },
+    MakeLeader { id: u64 },
     /// Print the members and what they are doing
     Status,
 }

@@ -2,7 +2,7 @@
 
 use crate::proto::store_server::Store;
 use crate::proto::{Empty, Entry, Id, Key, Member, Table, Value};
-use little_raft_node::{Bootstrap, Call, CallError, Connect, NodeID, replicated};
+use little_raft_node::{Bootstrap, Call, CallError, Connect, replicated};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -78,15 +78,15 @@ impl Store for StoreService {
 
     async fn add(&self, request: Request<Member>) -> Reply<Empty> {
         let Member { id, address } = request.into_inner();
-        done(self.map.client().add_node(id as NodeID, address)).await
+        done(self.map.client().add_node(id, address)).await
     }
 
     async fn remove(&self, request: Request<Id>) -> Reply<Empty> {
-        done(self.map.client().remove_node(request.get_ref().id as NodeID)).await
+        done(self.map.client().remove_node(request.get_ref().id)).await
     }
 
     async fn make_leader(&self, request: Request<Id>) -> Reply<Empty> {
-        done(self.map.client().make_leader(request.get_ref().id as NodeID)).await
+        done(self.map.client().transfer_leadership(request.get_ref().id)).await
     }
 
     async fn status(&self, _: Request<Empty>) -> Reply<Table> {

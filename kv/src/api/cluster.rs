@@ -20,7 +20,8 @@ use crate::proto::etcdserverpb::{
 use crate::proto::kv::command::Action;
 use crate::proto::kv::{Caller, NodeRecord, UnstartedMember};
 use crate::store::Store;
-use little_raft_node::{CallError, MemberState};
+use little_raft_node::status::MemberState;
+use little_raft_node::{CallError, NodeID};
 use std::sync::Arc;
 use tonic::{Code, Request, Response, Status};
 
@@ -47,7 +48,7 @@ impl Server {
             let (name, http) = self.database.name_and_http(id);
             let client_url = (!http.is_empty()).then(|| format!("{http_scheme}://{http}"));
             members.push(Member {
-                id: id as u64,
+                id: id.into(),
                 name,
                 peer_ur_ls: vec![format!("{raft_scheme}://{}", member.address)],
                 client_ur_ls: client_url.into_iter().collect(),
@@ -118,14 +119,14 @@ impl Server {
         let members = self.members();
         let nodes = &self.database.config().nodes;
         let Some(node) = nodes.iter().find(|node| node.raft == raft) else {
-            let configured = nodes.iter().map(|node| node.id as u64);
+            let configured = nodes.iter().map(|node| node.id);
             let greatest = members.iter().map(|member| member.id).chain(configured).max();
             return Ok(greatest.unwrap_or_default().saturating_add(1));
         };
-        if members.iter().any(|member| member.id == node.id as u64) {
+        if members.iter().any(|member| member.id == node.id) {
             return Err(Status::failed_precondition("etcdserver: member ID already exist"));
         }
-        Ok(node.id as u64)
+        Ok(node.id)
     }
 
     /// Adds a running node, or changes its address or whether it votes.
@@ -137,8 +138,8 @@ impl Server {
         }
         let cluster = self.database.cluster();
         let change = match is_learner {
-            true => cluster.add_learner(id as usize, &raft),
-            false => cluster.add_node(id as usize, &raft),
+            true => cluster.add_learner(id, &raft),
+            false => cluster.add_node(id, &raft),
         };
         change.await.map_err(change_error)?;
         // Catch up with the leader, so that our member list includes the change.
@@ -159,8 +160,8 @@ impl Server {
             self.database.write(&forget, None).await?;
         }
         let cluster = self.database.cluster().with_timeout(self.database.config().request_timeout);
-        let removal = cluster.remove_node(id as usize);
-        if id != self.database.own().id as u64 {
+        let removal = cluster.remove_node(id);
+        if id != self.database.own().id {
             removal.await.map_err(change_error)?;
             self.database.write(&forget, None).await?;
             self.database.read().await?;
@@ -255,7 +256,7 @@ impl Cluster for Arc<Server> {
         // A new voter is a learner until it has caught up. If it moves during that time, it must
         // still get its vote in the end.
         let status = self.database.node_status().unwrap_or_default();
-        let awaits_vote = status.members.get(&(id as usize)).is_some_and(|it| it.awaits_vote);
+        let awaits_vote = status.members.get(&NodeID(id)).is_some_and(|it| it.awaits_vote);
         let unstarted = Some(UnstartedMember { raft, is_learner: is_learner && !awaits_vote });
         let known = self.database.store()?.nodes().get(&id).cloned().unwrap_or_default();
         self.change_only(&client, Action::Announce(NodeRecord { id, unstarted, ..known })).await?;
@@ -274,8 +275,7 @@ impl Cluster for Arc<Server> {
         let store = self.database.store()?;
         let has_started = store.nodes().get(&member.id).is_none_or(|node| node.unstarted.is_none());
         let status = self.database.node_status();
-        let state =
-            status.and_then(|status| Some(status.members.get(&(member.id as usize))?.state));
+        let state = status.and_then(|status| Some(status.members.get(&NodeID(member.id))?.state));
         if !has_started || state != Some(MemberState::Follower) {
             return Err(Status::failed_precondition(NOT_IN_SYNC));
         }

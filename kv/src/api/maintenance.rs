@@ -26,7 +26,7 @@ use crate::store::{Allowance, Span, Store};
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::{Bytes, BytesMut};
 use futures_util::stream::{self, StreamExt};
-use little_raft_node::{CatchUpStep, Member, MemberState, NodeStatus};
+use little_raft_node::status::{CatchUpStep, Member, MemberState, NodeStatus};
 use prost::Message;
 use std::collections::BTreeSet;
 use std::io;
@@ -71,7 +71,7 @@ impl Server {
     pub(crate) fn alarms(&self, store: &Store) -> BTreeSet<u64> {
         let mut members = store.alarms();
         if store.size() >= self.database.config().limits.quota_bytes {
-            members.insert(self.database.own().id as u64);
+            members.insert(self.database.own().id);
         }
         members
     }
@@ -130,7 +130,7 @@ impl Server {
             header: self.header(revision),
             version: config.etcd_version.clone(),
             db_size: size as i64,
-            leader: node.leader.unwrap_or_default() as u64,
+            leader: node.leader.unwrap_or_default().into(),
             raft_index: node.committed as u64,
             raft_term: node.term as u64,
             raft_applied_index: node.applied as u64,
@@ -361,7 +361,7 @@ impl Maintenance for Arc<Server> {
         self.store_for_root(&client_of(&request)?.caller).await?;
         let member = self.member(request.into_inner().target_id)?;
         let client = self.database.cluster().with_timeout(self.database.config().request_timeout);
-        client.make_leader(member.id as usize).await.map_err(change_error)?;
+        client.transfer_leadership(member.id).await.map_err(change_error)?;
         // etcd sends no header here, and one client's test suite checks for that.
         Ok(Response::new(Done::default()))
     }

@@ -248,7 +248,7 @@ impl Server {
             .fold(1, |id: u64, byte| id.wrapping_mul(31).wrapping_add(byte.into()));
         Some(ResponseHeader {
             cluster_id,
-            member_id: self.database.own().id as u64,
+            member_id: self.database.own().id,
             revision,
             raft_term: self.database.term(),
         })

@@ -7,7 +7,8 @@ use kv::config::Config;
 use kv::database::Database;
 use kv::http;
 use kv::store::DurableStore;
-use little_raft_node::{DataDirSummary, Inspection, resolve_own};
+use little_raft_node::offline::{DataDirSummary, Inspection};
+use little_raft_node::transport::resolve_own;
 use serde_json::{Value, json};
 use std::io;
 use std::os::unix::net::UnixDatagram;
@@ -151,7 +152,7 @@ pub(crate) fn inspect(output: Output, inspect: &Inspect) -> Result<(), Failure> 
         .map_err(|error| Failure::other(format!("{path} is not usable: {error}")))?;
     let report = match &inspection {
         Inspection::DataDir(summary) => summary_json(summary),
-        Inspection::Backup { time, term } => json!({ "time": time, "term": term }),
+        Inspection::Backup { time, term, .. } => json!({ "time": time, "term": term }),
     };
     Ok(output.print(&report, || inspection.to_string())?)
 }
@@ -169,9 +170,12 @@ pub(crate) struct Recover {
 
 pub(crate) fn recover(output: Output, recover: &Recover) -> Result<(), Failure> {
     let file = recover.file.display();
-    let summary =
-        little_raft_node::recover::<DurableStore>(&recover.dir, &recover.file, recover.before)
-            .map_err(|error| Failure::other(format!("{file} was not written: {error}")))?;
+    let summary = little_raft_node::offline::recover::<DurableStore>(
+        &recover.dir,
+        &recover.file,
+        recover.before,
+    )
+    .map_err(|error| Failure::other(format!("{file} was not written: {error}")))?;
     Ok(output.print(&summary_json(&summary), || format!("{file} has the data of {summary}"))?)
 }
 

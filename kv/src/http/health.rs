@@ -2,6 +2,7 @@
 
 use crate::api::Server;
 use crate::http::{Response, json_response};
+use little_raft_node::NodeID;
 use serde_json::json;
 use tonic::Status;
 
@@ -49,6 +50,6 @@ pub(super) fn readiness(server: &Server) -> Result<Response, Status> {
     if let Some(Err(reason)) = server.database.node_status().map(|status| status.health()) {
         return Err(Status::unavailable(format!("this node {reason}")));
     }
-    let (leader, _) = server.database.name_and_http(leader);
+    let (leader, _) = server.database.name_and_http(NodeID(leader));
     Ok(json_response(&json!({ "ready": true, "leader": leader })))
 }

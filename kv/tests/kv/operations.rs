@@ -13,6 +13,7 @@ use kv::proto::etcdserverpb::{
     Empty, LeaseId, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest,
     WatchCreateRequest,
 };
+use little_raft_node::NodeID;
 use prost::Message;
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -79,7 +80,7 @@ async fn a_write_that_its_client_gives_up_counts_as_failed() {
     let timeouts = (Duration::from_secs(3), Duration::from_secs(4));
     let mut cluster = Cluster::start_with(2, |config| config.election_timeout = timeouts).await;
     cluster.put(0, "/kv/a", "").await.ok();
-    let leader = cluster.database(0).leader().unwrap() - 1;
+    let leader = cluster.database(0).leader().unwrap() as usize - 1;
     let mut keys = KvClient::new(connect(&cluster, leader).await);
     cluster.kill(1 - leader).await;
     let has = async |line: &str| cluster.get(leader, "/metrics").await.text().contains(line);
@@ -256,7 +257,7 @@ async fn a_member_is_given_its_new_address_before_it_moves_there() {
     cluster.config.nodes[2].raft = address.clone();
     cluster.run(2).await;
     eventually("it has moved", async || {
-        cluster.database(0).node_status().unwrap().members[&3].address == address
+        cluster.database(0).node_status().unwrap().members[&NodeID(3)].address == address
     })
     .await;
     // From here on, there is no quorum without this node.
@@ -308,7 +309,7 @@ async fn a_renewal_at_a_leader_that_is_cut_off_fails_before_that_steps_down() {
     let mut renewing = leases.lease_keep_alive(renewal).await.unwrap().into_inner();
     let end = timeout(TIMEOUT, renewing.message()).await.unwrap().unwrap_err();
     assert_eq!(end.message(), kv::api::TIMED_OUT);
-    assert_eq!(cluster.database(leader).leader(), Some(leader + 1));
+    assert_eq!(cluster.database(leader).leader(), Some(leader as u64 + 1));
     cluster.end().await;
 }
 

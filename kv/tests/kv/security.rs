@@ -144,7 +144,7 @@ async fn only_the_certificate_of_a_server_counts_as_that_of_a_node() {
 async fn no_client_gets_around_the_users_at_the_port_for_nodes() {
     let cluster = Cluster::start(1).await;
     let stranger = Client::connect([&cluster.config.nodes[0].raft]);
-    assert!(stranger.with_timeout(Duration::from_secs(2)).make_leader(1).await.is_err());
+    assert!(stranger.with_timeout(Duration::from_secs(2)).transfer_leadership(1).await.is_err());
     cluster.end().await;
 }
 

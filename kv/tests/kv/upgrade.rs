@@ -21,7 +21,8 @@ const NEW_ACTION: [u8; 3] = [0x98, 0x06, 0x01];
 #[allow(unreachable_pub)]
 mod next {
     use super::{Action, Bytes, Command, Message, NEW_ACTION, Retention};
-    use little_raft_node::{Durable, Export, Records, StoreResult, replicated, run_timers};
+    use little_raft_node::testing::run_timers;
+    use little_raft_node::{Durable, Export, Records, StoreResult, replicated};
     use std::path::Path;
     use std::time::SystemTime;
 
@@ -82,11 +83,11 @@ mod next {
 struct Mixed {
     new: [Node<next::DurableStore>; 2],
     old: Node<DurableStore>,
-    addresses: Vec<(usize, String)>,
+    addresses: Vec<(u64, String)>,
     dir: TempDir,
 }
 
-fn open<S: Service>(dir: &TempDir, addresses: &[(usize, String)], id: usize) -> NodeBuilder<S> {
+fn open<S: Service>(dir: &TempDir, addresses: &[(u64, String)], id: u64) -> NodeBuilder<S> {
     Node::open(dir.path().join(id.to_string())).member(id, addresses.to_vec()).bootstrap()
 }
 
@@ -98,7 +99,7 @@ impl Mixed {
         let old: Node<DurableStore> = open(&dir, &addresses, 3).start().unwrap();
         eventually("all are members", async || old.status().health().is_ok()).await;
         let mixed = Mixed { new, old, addresses, dir };
-        mixed.client().client().make_leader(1).await.unwrap();
+        mixed.client().client().transfer_leadership(1).await.unwrap();
         mixed
     }
 

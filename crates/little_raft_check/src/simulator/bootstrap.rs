@@ -9,6 +9,7 @@ use super::{Client, Cluster, address};
 use little_raft_logic::simulation::{
     AdminRequest, Backup, BootstrapRequest, Outcome, Request, Routing, Session,
 };
+use little_raft_node::NodeID;
 use rand::RngExt;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -36,7 +37,7 @@ impl Cluster<'_> {
     pub(super) fn set_up(&mut self, backup: Option<(Backup, Vec<u8>)>, reused: Option<usize>) {
         let mut numbers = BTreeMap::new();
         let mut new_hosts = self.hosts.len()..;
-        for node in 1..=self.scenario.founders {
+        for node in (1..=self.scenario.founders as u64).map(NodeID) {
             let host = match reused {
                 Some(host) if self.hosts[host].config.node == node => Some(host),
                 _ => new_hosts.next(),

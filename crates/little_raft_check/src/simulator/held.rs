@@ -1,7 +1,8 @@
 //! A state of either kind outside of a node. A durable one gets a temporary directory.
 
 use little_raft_logic::simulation;
-use little_raft_node::{Capture, Records, Storable, copy_dir};
+use little_raft_node::service::{Capture, Storable};
+use little_raft_node::{Records, copy_dir};
 use std::cell::RefCell;
 use std::io::{self, Read};
 use std::path::Path;

@@ -12,7 +12,8 @@ use little_raft_logic::simulation::{
     Action, Applier, Batch, Config, DiskUsage, Event, NodeEntry, Now, Purpose, Report, Server,
     Shared, SnapshotFile, Stored, Task,
 };
-use little_raft_node::{ConnectionID, Error};
+use little_raft_node::Error;
+use little_raft_node::transport::ConnectionID;
 use little_raft_protocol::append;
 use rand::RngExt;
 use std::cell::{Cell, RefCell};

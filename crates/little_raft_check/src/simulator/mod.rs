@@ -55,7 +55,8 @@ use host::{Buffer, Host, Input, Output};
 use little_raft_logic::simulation::{
     Action, Allowed, Config, Event, InProcessRead, Key, Now, Request, Session,
 };
-use little_raft_node::{CallError, ConnectionID, Consistency, NodeID};
+use little_raft_node::transport::ConnectionID;
+use little_raft_node::{CallError, Consistency, NodeID};
 use network::{Network, Packet, Place, Socket};
 use operator::{Operator, Role};
 use rand::{RngExt, SeedableRng};
@@ -468,7 +469,7 @@ impl<'w> Cluster<'w> {
             return self.schedule(self.now + Duration::from_secs(2), Due::Unreachable(from));
         }
         let process = self.hosts[host].process.as_ref().map_or(0, |process| process.number);
-        let to = Socket { place, process, connection: 2 * self.unique() };
+        let to = Socket { place, process, connection: ConnectionID(2 * self.unique()) };
         self.network.join(from, to);
         self.send(from, Packet::Connect);
     }
@@ -508,7 +509,7 @@ impl<'w> Cluster<'w> {
         match packet {
             Packet::Bytes(bytes) => process.inbox.push(Input::Bytes(connection, bytes)),
             // The answer to a dial of its own.
-            _ if connection % 2 == 1 => return,
+            _ if connection.is_dialed() => return,
             _ => {
                 process.inputs.insert(connection, Buffer::default());
                 let accepted =
@@ -723,7 +724,7 @@ impl<'w> Cluster<'w> {
             }
         }
         if let Some(address) = address {
-            let socket = Socket { place, process: 0, connection: self.unique() };
+            let socket = Socket { place, process: 0, connection: ConnectionID(self.unique()) };
             if let Some(abandoned) = self.clients[number].socket.replace(socket) {
                 self.send(abandoned, Packet::Close);
             }

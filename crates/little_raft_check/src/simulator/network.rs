@@ -1,7 +1,7 @@
 //! A model of TCP between hosts: each connection delivers bytes in order, or ends.
 
 use super::Random;
-use little_raft_node::ConnectionID;
+use little_raft_node::transport::ConnectionID;
 use rand::RngExt;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;

@@ -12,9 +12,8 @@ use super::violation::{Violation, violation};
 use super::{Binary, Cluster, Due, Fault, RECOVERY, address};
 use little_raft::Term;
 use little_raft_logic::simulation::{AdminRequest, Outcome, Request};
-use little_raft_node::{
-    CallError, ClusterStatus, Error, ErrorKind, Member, MemberState, NodeID, NodeStatus,
-};
+use little_raft_node::status::{ClusterStatus, Member, MemberState, NodeStatus};
+use little_raft_node::{CallError, Error, ErrorKind, NodeID};
 use rand::RngExt;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -80,7 +79,7 @@ pub(super) struct Operator {
     error: String,
     /// An earlier copy of a machine's data directory.
     images: BTreeMap<usize, Disk>,
-    next_node: NodeID,
+    next_node: u64,
     /// The cluster has three voters or more, and no change has begun since that was seen.
     pub(super) can_spare_a_node: bool,
     /// This machine stays down after the faults, until the others have served a call.
@@ -273,7 +272,7 @@ impl Cluster<'_> {
     }
 
     fn add_node(&mut self) -> Change {
-        let node = self.operator.next_node;
+        let node = NodeID(self.operator.next_node);
         self.operator.next_node += 1;
         let host = self.add_host(node, BTreeMap::new(), Role::Member);
         let votes = self.random.random_ratio(3, 4);

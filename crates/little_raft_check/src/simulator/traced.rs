@@ -7,10 +7,9 @@ use super::held::Held;
 use little_raft::Term;
 use little_raft_logic::simulation::{Program, system_time};
 use little_raft_node::macros::Kind;
-use little_raft_node::{
-    Capture, Client, Durable, Export, Migrate, NoResult, OrStop, Records, Service, State, Storable,
-    StoreResult, answer, at, at_term, now,
-};
+use little_raft_node::service::{Capture, Migrate, NoResult, State, Storable, answer};
+use little_raft_node::testing::{at, at_term};
+use little_raft_node::{Client, Durable, Export, OrStop, Records, Service, StoreResult, now};
 use std::any::Any;
 use std::cell::{Cell, RefCell};
 use std::io::{self, Read};

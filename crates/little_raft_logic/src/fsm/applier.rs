@@ -290,9 +290,9 @@ impl Applier {
                 (self.replies.report)(Report::Checkpoint(stored));
             }
             Task::Read(read) => {
-                self.shared.activity.begin("Node::read", self.machine.last().index, None);
+                self.shared.activity.begin("Node::read_with", self.machine.last().index, None);
                 (read.look)(Ok(self.machine.state()));
-                check_host_failure("Node::read", self.machine.last().index)?;
+                check_host_failure("Node::read_with", self.machine.last().index)?;
             }
             Task::Resume { connection, is_open } => {
                 self.parked.retain(|query| is_open || query.origin.connection != connection);

@@ -45,7 +45,8 @@ pub fn now() -> SystemTime {
 /// Runs a function with [`now`] set to `time`, so that tests of your methods don't have to wait.
 ///
 /// ```
-/// use little_raft_node::{at, now};
+/// use little_raft_node::testing::at;
+/// use little_raft_node::now;
 /// use std::time::{Duration, UNIX_EPOCH};
 ///
 /// let noon = UNIX_EPOCH + Duration::from_secs(43_200);

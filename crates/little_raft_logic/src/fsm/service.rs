@@ -145,6 +145,7 @@ pub trait Methods {
 
 /// Why a method did not produce a result.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum NoResult {
     /// There is no method with this name.
     Method,

@@ -244,7 +244,9 @@ impl Backlogged {
     }
 
     /// Removes and returns the connections for which `has_capacity` is true.
-    pub(crate) fn remove_if(&self, has_capacity: impl Fn(u64) -> bool) -> Vec<u64> {
+    pub(crate) fn remove_if(
+        &self, has_capacity: impl Fn(ConnectionID) -> bool,
+    ) -> Vec<ConnectionID> {
         if !self.has_any.load(Ordering::Acquire) {
             return Vec::new();
         }

@@ -24,7 +24,18 @@ pub const FREE_INPUT: usize = 64 << 10;
 pub(crate) const HEADER: usize = 4 + 1 + 8;
 
 /// Identifies a connection within its node. IDs are never reused.
-pub type ConnectionID = u64;
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ConnectionID(#[doc(hidden)] pub u64);
+
+impl ConnectionID {
+    /// Whether the node opened this connection itself. Those have odd IDs, and the ones that it
+    /// accepted have even IDs.
+    #[doc(hidden)]
+    pub fn is_dialed(self) -> bool {
+        let ConnectionID(number) = self;
+        number % 2 == 1
+    }
+}
 
 /// Where a reply goes: a connection, and the tag that it must carry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

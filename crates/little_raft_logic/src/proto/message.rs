@@ -17,6 +17,7 @@ pub struct Query<'a> {
 
 /// Where a read runs, and how fresh the state has to be.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub enum Consistency {
     /// A linearizable read on the leader. It sees every write that was acknowledged before the read
     /// started, and needs a quorum to confirm that (ReadIndex, thesis §6.4).

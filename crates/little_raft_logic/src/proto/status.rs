@@ -14,6 +14,7 @@ const MAX_COLUMN: usize = 100;
 
 /// A node's view of itself and its cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct NodeStatus {
     /// The node's ID.
     pub id: NodeID,
@@ -31,7 +32,7 @@ pub struct NodeStatus {
     /// The log index up to which this node has applied all entries to its state.
     pub applied: usize,
     /// Whether the state is at least as new as any that this node showed before it restarted.
-    /// `Node::read` and `Node::watch` wait until it is.
+    /// `Node::read_stale` and `Node::watch` wait until it is.
     pub is_current: bool,
     /// Whether this node's log is within a few seconds of its leader's.
     pub is_caught_up: bool,
@@ -97,9 +98,10 @@ impl Lineage {
 
 /// Identifies a call of a method on one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct CallSite {
     /// The name of the method. If the node was running some other part of your code, this is
-    /// `Node::read`, `Node::watch`, `State::capture`, `State::view`, `Durable::checkpoint` or
+    /// `Node::read_with`, `Node::watch`, `State::capture`, `State::view`, `Durable::checkpoint` or
     /// `Service::MIGRATE`.
     pub method: String,
     /// The log index of the call or, for a read, of the state that it ran on.
@@ -118,6 +120,7 @@ impl fmt::Display for CallSite {
 
 /// One node of the cluster, as seen by another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct Member {
     /// The random ID of its data directory.
     pub replica: ReplicaID,
@@ -137,12 +140,14 @@ pub struct Member {
 
 /// What a member of the cluster is doing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub enum MemberState {
     /// It is the leader.
     Leader,
     /// It is following the leader. Only the leader knows how far behind it is.
     Follower,
     /// It is catching up with the leader.
+    #[non_exhaustive]
     CatchingUp {
         /// The step that it is at.
         step: CatchUpStep,
@@ -150,6 +155,7 @@ pub enum MemberState {
         progress: Progress,
     },
     /// It is not responding, or cannot be reached.
+    #[non_exhaustive]
     Unreachable {
         /// The time since it last responded or, if it never has, since it was first dialed.
         duration: Duration,
@@ -159,6 +165,7 @@ pub enum MemberState {
     Forked,
     /// It is loading its state, either after a restart or from a snapshot that it has downloaded.
     /// It answers no calls until that is done, even if it is the [leader](NodeStatus::leader).
+    #[non_exhaustive]
     LoadingState {
         /// How much of the snapshot and the log it has loaded.
         progress: Progress,
@@ -324,6 +331,7 @@ impl NodeStatus {
 
 /// The status of a cluster, as seen by each node that responded. Its `Display` output is a table.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct ClusterStatus {
     /// The nodes that responded.
     pub nodes: BTreeMap<NodeID, NodeStatus>,

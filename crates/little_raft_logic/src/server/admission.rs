@@ -7,6 +7,7 @@ use super::io::{Action, Outbox};
 use crate::budget::{Budget, Reservation};
 use crate::proto::frame::ConnectionID;
 use std::collections::BTreeMap;
+use std::ops::Bound;
 use std::time::Duration;
 
 /// A command whose result is expected to have more bytes needs capacity among the replies.
@@ -53,7 +54,12 @@ pub(super) struct Admission {
 
 impl Admission {
     pub(super) fn new(budget: Budget) -> Admission {
-        Admission { budget, uploads: BTreeMap::new(), paused: BTreeMap::new(), latest: 0 }
+        Admission {
+            budget,
+            uploads: BTreeMap::new(),
+            paused: BTreeMap::new(),
+            latest: ConnectionID(0),
+        }
     }
 
     fn has_capacity(&self, connection: ConnectionID, need: Need, io: &Outbox) -> bool {
@@ -131,7 +137,7 @@ impl Admission {
         self.uploads.retain(|connection, _| io.is_open(*connection));
         self.paused.retain(|connection, _| io.is_open(*connection));
         let mut has_resumed = false;
-        let later = self.paused.range(self.latest + 1..);
+        let later = self.paused.range((Bound::Excluded(self.latest), Bound::Unbounded));
         for (&connection, &need) in later.chain(self.paused.range(..=self.latest)) {
             if self.has_capacity(connection, need, io) {
                 io.push(Action::Resume(connection));

@@ -228,7 +228,7 @@ impl Outbox {
     }
 
     pub(super) fn dial(&mut self, node: NodeID, address: &str) -> ConnectionID {
-        let connection = 2 * self.dialed + 1;
+        let connection = ConnectionID(2 * self.dialed + 1);
         self.dialed += 1;
         self.open(connection, address.into(), Allowed::PEER);
         self.push(Action::Dial { connection, node, address: address.into() });

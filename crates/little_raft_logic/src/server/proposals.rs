@@ -8,7 +8,7 @@ use super::io::{Action, Outbox, Party};
 use crate::budget::{Budget, REQUEST_OVERHEAD, Reservation};
 use crate::fsm::tasks::Task;
 use crate::metrics::Metrics;
-use crate::proto::frame::Origin;
+use crate::proto::frame::{ConnectionID, Origin};
 use crate::proto::log::{Batch, Command, ENTRY_OVERHEAD, NodeRaft};
 use little_raft::LogId;
 use std::collections::BTreeMap;
@@ -21,7 +21,7 @@ pub(super) const MAX_ENTRY: usize = 4 << 20;
 /// An entry with this many commands is proposed even if more keep arriving.
 const ENOUGH_COMMANDS: usize = 200;
 /// The origin of the leader's own commands. No connection has this ID.
-const NOBODY: Origin = Origin { connection: 0, tag: 0 };
+const NOBODY: Origin = Origin { connection: ConnectionID(0), tag: 0 };
 
 #[derive(Debug)]
 pub(super) struct Proposals {

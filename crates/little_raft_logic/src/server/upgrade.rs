@@ -253,7 +253,7 @@ impl Upgrade {
                 common.insert(capability.clone());
                 continue;
             };
-            let node = rosters.get(old).map_or(0, |member| member.node);
+            let node = rosters.get(old).map_or(NodeID(0), |member| member.node);
             let lack = lacks(capability);
             let text =
                 format!("node {node} {lack}, or does not answer: it is used when all have it");

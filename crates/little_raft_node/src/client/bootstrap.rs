@@ -39,8 +39,11 @@ impl Bootstrap {
 
     /// Makes these nodes the members instead. They must include the node that you ask, and the
     /// addresses must be the ones at which the nodes reach each other.
-    pub fn nodes(mut self, nodes: impl IntoIterator<Item = (NodeID, impl Into<String>)>) -> Self {
-        self.nodes = Some(nodes.into_iter().map(|(id, address)| (id, address.into())).collect());
+    pub fn nodes(
+        mut self, nodes: impl IntoIterator<Item = (impl Into<NodeID>, impl Into<String>)>,
+    ) -> Self {
+        self.nodes =
+            Some(nodes.into_iter().map(|(id, address)| (id.into(), address.into())).collect());
         self
     }
 

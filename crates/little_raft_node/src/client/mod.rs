@@ -60,8 +60,23 @@ pub struct Client {
     key: Option<Key>,
 }
 
-/// Implemented by the typed clients that `#[replicated]` generates.
+/// Connects a client to a cluster, and sets the options of its calls. The typed clients that
+/// `#[replicated]` generates implement this.
+///
+/// These methods are in a trait so that they can never clash with yours. If your state has a method
+/// with one of these names, call ours as `Connect::client(&queue)`, for example.
 pub trait Connect: Sized {
+    /// Creates a client for the cluster that these nodes belong to. See [`Client::connect`].
+    fn connect(addresses: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        Self::with(Client::connect(addresses))
+    }
+
+    /// Like [`connect`](Self::connect), but with encrypted connections. See [`Tls`] for an example.
+    #[cfg(feature = "tls")]
+    fn connect_encrypted(tls: Tls, addresses: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        Self::with(Client::connect_encrypted(tls, addresses))
+    }
+
     /// Wraps an untyped client.
     fn with(client: Client) -> Self;
 
@@ -103,19 +118,7 @@ impl Client {
         Client::connect_to(None, None, addresses)
     }
 
-    /// Like [`connect`](Self::connect), but with encrypted connections. For typed methods, use
-    /// [`Connect::with`].
-    ///
-    /// ```no_run
-    /// # use little_raft_node::{Client, Connect, Tls, replicated};
-    /// # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
-    /// # struct Queue;
-    /// # #[replicated]
-    /// # impl Queue {}
-    /// let tls = Tls::open("ca.pem", "client.pem", "client.key")?;
-    /// let queue = QueueClient::with(Client::connect_encrypted(tls, ["10.0.0.1:7000"]));
-    /// # std::io::Result::Ok(())
-    /// ```
+    /// Like [`connect`](Self::connect), but with encrypted connections. See [`Tls`] for an example.
     #[cfg(feature = "tls")]
     pub fn connect_encrypted(
         tls: Tls, addresses: impl IntoIterator<Item = impl Into<String>>,
@@ -281,20 +284,20 @@ impl Client {
     /// The node first catches up as a learner, and the call completes once it votes. In the
     /// meantime, the client logs what it is waiting for. Once the node is a learner, the leader
     /// finishes the change even if you give up on this call.
-    pub fn add_node(&self, id: NodeID, address: impl Into<String>) -> Call<()> {
+    pub fn add_node(&self, id: impl Into<NodeID>, address: impl Into<String>) -> Call<()> {
         let address = address.into();
         self.call(
-            Request::Admin(AdminRequest::Add { node: id, address, votes: true }),
+            Request::Admin(AdminRequest::Add { node: id.into(), address, votes: true }),
             LONG_TIMEOUT,
         )
     }
 
     /// Like [`add_node`](Self::add_node), but the node never votes. It is a read replica that the
     /// cluster does not depend on. If the node is currently a voter, it is demoted.
-    pub fn add_learner(&self, id: NodeID, address: impl Into<String>) -> Call<()> {
+    pub fn add_learner(&self, id: impl Into<NodeID>, address: impl Into<String>) -> Call<()> {
         let address = address.into();
         self.call(
-            Request::Admin(AdminRequest::Add { node: id, address, votes: false }),
+            Request::Admin(AdminRequest::Add { node: id.into(), address, votes: false }),
             LONG_TIMEOUT,
         )
     }
@@ -302,24 +305,24 @@ impl Client {
     /// Removes a node from the cluster for good. The call completes once the cluster has forgotten
     /// the node. If the remaining nodes could not form a quorum, it fails with `NotDone` within a
     /// second or two.
-    pub fn remove_node(&self, id: NodeID) -> Call<()> {
-        self.call(Request::Admin(AdminRequest::Remove { node: id }), LONG_TIMEOUT)
+    pub fn remove_node(&self, id: impl Into<NodeID>) -> Call<()> {
+        self.call(Request::Admin(AdminRequest::Remove { node: id.into() }), LONG_TIMEOUT)
     }
 
     /// Transfers the leadership to this node.
-    pub fn make_leader(&self, id: NodeID) -> Call<()> {
-        self.call(Request::Admin(AdminRequest::Transfer { to: id }), TIMEOUT)
+    pub fn transfer_leadership(&self, id: impl Into<NodeID>) -> Call<()> {
+        self.call(Request::Admin(AdminRequest::Transfer { to: id.into() }), TIMEOUT)
     }
 
     /// Sets the cluster time back to the clocks of a quorum, if it is
-    /// [far ahead](crate::NodeStatus::time_ahead) of them. This is the only thing that ever makes
+    /// [far ahead](crate::status::NodeStatus::time_ahead) of them. This is the only thing that ever makes
     /// [`now`](crate::now) go backwards, so first read
     /// [what that means](crate::guide::runbook#cluster-time-is-ahead) for your state.
     pub fn reset_time(&self) -> Call<()> {
         self.call(Request::Admin(AdminRequest::ResetTime), TIMEOUT)
     }
 
-    /// Retries a [failed migration](crate::NodeStatus::migration_error). The call completes once
+    /// Retries a [failed migration](crate::status::NodeStatus::migration_error). The call completes once
     /// the cluster has reached the version of its nodes' program. If the migration fails again, you
     /// get `Invalid` with the error. You don't need this for the first attempt, which is automatic;
     /// see the [guide](crate::guide::upgrading#migrations).
@@ -343,7 +346,8 @@ impl Client {
 
     /// Asks one member for its status, through the node at the first address. This fails if that
     /// node does not reach the member within the client's [timeout](Self::with_timeout).
-    pub fn status_of(&self, id: NodeID) -> Call<NodeStatus> {
+    pub fn status_of(&self, id: impl Into<NodeID>) -> Call<NodeStatus> {
+        let id = id.into();
         let timeout = self.timeout.unwrap_or(TIMEOUT);
         self.work(move |cluster| cluster.status_of(id, timeout))
     }
@@ -361,7 +365,7 @@ impl Client {
     ///
     /// The backup contains every write that completed before this call. If there is no leader, it
     /// may be missing some, and we log a warning. If the node has not even caught up with its own
-    /// log, the call fails, and you need [`recover`](crate::recover) instead.
+    /// log, the call fails, and you need [`recover`](crate::offline::recover) instead.
     pub fn backup(&self, path: impl Into<PathBuf>) -> Call<()> {
         let path = path.into();
         self.work(move |cluster| {

@@ -35,6 +35,10 @@ use std::time::{Duration, Instant};
 const LISTENER: Token = Token(0);
 const WAKER: Token = Token(usize::MAX);
 
+fn token_of(ConnectionID(number): ConnectionID) -> Token {
+    Token(number as usize)
+}
+
 /// How many file descriptors we leave for files on disk. This is a generous guess.
 const OTHER_FILES: u64 = 64;
 
@@ -185,7 +189,7 @@ impl Network {
         stream.set_nodelay(true)?;
         probe_when_idle(&stream);
         let interest = Interest::READABLE | Interest::WRITABLE;
-        self.poll.registry().register(&mut stream, Token(id as usize), interest)?;
+        self.poll.registry().register(&mut stream, token_of(id), interest)?;
         Ok(self.connections.entry(id).or_insert(Connection::new(Stream::Tcp(stream), session)))
     }
 
@@ -322,7 +326,7 @@ impl Network {
             LISTENER => self.must_accept = true,
             WAKER => {}
             Token(id) => {
-                let id = id as u64;
+                let id = ConnectionID(id as u64);
                 if event.is_readable() || event.is_read_closed() || event.is_error() {
                     self.readable.insert(id);
                 }
@@ -529,7 +533,7 @@ mod tests {
 
     use std::io::Write;
 
-    const FIRST: ConnectionID = 2;
+    const FIRST: ConnectionID = ConnectionID(2);
 
     /// Pretends that nothing has arrived on the connection for a long time.
     fn pause(network: &mut Network, id: ConnectionID) {

@@ -1,6 +1,7 @@
 //! Replaces the `tls` module when the `tls` feature is off. Its types have no values, so the rest
 //! of the crate compiles unchanged and can never reach an encrypted path.
 
+use little_raft_logic::error::{Error, ErrorKind};
 use std::io::{self, Read, Write};
 use std::path::Path;
 use std::time::SystemTime;
@@ -16,10 +17,10 @@ impl Tls {
     /// Always fails, with an error that explains how to enable TLS.
     pub fn open(
         _ca: impl AsRef<Path>, _certificate: impl AsRef<Path>, _key: impl AsRef<Path>,
-    ) -> io::Result<Tls> {
+    ) -> Result<Tls, Error> {
         let error = "this program was built without TLS: add `features = [\"tls\"]` to \
                        `little_raft_node` in Cargo.toml";
-        Err(io::Error::new(io::ErrorKind::Unsupported, error))
+        Err(Error::new(ErrorKind::InvalidConfig, error))
     }
 
     pub(crate) fn check_node(&self) -> io::Result<()> {

@@ -5,6 +5,7 @@
 //! clients. Programs that have to work with ordinary server certificates can opt out of that, with
 //! [`Tls::open_for_hosts`].
 
+use little_raft_logic::error::Error as NodeError;
 use little_raft_logic::time::Warning;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::client::{WebPkiServerVerifier, verify_server_name};
@@ -39,6 +40,22 @@ const RELOAD_PERIOD: Duration = Duration::from_secs(1);
 ///
 /// A background thread checks the files once a second. If they have changed, new connections use
 /// the new ones.
+///
+/// ```no_run
+/// # use little_raft_node::{Connect, Node, Tls, replicated};
+/// # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+/// # struct Queue;
+/// # #[replicated]
+/// # impl Queue {}
+/// // On the server:
+/// let tls = Tls::open("ca.pem", "node.pem", "node.key")?;
+/// let node = Node::<Queue>::open("data").member(1, [(1, "10.0.0.1:7000")]).tls(tls).start()?;
+///
+/// // On a client:
+/// let tls = Tls::open("ca.pem", "client.pem", "client.key")?;
+/// let queue = QueueClient::connect_encrypted(tls, ["10.0.0.1:7000"]);
+/// # Ok::<(), little_raft_node::Error>(())
+/// ```
 #[derive(Clone, Debug)]
 pub struct Tls {
     files: Arc<Files>,
@@ -80,7 +97,7 @@ impl Tls {
     /// If a file cannot be read, or if the other side would not accept the certificate.
     pub fn open(
         ca: impl AsRef<Path>, certificate: impl AsRef<Path>, key: impl AsRef<Path>,
-    ) -> io::Result<Tls> {
+    ) -> Result<Tls, NodeError> {
         Tls::load(ca.as_ref(), certificate.as_ref(), key.as_ref(), None)
     }
 
@@ -94,7 +111,7 @@ impl Tls {
     pub fn open_for_hosts(
         ca: impl AsRef<Path>, certificate: impl AsRef<Path>, key: impl AsRef<Path>,
         is_node: fn(&[u8]) -> bool,
-    ) -> io::Result<Tls> {
+    ) -> Result<Tls, NodeError> {
         Tls::load(ca.as_ref(), certificate.as_ref(), key.as_ref(), Some(is_node))
     }
 
@@ -107,7 +124,9 @@ impl Tls {
         ServerConfig::clone(config)
     }
 
-    fn load(ca: &Path, certificate: &Path, key: &Path, is_host: Option<IsNode>) -> io::Result<Tls> {
+    fn load(
+        ca: &Path, certificate: &Path, key: &Path, is_host: Option<IsNode>,
+    ) -> Result<Tls, NodeError> {
         let files =
             Files { ca: ca.into(), certificate: certificate.into(), key: key.into(), is_host };
         let loaded = Arc::new(Mutex::new(files.load()?));

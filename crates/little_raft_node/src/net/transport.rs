@@ -50,7 +50,7 @@ pub(crate) struct AcceptedIDs(Arc<AtomicU64>);
 
 impl AcceptedIDs {
     pub(crate) fn next(&self) -> ConnectionID {
-        2 * (self.0.fetch_add(1, Ordering::Relaxed) + 1)
+        ConnectionID(2 * (self.0.fetch_add(1, Ordering::Relaxed) + 1))
     }
 }
 

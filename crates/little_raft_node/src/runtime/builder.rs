@@ -84,12 +84,13 @@ impl<S: Service> NodeBuilder<S> {
     /// [add](crate::Client::add_node) it to one. From then on, the members and their addresses come
     /// from the log, and this list is only a fallback for addresses that don't work.
     pub fn member(
-        mut self, id: NodeID, nodes: impl IntoIterator<Item = (NodeID, impl Into<String>)>,
+        mut self, id: impl Into<NodeID>,
+        nodes: impl IntoIterator<Item = (impl Into<NodeID>, impl Into<String>)>,
     ) -> Self {
         self.setup.config.is_standalone = false;
-        self.setup.config.node = id;
+        self.setup.config.node = id.into();
         self.setup.config.seeds =
-            nodes.into_iter().map(|(id, address)| (id, address.into())).collect();
+            nodes.into_iter().map(|(id, address)| (id.into(), address.into())).collect();
         self
     }
 
@@ -168,19 +169,6 @@ impl<S: Service> NodeBuilder<S> {
         self
     }
 
-    /// Replaces the machine's wall clock, so that you can test what happens when it is wrong.
-    pub fn clock(mut self, clock: fn() -> SystemTime) -> Self {
-        self.setup.host.clock = clock;
-        self
-    }
-
-    /// Calls this function before each write of the WAL, to test what happens when the disk is slow
-    /// or hangs.
-    pub fn before_fsync(mut self, wait: fn()) -> Self {
-        self.setup.host.before_fsync = wait;
-        self
-    }
-
     /// Sets how many bytes the node may use for requests, replies and unapplied entries. When the
     /// budget is used up, writes have to wait. The default is 128 MB. See the
     /// [guide](crate::guide::limits).
@@ -218,7 +206,7 @@ impl<S: Service> NodeBuilder<S> {
     }
 
     /// Starts the node, and waits until it has loaded its latest snapshot. The node already takes
-    /// part in the cluster while it is loading, and its [status](crate::MemberState::LoadingState)
+    /// part in the cluster while it is loading, and its [status](crate::status::MemberState::LoadingState)
     /// shows the progress.
     ///
     /// # Errors
@@ -231,13 +219,20 @@ impl<S: Service> NodeBuilder<S> {
     }
 }
 
+impl<S> NodeBuilder<S> {
+    /// Gives the `testing` module access to the node's clock and disk.
+    pub(crate) fn host(&mut self) -> &mut Host {
+        &mut self.setup.host
+    }
+}
+
 impl Setup {
     fn start_threads(self) -> Result<Arc<Inner>, Error> {
         self.validate()?;
         let listen = self.host.listen.as_deref().unwrap_or(self.config.address());
         let cannot_listen = |error| explained(&error, format!("cannot listen at {listen}"));
         let uses_tcp = self.host.listen.is_some() || self.transport.is_none();
-        let socket = uses_tcp.then(|| resolve_own(listen));
+        let socket = uses_tcp.then(|| resolve_own(listen).map_err(io::Error::from));
         let socket = socket.transpose().map_err(cannot_listen)?;
         // Try the port before we create a data directory. If the user gave the wrong node ID, the
         // port is probably taken, and the directory would be tied to that ID for good.
@@ -372,8 +367,9 @@ impl Setup {
 /// knows about it. A node does that for its own port; use this for the other ports of your program.
 ///
 /// # Errors
-/// If the address is malformed, or does not lead to this machine within two minutes.
-pub fn resolve_own(address: &str) -> io::Result<SocketAddr> {
+/// [`ErrorKind::Io`] if the address is malformed, or does not lead to this machine within two
+/// minutes.
+pub fn resolve_own(address: &str) -> Result<SocketAddr, Error> {
     if let Ok(socket) = address.parse() {
         return Ok(socket);
     }
@@ -389,7 +385,7 @@ pub fn resolve_own(address: &str) -> io::Result<SocketAddr> {
         if error.kind() == io::ErrorKind::InvalidInput
             || began.elapsed() > Timeouts::DEFAULT.resolve
         {
-            return Err(error);
+            return Err(error.into());
         }
         warning.remind(began.elapsed(), &format!("waiting for the DNS to know {address}: {error}"));
         thread::sleep(Timeouts::DEFAULT.max_backoff);

@@ -102,9 +102,9 @@ pub(crate) struct Host {
     /// The address to listen on, if it differs from the one at which the others reach the node.
     pub(crate) listen: Option<String>,
     pub(crate) tls: Option<Tls>,
-    pub(super) clock: fn() -> SystemTime,
+    pub(crate) clock: fn() -> SystemTime,
     /// Tests use this to make the disk slow.
-    pub(super) before_fsync: fn(),
+    pub(crate) before_fsync: fn(),
 }
 
 /// The user's callback for each new status.

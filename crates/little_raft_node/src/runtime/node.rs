@@ -19,7 +19,6 @@ use little_raft_logic::proto::status::NodeStatus;
 use little_raft_logic::proto::status::in_bytes;
 use little_raft_logic::server::io::Event;
 use std::any::Any;
-use std::io;
 use std::marker::PhantomData;
 use std::ops::ControlFlow;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -53,7 +52,7 @@ pub(super) struct Inner {
 }
 
 impl Inner {
-    fn backup(&self, path: PathBuf) -> io::Result<()> {
+    fn backup(&self, path: PathBuf) -> Result<(), Error> {
         let apply = self.apply.clone();
         let counters = self.disk.clone();
         info!("writing a backup");
@@ -71,17 +70,12 @@ impl Inner {
 /// nodes can both believe that they are the leader**, in different terms. Use the term as a fencing
 /// token, as the [guide](crate::guide::leader) explains.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Leadership {
     /// The current term. It never decreases.
     pub term: usize,
     /// The leader of that term, if this node knows it.
     pub leader: Option<NodeID>,
-}
-
-impl Leadership {
-    fn of(status: &NodeStatus) -> Leadership {
-        Leadership { term: status.term, leader: status.leader }
-    }
 }
 
 impl<S: Service> Node<S> {
@@ -115,12 +109,8 @@ impl<S: Service> Node<S> {
 
     /// Returns the current term and leader.
     pub fn leadership(&self) -> Leadership {
-        Leadership::of(&self.status())
-    }
-
-    /// Resolves with the new leadership as soon as it differs from `seen`.
-    pub fn next_leadership(&self, seen: Leadership) -> Pending<Leadership> {
-        self.when(move |status| Some(Leadership::of(status)).filter(|now| *now != seen))
+        let NodeStatus { term, leader, .. } = self.status();
+        Leadership { term, leader }
     }
 
     /// Resolves with the term when this node becomes the leader, or immediately if it already is.
@@ -149,7 +139,7 @@ impl<S: Service> Node<S> {
     ///
     /// # Errors
     /// See [`read_with`](Self::read_with).
-    pub fn read<R: Send + 'static>(
+    pub fn read_stale<R: Send + 'static>(
         &self, look: impl FnOnce(&S) -> R + Send + 'static,
     ) -> Result<R, Error> {
         self.read_with(Consistency::Stale, look).wait()
@@ -212,9 +202,9 @@ impl<S: Service> Node<S> {
     /// latest state.
     ///
     /// # Errors
-    /// If [`read`](Self::read) would fail, or if the file cannot be written.
-    pub fn backup(&self, path: impl AsRef<Path>) -> io::Result<()> {
-        self.read(|_| ())?;
+    /// If [`read_stale`](Self::read_stale) would fail, or if the file cannot be written.
+    pub fn backup(&self, path: impl AsRef<Path>) -> Result<(), Error> {
+        self.read_stale(|_| ())?;
         self.inner.backup(path.as_ref().to_path_buf())
     }
 }
@@ -247,13 +237,9 @@ impl<S> Node<S> {
         self.shutdown().wait()
     }
 
-    /// Like [`stop`](Self::stop), but stops immediately without handing over the leadership. Use
-    /// this to simulate a crash in tests.
-    ///
-    /// # Errors
-    /// If the node had already stopped because of an error.
-    pub fn halt(&self) -> Result<(), Error> {
-        self.end(Input::Halt).wait()
+    /// Like [`shutdown`](Self::shutdown), but without handing over the leadership.
+    pub(crate) fn stop_abruptly(&self) -> Pending<()> {
+        self.end(Input::Halt)
     }
 
     fn end(&self, how: Input) -> Pending<()> {

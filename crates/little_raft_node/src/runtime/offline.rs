@@ -31,6 +31,7 @@ pub enum Inspection {
     /// A data directory.
     DataDir(DataDirSummary),
     /// A backup.
+    #[non_exhaustive]
     Backup {
         /// The cluster time of its last entry, in seconds since 1970.
         time: u64,
@@ -61,6 +62,16 @@ pub struct DataDirSummary {
     /// If a node would refuse to start from this directory, the reason. You can still recover from
     /// it.
     pub defect: Option<String>,
+}
+
+/// The result of a successful [`try_migration`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct MigrationTrial {
+    /// The cluster version of the backup. If your program has the same one, no migration ran.
+    pub from_version: u32,
+    /// How long the migration took, not counting the time to load the backup.
+    pub duration: Duration,
 }
 
 /// Verifies all checksums in a data directory or a backup. For an in-memory state, this also checks
@@ -156,11 +167,9 @@ fn write_recovered(
 /// Runs this program's migration on the state in a backup, to see whether it fits that data. The
 /// file is not changed. A durable state is loaded into a temporary directory beside it.
 ///
-/// Returns the cluster version of the backup, and how long the migration took.
-///
 /// # Errors
 /// [`ErrorKind::IncompatibleProgram`] if the migration fails, or any error of [`inspect`].
-pub fn try_migration<S: Service>(backup: impl AsRef<Path>) -> Result<(u32, Duration), Error> {
+pub fn try_migration<S: Service>(backup: impl AsRef<Path>) -> Result<MigrationTrial, Error> {
     let program = Program::of::<S>();
     let backup = backup.as_ref().to_path_buf();
     with_large_stack(move || {
@@ -173,13 +182,13 @@ pub fn try_migration<S: Service>(backup: impl AsRef<Path>) -> Result<(u32, Durat
 
 fn migrate_backup(
     program: &Program, version: u32, backup: &Path, scratch: &Path,
-) -> Result<(u32, Duration), Error> {
+) -> Result<MigrationTrial, Error> {
     let mut file = snapshots::open(backup)?;
     let dir = StateDirs::new(scratch, program.is_durable).create()?;
     let (mut machine, description) = Machine::load(program, &dir, &mut file)?;
     let began = Instant::now();
     machine.migrate_to(version).map_err(|text| Error::new(ErrorKind::IncompatibleProgram, text))?;
-    Ok((description.header.version, began.elapsed()))
+    Ok(MigrationTrial { from_version: description.header.version, duration: began.elapsed() })
 }
 
 /// Writes the data in a backup to a new file that the store's own tools can open, such as a SQLite

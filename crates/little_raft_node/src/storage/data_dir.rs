@@ -28,10 +28,11 @@ pub(crate) type Wal = DiskStorage<Batch, SnapshotHeader>;
 pub(crate) fn open_wal(config: &Config) -> io::Result<Wal> {
     let dir = config.data_dir.join("log");
     let cluster = u64::from(crc32fast::hash(config.cluster.as_bytes())).into();
-    let identity = Identity { cluster, replica: config.node };
+    let owner = u64::from(config.node) as usize;
+    let identity = Identity { cluster, replica: owner };
     match Wal::open(&dir, identity) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            little_raft_disk::create(&dir, cluster, config.node)?;
+            little_raft_disk::create(&dir, cluster, owner)?;
             Wal::open(&dir, identity)
         }
         opened => opened,

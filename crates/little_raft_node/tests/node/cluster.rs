@@ -2,9 +2,9 @@
 
 use crate::support::{Cluster, Tickets, TicketsClient, error_of, wait_for};
 use little_raft_check::MemoryNetwork;
-use little_raft_node::{
-    Arrivals, CallError, Connect, ConnectionID, Node, NodeID, Transport, replicated,
-};
+use little_raft_node::testing::NodeBuilderExt;
+use little_raft_node::transport::{Arrivals, ConnectionID, Transport};
+use little_raft_node::{CallError, Connect, Node, NodeID, replicated};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
@@ -28,7 +28,7 @@ fn any_node_answers() {
     let node = &cluster.nodes[&2];
     assert_eq!(node.client().count().wait(), Ok(3));
     wait_for("node 2 has the last ticket", || {
-        node.read(|tickets| tickets.latest == 3).unwrap().then_some(())
+        node.read_stale(|tickets| tickets.latest == 3).unwrap().then_some(())
     });
 }
 
@@ -177,7 +177,7 @@ fn keep_order(cluster: &mut Cluster, clients: [TicketsClient; 2]) {
                 wait_for_progress();
                 cluster.start(3);
             } else {
-                clients[0].client().make_leader(leader + 1).wait().unwrap();
+                clients[0].client().transfer_leadership(leader + 1).wait().unwrap();
             }
         }
     });
@@ -253,7 +253,7 @@ fn nodes_are_added_and_removed() {
     tickets.client().add_node(4, address).wait().unwrap();
     wait_for("the new node votes", || {
         let status = cluster.nodes[&4].status();
-        status.members.get(&4).is_some_and(|member| member.is_voter).then_some(())
+        status.members.get(&NodeID(4)).is_some_and(|member| member.is_voter).then_some(())
     });
     let leader = cluster.leader();
     tickets.client().remove_node(leader).wait().unwrap();
@@ -261,7 +261,7 @@ fn nodes_are_added_and_removed() {
     cluster.addresses.remove(&leader);
     assert_eq!(tickets.draw("b").wait(), Ok(51));
     let members = cluster.nodes[&4].status().members;
-    assert!(!members.contains_key(&leader), "{members:?}");
+    assert!(!members.contains_key(&NodeID(leader)), "{members:?}");
 }
 
 mod upgraded {
@@ -347,8 +347,9 @@ fn a_state_can_get_new_fields() {
     let mut old = Tickets::default();
     old.draw("a");
     let mut bytes = Vec::new();
-    little_raft_node::State::capture(&old)(&mut bytes).unwrap();
-    let mut new: upgraded::Tickets = little_raft_node::State::load(&mut bytes.as_slice()).unwrap();
+    little_raft_node::service::State::capture(&old)(&mut bytes).unwrap();
+    let mut new: upgraded::Tickets =
+        little_raft_node::service::State::load(&mut bytes.as_slice()).unwrap();
     assert_eq!(new.give_back(1), Some("a".into()));
     assert_eq!(new.draw("b"), 2);
 }
@@ -389,11 +390,11 @@ fn a_removal_that_is_given_up_before_it_commits_is_unknown_and_then_happens() {
 
     DISKS_HANG.store(true, Ordering::SeqCst);
     let removal = tickets.client().with_timeout(Duration::from_secs(1)).remove_node(removed);
-    wait_for("the change is appended", || (!voters().contains(&removed)).then_some(()));
+    wait_for("the change is appended", || (!voters().contains(&NodeID(removed))).then_some(()));
     assert_eq!(removal.wait(), Err(CallError::Unknown));
 
     DISKS_HANG.store(false, Ordering::SeqCst);
-    let has_left = || !cluster.nodes[&leader].status().members.contains_key(&removed);
+    let has_left = || !cluster.nodes[&leader].status().members.contains_key(&NodeID(removed));
     wait_for("the removal completes", || has_left().then_some(()));
     wait_for("the call ends", || removal.wait().ok());
 }
@@ -473,7 +474,7 @@ fn lose_a_call(tells_losses: bool, timeout: Duration) {
     let network = MemoryNetwork::default();
     let mut cluster = Cluster::new(3, Some(network.clone()));
     let first = cluster.client();
-    first.client().make_leader(1).wait().unwrap();
+    first.client().transfer_leadership(1).wait().unwrap();
     cluster.halt(2);
     let has_lost = Arc::new(AtomicBool::new(false));
     let transport = Lossy {
@@ -501,7 +502,7 @@ fn a_follower_whose_state_is_slow_falls_behind_instead_of_filling_its_memory() {
     assert_eq!(tickets.draw("second").wait(), Ok(2));
     let slow = cluster.builder(3).memory_budget(80_000).stuck_after(Duration::from_secs(600));
     let slow = slow.start().unwrap();
-    let has = |count| (slow.read(|state| state.latest).unwrap() == count).then_some(());
+    let has = |count| (slow.read_stale(|state| state.latest).unwrap() == count).then_some(());
     wait_for("the node has its state", || has(2));
     // Its state does nothing until the gate is dropped.
     let (gate, closed) = mpsc::channel::<()>();
@@ -514,8 +515,8 @@ fn a_follower_whose_state_is_slow_falls_behind_instead_of_filling_its_memory() {
         tickets.draw(&"x".repeat(1000)).wait().unwrap();
     }
     let status = tickets.client().status().wait().unwrap();
-    assert!(status.nodes[&3].committed < 200, "{status}");
-    assert!(status.nodes[&3].leader.is_some(), "{status}");
+    assert!(status.nodes[&NodeID(3)].committed < 200, "{status}");
+    assert!(status.nodes[&NodeID(3)].leader.is_some(), "{status}");
     drop(gate);
     wait_for("the node has all calls", || has(302));
 }

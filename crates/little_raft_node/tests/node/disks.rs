@@ -1,7 +1,8 @@
 //! Disks that are slow, or hang.
 
 use crate::support::{Cluster, wait_for};
-use little_raft_node::Connect;
+use little_raft_node::testing::NodeBuilderExt;
+use little_raft_node::{Connect, NodeID};
 use std::sync::RwLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
@@ -15,7 +16,7 @@ fn start(disks: [fn(); 3]) -> Cluster {
         cluster.nodes.insert(id, node);
     }
     cluster.client().draw("a").wait().unwrap();
-    cluster.client().client().make_leader(1).wait().unwrap();
+    cluster.client().client().transfer_leadership(1).wait().unwrap();
     cluster
 }
 
@@ -26,7 +27,7 @@ fn with_slow_disks_a_cluster_keeps_its_leader_and_can_elect_another() {
     let mut cluster = start([disk, disk, disk]);
     let tickets = cluster.client().with_timeout(Duration::from_secs(60));
     assert_eq!(tickets.draw("a").wait(), Ok(2));
-    let term = || tickets.client().status().wait().unwrap().nodes[&1].term;
+    let term = || tickets.client().status().wait().unwrap().nodes[&NodeID(1)].term;
     let before = term();
     MILLISECONDS.store(1500, Ordering::Relaxed);
     for number in 3..=4 {
@@ -44,5 +45,5 @@ fn a_leader_whose_disk_hangs_is_replaced() {
     let tickets = cluster.client().with_timeout(Duration::from_secs(60));
     let _hangs = DISK.write().unwrap();
     assert_eq!(tickets.draw("a").wait(), Ok(2));
-    wait_for("another leader", || cluster.nodes[&2].status().leader.filter(|id| *id != 1));
+    wait_for("another leader", || cluster.nodes[&2].status().leader.filter(|id| *id != NodeID(1)));
 }

@@ -1,6 +1,7 @@
 //! Nodes that diverge from the others.
 
 use crate::support::{error_of, wait_for};
+use little_raft_node::testing::NodeExt;
 use little_raft_node::{Connect, Node, NodeID, replicated};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -37,11 +38,11 @@ impl Calculator {
     }
 }
 
-type Nodes = BTreeMap<NodeID, Node<Calculator>>;
+type Nodes = BTreeMap<u64, Node<Calculator>>;
 
-fn start(directory: &Path, count: usize) -> Nodes {
+fn start(directory: &Path, count: u64) -> Nodes {
     let addresses: Vec<_> = (1..=count).map(|id| (id, free_address())).collect();
-    let start = |id: NodeID| {
+    let start = |id: u64| {
         let node =
             Node::open(directory.join(id.to_string())).member(id, addresses.clone()).bootstrap();
         (id, node.start().unwrap())
@@ -49,7 +50,7 @@ fn start(directory: &Path, count: usize) -> Nodes {
     (1..=count).map(start).collect()
 }
 
-fn leader(nodes: &Nodes) -> NodeID {
+fn leader(nodes: &Nodes) -> u64 {
     let leads = |node: &Node<_>| node.status().leader == Some(node.status().id);
     wait_for("leader", || nodes.iter().find(|(_, node)| leads(node)).map(|(id, _)| *id))
 }
@@ -63,7 +64,7 @@ fn a_leader_that_diverges_from_a_quorum_stops() {
     assert_eq!(client.double(1).wait(), Ok(2));
 
     let wrong = leader(&nodes);
-    let number = nodes[&wrong].read(|calculator| calculator.number).unwrap();
+    let number = nodes[&wrong].read_stale(|calculator| calculator.number).unwrap();
     WRONG.store(number, Ordering::Relaxed);
     assert_eq!(client.double(2).wait(), Ok(5));
     wait_for("end of the wrong node", || (!nodes[&wrong].is_running()).then_some(()));
@@ -73,7 +74,8 @@ fn a_leader_that_diverges_from_a_quorum_stops() {
     let client = nodes.values().next().unwrap().client();
     assert_eq!(client.double(2).wait(), Ok(4));
     for node in nodes.values() {
-        let told = wait_for("the shutdown notice", || node.status().stopped.get(&wrong).cloned());
+        let told =
+            wait_for("the shutdown notice", || node.status().stopped.get(&NodeID(wrong)).cloned());
         assert!(told.contains("`double`"), "{told}");
     }
     client.client().remove_node(wrong).wait().unwrap();
@@ -90,7 +92,7 @@ fn two_nodes_that_differ_go_on_and_say_so() {
     let client = nodes[&1].client();
     assert_eq!(client.double(1).wait(), Ok(2));
 
-    WRONG.store(nodes[&1].read(|calculator| calculator.number).unwrap(), Ordering::Relaxed);
+    WRONG.store(nodes[&1].read_stale(|calculator| calculator.number).unwrap(), Ordering::Relaxed);
     client.double(2).wait().unwrap();
     let error = wait_for("error", || nodes.values().find_map(|node| node.status().snapshot_error));
     assert!(error.contains("no quorum agrees"), "{error}");

@@ -4,9 +4,8 @@ use crate::support::{
     Cluster, Tickets, TicketsClient, keep_warnings, restore, wait_for, warning_with,
 };
 use little_raft_check::MemoryNetwork;
-use little_raft_node::{
-    Connect, Consistency, ErrorKind, Node, NodeID, OrStop, inspect, replicated, term,
-};
+use little_raft_node::offline::inspect;
+use little_raft_node::{Connect, Consistency, ErrorKind, Node, NodeID, OrStop, replicated, term};
 use metrics_exporter_prometheus::PrometheusBuilder;
 use pollster::block_on;
 use serde::{Deserialize, Serialize};
@@ -36,8 +35,8 @@ impl Probe {
     }
 }
 
-fn start_probes(cluster: &Cluster, network: &MemoryNetwork) -> BTreeMap<NodeID, Node<Probe>> {
-    let start = |id: &NodeID| {
+fn start_probes(cluster: &Cluster, network: &MemoryNetwork) -> BTreeMap<u64, Node<Probe>> {
+    let start = |id: &u64| {
         let node =
             Node::open(cluster.directory(*id)).member(*id, cluster.addresses.clone()).bootstrap();
         (*id, node.transport(network.transport(*id)).start().unwrap())
@@ -50,15 +49,15 @@ fn a_program_learns_when_its_node_leads_and_methods_know_the_term() {
     let cluster = Cluster::prepare(3, None);
     let network = MemoryNetwork::default();
     let nodes = start_probes(&cluster, &network);
-    nodes[&1].client().client().make_leader(1).wait().unwrap();
+    nodes[&1].client().client().transfer_leadership(1).wait().unwrap();
     let first = block_on(nodes[&1].elected()).unwrap();
     assert!(nodes[&1].client().claim().wait().unwrap() >= first);
     let deposed = nodes[&1].deposed(first);
     network.isolate(1);
-    let mut seen = nodes[&2].leadership();
-    while seen.leader.is_none_or(|leader| leader == 1) {
-        seen = nodes[&2].next_leadership(seen).wait().unwrap();
-    }
+    let seen = wait_for("a new leader", || {
+        let seen = nodes[&2].leadership();
+        seen.leader.is_some_and(|leader| leader != NodeID(1)).then_some(seen)
+    });
     assert!(seen.term > first);
     assert!(nodes[&2].client().claim().wait().unwrap() >= seen.term);
     block_on(deposed).unwrap();
@@ -108,7 +107,7 @@ fn a_node_that_is_partitioned_answers_only_stale_reads() {
     let tickets = cluster.nodes[&1].client();
     let follower = &cluster.nodes[&3];
     let latest = |consistency| follower.read_with(consistency, |tickets| tickets.latest);
-    tickets.client().make_leader(1).wait().unwrap();
+    tickets.client().transfer_leadership(1).wait().unwrap();
     for number in 1..=20 {
         assert_eq!(tickets.draw("a").wait(), Ok(number));
         assert_eq!(latest(Consistency::Local).wait(), Ok(number));
@@ -151,7 +150,7 @@ fn all_clones_of_a_handle_learn_why_the_node_has_stopped() {
     assert!(error.to_string().contains("the disk is gone (at "), "{error}");
     assert_eq!(block_on(clone.shutdown()), Err(error));
     assert_eq!(unanswered.wait().unwrap_err().kind(), ErrorKind::Stopped);
-    assert_eq!(clone.read(|_| ()).unwrap_err().kind(), ErrorKind::Stopped);
+    assert_eq!(clone.read_stale(|_| ()).unwrap_err().kind(), ErrorKind::Stopped);
     inspect::<Probe>(directory.path()).expect("the directory is free");
 }
 
@@ -173,9 +172,9 @@ fn a_node_is_healthy_again_when_a_stuck_call_returns() {
     let (go_on, gate) = mpsc::channel::<()>();
     let read = node.read_with(Consistency::Stale, move |_| gate.recv().unwrap_or_default());
     let call = wait_for("it is named", || node.status().stuck_in);
-    assert_eq!(call.method, "Node::read");
+    assert_eq!(call.method, "Node::read_with");
     assert!(node.status().health().is_err());
-    assert_eq!(node.read(|_| ()).unwrap_err().kind(), ErrorKind::NotCurrent);
+    assert_eq!(node.read_stale(|_| ()).unwrap_err().kind(), ErrorKind::NotCurrent);
     drop(go_on);
     read.wait().unwrap();
     wait_for("it is healthy", || node.status().health().ok());
@@ -186,7 +185,7 @@ fn two_clusters_in_one_process_have_their_own_metrics_and_log_lines() {
     keep_warnings();
     let recorder = PrometheusBuilder::new().build_recorder();
     let directory = tempfile::tempdir().unwrap();
-    let start = |name: &str, count: usize| {
+    let start = |name: &str, count: u64| {
         let node = Node::<Tickets>::open(directory.path().join(name)).cluster(name);
         let node = node.member(1, (1..=count).map(|id| (id, free_address()))).bootstrap();
         metrics::with_local_recorder(&recorder, || node.start().unwrap())

@@ -120,7 +120,8 @@ fn programs_whose_results_differ_in_size_refuse_the_same_keys() {
     assert!((2..20).contains(&done), "{done} orders");
     old.client().order().wait().unwrap();
     wait_for("both have done the same", || {
-        let orders = [old.read(|shop| shop.orders).ok()?, new.read(|shop| shop.orders).ok()?];
+        let orders =
+            [old.read_stale(|shop| shop.orders).ok()?, new.read_stale(|shop| shop.orders).ok()?];
         (orders == [done + 1; 2]).then_some(())
     });
 }

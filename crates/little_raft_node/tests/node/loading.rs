@@ -2,10 +2,10 @@
 
 use crate::support::restore;
 use crate::support::wait_for;
-use little_raft_node::{
-    Capture, Client, ClusterStatus, Connect, Error, ErrorKind, MemberState, Node, NodeBuilder,
-    NodeID, State, replicated,
-};
+use little_raft_node::service::{Capture, State};
+use little_raft_node::status::{ClusterStatus, MemberState};
+use little_raft_node::testing::NodeExt;
+use little_raft_node::{Client, Connect, Error, ErrorKind, Node, NodeBuilder, NodeID, replicated};
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, Read};
@@ -84,7 +84,7 @@ impl Counter {
 struct Nodes {
     cluster: u8,
     directory: tempfile::TempDir,
-    addresses: BTreeMap<NodeID, String>,
+    addresses: BTreeMap<u64, String>,
 }
 
 impl Nodes {
@@ -107,11 +107,11 @@ impl Nodes {
         nodes
     }
 
-    fn directory(&self, id: NodeID) -> PathBuf {
+    fn directory(&self, id: u64) -> PathBuf {
         self.directory.path().join(id.to_string())
     }
 
-    fn builder(&self, id: NodeID) -> NodeBuilder<Counter> {
+    fn builder(&self, id: u64) -> NodeBuilder<Counter> {
         Node::open(self.directory(id)).member(id, self.addresses.clone())
     }
 
@@ -123,7 +123,7 @@ impl Nodes {
     }
 
     /// Starts a node whose state is loaded when the sender is dropped.
-    fn start_slowly(&self, id: NodeID) -> (Sender<()>, JoinHandle<Result<Node<Counter>, Error>>) {
+    fn start_slowly(&self, id: u64) -> (Sender<()>, JoinHandle<Result<Node<Counter>, Error>>) {
         let sender = self.close_gate();
         // The memory for calls is full as soon as one waits for the state.
         let builder = self.builder(id).memory_budget(1);
@@ -134,28 +134,28 @@ impl Nodes {
         (sender, start)
     }
 
-    fn client(&self, ids: &[NodeID]) -> CounterClient {
+    fn client(&self, ids: &[u64]) -> CounterClient {
         let client = Client::connect(ids.iter().map(|id| self.addresses[id].clone()));
         CounterClient::with(client.with_timeout(Duration::from_secs(60)))
     }
 
-    fn status(&self, asked: NodeID) -> ClusterStatus {
+    fn status(&self, asked: u64) -> ClusterStatus {
         self.client(&[asked]).client().status().wait().unwrap()
     }
 
     /// What a node says about itself.
-    fn state(&self, id: NodeID) -> Option<MemberState> {
-        Some(self.status(id).nodes.get(&id)?.members.get(&id)?.state)
+    fn state(&self, id: u64) -> Option<MemberState> {
+        Some(self.status(id).nodes.get(&NodeID(id))?.members.get(&NodeID(id))?.state)
     }
 }
 
 /// What another node says about a node.
-fn state_of(id: NodeID, asked: &Node<Counter>) -> Option<MemberState> {
-    Some(asked.status().members.get(&id)?.state)
+fn state_of(id: u64, asked: &Node<Counter>) -> Option<MemberState> {
+    Some(asked.status().members.get(&NodeID(id))?.state)
 }
 
 fn is_half_loaded(state: MemberState) -> bool {
-    matches!(state, MemberState::LoadingState { progress } if (40..=60).contains(&progress.percent()))
+    matches!(state, MemberState::LoadingState { progress, .. } if (40..=60).contains(&progress.percent()))
 }
 
 fn is_ready(state: &MemberState) -> bool {
@@ -180,14 +180,14 @@ fn the_status_says_how_much_of_its_state_a_node_has_loaded() {
     let committed = others[0].status().committed;
     wait_for("the node knows of the call", || {
         let status = nodes.status(1);
-        (status.nodes.get(&1)?.committed >= committed).then_some(())
+        (status.nodes.get(&NodeID(1))?.committed >= committed).then_some(())
     });
     assert!(nodes.state(1).is_some_and(is_half_loaded));
     assert!(!start.is_finished());
 
     gate.send(()).unwrap();
     wait_for("another node says how it goes on", || {
-        let is_further = |state| matches!(state, MemberState::LoadingState { progress } if (65..=85).contains(&progress.percent()));
+        let is_further = |state| matches!(state, MemberState::LoadingState { progress, .. } if (65..=85).contains(&progress.percent()));
         state_of(1, &others[0]).filter(|state| is_further(*state))
     });
     drop(gate);
@@ -195,7 +195,7 @@ fn the_status_says_how_much_of_its_state_a_node_has_loaded() {
     wait_for("the node is ready", || nodes.state(1).filter(is_ready));
     wait_for("another node knows it", || state_of(1, &others[0]).filter(is_ready));
     wait_for("the node has the call", || {
-        (node.read(|state| state.count).unwrap() == 2).then_some(())
+        (node.read_stale(|state| state.count).unwrap() == 2).then_some(())
     });
 }
 
@@ -205,22 +205,22 @@ fn a_node_that_does_not_know_yet_what_is_committed_is_not_current() {
     // As after a power cut: this file is not synced.
     fs::write(nodes.directory(1).join("commit"), "torn").unwrap();
     let first = nodes.builder(1).start().unwrap();
-    assert!(!nodes.status(1).nodes[&1].is_current);
-    assert_eq!(first.read(|state| state.count).unwrap_err().kind(), ErrorKind::NotCurrent);
+    assert!(!nodes.status(1).nodes[&NodeID(1)].is_current);
+    assert_eq!(first.read_stale(|state| state.count).unwrap_err().kind(), ErrorKind::NotCurrent);
     let _second = nodes.builder(2).start().unwrap();
     wait_for("the node is current", || first.status().is_current.then_some(()));
-    assert_eq!(first.read(|state| state.count).unwrap(), 1);
+    assert_eq!(first.read_stale(|state| state.count).unwrap(), 1);
 }
 
 #[test]
 fn a_leader_that_loads_its_state_hands_over_to_a_node_that_has_it() {
     let nodes = Nodes::new(2);
     let starts = [nodes.start_slowly(2), nodes.start_slowly(3)];
-    let leader = wait_for("a leader", || nodes.status(2).leader());
+    let leader = wait_for("a leader", || nodes.status(2).leader().map(u64::from));
     let counter = nodes.client(&[leader]);
     let query = counter.count();
     let _first = nodes.builder(1).start().unwrap();
-    wait_for("node 1 leads", || (nodes.status(1).leader() == Some(1)).then_some(()));
+    wait_for("node 1 leads", || (nodes.status(1).leader() == Some(NodeID(1))).then_some(()));
     assert_eq!(query.wait(), Ok(1));
     // The node to which the client is connected passes its calls on.
     for count in 2..5 {

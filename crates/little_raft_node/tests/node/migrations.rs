@@ -1,9 +1,8 @@
 //! A migration as its user and its operator see it. The rules have scripted tests in the logic.
 
 use crate::support::wait_for;
-use little_raft_node::{
-    CallError, Connect, ErrorKind, Node, Service, StoreResult, replicated, try_migration,
-};
+use little_raft_node::offline::try_migration;
+use little_raft_node::{CallError, Connect, ErrorKind, Node, Service, StoreResult, replicated};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -80,7 +79,7 @@ fn a_migration_fails_on_the_backup_and_in_the_cluster_until_the_data_is_repaired
 
     users.toggle("ann").wait().unwrap();
     node.backup(&backup).unwrap();
-    assert_eq!(try_migration::<Users>(&backup).unwrap().0, 1);
+    assert_eq!(try_migration::<Users>(&backup).unwrap().from_version, 1);
     users.client().migrate().wait().unwrap();
     assert_eq!(users.names().wait().unwrap(), ["ann"]);
     wait_for("the status has the version", || (node.status().version == 2).then_some(()));

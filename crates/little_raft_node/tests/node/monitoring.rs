@@ -1,7 +1,7 @@
 //! The numbers for Prometheus, and the page that explains them.
 
 use crate::support::{Tickets, wait_for};
-use little_raft_node::{Connect, Node, replicated};
+use little_raft_node::{Connect, Node, NodeID, replicated};
 use metrics_exporter_prometheus::PrometheusBuilder;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -82,7 +82,7 @@ fn the_status_needs_no_capacity_for_calls() {
     let client = node.client();
     let status = thread::spawn(move || client.client().status().wait());
     wait_for("the status", || status.is_finished().then_some(()));
-    assert_eq!(status.join().unwrap().unwrap().leader(), Some(1));
+    assert_eq!(status.join().unwrap().unwrap().leader(), Some(NodeID(1)));
     drop(end);
     call.wait().unwrap();
 }

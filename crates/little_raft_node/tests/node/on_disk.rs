@@ -5,10 +5,11 @@ mod with_redb;
 
 use crate::support::{Cluster, error_of, keep_warnings, restore, wait_for, warning_with};
 use little_raft_check::check;
-use little_raft_node::Inspection;
+use little_raft_node::offline::{Inspection, inspect, recover};
+use little_raft_node::testing::NodeExt;
 use little_raft_node::{
-    Client, Connect, Consistency, Durable, ErrorKind, Export, Node, NodeBuilder, NodeID, OrStop,
-    Records, Service, StoreResult, inspect, recover, replicated,
+    Client, Connect, Consistency, Durable, ErrorKind, Export, Node, NodeBuilder, OrStop, Records,
+    Service, StoreResult, replicated,
 };
 use std::cell::Cell;
 use std::fs;
@@ -21,7 +22,7 @@ use with_redb::Notes;
 
 const MAX_LOG: usize = 300_000;
 
-fn open<S: Service>(cluster: &Cluster, id: NodeID) -> NodeBuilder<S> {
+fn open<S: Service>(cluster: &Cluster, id: u64) -> NodeBuilder<S> {
     Node::open(cluster.directory(id))
         .member(id, cluster.addresses.clone())
         .bootstrap()
@@ -84,7 +85,7 @@ fn a_state_in_redb_survives_crashes_and_is_exported_only_for_others() {
     loop {
         count = add_many(&notes, count);
         let checkpoints = [1, 2].map(|id| {
-            nodes[id - 1].halt().unwrap();
+            nodes[id as usize - 1].halt().unwrap();
             assert!(files(&cluster.directory(id).join("snapshots")).is_empty());
             match inspect::<Notes>(cluster.directory(id)).unwrap() {
                 Inspection::DataDir(summary) => summary.snapshot_index,
@@ -153,10 +154,10 @@ fn full_disks_under_the_store_stop_their_nodes_and_lose_nothing() {
         let nodes = [start(1), start(2), start(3)];
         let notes = client(&cluster);
         add(&notes, 1);
-        notes.make_leader(1).wait().unwrap();
+        notes.transfer_leadership(1).wait().unwrap();
         for id in full.clone() {
             assert_has(&nodes[id - 1], 1);
-            nodes[id - 1].read(|notes| notes.is_full.set(true)).unwrap();
+            nodes[id - 1].read_stale(|notes| notes.is_full.set(true)).unwrap();
         }
         let call = notes.command::<u64>("add", &(note(2),));
         let error = error_of(Ok(nodes[0].clone()));
@@ -300,7 +301,7 @@ fn nodes_with_different_engines_say_so_and_go_on() {
     let _second = open::<ExportsLate>(&cluster, 2).start().unwrap();
     let notes = client(&cluster);
     add(&notes, 1);
-    notes.make_leader(1).wait().unwrap();
+    notes.transfer_leadership(1).wait().unwrap();
     let mix = "node 2 runs redb 6, but node 1 runs redb 5";
     wait_for("the status", || {
         notes.status().wait().unwrap().to_string().contains(mix).then_some(())

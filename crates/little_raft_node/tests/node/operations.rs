@@ -6,9 +6,13 @@ use crate::support::{
 use little_raft_check::MemoryNetwork;
 use little_raft_cli::serve_with;
 use little_raft_logic::simulation::{Code, Command, IdempotencyKey, SessionCall, arguments};
+use little_raft_node::offline::inspect;
+use little_raft_node::service::{Capture, State};
+use little_raft_node::status::MemberState;
+use little_raft_node::testing::NodeExt;
+use little_raft_node::transport::{Arrivals, ConnectionID, Transport};
 use little_raft_node::{
-    Arrivals, Call, CallError, Capture, Client, Connect, ConnectionID, Consistency, ErrorKind,
-    MemberState, Node, NodeID, State, Transport, inspect, now, replicated,
+    Call, CallError, Client, Connect, Consistency, ErrorKind, Node, NodeID, now, replicated,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -216,7 +220,7 @@ fn a_new_cluster_begins_with_a_backup() {
     tickets.client().backup(&fetched).wait().unwrap();
     let written = directory.path().join("written");
     wait_for("node 3 has all tickets", || {
-        old.nodes[&3].read(|tickets| tickets.latest == 20).unwrap().then_some(())
+        old.nodes[&3].read_stale(|tickets| tickets.latest == 20).unwrap().then_some(())
     });
     old.nodes[&3].backup(&written).unwrap();
     tickets.draw("not in the backups").wait().unwrap();
@@ -224,7 +228,7 @@ fn a_new_cluster_begins_with_a_backup() {
     for backup in [fetched, written] {
         // Other ids, other addresses, and fewer nodes.
         let addresses = BTreeMap::from([(7, free_address()), (8, free_address())]);
-        let start = |id: NodeID| {
+        let start = |id: u64| {
             let node = Node::<Tickets>::open(backup.with_extension(id.to_string()));
             node.member(id, addresses.clone()).start().unwrap()
         };
@@ -234,12 +238,12 @@ fn a_new_cluster_begins_with_a_backup() {
         assert_eq!(client.draw("b").wait(), Ok(21));
         assert_eq!(client.owner(20).wait(), Ok(Some("a".into())));
         let status = nodes[0].status();
-        assert_eq!(status.members.keys().copied().collect::<Vec<_>>(), [7, 8]);
+        assert_eq!(status.members.keys().copied().collect::<Vec<_>>(), [7, 8].map(NodeID));
         // A restart with the same arguments goes on with the present state.
         nodes = nodes.map(|node| {
             let id = node.status().id;
             node.halt().unwrap();
-            start(id)
+            start(id.into())
         });
         assert_eq!(client.draw("b").wait(), Ok(22));
         drop(nodes);
@@ -403,18 +407,18 @@ fn a_learner_stays_one_until_it_is_promoted() {
     tickets.client().add_learner(2, &address).wait().unwrap();
     assert_eq!(tickets.draw("a").wait(), Ok(2));
     wait_for("the learner has all tickets", || {
-        cluster.nodes[&2].read(|tickets| tickets.latest == 2).unwrap().then_some(())
+        cluster.nodes[&2].read_stale(|tickets| tickets.latest == 2).unwrap().then_some(())
     });
     // The cluster does not need it.
     cluster.halt(2);
     assert_eq!(tickets.draw("a").wait(), Ok(3));
     cluster.start(2);
-    assert_eq!(cluster.nodes[&1].status().voters(), [1]);
+    assert_eq!(cluster.nodes[&1].status().voters(), [1].map(NodeID));
     tickets.client().add_node(2, &address).wait().unwrap();
-    assert_eq!(cluster.nodes[&1].status().voters(), [1, 2]);
+    assert_eq!(cluster.nodes[&1].status().voters(), [1, 2].map(NodeID));
     tickets.client().add_learner(1, cluster.addresses[&1].clone()).wait().unwrap();
     wait_for("node 1 does not vote any more", || {
-        (cluster.nodes[&2].status().voters() == [2]).then_some(())
+        (cluster.nodes[&2].status().voters() == [2].map(NodeID)).then_some(())
     });
     tickets.client().remove_node(1).wait().unwrap();
     assert_eq!(tickets.draw("a").wait(), Ok(4));
@@ -478,7 +482,7 @@ fn a_node_can_move_to_another_address() {
     let client = TicketsClient::connect([address.clone()]);
     assert_eq!(client.draw("c").wait(), Ok(3));
     let status = client.client().status().wait().unwrap();
-    assert_eq!(status.best().unwrap().members[&moved].address, address);
+    assert_eq!(status.best().unwrap().members[&NodeID(moved)].address, address);
 }
 
 #[test]
@@ -491,13 +495,13 @@ fn a_client_can_ask_for_the_status_without_a_leader() {
     let client = Client::connect([cluster.addresses[&follower].clone()]);
     let status = wait_for("all nodes answer", || {
         let status = client.status().wait().unwrap();
-        (status.nodes.len() == 3 && status.leader() == Some(leader)).then_some(status)
+        (status.nodes.len() == 3 && status.leader() == Some(NodeID(leader))).then_some(status)
     });
-    assert_eq!(status.best().unwrap().members[&leader].state, MemberState::Leader);
+    assert_eq!(status.best().unwrap().members[&NodeID(leader)].state, MemberState::Leader);
     cluster.halt(follower);
     wait_for("the leader misses the node", || {
         let status = client.status().wait().unwrap();
-        let state = status.best()?.members.get(&follower)?.state;
+        let state = status.best()?.members.get(&NodeID(follower))?.state;
         matches!(state, MemberState::Unreachable { .. }).then_some(())
     });
     // Without a quorum, it still answers.
@@ -508,7 +512,7 @@ fn a_client_can_ask_for_the_status_without_a_leader() {
         let status = client.status().wait().unwrap();
         status.leader().is_none().then_some(status)
     });
-    assert_eq!(status.nodes.keys().copied().collect::<Vec<_>>(), [last]);
+    assert_eq!(status.nodes.keys().copied().collect::<Vec<_>>(), [NodeID(last)]);
     assert!(status.to_string().contains("no node leads"), "{status}");
 }
 
@@ -521,13 +525,13 @@ fn adding_a_node_that_does_not_answer_ends_with_the_reason() {
     let error = client.add_node(4, &address).wait().unwrap_err().to_string();
     assert!(error.contains(&format!("node 4 cannot be reached at {address}")), "{error}");
     let members = cluster.nodes[&cluster.leader()].status().members;
-    assert!(!members.contains_key(&4), "{members:?}");
+    assert!(!members.contains_key(&NodeID(4)), "{members:?}");
     // A member that is down is not added again either.
     let leader = cluster.leader();
     let down = leader % 3 + 1;
     cluster.halt(down);
     wait_for("the leader notices", || {
-        let state = cluster.nodes[&leader].status().members[&down].state;
+        let state = cluster.nodes[&leader].status().members[&NodeID(down)].state;
         matches!(state, MemberState::Unreachable { .. }).then_some(())
     });
     let client = cluster.client().client().with_timeout(Duration::from_secs(3));
@@ -646,7 +650,7 @@ fn a_method_that_panics_does_not_count_as_not_done() {
         .unwrap();
     let page = node.client();
     assert_eq!(page.fail().wait(), Err(CallError::Panicked));
-    assert!(node.read(|page| page.text == "half").unwrap());
+    assert!(node.read_stale(|page| page.text == "half").unwrap());
     assert_eq!(page.set("whole").wait(), Ok(()));
 }
 
@@ -697,7 +701,7 @@ fn a_node_refuses_a_call_that_is_too_large() {
     let call = SessionCall { session: 1, number: 1, answered: 1, method: "set", arguments };
     send_frame(&mut stream, 3, &postcard::to_stdvec(&Command::Call(call)).unwrap());
     read_until(&mut stream, "4 MB are allowed");
-    assert!(node.read(|page| page.text == "small").unwrap());
+    assert!(node.read_stale(|page| page.text == "small").unwrap());
 }
 
 #[test]
@@ -874,7 +878,7 @@ fn entries_that_wait_for_the_apply_thread_do_not_count_as_applied() {
         ControlFlow::Break(())
     });
     is_held.recv().unwrap();
-    let status = || client.client().status().wait().unwrap().nodes[&1].clone();
+    let status = || client.client().status().wait().unwrap().nodes[&NodeID(1)].clone();
     let before = status();
     let call = client.draw("b");
     let held =
@@ -977,13 +981,13 @@ fn snapshots(directory: &Path) -> BTreeSet<String> {
 fn a_new_node_gets_the_state_when_the_log_does_not_begin_at_the_start() {
     let directory = tempfile::tempdir().unwrap();
     let addresses = [free_address(), free_address()];
-    let open = |id: NodeID| {
+    let open = |id: u64| {
         let node = Node::<Page>::open(directory.path().join(id.to_string()));
-        node.member(id, [(id, addresses[id - 1].clone())])
+        node.member(id, [(id, addresses[id as usize - 1].clone())])
     };
     let first = open(1).bootstrap().start().unwrap();
     let page = first.client();
-    let snapshots = |id: NodeID| snapshots(&directory.path().join(id.to_string()));
+    let snapshots = |id: u64| snapshots(&directory.path().join(id.to_string()));
     // When the first snapshot is deleted, the log begins after the second one.
     let mut seen = BTreeSet::new();
     let mut text = String::new();
@@ -997,14 +1001,14 @@ fn a_new_node_gets_the_state_when_the_log_does_not_begin_at_the_start() {
     assert!(!snapshots(2).is_empty());
     wait_for("the new node has the text", || {
         let expected = text.clone();
-        second.read(move |page| page.text == expected).unwrap().then_some(())
+        second.read_stale(move |page| page.text == expected).unwrap().then_some(())
     });
     // A restart begins with the snapshot.
     second.halt().unwrap();
     let second = open(2).start().unwrap();
     page.set("short").wait().unwrap();
     wait_for("the new node has the next text", || {
-        second.read(|page| page.text == "short").unwrap().then_some(())
+        second.read_stale(|page| page.text == "short").unwrap().then_some(())
     });
 }
 
@@ -1044,7 +1048,7 @@ fn a_client_that_reads_no_answers_gets_no_more_of_them() {
     // The client gives the connection up, because nothing arrives.
     let _ = passing_on.join().unwrap();
     // By then, the state has looked at all queries that have reached the node.
-    node.read(|_| ()).unwrap();
+    node.read_stale(|_| ()).unwrap();
     let lent = LENT.load(Ordering::Relaxed);
     assert!(
         (2..50).contains(&lent),
@@ -1117,7 +1121,7 @@ fn commands_with_large_results_wait_at_a_follower_too() {
 }
 
 /// Asks this node for 100 parcels at once. Node 1 leads.
-fn take_parcels_without_reading(asked: NodeID) {
+fn take_parcels_without_reading(asked: u64) {
     let cluster = Cluster::prepare(2, None);
     let nodes = [1, 2].map(|id| {
         let node = Node::<Depot>::open(cluster.directory(id))
@@ -1127,8 +1131,8 @@ fn take_parcels_without_reading(asked: NodeID) {
     });
     let depot = nodes[0].client().with_timeout(Duration::from_secs(60));
     depot.knock().wait().unwrap();
-    depot.client().make_leader(1).wait().unwrap();
-    wait_for("node 2 follows", || nodes[1].status().leader.filter(|id| *id == 1));
+    depot.client().transfer_leadership(1).wait().unwrap();
+    wait_for("node 2 follows", || nodes[1].status().leader.filter(|id| *id == NodeID(1)));
 
     let mut stream = TcpStream::connect(&cluster.addresses[&asked]).unwrap();
     send_frame(&mut stream, 1, CLIENT_HELLO);
@@ -1349,7 +1353,7 @@ fn a_client_that_reaches_only_a_follower_gets_the_status_of_all_and_a_complete_b
         cluster.nodes.insert(id, cluster.builder(id).listen("127.0.0.1:0").start().unwrap());
     }
     let tickets = TicketsClient::connect([cluster.nodes[&2].address()]);
-    tickets.client().make_leader(1).wait().unwrap();
+    tickets.client().transfer_leadership(1).wait().unwrap();
     assert_eq!(tickets.draw("a").wait(), Ok(1));
     let status = || tickets.client().status().wait().unwrap();
     let ready = wait_for("all are ready", || Some(status()).filter(|status| status.is_ready()));
@@ -1406,9 +1410,9 @@ fn a_slow_node_gets_its_snapshot_although_newer_ones_are_due() {
     let directory = tempfile::tempdir().unwrap();
     let addresses = [free_address(), free_address()];
     let network = MemoryNetwork::default();
-    let open = |id: NodeID| {
+    let open = |id: u64| {
         let node = Node::<Page>::open(directory.path().join(id.to_string()));
-        let node = node.member(id, [(id, addresses[id - 1].clone())]);
+        let node = node.member(id, [(id, addresses[id as usize - 1].clone())]);
         // The leader announces a snapshot again after 100 heartbeats.
         let election = (Duration::from_millis(100), Duration::from_millis(200));
         node.timeouts(Duration::from_millis(10), election)
@@ -1425,7 +1429,7 @@ fn a_slow_node_gets_its_snapshot_although_newer_ones_are_due() {
     let page = first.client();
     // It has three parts.
     let text = "x".repeat(3_000_000);
-    let of_node = |id: NodeID| snapshots(&directory.path().join(id.to_string()));
+    let of_node = |id: u64| snapshots(&directory.path().join(id.to_string()));
     let write_snapshot = || {
         let before = of_node(1);
         wait_for("a newer snapshot", || {
@@ -1452,7 +1456,7 @@ fn a_slow_node_gets_its_snapshot_although_newer_ones_are_due() {
     added.wait().unwrap();
     wait_for("the text on the new node", || {
         let expected = text.clone();
-        second.read(move |page| page.text == expected).unwrap().then_some(())
+        second.read_stale(move |page| page.text == expected).unwrap().then_some(())
     });
     // The node has arrived, so the leader keeps nothing for it any more.
     let is_deleted = (0..6).any(|_| {
@@ -1465,7 +1469,7 @@ fn a_slow_node_gets_its_snapshot_although_newer_ones_are_due() {
 #[test]
 fn a_node_can_be_added_while_the_log_grows_fast() {
     let cluster = Cluster::prepare(2, None);
-    let open = |id: NodeID| {
+    let open = |id: u64| {
         let node = Node::<Depot>::open(cluster.directory(id));
         node.member(id, [(id, cluster.addresses[&id].clone())])
     };

@@ -3,6 +3,7 @@
 
 use crate::support::{Cluster, keep_warnings, wait_for, warning_with};
 use little_raft_node::Connect;
+use little_raft_node::testing::NodeBuilderExt;
 use metrics_exporter_prometheus::PrometheusBuilder;
 use rustix::fs::Mode;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit, umask};

@@ -4,7 +4,9 @@ use crate::support::{
     Cluster, Tickets, TicketsClient, error_of, keep_warnings, restore, wait_for, warning_with,
 };
 use little_raft_check::MemoryNetwork;
-use little_raft_node::{Bootstrap, CallError, Connect, ErrorKind, MemberState, Node, NodeID};
+use little_raft_node::status::MemberState;
+use little_raft_node::testing::NodeExt;
+use little_raft_node::{Bootstrap, CallError, Connect, ErrorKind, Node, NodeID};
 use std::collections::BTreeMap;
 use std::fs;
 use std::ops::ControlFlow;
@@ -28,7 +30,7 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-fn wipe(cluster: &mut Cluster, id: NodeID) {
+fn wipe(cluster: &mut Cluster, id: u64) {
     cluster.halt(id);
     fs::remove_dir_all(cluster.directory(id)).unwrap();
 }
@@ -39,7 +41,7 @@ fn wait_for_notice(node: &Node<Tickets>, text: &str) {
 
 fn wait_for_ticket(node: &Node<Tickets>, ticket: u64) {
     wait_for("the node has the ticket", || {
-        node.read(|tickets| tickets.latest).ok().filter(|latest| *latest == ticket)
+        node.read_stale(|tickets| tickets.latest).ok().filter(|latest| *latest == ticket)
     });
 }
 
@@ -71,7 +73,7 @@ fn cluster_in_use(network: Option<MemoryNetwork>) -> Cluster {
 }
 
 /// Adds an empty node that knows only its own address.
-fn grow(cluster: &mut Cluster, id: NodeID) {
+fn grow(cluster: &mut Cluster, id: u64) {
     let address = free_address();
     let node = Node::open(cluster.directory(id)).member(id, [(id, &address)]);
     cluster.nodes.insert(id, node.start().unwrap());
@@ -102,7 +104,7 @@ fn founding_needs_all_nodes() {
 #[test]
 fn a_client_bootstraps_the_nodes_that_it_names_whatever_their_lists_say() {
     let cluster = Cluster::prepare(3, None);
-    let start = |(id, address): (&NodeID, &String)| {
+    let start = |(id, address): (&u64, &String)| {
         Node::<Tickets>::open(cluster.directory(*id)).member(*id, [(*id, address)]).start().unwrap()
     };
     let nodes: Vec<_> = cluster.addresses.iter().map(start).collect();
@@ -110,7 +112,7 @@ fn a_client_bootstraps_the_nodes_that_it_names_whatever_their_lists_say() {
     let tickets = cluster.client();
     let bootstrap = Bootstrap::new().nodes(cluster.addresses.clone());
     tickets.client().bootstrap(bootstrap.clone()).wait().unwrap();
-    assert_eq!(nodes[0].status().voters(), [1, 2, 3]);
+    assert_eq!(nodes[0].status().voters(), [1, 2, 3].map(NodeID));
     assert_eq!(tickets.draw("a").wait(), Ok(1));
     let again = tickets.client().bootstrap(bootstrap).wait();
     assert!(matches!(again, Err(CallError::NotDone(_))), "{again:?}");
@@ -139,7 +141,7 @@ fn a_wiped_node_waits_and_is_replaced_under_the_same_id_and_address() {
     let tickets = cluster.client();
     // In the end no founder is left.
     for id in 1..=3 {
-        let lost = cluster.nodes[&id].status().members[&id].replica;
+        let lost = cluster.nodes[&id].status().members[&NodeID(id)].replica;
         wipe(&mut cluster, id);
         cluster.start(id);
         let address = &cluster.addresses[&id];
@@ -149,7 +151,7 @@ fn a_wiped_node_waits_and_is_replaced_under_the_same_id_and_address() {
         tickets.client().add_node(id, address).wait().unwrap();
         wait_for_ticket(&cluster.nodes[&id], id as u64 + 1);
         wait_until_connected(&cluster);
-        assert_ne!(cluster.nodes[&id].status().members[&id].replica, lost);
+        assert_ne!(cluster.nodes[&id].status().members[&NodeID(id)].replica, lost);
     }
     for id in 1..=3 {
         cluster.halt(id);
@@ -192,7 +194,7 @@ fn two_wiped_nodes_of_three_found_no_new_cluster() {
 #[test]
 fn wiped_founders_found_no_cluster_beside_the_members_that_have_joined() {
     let cluster = Cluster::prepare(5, None);
-    let start = |id: usize| {
+    let start = |id: u64| {
         let list = cluster.addresses.clone().into_iter().filter(|(it, _)| *it <= 2 || *it == id);
         let builder = Node::<Tickets>::open(cluster.directory(id)).member(id, list);
         builder.cluster("tickets").auto_join().start().unwrap()
@@ -207,11 +209,11 @@ fn wiped_founders_found_no_cluster_beside_the_members_that_have_joined() {
     wait_for("all vote", || nodes.iter().all(sees_five_voters).then_some(()));
     assert_eq!(nodes[4].client().draw("a").wait(), Ok(1));
     for id in [1, 2] {
-        nodes[id - 1].halt().unwrap();
+        nodes[id as usize - 1].halt().unwrap();
         fs::remove_dir_all(cluster.directory(id)).unwrap();
     }
     for founder in [1, 2].map(start) {
-        assert_eq!(wait_for("it serves", || founder.read(|tickets| tickets.latest).ok()), 1);
+        assert_eq!(wait_for("it serves", || founder.read_stale(|tickets| tickets.latest).ok()), 1);
     }
 }
 
@@ -309,16 +311,17 @@ fn a_node_that_has_lost_what_it_had_acknowledged_stops() {
     }
     let tickets = cluster.client().with_timeout(Duration::from_secs(60));
     tickets.draw("a").wait().unwrap();
-    tickets.client().make_leader(1).wait().unwrap();
+    tickets.client().transfer_leadership(1).wait().unwrap();
     wait_for_ticket(&cluster.nodes[&2], 1);
     let (dir, older) = (cluster.directory(2), cluster.directory(4));
     cluster.halt(2);
     copy(&dir, &older);
     cluster.start(2);
     tickets.draw("b").wait().unwrap();
-    let committed = tickets.client().status().wait().unwrap().nodes[&1].committed;
+    let committed = tickets.client().status().wait().unwrap().nodes[&NodeID(1)].committed;
     wait_for("node 2 has acknowledged it", || {
-        (cluster.nodes[&1].status().members[&2].durable_index >= Some(committed)).then_some(())
+        (cluster.nodes[&1].status().members[&NodeID(2)].durable_index >= Some(committed))
+            .then_some(())
     });
     cluster.halt(2);
     roll_back_within_incarnation(&older, &dir);
@@ -349,7 +352,7 @@ fn lose_committed_entries(is_restarted: bool) {
     let mut cluster = cluster_in_use(Some(network.clone()));
     let tickets = cluster.client();
     // So no other node leads in the latest term that node 1 knows.
-    tickets.client().make_leader(1).wait().unwrap();
+    tickets.client().transfer_leadership(1).wait().unwrap();
     let older = cluster.directory(4);
     cluster.halt(2);
     copy(&cluster.directory(2), &older);
@@ -428,7 +431,7 @@ fn a_restart_without_a_leader_never_shows_an_older_state() {
             sender.send(tickets.latest).unwrap();
             ControlFlow::Break(())
         });
-        match cluster.nodes[&id].read(|tickets| tickets.latest) {
+        match cluster.nodes[&id].read_stale(|tickets| tickets.latest) {
             Ok(latest) => assert_eq!(latest, 20),
             Err(error) => assert_eq!(error.kind(), ErrorKind::NotCurrent),
         }
@@ -448,7 +451,7 @@ fn a_restart_without_a_leader_replays_what_was_committed() {
             node.halt().unwrap();
         }
         cluster.start(1);
-        if let Ok(latest) = cluster.nodes[&1].read(|tickets| tickets.latest) {
+        if let Ok(latest) = cluster.nodes[&1].read_stale(|tickets| tickets.latest) {
             assert_eq!(latest, 1);
             assert!(cluster.nodes[&1].status().committed >= committed);
             return Some(());

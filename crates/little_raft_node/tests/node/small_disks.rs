@@ -1,8 +1,10 @@
 //! Nodes on real file systems that have exactly the size which `limits.md` asks for.
 
 use crate::support::{Cluster, wait_for};
+use little_raft_node::offline::inspect;
+use little_raft_node::testing::NodeExt;
 use little_raft_node::{
-    Client, Consistency, Durable, Export, Node, Records, StoreResult, inspect, replicated,
+    Client, Consistency, Durable, Export, Node, Records, StoreResult, replicated,
 };
 use std::env;
 use std::fs::{self, File};
@@ -110,7 +112,7 @@ fn on_disks_of_their_own() {
         assert_eq!(wait_for("the node catches up", size), STATE);
     };
     write();
-    client.make_leader(1).wait().unwrap();
+    client.transfer_leadership(1).wait().unwrap();
     has_state(&nodes[2]);
 
     // A follower with a full store misses so much that it has to import another one.

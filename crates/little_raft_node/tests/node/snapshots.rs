@@ -2,6 +2,7 @@
 
 use crate::support::{Cluster, keep_warnings, restore, wait_for, warning_with};
 use little_raft_logic::simulation::SnapshotFile;
+use little_raft_node::testing::NodeExt;
 use little_raft_node::{CallError, Connect, Node, Service, replicated};
 use serde::{Deserialize, Serialize};
 use std::fs;
@@ -113,6 +114,6 @@ fn a_corrupt_snapshot_is_written_again_for_a_follower() {
     }
     cluster.start(3);
     wait_for("node 3 has all tickets", || {
-        cluster.nodes[&3].read(|tickets| tickets.latest).ok().filter(|latest| *latest == 5)
+        cluster.nodes[&3].read_stale(|tickets| tickets.latest).ok().filter(|latest| *latest == 5)
     });
 }

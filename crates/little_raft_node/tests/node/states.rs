@@ -2,7 +2,7 @@
 
 use little_raft_logic::simulation::arguments;
 use little_raft_node::macros::{read_back, try_argument};
-use little_raft_node::{State, decode};
+use little_raft_node::service::{State, decode};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

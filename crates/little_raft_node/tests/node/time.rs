@@ -1,7 +1,8 @@
 //! The time of the cluster, while clocks are wrong. And methods that it calls by itself.
 
 use crate::support::{keep_warnings, wait_for, warning_with};
-use little_raft_node::{Connect, Node, NodeID, now, replicated};
+use little_raft_node::testing::{NodeBuilderExt, NodeExt};
+use little_raft_node::{Connect, Node, now, replicated};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -61,10 +62,10 @@ impl Diary {
 }
 
 struct Cluster {
-    clocks: BTreeMap<NodeID, fn() -> SystemTime>,
-    addresses: BTreeMap<NodeID, String>,
+    clocks: BTreeMap<u64, fn() -> SystemTime>,
+    addresses: BTreeMap<u64, String>,
     directory: TempDir,
-    nodes: BTreeMap<NodeID, Node<Diary>>,
+    nodes: BTreeMap<u64, Node<Diary>>,
 }
 
 impl Cluster {
@@ -81,7 +82,7 @@ impl Cluster {
         cluster
     }
 
-    fn start(&mut self, id: NodeID) {
+    fn start(&mut self, id: u64) {
         let node = Node::open(self.directory.path().join(id.to_string()))
             .member(id, self.addresses.clone())
             .bootstrap()
@@ -121,7 +122,7 @@ fn one_wrong_clock_changes_nothing() {
         let mut cluster = Cluster::new([SystemTime::now, SystemTime::now, wrong]);
         let diary = cluster.client();
         for leader in [3, 1, 3] {
-            diary.client().make_leader(leader).wait().unwrap();
+            diary.client().transfer_leadership(leader).wait().unwrap();
             assert_is_now(diary.write().wait().unwrap());
             assert_is_now(diary.read().wait().unwrap());
         }
@@ -142,15 +143,15 @@ fn the_time_does_not_go_back_when_the_leader_changes() {
     let clock = || SystemTime::now() + DAYS_AHEAD.load(Ordering::SeqCst) * DAY;
     let cluster = Cluster::new([clock, clock, clock]);
     let diary = cluster.client();
-    diary.client().make_leader(1).wait().unwrap();
+    diary.client().transfer_leadership(1).wait().unwrap();
     for round in 1..10 {
         // All clocks are ahead while something is read. Only the node that leads answers, and
         // nothing is written.
         DAYS_AHEAD.store(round, Ordering::SeqCst);
         let before = diary.read().wait().unwrap();
         DAYS_AHEAD.store(0, Ordering::SeqCst);
-        let leader = round as usize % 3 + 1;
-        diary.client().make_leader(leader).wait().unwrap();
+        let leader = u64::from(round) % 3 + 1;
+        diary.client().transfer_leadership(leader).wait().unwrap();
         let after = diary.read().wait().unwrap();
         assert!(after >= before, "node {leader} says {after:?} after {before:?}");
     }
@@ -225,7 +226,7 @@ fn the_cluster_calls_a_method_when_its_time_has_come() {
             // Another node leads.
             2 => {
                 let leader = diary.client().status().wait().unwrap().leader().unwrap();
-                diary.client().make_leader(leader % 3 + 1).wait().unwrap();
+                diary.client().transfer_leadership(u64::from(leader) % 3 + 1).wait().unwrap();
             }
             // The time comes while no node runs.
             3 => {

@@ -1,7 +1,8 @@
 //! What a state and a call may hold: everything that serde can write and read again.
 
 use crate::support::{keep_warnings, wait_for, warning_with};
-use little_raft_node::{CallError, Connect, Node, replicated};
+use little_raft_node::testing::NodeExt;
+use little_raft_node::{CallError, Connect, Node, NodeID, replicated};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -284,7 +285,7 @@ fn a_node_that_cannot_load_the_state_gets_no_vote() {
     assert_eq!(client.add_node(2, new_address).wait(), Err(CallError::Unknown));
     // It is catching up, or has stopped at what it cannot read.
     assert!(warning_with("may still complete, so look at the status: node 2").is_some());
-    assert_eq!(node.status().voters(), [1]);
+    assert_eq!(node.status().voters(), [1].map(NodeID));
     drop(new);
 }
 

@@ -154,8 +154,8 @@ fn node() {
 /// Three nodes, each in a process of its own.
 struct Servers {
     directory: TempDir,
-    addresses: BTreeMap<NodeID, String>,
-    processes: BTreeMap<NodeID, Child>,
+    addresses: BTreeMap<u64, String>,
+    processes: BTreeMap<u64, Child>,
     client: Client,
 }
 
@@ -171,7 +171,7 @@ impl Servers {
         servers
     }
 
-    fn start(&mut self, id: NodeID, version: &str) {
+    fn start(&mut self, id: u64, version: &str) {
         let nodes = self.addresses.iter().map(|(id, address)| format!("{id}={address}"));
         let nodes = nodes.collect::<Vec<_>>().join(",");
         let data = self.directory.path().join(id.to_string());
@@ -195,7 +195,7 @@ impl Servers {
     }
 
     /// Stops a node as an operator does, and starts another version of the program.
-    fn upgrade(&mut self, id: NodeID, version: &str) {
+    fn upgrade(&mut self, id: u64, version: &str) {
         let process = self.processes.get_mut(&id).unwrap();
         kill_process(Pid::from_child(process), Signal::TERM).unwrap();
         process.wait().unwrap();
@@ -216,11 +216,11 @@ impl Servers {
     }
 
     /// Waits until the status names this node, which runs an older program than the others.
-    fn wait_for_old_program(&self, old: NodeID) {
+    fn wait_for_old_program(&self, old: u64) {
         let deadline = Instant::now() + Duration::from_secs(60);
         loop {
             // Only a leader with the new program knows what the old one lacks.
-            let _ = self.client.make_leader(1).wait();
+            let _ = self.client.transfer_leadership(1).wait();
             let status = self.client.status().wait().unwrap();
             if status.to_string().contains(&format!("node {old} runs an older version")) {
                 return;
@@ -289,7 +289,7 @@ fn a_new_variant_in_a_new_method_is_refused_until_all_nodes_are_new() {
         servers.upgrade(id, "wool");
         for leader in [3, 1] {
             servers.wait_until_complete();
-            servers.client.make_leader(leader).wait().unwrap();
+            servers.client.transfer_leadership(leader).wait().unwrap();
             for (fabric, grams) in new_arguments.clone() {
                 // The calls around it are done, in their order.
                 let before = laundry.wash(Cotton, Some(1));
@@ -304,7 +304,7 @@ fn a_new_variant_in_a_new_method_is_refused_until_all_nodes_are_new() {
         }
     }
     // An old leader does not propose what it cannot read.
-    servers.client.make_leader(3).wait().unwrap();
+    servers.client.transfer_leadership(3).wait().unwrap();
     for (fabric, grams) in new_arguments.clone() {
         let new = laundry.wash(fabric, grams);
         let Err(CallError::NotDone(reason)) = new.wait() else { panic!("{new:?}") };
@@ -312,7 +312,7 @@ fn a_new_variant_in_a_new_method_is_refused_until_all_nodes_are_new() {
     }
 
     // An old node that does not answer holds nothing up, and still keeps the new method away.
-    servers.client.make_leader(1).wait().unwrap();
+    servers.client.transfer_leadership(1).wait().unwrap();
     let frozen = Pid::from_child(&servers.processes[&3]);
     kill_process(frozen, Signal::STOP).unwrap();
     // A signal takes a moment.
@@ -350,7 +350,7 @@ fn an_old_node_stops_at_a_variant_that_came_too_early_and_goes_on_with_the_new_p
         servers.upgrade(id, "wool");
         servers.wait_until_complete();
     }
-    servers.client.make_leader(1).wait().unwrap();
+    servers.client.transfer_leadership(1).wait().unwrap();
     assert_eq!(result(&laundry.wash(Wool, Some(1))), Ok(2));
     assert!(!servers.processes.get_mut(&3).unwrap().wait().unwrap().success());
     let errors = fs::read_to_string(servers.errors()).unwrap();
@@ -358,7 +358,7 @@ fn an_old_node_stops_at_a_variant_that_came_too_early_and_goes_on_with_the_new_p
 
     servers.start(3, "wool");
     servers.wait_until_complete();
-    servers.client.make_leader(3).wait().unwrap();
+    servers.client.transfer_leadership(3).wait().unwrap();
     assert_eq!(result(&laundry.wash(Wool, Some(1))), Ok(3));
 }
 
@@ -444,13 +444,13 @@ fn a_node_whose_rule_was_changed_by_mistake_stops() {
     let sold = while_seats_are_sold(&seats, |count| {
         servers.wait_until_complete();
         wait_for_more(count);
-        let leader = servers.client.status().wait().unwrap().leader().unwrap();
+        let leader = servers.client.status().wait().unwrap().leader().unwrap().into();
         servers.upgrade(leader, "three seats by mistake");
         assert!(!servers.processes.get_mut(&leader).unwrap().wait().unwrap().success());
         let errors = fs::read_to_string(servers.errors()).unwrap();
         assert!(errors.contains("`hold` has returned a different result on this node"), "{errors}");
         let status = servers.client.status().wait().unwrap();
-        let told = status.best().unwrap().stopped.get(&leader).cloned().unwrap_or_default();
+        let told = status.best().unwrap().stopped.get(&NodeID(leader)).cloned().unwrap_or_default();
         assert!(told.contains("`hold` has returned a different result"), "{status}");
 
         // With the right program it goes on.

@@ -1,7 +1,7 @@
 //! The processes of a cluster.
 
 use crate::network::Proxy;
-use little_raft_node::{Bootstrap, Client, NodeID};
+use little_raft_node::{Bootstrap, Client};
 use rustix::process::{Pid, Signal, kill_process};
 use std::collections::BTreeMap;
 use std::env;
@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 
 pub struct Nodes {
     directory: tempfile::TempDir,
-    pub nodes: BTreeMap<NodeID, NodeProcess>,
-    latest_id: NodeID,
+    pub nodes: BTreeMap<u64, NodeProcess>,
+    latest_id: u64,
 }
 
 pub struct NodeProcess {
@@ -26,7 +26,7 @@ impl Nodes {
     pub fn start() -> Nodes {
         let directory = tempfile::tempdir().unwrap();
         let mut nodes = Nodes { directory, nodes: BTreeMap::new(), latest_id: 3 };
-        let proxies: BTreeMap<NodeID, Proxy> = (1..=3).map(|id| (id, Proxy::new())).collect();
+        let proxies: BTreeMap<u64, Proxy> = (1..=3).map(|id| (id, Proxy::new())).collect();
         let addresses = proxies.iter().map(|(id, proxy)| (*id, proxy.address.clone())).collect();
         for (id, proxy) in proxies {
             let process = nodes.run(id, &proxy, &addresses);
@@ -36,24 +36,24 @@ impl Nodes {
         nodes
     }
 
-    pub fn addresses(&self) -> BTreeMap<NodeID, String> {
+    pub fn addresses(&self) -> BTreeMap<u64, String> {
         self.nodes.iter().map(|(id, node)| (*id, node.proxy.address.clone())).collect()
     }
 
-    pub fn ids(&self) -> Vec<NodeID> {
+    pub fn ids(&self) -> Vec<u64> {
         self.nodes.keys().copied().collect()
     }
 
-    fn data(&self, id: NodeID) -> PathBuf {
+    fn data(&self, id: u64) -> PathBuf {
         self.directory.path().join(id.to_string())
     }
 
     /// What a node has logged.
-    pub fn log(&self, id: NodeID) -> String {
+    pub fn log(&self, id: u64) -> String {
         fs::read_to_string(self.directory.path().join(format!("{id}.log"))).unwrap()
     }
 
-    fn run(&self, id: NodeID, proxy: &Proxy, addresses: &BTreeMap<NodeID, String>) -> Child {
+    fn run(&self, id: u64, proxy: &Proxy, addresses: &BTreeMap<u64, String>) -> Child {
         let mut nodes = Vec::new();
         for (id, address) in addresses {
             nodes.push(format!("{id}={address}"));
@@ -77,14 +77,14 @@ impl Nodes {
     }
 
     /// Starts a node again that has ended.
-    pub fn restart(&mut self, id: NodeID) {
+    pub fn restart(&mut self, id: u64) {
         let node = &self.nodes[&id];
         let process = self.run(id, &node.proxy, &self.addresses());
         self.nodes.get_mut(&id).unwrap().process = process;
     }
 
     /// `kill -9`, and a new start.
-    pub fn crash(&mut self, ids: &[NodeID]) {
+    pub fn crash(&mut self, ids: &[u64]) {
         for id in ids {
             let process = &mut self.nodes.get_mut(id).unwrap().process;
             process.kill().unwrap();
@@ -96,12 +96,12 @@ impl Nodes {
         }
     }
 
-    pub fn signal(&self, id: NodeID, signal: Signal) {
+    pub fn signal(&self, id: u64, signal: Signal) {
         kill_process(Pid::from_child(&self.nodes[&id].process), signal).unwrap();
     }
 
     /// Waits until a process has ended by itself.
-    pub fn wait_for_end(&mut self, id: NodeID) -> ExitStatus {
+    pub fn wait_for_end(&mut self, id: u64) -> ExitStatus {
         let deadline = Instant::now() + Duration::from_secs(60);
         let process = &mut self.nodes.get_mut(&id).unwrap().process;
         loop {
@@ -114,13 +114,13 @@ impl Nodes {
     }
 
     /// A node loses its disk. It comes back with the same arguments, and is added again.
-    pub fn wipe_and_add(&mut self, id: NodeID) {
+    pub fn wipe_and_add(&mut self, id: u64) {
         self.wipe(id);
         self.restart(id);
         self.client().add_node(id, &self.nodes[&id].proxy.address).wait().unwrap();
     }
 
-    fn wipe(&mut self, id: NodeID) {
+    fn wipe(&mut self, id: u64) {
         let process = &mut self.nodes.get_mut(&id).unwrap().process;
         process.kill().unwrap();
         process.wait().unwrap();
@@ -132,7 +132,7 @@ impl Nodes {
     }
 
     /// A node loses its disk. One with another ID and address takes its place.
-    pub fn wipe_and_replace(&mut self, id: NodeID) {
+    pub fn wipe_and_replace(&mut self, id: u64) {
         self.wipe(id);
         let client = self.client();
         client.remove_node(id).wait().unwrap();

@@ -1,7 +1,7 @@
 //! A program with the usual mistakes, and a shell in which it is `./queue`.
 
 use little_raft_cli::serve_with;
-use little_raft_node::{Connect, NodeID, OrStop, replicated};
+use little_raft_node::{Connect, OrStop, replicated};
 use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -118,15 +118,15 @@ impl Shell {
         self.try_run(line).unwrap_or_else(|output| panic!("`{line}` has failed:\n{output}"))
     }
 
-    pub fn log(&self, id: NodeID) -> String {
+    pub fn log(&self, id: u64) -> String {
         fs::read_to_string(self.path(&format!("log.{id}"))).unwrap_or_default()
     }
 
-    pub fn pid(&self, id: NodeID) -> Option<i32> {
+    pub fn pid(&self, id: u64) -> Option<i32> {
         fs::read_to_string(self.path(&format!("pid.{id}"))).ok()?.trim().parse().ok()
     }
 
-    pub fn is_running(&self, id: NodeID) -> bool {
+    pub fn is_running(&self, id: u64) -> bool {
         // Nobody may be there to reap it, so a zombie does not count.
         let threads = self.pid(id).and_then(|pid| fs::read_dir(format!("/proc/{pid}/task")).ok());
         let states = threads.into_iter().flatten().flatten();
@@ -135,11 +135,11 @@ impl Shell {
     }
 
     /// Waits until a node has ended with this in its log.
-    pub fn wait_for_end(&self, id: NodeID, text: &str) {
+    pub fn wait_for_end(&self, id: u64, text: &str) {
         wait_for(text, || self.log(id).contains(text) && !self.is_running(id));
     }
 
-    pub fn kill(&self, id: NodeID) {
+    pub fn kill(&self, id: u64) {
         if let Some(pid) = self.pid(id).and_then(Pid::from_raw).filter(|_| self.is_running(id)) {
             let _ = kill_process(pid, Signal::KILL);
         }

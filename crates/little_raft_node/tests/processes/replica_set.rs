@@ -1,7 +1,7 @@
 //! Replicas that all have the same environment and no arguments, as in a StatefulSet.
 
 use crate::program::{Shell, client, wait_for};
-use little_raft_node::{Connect, NodeID};
+use little_raft_node::Connect;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use test_support::free_address;
@@ -27,11 +27,13 @@ fn one_command_line_founds_grows_heals_and_shrinks_a_cluster_while_a_client_writ
     let start = |id| shell.run(&format!("HOSTNAME=queue-{id} RAFT_DATA=data/{id} ./queue &"));
     let queue = client((0..3).map(|id| pattern.replace("{}", &id.to_string())));
     let written = AtomicU64::new(0);
-    let wait_for_voters = |voters: &[NodeID]| {
+    let wait_for_voters = |voters: &[u64]| {
         let goal = written.load(Ordering::Relaxed) + 20;
         wait_for(&format!("the voters {voters:?}"), || {
             let status = queue.client().status().wait().unwrap();
-            let is_complete = status.best().is_some_and(|best| best.voters() == voters);
+            let is_complete = status.best().is_some_and(|best| {
+                best.voters().into_iter().map(u64::from).eq(voters.iter().copied())
+            });
             is_complete && status.is_ready() && written.load(Ordering::Relaxed) > goal
         });
     };

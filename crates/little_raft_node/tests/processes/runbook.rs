@@ -1,7 +1,7 @@
 //! Causes the failures of `docs/runbook.md`, and runs its commands.
 
 use crate::program::{QueueClient, Shell, client, wait_for};
-use little_raft_node::{CallError, Connect};
+use little_raft_node::{CallError, Connect, NodeID};
 use std::fs::{self, File};
 use std::time::Duration;
 use test_support::free_address;
@@ -198,7 +198,10 @@ fn a_removal_that_would_cost_the_quorum_is_refused_and_never_happens() {
     assert!(error.contains("node 3 cannot be reached"), "{error}");
     cluster.shell.run("./queue remove 3 --nodes $nodes");
     cluster.assert_has_jobs(JOBS + 1);
-    assert_eq!(cluster.queue.client().status().wait().unwrap().best().unwrap().voters(), [1, 2]);
+    assert_eq!(
+        cluster.queue.client().status().wait().unwrap().best().unwrap().voters(),
+        [1, 2].map(NodeID)
+    );
 }
 
 #[test]

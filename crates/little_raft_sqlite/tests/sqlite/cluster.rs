@@ -1,7 +1,8 @@
 //! Real nodes with two releases of a program, and the ordinary SQL that could stop them all.
 
 use little_raft_check::check_upgrade;
-use little_raft_node::{CallError, Client, Connect, Consistency, Node, NodeID, Service};
+use little_raft_node::testing::NodeExt;
+use little_raft_node::{CallError, Client, Connect, Consistency, Node, Service};
 use little_raft_sqlite::ErrorKind;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -80,16 +81,16 @@ pub mod v2 {
 
 pub struct Cluster {
     pub dir: TempDir,
-    pub addresses: BTreeMap<NodeID, String>,
+    pub addresses: BTreeMap<u64, String>,
 }
 
 impl Cluster {
-    pub fn new(count: usize) -> Cluster {
+    pub fn new(count: u64) -> Cluster {
         let addresses = (1..=count).map(|id| (id, free_address())).collect();
         Cluster { dir: TempDir::new().unwrap(), addresses }
     }
 
-    fn start<S: Service>(&self, id: NodeID) -> Node<S> {
+    fn start<S: Service>(&self, id: u64) -> Node<S> {
         let builder = Node::open(self.dir.path().join(id.to_string()));
         builder.member(id, self.addresses.clone()).bootstrap().start().unwrap()
     }
@@ -147,7 +148,7 @@ fn a_new_read_waits_for_the_migration_and_no_write_overtakes_it() {
     let old = cluster.start::<v1::Notes>(3);
     let notes: v2::NotesClient = cluster.client();
     notes.add("milk").wait().unwrap().unwrap();
-    notes.client().make_leader(1).wait().unwrap();
+    notes.client().transfer_leadership(1).wait().unwrap();
     assert!(matches!(notes.stars().wait(), Err(CallError::NotDone(_))));
 
     old.halt().unwrap();

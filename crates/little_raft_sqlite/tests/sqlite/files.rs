@@ -2,7 +2,8 @@
 
 use crate::cluster::{Cluster, v1, v2};
 use crate::replicas::{Replica, Sql, statements};
-use little_raft_node::{Bootstrap, Durable, Node, Records, Service, pack, unpack};
+use little_raft_node::offline::{pack, unpack};
+use little_raft_node::{Bootstrap, Durable, Node, Records, Service};
 use little_raft_sqlite::rusqlite::Connection;
 use little_raft_sqlite::{ErrorKind, macros};
 use std::fs;

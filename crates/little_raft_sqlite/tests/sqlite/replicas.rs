@@ -1,6 +1,7 @@
 //! Two replicas without a cluster, whose lives are as different as those of two nodes can be.
 
-use little_raft_node::{Durable, Records, at, replicated};
+use little_raft_node::testing::at;
+use little_raft_node::{Durable, Records, replicated};
 use little_raft_sqlite::rusqlite::types::Value;
 use little_raft_sqlite::{Database, ErrorKind, Result, Row, macros, rusqlite};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

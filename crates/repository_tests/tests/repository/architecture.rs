@@ -10,7 +10,10 @@ use std::fs;
 /// The layers of each package, from the top. A module may import from its own layer and from those
 /// below.
 const PACKAGES: [(&str, &[&[&str]]); 2] = [
-    ("crates/little_raft_node", &[&["lib"], &["runtime"], &["client"], &["net", "storage"]]),
+    (
+        "crates/little_raft_node",
+        &[&["lib", "testing"], &["runtime"], &["client"], &["net", "storage"]],
+    ),
     (
         "crates/little_raft_logic",
         &[

@@ -28,7 +28,14 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) fn node_config(id: usize) -> NodeConfig {
     let raft = free_address();
     let http = free_address();
-    NodeConfig { name: format!("node{id}"), id, raft, http, metrics: None, joining: false }
+    NodeConfig {
+        name: format!("node{id}"),
+        id: id as u64,
+        raft,
+        http,
+        metrics: None,
+        joining: false,
+    }
 }
 
 /// A cluster whose nodes serve clients.

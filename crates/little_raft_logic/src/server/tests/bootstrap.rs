@@ -1,6 +1,7 @@
 //! Creating a cluster, from nothing and from a backup.
 
-use super::rig::{BEGIN, Rig, SECOND, address};
+use super::rig::{BEGIN, Rig, SECOND, address, node_id};
+use crate::config::NodeID;
 use crate::fsm::snapshot::describe;
 use crate::proto::frame::{Code, Kind};
 use crate::proto::message::{AdminRequest, BootstrapRequest, Chunk};
@@ -15,7 +16,7 @@ fn request(cluster: u64) -> AdminRequest {
 }
 
 fn only(host: usize, request: BootstrapRequest) -> BootstrapRequest {
-    BootstrapRequest { nodes: Some([(host, address(host))].into()), ..request }
+    BootstrapRequest { nodes: Some([(node_id(host), address(host))].into()), ..request }
 }
 
 /// A backup whose sum is 7.
@@ -47,7 +48,7 @@ fn any_node_can_be_the_founder_and_answers_when_all_have_the_data() {
     }
     rig.host(3).release();
     assert_eq!(rig.admin(2, &request(1)).code, Code::Done);
-    assert_eq!(rig.status(2).voters(), [1, 2, 3]);
+    assert_eq!(rig.status(2).voters(), [1, 2, 3].map(NodeID));
     assert_eq!(rig.write(3, 1), 1);
 }
 
@@ -56,7 +57,7 @@ fn a_member_that_has_lost_its_disk_cannot_be_bootstrapped_before_its_peers_have_
     let mut rig = Rig::cluster(3);
     rig.crash(3);
     rig.advance(10 * SECOND);
-    rig.host(3).config.seeds = [(3, address(3))].into();
+    rig.host(3).config.seeds = [(NodeID(3), address(3))].into();
     rig.wipe(3);
     assert_eq!(rig.admin(3, &request(2)).code, Code::Refused);
     assert!(is_empty(&rig, 3));
@@ -115,7 +116,7 @@ fn a_wrong_list_is_refused() {
     ];
     for list in lists {
         let request = BootstrapRequest {
-            nodes: Some(list.into_iter().collect()),
+            nodes: Some(list.into_iter().map(|(id, address)| (node_id(id), address)).collect()),
             ..BootstrapRequest::new(1)
         };
         assert_eq!(rig.bootstrap(1, &request).code, Code::Refused, "{request:?}");

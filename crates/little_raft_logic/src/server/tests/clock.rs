@@ -1,6 +1,7 @@
 //! Cluster time, while clocks are wrong. `ClusterTime` has tests of its own for the arithmetic.
 
 use super::rig::{BEGIN, Rig, SECOND};
+use crate::config::NodeID;
 use crate::fsm::tasks::Task;
 use crate::proto::frame::{Code, Kind};
 use crate::proto::message::AdminRequest;
@@ -119,7 +120,7 @@ fn a_reset_lasts_although_a_node_that_missed_it_comes_back() {
     rig.advance(2 * SECOND);
     rig.release_frames();
     assert_eq!(stamp(&mut rig, 1), 0);
-    assert_eq!(rig.admin(1, &AdminRequest::Transfer { to: 3 }).code, Code::Done);
+    assert_eq!(rig.admin(1, &AdminRequest::Transfer { to: NodeID(3) }).code, Code::Done);
     rig.advance(SECOND);
     assert_eq!(stamp(&mut rig, 3), 0);
 }
@@ -132,7 +133,7 @@ fn a_reset_that_is_never_committed_leaves_the_time_as_it_was() {
     let leader = elect(&mut rig, &[2, 3]);
     rig.heal();
     rig.advance(3 * SECOND);
-    assert_eq!(rig.admin(leader, &AdminRequest::Transfer { to: 1 }).code, Code::Done);
+    assert_eq!(rig.admin(leader, &AdminRequest::Transfer { to: NodeID(1) }).code, Code::Done);
     rig.advance(SECOND);
     assert!(stamp(&mut rig, 1) > DAY - 10);
     assert!(rig.status(1).time_ahead.is_some());
@@ -159,8 +160,8 @@ fn the_barrier_of_an_earlier_term_does_not_bring_the_old_time_back() {
     let mut rig = cluster_that_was_ahead();
     // The applier of node 2 stalls while that leads, and wakes up after node 1 has reset the time.
     rig.host(2).hold(|action| matches!(action, Action::Apply(_)));
-    assert_eq!(rig.admin(1, &AdminRequest::Transfer { to: 2 }).code, Code::Done);
-    assert_eq!(rig.admin(2, &AdminRequest::Transfer { to: 1 }).code, Code::Done);
+    assert_eq!(rig.admin(1, &AdminRequest::Transfer { to: NodeID(2) }).code, Code::Done);
+    assert_eq!(rig.admin(2, &AdminRequest::Transfer { to: NodeID(1) }).code, Code::Done);
     assert_eq!(rig.admin(1, &AdminRequest::ResetTime).code, Code::Done);
     rig.host(2).release();
     rig.advance(SECOND);

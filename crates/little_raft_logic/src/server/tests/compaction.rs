@@ -3,6 +3,7 @@
 use super::log::has_entries;
 use super::rig::{Rig, SECOND};
 use super::snapshots::{is_digest, small_log};
+use crate::config::NodeID;
 use crate::proto::frame::{Code, Kind};
 use crate::proto::log::{FOUNDING, SnapshotFile};
 use crate::proto::message::AdminRequest;
@@ -181,7 +182,7 @@ fn writes_wait_while_the_log_is_full_and_a_snapshot_is_being_written() {
 #[test]
 fn a_follower_with_a_full_log_falls_behind_and_holds_nobody_up() {
     let mut rig = Rig::cluster_with(3, |config| {
-        if config.node == 3 {
+        if config.node == NodeID(3) {
             small_log(config);
         }
     });
@@ -190,7 +191,7 @@ fn a_follower_with_a_full_log_falls_behind_and_holds_nobody_up() {
     assert!(entries(&rig, 3) < MAX_ENTRIES);
 
     // A new leader's entries are held back as well, and it sends none of them twice.
-    assert_eq!(rig.admin(1, &AdminRequest::Transfer { to: 2 }).code, Code::Done);
+    assert_eq!(rig.admin(1, &AdminRequest::Transfer { to: NodeID(2) }).code, Code::Done);
     rig.write_for(2);
     assert!(entries(&rig, 3) < MAX_ENTRIES);
     rig.advance(3 * SECOND);
@@ -203,8 +204,8 @@ fn a_follower_with_a_full_log_falls_behind_and_holds_nobody_up() {
 fn a_follower_stops_at_the_limit_of_its_log_however_fast_the_entries_arrive() {
     let mut rig = Rig::cluster_with(3, |config| match config.node {
         // The leader's window then holds about 150 entries.
-        1 => config.memory_budget = 64_000,
-        3 => small_log(config),
+        NodeID(1) => config.memory_budget = 64_000,
+        NodeID(3) => small_log(config),
         _ => {}
     });
     rig.hold_frames(|_, to, frame| to == 3 && frame.kind == Kind::Raft);

@@ -15,11 +15,11 @@ const KB: usize = 1 << 10;
 const MB: usize = 1 << 20;
 const SECOND: Duration = Duration::from_secs(1);
 
-const ANN: ConnectionID = 2;
-const BOB: ConnectionID = 4;
-const CARL: ConnectionID = 6;
-const LEADER: ConnectionID = 1;
-const FOLLOWER: ConnectionID = 3;
+const ANN: ConnectionID = ConnectionID(2);
+const BOB: ConnectionID = ConnectionID(4);
+const CARL: ConnectionID = ConnectionID(6);
+const LEADER: ConnectionID = ConnectionID(1);
+const FOLLOWER: ConnectionID = ConnectionID(3);
 
 /// Three clients and two peers. The shares for uploads, commands and replies have 1 MB each, and
 /// the one for replication 2 MB.
@@ -28,7 +28,7 @@ fn connections() -> (Outbox, Budget) {
     let mut io = Outbox::new(budget.clone());
     for id in [ANN, BOB, CARL, LEADER, FOLLOWER] {
         io.open(id, String::new(), Allowed::BOTH);
-        io.set_party(id, if id % 2 == 0 { Party::Client } else { Party::Peer });
+        io.set_party(id, if id.is_dialed() { Party::Peer } else { Party::Client });
     }
     (io, budget)
 }

@@ -2,6 +2,7 @@
 
 use super::rig::{Rig, SECOND};
 use super::snapshots::{UNLUCKY, is_digest, small_log};
+use crate::config::NodeID;
 use crate::error::{Error, ErrorKind};
 use crate::proto::frame::Code;
 use crate::proto::message::AdminRequest;
@@ -32,7 +33,7 @@ fn a_follower_with_another_result_stops_and_does_so_again_when_it_replays() {
 fn a_leader_with_another_result_logs_that_of_the_quorum_and_stops() {
     let mut rig = Rig::cluster(3);
     rig.make_faulty(3);
-    assert_eq!(rig.admin(1, &AdminRequest::Transfer { to: 3 }).code, Code::Done);
+    assert_eq!(rig.admin(1, &AdminRequest::Transfer { to: NodeID(3) }).code, Code::Done);
     rig.advance(SECOND);
     assert_eq!(rig.write(3, UNLUCKY), UNLUCKY + 1);
     assert_stops_as_diverged(&mut rig, 3);
@@ -49,7 +50,7 @@ fn without_a_quorum_for_either_result_nobody_stops_or_compacts() {
     assert!(rig.status(1).snapshot_error.is_some());
     assert_eq!([rig.snapshot_index(1), rig.snapshot_index(2)], [0, 0]);
 
-    assert_eq!(rig.admin(1, &AdminRequest::Remove { node: 2 }).code, Code::Done);
+    assert_eq!(rig.admin(1, &AdminRequest::Remove { node: NodeID(2) }).code, Code::Done);
     rig.until(|rig| rig.status(1).snapshot_error.is_none() && rig.snapshot_index(1) > 0);
 }
 
@@ -108,7 +109,7 @@ fn at_the_bound_writes_wait_but_membership_changes_do_not() {
     assert!((100..128).contains(&done), "{done} writes");
     rig.advance(SECOND);
     assert!(rig.status(1).snapshot_error.is_some());
-    assert_eq!(rig.admin(1, &AdminRequest::Remove { node: 3 }).code, Code::Done);
+    assert_eq!(rig.admin(1, &AdminRequest::Remove { node: NodeID(3) }).code, Code::Done);
 
     rig.release_frames();
     rig.until(|rig| rig.status(1).snapshot_error.is_none());

@@ -1,7 +1,8 @@
 //! Copies of data directories, moves, restores, and old machines that boot again.
 
 use super::members::add;
-use super::rig::{Rig, SECOND, address};
+use super::rig::{Rig, SECOND, address, node_id};
+use crate::config::NodeID;
 use crate::error::ErrorKind;
 use crate::proto::frame::{Code, Kind};
 use crate::proto::log::RaftMessage;
@@ -142,7 +143,7 @@ fn a_clone_does_not_take_the_place_of_an_original_that_is_down() {
     rig.crash(3);
     move_nodes(&mut rig, &[3]);
     rig.advance(10 * SECOND);
-    assert_eq!(rig.status(1).members[&3].address, address(3));
+    assert_eq!(rig.status(1).members[&NodeID(3)].address, address(3));
     assert_eq!(rig.admin(1, &add(3, 13)).code, Code::Done, "unless an operator says so");
     rig.start(3);
     rig.advance(2 * SECOND);
@@ -164,8 +165,9 @@ fn after_a_move_old_machines_may_boot_in_any_order() {
         // The new addresses are in the log, so not even the old list leads back.
         for host in 11..=13 {
             rig.crash(host);
-            rig.host(host).config.seeds = (1..=3).map(|node| (node, address(node))).collect();
-            rig.host(host).config.seeds.insert(host - 10, address(host));
+            rig.host(host).config.seeds =
+                (1..=3).map(|node| (node_id(node), address(node))).collect();
+            rig.host(host).config.seeds.insert(node_id(host - 10), address(host));
         }
         for host in 11..=13 {
             rig.start(host);
@@ -197,7 +199,7 @@ fn the_moved_quorum_goes_on_when_the_third_node_sides_with_an_old_copy() {
         until_ready(&mut rig, &[11, 12]);
         assert_eq!(rig.write(12, 1), 3);
         for host in [11, 12] {
-            assert_eq!(rig.status(host).members[&3].state, MemberState::Forked);
+            assert_eq!(rig.status(host).members[&NodeID(3)].state, MemberState::Forked);
         }
     }
 }
@@ -214,7 +216,7 @@ fn forked_cluster() -> Rig {
     rig.crash(12);
     (1..=3).for_each(|host| rig.start(host));
     until_ready(&mut rig, &[1, 2, 3]);
-    assert_eq!(rig.admin(3, &AdminRequest::Transfer { to: 3 }).code, Code::Done);
+    assert_eq!(rig.admin(3, &AdminRequest::Transfer { to: NodeID(3) }).code, Code::Done);
     for _ in 0..5 {
         rig.write(3, 100);
     }
@@ -229,14 +231,14 @@ fn the_status_of_a_forked_cluster_is_that_of_the_moved_nodes_whoever_answers_fir
     let mut rig = forked_cluster();
     // The old side gets the higher term.
     for to in [1, 2, 3, 1, 2, 3] {
-        assert_eq!(rig.admin(3, &AdminRequest::Transfer { to }).code, Code::Done);
+        assert_eq!(rig.admin(3, &AdminRequest::Transfer { to: node_id(to) }).code, Code::Done);
     }
     for hosts in [[11, 12, 3, 1, 2], [1, 2, 3, 11, 12]] {
         let mut cluster = ClusterStatus::default();
         for host in hosts {
             cluster.insert(rig.status(host).clone());
         }
-        assert_eq!(cluster.best().unwrap().members[&1].address, address(11));
+        assert_eq!(cluster.best().unwrap().members[&NodeID(1)].address, address(11));
         assert!(cluster.leader().is_some() && !cluster.is_ready());
     }
 }
@@ -269,7 +271,7 @@ fn a_fork_is_noticed_while_the_node_that_moved_is_down() {
     until_ready(&mut rig, &[2, 3]);
     rig.start(11);
     rig.advance(10 * SECOND);
-    assert_eq!(rig.status(11).members[&3].state, MemberState::Forked);
+    assert_eq!(rig.status(11).members[&NodeID(3)].state, MemberState::Forked);
     assert_eq!(rig.status(11).leader, None);
 }
 
@@ -291,7 +293,7 @@ fn a_new_member_does_not_mistake_the_old_copy_for_a_node_that_is_down() {
     rig.start(13);
     rig.advance(5 * SECOND);
     assert!(rig.is_ready(13));
-    assert_eq!(rig.status(2).members[&3].state, MemberState::Follower);
+    assert_eq!(rig.status(2).members[&NodeID(3)].state, MemberState::Follower);
 }
 
 #[test]
@@ -339,7 +341,7 @@ fn a_move_that_was_abandoned_does_not_stop_the_nodes_that_stayed() {
     rig.write(1, 1);
     // The copy dials the old addresses, and node 2 dials it back because node 1 is down.
     rig.crash(1);
-    rig.host(11).config.seeds.extend([(2, address(2)), (3, address(3))]);
+    rig.host(11).config.seeds.extend([(NodeID(2), address(2)), (NodeID(3), address(3))]);
     rig.start(11);
     rig.advance(10 * SECOND);
     assert_eq!(rig.read(2), 2);
@@ -361,7 +363,7 @@ fn rehearse_move(rig: &mut Rig) {
 fn a_cluster_that_has_a_leader_ignores_copies_that_have_moved() {
     for leader in [1, 3] {
         let mut rig = Rig::cluster(3);
-        assert_eq!(rig.admin(1, &AdminRequest::Transfer { to: leader }).code, Code::Done);
+        assert_eq!(rig.admin(1, &AdminRequest::Transfer { to: node_id(leader) }).code, Code::Done);
         rehearse_move(&mut rig);
         rig.heal();
         rig.advance(10 * SECOND);
@@ -424,7 +426,7 @@ fn the_old_side_of_a_fork_cannot_win_over_a_moved_node_whose_partner_is_down() {
     until_ready(&mut rig, &[1, 3]);
     for to in [1, 3, 1, 3, 1, 3] {
         rig.write(3, 100);
-        rig.admin(3, &AdminRequest::Transfer { to });
+        rig.admin(3, &AdminRequest::Transfer { to: node_id(to) });
     }
     rig.crash(1);
     rig.start(12);
@@ -445,14 +447,14 @@ fn a_single_node_that_has_moved_survives_its_old_copy() {
     rig.start(1);
     rig.restart(11);
     until_ready(&mut rig, &[11]);
-    assert_eq!(rig.status(11).members[&1].address, address(11));
+    assert_eq!(rig.status(11).members[&NodeID(1)].address, address(11));
     assert_eq!(rig.read(11), 1);
 }
 
 #[test]
 fn an_address_that_only_its_own_node_believes_in_is_not_recorded() {
     let mut rig = Rig::cluster(3);
-    rig.host(3).config.seeds.insert(3, address(9));
+    rig.host(3).config.seeds.insert(NodeID(3), address(9));
     rig.restart(3);
     rig.cut(3, 3);
     rig.advance(5 * SECOND);
@@ -462,7 +464,7 @@ fn an_address_that_only_its_own_node_believes_in_is_not_recorded() {
 /// Restores a backup as a cluster of machine 1 alone, and adds 1 to its sum.
 fn restore_on_first(rig: &mut Rig, backup: &[u8]) -> u64 {
     rig.wipe(1);
-    let nodes = Some([(1, address(1))].into());
+    let nodes = Some([(NodeID(1), address(1))].into());
     let restore = BootstrapRequest { nodes, ..rig.upload(1, backup) };
     assert_eq!(rig.bootstrap(1, &restore).code, Code::Done);
     rig.write(1, 1)

@@ -2,6 +2,7 @@
 
 use super::rig::{Rig, SECOND};
 use crate::codec::values::pack_untyped;
+use crate::config::NodeID;
 use crate::error::{Error, ErrorKind};
 use crate::proto::frame::{Code, Kind};
 use crate::proto::handshake::PeerInfo;
@@ -37,7 +38,7 @@ fn a_leader_that_is_handing_over_tells_its_clients_to_ask_again() {
     let mut rig = Rig::cluster(3);
     let session = rig.open_session(1);
     rig.hold_frames(|from, _, frame| from == 2 && frame.kind == Kind::Raft);
-    assert_eq!(rig.admin_once(1, &AdminRequest::Transfer { to: 2 }).code, Code::InProgress);
+    assert_eq!(rig.admin_once(1, &AdminRequest::Transfer { to: NodeID(2) }).code, Code::InProgress);
     let write = rig.begin_write(1, session, 1);
     assert_eq!(rig.reply(write).map(|reply| reply.code), Some(Code::Retry));
 }
@@ -71,7 +72,7 @@ fn a_new_method_is_enabled_when_the_last_member_has_it() {
         rig.host(host).program.capabilities.insert("subtract".into());
         rig.restart(host);
         rig.until(|rig| rig.is_ready(host));
-        assert_eq!(rig.admin(host, &AdminRequest::Transfer { to: 1 }).code, Code::Done);
+        assert_eq!(rig.admin(host, &AdminRequest::Transfer { to: NodeID(1) }).code, Code::Done);
     }
     rig.until(|rig| is_enabled(rig));
 }
@@ -138,7 +139,7 @@ fn a_node_that_fails_while_it_starts_still_tells_the_others_why() {
     rig.event(3, Event::Failed(Error::new(ErrorKind::MachineFailed, "a consequence")));
     rig.until(|rig| !rig.runs(3));
     rig.advance(SECOND / 10);
-    assert_eq!(rig.status(1).stopped[&3], "the cause");
+    assert_eq!(rig.status(1).stopped[&NodeID(3)], "the cause");
     rig.start(3);
     rig.until(|rig| rig.status(1).stopped.is_empty());
 }

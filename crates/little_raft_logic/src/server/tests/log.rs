@@ -1,6 +1,7 @@
 //! The way of entries to the followers and to the disk, and back from there after a restart.
 
 use super::rig::{Rig, SECOND};
+use crate::config::NodeID;
 use crate::error::{Error, ErrorKind};
 use crate::proto::frame::{Code, Frame, Kind, write_value};
 use crate::proto::log::RaftMessage;
@@ -62,7 +63,7 @@ fn a_leader_whose_disk_hangs_is_replaced() {
     rig.host(1).hold(is_wal_write);
     rig.begin_write(1, session, 1);
     rig.advance(SECOND);
-    assert_eq!(rig.status(2).leader, Some(1));
+    assert_eq!(rig.status(2).leader, Some(NodeID(1)));
     rig.until(|rig| rig.leads(2) || rig.leads(3));
 }
 
@@ -112,7 +113,7 @@ fn what_is_in_flight_to_a_follower_is_limited_in_bytes_and_not_in_entries() {
         let in_flight = last_index(&rig, 3) - before;
         // Heartbeats go on while the window is full.
         rig.advance(2 * SECOND);
-        assert_eq!(rig.status(3).leader, Some(1));
+        assert_eq!(rig.status(3).leader, Some(NodeID(1)));
         rig.release_frames();
         assert_eq!(last_index(&rig, 3), last_index(&rig, 1));
         in_flight

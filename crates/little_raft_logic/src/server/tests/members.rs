@@ -1,6 +1,7 @@
 //! Adding, replacing and removing members, and what "ready" means meanwhile.
 
-use super::rig::{Rig, SECOND, address};
+use super::rig::{Rig, SECOND, address, node_id};
+use crate::config::NodeID;
 use crate::proto::frame::{Code, Kind};
 use crate::proto::log::RaftMessage;
 use crate::proto::message::AdminRequest;
@@ -9,11 +10,11 @@ use crate::server::io::{Action, Event};
 use little_raft::Body;
 
 pub(super) fn add(node: usize, host: usize) -> AdminRequest {
-    AdminRequest::Add { node, address: address(host), votes: true }
+    AdminRequest::Add { node: node_id(node), address: address(host), votes: true }
 }
 
 fn add_learner(node: usize) -> AdminRequest {
-    AdminRequest::Add { node, address: address(node), votes: false }
+    AdminRequest::Add { node: node_id(node), address: address(node), votes: false }
 }
 
 fn start_new(rig: &mut Rig, node: usize) {
@@ -27,7 +28,7 @@ fn hold_log(rig: &mut Rig, host: usize) {
 
 /// What `wait` says.
 fn all_are_ready(rig: &Rig, hosts: &[usize]) -> bool {
-    let nodes = hosts.iter().map(|host| (*host, rig.status(*host).clone())).collect();
+    let nodes = hosts.iter().map(|host| (node_id(*host), rig.status(*host).clone())).collect();
     ClusterStatus { nodes, ..ClusterStatus::default() }.is_ready()
 }
 
@@ -39,18 +40,18 @@ fn interrupted_replacement() -> Rig {
     hold_log(&mut rig, 3);
     rig.until(|rig| rig.admin_once(1, &add(3, 3)).code == Code::InProgress);
     rig.advance(5 * SECOND);
-    assert_eq!(rig.status(1).voters(), [1, 2]);
+    assert_eq!(rig.status(1).voters(), [1, 2].map(NodeID));
     rig
 }
 
 #[test]
 fn the_next_leader_finishes_an_interrupted_add() {
     let mut rig = interrupted_replacement();
-    assert!(rig.status(2).members[&3].awaits_vote);
-    assert_eq!(rig.admin(1, &AdminRequest::Transfer { to: 2 }).code, Code::Done);
+    assert!(rig.status(2).members[&NodeID(3)].awaits_vote);
+    assert_eq!(rig.admin(1, &AdminRequest::Transfer { to: NodeID(2) }).code, Code::Done);
     rig.host(3).release();
     rig.until(|rig| all_are_ready(rig, &[1, 2, 3]));
-    assert_eq!(rig.status(2).voters(), [1, 2, 3]);
+    assert_eq!(rig.status(2).voters(), [1, 2, 3].map(NodeID));
 }
 
 #[test]
@@ -75,7 +76,10 @@ fn a_replacement_is_ready_only_when_another_node_may_go_down() {
     rig.until(|rig| !rig.held.is_empty());
     rig.advance(SECOND / 10);
     assert!(rig.status(3).is_current && rig.status(3).leader.is_some());
-    assert!(rig.status(1).members[&3].awaits_vote, "only the leader knows of the joint commit");
+    assert!(
+        rig.status(1).members[&NodeID(3)].awaits_vote,
+        "only the leader knows of the joint commit"
+    );
     assert!(!rig.is_ready(3) && !all_are_ready(&rig, &[1, 2, 3]));
 
     rig.release_frames();
@@ -95,12 +99,12 @@ fn an_add_that_is_in_the_log_is_never_reported_as_not_done() {
 
 #[test]
 fn remove_and_add_learner_cancel_a_promotion() {
-    for cancel in [AdminRequest::Remove { node: 3 }, add_learner(3)] {
+    for cancel in [AdminRequest::Remove { node: NodeID(3) }, add_learner(3)] {
         let mut rig = interrupted_replacement();
         assert_eq!(rig.admin_once(1, &cancel).code, Code::InProgress);
         rig.host(3).release();
         rig.advance(10 * SECOND);
-        assert_eq!(rig.status(1).voters(), [1, 2]);
+        assert_eq!(rig.status(1).voters(), [1, 2].map(NodeID));
         assert_eq!(rig.is_ready(3), cancel == add_learner(3));
     }
 }
@@ -118,12 +122,12 @@ fn a_learner_that_trails_by_a_second_gets_no_vote_however_few_entries_that_is() 
             assert_eq!(rig.admin_once(1, &add(2, 2)).code, Code::InProgress);
         }
         rig.advance(SECOND / 10);
-        assert_eq!(rig.status(1).voters(), [1]);
-        assert!(matches!(rig.status(1).members[&2].state, MemberState::CatchingUp { .. }));
+        assert_eq!(rig.status(1).voters(), [1].map(NodeID));
+        assert!(matches!(rig.status(1).members[&NodeID(2)].state, MemberState::CatchingUp { .. }));
         rig.host(2).release();
         rig.settle();
     }
-    rig.until(|rig| rig.status(1).voters() == [1, 2]);
+    rig.until(|rig| rig.status(1).voters() == [1, 2].map(NodeID));
 }
 
 #[test]
@@ -133,9 +137,9 @@ fn a_learner_whose_state_is_not_loaded_gets_no_vote() {
     rig.host(2).hold(|action| matches!(action, Action::Apply(_)));
     rig.until(|rig| rig.admin_once(1, &add(2, 2)).code == Code::InProgress);
     rig.advance(5 * SECOND);
-    assert_eq!(rig.status(1).voters(), [1]);
+    assert_eq!(rig.status(1).voters(), [1].map(NodeID));
     rig.host(2).release();
-    rig.until(|rig| rig.status(1).voters() == [1, 2]);
+    rig.until(|rig| rig.status(1).voters() == [1, 2].map(NodeID));
 }
 
 #[test]
@@ -165,29 +169,29 @@ fn a_volume_that_comes_back_takes_its_place_again() {
     let original = rig.server(3).raft().id;
     let volume = rig.wipe(3);
     rig.until(|rig| {
-        all_are_ready(rig, &[1, 2, 3]) && rig.status(1).members[&3].replica != original
+        all_are_ready(rig, &[1, 2, 3]) && rig.status(1).members[&NodeID(3)].replica != original
     });
     rig.crash(3);
     rig.host(3).disk = volume;
     rig.start(3);
     rig.until(|rig| {
-        all_are_ready(rig, &[1, 2, 3]) && rig.status(1).members[&3].replica == original
+        all_are_ready(rig, &[1, 2, 3]) && rig.status(1).members[&NodeID(3)].replica == original
     });
-    assert_eq!(rig.status(1).voters(), [1, 2, 3]);
+    assert_eq!(rig.status(1).voters(), [1, 2, 3].map(NodeID));
     assert_eq!(rig.read(3), 7);
 }
 
 #[test]
 fn auto_join_respects_what_an_operator_has_decided() {
     let mut rig = Rig::cluster_with(4, |config| config.auto_joins = true);
-    assert_eq!(rig.admin(1, &AdminRequest::Remove { node: 4 }).code, Code::Done);
+    assert_eq!(rig.admin(1, &AdminRequest::Remove { node: NodeID(4) }).code, Code::Done);
     assert_eq!(rig.admin(1, &add_learner(3)).code, Code::Done);
     rig.restart(4);
     rig.wipe(3);
     rig.advance(20 * SECOND);
-    assert_eq!(rig.status(1).voters(), [1, 2]);
+    assert_eq!(rig.status(1).voters(), [1, 2].map(NodeID));
     assert!(rig.is_ready(3), "the replacement of a learner is a learner");
-    assert!(!rig.status(1).members.contains_key(&4));
+    assert!(!rig.status(1).members.contains_key(&NodeID(4)));
     assert!(rig.status(4).health().unwrap_err().contains("was removed"));
     assert_eq!(rig.admin(1, &add(4, 4)).code, Code::Done);
 }
@@ -211,7 +215,7 @@ fn auto_join_replaces_no_member_at_another_address_and_joins_no_other_cluster() 
     rig.start(4);
     rig.start(5);
     rig.advance(10 * SECOND);
-    assert_eq!(rig.status(1).members[&3].address, address(3));
+    assert_eq!(rig.status(1).members[&NodeID(3)].address, address(3));
     assert_eq!(rig.status(1).members.len(), 3);
 }
 
@@ -222,7 +226,7 @@ fn add_refuses_to_take_the_id_of_a_member_that_runs() {
     rig.start(4);
     assert_eq!(rig.admin(1, &add(3, 4)).code, Code::Refused);
     assert_eq!(rig.admin(1, &add(5, 4)).code, Code::Refused, "another node answers there");
-    let long = AdminRequest::Add { node: 5, address: "x".repeat(300), votes: true };
+    let long = AdminRequest::Add { node: NodeID(5), address: "x".repeat(300), votes: true };
     assert_eq!(rig.admin(1, &long).code, Code::Refused);
 }
 
@@ -233,7 +237,7 @@ fn add_refuses_a_directory_that_has_the_replica_id_of_a_member() {
     rig.crash(3);
     let replica = rig.server(2).raft().id;
     rig.host(3).disk.stored.metadata.as_mut().unwrap().identity.replica = replica;
-    rig.host(3).config.seeds.remove(&1);
+    rig.host(3).config.seeds.remove(&NodeID(1));
     rig.start(3);
     assert_eq!(rig.admin(1, &add(3, 3)).code, Code::Refused);
 }
@@ -261,27 +265,27 @@ fn a_standalone_node_does_not_grow() {
 fn a_removal_that_would_cost_the_quorum_changes_nothing() {
     let mut rig = Rig::cluster(3);
     rig.crash(3);
-    assert_eq!(rig.admin(1, &AdminRequest::Remove { node: 2 }).code, Code::Unavailable);
-    assert_eq!(rig.admin(1, &AdminRequest::Remove { node: 3 }).code, Code::Done);
-    assert_eq!(rig.admin(1, &AdminRequest::Remove { node: 2 }).code, Code::Done);
-    assert_eq!(rig.admin(1, &AdminRequest::Remove { node: 1 }).code, Code::Refused);
+    assert_eq!(rig.admin(1, &AdminRequest::Remove { node: NodeID(2) }).code, Code::Unavailable);
+    assert_eq!(rig.admin(1, &AdminRequest::Remove { node: NodeID(3) }).code, Code::Done);
+    assert_eq!(rig.admin(1, &AdminRequest::Remove { node: NodeID(2) }).code, Code::Done);
+    assert_eq!(rig.admin(1, &AdminRequest::Remove { node: NodeID(1) }).code, Code::Refused);
     assert_eq!(rig.write(1, 1), 1);
 }
 
 #[test]
 fn a_leader_hands_over_before_it_is_removed() {
     let mut rig = Rig::cluster(3);
-    assert_eq!(rig.admin_once(1, &AdminRequest::Remove { node: 1 }).code, Code::Blocked);
+    assert_eq!(rig.admin_once(1, &AdminRequest::Remove { node: NodeID(1) }).code, Code::Blocked);
     rig.until(|rig| !rig.leads(1));
-    assert_eq!(rig.status(2).voters(), [1, 2, 3]);
-    assert_eq!(rig.admin(2, &AdminRequest::Remove { node: 1 }).code, Code::Done);
+    assert_eq!(rig.status(2).voters(), [1, 2, 3].map(NodeID));
+    assert_eq!(rig.admin(2, &AdminRequest::Remove { node: NodeID(1) }).code, Code::Done);
 }
 
 #[test]
 fn a_change_is_not_reported_as_done_before_it_is_committed() {
     let mut rig = Rig::cluster(3);
     hold_log(&mut rig, 2);
-    let remove = AdminRequest::Remove { node: 3 };
+    let remove = AdminRequest::Remove { node: NodeID(3) };
     assert_eq!(rig.admin_once(1, &remove).code, Code::InProgress);
     assert_eq!(rig.admin_once(1, &remove).code, Code::Blocked);
     rig.host(2).release();
@@ -292,13 +296,13 @@ fn a_change_is_not_reported_as_done_before_it_is_committed() {
 fn a_transfer_needs_a_voter_that_is_up_and_has_the_log() {
     let mut rig = Rig::cluster(5);
     assert_eq!(rig.admin(1, &add_learner(5)).code, Code::Done);
-    assert_eq!(rig.admin(1, &AdminRequest::Transfer { to: 5 }).code, Code::Refused);
+    assert_eq!(rig.admin(1, &AdminRequest::Transfer { to: NodeID(5) }).code, Code::Refused);
     rig.crash(4);
-    assert_eq!(rig.admin(1, &AdminRequest::Transfer { to: 4 }).code, Code::Unavailable);
+    assert_eq!(rig.admin(1, &AdminRequest::Transfer { to: NodeID(4) }).code, Code::Unavailable);
     rig.start(4);
     rig.hold_frames(|from, _, frame| from == 4 && frame.kind == Kind::Raft);
     rig.advance(SECOND);
-    assert_eq!(rig.admin_once(1, &AdminRequest::Transfer { to: 4 }).code, Code::Blocked);
+    assert_eq!(rig.admin_once(1, &AdminRequest::Transfer { to: NodeID(4) }).code, Code::Blocked);
     assert_eq!(rig.write(1, 1), 1);
 }
 
@@ -316,9 +320,9 @@ fn a_node_that_slept_through_a_replacement_follows_the_new_member() {
     rig.crash(3);
     start_new(&mut rig, 4);
     assert_eq!(rig.admin(1, &add(4, 4)).code, Code::Done);
-    assert_eq!(rig.admin(1, &AdminRequest::Transfer { to: 4 }).code, Code::Done);
+    assert_eq!(rig.admin(1, &AdminRequest::Transfer { to: NodeID(4) }).code, Code::Done);
     rig.start(3);
-    rig.until(|rig| rig.is_ready(3) && rig.status(3).leader == Some(4));
+    rig.until(|rig| rig.is_ready(3) && rig.status(3).leader == Some(NodeID(4)));
 }
 
 #[test]

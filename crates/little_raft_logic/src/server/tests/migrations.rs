@@ -2,6 +2,7 @@
 
 use super::rig::{Counter, Rig, SECOND};
 use crate::codec::values::pack_untyped;
+use crate::config::NodeID;
 use crate::error::ErrorKind;
 use crate::fsm::activity::Activity;
 use crate::fsm::context::{OrStop, now, version};
@@ -201,7 +202,7 @@ fn nearly_upgraded<S: Service>(sum: u64) -> Rig {
         rig.restart_with::<S>(host);
         rig.until(|rig| rig.is_ready(host));
     }
-    assert_eq!(rig.admin(1, &AdminRequest::Transfer { to: 1 }).code, Code::Done);
+    assert_eq!(rig.admin(1, &AdminRequest::Transfer { to: NodeID(1) }).code, Code::Done);
     rig.advance(2 * SECOND);
     rig
 }
@@ -394,7 +395,7 @@ fn only_the_operator_tries_a_failed_migration_again() {
     assert_eq!(rig.admin(1, &AdminRequest::Migrate { id: 1 }).code, Code::Unavailable);
     rig.restart_with::<Cents>(3);
     until_failed(&mut rig);
-    assert_eq!(rig.admin(1, &AdminRequest::Transfer { to: 2 }).code, Code::Done);
+    assert_eq!(rig.admin(1, &AdminRequest::Transfer { to: NodeID(2) }).code, Code::Done);
     rig.advance(5 * SECOND);
     assert_eq!(runs(), 1);
 
@@ -504,7 +505,7 @@ fn a_program_that_has_dropped_a_method_can_add_a_voter() {
     rig.restart_with::<Counter>(1);
     rig.add_host(2, 2, &[(2, 2)]);
     rig.start(2);
-    let add = AdminRequest::Add { node: 2, address: "host2".into(), votes: true };
+    let add = AdminRequest::Add { node: NodeID(2), address: "host2".into(), votes: true };
     assert_eq!(rig.admin(1, &add).code, Code::Done);
 }
 

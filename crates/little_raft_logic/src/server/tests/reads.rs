@@ -1,6 +1,7 @@
 //! Linearizable and stale reads (thesis §6.4).
 
 use super::rig::{Counter, Rig, SECOND};
+use crate::config::NodeID;
 use crate::error::ErrorKind;
 use crate::fsm::tasks::InProcessRead;
 use crate::proto::frame::{Code, Kind};
@@ -44,7 +45,7 @@ fn a_deposed_leader_confirms_no_read_of_a_follower() {
     rig.until(|rig| (3..=5).any(|host| rig.leads(host)));
     rig.advance(SECOND / 10);
     rig.write(3, 1);
-    assert_eq!(rig.status(2).leader, Some(1));
+    assert_eq!(rig.status(2).leader, Some(NodeID(1)));
     let read = rig.begin_read(2, Consistency::Local);
     assert_eq!(rig.wait(read).code, Code::Retry);
 }
@@ -86,8 +87,8 @@ fn a_late_reply_to_an_earlier_request_confirms_no_read() {
     let abandoned = rig.begin_read(3, Consistency::Local);
     let old_reply = rig.held.pop().unwrap();
     // The leadership goes away and comes back, while the connection stays.
-    assert_eq!(rig.admin(1, &AdminRequest::Transfer { to: 2 }).code, Code::Done);
-    assert_eq!(rig.admin(2, &AdminRequest::Transfer { to: 1 }).code, Code::Done);
+    assert_eq!(rig.admin(1, &AdminRequest::Transfer { to: NodeID(2) }).code, Code::Done);
+    assert_eq!(rig.admin(2, &AdminRequest::Transfer { to: NodeID(1) }).code, Code::Done);
     assert_eq!(rig.wait(abandoned).code, Code::Retry);
     rig.hold_frames(|_, to, frame| to == 3 && matches!(frame.kind, Kind::Raft | Kind::Reply));
     rig.write(1, 1);
@@ -116,7 +117,7 @@ fn a_new_leader_makes_a_follower_wait_for_its_first_entry() {
             matches!(message.body, little_raft::Body::AppendResponse { .. })
         }
     });
-    rig.until(|rig| rig.status(3).leader == Some(2));
+    rig.until(|rig| rig.status(3).leader == Some(NodeID(2)));
     let read = rig.begin_read(3, Consistency::Local);
     rig.release_frames();
     assert_eq!(rig.wait(read).sum(), 1);

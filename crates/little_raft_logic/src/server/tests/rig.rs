@@ -72,6 +72,11 @@ impl Service for Counter {
     }
 }
 
+/// Tests use the same number for a machine and for the node that usually runs on it.
+pub(super) fn node_id(number: usize) -> NodeID {
+    NodeID(number as u64)
+}
+
 pub(super) fn address(host: usize) -> String {
     format!("host{host}")
 }
@@ -227,11 +232,16 @@ impl Rig {
 
     /// Adds a machine for a node, without starting it. `list` has pairs of node and machine.
     pub(super) fn add_host(
-        &mut self, host: usize, node: NodeID, list: &[(NodeID, usize)],
+        &mut self, host: usize, node: usize, list: &[(usize, usize)],
     ) -> &mut Host {
-        let seeds = list.iter().map(|(node, host)| (*node, address(*host))).collect();
+        let seeds = list.iter().map(|(node, host)| (node_id(*node), address(*host))).collect();
         self.hosts.entry(host).or_insert(Host {
-            config: Config { cluster: "test".into(), node, seeds, ..Config::default() },
+            config: Config {
+                cluster: "test".into(),
+                node: node_id(node),
+                seeds,
+                ..Config::default()
+            },
             program: Program::of::<Counter>(),
             disk: Disk::default(),
             clock_offset: 0,
@@ -442,7 +452,7 @@ impl Rig {
         if is_cut || self.process(host).is_none() {
             return self.notify_closed(from, !is_cut);
         }
-        let to = End { host, connection: 2 * self.unique() };
+        let to = End { host, connection: ConnectionID(2 * self.unique()) };
         self.ends.extend([(from, to), (to, from)]);
         self.inputs.extend([(from, Vec::new()), (to, Vec::new())]);
         let remote = address(from.host);
@@ -660,7 +670,7 @@ impl Disk {
 impl Rig {
     /// Opens a connection that has not sent its handshake yet.
     pub(super) fn open(&mut self, host: usize) -> End {
-        let client = End { host: 0, connection: self.unique() };
+        let client = End { host: 0, connection: ConnectionID(self.unique()) };
         self.dial(client, host);
         client
     }

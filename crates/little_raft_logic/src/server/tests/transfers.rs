@@ -2,6 +2,7 @@
 
 use super::rig::{Rig, SECOND};
 use super::snapshots::{UNLUCKY, fetched_offset, is_digest, small_log};
+use crate::config::NodeID;
 use crate::proto::frame::{Code, Frame, Kind, write_value};
 use crate::proto::log::{Command, RaftMessage};
 use crate::proto::message::AdminRequest;
@@ -32,7 +33,7 @@ fn held_offsets(rig: &Rig) -> Vec<u64> {
 }
 
 fn catching_up(rig: &Rig) -> Option<(CatchUpStep, Progress)> {
-    match rig.status(1).members[&3].state {
+    match rig.status(1).members[&NodeID(3)].state {
         MemberState::CatchingUp { step, progress } => Some((step, progress)),
         _ => None,
     }
@@ -249,7 +250,7 @@ fn a_transfer_goes_on_when_its_leader_steps_down_and_is_elected_again() {
 #[test]
 fn the_files_of_a_transfer_are_deleted_when_another_node_leads() {
     let (mut rig, _) = download_behind_the_log();
-    assert_eq!(rig.admin(1, &AdminRequest::Transfer { to: 2 }).code, Code::Done);
+    assert_eq!(rig.admin(1, &AdminRequest::Transfer { to: NodeID(2) }).code, Code::Done);
     rig.advance(3 * SECOND);
     assert_eq!(rig.file_names(1), [rig.snapshot_name(1)]);
 }

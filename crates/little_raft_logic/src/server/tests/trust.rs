@@ -1,6 +1,7 @@
 //! What clients and strangers may send.
 
 use super::rig::{End, Rig, SECOND};
+use crate::config::NodeID;
 use crate::proto::frame::{Code, Kind};
 use crate::proto::handshake::{Handshake, PeerInfo};
 use crate::proto::log::{Command, IdempotencyKey, SessionCall};
@@ -41,7 +42,7 @@ fn a_stranger_that_claims_to_be_a_node_gets_no_service_and_little_memory() {
     let mut rig = Rig::cluster(2);
     let stranger = pose_as(&mut rig, 1, PeerInfo::default());
     for sent in [
-        rig.request(stranger, Kind::Admin, &AdminRequest::Remove { node: 2 }),
+        rig.request(stranger, Kind::Admin, &AdminRequest::Remove { node: NodeID(2) }),
         rig.request(stranger, Kind::ReadIndex, &()),
     ] {
         assert_eq!(rig.wait(sent).code, Code::NoLeader);

@@ -1,6 +1,7 @@
 //! Queries that are slow, or that stop their node.
 
 use super::rig::{Counter, Rig, SECOND};
+use crate::config::NodeID;
 use crate::error::ErrorKind;
 use crate::fsm::context::{OrStop, should_yield, yield_to_writes};
 use crate::fsm::service::{NoResult, Service};
@@ -89,7 +90,7 @@ fn cluster() -> Rig {
         rig.restart_with::<Reports>(host);
         rig.until(|rig| rig.is_ready(host));
     }
-    assert_eq!(rig.admin(1, &AdminRequest::Transfer { to: 1 }).code, Code::Done);
+    assert_eq!(rig.admin(1, &AdminRequest::Transfer { to: NodeID(1) }).code, Code::Done);
     rig.advance(2 * SECOND);
     rig
 }
@@ -209,7 +210,7 @@ fn a_forwarded_slow_query_outlives_a_transfer_of_the_leadership() {
     rig.write(1, 7);
     let sent = rig.begin_query(2, "slow", Consistency::Leader);
     let query = only_view_query(&mut rig);
-    assert_eq!(rig.admin(1, &AdminRequest::Transfer { to: 3 }).code, Code::Done);
+    assert_eq!(rig.admin(1, &AdminRequest::Transfer { to: NodeID(3) }).code, Code::Done);
     rig.finish(1, query);
     assert_eq!(rig.wait(sent).sum(), 7);
 }

@@ -3,9 +3,8 @@
 #![allow(dead_code)] // No test needs all of it.
 
 use little_raft_check::MemoryNetwork;
-use little_raft_node::{
-    Bootstrap, CallError, Error, Node, NodeBuilder, NodeID, Service, replicated,
-};
+use little_raft_node::testing::NodeExt;
+use little_raft_node::{Bootstrap, CallError, Error, Node, NodeBuilder, Service, replicated};
 use log::{LevelFilter, Log, Metadata, Record};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -51,13 +50,13 @@ impl Tickets {
 /// A cluster whose nodes can be stopped and started.
 pub struct Cluster {
     pub directory: tempfile::TempDir,
-    pub addresses: BTreeMap<NodeID, String>,
+    pub addresses: BTreeMap<u64, String>,
     pub network: Option<MemoryNetwork>,
-    pub nodes: BTreeMap<NodeID, Node<Tickets>>,
+    pub nodes: BTreeMap<u64, Node<Tickets>>,
 }
 
 impl Cluster {
-    pub fn new(count: usize, network: Option<MemoryNetwork>) -> Cluster {
+    pub fn new(count: u64, network: Option<MemoryNetwork>) -> Cluster {
         let mut cluster = Cluster::prepare(count, network);
         for id in 1..=count {
             cluster.start(id);
@@ -66,7 +65,7 @@ impl Cluster {
     }
 
     /// A cluster whose nodes have addresses, but do not run yet.
-    pub fn prepare(count: usize, network: Option<MemoryNetwork>) -> Cluster {
+    pub fn prepare(count: u64, network: Option<MemoryNetwork>) -> Cluster {
         let mut addresses = BTreeMap::new();
         for id in 1..=count {
             addresses.insert(id, free_address());
@@ -75,17 +74,17 @@ impl Cluster {
         Cluster { directory, addresses, network, nodes: BTreeMap::new() }
     }
 
-    pub fn directory(&self, id: NodeID) -> PathBuf {
+    pub fn directory(&self, id: u64) -> PathBuf {
         self.directory.path().join(id.to_string())
     }
 
     /// A node that bootstraps the cluster once all nodes run, if they are empty.
-    pub fn builder(&self, id: NodeID) -> NodeBuilder<Tickets> {
+    pub fn builder(&self, id: u64) -> NodeBuilder<Tickets> {
         self.waiting(id).bootstrap()
     }
 
     /// A node that waits if it is empty.
-    pub fn waiting(&self, id: NodeID) -> NodeBuilder<Tickets> {
+    pub fn waiting(&self, id: u64) -> NodeBuilder<Tickets> {
         let builder = Node::open(self.directory(id)).member(id, self.addresses.clone());
         match &self.network {
             Some(network) => builder.transport(network.transport(id)).listen(&self.addresses[&id]),
@@ -93,12 +92,12 @@ impl Cluster {
         }
     }
 
-    pub fn start(&mut self, id: NodeID) {
+    pub fn start(&mut self, id: u64) {
         let node = self.builder(id).start().unwrap();
         self.nodes.insert(id, node);
     }
 
-    pub fn halt(&mut self, id: NodeID) {
+    pub fn halt(&mut self, id: u64) {
         self.nodes.remove(&id).unwrap().halt().unwrap();
     }
 
@@ -106,12 +105,13 @@ impl Cluster {
         TicketsClient::connect(self.addresses.values().cloned())
     }
 
-    pub fn leader(&self) -> NodeID {
+    pub fn leader(&self) -> u64 {
         wait_for("a leader", || {
             self.nodes
                 .values()
                 .find_map(|node| node.status().leader.filter(|id| *id == node.status().id))
         })
+        .into()
     }
 }
 
@@ -139,7 +139,7 @@ pub fn error_of<S: Service>(started: Result<Node<S>, Error>) -> Error {
         Err(error) => return error,
     };
     wait_for("the node stops", || (!node.is_running()).then_some(()));
-    assert!(node.read(|_| ()).is_err(), "its state may be wrong");
+    assert!(node.read_stale(|_| ()).is_err(), "its state may be wrong");
     let dir = tempfile::tempdir().unwrap();
     assert!(node.backup(dir.path().join("backup")).is_err(), "its state may be wrong");
     node.stop().unwrap_err()
