@@ -4,9 +4,9 @@
 //! the values of the current keys are stored. Each change has a sequence number:
 //!
 //! ```text
-//!     start          first                flushed           end()
-//! ──────┼──────────────┼─────────────────────┼────────────────┤
-//!       │  compacted   │       readable      ╎                │
+//!     start          first                                  end()
+//! ──────┼──────────────┼──────────────────────────────────────┤
+//!       │  compacted   │               readable               │
 //!       └───────────── on disk ──────────────┴── in memory ───┘
 //! ```
 //!
@@ -15,8 +15,9 @@
 //! running watch that lags a little is not cancelled. After that they are garbage, and each flush
 //! collects a slice of it. We work in slices because all writes wait in the meantime.
 //!
-//! `first` and `end()` are the same on all nodes. `start` and `flushed` depend on when a node
-//! happened to flush, so the result of a command must never depend on them.
+//! `first` and `end()` are the same on all nodes. `start`, and which changes are in memory, depend on
+//! when a node happened to flush, so the result of a command must never depend on them. A large
+//! [deletion](super::deletion) may even stay in memory after later changes have been flushed.
 
 use crate::proto::kv::Summary;
 use crate::store::Key;
@@ -68,6 +69,7 @@ pub struct Change {
     /// The cluster time of that write, in milliseconds since 1970.
     pub time: u64,
     /// The key.
+    #[serde(with = "key_as_bytes")]
     pub key: Key,
     /// The key's entry after the change, or `None` if it was deleted.
     pub new: Option<Entry>,
@@ -141,6 +143,21 @@ fn work(key: &[u8], value_bytes: usize) -> u64 {
     CHANGE_WORK + (key.len() + value_bytes) as u64
 }
 
+/// By default, serde treats a key as a list of numbers, and handles it one byte at a time. The
+/// encoding is the same either way.
+mod key_as_bytes {
+    use crate::store::Key;
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    pub(super) fn serialize<S: Serializer>(key: &Key, to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_bytes(key)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Key, D::Error> {
+        <&[u8]>::deserialize(from).map(Key::from)
+    }
+}
+
 impl Change {
     /// The deletion of a key that had this entry. The caller has to set the offset.
     pub(super) fn deletion(revision: i64, time: u64, key: &[u8], old: &Entry) -> Change {
@@ -169,8 +186,9 @@ impl Change {
 }
 
 impl History {
-    /// Opens the history of the checkpoint with this summary, and replays all changes that are on the
-    /// disk onto `keys`, including compacted ones. The caller has to compact it next.
+    /// Opens the history as of the checkpoint with this summary, and replays all of its changes onto
+    /// `keys`, including compacted ones. The caller must call [`compact`](Self::compact) next, which
+    /// initializes the remaining fields.
     pub(super) fn open(
         disk: Reader, summary: &Summary, keys: &mut Keys,
     ) -> Result<History, DiskError> {
@@ -443,7 +461,8 @@ impl History {
         Ok(())
     }
 
-    /// Flushes everything, and commits it durably along with `summary` and whatever is in `writer`.
+    /// Flushes everything but large deletions, and commits it durably along with `summary` and
+    /// whatever is in `writer`.
     pub(super) fn checkpoint(
         &mut self, disk: &Disk, writer: Writer, mut summary: Summary,
     ) -> Result<(), DiskError> {
