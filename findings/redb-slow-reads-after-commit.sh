@@ -1,12 +1,13 @@
 #!/usr/bin/env bash
-# redb 5.0.1: a single small commit with `Durability::None` makes every later read that misses the
-# cache more expensive, however long ago it was, until the next durable commit. Each miss then tries
-# to evict from the write buffer, and locks all of its stripes to find that they are empty.
+# redb 5.0.1: after a commit, even a small and durable one, each read that misses the cache takes
+# three and a half times as many instructions as it does once the same file has been reopened. A
+# profile shows the miss trying to evict from the write buffer, and locking each of its stripes.
 #
-# A store that only makes its checkpoints durable is in that state nearly all the time. We count
-# instructions, so that the result does not depend on the machine. Output seen:
+# A read benchmark that opens an existing file therefore says little about a store that is in use.
+# We count instructions, so that the result does not depend on the machine's load. Output seen:
 #
-#   OUTPUT
+#   instructions per read after a commit: 25239
+#   after reopening the same file: 7036
 #
 # Needs Rust and valgrind. It exits with 1 if the library behaves differently.
 set -euo pipefail
@@ -23,7 +24,7 @@ edition = "2024"
 redb = "=5.0.1"
 END
 cat > "$dir/src/main.rs" <<'END'
-use redb::{Database, Durability, ReadableDatabase, ReadableTable, TableDefinition};
+use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
 
 const ROWS: TableDefinition<u64, &[u8]> = TableDefinition::new("rows");
 const COUNT: u64 = 10_000;
@@ -37,15 +38,18 @@ fn read_all(table: &impl ReadableTable<u64, &'static [u8]>) {
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let arguments: Vec<String> = std::env::args().collect();
-    let last = if arguments[1] == "none" { Durability::None } else { Durability::Immediate };
-    let database = Database::builder().set_cache_size(4 << 20).create(&arguments[2])?;
-    for (rows, durability) in [(0..COUNT, Durability::Immediate), (0..1, last)] {
-        let mut transaction = database.begin_write()?;
-        transaction.set_durability(durability)?;
+    let open = || Database::builder().set_cache_size(4 << 20).create(&arguments[2]);
+    let mut database = open()?;
+    for rows in [0..COUNT, 0..1] {
+        let transaction = database.begin_write()?;
         for row in rows {
             transaction.open_table(ROWS)?.insert(row, &[7; 3000][..])?;
         }
         transaction.commit()?;
+    }
+    if arguments[1] == "reopened" {
+        database.close()?;
+        database = open()?;
     }
     read_all(&database.begin_read()?.open_table(ROWS)?);
     Ok(())
@@ -56,8 +60,8 @@ per_read() {
     valgrind --tool=callgrind --callgrind-out-file=/dev/null --toggle-collect='*read_all*' \
         "$dir/target/release/finding" "$1" "$dir/$1.redb" 2>&1 | awk '/Collected/ { print int($NF / 10000) }'
 }
-durable=$(per_read immediate)
-not_durable=$(per_read none)
-echo "instructions per read after a durable commit: $durable"
-echo "after a commit that is not durable: $not_durable"
-[ "$not_durable" -gt $((durable * 3 / 2)) ]
+reopened=$(per_read reopened)
+committed=$(per_read committed)
+echo "instructions per read after a commit: $committed"
+echo "after reopening the same file: $reopened"
+[ "$committed" -gt $((reopened * 3 / 2)) ]

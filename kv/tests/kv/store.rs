@@ -546,23 +546,39 @@ fn a_checkpoint_does_not_wait_for_a_large_delete() {
         put(&mut store, "other", "");
     }
     store.checkpoint();
-    assert_eq!([before, mentions(&store)], [1, 2], "its put, and later its deletion");
+    assert_eq!(before, 1, "only its put is in the file");
+    assert!(mentions(&store) > 1, "later writes have added its deletion");
 }
 
 #[test]
-fn garbage_is_collected_in_order_around_a_large_delete() {
-    let mut store = at(second(0), after_a_large_delete);
-    at(second(1), || put(&mut store, "a09000", "again"));
-    at(second(2), || put(&mut store, "last", ""));
-    at(second(3), || compact(&mut store, 5));
-    for time in 10..16 {
-        // A tight disk is what makes a checkpoint collect everything that it can.
-        at(second(time), || act(&mut store, report(Some(50 << 20), false)));
+fn garbage_collection_does_not_overtake_a_large_delete() {
+    let mut store = Replica::new();
+    let write = |operations| Action::Txn(txn_of(operations));
+    let all = DeleteRangeRequest { key: "a".into(), range_end: "b".into(), prev_kv: false };
+    let actions = [
+        write((0..5000).map(|key| put_op(&format!("a{key:04}"), "", 0)).collect()),
+        write(vec![Op::RequestDeleteRange(all)]),
+        write(vec![put_op("a4000", "again", 0)]),
+        // This pushes all of the above out of the history that is kept for slow watches.
+        write(vec![put_op("large", &"x".repeat(17 << 20), 0)]),
+        write(vec![delete_op("large")]),
+        write(vec![put_op("last", "", 0)]),
+        Action::Compact(CompactRequest { revision: 7, physical: false }),
+    ];
+    let command = |action| {
+        let command = Command { response_limit: u64::MAX, action, ..Command::default() };
+        command.encode_to_vec().into()
+    };
+    at(second(0), || store.durable.apply(actions.map(Some).map(command).into(), RETENTION));
+    let changes = store.changes(0).unwrap().len();
+    at(second(10), || act(&mut store, Action::RenewLeases(true)));
+    // Each checkpoint collects a little, and none of them writes any more of the deletion.
+    for _ in 0..30 {
         store.checkpoint();
-        store = store.reopened();
-        assert_eq!(store.value(store.get(b"a09000").unwrap()).unwrap(), "again");
     }
-    assert!(store.changes(0).unwrap().len() <= 2);
+    assert!(store.changes(0).unwrap().len() < changes - 5000, "it has reached the deletion");
+    let store = store.reopened();
+    assert_eq!(store.value(store.get(b"a4000").unwrap()).unwrap(), "again");
 }
 
 #[test]
