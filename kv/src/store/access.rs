@@ -226,8 +226,8 @@ impl Access {
         let mut changed = self.clone();
         changed.carry_out(action)?;
         if changed.revision != self.revision && changed.bytes() > MAX_BYTES {
-            let message = "users, roles and permissions may take 16 MB together, so nothing was \
-                           done; delete some first";
+            let message = "users, roles and permissions would exceed their combined limit of \
+                           16 MB, so nothing was done; delete some first";
             return refuse(Code::ResourceExhausted, message);
         }
         *self = changed;

@@ -120,7 +120,7 @@ pub(super) struct Chunk {
 
 impl fmt::Display for DiskError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the store on the disk has failed: {}", self.0)
+        write!(f, "the on-disk store failed: {}", self.0)
     }
 }
 
@@ -174,7 +174,7 @@ fn append_checksum(key: &[u8], mut row: Vec<u8>) -> Vec<u8> {
 fn verify_checksum<'a>(key: &[u8], stored: &'a [u8]) -> Result<&'a [u8], DiskError> {
     match stored.split_last_chunk() {
         Some((row, expected)) if checksum(key, row) == *expected => Ok(row),
-        _ => Err(corrupt("a row has a wrong checksum")),
+        _ => Err(corrupt("a row does not match its checksum")),
     }
 }
 
@@ -314,7 +314,7 @@ impl Disk {
                 records.insert(key.value().to_vec(), record.to_vec());
             }
             if digest != records_digest(&transaction.open_table(RECORDS_DIGEST)?)? {
-                return Err(corrupt("records of the node are missing"));
+                return Err(corrupt("some of the node's records are missing"));
             }
             Ok(records)
         })

@@ -56,7 +56,9 @@ fn decode(bytes: Bytes) -> Result<Command, Error> {
     let length = bytes.len();
     let command = match Command::decode(bytes) {
         Ok(command) => command,
-        Err(error) => return refuse(Code::Internal, format!("the log has no command: {error}"))?,
+        Err(error) => {
+            return refuse(Code::Internal, format!("cannot decode the command: {error}"))?;
+        }
     };
     if command.needed_version > version() {
         let message = "this request needs a newer release of kv on all members, so nothing was \
@@ -65,7 +67,7 @@ fn decode(bytes: Bytes) -> Result<Command, Error> {
     }
     // All nodes use the same encoder, so if the command got shorter, we dropped unknown fields.
     if command.encoded_len() != length {
-        Err("the log has a command from a newer release of kv; upgrade this node").or_stop()
+        Err("the log contains a command from a newer release of kv; upgrade this node").or_stop()
     }
     Ok(command)
 }

@@ -25,7 +25,10 @@ const MAX_RECORD: usize = 64 << 20;
 pub(super) fn decode_summary(bytes: &[u8]) -> StoreResult<Summary> {
     match Summary::decode(bytes) {
         Ok(summary) if summary.format_version == FORMAT_VERSION => Ok(summary),
-        _ => Err("the data has another format version; run the version of kv that wrote it".into()),
+        _ => {
+            Err("the data has a different format version; use the release of kv that wrote it"
+                .into())
+        }
     }
 }
 
@@ -40,7 +43,7 @@ fn read_message(from: &mut dyn Read) -> StoreResult<Bytes> {
     from.read_exact(&mut length)?;
     let length = u32::from_le_bytes(length) as usize;
     if length > MAX_RECORD {
-        return Err("a record is too long; this is no data of this version of kv".into());
+        return Err("a record is too long; the data is corrupt, or in a different format".into());
     }
     let mut bytes = vec![0; length];
     from.read_exact(&mut bytes)?;
@@ -96,7 +99,7 @@ pub(super) fn read(store: &mut Store, disk: &Disk, from: &mut dyn Read) -> Store
                 store.history.flush_if_due(disk, time)?;
             }
             Some(Content::End(_)) if store.history.end() == summary.history_end => break,
-            _ => return Err("the records do not fit their summary".into()),
+            _ => return Err("the records do not match their summary".into()),
         }
     }
     store.history.compact(summary.compacted)?;

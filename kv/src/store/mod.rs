@@ -92,11 +92,10 @@ const FUTURE: &str = "etcdserver: mvcc: required revision is a future revision";
 /// The error for a lease that expired, was revoked, or never existed.
 pub const NO_LEASE: &str = "etcdserver: requested lease not found";
 pub(crate) const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
-const TOO_LARGE: &str = "the response to this transaction is too large, so nothing was done: one \
-                         that may write can have 4 MB. Read large ranges with requests of their \
-                         own";
+const TOO_LARGE: &str = "the response is too large (a transaction that writes may return up to \
+                         4 MB), so nothing was done; read large ranges in separate requests";
 const TOO_SLOW: &str = "this transaction would read too many values, keys or changes, so nothing \
-                        was done. Split it up, and read large ranges with requests of their own";
+                        was done; split it up, and read large ranges in separate requests";
 
 /// How much history to keep if no client compacts it. We pass this with every call, so that all
 /// nodes compact in the same way even while their configurations differ.

@@ -617,7 +617,7 @@ fn the_store_is_deterministic_in_the_simulator() {
 }
 
 #[test]
-fn a_lease_ends_in_time_but_not_while_the_cluster_is_away() {
+fn a_lease_expires_on_time_but_not_while_the_cluster_is_down() {
     let mut store = Replica::new();
     at_term(1, || {
         at(second(0), || {
@@ -666,7 +666,7 @@ fn a_revision_stays_readable_for_the_set_time_after_the_next_one() {
 }
 
 #[test]
-fn history_gives_way_before_the_quota() {
+fn history_is_compacted_to_stay_within_the_quota() {
     let mut store = Replica::new();
     let large = "x".repeat(1 << 20);
     for time in 0..100 {
@@ -705,7 +705,7 @@ fn an_export_of_another_format_version_is_refused() {
     // Skip the summary's length and the tag of its first field.
     export[5] += 1;
     let error = Replica::imported(&export).err().unwrap();
-    assert!(error.to_string().contains("another format version"), "{error}");
+    assert!(error.to_string().contains("a different format version"), "{error}");
 }
 
 fn put_bytes(store: &mut Replica, key: Vec<u8>, value: Bytes) -> bool {
@@ -839,7 +839,7 @@ fn roles_are_refused_before_they_outgrow_an_export() {
 }
 
 #[test]
-fn without_an_age_history_outlasts_any_time() {
+fn history_never_expires_without_a_maximum_age() {
     let mut store = Replica::new();
     let retention = Retention { milliseconds: Retention::ANY_AGE, ..RETENTION };
     at(second(0), || {
