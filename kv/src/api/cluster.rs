@@ -12,7 +12,7 @@
 
 use crate::api::{Client, RpcResult, Server, client_of};
 use crate::config::is_address;
-use crate::database::own_command;
+use crate::database::{Failure, own_command};
 use crate::proto::etcdserverpb::cluster_server::Cluster;
 use crate::proto::etcdserverpb::{
     Member, MemberAddRequest, MemberAddResponse, MemberChange, MemberListRequest, MembersResponse,
@@ -81,6 +81,12 @@ impl Server {
         member.ok_or_else(|| Status::not_found("etcdserver: member not found"))
     }
 
+    /// Catches up with the leader after a change, so that our member list includes it. The errors
+    /// of a read all promise that nothing was done, which is no longer true at this point.
+    async fn read_back_change(&self) -> Result<(), Failure> {
+        self.database.read().await.map(drop).map_err(|_| Failure::OutcomeUnknown)
+    }
+
     /// Records a new member that is not running yet, and returns its ID. The leader adds it as soon
     /// as it answers.
     async fn plan_member(&self, client: &Client, planned: UnstartedMember) -> Result<u64, Status> {
@@ -95,7 +101,7 @@ impl Server {
                 Err(status) if status.code() == Code::AlreadyExists => {}
                 Err(status) => return Err(status),
                 Ok(_) => {
-                    self.database.read().await?;
+                    self.read_back_change().await?;
                     return Ok(id);
                 }
             }
@@ -142,9 +148,7 @@ impl Server {
             false => cluster.add_node(id, &raft),
         };
         change.await.map_err(change_error)?;
-        // Catch up with the leader, so that our member list includes the change.
-        self.database.read().await?;
-        Ok(())
+        Ok(self.read_back_change().await?)
     }
 
     /// The planned change for this member that the leader has not made yet, if there is one.
@@ -161,29 +165,38 @@ impl Server {
         }
         let cluster = self.database.cluster().with_timeout(self.database.config().request_timeout);
         let removal = cluster.remove_node(id);
-        if id != self.database.own().id {
+        let mut response;
+        if id == self.database.own().id {
+            // The leader only replies to members, so its answer may never arrive, but finding that
+            // we are no longer a member is just as good.
+            response = self.members_response();
+            tokio::select! {
+                biased;
+                () = self.database.until_outsider(true) => {}
+                removed = removal => removed.map_err(change_error)?,
+            }
+        } else {
             removal.await.map_err(change_error)?;
-            self.database.write(&forget, None).await?;
-            self.database.read().await?;
-            return Ok(self.members_response());
+            // The member is gone, so the request has succeeded even if this cleanup fails. In that
+            // case the leader deletes the record later, in `forget_former_members`.
+            if self.database.write(&forget, None).await.is_ok() {
+                let _ = self.database.read().await;
+            }
+            response = self.members_response();
         }
-        // We are removing ourselves. The leader only replies to members, so its answer may never
-        // arrive, but finding that we are no longer a member is just as good.
-        let mut response = self.members_response();
         response.members.retain(|member| member.id != id);
-        tokio::select! {
-            biased;
-            () = self.database.until_outsider(true) => {}
-            removed = removal => removed.map_err(change_error)?,
-        }
         Ok(response)
     }
 }
 
+/// Translates the error of a membership change or a leadership transfer. Clients take any
+/// `Unavailable` to mean that nothing was done, unless it has the text for a timeout.
 pub(super) fn change_error(error: CallError) -> Status {
     match error {
-        CallError::NotDone(reason) => Status::failed_precondition(reason),
-        error => Status::unavailable(error.to_string()),
+        CallError::NotDone(reason) | CallError::Invalid(reason) => {
+            Status::failed_precondition(reason)
+        }
+        _ => Failure::OutcomeUnknown.into(),
     }
 }
 
@@ -260,7 +273,7 @@ impl Cluster for Arc<Server> {
         let unstarted = Some(UnstartedMember { raft, is_learner: is_learner && !awaits_vote });
         let known = self.database.store()?.nodes().get(&id).cloned().unwrap_or_default();
         self.change_only(&client, Action::Announce(NodeRecord { id, unstarted, ..known })).await?;
-        self.database.read().await?;
+        self.read_back_change().await?;
         Ok(Response::new(self.members_response()))
     }
 

@@ -7,6 +7,7 @@ mod config;
 mod conformance;
 mod http;
 mod lock;
+mod members;
 mod operations;
 mod page;
 mod processes;

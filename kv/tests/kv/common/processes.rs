@@ -44,8 +44,8 @@ impl Processes {
         for to in 0..nodes {
             let mut proxy = Proxy { node: processes.raft[to].clone(), lines: BTreeMap::new() };
             for from in 0..nodes {
-                let inbound = processes.lines[&(from, to)].subscribe();
-                let outbound = processes.lines[&(to, from)].subscribe();
+                let inbound = processes.lines[&(from, to)].clone();
+                let outbound = processes.lines[&(to, from)].clone();
                 proxy.lines.insert(from + 1, Lines { inbound, outbound });
             }
             proxy.start().await;

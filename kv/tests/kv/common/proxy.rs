@@ -9,11 +9,14 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
 /// What happens to the messages from one node to another.
-#[derive(Clone, Copy, PartialEq)]
+#[derive(Clone, PartialEq)]
 pub(crate) enum Line {
     Works,
     /// Nothing arrives, but the connection stays open.
     Hangs,
+    /// Works until it has delivered these bytes, and then changes to `Hangs`. This lets a test cut
+    /// the line between two steps of one request.
+    HangsAfter(Vec<u8>),
     /// The connection is closed, and new ones are refused.
     IsBroken,
 }
@@ -30,8 +33,8 @@ pub(crate) struct Proxy {
 /// The two directions between the proxy's node and one peer.
 #[derive(Clone)]
 pub(crate) struct Lines {
-    pub(crate) inbound: watch::Receiver<Line>,
-    pub(crate) outbound: watch::Receiver<Line>,
+    pub(crate) inbound: watch::Sender<Line>,
+    pub(crate) outbound: watch::Sender<Line>,
 }
 
 /// How the first frame from a node begins, after its length. We only need to know who is dialing.
@@ -88,15 +91,18 @@ impl Proxy {
 /// Forwards `bytes` and then everything that arrives, until the link is cut or the connection
 /// closes.
 async fn pass_on(
-    mut bytes: Vec<u8>, mut from: ReadHalf<'_>, mut to: WriteHalf<'_>,
-    mut line: watch::Receiver<Line>,
+    mut bytes: Vec<u8>, mut from: ReadHalf<'_>, mut to: WriteHalf<'_>, control: watch::Sender<Line>,
 ) -> io::Result<()> {
+    let mut changes = control.subscribe();
     bytes.reserve(64 << 10);
     while !bytes.is_empty() || from.read_buf(&mut bytes).await? > 0 {
-        let works =
-            line.wait_for(|line| *line != Line::Hangs).await.is_ok_and(|line| *line == Line::Works);
-        if !works {
-            break;
+        let line = changes.wait_for(|line| *line != Line::Hangs).await.unwrap().clone();
+        match line {
+            Line::IsBroken => break,
+            Line::HangsAfter(last) if bytes.windows(last.len()).any(|window| window == last) => {
+                control.send_replace(Line::Hangs);
+            }
+            _ => {}
         }
         to.write_all(&bytes).await?;
         bytes.clear();
