@@ -63,18 +63,15 @@ struct Wanted<'a> {
 }
 
 impl<'a> Wanted<'a> {
-    fn node(node: &'a NodeConfig) -> Wanted<'a> {
-        let mut hosts = vec!["localhost".to_string(), "127.0.0.1".to_string()];
-        hosts.extend([&node.raft, &node.http].map(|address| without_port(address).to_string()));
-        hosts.sort();
-        hosts.dedup();
-        Wanted { file: &node.name, common_name: &node.name, hosts }
+    fn node(node: &'a NodeConfig) -> Result<Wanted<'a>, Failure> {
+        let hosts = [&node.raft, &node.http].map(|address| without_port(address).to_string());
+        Wanted::server(&node.name, hosts.into())
     }
 
     /// A wildcard certificate for any number of replicas, whose host names may only differ in their
     /// first label.
     fn replicas(replicas: &Replicas) -> Result<Wanted<'a>, Failure> {
-        let mut hosts = vec!["localhost".to_string(), "127.0.0.1".to_string()];
+        let mut hosts = Vec::new();
         for address in [&replicas.raft, &replicas.http] {
             let (_, domain) = without_port(address).split_once('.').unwrap_or_default();
             if !domain.contains('.') || domain.contains("{}") {
@@ -86,9 +83,20 @@ impl<'a> Wanted<'a> {
             // In Kubernetes, the bare domain is the headless service that clients connect to.
             hosts.extend([format!("*.{domain}"), domain.to_string()]);
         }
+        Wanted::server(REPLICA, hosts)
+    }
+
+    /// A certificate for `hosts`, and for clients on the same machine.
+    fn server(name: &'a str, mut hosts: Vec<String>) -> Result<Wanted<'a>, Failure> {
+        if let Some(host) = hosts.iter().find(|host| !host.is_ascii()) {
+            return Err(Failure::usage(format!(
+                "a certificate cannot cover {host}; use the ASCII (Punycode) form of the name"
+            )));
+        }
+        hosts.extend(["localhost".to_string(), "127.0.0.1".to_string()]);
         hosts.sort();
         hosts.dedup();
-        Ok(Wanted { file: REPLICA, common_name: REPLICA, hosts })
+        Ok(Wanted { file: name, common_name: name, hosts })
     }
 
     fn client(file: &'a str, user: &'a str) -> Wanted<'a> {
@@ -102,22 +110,30 @@ pub(crate) fn init(init: Init) -> Result<(), Failure> {
             "{user:?} cannot be used as a file name; use letters, digits, - and _"
         )));
     }
-    std::fs::create_dir_all(&init.dir)?;
     let file = init.dir.join("cluster.yaml");
     let is_new = !file.exists();
-    if is_new {
-        let token = new_token();
-        write_new(&init.dir.join("root.token"), &token, true)?;
-        write_new(&file, &configuration(&init, &sha256(&token)), false)?;
-    }
-    let config = Config::load(&file).map_err(|error| Failure::usage(error.to_string()))?;
-    let ca = Ca::open(&init.dir, &config.cluster)?;
+    let token = new_token();
+    let text = configuration(&init, &sha256(&token));
+    let config = if is_new {
+        Config::parse(&text).map_err(|error| Failure::usage(error.reason))?
+    } else {
+        Config::load(&file).map_err(|error| Failure::usage(error.to_string()))?
+    };
     let mut wanted = match &config.replicas {
         Some(replicas) => vec![Wanted::replicas(replicas)?],
-        None => config.nodes.iter().map(Wanted::node).collect(),
+        None => config.nodes.iter().map(Wanted::node).collect::<Result<_, _>>()?,
     };
     wanted.push(Wanted::client(API_SERVER, "root"));
     wanted.extend(init.clients.iter().map(|user| Wanted::client(user, user)));
+
+    // We write nothing until the options have passed every check. Otherwise a second run with
+    // corrected options would find the bad configuration, and keep it.
+    if is_new {
+        std::fs::create_dir_all(&init.dir)?;
+        write_new(&init.dir.join("root.token"), &token, true)?;
+        write_new(&file, &text, false)?;
+    }
+    let ca = Ca::open(&init.dir, &config.cluster)?;
     let mut names = Vec::new();
     for certificate in wanted {
         if !init.dir.join(format!("{}.pem", certificate.file)).exists() {

@@ -24,7 +24,7 @@ pub(crate) fn program(nodes: &str) -> Command {
     command
 }
 
-fn finish(command: &mut Command, input: &[u8]) -> Ran {
+pub(crate) fn finish(command: &mut Command, input: &[u8]) -> Ran {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().unwrap();
     // The program may exit without reading its input.
@@ -142,7 +142,7 @@ async fn writes_survive_a_leader_that_is_paused() {
 }
 
 #[tokio::test]
-async fn idle_connections_do_not_end_a_node() {
+async fn idle_connections_do_not_crash_a_node() {
     let mut cluster = Processes::start(1, "").await;
     cluster.kill(0);
     cluster.spawn_after(0, "ulimit -n 200");
@@ -158,7 +158,7 @@ async fn idle_connections_do_not_end_a_node() {
 }
 
 #[tokio::test]
-async fn a_closed_terminal_stops_a_node_in_order() {
+async fn closing_the_terminal_stops_a_node_gracefully() {
     /// Whether a process ignores SIGHUP, which is signal 1.
     fn ignores_hangup(process: &str) -> bool {
         let status = std::fs::read_to_string(format!("/proc/{process}/status")).unwrap();
@@ -214,7 +214,7 @@ async fn members_come_and_go_and_a_backup_begins_a_new_cluster() {
     other.spawn_all();
     let restore = ["bootstrap", "--from", backup];
     run(&other.http[1], &restore)
-        .prints(&format!("the cluster is running, with the data of {backup}\n"));
+        .prints(&format!("the cluster is running with the data from {backup}\n"));
     run(&other.http[2], &restore).fails(1, "already belongs to a cluster");
     run(&other.addresses(), &["get", "ready"]).prints("yes");
     let members = run(&other.addresses(), &["members"]).out;
@@ -224,7 +224,7 @@ async fn members_come_and_go_and_a_backup_begins_a_new_cluster() {
 }
 
 #[tokio::test]
-async fn the_configuration_of_init_works_without_changes() {
+async fn the_configuration_from_init_works_unchanged() {
     let mut cluster = Processes::prepare(3, "");
     let dir = cluster.dir.path().join("shop");
     let dir = dir.to_str().unwrap();
@@ -269,6 +269,25 @@ async fn the_configuration_of_init_works_without_changes() {
     };
     with_certificate("apiserver").prints("green");
     with_certificate("shop").fails(2, "permission denied");
+}
+
+#[test]
+fn init_writes_nothing_if_its_options_are_invalid() {
+    let parent = tempfile::TempDir::new().unwrap();
+    let dir = parent.path().join("shop");
+    let init = |options: &[&str]| finish(program("").arg("init").arg(&dir).args(options), b"");
+    for (options, reason) in [
+        (["--cluster", "my shop"], "not a valid cluster name"),
+        (["--replicas", "kv.kv.default.svc"], "need {}"),
+        (["--replicas", "kv-{}"], "wildcard certificate"),
+        (["--hosts", "münchen.example"], "münchen.example"),
+    ] {
+        let ran = init(&options);
+        assert!(!dir.exists(), "{options:?}: {ran:?}");
+        ran.fails(2, reason);
+    }
+    assert_eq!(init(&["--replicas", "kv-{}.kv.default.svc"]).code, 0);
+    assert!(dir.join("replica.pem").exists());
 }
 
 #[tokio::test]
