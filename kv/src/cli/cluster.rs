@@ -14,6 +14,7 @@ use kv::proto::etcdserverpb::{
 };
 use kv::proto::kv::operator_client::OperatorClient;
 use serde_json::json;
+use std::fs::File;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -316,7 +317,8 @@ pub(crate) async fn backup(client: &Client, output: Output, backup: Backup) -> R
     };
     // Download to a temporary file, so that a partial backup never has the final name.
     let dir = backup.file.parent().filter(|dir| !dir.as_os_str().is_empty());
-    let mut file = NamedTempFile::new_in(dir.unwrap_or(Path::new("."))).map_err(failed)?;
+    let dir = dir.unwrap_or(Path::new("."));
+    let mut file = NamedTempFile::new_in(dir).map_err(failed)?;
     let progress = spinner("{spinner} {bytes} of {total_bytes}, {bytes_per_sec}, {eta} left");
     let mut context = Context::new(&SHA256);
     let mut is_complete = false;
@@ -333,6 +335,8 @@ pub(crate) async fn backup(client: &Client, output: Output, backup: Backup) -> R
     }
     file.as_file().sync_all().map_err(failed)?;
     file.persist(&backup.file).map_err(|error| failed(error.error))?;
+    // Without this, a power failure could undo the rename after we have reported success.
+    File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed)?;
     progress.finish_and_clear();
     let bytes = progress.position();
     let report = json!({ "file": backup.file, "bytes": bytes });
