@@ -116,7 +116,8 @@ impl Client {
         Ok(Client { token: Some(token), ..self })
     }
 
-    /// A client with the same settings that talks to `nodes` instead.
+    /// A client with the same settings that talks to `nodes` instead. It sends the same token, so
+    /// they must belong to the same cluster.
     pub(crate) fn only(&self, nodes: &[String]) -> Result<Client, Failure> {
         let mut client = Client { nodes: Vec::new(), preferred: Arc::default(), ..self.clone() };
         for node in nodes.iter().filter(|node| !node.is_empty()) {

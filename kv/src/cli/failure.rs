@@ -47,6 +47,11 @@ impl Failure {
         Failure::new(Kind::Other, "failed", message)
     }
 
+    /// Appends advice on what to do to the message.
+    pub(crate) fn with_advice(self, advice: &str) -> Failure {
+        Failure { message: format!("{}; {advice}", self.message), ..self }
+    }
+
     /// Whether all that happened is that the reader closed our output, which is not a failure.
     pub(crate) fn is_harmless(&self) -> bool {
         self.code == BROKEN_PIPE

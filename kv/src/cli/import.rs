@@ -3,7 +3,7 @@
 //! We read through etcd's API rather than its files, so we do not depend on its storage format. All
 //! pages are read at the same revision, which makes the copy consistent.
 
-use crate::cli::client::{Client, Repeat};
+use crate::cli::client::{Client, Repeat, TlsFiles};
 use crate::cli::failure::{Failure, Kind};
 use crate::cli::output::{Output, spinner};
 use bytes::Bytes;
@@ -21,6 +21,7 @@ use prost::Message;
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::time::Duration;
 use tonic::transport::Channel;
 
 /// The size that we aim for in a page of keys. etcd only takes a limit on the number of keys, so we
@@ -45,6 +46,10 @@ pub(crate) struct Import {
     /// Log in to etcd as this user
     #[arg(long, env = "KV_IMPORT_USER", value_name = "NAME:PASSWORD", hide_env_values = true)]
     user: Option<String>,
+    /// Authenticate to the source with this token, such as the root token of another kv cluster
+    #[arg(long, env = "KV_IMPORT_TOKEN", value_name = "TOKEN", hide_env_values = true)]
+    #[arg(conflicts_with = "user")]
+    from_token: Option<String>,
 }
 
 async fn range(etcd: &Client, request: RangeRequest) -> Result<RangeResponse, Failure> {
@@ -96,15 +101,31 @@ async fn copy_leases(
     Ok(backup.add_leases(leases).await?)
 }
 
-pub(crate) async fn import(client: &Client, output: Output, import: Import) -> Result<(), Failure> {
-    let mut etcd = client.only(&import.from)?;
+/// Adds advice to the error for a request that the source did not permit.
+fn explain_login(failure: Failure) -> Failure {
+    if failure.kind != Kind::Usage {
+        return failure;
+    }
+    failure.with_advice(
+        "if the source requires a login, use --user or --from-token (--token and KV_TOKEN are \
+         never sent to it)",
+    )
+}
+
+/// Runs the command. It makes a client of its own, because the one that the other commands share
+/// carries `KV_TOKEN`, which would give whoever runs the source root access to our cluster.
+pub(crate) async fn import(
+    timeout: Duration, tls: &TlsFiles, output: Output, import: Import,
+) -> Result<(), Failure> {
+    let mut etcd = Client::new(&import.from, timeout, tls, import.from_token)?;
     if let Some(user) = &import.user {
         etcd = log_in(&etcd, user).await?;
     }
     let everything = Bytes::from_static(&[0]);
     let mut request =
         RangeRequest { key: everything.clone(), range_end: everything, ..RangeRequest::default() };
-    let counted = range(&etcd, RangeRequest { count_only: true, ..request.clone() }).await?;
+    let count = RangeRequest { count_only: true, ..request.clone() };
+    let counted = range(&etcd, count).await.map_err(explain_login)?;
     let revision = counted.header.unwrap_or_default().revision;
     let progress = spinner("{wide_bar} {pos} of {len} keys, {eta} left");
     progress.set_length(counted.count as u64);

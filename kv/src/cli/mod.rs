@@ -152,7 +152,9 @@ enum Command {
             \x20 kv import etcd.backup --from 10.0.0.1:2379 --ca ca.crt --cert client.crt \
             --cert-key client.key\n\n\
             Stop etcd's clients first, because later writes are not copied. Nor are users and \
-            roles.")]
+            roles.\n\n\
+            --token and KV_TOKEN belong to your kv cluster, so they are never sent to the source. \
+            If the source requires a login, use --user, or --from-token for another kv cluster.")]
     Import(import::Import),
     /// Verify a backup, or the data directory of a stopped node, and say what it holds
     Inspect(serve::Inspect),
@@ -200,7 +202,8 @@ fn fail(output: Output, failure: &Failure) -> ExitCode {
 
 async fn execute(arguments: Arguments) -> Result<ExitCode, Failure> {
     let Shared { nodes, tls, token, output, timeout } = arguments.shared;
-    let client = Client::new(&nodes, Duration::from_secs(timeout), &tls, token)?;
+    let timeout = Duration::from_secs(timeout);
+    let client = Client::new(&nodes, timeout, &tls, token)?;
     match arguments.command {
         Command::Serve(arguments) => serve::serve(arguments).await,
         Command::Init(arguments) => init::init(arguments),
@@ -215,7 +218,7 @@ async fn execute(arguments: Arguments) -> Result<ExitCode, Failure> {
         Command::Members(arguments) => cluster::members(&client, output, arguments).await,
         Command::Transfer(arguments) => cluster::transfer(&client, output, arguments).await,
         Command::Backup(arguments) => cluster::backup(&client, output, arguments).await,
-        Command::Import(arguments) => import::import(&client, output, arguments).await,
+        Command::Import(arguments) => import::import(timeout, &tls, output, arguments).await,
         Command::Inspect(arguments) => serve::inspect(output, &arguments),
         Command::Recover(arguments) => serve::recover(output, &arguments),
         Command::Guard(arguments) => return guard::guard(arguments),

@@ -1,8 +1,8 @@
 //! Tests restoring and importing data into a new cluster, and numbered replicas.
 
-use crate::cli::{program, run};
+use crate::cli::{finish, program, run};
 use crate::common::processes::Processes;
-use crate::common::{TIMEOUT, eventually, send, try_send};
+use crate::common::{Cluster, TIMEOUT, eventually, send, try_send};
 use serde_json::{Value, json};
 use std::io::{Read, Write};
 use std::process::Stdio;
@@ -46,7 +46,26 @@ async fn an_import_keeps_leases_and_the_revisions_of_keys() {
 }
 
 #[tokio::test]
-async fn a_wrong_bootstrap_says_why_and_changes_nothing() {
+async fn an_import_only_sends_the_token_that_is_meant_for_its_source() {
+    const TOKEN: &str = "secret";
+    let hash = Some(kv::api::sha256(TOKEN));
+    let source = Cluster::start_with(1, |config| config.root_token_sha256 = hash).await;
+    let import_with_token_in = async |variable: &str| {
+        let mut command = program("");
+        command.env(variable, TOKEN).args(["import", "--from", source.address(0)]);
+        command.arg(source.dir.path().join("backup"));
+        // The source runs on this thread, so we must not block it.
+        tokio::task::spawn_blocking(move || finish(&mut command, b"")).await.unwrap()
+    };
+    // The source would accept the token, so its refusal proves that it never got it.
+    import_with_token_in("KV_TOKEN").await.fails(2, "--from-token");
+    let imported = import_with_token_in("KV_IMPORT_TOKEN").await;
+    assert_eq!(imported.code, 0, "{imported:?}");
+    source.end().await;
+}
+
+#[tokio::test]
+async fn a_failed_bootstrap_says_why_and_changes_nothing() {
     let source = Processes::start(1, "").await;
     send(&source.http[0], "PUT", "/kv/fruit", &[], "apple").await.ok();
     let file = |name| source.dir.path().join(name).to_str().unwrap().to_string();
@@ -94,7 +113,7 @@ async fn one_data_directory_is_enough_for_a_new_cluster() {
 }
 
 #[tokio::test]
-async fn replicas_with_one_command_line_found_grow_and_heal() {
+async fn identical_replicas_bootstrap_grow_and_heal() {
     let mut cluster = Processes::prepare(4, "");
     let pattern = || free_address().replace("127.0.0.1", "127.0.0.1{}");
     let raft = pattern();
