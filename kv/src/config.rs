@@ -365,10 +365,7 @@ impl Config {
     /// neither TLS nor authentication, so if it is on loopback, `listen` does not expose it to the
     /// network.
     pub fn monitoring_address(&self, address: &str) -> String {
-        let host = without_port(address).trim_matches(['[', ']']);
-        let is_loopback =
-            host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
-        if is_loopback { address.to_string() } else { self.listen_address(address) }
+        if is_loopback(address) { address.to_string() } else { self.listen_address(address) }
     }
 }
 
@@ -414,6 +411,28 @@ pub fn without_port(address: &str) -> &str {
 pub(crate) fn is_address(address: &str) -> bool {
     let Some((host, port)) = address.rsplit_once(':') else { return false };
     !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0)
+}
+
+/// The IP address in `host:port`, or `None` if the host is a name.
+fn ip_of(address: &str) -> Option<IpAddr> {
+    without_port(address).trim_matches(['[', ']']).parse().ok()
+}
+
+fn is_loopback(address: &str) -> bool {
+    without_port(address) == "localhost" || ip_of(address).is_some_and(|ip| ip.is_loopback())
+}
+
+/// Describes a node's `metrics` address so that two descriptions are equal if the addresses clash.
+///
+/// Every machine has a `127.0.0.1` and a `0.0.0.0` of its own, so for those we add which machine is
+/// meant, going by the host of the node's Raft address. If that is a loopback address too, the
+/// whole cluster is on one machine.
+fn describe_metrics_address(node: &NodeConfig, metrics: &str) -> String {
+    let is_local = is_loopback(metrics) || ip_of(metrics).is_some_and(|ip| ip.is_unspecified());
+    if is_local && !is_loopback(&node.raft) && metrics != node.http {
+        return format!("the address {metrics} on {}", without_port(&node.raft));
+    }
+    format!("the address {metrics}")
 }
 
 fn check_node(node: &NodeConfig) -> Result<(), String> {
@@ -491,9 +510,10 @@ impl Config {
                 format!("the address {}", node.raft),
                 format!("the address {}", node.http),
             ];
-            for value in unique {
+            let metrics = node.metrics.as_deref().map(|it| describe_metrics_address(node, it));
+            for value in unique.into_iter().chain(metrics) {
                 if let Some(other) = seen.insert(value.clone(), line.unwrap_or(1)) {
-                    return Err(error(format!("{value} is used already, on line {other}")));
+                    return Err(error(format!("{value} is already used on line {other}")));
                 }
             }
         }

@@ -67,7 +67,7 @@ fn a_long_configuration_is_read() {
 }
 
 #[test]
-fn paths_are_relative_to_the_dir_of_the_file() {
+fn paths_are_relative_to_the_configuration_file() {
     let directory = tempfile::TempDir::new().unwrap();
     let file = directory.path().join("cluster.yaml");
     std::fs::write(&file, LONG.replace("/var/lib/kv", "state")).unwrap();
@@ -111,9 +111,9 @@ fn invalid_values_name_the_line() {
     refused(&SHORT.replace("shop", "my shop"), 1, "use letters, digits");
     refused(&SHORT.replace("node2", "../node2"), 4, "use letters, digits");
     refused(&SHORT.replace("id: 2", "id: 0"), 4, "begin with 1");
-    refused(&SHORT.replace("id: 2", "id: 1"), 4, "the id 1 is used already, on line 3");
-    refused(&SHORT.replace("node2", "node1"), 4, "the name node1 is used already, on line 3");
-    refused(&SHORT.replace(":8002", ":7001"), 4, "127.0.0.1:7001 is used already, on line 3");
+    refused(&SHORT.replace("id: 2", "id: 1"), 4, "the id 1 is already used on line 3");
+    refused(&SHORT.replace("node2", "node1"), 4, "the name node1 is already used on line 3");
+    refused(&SHORT.replace(":8002", ":7001"), 4, "127.0.0.1:7001 is already used on line 3");
     refused(&SHORT.replace("127.0.0.1:8002", "8002"), 4, "write host:port");
     refused(&SHORT.replace(":8002", ":80020"), 4, "write host:port");
     refused(&SHORT.replace(":8002", ":0"), 4, "write host:port");
@@ -139,6 +139,29 @@ fn invalid_values_name_the_line() {
     refused(&more(tls), 5, "needs `clients: true`");
     refused(&more("limits: { transaction_bytes: 40000000 }"), 5, "at most");
     refused(&more("root_token_sha256: secret"), 5, "64 hexadecimal digits");
+}
+
+#[test]
+fn only_different_machines_may_share_a_local_metrics_address() {
+    let with = |hosts: [&str; 2], metrics: &str| {
+        let mut text = "cluster: shop\nnodes:\n".to_string();
+        for (id, host) in (1..).zip(hosts) {
+            text += &format!(
+                "  - {{ name: node{id}, id: {id}, raft: '{host}:700{id}', http: '{host}:800{id}', \
+                 metrics: '{metrics}' }}\n"
+            );
+        }
+        text
+    };
+    for local in ["127.0.0.1:7201", "localhost:7201", "[::1]:7201", "0.0.0.0:7201"] {
+        Config::parse(&with(["a", "b"], local)).unwrap();
+        refused(&with(["a", "a"], local), 4, local);
+        refused(&with(["127.0.0.1", "127.0.0.2"], local), 4, local);
+    }
+    refused(&with(["a", "b"], "a:7201"), 4, "a:7201");
+    refused(&with(["a", "b"], "a:8001"), 3, "a:8001");
+    let local_http = with(["a", "b"], "localhost:7201").replace("a:8001", "localhost:7201");
+    refused(&local_http, 3, "localhost:7201");
 }
 
 #[test]
