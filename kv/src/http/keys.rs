@@ -46,7 +46,7 @@ pub(super) async fn handle(
 ) -> Result<Response, Status> {
     let key = Bytes::from_iter(percent_decode_str(key));
     if *method == Method::GET {
-        let serializable = parts.uri.query() == Some("consistency=stale");
+        let serializable = allows_stale(parts.uri.query().unwrap_or_default())?;
         let range = RangeRequest { key, serializable, ..RangeRequest::default() };
         let found = server.read_range(client, &range).await?;
         let Some(kv) = found.kvs.into_iter().next() else { return Err(missing()) };
@@ -83,6 +83,25 @@ pub(super) async fn handle(
     let mut response = json_response(&json!({ "revision": revision }));
     response.headers_mut().insert(ETAG, etag(revision));
     Ok(response)
+}
+
+/// Whether the `consistency` parameter of a query string asks for a stale read. We ignore all other
+/// parameters, because clients add their own, for example to get past a cache.
+fn allows_stale(query: &str) -> Result<bool, Status> {
+    let mut allows_stale = false;
+    for parameter in query.split('&') {
+        match parameter.split_once('=').unwrap_or((parameter, "")) {
+            ("consistency", "stale") => allows_stale = true,
+            ("consistency", "linearizable") => allows_stale = false,
+            ("consistency", other) => {
+                return Err(Status::invalid_argument(format!(
+                    "consistency must be linearizable (the default) or stale, not {other:?}"
+                )));
+            }
+            _ => {}
+        }
+    }
+    Ok(allows_stale)
 }
 
 fn missing() -> Status {

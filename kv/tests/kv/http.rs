@@ -118,6 +118,21 @@ async fn without_a_majority_clients_soon_learn_that_nothing_was_done() {
     cluster.put(0, "/kv/a", "y").await.is(503, "no leader");
     cluster.get(0, "/kv/a").await.is(503, "no leader");
     assert_eq!(cluster.get(0, "/kv/a?consistency=stale").await.ok().text(), "x");
+    cluster.get(0, "/kv/a?t=1&consistency=stale&u").await.ok();
+    cluster.get(0, "/kv/a?consistency=linearizable").await.is(503, "no leader");
+    // A restart would not bring the leader back, so the node still counts as alive.
+    cluster.get(0, "/livez").await.ok();
+    cluster.end().await;
+}
+
+#[tokio::test]
+async fn an_unknown_consistency_is_refused() {
+    let cluster = Cluster::start(1).await;
+    cluster.put(0, "/kv/a", "x").await.ok();
+    for query in ["consistency=stael", "t=1&consistency=", "consistency"] {
+        cluster.get(0, &format!("/kv/a?{query}")).await.is(400, "stale");
+    }
+    cluster.get(0, "/kv/a?inconsistency=1").await.ok();
     cluster.end().await;
 }
 
@@ -226,7 +241,7 @@ async fn invalid_requests_do_no_harm() {
 }
 
 #[tokio::test]
-async fn json_may_have_unknown_fields_but_no_unknown_words() {
+async fn json_may_have_unknown_fields_but_no_unknown_enum_values() {
     let cluster = Cluster::start(1).await;
     let put = json!({ "key": "YQ==\n", "value": "MQ==", "colour": "red" });
     cluster.post(0, "/v3/kv/put", &put.to_string()).await.ok();
