@@ -285,6 +285,11 @@ impl Database {
         &self.cluster
     }
 
+    #[cfg(test)]
+    pub(crate) fn node(&self) -> &Node<DurableStore> {
+        &self.node
+    }
+
     pub(crate) fn metrics(&self) -> &Metrics {
         &self.metrics
     }

@@ -53,3 +53,49 @@ pub(super) fn readiness(server: &Server) -> Result<Response, Status> {
     let (leader, _) = server.database.name_and_http(NodeID(leader));
     Ok(json_response(&json!({ "ready": true, "leader": leader })))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Config;
+    use crate::database::Database;
+    use little_raft_node::Consistency;
+    use std::sync::mpsc;
+    use std::time::Duration;
+    use test_support::free_address;
+    use tokio::time::{sleep, timeout};
+
+    async fn wait_until_liveness_is(server: &Server, is_alive: bool) {
+        let waiting = async {
+            while liveness(server).is_ok() != is_alive {
+                sleep(Duration::from_millis(20)).await;
+            }
+        };
+        timeout(Duration::from_secs(60), waiting).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn liveness_fails_while_the_node_is_stuck_and_after_it_has_stopped() {
+        let dir = tempfile::TempDir::new().unwrap();
+        let node = format!("{{ name: a, id: 1, raft: '{}', http: 'a:2379' }}", free_address());
+        let mut config = Config::parse(&format!("cluster: test\nnodes: [{node}]")).unwrap();
+        config.data_directory = dir.path().into();
+        config.bootstraps = true;
+        let database = Database::start(config, "a").await.unwrap();
+        while database.read().await.is_err() {
+            sleep(Duration::from_millis(20)).await;
+        }
+        let server = Server::new(database.clone());
+        assert!(liveness(&server).is_ok());
+
+        // Block the apply thread until we drop `release`.
+        let (release, released) = mpsc::channel::<()>();
+        let _read = database.node().read_with(Consistency::Stale, move |_| released.recv());
+        wait_until_liveness_is(&server, false).await;
+        drop(release);
+        wait_until_liveness_is(&server, true).await;
+
+        database.halt().await.unwrap();
+        assert!(liveness(&server).is_err());
+    }
+}
