@@ -48,7 +48,7 @@ async fn end_of<T>(mut stream: Streaming<T>) -> Code {
 }
 
 #[tokio::test]
-async fn a_header_names_no_revision_whose_events_have_yet_to_come() {
+async fn a_watch_header_never_runs_ahead_of_its_events() {
     let cluster = Cluster::start(1).await;
     for _ in 2..=6 {
         cluster.put(0, "/kv/a", &"x".repeat(600_000)).await.ok();
@@ -284,7 +284,7 @@ async fn a_client_that_gives_up_at_any_moment_leaves_the_queue_of_a_lock() {
 }
 
 #[tokio::test]
-async fn a_call_that_is_given_up_does_not_take_a_lock_from_its_holder() {
+async fn an_abandoned_call_does_not_take_a_lock_from_its_holder() {
     let cluster = Cluster::start(3).await;
     let node = connect(&cluster, 0).await;
     let holder = grant(&node).await;
@@ -403,7 +403,7 @@ async fn streams_end_when_a_node_stops_and_when_it_has_lost_the_others() {
 }
 
 #[tokio::test]
-async fn a_watch_ends_with_the_right_to_read() {
+async fn a_watch_ends_when_read_permission_is_revoked() {
     let cluster = Cluster::start_with(1, |config| {
         config.root_token_sha256 = Some(kv::api::sha256("root"));
     });
@@ -441,7 +441,7 @@ async fn a_watch_ends_with_the_right_to_read() {
 }
 
 #[tokio::test]
-async fn large_writes_that_arrive_together_are_done() {
+async fn concurrent_large_writes_succeed() {
     let cluster = Cluster::start(1).await;
     let node = connect(&cluster, 0).await;
     let value = bytes::Bytes::from(vec![b'x'; 1 << 20]);

@@ -19,7 +19,7 @@ async fn play(address: &str) {
 }
 
 #[tokio::test]
-async fn the_responses_are_those_of_etcd() {
+async fn responses_match_those_recorded_from_etcd() {
     if !run_script(&["--help"]).await.is_some_and(|output| output.status.success()) {
         return test_support::skip("conformance/run.sh cannot install its packages");
     }

@@ -48,7 +48,7 @@ fn signal(signal: &str, id: &str) {
 }
 
 #[tokio::test]
-async fn the_program_has_ended_when_the_next_one_begins() {
+async fn the_program_exits_before_the_next_holder_starts() {
     let cluster = Processes::start(1, "").await;
     let try_with = async |name: &str, is_for_guard: bool| {
         let holder = Holder::start(&cluster, &format!("{name}{is_for_guard}"), "3").await;
@@ -81,7 +81,7 @@ async fn the_program_ends_when_somebody_deletes_the_key() {
 }
 
 #[tokio::test]
-async fn what_the_program_leaves_behind_ends_with_it() {
+async fn leftover_child_processes_are_stopped_with_the_program() {
     let cluster = Processes::start(1, "").await;
     let nodes = &cluster.addresses();
     let ran = run(nodes, &["lock", "deploy", "--", "sh", "-c", "sleep 1000 & echo $!"]);

@@ -23,7 +23,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 #[tokio::test]
-async fn the_port_for_monitoring_has_the_metrics_of_etcd_and_no_keys() {
+async fn the_monitoring_port_serves_etcd_metrics_but_no_keys() {
     let address = free_address();
     let cluster = Cluster::start_with(2, |config| {
         config.nodes[0].metrics = Some(address.clone());
@@ -75,7 +75,7 @@ async fn the_port_for_monitoring_has_the_metrics_of_etcd_and_no_keys() {
 }
 
 #[tokio::test]
-async fn a_write_that_its_client_gives_up_counts_as_failed() {
+async fn an_abandoned_write_counts_as_failed() {
     // Make sure that no election cuts the write's wait short.
     let timeouts = (Duration::from_secs(3), Duration::from_secs(4));
     let mut cluster = Cluster::start_with(2, |config| config.election_timeout = timeouts).await;
@@ -158,7 +158,7 @@ async fn a_removal_that_would_cost_the_quorum_is_refused_with_its_reason() {
 }
 
 #[tokio::test]
-async fn the_chunks_of_a_range_stream_are_the_range_of_one_revision() {
+async fn all_chunks_of_a_range_stream_come_from_one_revision() {
     let cluster = Cluster::start(1).await;
     let mut keys = KvClient::new(connect(&cluster, 0).await);
     for key in ["a", "b", "c", "d", "e"] {
@@ -216,7 +216,7 @@ async fn requests_that_never_end_cost_their_connections_and_nothing_else() {
 }
 
 #[tokio::test]
-async fn silent_connections_to_the_port_for_nodes_are_limited() {
+async fn silent_connections_to_the_raft_port_are_limited() {
     let mut cluster = Cluster::start(2).await;
     let mut silent = Vec::new();
     for _ in 0..100 {
@@ -295,7 +295,7 @@ async fn a_removed_node_ends_its_streams_and_does_not_greet_new_clients() {
 }
 
 #[tokio::test]
-async fn a_renewal_at_a_leader_that_is_cut_off_fails_before_that_steps_down() {
+async fn a_renewal_at_an_isolated_leader_fails_before_it_steps_down() {
     // The leader takes three maximum election timeouts to step down, but the renewal only waits for
     // one.
     let timeouts = (Duration::from_secs(1), Duration::from_secs(4));

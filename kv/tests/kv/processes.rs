@@ -321,7 +321,7 @@ async fn a_cluster_stays_linearizable_under_faults() {
 }
 
 #[tokio::test]
-async fn a_leader_that_is_partitioned_answers_no_read_with_old_data() {
+async fn a_partitioned_leader_never_serves_stale_reads() {
     let processes = Processes::start_with_proxies(3, SETTINGS).await;
     processes.make_first_lead().await;
     processes.cut(&[0], true);
@@ -335,7 +335,7 @@ async fn a_leader_that_is_partitioned_answers_no_read_with_old_data() {
 }
 
 #[tokio::test]
-async fn a_reply_of_the_leader_that_got_lost_is_asked_for_again() {
+async fn a_lost_reply_from_the_leader_is_requested_again() {
     // Make sure that neither an election nor a timeout comes to the rescue.
     let settings =
         "election_timeout_milliseconds: [8000, 9000]\nrequest_timeout_milliseconds: 600000\n";
@@ -392,7 +392,7 @@ async fn every_process_is_replaced_under_load() {
 }
 
 #[tokio::test]
-async fn a_full_disk_ends_one_process_and_loses_nothing() {
+async fn a_full_disk_stops_one_process_and_loses_no_data() {
     let mut processes = Processes::start(3, SETTINGS).await;
     // The node's log will soon reach this file size limit, which is in kilobytes.
     processes.kill(0);
@@ -430,7 +430,7 @@ fn copy_third_node(processes: &Processes, to: &Path) {
 }
 
 #[tokio::test]
-async fn a_node_that_was_put_back_from_a_copy_stops() {
+async fn a_node_restored_from_an_old_copy_stops() {
     let mut processes = Processes::start(3, SETTINGS).await;
     processes.wait_until_writable(2).await;
     let image = processes.dir.path().join("image");
@@ -528,7 +528,7 @@ async fn a_node_that_has_lost_its_disk_serves_nothing_until_it_is_added() {
 }
 
 #[tokio::test]
-async fn a_node_that_once_was_the_whole_cluster_founds_no_second_one() {
+async fn a_former_single_node_does_not_start_a_second_cluster() {
     let mut processes = Processes::prepare(2, SETTINGS);
     for index in 0..2 {
         processes.write_config(index, 1);

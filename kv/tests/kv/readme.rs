@@ -58,7 +58,7 @@ impl Drop for Demo {
 }
 
 #[test]
-fn the_commands_print_what_it_shows() {
+fn the_commands_print_what_the_readme_shows() {
     let mut commands = commands().into_iter();
     let child = Command::new(PROGRAM).arg("demo").stdout(Stdio::piped()).spawn().unwrap();
     let mut demo = Demo(child);

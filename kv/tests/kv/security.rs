@@ -119,7 +119,7 @@ async fn a_certificate_is_required_and_names_the_user() {
 }
 
 #[tokio::test]
-async fn only_the_certificate_of_a_server_counts_as_that_of_a_node() {
+async fn only_a_server_certificate_identifies_a_node() {
     let dir = TempDir::new().unwrap();
     let ca = Ca::new();
     let mut config = Config::new("test", vec![node_config(1)], dir.path());
@@ -141,7 +141,7 @@ async fn only_the_certificate_of_a_server_counts_as_that_of_a_node() {
 }
 
 #[tokio::test]
-async fn no_client_gets_around_the_users_at_the_port_for_nodes() {
+async fn clients_cannot_bypass_authentication_through_the_raft_port() {
     let cluster = Cluster::start(1).await;
     let stranger = Client::connect([&cluster.config.nodes[0].raft]);
     assert!(stranger.with_timeout(Duration::from_secs(2)).transfer_leadership(1).await.is_err());
@@ -191,7 +191,7 @@ async fn as_root(cluster: &Cluster, path: &str, body: &Value) -> Value {
 }
 
 #[tokio::test]
-async fn a_stream_ends_with_the_token_that_has_opened_it() {
+async fn a_stream_ends_when_its_token_is_no_longer_valid() {
     let (cluster, token) = start_with_user().await;
     as_root(&cluster, "election/campaign", &json!({ "name": "ZQ==" })).await;
     let mut request = tonic::Request::new(LeaderRequest { name: "e".into() });
@@ -206,7 +206,7 @@ async fn a_stream_ends_with_the_token_that_has_opened_it() {
 }
 
 #[tokio::test]
-async fn what_a_backup_knows_of_a_user_is_no_token_and_no_password() {
+async fn a_backup_reveals_no_usable_token_or_password() {
     let (cluster, token) = start_with_user().await;
     let file = cluster.dir.path().join("backup");
     cluster.database(0).backup(file.clone()).await.unwrap();

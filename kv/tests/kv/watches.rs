@@ -17,7 +17,7 @@ fn create(key: &str) -> WatchCreateRequest {
 }
 
 #[tokio::test]
-async fn a_watch_that_has_kept_up_outlasts_any_compaction() {
+async fn an_up_to_date_watch_survives_any_compaction() {
     // With this quota, each write compacts the ones before it.
     let cluster = Cluster::start_with(1, |config| config.limits.quota_bytes = 30_000).await;
     let node = connect(&cluster, 0).await;
@@ -84,7 +84,7 @@ async fn a_watch_from_a_later_revision_is_not_set_back_by_progress() {
 }
 
 #[tokio::test]
-async fn history_ends_by_age_in_an_idle_cluster() {
+async fn old_history_is_compacted_even_in_an_idle_cluster() {
     let cluster = Cluster::start_with(1, |config| config.history = Some(Duration::ZERO)).await;
     for _ in 0..2 {
         cluster.put(0, "/kv/a", "").await.ok();
