@@ -24,6 +24,32 @@ jobs:
       - run: rustup toolchain install stable --profile minimal
       - run: cargo test -p little_raft -p little_raft_cluster -p little_raft_disk -p little_raft_protocol -p jobs
       - run: cargo check -p little_raft_node -p little_raft_check -p little_raft_sim
+  packaging:
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup toolchain install stable --profile minimal
+      # Packs each package that we publish, and builds it from that archive alone.
+      - run: cargo package --package 'little_raft*' --all-features
+  semver:
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+      - run: rustup toolchain install stable --profile minimal
+      - uses: taiki-e/install-action@v2
+        with:
+          tool: cargo-semver-checks
+      - run: scripts/semver
+  licences:
+    runs-on: ubuntu-latest
+    timeout-minutes: 10
+    steps:
+      - uses: actions/checkout@v4
+      - uses: EmbarkStudios/cargo-deny-action@v2
   oldest-rust:
     runs-on: ubuntu-latest
     timeout-minutes: 60
