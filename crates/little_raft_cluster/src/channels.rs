@@ -13,6 +13,19 @@ use std::sync::Arc;
 ///
 /// When an endpoint is dropped, the replicas that can reach it get a [`Hint::Down`]. When it comes
 /// back, or a link is restored, they get a [`Hint::Reconnected`].
+///
+/// ```
+/// use little_raft_cluster::ChannelNetwork;
+///
+/// let network = ChannelNetwork::<String>::default();
+/// // Pass each of these to `Handle::start`.
+/// let endpoints = [1, 2, 3].map(|id| network.endpoint(id));
+///
+/// network.cut(1, 2);
+/// assert!(!network.is_connected(1, 2));
+/// network.heal();
+/// assert!(network.is_connected(1, 2));
+/// ```
 pub struct ChannelNetwork<T, D = Vec<u8>> {
     links: Arc<Mutex<Links<T, D>>>,
 }

@@ -28,6 +28,28 @@ type RequestResult = Result<(), RejectionReason>;
 /// Pass it to [`Handle::start`](crate::Handle::start). You can also use it with a
 /// [`Replica`](little_raft::Replica) of your own, by passing [`notifications`](Self::notifications)
 /// as `recv_msg`. Dropping the endpoint disconnects the replica from the network.
+///
+/// ```
+/// use little_raft::Message;
+/// use little_raft_cluster::Endpoint;
+/// use std::{sync::mpsc, thread};
+///
+/// // These channels stand in for your transport.
+/// let (outgoing, _to_peers) = mpsc::channel::<Message<String>>();
+/// let (_from_peers, incoming) = mpsc::channel::<Message<String>>();
+///
+/// let endpoint = Endpoint::new(1, |remote| {
+///     thread::spawn(move || {
+///         for message in incoming {
+///             remote.deliver(message);
+///         }
+///     });
+///     move |message| {
+///         // Raft copes with lost messages.
+///         let _ = outgoing.send(message);
+///     }
+/// });
+/// ```
 pub struct Endpoint<T, D = Vec<u8>> {
     id: ReplicaID,
     remote: Remote<T, D>,

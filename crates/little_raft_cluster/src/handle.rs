@@ -40,6 +40,7 @@ use std::{io, thread};
 /// config.call_timeout = Duration::from_secs(5);
 /// ```
 #[derive(Clone, Debug)]
+#[non_exhaustive]
 pub struct Config {
     /// The voters with which the cluster was founded. A replica that is not among them waits until
     /// the leader adds it. Default: none.
@@ -102,6 +103,30 @@ impl Config {
 /// Every call that can return an [`Error`] gives up after [`Config::call_timeout`], no matter what
 /// the replica is busy with. If the replica has not picked the call up by then, it is withdrawn. If
 /// a closure that you pass in panics, the panic is propagated to you and the replica carries on.
+///
+/// ```
+/// use little_raft_cluster::{ClusterID, Config, Handle, Plain, create};
+/// # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+/// # struct Sum { value: i64 }
+/// # impl little_raft_cluster::State for Sum {
+/// #     type Command = i64;
+/// #     type Outcome = i64;
+/// #     fn apply(&mut self, amount: i64) -> i64 { self.value += amount; self.value }
+/// # }
+/// # let parent = tempfile::tempdir()?;
+/// # let dir = parent.path().join("data");
+///
+/// // Once, when you set up the cluster:
+/// create(&dir, ClusterID::random(), 1)?;
+///
+/// // At every start. `Sum` is the `State` from the front page.
+/// let config = Config::new([1], 10_000);
+/// let replica = Handle::open(config, &dir, [(1, "127.0.0.1:0")], Plain(Sum::default()))?;
+/// replica.wait_for(|status| status.leader == Some(1))?;
+/// assert_eq!(replica.submit(42)?, 42);
+/// replica.stop()?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 pub struct Handle<S, T: StateMachineTransition, D = Vec<u8>> {
     id: ReplicaID,
     config: Config,

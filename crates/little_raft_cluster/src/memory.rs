@@ -8,6 +8,31 @@ use std::sync::Arc;
 
 /// A storage for tests and experiments. It keeps everything in memory, so the data outlives a
 /// [`Replica`](little_raft::Replica) but not the process. Clones share the same data.
+///
+/// ```
+/// use little_raft_cluster::{ChannelNetwork, Command, Config, Handle, MemoryStorage, Plain};
+/// # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+/// # struct Sum { value: i64 }
+/// # impl little_raft_cluster::State for Sum {
+/// #     type Command = i64;
+/// #     type Outcome = i64;
+/// #     fn apply(&mut self, amount: i64) -> i64 { self.value += amount; self.value }
+/// # }
+///
+/// let network = ChannelNetwork::default();
+/// let storage = MemoryStorage::default();
+/// // The second replica takes over the storage of the first, and continues where that one stopped.
+/// for expected in [1, 2] {
+///     let endpoint = network.endpoint(1);
+///     let sum = Plain(Sum::default());
+///     let replica =
+///         Handle::start(Config::for_tests(1), endpoint, storage.clone(), sum, Command::default())?;
+///     replica.wait_for(|status| status.leader == Some(1))?;
+///     assert_eq!(replica.submit(1)?, expected);
+///     replica.stop()?;
+/// }
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone, Debug)]
 pub struct MemoryStorage<T, D = Vec<u8>> {
     stored: Arc<Mutex<Option<LogUpdate<T, D>>>>,

@@ -23,6 +23,8 @@ pub trait State: Clone + Send + 'static {
 }
 
 /// Wraps a [`State`] to make it a [`StateMachine`]. Dereferences to the state.
+///
+/// See [`Handle`](crate::Handle) for an example.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plain<S>(pub S);
 

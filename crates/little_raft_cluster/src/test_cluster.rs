@@ -18,6 +18,8 @@ use std::{io, thread};
 /// Methods that wait return [`Error::Timeout`] after [`Config::call_timeout`]. Methods panic if you
 /// pass an id that the cluster never had, or if they find that a replica has panicked or failed.
 /// Dropping the cluster checks for failed replicas one last time.
+///
+/// See the [front page](crate#a-test) for an example.
 pub struct TestCluster<S, T: StateMachineTransition, D = Vec<u8>> {
     config: Config,
     new_machine: Box<dyn Fn(ReplicaID) -> S + Send + Sync>,

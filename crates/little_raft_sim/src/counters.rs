@@ -7,6 +7,7 @@ macro_rules! counters {
         /// How often things have happened. If a counter is zero after many seeds, that was not
         /// tested.
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+        #[non_exhaustive]
         pub struct Counters { $($(#[$doc])* pub $name: u64,)* }
 
         impl Counters {

@@ -13,7 +13,22 @@ pub type PerMillion = u32;
 
 /// The settings of a simulated cluster, and what happens to it. Faults that have a `Duration`
 /// happen at random times, with this mean interval; `None` means never.
+///
+/// ```
+/// use little_raft_sim::{Faults, Registers, Simulation};
+/// use std::time::Duration;
+///
+/// // Three voters, a crash every two seconds or so, and 1% of the messages lost.
+/// let mut faults = Faults::none(3);
+/// faults.crashes = Some(Duration::from_secs(2));
+/// faults.lost = 10_000;
+///
+/// let seed = 7;
+/// Simulation::with_faults(Registers::default(), faults, seed).run()?;
+/// # Ok::<(), little_raft_sim::Violation>(())
+/// ```
 #[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
 pub struct Faults {
     /// The number of first voters. They are the replicas 0 to `voters - 1`.
     pub voters: usize,

@@ -10,6 +10,33 @@ use std::collections::HashSet;
 use std::hash::Hash;
 
 /// What the object that clients call must do.
+///
+/// ```
+/// use little_raft_sim::linearizability::{Call, Model, Verdict, check};
+///
+/// /// Hands out the numbers 1, 2, 3 and so on. An operation is the number that a client got.
+/// struct Tickets;
+///
+/// impl Model for Tickets {
+///     type State = u64;
+///     type Operation = u64;
+///
+///     fn initial(&self) -> u64 {
+///         0
+///     }
+///
+///     fn apply(&self, latest: &u64, ticket: &u64) -> Option<u64> {
+///         (*ticket == latest + 1).then_some(*ticket)
+///     }
+/// }
+///
+/// // One client got ticket 2, and only afterwards did another one ask, and get ticket 1.
+/// let history = [
+///     Call { operation: 2, invoked: 10, returned: Some(20) },
+///     Call { operation: 1, invoked: 30, returned: Some(40) },
+/// ];
+/// assert_eq!(check(&Tickets, &history, 1000), Verdict::NotLinearizable);
+/// ```
 pub trait Model {
     /// The state of the object.
     type State: Clone + Eq + Hash;

@@ -163,6 +163,9 @@ impl<S: Subject> Node<S> {
 }
 
 /// A cluster with faults. It is deterministic: one seed decides the whole run.
+///
+/// See the [front page](crate) for an example with random faults, and [`Faults`] for one with faults
+/// of your choice.
 pub struct Simulation<S: Subject> {
     pub(crate) subject: S,
     pub(crate) faults: Faults,

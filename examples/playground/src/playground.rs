@@ -58,12 +58,8 @@ impl Playground {
     /// Starts three nodes.
     pub(crate) fn start() -> Playground {
         let members = BTreeSet::from([1, 2, 3]);
-        let config = Config {
-            founders: members.clone(),
-            snapshot_delta: 100,
-            call_timeout: Duration::from_secs(10),
-            ..Config::default()
-        };
+        let mut config = Config::new(members.clone(), 100);
+        config.call_timeout = Duration::from_secs(10);
         let cluster = TestCluster::start(config, |_| Plain::default(), Transition::default());
         Playground { cluster, members }
     }

@@ -384,13 +384,10 @@ pub(crate) type Users = TestCluster<User, Write, Data>;
 
 /// Starts the replicas 0 to `voters - 1`.
 pub(crate) fn start_cluster(voters: usize, snapshot_delta: usize) -> Users {
-    let config = Config {
-        founders: (0..voters).collect(),
-        heartbeat_timeout: HEARTBEAT * 2,
-        // On a busy machine, each step of an election has to wait for the CPU.
-        election_timeout_range: (ELECTION.0 * 3, ELECTION.1 * 3),
-        snapshot_delta,
-        call_timeout: DEADLINE,
-    };
+    let mut config = Config::new(0..voters, snapshot_delta);
+    config.heartbeat_timeout = HEARTBEAT * 2;
+    // On a busy machine, each step of an election has to wait for the CPU.
+    config.election_timeout_range = (ELECTION.0 * 3, ELECTION.1 * 3);
+    config.call_timeout = DEADLINE;
     TestCluster::start(config, |_| User::default(), Write(NOOP))
 }

@@ -96,11 +96,9 @@ fn a_replica_that_stops_logs_why_and_can_be_waited_for() {
 fn a_snapshot_is_sent_again_as_soon_as_its_receiver_is_back() {
     // Without a hint, the leader would wait for 100 heartbeats, which is longer than a call's
     // timeout.
-    let config = Config {
-        heartbeat_timeout: Duration::from_millis(400),
-        election_timeout_range: (Duration::from_secs(1), Duration::from_secs(2)),
-        ..Config::new([1], 2)
-    };
+    let mut config = Config::new([1], 2);
+    config.heartbeat_timeout = Duration::from_millis(400);
+    config.election_timeout_range = (Duration::from_secs(1), Duration::from_secs(2));
     let network = ChannelNetwork::default();
     let start = |id, fails| -> Replica {
         let storage = failing_at(fails);
@@ -136,7 +134,8 @@ impl State for Stuck {
 
 #[test]
 fn every_call_times_out_while_the_state_machine_is_busy() {
-    let config = Config { call_timeout: Duration::from_millis(50), ..Config::new([1], 0) };
+    let mut config = Config::new([1], 0);
+    config.call_timeout = Duration::from_millis(50);
     let endpoint = ChannelNetwork::default().endpoint(1);
     let storage = MemoryStorage::default();
     let replica =
@@ -264,7 +263,8 @@ fn a_state_machine_that_queues_an_unreadable_transition_is_told_so_and_the_repli
 
 #[test]
 fn a_call_that_times_out_before_the_replica_has_picked_it_up_has_no_effect() {
-    let config = Config { call_timeout: Duration::from_millis(50), ..Config::new([1], 0) };
+    let mut config = Config::new([1], 0);
+    config.call_timeout = Duration::from_millis(50);
     let endpoint = ChannelNetwork::default().endpoint(1);
     let (enter, entered) = channel();
     let (release, released) = channel::<()>();
@@ -334,7 +334,8 @@ impl StateMachine<Step> for Gate {
 
 #[test]
 fn a_read_that_times_out_before_the_replica_has_picked_it_up_is_withdrawn() {
-    let config = Config { call_timeout: Duration::from_millis(50), ..Config::new([1], 0) };
+    let mut config = Config::new([1], 0);
+    config.call_timeout = Duration::from_millis(50);
     let endpoint = ChannelNetwork::default().endpoint(1);
     let (enter, entered) = channel();
     let (release, released) = channel();
@@ -360,7 +361,8 @@ fn a_read_that_times_out_before_the_replica_has_picked_it_up_is_withdrawn() {
 
 #[test]
 fn a_slow_read_does_not_hold_up_the_loop_even_if_another_read_arrives() {
-    let config = Config { call_timeout: Duration::from_millis(20), ..Config::for_tests(1) };
+    let mut config = Config::for_tests(1);
+    config.call_timeout = Duration::from_millis(20);
     let endpoint = ChannelNetwork::default().endpoint(1);
     let storage = MemoryStorage::default();
     let replica: Replica =

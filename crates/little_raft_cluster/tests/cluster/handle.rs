@@ -14,12 +14,9 @@ type Sums = TestCluster<Plain<Sum>, Add, Sum>;
 
 /// A cluster that keeps its leader until the test replaces it, however busy the machine is.
 fn steady() -> (Sums, usize) {
-    let config = Config {
-        founders: (1..=3).collect(),
-        heartbeat_timeout: Duration::from_millis(50),
-        election_timeout_range: (Duration::from_secs(2), Duration::from_secs(3)),
-        ..Config::default()
-    };
+    let mut config = Config::new(1..=3, 0);
+    config.heartbeat_timeout = Duration::from_millis(50);
+    config.election_timeout_range = (Duration::from_secs(2), Duration::from_secs(3));
     let cluster = TestCluster::start(config, |_| Plain::default(), Command::default());
     cluster.wait_until_converged(|_| ()).unwrap();
     let leader = cluster.wait_for_leader().unwrap();
@@ -77,7 +74,8 @@ fn each_of_many_callers_gets_the_outcome_of_its_own_command() {
 
 #[test]
 fn a_new_member_gets_no_vote_before_it_has_caught_up() {
-    let config = Config { call_timeout: Duration::from_millis(300), ..Config::for_tests(1) };
+    let mut config = Config::for_tests(1);
+    config.call_timeout = Duration::from_millis(300);
     let network = ChannelNetwork::default();
     let start = |id| -> crate::Replica {
         let storage = MemoryStorage::default();
@@ -175,11 +173,8 @@ fn a_crashed_leader_is_replaced_without_an_election_timeout() {
     // The timeouts are such that only the first election happens by itself before a call times out.
     let network = ChannelNetwork::default();
     let start = |id, election_timeout| {
-        let config = Config {
-            founders: (1..=3).collect(),
-            election_timeout_range: (election_timeout, 2 * election_timeout),
-            ..Config::default()
-        };
+        let mut config = Config::new(1..=3, 0);
+        config.election_timeout_range = (election_timeout, 2 * election_timeout);
         let storage = MemoryStorage::default();
         let machine = Plain(Sum::default());
         Handle::start(config, network.endpoint(id), storage, machine, Command::default()).unwrap()
@@ -238,7 +233,8 @@ fn a_storage_that_cannot_load_fails_the_start() {
 #[test]
 fn without_a_quorum_calls_time_out() {
     let call_timeout = Duration::from_millis(200);
-    let config = Config { founders: (1..=2).collect(), call_timeout, ..Config::default() };
+    let mut config = Config::new(1..=2, 0);
+    config.call_timeout = call_timeout;
     let mut cluster: Sums = TestCluster::start(config, |_| Plain::default(), Command::default());
     cluster.crash(1);
     assert_eq!(cluster.submit(1), Err(Error::Timeout));
@@ -297,7 +293,7 @@ impl StateMachine<Numbered, ()> for Forgetful {
 #[test]
 #[should_panic = "differs from the leader"]
 fn replicas_that_have_diverged_are_found() {
-    let config = Config { founders: (1..=3).collect(), snapshot_delta: 2, ..Config::default() };
+    let config = Config::new(1..=3, 2);
     let mut cluster = TestCluster::start(config, |_| Forgetful::default(), Numbered(0));
     for number in 1..=10 {
         cluster.propose(Numbered(number)).unwrap();

@@ -62,7 +62,8 @@ fn a_message_is_either_refused_as_too_deep_or_can_be_persisted() {
     let dir = tempfile::tempdir().unwrap();
     create(&dir, identity(1).cluster, 1).unwrap();
     let address = free_address();
-    let config = Config { call_timeout: DEADLINE, ..Config::new([1, 2], 0) };
+    let mut config = Config::new([1, 2], 0);
+    config.call_timeout = DEADLINE;
     let replica = Handle::open(config, &dir, [(1, &address)], Outbox::<Filter>::default()).unwrap();
     let send = |message: Vec<u8>| {
         let mut stream = TcpStream::connect(&address).unwrap();

@@ -171,7 +171,7 @@ fn a_peer_that_responds_with_nonsense_is_left() {
 fn a_replica_joins_with_a_snapshot_and_takes_over() {
     let start = |id| -> (_, Replica) {
         let (network, endpoint) = TcpNetwork::bind(identity(id), "127.0.0.1:0").unwrap();
-        let config = Config { founders: [1].into(), snapshot_delta: 2, ..Config::default() };
+        let config = Config::new([1], 2);
         let storage = MemoryStorage::default();
         let machine = Plain::default();
         (network, Handle::start(config, endpoint, storage, machine, Add::default()).unwrap())

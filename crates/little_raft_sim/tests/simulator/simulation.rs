@@ -59,7 +59,9 @@ fn a_fsync_that_never_ends_stops_only_one_replica() {
     let mut tested = 0;
     for seed in 0..80 {
         let stalls = Some(Duration::from_secs(12));
-        let counters = run(Faults { stalls, ..Faults::none(3) }, seed);
+        let mut faults = Faults::none(3);
+        faults.stalls = stalls;
+        let counters = run(faults, seed);
         if counters.endless_fsyncs == 1 && counters.stalled_fsyncs == 0 {
             tested += 1;
             assert!(counters.acknowledged > 300, "seed {seed}: {}", counters.acknowledged);
@@ -71,12 +73,10 @@ fn a_fsync_that_never_ends_stops_only_one_replica() {
 #[test]
 fn slow_disks_do_not_cost_the_leadership() {
     for seed in 0..20 {
-        let faults = Faults {
-            fsync_time: Duration::from_millis(1_000),
-            inputs_while_persisting: true,
-            election_timeout_range: (Duration::from_millis(500), Duration::from_millis(3_000)),
-            ..Faults::none(3)
-        };
+        let mut faults = Faults::none(3);
+        faults.fsync_time = Duration::from_millis(1_000);
+        faults.inputs_while_persisting = true;
+        faults.election_timeout_range = (Duration::from_millis(500), Duration::from_millis(3_000));
         let counters = run(faults, seed);
         // The first leader may be replaced at once, if another replica has also asked for votes.
         assert!(counters.depositions <= 1, "seed {seed}: {}", counters.depositions);
@@ -87,15 +87,13 @@ fn slow_disks_do_not_cost_the_leadership() {
 #[test]
 fn all_replicas_restart_with_a_long_log_after_the_snapshot() {
     for seed in 0..10 {
-        let faults = Faults {
-            max_batch: 1 + seed as usize % 3,
-            max_inflight: 1 + seed as usize % 3,
-            snapshot_delta: 1_500,
-            clients: Duration::from_millis(10),
-            restart_all: true,
-            state_on_disk: seed % 2 == 0,
-            ..Faults::none(3)
-        };
+        let mut faults = Faults::none(3);
+        faults.max_batch = 1 + seed as usize % 3;
+        faults.max_inflight = 1 + seed as usize % 3;
+        faults.snapshot_delta = 1_500;
+        faults.clients = Duration::from_millis(10);
+        faults.restart_all = true;
+        faults.state_on_disk = seed % 2 == 0;
         let counters = run(faults, seed);
         assert!(counters.committed > 1_000, "only {} entries", counters.committed);
         assert_eq!(counters.restarts_of_all, 1);
@@ -108,7 +106,10 @@ fn wrong_hints_at_one_replica_never_depose_a_healthy_leader() {
     for seed in 0..30 {
         let voters = [2, 3, 5][seed as usize % 3];
         let wrong_hints = Some(Duration::from_millis(30));
-        let counters = run(Faults { wrong_hints, misled: 1, ..Faults::none(voters) }, seed);
+        let mut faults = Faults::none(voters);
+        faults.wrong_hints = wrong_hints;
+        faults.misled = 1;
+        let counters = run(faults, seed);
         assert_eq!(counters.depositions, 0, "seed {seed}");
         suspicions += counters.suspicions;
     }
@@ -117,14 +118,14 @@ fn wrong_hints_at_one_replica_never_depose_a_healthy_leader() {
 
 #[test]
 fn hints_make_a_failover_faster_than_the_election_timeout() {
-    let faults = Faults {
-        election_timeout_range: (Duration::from_secs(2), Duration::from_secs(4)),
-        duration: Duration::from_secs(60),
-        crashes: Some(Duration::from_secs(4)),
-        ..Faults::none(3)
-    };
+    let mut faults = Faults::none(3);
+    faults.election_timeout_range = (Duration::from_secs(2), Duration::from_secs(4));
+    faults.duration = Duration::from_secs(60);
+    faults.crashes = Some(Duration::from_secs(4));
     let acknowledged = |crash_hints| -> u64 {
-        let run = |seed| run(Faults { crash_hints, ..faults.clone() }, seed).acknowledged;
+        let mut faults = faults.clone();
+        faults.crash_hints = crash_hints;
+        let run = |seed| run(faults.clone(), seed).acknowledged;
         (0..10).map(run).sum()
     };
     let without = acknowledged(false);

@@ -164,7 +164,10 @@ impl Subject for Sums {
 }
 
 fn faults() -> Faults {
-    Faults { crashes: Some(Duration::from_secs(1)), snapshot_delta: 10, ..Faults::none(3) }
+    let mut faults = Faults::none(3);
+    faults.crashes = Some(Duration::from_secs(1));
+    faults.snapshot_delta = 10;
+    faults
 }
 
 /// The first invariant that is violated with some seeds, if there is one.
