@@ -7,7 +7,28 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 /// A network in the memory of one process, whose links a test can cut and heal. The
-/// [guide](little_raft_node::guide::testing#a-cluster-in-a-test) has an example.
+/// [guide](little_raft_node::guide::testing#a-cluster-in-a-test) has a complete test.
+///
+/// ```no_run
+/// use little_raft_check::MemoryNetwork;
+/// use little_raft_node::Node;
+/// # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+/// # struct Counter { value: u64 }
+/// # #[little_raft_node::replicated]
+/// # impl Counter {
+/// #     pub fn add(&mut self, amount: u64) -> u64 { self.value += amount; self.value }
+/// #     pub fn value(&self) -> u64 { self.value }
+/// # }
+///
+/// let network = MemoryNetwork::default();
+/// let nodes = [(1, "one"), (2, "two"), (3, "three")];
+/// let first = Node::<Counter>::open("data/1").member(1, nodes).transport(network.transport(1));
+/// let first = first.start()?;
+/// // Start the other two in the same way, and then:
+/// network.isolate(1);
+/// network.heal();
+/// # Ok::<(), little_raft_node::Error>(())
+/// ```
 #[derive(Clone, Debug, Default)]
 pub struct MemoryNetwork {
     links: Arc<Mutex<Links>>,

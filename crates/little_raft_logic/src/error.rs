@@ -4,7 +4,8 @@ use std::{fmt, io};
 
 /// Why a node could not start, has stopped, or could not do what you asked. The message says what
 /// happened and what to do about it.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{text}")]
 pub struct Error {
     kind: ErrorKind,
     text: String,
@@ -51,12 +52,6 @@ impl Error {
     }
 }
 
-impl fmt::Display for Error {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.text)
-    }
-}
-
 /// Prints the kind and then the message. The message is not quoted or escaped, because this is also
 /// what users see when `main` returns an error.
 impl fmt::Debug for Error {
@@ -64,8 +59,6 @@ impl fmt::Debug for Error {
         write!(f, "{:?}: {}", self.kind, self.text)
     }
 }
-
-impl std::error::Error for Error {}
 
 impl From<io::Error> for Error {
     fn from(error: io::Error) -> Error {
@@ -90,18 +83,24 @@ impl From<Error> for io::Error {
 }
 
 /// Why a call failed.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CallError {
     /// The method did not run, and this call will never make it run. The text says why. A new call
     /// may succeed later.
+    #[error("the call was not done: {0}")]
     NotDone(String),
     /// The method did not run, and retrying the same call won't help. Either its arguments are too
     /// large or cannot be serialized, or its key is invalid or has already been used with different
     /// arguments. The text says which.
+    #[error("the call was not done: {0}")]
     Invalid(String),
     /// The method ran and panicked. Whatever it changed before the panic stays changed, unless the
     /// state rolls it back, as a SQLite state does. You will find the panic in the nodes' logs.
+    #[error(
+        "the method panicked; see the nodes' logs. Whatever it changed before the panic stays \
+         changed, unless the state rolls it back"
+    )]
     Panicked,
     /// The wait timed out before there was an answer, so the method may or may not have run. The
     /// call continues until you drop it, and you can wait for it again to find out. This is the
@@ -110,44 +109,18 @@ pub enum CallError {
     /// You also get this from a change to the cluster if the leader refuses one step after an
     /// earlier step may already have been taken. The client logs the reason, and the status shows
     /// how far the change got.
+    #[error("no answer in time: if the call is a write, it may or may not have been done")]
     Unknown,
     /// The call had to be resent, but the cluster had forgotten this client by then, which happens
     /// after a day or after 100,000 newer clients. The method may or may not have run. Later calls
     /// on the same client work as usual.
+    #[error("the cluster has forgotten this client, so the call may or may not have been done")]
     Expired,
     /// The method ran, but we cannot give you its result. The text says why. The nodes may be
     /// running another version of the program in which the result has a different type. Or the
     /// result was large, got lost in transit, and has since been dropped by the nodes.
+    #[error("the call was done, but its result cannot be read: {0}")]
     Unreadable(String),
-}
-
-impl fmt::Display for CallError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            CallError::NotDone(reason) | CallError::Invalid(reason) => {
-                write!(f, "the call was not done: {reason}")
-            }
-            CallError::Panicked => {
-                write!(
-                    f,
-                    "the method has panicked, as the log of the nodes shows; what it had changed \
-                     before stays changed, unless its calls are transactions"
-                )
-            }
-            CallError::Unknown => {
-                write!(
-                    f,
-                    "no answer in time: if the call changes something, it may have been done or not"
-                )
-            }
-            CallError::Expired => {
-                write!(f, "the cluster has forgotten this client: it may have been done or not")
-            }
-            CallError::Unreadable(reason) => {
-                write!(f, "the call was done, but its result cannot be read: {reason}")
-            }
-        }
-    }
 }
 
 /// Prints the variant and then the message. This is also what users see when `main` returns an
@@ -165,8 +138,6 @@ impl fmt::Debug for CallError {
         write!(f, "{variant}: {self}")
     }
 }
-
-impl std::error::Error for CallError {}
 
 #[cfg(test)]
 mod tests {

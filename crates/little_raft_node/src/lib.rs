@@ -45,6 +45,10 @@
 //! Start a node on each server, either with `serve` from the `little_raft_cli` package, which reads
 //! the command line, or with [`Node::open`] in a program of your own. The [`guide`] covers the
 //! rest.
+//!
+//! Most programs only need the names on this page. The modules are for particular jobs: [`status`]
+//! for monitoring, [`testing`] for your tests, [`offline`] for working with backups, and
+//! [`transport`] and [`service`] for replacing parts of the node with your own.
 
 // Imports the log macros that prefix each line with the cluster and the node.
 #[macro_use]
@@ -136,22 +140,23 @@ pub mod macros {
 /// | Run it | [`operations`](guide::operations), [`upgrading`](guide::upgrading), [`security`](guide::security), [`runbook`](guide::runbook) |
 /// | Reference | [`guarantees`](guide::guarantees), [`types`](guide::types), [`limits`](guide::limits), [`command_line`](guide::command_line), [`monitoring`](guide::monitoring) |
 pub mod guide {
-    #[doc = include_str!("../docs/testing.md")]
+    // These are the pages in `docs/`, after `build.rs` has adapted their links.
+    #[doc = include_str!(concat!(env!("OUT_DIR"), "/testing.md"))]
     pub mod testing {}
 
-    #[doc = include_str!("../docs/async.md")]
+    #[doc = include_str!(concat!(env!("OUT_DIR"), "/async.md"))]
     pub mod asynchronous {}
 
-    #[doc = include_str!("../docs/reads.md")]
+    #[doc = include_str!(concat!(env!("OUT_DIR"), "/reads.md"))]
     pub mod reads {}
 
-    #[doc = include_str!("../docs/leader.md")]
+    #[doc = include_str!(concat!(env!("OUT_DIR"), "/leader.md"))]
     pub mod leader {}
 
-    #[doc = include_str!("../docs/timers.md")]
+    #[doc = include_str!(concat!(env!("OUT_DIR"), "/timers.md"))]
     pub mod timers {}
 
-    #[doc = include_str!("../docs/on-disk.md")]
+    #[doc = include_str!(concat!(env!("OUT_DIR"), "/on-disk.md"))]
     #[doc = concat!(
         "## With redb\n```no_run\n",
         include_str!("../docs/on-disk/with_redb.rs"),
@@ -159,30 +164,30 @@ pub mod guide {
     )]
     pub mod on_disk {}
 
-    #[doc = include_str!("../docs/operations.md")]
+    #[doc = include_str!(concat!(env!("OUT_DIR"), "/operations.md"))]
     pub mod operations {}
 
-    #[doc = include_str!("../docs/upgrading.md")]
+    #[doc = include_str!(concat!(env!("OUT_DIR"), "/upgrading.md"))]
     pub mod upgrading {}
 
-    #[doc = include_str!("../docs/security.md")]
+    #[doc = include_str!(concat!(env!("OUT_DIR"), "/security.md"))]
     pub mod security {}
 
-    #[doc = include_str!("../docs/runbook.md")]
+    #[doc = include_str!(concat!(env!("OUT_DIR"), "/runbook.md"))]
     pub mod runbook {}
 
-    #[doc = include_str!("../docs/guarantees.md")]
+    #[doc = include_str!(concat!(env!("OUT_DIR"), "/guarantees.md"))]
     pub mod guarantees {}
 
-    #[doc = include_str!("../docs/types.md")]
+    #[doc = include_str!(concat!(env!("OUT_DIR"), "/types.md"))]
     pub mod types {}
 
-    #[doc = include_str!("../docs/limits.md")]
+    #[doc = include_str!(concat!(env!("OUT_DIR"), "/limits.md"))]
     pub mod limits {}
 
-    #[doc = include_str!("../docs/command-line.md")]
+    #[doc = include_str!(concat!(env!("OUT_DIR"), "/command-line.md"))]
     pub mod command_line {}
 
-    #[doc = include_str!("../docs/monitoring.md")]
+    #[doc = include_str!(concat!(env!("OUT_DIR"), "/monitoring.md"))]
     pub mod monitoring {}
 }

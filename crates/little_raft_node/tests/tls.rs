@@ -5,7 +5,7 @@
 #[path = "node/support/mod.rs"]
 mod support;
 
-use little_raft_node::{Client, Connect, Error, Node, NodeBuilder, NodeID, Tls};
+use little_raft_node::{Client, Connect, Error, ErrorKind, Node, NodeBuilder, NodeID, Tls};
 use metrics_exporter_prometheus::PrometheusBuilder;
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, date_time_ymd,
@@ -285,6 +285,8 @@ fn files_that_cannot_be_used_are_refused_with_the_reason() {
     ca.sign("new", |params| params.not_before = date_time_ymd(3000, 1, 1));
     assert!(error(ca.open("new")).contains("do the clocks agree"));
     assert!(error(ca.open("missing")).contains("cannot read"));
+    assert_eq!(ca.open("old").unwrap_err().kind(), ErrorKind::InvalidConfig);
+    assert_eq!(ca.open("missing").unwrap_err().kind(), ErrorKind::Io(std::io::ErrorKind::NotFound));
 
     ca.sign("client", |_| {});
     let ca_file = ca.path("ca.pem");
@@ -300,8 +302,9 @@ fn files_that_cannot_be_used_are_refused_with_the_reason() {
     let client = ca.open("client").unwrap();
     let directory = tempfile::tempdir().unwrap();
     let node = Node::<Tickets>::open(directory.path()).member(1, [(1, free_address())]).bootstrap();
-    let error = node.tls(client).start().err().unwrap().to_string();
-    assert!(error.contains("little-raft-node"), "{error}");
+    let error = node.tls(client).start().err().unwrap();
+    assert_eq!(error.kind(), ErrorKind::InvalidConfig);
+    assert!(error.to_string().contains("little-raft-node"), "{error}");
 }
 
 #[test]
@@ -318,7 +321,15 @@ fn a_node_says_when_its_certificate_expires() {
     ] {
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
         let end = date_time_ymd(1970, 1, 1) + since + Duration::from_secs(seconds);
-        ca.sign("node", |params| params.not_after = end);
+        // The earliest date in the chain counts, except that of a leftover that has already expired.
+        // In the first round, that date is on another certificate than the node's own.
+        let [first, last] = if warning.is_some() { ["node", "issuer"] } else { ["issuer", "node"] };
+        ca.sign(first, |params| params.not_after = end);
+        ca.sign(last, |_| {});
+        ca.sign("leftover", |params| params.not_after = date_time_ymd(2002, 1, 1));
+        let read = |name| fs::read_to_string(ca.path(name)).unwrap();
+        let chain = ["node.pem", "issuer.pem", "leftover.pem"].map(read);
+        fs::write(ca.path("node.pem"), chain.concat()).unwrap();
         let directory = tempfile::tempdir().unwrap();
         // The nodes of other tests have other ids.
         let node =

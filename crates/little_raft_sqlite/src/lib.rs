@@ -1,3 +1,10 @@
+// The README defines these links as paths in the repository, which would be dead on docs.rs. In
+// Markdown, the first definition of a link wins.
+//! [node]: little_raft_node
+//! [upgrading]: little_raft_node::guide::upgrading
+//! [disk space]: little_raft_node::guide::limits#disk-space
+//! [runbook]: little_raft_node::guide::runbook
+//!
 #![doc = include_str!("../README.md")]
 
 // From the top: `store` is what the node calls, and `database` is what the user's methods call.

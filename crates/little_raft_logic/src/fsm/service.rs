@@ -12,6 +12,50 @@ use std::time::SystemTime;
 ///
 /// You can also implement it by hand. The methods don't have to exist as Rust methods then, because
 /// a service is free to interpret their names in any way it likes.
+///
+/// ```
+/// use little_raft_node::service::{NoResult, answer, decode};
+/// use little_raft_node::{Client, Node, Service};
+/// use std::collections::BTreeMap;
+///
+/// /// Counts events. A read takes the name of an event as the name of its method.
+/// #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+/// struct Tally {
+///     counts: BTreeMap<String, u64>,
+/// }
+///
+/// impl Service for Tally {
+///     const COMMANDS: &'static [&'static str] = &["count"];
+///     type Client = Client;
+///
+///     fn check(method: &str, arguments: &[u8]) -> Result<(), NoResult> {
+///         match method {
+///             "count" => decode::<(String,)>(arguments).map(drop),
+///             _ => Err(NoResult::Method),
+///         }
+///     }
+///
+///     fn apply(&mut self, method: &str, arguments: &[u8], reply: &mut Vec<u8>) -> Result<(), NoResult> {
+///         Self::check(method, arguments)?;
+///         let (event,): (String,) = decode(arguments)?;
+///         *self.counts.entry(event).or_default() += 1;
+///         answer(&(), reply);
+///         Ok(())
+///     }
+///
+///     fn query(&self, event: &str, _: &[u8], reply: &mut Vec<u8>) -> Result<(), NoResult> {
+///         answer(self.counts.get(event).unwrap_or(&0), reply);
+///         Ok(())
+///     }
+/// }
+///
+/// # let dir = tempfile::tempdir()?;
+/// # let node = Node::<Tally>::open(dir.path()).member(1, [(1, "127.0.0.1:0")]).bootstrap().start()?;
+/// let client = node.client();
+/// client.command::<()>("count", &("logins",)).wait()?;
+/// assert_eq!(client.query::<u64>("logins", &()).wait()?, 1);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 pub trait Service: Storable {
     /// The names of the methods that change the state.
     ///

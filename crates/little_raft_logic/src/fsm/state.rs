@@ -16,6 +16,35 @@ use std::path::Path;
 ///
 /// Implement it yourself if you want to use your own format. For a state that lives in a database,
 /// see [`Durable`].
+///
+/// ```
+/// use little_raft_node::service::{Capture, State};
+/// use std::io::{self, Read};
+///
+/// /// A text whose snapshots are plain UTF-8.
+/// struct Document {
+///     text: String,
+/// }
+///
+/// impl State for Document {
+///     fn create() -> Document {
+///         Document { text: String::new() }
+///     }
+///
+///     fn capture(&self) -> Capture {
+///         let text = self.text.clone();
+///         Box::new(move |to| to.write_all(text.as_bytes()))
+///     }
+///
+///     fn load(from: &mut dyn Read) -> io::Result<Document> {
+///         Ok(Document { text: io::read_to_string(from)? })
+///     }
+/// }
+///
+/// let copy = Document { text: "Hello".into() }.view()?;
+/// assert_eq!(copy.text, "Hello");
+/// # Ok::<(), io::Error>(())
+/// ```
 pub trait State: Send + 'static {
     /// Creates the initial state of a new cluster.
     fn create() -> Self
@@ -32,6 +61,7 @@ pub trait State: Send + 'static {
 
     /// Captures the state as RON. The node falls back to this if [`try_load`](Self::try_load)
     /// rejects the MessagePack. If your type only has one format, keep the default.
+    #[doc(hidden)]
     fn capture_as_ron(&self) -> Capture {
         self.capture()
     }

@@ -16,6 +16,26 @@ pub struct Query<'a> {
 }
 
 /// Where a read runs, and how fresh the state has to be.
+///
+/// This reads your own write from the nearest node:
+///
+/// ```no_run
+/// use little_raft_node::{Connect, Consistency};
+/// # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+/// # struct Counter { value: u64 }
+/// # #[little_raft_node::replicated]
+/// # impl Counter {
+/// #     pub fn add(&mut self, amount: u64) -> u64 { self.value += amount; self.value }
+/// #     pub fn value(&self) -> u64 { self.value }
+/// # }
+/// # let counter = CounterClient::connect(["10.0.0.1:7000"]);
+///
+/// let write = counter.add(1);
+/// write.wait()?;
+/// let index = write.index().expect("the call succeeded");
+/// let value = counter.with_consistency(Consistency::AtLeast(index)).value().wait()?;
+/// # Ok::<(), little_raft_node::CallError>(())
+/// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Consistency {

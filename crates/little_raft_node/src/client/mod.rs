@@ -49,6 +49,29 @@ const LONG_TIMEOUT: Duration = Duration::from_secs(600);
 /// Writes are applied in the order in which you made them, even if you don't wait for one before
 /// making the next, and even if the leader changes in between. Clones share this order, but two
 /// clients that were connected separately do not.
+///
+/// ```
+/// use little_raft_node::{Client, Node, NodeID};
+/// # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+/// # struct Counter { value: u64 }
+/// # #[little_raft_node::replicated]
+/// # impl Counter {
+/// #     pub fn add(&mut self, amount: u64) -> u64 { self.value += amount; self.value }
+/// #     pub fn value(&self) -> u64 { self.value }
+/// # }
+/// # let dir = tempfile::tempdir()?;
+/// # let node = Node::<Counter>::open(dir.path()).member(1, [(1, "127.0.0.1:0")]).bootstrap().start()?;
+///
+/// let client = Client::connect([node.address()]);
+///
+/// // The arguments of a method are a tuple.
+/// let sum: u64 = client.command("add", &(2,)).wait()?;
+/// assert_eq!(sum, 2);
+///
+/// // A client also administers the cluster.
+/// assert_eq!(client.status().wait()?.leader(), Some(NodeID(1)));
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone, Debug)]
 pub struct Client {
     handle: Arc<Handle>,
@@ -65,6 +88,23 @@ pub struct Client {
 ///
 /// These methods are in a trait so that they can never clash with yours. If your state has a method
 /// with one of these names, call ours as `Connect::client(&queue)`, for example.
+///
+/// ```no_run
+/// use little_raft_node::{Connect, Consistency};
+/// use std::time::Duration;
+/// # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+/// # struct Counter { value: u64 }
+/// # #[little_raft_node::replicated]
+/// # impl Counter {
+/// #     pub fn add(&mut self, amount: u64) -> u64 { self.value += amount; self.value }
+/// #     pub fn value(&self) -> u64 { self.value }
+/// # }
+///
+/// let counter = CounterClient::connect(["10.0.0.1:7000", "10.0.0.2:7000"]);
+/// let impatient = counter.with_timeout(Duration::from_millis(500));
+/// let value = impatient.with_consistency(Consistency::Stale).value().wait()?;
+/// # Ok::<(), little_raft_node::CallError>(())
+/// ```
 pub trait Connect: Sized {
     /// Creates a client for the cluster that these nodes belong to. See [`Client::connect`].
     fn connect(addresses: impl IntoIterator<Item = impl Into<String>>) -> Self {

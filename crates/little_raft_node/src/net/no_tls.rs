@@ -23,7 +23,7 @@ impl Tls {
         Err(Error::new(ErrorKind::InvalidConfig, error))
     }
 
-    pub(crate) fn check_node(&self) -> io::Result<()> {
+    pub(crate) fn check_node(&self) -> Result<(), Error> {
         match *self {}
     }
 

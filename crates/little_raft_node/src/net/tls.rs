@@ -5,7 +5,7 @@
 //! clients. Programs that have to work with ordinary server certificates can opt out of that, with
 //! [`Tls::open_for_hosts`].
 
-use little_raft_logic::error::Error as NodeError;
+use little_raft_logic::error::{Error as NodeError, ErrorKind as NodeErrorKind};
 use little_raft_logic::time::Warning;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::client::{WebPkiServerVerifier, verify_server_name};
@@ -21,13 +21,11 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use std::{fs, thread};
+use x509_cert::der::Decode;
 
 /// The certificates of nodes are valid for this name, and those of clients are not. So a client
 /// cannot pretend to be a node, and a node may change its address.
 const NODE_NAME: &str = "little-raft-node";
-
-/// The end of the year 9999, as a Unix time. No certificate can be valid for longer.
-const CERTAINLY_EXPIRED: Duration = Duration::from_secs(253_402_300_800);
 
 /// How often we look for new files. Certificates are renewed long before they expire, so there is
 /// no hurry, but somebody who has just replaced one by hand should not have to wonder.
@@ -94,7 +92,9 @@ impl Tls {
     /// signed, and your certificate's private key.
     ///
     /// # Errors
-    /// If a file cannot be read, or if the other side would not accept the certificate.
+    /// [`Io`](NodeErrorKind::Io) if a file cannot be read, and
+    /// [`InvalidConfig`](NodeErrorKind::InvalidConfig) if a file has the wrong content or the other
+    /// side would not accept the certificate.
     pub fn open(
         ca: impl AsRef<Path>, certificate: impl AsRef<Path>, key: impl AsRef<Path>,
     ) -> Result<Tls, NodeError> {
@@ -129,7 +129,7 @@ impl Tls {
     ) -> Result<Tls, NodeError> {
         let files =
             Files { ca: ca.into(), certificate: certificate.into(), key: key.into(), is_host };
-        let loaded = Arc::new(Mutex::new(files.load()?));
+        let loaded = Arc::new(Mutex::new(files.load().map_err(to_node_error)?));
         let files = Arc::new(files);
         let watched = files.clone();
         let target = Arc::downgrade(&loaded);
@@ -144,8 +144,8 @@ impl Tls {
     }
 
     /// Fails unless the certificate is a node's.
-    pub(crate) fn check_node(&self) -> io::Result<()> {
-        if self.present().is_node { Ok(()) } else { Err(self.files.needs_node()) }
+    pub(crate) fn check_node(&self) -> Result<(), NodeError> {
+        if self.present().is_node { Ok(()) } else { Err(to_node_error(self.files.needs_node())) }
     }
 
     /// When the certificate, or any certificate in its chain, expires.
@@ -246,13 +246,13 @@ impl Files {
         verifier
             .verify_client_cert(&chain[0], &chain[1..], now)
             .map_err(|error| invalid(certificate, &reason(&error)))?;
-        let end_of = |own: &CertificateDer<'_>, issuers: &[CertificateDer<'_>]| {
-            expires_at(|time| verifier.verify_client_cert(own, issuers, time).err())
-        };
-        let mut expires_at = end_of(&chain[0], &chain[1..]);
+        // The chain has just been verified, so a certificate in it that has already expired is one
+        // that nobody needs.
+        let dates = chain.iter().filter_map(not_after);
+        let mut expires_at = dates.filter(|date| *date >= now).min();
         // rustls ignores the dates of a CA, but the other programs that use host certificates don't.
         if is_host.is_some() {
-            let latest_ca = authorities.iter().filter_map(|root| end_of(root, &[])).max();
+            let latest_ca = authorities.iter().filter_map(not_after).max();
             expires_at = expires_at.into_iter().chain(latest_ca).min();
         }
         let is_node = self.is_node()(&chain[0]);
@@ -371,20 +371,12 @@ fn has_node_name(certificate: &[u8]) -> bool {
     certificate.is_ok_and(|certificate| verify_server_name(&certificate, &node_name()).is_ok())
 }
 
-/// Finds out when a certificate chain expires, by verifying it at a time far in the future and
-/// reading the expiry date from the error.
-fn expires_at(check: impl Fn(UnixTime) -> Option<Error>) -> Option<UnixTime> {
-    let mut time = UnixTime::since_unix_epoch(CERTAINLY_EXPIRED);
-    let mut expires_at = None;
-    // An issuer may expire earlier still, so repeat the check at each date that we find.
-    while let Some(Error::InvalidCertificate(error)) = check(time)
-        && let CertificateError::ExpiredContext { not_after, .. } = error
-        && not_after < time
-    {
-        time = not_after;
-        expires_at = Some(not_after);
-    }
-    expires_at
+/// When a certificate expires, or `None` if it cannot be parsed. We only need the date for a warning,
+/// so that is no reason to refuse a certificate that rustls accepts.
+fn not_after(certificate: &CertificateDer<'_>) -> Option<UnixTime> {
+    let certificate = x509_cert::Certificate::from_der(certificate).ok()?;
+    let not_after = certificate.tbs_certificate().validity().not_after;
+    Some(UnixTime::since_unix_epoch(not_after.to_unix_duration()))
 }
 
 fn read_certificates(path: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
@@ -413,6 +405,15 @@ fn unreadable(path: &Path, error: &pem::Error, expected: &str) -> io::Error {
 fn invalid(path: &Path, error: &str) -> io::Error {
     let error = format!("{} cannot be used: {error}", path.display());
     io::Error::new(ErrorKind::InvalidData, error)
+}
+
+/// A file that we can read but not use is a mistake in the configuration. The usual conversion would
+/// call it corrupt, and send the operator looking for a bad disk.
+fn to_node_error(error: io::Error) -> NodeError {
+    match error.kind() {
+        ErrorKind::InvalidData => NodeError::new(NodeErrorKind::InvalidConfig, error.to_string()),
+        _ => error.into(),
+    }
 }
 
 /// Explains a TLS error in plain words.

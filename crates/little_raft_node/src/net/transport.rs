@@ -12,6 +12,77 @@ use std::{fmt, io};
 /// A connection is a two-way byte stream, in which bytes arrive in order and without gaps until the
 /// stream ends. The node takes care of reconnecting, and of closing connections that go silent.
 /// None of the methods may block. `examples/grpc_store` in the repository implements this with gRPC.
+///
+/// This transport connects nodes that run in the same process:
+///
+/// ```
+/// use little_raft_node::transport::{Arrivals, ConnectionID, Transport};
+/// use little_raft_node::{Node, NodeID};
+/// use std::collections::HashMap;
+/// use std::io::ErrorKind;
+/// use std::sync::{Arc, Mutex};
+///
+/// #[derive(Default)]
+/// struct Switch {
+///     nodes: HashMap<NodeID, Arrivals>,
+///     /// The other end of each connection. Each node has its own IDs for them.
+///     other_ends: HashMap<(NodeID, ConnectionID), (NodeID, ConnectionID)>,
+/// }
+///
+/// struct Port {
+///     id: NodeID,
+///     switch: Arc<Mutex<Switch>>,
+/// }
+///
+/// impl Transport for Port {
+///     fn start(&mut self, arrivals: Arrivals) {
+///         self.switch.lock().unwrap().nodes.insert(self.id, arrivals);
+///     }
+///
+///     fn connect(&mut self, connection: ConnectionID, node: NodeID, _address: &str) {
+///         let mut switch = self.switch.lock().unwrap();
+///         let Some(peer) = switch.nodes.get(&node) else {
+///             return switch.nodes[&self.id].closed(connection, ErrorKind::ConnectionRefused.into());
+///         };
+///         let accepted = peer.accept(format!("node {}", self.id));
+///         switch.other_ends.insert((self.id, connection), (node, accepted));
+///         switch.other_ends.insert((node, accepted), (self.id, connection));
+///     }
+///
+///     fn send(&mut self, connection: ConnectionID, bytes: Vec<u8>) {
+///         let switch = self.switch.lock().unwrap();
+///         if let Some((peer, its_end)) = switch.other_ends.get(&(self.id, connection)) {
+///             switch.nodes[peer].receive(*its_end, bytes);
+///         }
+///     }
+///
+///     fn close(&mut self, connection: ConnectionID) {
+///         let mut switch = self.switch.lock().unwrap();
+///         if let Some((peer, its_end)) = switch.other_ends.remove(&(self.id, connection)) {
+///             switch.other_ends.remove(&(peer, its_end));
+///             switch.nodes[&peer].closed(its_end, ErrorKind::ConnectionReset.into());
+///         }
+///     }
+/// }
+///
+/// # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+/// # struct Counter { value: u64 }
+/// # #[little_raft_node::replicated]
+/// # impl Counter {
+/// #     pub fn add(&mut self, amount: u64) -> u64 { self.value += amount; self.value }
+/// #     pub fn value(&self) -> u64 { self.value }
+/// # }
+/// # let dir = tempfile::tempdir()?;
+/// let switch = Arc::new(Mutex::new(Switch::default()));
+/// let start = |id| {
+///     let node = Node::<Counter>::open(dir.path().join(format!("node{id}")));
+///     let port = Port { id, switch: switch.clone() };
+///     node.member(id, [(1, "one"), (2, "two")]).transport(port).bootstrap().start()
+/// };
+/// let nodes = [start(NodeID(1))?, start(NodeID(2))?];
+/// assert_eq!(nodes[1].client().add(1).wait()?, 1);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 pub trait Transport: Send + 'static {
     /// Called once, before any other method. Report everything that happens to `arrivals`.
     fn start(&mut self, arrivals: Arrivals);

@@ -38,6 +38,30 @@ use std::time::{Duration, Instant, SystemTime};
 use std::{io, thread};
 
 /// Configures a node before it starts. You get one from [`Node::open`].
+///
+/// ```no_run
+/// use little_raft_node::Node;
+/// # #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+/// # struct Counter { value: u64 }
+/// # #[little_raft_node::replicated]
+/// # impl Counter {
+/// #     pub fn add(&mut self, amount: u64) -> u64 { self.value += amount; self.value }
+/// #     pub fn value(&self) -> u64 { self.value }
+/// # }
+///
+/// // Every node gets the same list, and its own ID.
+/// let nodes = [(1, "10.0.0.1:7000"), (2, "10.0.0.2:7000"), (3, "10.0.0.3:7000")];
+/// let node = Node::<Counter>::open("/var/lib/counter")
+///     .member(2, nodes)
+///     .cluster("counter")
+///     .listen("0.0.0.0:7000")
+///     .memory_budget(256 << 20)
+///     .start()?;
+/// # Ok::<(), little_raft_node::Error>(())
+/// ```
+///
+/// At their first start, the nodes wait until you create the cluster; see
+/// [`Bootstrap`](crate::Bootstrap).
 #[derive(Debug)]
 pub struct NodeBuilder<S> {
     setup: Setup,

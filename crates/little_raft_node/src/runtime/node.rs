@@ -34,6 +34,33 @@ use std::sync::Arc;
 /// its port are free again. In async code, await [`shutdown`](Self::shutdown) first. The drop does
 /// not wait in situations where it might never finish: on one of a node's own threads (such as in a
 /// watcher), while the node is [stuck](NodeStatus::stuck_in), or during a panic.
+///
+/// ```
+/// use little_raft_node::{Consistency, Node, replicated};
+///
+/// #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+/// struct Counter {
+///     value: u64,
+/// }
+///
+/// #[replicated]
+/// impl Counter {
+///     pub fn add(&mut self, amount: u64) -> u64 {
+///         self.value += amount;
+///         self.value
+///     }
+/// }
+///
+/// // A cluster of one node, on any free port. See `NodeBuilder` for a real one.
+/// let dir = tempfile::tempdir()?;
+/// let node = Node::<Counter>::open(dir.path()).member(1, [(1, "127.0.0.1:0")]).bootstrap().start()?;
+///
+/// // Writes go through a client. Reads can also look at this node's state directly.
+/// assert_eq!(node.client().add(2).wait()?, 2);
+/// assert_eq!(node.read_with(Consistency::Local, |counter| counter.value).wait()?, 2);
+/// node.stop()?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Debug)]
 pub struct Node<S> {
     pub(super) inner: Arc<Inner>,

@@ -303,7 +303,7 @@ fn a_new_method_can_be_called_when_all_nodes_know_it() {
         cluster.halt(id);
         let node = Node::<upgraded::Tickets>::open(cluster.directory(id));
         nodes.push(node.member(id, cluster.addresses.clone()).bootstrap().start().unwrap());
-        assert_eq!(client.draw("b").wait(), Ok(id as u64 + 1));
+        assert_eq!(client.draw("b").wait(), Ok(id + 1));
     }
     let owner = wait_for("all nodes know the method", || client.give_back(1).wait().ok());
     assert_eq!(owner, Some("a".into()));

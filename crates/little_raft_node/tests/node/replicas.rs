@@ -146,10 +146,10 @@ fn a_wiped_node_waits_and_is_replaced_under_the_same_id_and_address() {
         cluster.start(id);
         let address = &cluster.addresses[&id];
         wait_for_notice(&cluster.nodes[&id], &format!("`add {id}={address}`"));
-        assert_eq!(tickets.draw("b").wait(), Ok(id as u64 + 1));
+        assert_eq!(tickets.draw("b").wait(), Ok(id + 1));
         assert_eq!(cluster.nodes[&id].status().committed, 0);
         tickets.client().add_node(id, address).wait().unwrap();
-        wait_for_ticket(&cluster.nodes[&id], id as u64 + 1);
+        wait_for_ticket(&cluster.nodes[&id], id + 1);
         wait_until_connected(&cluster);
         assert_ne!(cluster.nodes[&id].status().members[&NodeID(id)].replica, lost);
     }

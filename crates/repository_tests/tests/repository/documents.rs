@@ -45,13 +45,43 @@ fn has_anchor(page: &Path, anchor: &str) -> bool {
     })
 }
 
+/// The targets of all links of the form `[text](target)`.
+fn inline_links(text: &str) -> impl Iterator<Item = &str> {
+    text.split("](").skip(1).filter_map(|rest| rest.split(')').next())
+}
+
+/// The label and the target of each line of the form `[label]: target`.
+fn link_definitions(text: &str) -> impl Iterator<Item = (&str, &str)> {
+    text.lines().filter_map(|line| line.strip_prefix('[')?.split_once("]: "))
+}
+
+#[test]
+fn a_readme_that_is_a_front_page_has_no_links_that_are_dead_on_docs_rs() {
+    let is_path = |link: &str| !link.contains(':') && !link.starts_with('#');
+    for readme in files(&root().join("crates"), "README.md") {
+        let lib = fs::read_to_string(readme.with_file_name("src/lib.rs")).unwrap_or_default();
+        if !lib.contains(r#"include_str!("../README.md")"#) {
+            continue;
+        }
+        let text = fs::read_to_string(&readme).unwrap();
+        let readme = readme.display();
+        for link in inline_links(&text) {
+            assert!(!is_path(link), "{readme}: define {link} at the bottom, and again in lib.rs");
+        }
+        for (label, target) in link_definitions(&text) {
+            let is_redefined = lib.contains(&format!("//! [{label}]: "));
+            assert!(!is_path(target) || is_redefined, "{readme}: define [{label}] in lib.rs too");
+        }
+    }
+}
+
 #[test]
 fn links_lead_somewhere() {
     let mut broken = Vec::new();
     for page in files(&root(), ".md") {
         let text = fs::read_to_string(&page).unwrap();
-        let links = text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
-        for link in links.filter(|link| !link.contains(':')) {
+        let definitions = link_definitions(&text).map(|(_, target)| target);
+        for link in inline_links(&text).chain(definitions).filter(|link| !link.contains(':')) {
             let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
             let target = if file.is_empty() { page.clone() } else { page.with_file_name(file) };
             if !target.exists() || !(anchor.is_empty() || has_anchor(&target, anchor)) {
