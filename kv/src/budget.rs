@@ -47,8 +47,8 @@ const TRANSFER_GRACE: Duration = Duration::from_secs(2);
 /// far faster.
 const MIN_RATE: f64 = 1_000_000.0;
 /// While others are waiting, we give up on a response that has not moved for this many checks in a
-/// row, which is two seconds. We count checks rather than time because they run on the thread that
-/// sends the responses, and if that thread is busy, it is not the client's fault.
+/// row, which is two seconds. We count checks rather than time because they run on the threads
+/// that send the responses, and if those are busy, it is not the client's fault.
 const MAX_IDLE_CHECKS: usize = 4;
 /// A huge response may wait this many times longer than anything else, which is a minute by
 /// default. When many controllers list everything at once, each list takes seconds, and we want to

@@ -53,7 +53,7 @@ const HASHING_THREADS: usize = 2;
 /// How many threads may build large responses or read old revisions at a time. The number is a
 /// reasonable guess: one slow read does not block the rest, and many cannot swamp the machine.
 const READING_THREADS: usize = 4;
-/// How much a request may read, beyond a small response, on the thread that serves all clients. In
+/// How much a request may read, beyond a small response, on a thread that serves clients. In
 /// the units of an [`Allowance`], that is about a hundred values. Anything more moves to another
 /// thread.
 const MAX_QUICK_READS: usize = 100_000;

@@ -1,6 +1,6 @@
 //! Accepts client connections, runs HTTP on them, and decides when to close them.
 //!
-//! One thread serves all connections. Each takes a file descriptor, and if clients used them all
+//! Each connection takes a file descriptor, and if clients used them all
 //! up, the node could not open its next log file. So we cap their number, and at the cap we close
 //! the connection that has been idle the longest to make room for a new one. We also close a
 //! connection when the memory budget evicts it, when its certificate expires, and when this node

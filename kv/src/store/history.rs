@@ -46,7 +46,8 @@ const CHANGE_WORK: u64 = 1000;
 /// but a longer pause for each.
 const FLUSH_WORK: u64 = 1 << 20;
 /// How many changes a flush between checkpoints writes, on top of an allowance for its puts. This
-/// spreads a delete of a million keys over many flushes.
+/// spreads a delete of a million keys over many flushes. A delete of fewer keys is not worth a
+/// [`Deletion`].
 const FLUSH_SLICE: u64 = 2000;
 /// Each flush collects garbage worth this many times the work of its puts. A put creates at most
 /// twice its own work in garbage, so the collector catches up and the file stops growing.

@@ -178,7 +178,7 @@ async fn clients_that_do_not_read_hold_two_backups_at_most() {
 }
 
 #[tokio::test]
-async fn inspect_finds_a_damaged_value_and_no_node_starts_with_it() {
+async fn inspect_finds_a_damaged_value_and_a_node_that_reads_it_stays_down() {
     let mut cluster = Processes::start(1, "").await;
     send(&cluster.http[0], "PUT", "/kv/a", &[], "The quick brown fox.").await.ok();
     // A backup starts with a checkpoint, which puts the value into the file.
@@ -195,8 +195,18 @@ async fn inspect_finds_a_damaged_value_and_no_node_starts_with_it() {
     let damaged = regex::bytes::Regex::new("brown").unwrap().replace_all(&content, b"crown");
     std::fs::write(&path, damaged).unwrap();
     run("", &inspect).fails(5, "is not usable");
+
+    // A start does not read the values, so the node only finds out when it is asked for this one.
     cluster.spawn(0);
+    let has_stopped = async || {
+        let response = try_send(&cluster.http[0], "GET", "/kv/a", &[], "", TIMEOUT).await;
+        assert!(!response.is_ok_and(|response| response.status == 200));
+        cluster.logs().contains("wrong checksum")
+    };
+    eventually("the node notices the damage", has_stopped).await;
     assert_eq!(cluster.wait(0), Some(5), "{}", cluster.logs());
+    cluster.spawn(0);
+    assert_eq!(cluster.wait(0), Some(5), "it stays down: {}", cluster.logs());
 }
 
 #[tokio::test]
