@@ -398,7 +398,10 @@ impl Writer {
             let mut values = self.transaction.open_table(VALUES)?;
             let mut chunks = self.transaction.open_table(CHANGES)?;
             let mut insert_chunk = |start: Sequence, chunk| {
-                chunks.insert(start, &append_checksum(&start.to_le_bytes(), chunk)[..]).map(drop)
+                let row = append_checksum(&start.to_le_bytes(), chunk);
+                let replaced = chunks.insert(start, &row[..])?;
+                debug_assert!(replaced.is_none(), "each change is written only once");
+                Ok::<(), DiskError>(())
             };
             let mut end_of_values = values.upper_bound_mut(Bound::<Sequence>::Unbounded)?;
             let mut row = Vec::new();

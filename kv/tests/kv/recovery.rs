@@ -194,7 +194,6 @@ async fn inspect_finds_a_damaged_value_and_a_node_that_reads_it_stays_down() {
     let content = std::fs::read(&path).unwrap();
     let damaged = regex::bytes::Regex::new("brown").unwrap().replace_all(&content, b"crown");
     std::fs::write(&path, damaged).unwrap();
-    run("", &inspect).fails(5, "is not usable");
 
     // A start does not read the values, so the node only finds out when it is asked for this one.
     cluster.spawn(0);
@@ -207,6 +206,9 @@ async fn inspect_finds_a_damaged_value_and_a_node_that_reads_it_stays_down() {
     assert_eq!(cluster.wait(0), Some(5), "{}", cluster.logs());
     cluster.spawn(0);
     assert_eq!(cluster.wait(0), Some(5), "it stays down: {}", cluster.logs());
+    // Without the note that the node has left, `inspect` has to find the damage by itself.
+    std::fs::remove_file(path.with_extension("suspect")).unwrap();
+    run("", &inspect).fails(5, "is not usable");
 }
 
 #[tokio::test]

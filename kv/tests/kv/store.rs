@@ -570,6 +570,7 @@ fn garbage_collection_does_not_overtake_a_large_delete() {
         command.encode_to_vec().into()
     };
     at(second(0), || store.durable.apply(actions.map(Some).map(command).into(), RETENTION));
+    store.checkpoint();
     let changes = store.changes(0).unwrap().len();
     at(second(10), || act(&mut store, Action::RenewLeases(true)));
     // Each checkpoint collects a little, and none of them writes any more of the deletion.
