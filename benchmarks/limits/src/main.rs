@@ -128,7 +128,7 @@ fn misbehave(node: usize, count: usize, bytes: impl Fn(u64) -> Result<Vec<u8>>) 
     let mut connections = Vec::new();
     for _ in 0..count {
         let mut connection = TcpStream::connect(address(node))?;
-        connection.write_all(&frame(1, &[6, 0]))?;
+        connection.write_all(&frame(1, b"\x01\x01\xa6Client"))?;
         connection.write_all(&frame(3, &postcard::to_stdvec(&Command::Open)?))?;
         read_frame(&mut connection)?;
         let session = postcard::from_bytes(&read_frame(&mut connection)?[18..])?;

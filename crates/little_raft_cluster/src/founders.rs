@@ -11,25 +11,45 @@ use std::fs;
 use std::io::{self, ErrorKind, Write};
 use std::path::Path;
 
+/// The file is this magic text, the format version, a newline, and the list of the founders.
+const MAGIC: &str = "little_raft_cluster founders ";
+const FORMAT_VERSION: &str = "1";
+
 /// Records the founders at the first start, and compares them at every later one. The caller must
 /// have locked the directory.
 pub(crate) fn check_founders(dir: &Path, founders: &BTreeSet<ReplicaID>) -> io::Result<()> {
     let path = dir.join("founders");
     let given = Vec::from_iter(founders.iter().map(ReplicaID::to_string)).join(", ");
     let result = match fs::read_to_string(&path) {
-        Ok(recorded) if recorded == given => Ok(()),
-        Ok(recorded) => {
+        Ok(content) => compare(&content, &given),
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            write_atomically(&path, |file, _| write!(file, "{MAGIC}{FORMAT_VERSION}\n{given}"))
+        }
+        Err(error) => Err(error),
+    };
+    result.map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
+}
+
+/// Fails unless the content of the file lists the given founders.
+fn compare(content: &str, given: &str) -> io::Result<()> {
+    let (kind, error) = match content.strip_prefix(MAGIC).and_then(|rest| rest.split_once('\n')) {
+        Some((FORMAT_VERSION, recorded)) if recorded == given => return Ok(()),
+        Some((FORMAT_VERSION, recorded)) => {
             let error = format!(
                 "the replica was first started with the founders [{recorded}], not [{given}]. The \
                  founders never change, even if the members do. If the first start was the mistake, \
                  replace this replica"
             );
-            Err(io::Error::new(ErrorKind::InvalidInput, error))
+            (ErrorKind::InvalidInput, error)
         }
-        Err(error) if error.kind() == ErrorKind::NotFound => {
-            write_atomically(&path, |file, _| file.write_all(given.as_bytes()))
+        Some((version, _)) => {
+            let error = format!(
+                "it has format version {version}, but this release only reads version \
+                 {FORMAT_VERSION}: run the release that wrote it, or a later one"
+            );
+            (ErrorKind::InvalidData, error)
         }
-        Err(error) => Err(error),
+        None => (ErrorKind::InvalidData, "it is corrupt: replace this replica".into()),
     };
-    result.map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
+    Err(io::Error::new(kind, error))
 }

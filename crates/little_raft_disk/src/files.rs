@@ -1,5 +1,6 @@
 //! Helpers for creating, syncing and locking files, and for errors that name the file at fault.
 
+use std::fmt::Display;
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io::{self, ErrorKind};
 use std::path::{Path, absolute};
@@ -165,6 +166,16 @@ pub(crate) fn corrupt(path: &Path, offset: usize) -> io::Error {
     let path = path.display();
     let message = format!(
         "{path} is corrupt at byte {offset}, or comes from another directory: replace this replica"
+    );
+    io::Error::new(ErrorKind::InvalidData, message)
+}
+
+/// The error for a file that another release has written in a format that we don't know.
+pub(crate) fn other_version(path: &Path, found: impl Display, ours: impl Display) -> io::Error {
+    let path = path.display();
+    let message = format!(
+        "{path} has format version {found}, but this release only reads version {ours}: run the \
+         release that wrote it, or a later one"
     );
     io::Error::new(ErrorKind::InvalidData, message)
 }

@@ -8,9 +8,9 @@
 //! ```
 //!
 //! The first line has the magic word and the format version of the whole directory. The checksum is
-//! the CRC-32 of the lines before it. The file is written once, and never changes.
+//! the CRC-32 of the lines before it. The identity never changes.
 
-use crate::files::{explain, write_atomically};
+use crate::files::{explain, other_version, write_atomically};
 use crate::segment::Segment;
 use little_raft_protocol::Identity;
 use std::fs;
@@ -18,7 +18,7 @@ use std::io::{self, ErrorKind, Write};
 use std::path::Path;
 
 const MAGIC: &str = "little_raft_disk";
-/// Raise this whenever the layout of any file in the directory changes.
+/// The version of this file and of the directory as a whole. Records have a version of their own.
 const FORMAT_VERSION: &str = "1";
 const NAME: &str = "identity";
 /// The name that the file has while [`write_atomically`] is writing it.
@@ -86,16 +86,18 @@ pub fn read_identity(dir: impl AsRef<Path>) -> io::Result<Identity> {
     })?;
     let text = String::from_utf8_lossy(&bytes);
     let words: Vec<&str> = text.split_ascii_whitespace().collect();
-    let path = path.display();
-    let message = match (&words[..], parse(&words)) {
-        (_, Some(identity)) if content(identity) == text => return Ok(identity),
-        ([MAGIC, version, ..], _) if *version != FORMAT_VERSION => format!(
-            "{path} has format version {version}, but this program only reads version \
-             {FORMAT_VERSION}: run the release that wrote it"
-        ),
-        _ => format!("{path} is corrupt, or belongs to another program: replace this replica"),
-    };
-    Err(io::Error::new(ErrorKind::InvalidData, message))
+    match (&words[..], parse(&words)) {
+        (_, Some(identity)) if content(identity) == text => Ok(identity),
+        ([MAGIC, version, ..], _) if *version != FORMAT_VERSION => {
+            Err(other_version(&path, version, FORMAT_VERSION))
+        }
+        _ => {
+            let path = path.display();
+            let message =
+                format!("{path} is corrupt, or belongs to another program: replace this replica");
+            Err(io::Error::new(ErrorKind::InvalidData, message))
+        }
+    }
 }
 
 fn parse(words: &[&str]) -> Option<Identity> {

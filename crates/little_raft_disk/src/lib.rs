@@ -31,7 +31,7 @@
 //! A torn write at the end of the log is discarded with a warning. That is safe because the write
 //! was interrupted by a crash, and so was never acknowledged. A corrupt record is an error. We
 //! cannot detect that a log has lost its latest records, since it just looks like a shorter log.
-//! The README has the details.
+//! The README has the details, and `docs/formats.md` in the repository describes every byte.
 
 pub mod encoding;
 mod files;
@@ -47,7 +47,7 @@ use encoding::{MAX_DEPTH, MAX_SNAPSHOT_DEPTH};
 use files::{Lock, corrupt, explain, lock_dir, lock_for_reading, numbered_files};
 use identity::{check_owner, check_unused, write_identity};
 use little_raft::{Entry, Index, LogUpdate, ReplicaID, Snapshot, Storage};
-use record::{CorruptAt, Owner, read_record, write_record};
+use record::{Owner, read_record, write_record};
 use segment::{Access, Segment};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::collections::{BTreeMap, VecDeque};
@@ -221,7 +221,7 @@ impl<T, D> DiskStorage<T, D> {
         match read_record(&bytes, 0, self.owner, number) {
             Ok(Some(record)) => Ok(record.content),
             Ok(None) => Err(corrupt(&path, 0)),
-            Err(CorruptAt(offset)) => Err(corrupt(&path, offset)),
+            Err(sector) => Err(sector.in_file(&path)),
         }
     }
 

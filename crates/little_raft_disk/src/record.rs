@@ -5,21 +5,36 @@
 //! holds one encoded update, into 512-byte sectors that have a checksum each:
 //!
 //! ```text
-//! checksum: u32 | owner: u32 | number of the record: u64 | remaining length: u64 | content
+//! "LRW" | version: u8 | checksum: u32 | owner: u32 | record: u64 | remaining: u64 | content
 //! ```
 //!
-//! The content has up to 488 bytes, followed by zeros. The [`Owner`] ties the sector to one replica
+//! The content has up to 484 bytes, followed by zeros. The [`Owner`] ties the sector to one replica
 //! of one cluster, so that a file from another data directory is never taken for a part of our log.
+//!
+//! Each sector has the magic number and the format version, rather than each file. That way a later
+//! release can append its records to a segment that we began, or reuse one of ours. The checksum
+//! covers the rest of the sector including the version, so a flipped bit is not taken for a newer
+//! release.
 //!
 //! A disk writes a sector atomically. After a crash, each sector therefore holds either the new
 //! data or what was there before, which is zeros or part of an older record. Anything else is
 //! corruption.
 
+use crate::files::{corrupt, other_version};
 use little_raft_protocol::Identity;
 use std::io::{self, Write};
+use std::path::Path;
 
 pub(crate) const SECTOR: usize = 512;
-const HEADER: usize = 24;
+const MAGIC: &[u8; 3] = b"LRW";
+const VERSION: u8 = 1;
+/// The offsets of the fields in a sector, which follow [`MAGIC`].
+const VERSION_AT: usize = 3;
+const CHECKSUM_AT: usize = 4;
+const OWNER_AT: usize = 8;
+const NUMBER_AT: usize = 12;
+const REMAINING_AT: usize = 20;
+const HEADER: usize = 28;
 const CAPACITY: usize = SECTOR - HEADER;
 
 /// The CRC-32 of a replica's cluster and ID.
@@ -31,9 +46,9 @@ impl Owner {
         Owner(crc32fast::hash(format!("{cluster} {replica}").as_bytes()))
     }
 
-    /// The first eight bytes of a sector, given the rest of it.
-    fn seal(self, rest: &[u8]) -> u64 {
-        u64::from(crc32fast::hash(rest)) | u64::from(self.0) << 32
+    fn to_bytes(self) -> [u8; 4] {
+        let Owner(owner) = self;
+        owner.to_le_bytes()
     }
 }
 
@@ -45,9 +60,24 @@ pub(crate) struct Record {
     pub(crate) end: usize,
 }
 
-/// The offset of a sector that is corrupt, or has another owner.
+/// Why a sector cannot be read.
 #[derive(Debug)]
-pub(crate) struct CorruptAt(pub(crate) usize);
+pub(crate) enum BadSector {
+    /// The sector at this offset is corrupt, or has another owner.
+    CorruptAt(usize),
+    /// It is intact, but has this format version.
+    Version(u8),
+}
+
+impl BadSector {
+    /// The error to report for the file that contains the sector.
+    pub(crate) fn in_file(self, path: &Path) -> io::Error {
+        match self {
+            BadSector::CorruptAt(offset) => corrupt(path, offset),
+            BadSector::Version(version) => other_version(path, version, VERSION),
+        }
+    }
+}
 
 struct Sector<'a> {
     number: u64,
@@ -68,11 +98,14 @@ pub(crate) fn write_record(
     let mut remaining = content.len();
     for part in content.chunks(CAPACITY) {
         let mut sector = [0; SECTOR];
-        sector[8..16].copy_from_slice(&number.to_le_bytes());
-        sector[16..24].copy_from_slice(&(remaining as u64).to_le_bytes());
+        sector[..VERSION_AT].copy_from_slice(MAGIC);
+        sector[VERSION_AT] = VERSION;
+        sector[OWNER_AT..NUMBER_AT].copy_from_slice(&owner.to_bytes());
+        sector[NUMBER_AT..REMAINING_AT].copy_from_slice(&number.to_le_bytes());
+        sector[REMAINING_AT..HEADER].copy_from_slice(&(remaining as u64).to_le_bytes());
         sector[HEADER..HEADER + part.len()].copy_from_slice(part);
-        let seal = owner.seal(&sector[8..]);
-        sector[..8].copy_from_slice(&seal.to_le_bytes());
+        let checksum = checksum(&sector);
+        sector[CHECKSUM_AT..OWNER_AT].copy_from_slice(&checksum);
         out.write_all(&sector)?;
         remaining -= part.len();
     }
@@ -83,7 +116,7 @@ pub(crate) fn write_record(
 /// part of it was never written.
 pub(crate) fn read_record(
     bytes: &[u8], start: usize, owner: Owner, number: u64,
-) -> Result<Option<Record>, CorruptAt> {
+) -> Result<Option<Record>, BadSector> {
     let mut content = Vec::new();
     let mut end = start;
     loop {
@@ -108,17 +141,31 @@ pub(crate) fn latest_record(bytes: &[u8], start: usize, owner: Owner) -> u64 {
 }
 
 /// Reads a sector. `None` if it was never written.
-fn read_sector(bytes: &[u8], offset: usize, owner: Owner) -> Result<Option<Sector<'_>>, CorruptAt> {
+fn read_sector(bytes: &[u8], offset: usize, owner: Owner) -> Result<Option<Sector<'_>>, BadSector> {
     let Some(sector) = bytes.get(offset..offset + SECTOR) else { return Ok(None) };
     if sector == [0; SECTOR] {
         return Ok(None);
     }
-    if read_number(sector, 0) != owner.seal(&sector[8..]) {
-        return Err(CorruptAt(offset));
+    if sector[CHECKSUM_AT..OWNER_AT] != checksum(sector) {
+        return Err(BadSector::CorruptAt(offset));
     }
-    let number = read_number(sector, 8);
-    let remaining = read_number(sector, 16) as usize;
+    if sector[VERSION_AT] != VERSION {
+        return Err(BadSector::Version(sector[VERSION_AT]));
+    }
+    if sector[OWNER_AT..NUMBER_AT] != owner.to_bytes() {
+        return Err(BadSector::CorruptAt(offset));
+    }
+    let number = read_number(sector, NUMBER_AT);
+    let remaining = read_number(sector, REMAINING_AT) as usize;
     Ok(Some(Sector { number, remaining, content: &sector[HEADER..] }))
+}
+
+/// The CRC-32 of everything in a sector but the checksum itself.
+fn checksum(sector: &[u8]) -> [u8; 4] {
+    let mut hasher = crc32fast::Hasher::new();
+    hasher.update(&sector[..CHECKSUM_AT]);
+    hasher.update(&sector[OWNER_AT..]);
+    hasher.finalize().to_le_bytes()
 }
 
 fn read_number(sector: &[u8], offset: usize) -> u64 {

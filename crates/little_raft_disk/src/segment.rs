@@ -1,9 +1,7 @@
 //! A segment is one file of the log. It holds consecutive records, and is named after the first.
 
 use crate::files::{corrupt, explain, private_file, sync_dir};
-use crate::record::{
-    CorruptAt, Owner, SECTOR, latest_record, read_record, record_length, write_record,
-};
+use crate::record::{Owner, SECTOR, latest_record, read_record, record_length, write_record};
 use little_raft::Index;
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -86,7 +84,7 @@ impl Segment {
         let mut end = 0;
         loop {
             let record = read_record(&bytes, end, owner, number);
-            let record = record.map_err(|CorruptAt(offset)| corrupt(&self.path, offset))?;
+            let record = record.map_err(|sector| sector.in_file(&self.path))?;
             let Some(record) = record else { break };
             records.push(record.content);
             self.last_record_at = end as u64;

@@ -51,7 +51,7 @@ pub fn batch_of_all(time: u64, commands: &[Command<'_>]) -> Batch {
     for command in commands {
         Batch::push(&mut bytes, &command.to_bytes(None));
     }
-    Batch { time, commands: bytes.into(), roster: None }
+    Batch { time, commands: bytes.into(), ..Batch::default() }
 }
 
 /// Decodes the result of a call the way a client does.

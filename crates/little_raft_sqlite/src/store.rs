@@ -36,13 +36,17 @@ const SETTINGS: &str = "
     PRAGMA cache_size = -32768;
     PRAGMA journal_size_limit = 67108864;";
 
+/// The format version of our own tables, as [`CREATE_OWN_TABLES`] records it.
+const FORMAT: u32 = 1;
+
 /// `little_raft_scratch` only serves to reset the counters of the connection before each call.
 const CREATE_OWN_TABLES: &str = "
     CREATE TABLE little_raft_records (key BLOB PRIMARY KEY, value BLOB NOT NULL) WITHOUT ROWID;
     CREATE TABLE little_raft_migrations (version INTEGER PRIMARY KEY, sql TEXT NOT NULL);
-    CREATE TABLE little_raft_state (engine TEXT NOT NULL, draws INTEGER NOT NULL);
+    CREATE TABLE little_raft_state (
+        format INTEGER NOT NULL, engine TEXT NOT NULL, draws INTEGER NOT NULL);
     CREATE TABLE little_raft_scratch (unused);
-    INSERT INTO little_raft_state VALUES ('', 0);";
+    INSERT INTO little_raft_state VALUES (1, '', 0);";
 
 const DROP_OWN_TABLES: &str = "
     DROP TABLE IF EXISTS little_raft_records;
@@ -105,6 +109,7 @@ impl Database {
 
     /// Begins to use a database that this node or another one has written.
     fn resume(&mut self) -> StoreResult<()> {
+        self.check_format()?;
         self.check_migrations()?;
         self.sandbox.reload_schema()?;
         let connection = &self.sandbox.connection;
@@ -117,6 +122,19 @@ impl Database {
             // differently, it misses rows, or reports the file as corrupt.
             log::info!("rebuilding all indexes, because {written_by} wrote them");
             connection.execute_batch("REINDEX")?;
+        }
+        Ok(())
+    }
+
+    fn check_format(&self) -> StoreResult<()> {
+        let query = "SELECT format FROM little_raft_state";
+        let format: u32 = self.sandbox.connection.query_row(query, [], |row| row.get(0))?;
+        if format != FORMAT {
+            return Err(format!(
+                "the database has format version {format}, but this release of little_raft_sqlite \
+                 only reads version {FORMAT}. Run the release that wrote it, or a later one"
+            )
+            .into());
         }
         Ok(())
     }
@@ -260,9 +278,9 @@ pub fn import(database: &mut Database, from: &mut dyn Read) -> StoreResult<()> {
     if !database.has_own_tables()? {
         return Err("it is not the export of a replicated SQLite database".into());
     }
+    database.resume()?;
     // These came along with the pages, and belong to the node that made the export.
     database.sandbox.connection.execute("DELETE FROM little_raft_records", [])?;
-    database.resume()?;
     // The redo log has none of this, so it must not stay in the open transaction.
     checkpoint(database, &Records::new(), &[])
 }

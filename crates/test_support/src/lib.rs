@@ -1,5 +1,9 @@
 //! Helpers that the tests of several packages share.
 
+mod fixtures;
+
+pub use fixtures::fixtures;
+
 use std::io::{self, Write};
 use std::net::TcpStream;
 use std::sync::atomic::{AtomicU16, Ordering};

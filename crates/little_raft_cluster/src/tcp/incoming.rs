@@ -3,6 +3,7 @@
 
 use super::peers::Peers;
 use super::{ALIVE, Handshake, MAGIC, STREAMING, TIMEOUT};
+use super::{NEWEST_VERSION, NO_COMMON_VERSION, OLDEST_VERSION};
 use crate::encoding::{MAX_MESSAGE_BYTES, STACK_BYTES};
 use crate::{Identity, Remote};
 use little_raft::{Hint, Message, ReplicaID};
@@ -126,7 +127,7 @@ where
         let from = handshake.from;
         let _is_connected = self.peers.learn(handshake, sender.ip());
         loop {
-            let message: Message<T, D> = connection.read_frame(MAX_MESSAGE_BYTES)?;
+            let message: Message<T, D> = connection.read_message()?;
             if message.from_id != from {
                 return Err(invalid(format!("replica {from} sends as {}", message.from_id)));
             }
@@ -150,9 +151,21 @@ impl<T, D> Connection<'_, T, D> {
         &mut self, own: Identity, founders: &BTreeSet<ReplicaID>,
     ) -> io::Result<Handshake> {
         if self.read_array()? != MAGIC {
-            return Err(invalid("it does not speak this version of our protocol".into()));
+            return Err(invalid("it does not speak our protocol".into()));
         }
-        let handshake: Handshake = self.read_frame(MAX_HANDSHAKE_BYTES)?;
+        let [oldest, newest] = self.read_array()?;
+        let frame = self.read_frame(MAX_HANDSHAKE_BYTES)?;
+        let version = newest.min(NEWEST_VERSION);
+        if version < oldest.max(OLDEST_VERSION) {
+            self.report(NO_COMMON_VERSION)?;
+            return Err(invalid(format!(
+                "it speaks the protocol versions {oldest} to {newest}, but this release speaks \
+                 {OLDEST_VERSION} to {NEWEST_VERSION}: upgrade the older side, one release at a time"
+            )));
+        }
+        // Unlike `encoding::decode`, this skips any fields that a newer release has appended.
+        let handshake: Handshake = postcard::from_bytes(&frame)
+            .map_err(|_| invalid("its handshake cannot be decoded".into()))?;
         let Handshake { from, to, .. } = handshake;
         let sender = Identity { cluster: handshake.cluster.into(), replica: from };
         if sender.cluster != own.cluster {
@@ -173,16 +186,23 @@ impl<T, D> Connection<'_, T, D> {
             return Err(invalid(format!("replica {from} wants replica {to}: check its addresses")));
         }
         self.from = Some(from);
-        self.report(ALIVE)?;
+        self.report(version)?;
         Ok(handshake)
     }
 
-    fn read_frame<V: DeserializeOwned>(&mut self, max_bytes: usize) -> io::Result<V> {
+    fn read_frame(&mut self, max_bytes: usize) -> io::Result<Vec<u8>> {
         let length = u32::from_le_bytes(self.read_array()?) as usize;
         if length > max_bytes {
             return Err(invalid(format!("it announces a message of {length} bytes")));
         }
-        encoding::decode(&self.read(length)?, MAX_DEPTH).map_err(|error| match error {
+        self.read(length)
+    }
+
+    /// A message must fill its frame exactly. Bytes that are left over are the only sign that the
+    /// sender's program has other types than ours.
+    fn read_message<V: DeserializeOwned>(&mut self) -> io::Result<V> {
+        let frame = self.read_frame(MAX_MESSAGE_BYTES)?;
+        encoding::decode(&frame, MAX_DEPTH).map_err(|error| match error {
             encoding::Error::TooDeep => invalid(format!("a message was refused: {error}")),
             _ => invalid("a message cannot be decoded: is it the same program?".into()),
         })

@@ -1,13 +1,14 @@
 //! A network between processes.
 //!
 //! Each replica opens one connection to each peer, and sends only its own messages through it. The
-//! connection begins with [`MAGIC`], followed by frames: a length (`u32`, little-endian) and that
-//! many bytes of postcard. The first frame is the [`Handshake`], and each later one is a message.
+//! connection begins with [`MAGIC`] and the range of protocol versions that the sender speaks. After
+//! that come frames: a length (`u32`, little-endian) and that many bytes of postcard. The first frame
+//! is the [`Handshake`], and each later one is a message.
 //!
-//! The only traffic in the other direction is single-byte reports. The receiver sends [`ALIVE`]
-//! after the handshake and then once a second, so that the sender notices if the machine vanishes.
-//! While a message is arriving slowly, it sends [`STREAMING`], so that the leader knows why its
-//! heartbeats go unanswered.
+//! The only traffic in the other direction is single bytes. The receiver answers the handshake with
+//! the newest version that both speak, which the messages then use. From there on it sends [`ALIVE`]
+//! once a second, so that the sender notices if the machine vanishes. While a message is arriving
+//! slowly, it sends [`STREAMING`], so that the leader knows why its heartbeats go unanswered.
 
 mod incoming;
 mod outgoing;
@@ -25,14 +26,20 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
-/// Identifies the protocol and its version.
-const MAGIC: [u8; 8] = *b"LRAFT/2\n";
+const MAGIC: [u8; 6] = *b"LRAFT\n";
+/// The protocol versions that this release speaks. A release that changes the messages adds a
+/// version, and keeps speaking the previous one.
+const OLDEST_VERSION: u8 = 1;
+const NEWEST_VERSION: u8 = 1;
+/// The answer to a handshake if the two sides have no version in common.
+const NO_COMMON_VERSION: u8 = 0;
 const ALIVE: u8 = 1;
 const STREAMING: u8 = 2;
 /// We give up on a connection whose handshake takes longer than this, or whose other end is silent
 /// for longer, which is to say that it has missed five [`ALIVE`] reports in a row.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
+/// This is sent before the version is settled, so later releases may only append fields to it.
 #[derive(Serialize, Deserialize)]
 struct Handshake {
     cluster: u64,

@@ -2,7 +2,7 @@
 //! reconnects, and one that reads the peer's reports.
 
 use super::peers::Peers;
-use super::{ALIVE, MAGIC, STREAMING, TIMEOUT};
+use super::{ALIVE, MAGIC, NEWEST_VERSION, NO_COMMON_VERSION, OLDEST_VERSION, STREAMING, TIMEOUT};
 use crate::Remote;
 use crate::encoding::{BATCH_BYTES, MAX_MESSAGE_BYTES, encoded_size};
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded, select};
@@ -125,13 +125,17 @@ impl<T: Serialize + Send + Sync, D: Serialize + Send> Writer<T, D> {
         let mut stream = connected?;
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(TIMEOUT))?;
-        stream.write_all(&[&MAGIC[..], &encode(&self.peers.handshake(self.to))?].concat())?;
-        if read_report(&stream) != Some(ALIVE) {
-            let error =
-                "what listens there is not that replica of this cluster, or does not respond";
-            return Err(io::Error::other(error));
-        }
-        Ok(stream)
+        let handshake = encode(&self.peers.handshake(self.to))?;
+        stream.write_all(&[&MAGIC[..], &[OLDEST_VERSION, NEWEST_VERSION], &handshake].concat())?;
+        let error = match read_report(&stream) {
+            Some(OLDEST_VERSION..=NEWEST_VERSION) => return Ok(stream),
+            Some(NO_COMMON_VERSION) => {
+                "it has no protocol version in common with this release: upgrade the older side, \
+                 one release at a time"
+            }
+            _ => "what listens there is not that replica of this cluster, or does not respond",
+        };
+        Err(io::Error::other(error))
     }
 
     /// Writes messages until the connection fails, or the link is dropped.

@@ -2,6 +2,7 @@
 
 mod addresses;
 mod failures;
+mod formats;
 mod handle;
 mod nesting;
 mod tcp;

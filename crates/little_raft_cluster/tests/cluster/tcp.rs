@@ -105,7 +105,8 @@ pub(crate) type Addresses = BTreeMap<usize, String>;
 /// The cluster, the founders, the sender, the receiver, and the addresses that the sender knows.
 pub(crate) type Handshake = (u64, Vec<usize>, usize, usize, Addresses);
 
-pub(crate) const MAGIC: &[u8] = b"LRAFT/2\n";
+/// The magic number, and the oldest and the newest protocol version.
+pub(crate) const MAGIC: &[u8] = b"LRAFT\n\x01\x01";
 pub(crate) const ALIVE: u8 = 1;
 
 fn handshake_of(cluster: u64, from: usize, to: usize, addresses: Addresses) -> Vec<u8> {

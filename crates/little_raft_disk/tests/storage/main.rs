@@ -5,6 +5,7 @@ mod corruption;
 mod crashes;
 mod encoding;
 mod files;
+mod formats;
 mod identity;
 mod processes;
 

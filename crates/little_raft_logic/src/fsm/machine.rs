@@ -27,7 +27,7 @@ use crate::fsm::context::{at, at_term, at_version, take_failure, unless_yielded,
 use crate::fsm::migration::Attempt;
 use crate::fsm::program::{AnyState, Program};
 use crate::fsm::results::{Difference, Results};
-use crate::fsm::service::{NoResult, query_capability, version_in, version_of};
+use crate::fsm::service::{NoResult, PROTOCOL_PREFIX, query_capability, version_in, version_of};
 use crate::fsm::shared::Limits;
 use crate::fsm::snapshot::{self, Captured, Description, Import};
 use crate::fsm::system::{StateHeader, System};
@@ -641,8 +641,8 @@ pub fn check_host_failure(method: &str, index: Index) -> Result<(), Error> {
 /// Returns the cluster version, which is the state's own unless a later one has been enabled since.
 ///
 /// # Errors
-/// If this program does not support that version, or reaches it with other migrations than the
-/// cluster did.
+/// If this program does not support that version or the cluster's protocol version, or if it has
+/// other migrations than the cluster ran.
 fn usable_version(program: &Program, header: &StateHeader) -> Result<u32, Error> {
     let version = version_in(&header.enabled).max(header.version);
     if version > program.version {
@@ -653,6 +653,12 @@ fn usable_version(program: &Program, header: &StateHeader) -> Result<u32, Error>
         )));
     }
     let missing = header.enabled.difference(&program.capabilities);
+    if let Some(protocol) = missing.clone().find(|it| it.starts_with(PROTOCOL_PREFIX)) {
+        return Err(incompatible(format!(
+            "the cluster uses {protocol}, which this release of little_raft_node does not have: \
+             run a newer one on this node"
+        )));
+    }
     if let Some(edited) = missing.filter_map(|it| version_of(it)).min() {
         return Err(incompatible(format!(
             "this program has another migration to version {edited} than the one that the cluster \

@@ -27,7 +27,7 @@ pub struct Program {
     pub(crate) queries: &'static [&'static str],
     pub(crate) version: u32,
     pub(crate) has_migration: bool,
-    /// The methods and cluster versions that the program supports.
+    /// The methods, cluster versions and protocol versions that the program supports.
     pub capabilities: BTreeSet<String>,
     pub(crate) engine: Option<&'static str>,
     pub(crate) unpack: fn(&mut dyn Read, &Path) -> StoreResult<()>,

@@ -3,6 +3,7 @@
 use crate::codec::values::{as_bytes, or_failed, pack, read_back, unpack, value_digest};
 use crate::fsm::context::record_digest;
 use crate::fsm::state::{Storable, StoreResult};
+use crate::proto::handshake::VERSIONS;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -138,8 +139,12 @@ pub type Migrate<S> = fn(state: &mut S, version: u32) -> StoreResult<()>;
 
 /// The prefix of every capability that stands for a cluster version.
 const VERSION_PREFIX: &str = "cluster version ";
+/// The prefix of every capability that stands for a version of our own protocol. A release may only
+/// write new kinds of entries and files once the log has enabled the version that introduces them.
+pub(crate) const PROTOCOL_PREFIX: &str = "protocol version ";
 
-/// Everything that a program supports: its methods, and every cluster version up to its own.
+/// Everything that a program supports: its methods, and every cluster version and protocol version
+/// up to its own.
 pub(crate) fn capabilities<S: Service>() -> BTreeSet<String> {
     let commands = S::COMMANDS.iter().map(ToString::to_string);
     let queries = S::QUERIES.iter().map(|method| query_capability(method));
@@ -148,7 +153,8 @@ pub(crate) fn capabilities<S: Service>() -> BTreeSet<String> {
         Some(checksum) => format!("{VERSION_PREFIX}{version} (checksum {checksum:08x})"),
         None => format!("{VERSION_PREFIX}{version}"),
     });
-    commands.chain(queries).chain(versions).collect()
+    let protocols = (1..=VERSIONS.newest).map(|version| format!("{PROTOCOL_PREFIX}{version}"));
+    commands.chain(queries).chain(versions).chain(protocols).collect()
 }
 
 /// The capability for a query. It differs from the capability for a command with the same name,
@@ -163,7 +169,7 @@ pub(crate) fn version_in(capabilities: &BTreeSet<String>) -> u32 {
     (2..).take_while(|version| versions.contains(version)).last().unwrap_or(1)
 }
 
-/// The cluster version that a capability stands for, or `None` if it stands for a method.
+/// The cluster version that a capability stands for, or `None` if it stands for anything else.
 pub(crate) fn version_of(capability: &str) -> Option<u32> {
     capability.strip_prefix(VERSION_PREFIX)?.split(' ').next()?.parse().ok()
 }

@@ -3,7 +3,7 @@
 //! same code, and a backup can become the first snapshot of a new cluster as it is.
 //!
 //! ```text
-//! "little_raft snapshot 2\n"   the magic number, and the format version in decimal
+//! "little_raft snapshot 1\n"   the magic number, and the format version in decimal
 //! length: u64                  of the next field
 //! System, in postcard          the `StateHeader`, the digests, the sessions, the idempotency keys
 //! the user's state             whatever `State::capture` or `Durable::export` writes
@@ -14,7 +14,7 @@
 //! memory, so we stream it in both directions. A reader therefore learns only at the end that the
 //! file is corrupt, and must not use what it has loaded before `read` returns.
 
-use crate::codec::encoding::encoded;
+use crate::codec::encoding::{FormatLine, encoded};
 use crate::codec::values::Changed;
 use crate::fsm::program::Program;
 use crate::fsm::state::Capture;
@@ -29,11 +29,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// How the files of every format version begin.
-const MAGIC: &str = "little_raft snapshot ";
-/// The format version. It is separate from that of the data directory, because backups outlive
-/// the directories that they came from.
-const FORMAT: u32 = 2;
+/// The version is separate from that of the data directory, because backups outlive the directories
+/// that they came from.
+const FORMAT: FormatLine =
+    FormatLine { line: "little_raft snapshot 1\n", what: "a backup or a snapshot" };
 /// The size of our buffers. It is arbitrary, but large enough to make system calls rare.
 const BUFFER: usize = 64 << 10;
 
@@ -142,10 +141,6 @@ impl Captured {
     }
 }
 
-fn first_line() -> String {
-    format!("{MAGIC}{FORMAT}\n")
-}
-
 fn invalid(text: impl Into<String>) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, text.into())
 }
@@ -154,7 +149,7 @@ fn invalid(text: impl Into<String>) -> io::Error {
 fn write(file: &mut dyn Write, system: &System, state: Capture) -> io::Result<io::Result<()>> {
     let mut to = BufWriter::with_capacity(BUFFER, Checksummed::new(file));
     let system = encoded(system);
-    to.write_all(first_line().as_bytes())?;
+    to.write_all(FORMAT.bytes())?;
     to.write_all(&(system.len() as u64).to_le_bytes())?;
     to.write_all(&system)?;
     let written = catch_unwind(AssertUnwindSafe(|| state(&mut to)))
@@ -176,17 +171,7 @@ pub(super) fn read<T>(
     file: &mut dyn Read, load: impl FnOnce(System, &mut dyn Read) -> T,
 ) -> io::Result<(T, Description)> {
     let mut file = Checksummed::new(file);
-    let mut line = Vec::new();
-    (&mut file).take(first_line().len() as u64).read_to_end(&mut line)?;
-    if !line.starts_with(MAGIC.as_bytes()) {
-        return Err(invalid("it is not a backup or a snapshot of a little_raft_node"));
-    }
-    if line != first_line().as_bytes() {
-        return Err(invalid(format!(
-            "it is not a backup or a snapshot of format version {FORMAT}: use the version of \
-             little_raft_node that wrote it"
-        )));
-    }
+    FORMAT.read(&mut file)?;
     let loaded = read_system(&mut file).map(|it| (it.header.clone(), load(it, &mut file)));
     io::copy(&mut file, &mut io::sink())?;
     if let Some(error) = file.error {

@@ -4,7 +4,7 @@
 //! since the previous one, so we split it into records: one for each session, one for each
 //! idempotency key, and a header.
 
-use crate::codec::encoding::encoded;
+use crate::codec::encoding::{FormatLine, encode};
 use crate::fsm::keys::Keys;
 use crate::fsm::migration::Attempt;
 use crate::fsm::results::Results;
@@ -20,6 +20,10 @@ use std::io;
 const HEADER: u8 = b'h';
 const SESSION: u8 = b's';
 const KEY: u8 = b'k';
+
+/// The header record begins with this line, which gives the format version of all the records. Its
+/// key sorts first, so we check the version before we try to decode any of the others.
+const FORMAT: FormatLine = FormatLine { line: "little_raft records 1\n", what: "a checkpoint" };
 
 /// How many restores a state remembers. The list is in every handshake, so it needs some bound, and
 /// we don't expect a machine to boot after sleeping through more restores than this.
@@ -77,7 +81,8 @@ impl System {
 
     /// Takes the records that have changed, and the keys of those that have been removed.
     pub(super) fn take_changes(&mut self) -> (Records, Vec<Vec<u8>>) {
-        let header = encoded(&(&self.header, self.sessions.latest, &self.results));
+        let mut header = FORMAT.bytes().to_vec();
+        encode(&(&self.header, self.sessions.latest, &self.results), &mut header);
         let mut changed = Records::from([(vec![HEADER], header)]);
         let mut removed = Vec::new();
         let sessions = self.sessions.take_changes().map(|(id, value)| (SESSION, id, value));
@@ -97,11 +102,17 @@ impl System {
         let mut system = System::default();
         for (key, value) in records {
             let read = match key.split_first() {
-                Some((&HEADER, _)) => postcard::from_bytes(&value).map(|(header, latest, own)| {
-                    system.header = header;
-                    system.sessions.latest = latest;
-                    system.results = own;
-                }),
+                Some((&HEADER, _)) => {
+                    let mut value = &value[..];
+                    FORMAT.read(&mut value).map_err(|error| {
+                        io::Error::new(error.kind(), format!("cannot use the checkpoint: {error}"))
+                    })?;
+                    postcard::from_bytes(value).map(|(header, latest, own)| {
+                        system.header = header;
+                        system.sessions.latest = latest;
+                        system.results = own;
+                    })
+                }
                 Some((&SESSION, id)) => system.sessions.insert_record(id, &value),
                 Some((&KEY, name)) => system.keys.insert_record(name, &value),
                 _ => Err(postcard::Error::DeserializeBadEnum),
@@ -110,5 +121,18 @@ impl System {
             read.map_err(|_| io::Error::new(io::ErrorKind::InvalidData, text))?;
         }
         Ok(system)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn records_of_a_newer_format_are_refused_as_such() {
+        let header = b"little_raft records 2\n".to_vec();
+        let records = Records::from([(vec![HEADER], header), (vec![SESSION], Vec::new())]);
+        let error = System::from_records(records).unwrap_err().to_string();
+        assert!(error.contains("format version 2"), "{error}");
     }
 }

@@ -4,8 +4,8 @@
 //! length: u32 | kind: u8 | tag: u64 | body
 //! ```
 //!
-//! Numbers are little-endian, and bodies are postcard. `length` counts the bytes that follow it.
-//! The tag is the ID of a request, and the reply echoes it.
+//! Numbers are little-endian, and `length` counts the bytes that follow it. The tag is the ID of a
+//! request, and the reply echoes it. `docs/formats.md` in the repository describes the bodies.
 
 use crate::codec::encoding::encode;
 use bytes::Bytes;
@@ -222,7 +222,7 @@ impl<'a> Frame<'a> {
         Some((u64::from_le_bytes(*index) as Index, code, rest))
     }
 
-    /// Decodes the body.
+    /// Decodes the body, and skips any fields that a newer release has appended to it.
     pub(crate) fn decode<V: Deserialize<'a>>(&self) -> Result<V, Malformed> {
         postcard::from_bytes(self.body)
             .map_err(|error| Malformed(format!("a {:?} that cannot be read: {error}", self.kind)))

@@ -1,18 +1,39 @@
 //! The handshake, and the identity of a replica, which it both announces to peers and stores in its
 //! data directory.
+//!
+//! A node sends its handshake before it knows which release is listening, so every release has to
+//! be able to read it. That is why the names of the fields are sent too, and are part of the
+//! protocol. A new field must be an `Option`, or have `#[serde(default)]`.
 
 use super::status::Lineage;
+use crate::codec::encoding::{decode_with_names, encode, encoded_with_names};
 use crate::config::NodeID;
-use crate::proto::frame::{Frame, Kind, Malformed, write_value};
+use crate::proto::frame::{Frame, Kind, Malformed, write_frame};
 use crate::proto::log::{ClusterID, RosterEntry};
 use crate::proto::status::Progress;
 use little_raft::{Index, ReplicaID};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The protocol version. Peers with different versions refuse each other. For that to work, it has
-/// to be the first value in the handshake of every version.
-pub(crate) const VERSION: u16 = 6;
+/// The protocol versions that this release speaks. A release that changes anything that nodes send
+/// or replicate adds a version, and keeps speaking the previous one.
+pub(crate) const VERSIONS: Versions = Versions { oldest: 1, newest: 1 };
+
+/// A range of protocol versions. Every handshake begins with one, and a connection uses the newest
+/// version that both of its ends speak.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Versions {
+    pub(crate) oldest: u16,
+    pub(crate) newest: u16,
+}
+
+impl Versions {
+    /// The version of a connection between us and `other`, or `None` if we have none in common.
+    fn negotiate(self, other: Versions) -> Option<u16> {
+        let version = self.newest.min(other.newest);
+        (version >= self.oldest.max(other.oldest)).then_some(version)
+    }
+}
 
 /// What the sender says about itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,7 +80,7 @@ pub(crate) struct PeerInfo {
     pub(crate) has_just_started: bool,
     /// If the node is empty, an existing cluster that expects it to be a member.
     pub(crate) listed_by: Option<ListedBy>,
-    /// The methods and cluster versions that the node's program supports.
+    /// The methods, cluster versions and protocol versions that the node's program supports.
     pub(crate) capabilities: BTreeSet<String>,
     /// See `Durable::engine`.
     pub(crate) engine: Option<String>,
@@ -162,21 +183,26 @@ impl Identity {
 }
 
 impl Handshake {
-    /// Decodes a handshake. We check the version first, because it determines what the rest means.
+    /// Decodes a handshake, provided that we have a protocol version in common with its sender.
     pub(crate) fn read(frame: Frame<'_>) -> Result<Handshake, Malformed> {
-        let version: u16 = frame.decode()?;
-        if version != VERSION {
+        let unreadable = |error| Malformed(format!("a handshake that cannot be read: {error}"));
+        let (theirs, rest): (Versions, _) =
+            postcard::take_from_bytes(frame.body).map_err(|error| unreadable(error.to_string()))?;
+        if VERSIONS.negotiate(theirs).is_none() {
             return Err(Malformed(format!(
-                "a handshake of protocol version {version}, but this program speaks version \
-                 {VERSION}: use the same version of little_raft_node everywhere"
+                "a handshake for the protocol versions {} to {}, but this release of \
+                 little_raft_node speaks {} to {}: upgrade the older side, one release at a time",
+                theirs.oldest, theirs.newest, VERSIONS.oldest, VERSIONS.newest
             )));
         }
-        let (_, handshake): (u16, Handshake) = frame.decode()?;
-        Ok(handshake)
+        decode_with_names(rest).map_err(unreadable)
     }
 
     /// Appends the handshake to a buffer, as a frame.
     pub(crate) fn write(&self, to: &mut Vec<u8>) {
-        write_value(to, Kind::Handshake, 0, &(VERSION, self));
+        write_frame(to, Kind::Handshake, 0, |to| {
+            encode(&VERSIONS, to);
+            to.extend(encoded_with_names(self));
+        });
     }
 }

@@ -43,9 +43,18 @@ pub(crate) type RaftMessage = Message<Batch, SnapshotHeader>;
 /// A random number that is drawn when a cluster is bootstrapped.
 pub type ClusterID = u64;
 
+/// The first byte of everything that we hand to Raft. After an upgrade, one log and even one Append
+/// holds entries from two releases, so each has to say how the rest of it is to be read.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) enum Layout {
+    #[default]
+    V1,
+}
+
 /// The content of a log entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Batch {
+    pub(crate) layout: Layout,
     /// The cluster time at which the entry was proposed, in microseconds since 1970.
     pub(crate) time: u64,
     /// The encoded [`Command`]s, each prefixed with its length.
@@ -83,12 +92,17 @@ pub(crate) struct RosterEntry {
 /// What the log knows about a snapshot. The state itself is in a file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotHeader {
+    layout: Layout,
     /// The file with the state. The checkpoint of a durable state has none until a peer needs one.
     pub file: Option<SnapshotFile>,
     pub(crate) roster: Arc<Roster>,
 }
 
 impl SnapshotHeader {
+    pub(crate) fn new(file: Option<SnapshotFile>, roster: Arc<Roster>) -> SnapshotHeader {
+        SnapshotHeader { layout: Layout::V1, file, roster }
+    }
+
     /// The size of the file, or 0 if there is none.
     pub(crate) fn size(&self) -> u64 {
         self.file.as_ref().map_or(0, |file| file.size)
@@ -143,7 +157,7 @@ pub enum Command<'a> {
     /// Announces that every member's program has these capabilities, so they may be used from now
     /// on. If they raise the cluster version, the migration runs first.
     Enable {
-        /// The names of methods, and one capability for each cluster
+        /// The names of methods, and one capability for each protocol version and each cluster
         /// [`version`](crate::fsm::context::version).
         capabilities: Vec<&'a str>,
     },
@@ -234,10 +248,18 @@ impl<'a> Command<'a> {
     /// before it. `None` and `Some(0)` both mean that there is no such call.
     ///
     /// # Errors
-    /// If the bytes are not a command.
+    /// If the bytes are not a command, or have a field that we don't know. Unlike in other
+    /// messages, we must not skip such a field: the nodes that do know it would act on it, and
+    /// their states would diverge from ours.
     pub fn read(bytes: &'a [u8]) -> postcard::Result<(Command<'a>, Option<u64>)> {
         let (command, rest) = postcard::take_from_bytes(bytes)?;
-        Ok((command, postcard::from_bytes(rest).ok()))
+        if rest.is_empty() {
+            return Ok((command, None));
+        }
+        match postcard::take_from_bytes(rest)? {
+            (previous, []) => Ok((command, Some(previous))),
+            _ => Err(postcard::Error::DeserializeBadEncoding),
+        }
     }
 
     /// The inverse of [`read`](Self::read). No call has the number 0, so we use that for `None`.

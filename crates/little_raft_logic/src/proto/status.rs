@@ -1,4 +1,7 @@
 //! The status of a node, of its cluster and of each member, and how we print them.
+//!
+//! A status is sent with the names of its fields, so those are part of the protocol. A new field
+//! must be an `Option`, or have `#[serde(default)]`.
 
 use super::log::ClusterID;
 use crate::config::NodeID;

@@ -201,7 +201,7 @@ pub(super) fn first_update(now: Now, roster: Roster, backup: Option<&Backup>) ->
     let snapshot = Some(NodeSnapshot {
         last_included_index: FOUNDING.index,
         last_included_term: term,
-        data: SnapshotHeader { file: Some(backup.file.clone()), roster },
+        data: SnapshotHeader::new(Some(backup.file.clone()), roster),
     });
     // Terms are fencing tokens, and the old cluster went on after the backup was taken. It cannot
     // have held an election every second since 1970, so the Unix time is above all of its terms.

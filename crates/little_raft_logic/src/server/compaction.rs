@@ -219,7 +219,7 @@ impl Server {
     pub(super) fn snapshot(&self, last: LogId, file: Option<SnapshotFile>) -> NodeSnapshot {
         // There is no roster only if the leader has sent a newer snapshot, which supersedes this.
         let roster = self.rosters.at(last.index).cloned().unwrap_or_default();
-        let data = SnapshotHeader { file, roster };
+        let data = SnapshotHeader::new(file, roster);
         NodeSnapshot { last_included_index: last.index, last_included_term: last.term, data }
     }
 

@@ -13,7 +13,7 @@ use crate::proto::frame::{
     Code, ConnectionID, FREE_INPUT, Frame, HEADER, Header, Kind, Malformed, Origin, check_length,
     is_tls, write_value,
 };
-use crate::proto::handshake::{Handshake, VERSION};
+use crate::proto::handshake::{Handshake, VERSIONS};
 use crate::proto::message::PeerMessage;
 use crate::time::Now;
 use little_raft::Hint;
@@ -156,7 +156,7 @@ impl Server {
         let is_dialed = self.peers.is_dialed(id);
         let handshake = Handshake::read(frame).inspect_err(|_| {
             // So the other side can say why the connection is closed.
-            self.io.write(id, |to| write_value(to, Kind::Handshake, 0, &VERSION));
+            self.io.write(id, |to| write_value(to, Kind::Handshake, 0, &VERSIONS));
         })?;
         let allowed = self.io.get(id).map(|connection| connection.allowed).unwrap_or_default();
         match (handshake, self.io.party(id)) {

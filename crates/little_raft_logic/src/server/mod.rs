@@ -371,7 +371,10 @@ impl Server {
                 self.reads.add_linearizable(now, Read::Follower(origin));
             }
             Kind::ReadIndex => self.io.reply(origin, Code::NoLeader, ""),
-            Kind::Admin => self.handle_admin(origin, frame, &frame.decode()?),
+            Kind::Admin => match frame.decode() {
+                Ok(request) => self.handle_admin(origin, frame, &request),
+                Err(_) => self.refuse_unreadable(origin),
+            },
             Kind::Upload => self.handle_chunk(origin, &frame.decode()?),
             Kind::Fetch => self.handle_fetch(origin, &frame.decode()?),
             Kind::Status => self.handle_status(origin, frame, frame.decode()?),

@@ -111,7 +111,7 @@ impl Proposals {
         let NextEntry { commands, origins, reservations, .. } = take(&mut self.next);
         self.earlier_commands = 0;
 
-        let batch = Batch { time, commands: commands.into(), roster: None };
+        let batch = Batch { time, commands: commands.into(), ..Batch::default() };
         match raft.propose(Arc::new(vec![batch])) {
             Some(id) => {
                 drop(self.in_flight.insert(id, Proposed { at: now, origins, reservations }))

@@ -27,6 +27,10 @@ impl Server {
     ) -> Result<(), Unhandled> {
         let (command, previous) = match Command::read(frame.body) {
             Ok(read @ (Command::Open | Command::Call(_) | Command::KeyedCall { .. }, _)) => read,
+            Err(_) => {
+                self.refuse_unreadable(origin);
+                return Ok(());
+            }
             _ => return malformed("a command that only the leader may write"),
         };
         let call = command.call();
@@ -76,7 +80,7 @@ impl Server {
             self.admission.admit(origin.connection, Need::Query, &self.io)?;
         }
         let Ok(Query { consistency, .. }) = frame.decode() else {
-            self.io.reply(origin, Code::Invalid, "the query cannot be read");
+            self.refuse_unreadable(origin);
             return Ok(());
         };
         // One that waits for an index must not take the capacity of those that can run.
@@ -99,6 +103,14 @@ impl Server {
             self.add_read(consistency, Read::Query(query, reservation));
         }
         Ok(())
+    }
+
+    /// Refuses a request that may come from a newer release. We keep the connection, because it may
+    /// belong to a follower that has only forwarded the request.
+    pub(super) fn refuse_unreadable(&mut self, origin: Origin) {
+        let text = "the request cannot be read. If the client has a newer release of \
+                    little_raft_node, upgrade all nodes first";
+        self.io.reply(origin, Code::Invalid, text);
     }
 
     pub(super) fn handle_local_read(&mut self, consistency: Consistency, read: InProcessRead) {

@@ -93,7 +93,8 @@ impl Rosters {
             Roster { time_epoch: latest.time_epoch.wrapping_add(1), ..Roster::clone(latest) };
         let mut commands = Vec::new();
         Batch::push(&mut commands, &Command::ResetTime { to }.to_bytes(None));
-        let batch = Batch { time: to, commands: commands.into(), roster: Some(Arc::new(roster)) };
+        let roster = Some(Arc::new(roster));
+        let batch = Batch { time: to, commands: commands.into(), roster, ..Batch::default() };
         raft.propose(Arc::new(vec![batch]));
         self.scan(raft);
     }

@@ -5,7 +5,7 @@ use super::io::{Action, Outbox};
 use super::peers::Peers;
 use super::rosters::Rosters;
 use super::{Phase, Server, bootstrap};
-use crate::codec::encoding::encoded;
+use crate::codec::encoding::encoded_with_names;
 use crate::config::NodeID;
 use crate::meter::Meter;
 use crate::metrics::Metrics;
@@ -263,7 +263,7 @@ impl Server {
             );
         }
         self.publish();
-        self.io.reply(origin, Code::Done, encoded(self.publisher.status()));
+        self.io.reply(origin, Code::Done, encoded_with_names(self.publisher.status()));
     }
 
     /// Tells peers, clients and the program what has changed.

@@ -1,9 +1,9 @@
 //! Rolling upgrades of the user's program, and migrations of its data.
 //!
-//! A *capability* is a method, or a cluster version. Nodes announce theirs in the handshake, and the
-//! leader enables a capability through the log once the program of every member has it. If the
-//! migrations have checksums, those are a part of the version's capability, so two builds with
-//! different migrations have no new version in common.
+//! A *capability* is a method, a cluster version, or a version of our own protocol. Nodes announce
+//! theirs in the handshake, and the leader enables a capability through the log once the program of
+//! every member has it. If the migrations have checksums, those are a part of the cluster version's
+//! capability, so two builds with different migrations have no new version in common.
 //!
 //! If that raises the version of a program with a migration, we cannot simply log `Enable`. The
 //! migration may not fit the data, and then no release could get past that entry: the new one fails

@@ -4,6 +4,7 @@
 use super::call::Call;
 use super::driver::{Cluster, Handle};
 use crate::storage::files::write_file;
+use little_raft_logic::codec::encoding::decode_with_names;
 use little_raft_logic::config::{NodeID, Timeouts};
 use little_raft_logic::error::CallError;
 use little_raft_logic::fsm::snapshot::describe;
@@ -26,7 +27,8 @@ pub(super) fn ask(node: &Arc<Handle>, request: Request, timeout: Duration) -> Ou
 }
 
 fn read_status(bytes: &[u8]) -> io::Result<NodeStatus> {
-    postcard::from_bytes(bytes).map_err(|_| io::Error::other("its status cannot be read"))
+    decode_with_names(bytes)
+        .map_err(|error| io::Error::other(format!("its status cannot be read: {error}")))
 }
 
 pub(super) fn into_io(error: CallError) -> io::Error {

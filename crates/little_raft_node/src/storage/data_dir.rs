@@ -1,11 +1,10 @@
-//! The small files in the data directory: `node`, `commit` and `call`, which `docs/node.md`
-//! describes. Each holds a postcard value followed by a CRC-32, and `node` also starts with a
-//! header line.
+//! The small files in the data directory: `node`, `commit` and `call`. Each holds a line with its
+//! format version, a postcard value, and a CRC-32 of both. `docs/formats.md` describes them.
 
-use crate::storage::files::{FORMAT, explained, invalid, read_file, size_of_dir, write_file};
+use crate::storage::files::{explained, invalid, read_file, size_of_dir, write_file};
 use little_raft::LogId;
 use little_raft_disk::{DiskStorage, Identity};
-use little_raft_logic::codec::encoding::encoded;
+use little_raft_logic::codec::encoding::{FormatLine, encode};
 use little_raft_logic::config::Config;
 use little_raft_logic::proto::handshake::Metadata;
 use little_raft_logic::proto::log::{Batch, SnapshotHeader};
@@ -16,6 +15,12 @@ use serde::de::DeserializeOwned;
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::Path;
+
+/// We read `node` before we touch anything else, so its version also stands for the directory as a
+/// whole.
+const NODE: FormatLine = FormatLine { line: "little_raft node 1\n", what: "a metadata file" };
+const COMMIT: FormatLine = FormatLine { line: "little_raft commit 1\n", what: "a commit position" };
+const CALL: FormatLine = FormatLine { line: "little_raft call 1\n", what: "a running call" };
 
 pub(crate) type Wal = DiskStorage<Batch, SnapshotHeader>;
 
@@ -46,58 +51,61 @@ pub(crate) fn disk_usage(dir: &Path) -> Option<DiskUsage> {
     Some(DiskUsage { free: disk.available_space(), size: disk.total_space(), store })
 }
 
-/// The first line of the file `node`, which gives the format version of the whole directory.
-fn header_line() -> String {
-    format!("little_raft_node data {FORMAT}\n")
-}
-
-pub(super) fn with_checksum(mut bytes: Vec<u8>) -> Vec<u8> {
+pub(super) fn encode_file(format: FormatLine, value: &impl Serialize) -> Vec<u8> {
+    let mut bytes = format.bytes().to_vec();
+    encode(value, &mut bytes);
     bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
     bytes
 }
 
-/// Decodes a value and verifies its checksum. We ignore any bytes after that, because a file that
-/// is overwritten in place may still end with the remains of a longer value.
-pub(super) fn checked<V: DeserializeOwned>(bytes: &[u8]) -> Option<V> {
-    let (value, rest) = postcard::take_from_bytes(bytes).ok()?;
+/// Decodes a file and verifies its checksum. We ignore any bytes after that, because a file that is
+/// overwritten in place may still end with the remains of a longer value.
+pub(super) fn decode_file<V: DeserializeOwned>(format: FormatLine, bytes: &[u8]) -> io::Result<V> {
+    let corrupt = || invalid("it is corrupt".into());
+    let mut content = bytes;
+    format.read(&mut content)?;
+    let (value, rest) = postcard::take_from_bytes(content).map_err(|_| corrupt())?;
     let checksum = crc32fast::hash(&bytes[..bytes.len() - rest.len()]);
-    rest.starts_with(&checksum.to_le_bytes()).then_some(value)
+    if !rest.starts_with(&checksum.to_le_bytes()) {
+        return Err(corrupt());
+    }
+    Ok(value)
 }
 
 /// Returns `None` if the directory is new.
 pub(crate) fn read_metadata(dir: &Path) -> io::Result<Option<Metadata>> {
     let path = dir.join("node");
     let Some(bytes) = read_file(&path)? else { return Ok(None) };
-    let Some(bytes) = bytes.strip_prefix(header_line().as_bytes()) else {
-        return Err(invalid(format!(
-            "{} is not a data directory of format version {FORMAT}, and was left unchanged: run \
-             the version of little_raft_node that wrote it",
-            dir.display()
-        )));
-    };
-    let corrupt = || invalid(format!("{} is corrupt: replace this node", path.display()));
-    checked(bytes).map(Some).ok_or_else(corrupt)
-}
-
-pub(crate) fn write_metadata(dir: &Path, metadata: &Metadata) -> io::Result<()> {
-    write_file(&dir.join("node"), |to| {
-        to.write_all(header_line().as_bytes())?;
-        to.write_all(&with_checksum(encoded(metadata)))
+    decode_file(NODE, &bytes).map(Some).map_err(|error| {
+        invalid(format!(
+            "cannot use {}: {error}. Nothing was changed. If the file is damaged, replace this node",
+            path.display()
+        ))
     })
 }
 
-/// Reads the recorded commit position. Returns the start of the log if the file is missing or torn.
+pub(crate) fn write_metadata(dir: &Path, metadata: &Metadata) -> io::Result<()> {
+    write_file(&dir.join("node"), |to| to.write_all(&encode_file(NODE, metadata)))
+}
+
+/// Reads a file that is never fsynced, and that we therefore have to be able to do without. Returns
+/// `None` if it is missing, torn, or of another format version.
+fn read_hint<V: DeserializeOwned>(path: &Path, format: FormatLine) -> io::Result<Option<V>> {
+    Ok(read_file(path)?.and_then(|bytes| decode_file(format, &bytes).ok()))
+}
+
+/// Reads the recorded commit position. Returns the start of the log if there is none.
 pub(crate) fn read_commit(dir: &Path) -> io::Result<LogId> {
-    Ok(read_file(&dir.join("commit"))?.and_then(|bytes| checked(&bytes)).unwrap_or_default())
+    Ok(read_hint(&dir.join("commit"), COMMIT)?.unwrap_or_default())
 }
 
 pub(crate) fn write_commit(dir: &Path, position: LogId) -> io::Result<()> {
-    overwrite(&open_in_place(&dir.join("commit"))?, &position)
+    overwrite(&open_in_place(&dir.join("commit"))?, COMMIT, &position)
 }
 
 /// Returns the call that was running when the node's process last ended, if there was one.
 pub(crate) fn read_call(dir: &Path) -> io::Result<Option<CallSite>> {
-    let call = read_file(&dir.join("call"))?.and_then(|bytes| checked::<CallSite>(&bytes));
+    let call = read_hint::<CallSite>(&dir.join("call"), CALL)?;
     Ok(call.filter(|call| !call.method.is_empty()))
 }
 
@@ -105,8 +113,8 @@ pub(crate) fn read_call(dir: &Path) -> io::Result<Option<CallSite>> {
 /// can happen is that we cannot name the call after a crash.
 pub(crate) fn call_recorder(dir: &Path) -> io::Result<impl Fn(&CallSite) + use<>> {
     let file = open_in_place(&dir.join("call"))?;
-    overwrite(&file, &CallSite::default())?;
-    Ok(move |call: &CallSite| drop(overwrite(&file, call)))
+    overwrite(&file, CALL, &CallSite::default())?;
+    Ok(move |call: &CallSite| drop(overwrite(&file, CALL, call)))
 }
 
 /// Opens a file without truncating it, because a crash right after truncating would leave it empty.
@@ -115,8 +123,8 @@ fn open_in_place(path: &Path) -> io::Result<File> {
     file.map_err(|error| explained(&error, format!("cannot write {}", path.display())))
 }
 
-fn overwrite(file: &File, value: &impl Serialize) -> io::Result<()> {
-    let bytes = with_checksum(encoded(value));
+fn overwrite(file: &File, format: FormatLine, value: &impl Serialize) -> io::Result<()> {
+    let bytes = encode_file(format, value);
     #[cfg(unix)]
     return std::os::unix::fs::FileExt::write_all_at(file, &bytes, 0);
     #[cfg(windows)]

@@ -10,9 +10,6 @@ use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::path::Path;
 use std::thread::{self, JoinHandle};
 
-/// The format version of data directories, with their logs. Any other version is refused.
-pub(crate) const FORMAT: u32 = 7;
-
 /// We fsync a large file every time we have written this many bytes, which takes a slow disk about
 /// a tenth of a second. If we synced the whole file at once, the WAL's fsyncs would be stuck behind
 /// it.

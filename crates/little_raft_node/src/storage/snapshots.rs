@@ -1,16 +1,16 @@
 //! Writes, verifies, transfers and deletes snapshot and backup files. Their format is defined in
 //! `little_raft_logic::fsm::snapshot`.
 //!
-//! The segments of the leader's archive live in the same directory. Each holds a list of entries in
-//! postcard, followed by a CRC-32.
+//! The segments of the leader's archive live in the same directory. Each holds a list of entries,
+//! and is laid out like the small files in `data_dir.rs`.
 
-use crate::storage::data_dir::{checked, with_checksum};
+use crate::storage::data_dir::{decode_file, encode_file};
 use crate::storage::files::{
-    BeforeStep, STEP, check_room, explained, invalid, write_file, write_file_in_steps,
+    BeforeStep, STEP, check_room, explained, write_file, write_file_in_steps,
 };
 use little_raft::LogId;
 use little_raft_disk::{private_file, sync_dir};
-use little_raft_logic::codec::encoding::encoded;
+use little_raft_logic::codec::encoding::FormatLine;
 use little_raft_logic::fsm::machine::Machine;
 use little_raft_logic::fsm::program::Program;
 use little_raft_logic::fsm::shared::DiskCounters;
@@ -28,6 +28,9 @@ use std::path::{Path, PathBuf, absolute};
 
 /// Snapshots and backups are sent in chunks of this size.
 pub(crate) const CHUNK: u64 = 1 << 20;
+
+const ARCHIVE: FormatLine =
+    FormatLine { line: "little_raft archive 1\n", what: "an archive segment" };
 
 /// The subdirectory of `snapshots/` in which we do a trial import of a backup.
 const TRIAL: &str = "trial";
@@ -122,7 +125,7 @@ impl Snapshots {
     pub(crate) fn write_entries(
         &self, name: &str, entries: &[NodeEntry], freed: u64,
     ) -> io::Result<()> {
-        let bytes = with_checksum(encoded(&entries));
+        let bytes = encode_file(ARCHIVE, &entries);
         check_room(&self.dir, bytes.len() as u64, self.counters.reserve().saturating_sub(freed))?;
         write_file(&self.path(name), |to| to.write_all(&bytes))
     }
@@ -130,8 +133,7 @@ impl Snapshots {
     pub(crate) fn read_entries(&self, name: &str) -> io::Result<Vec<NodeEntry>> {
         let path = self.path(name);
         let cannot_read = |error| explained(&error, format!("cannot read {}", path.display()));
-        let bytes = fs::read(&path).map_err(cannot_read)?;
-        checked(&bytes).ok_or_else(|| invalid(format!("{} is corrupt", path.display())))
+        fs::read(&path).and_then(|bytes| decode_file(ARCHIVE, &bytes)).map_err(cannot_read)
     }
 
     /// Whether a snapshot is missing, or no longer matches what was written.

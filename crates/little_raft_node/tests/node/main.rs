@@ -8,6 +8,7 @@ mod divergence;
 mod embedding;
 #[cfg(unix)]
 mod forking;
+mod formats;
 mod keys;
 mod loading;
 mod machine;

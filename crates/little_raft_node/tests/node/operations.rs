@@ -381,7 +381,11 @@ fn a_file_that_is_corrupt_or_no_backup_is_refused() {
         let mut bad = good.clone();
         bad[offset] ^= 1;
         let error = error(&bad);
-        let expected = if offset < 23 { "is not a backup" } else { "is corrupt or incomplete" };
+        let expected = match offset {
+            21 => "has format version 0",
+            0..23 => "is not a backup",
+            _ => "is corrupt or incomplete",
+        };
         assert!(error.contains(expected), "byte {offset}: {error}");
     }
     for length in 0..good.len() {
@@ -662,8 +666,8 @@ fn a_call_that_is_too_large_is_not_sent() {
     assert!(reason.contains("4 MB are allowed: use several calls"), "{reason}");
 }
 
-/// The handshake of a client: the protocol version and its variant.
-const CLIENT_HELLO: &[u8] = &[6, 0];
+/// The handshake of a client: its oldest and its newest protocol version, and its variant.
+const CLIENT_HELLO: &[u8] = b"\x01\x01\xa6Client";
 
 /// Sends a frame: its length, kind and tag, and the body.
 fn send_frame(to: &mut impl Write, kind: u8, body: &[u8]) {
@@ -722,11 +726,11 @@ fn a_peer_of_another_protocol_version_is_refused_and_told_the_version() {
     keep_warnings();
     let cluster = Cluster::new(1, None);
     let mut stream = TcpStream::connect(&cluster.addresses[&1]).unwrap();
-    // What follows the version need not make sense to this node.
-    send_frame(&mut stream, 1, &[1, 0xff]);
-    assert_eq!(read_frame(&mut stream)[9..], CLIENT_HELLO[..1]);
+    // What follows the versions need not make sense to this node.
+    send_frame(&mut stream, 1, &[2, 3, 0xff]);
+    assert_eq!(read_frame(&mut stream)[9..], CLIENT_HELLO[..2]);
     assert_eq!(stream.read(&mut [0]).unwrap(), 0, "the connection is closed");
-    wait_for("a warning", || warning_with("protocol version 1, but this program speaks version 6"));
+    wait_for("a warning", || warning_with("protocol versions 2 to 3, but"));
     assert_eq!(cluster.client().draw("a").wait(), Ok(1));
 }
 
@@ -736,9 +740,9 @@ fn a_client_says_that_a_node_has_another_protocol_version() {
     let client = Client::connect([listener.local_addr().unwrap().to_string()]);
     let status = client.status();
     let (mut stream, _) = listener.accept().unwrap();
-    send_frame(&mut stream, 1, &[7]);
+    send_frame(&mut stream, 1, &[7, 8]);
     let status = status.wait().unwrap().to_string();
-    assert!(status.contains("protocol version 7, but this program speaks version 6"), "{status}");
+    assert!(status.contains("protocol versions 7 to 8, but"), "{status}");
 }
 
 /// All files below a directory, with their contents.
@@ -762,12 +766,14 @@ fn a_data_directory_of_another_format_version_is_refused_and_unchanged() {
     cluster.halt(1);
     let path = cluster.directory(1).join("node");
     let metadata = fs::read(&path).unwrap();
-    let without_title = metadata.strip_prefix(b"little_raft_node data 7\n").unwrap();
-    for title in ["", "little_raft_node data 2\n"] {
+    let without_title = metadata.strip_prefix(b"little_raft node 1\n").unwrap();
+    for (title, reason) in
+        [("", "not a metadata file"), ("little_raft node 2\n", "format version 2")]
+    {
         fs::write(&path, [title.as_bytes(), without_title].concat()).unwrap();
         let before = files_in(&cluster.directory(1));
         let error = cluster.builder(1).start().err().unwrap().to_string();
-        assert!(error.contains("is not a data directory of format version 7"), "{error}");
+        assert!(error.contains(reason), "{error}");
         assert_eq!(files_in(&cluster.directory(1)), before);
     }
 }
@@ -776,11 +782,11 @@ fn a_data_directory_of_another_format_version_is_refused_and_unchanged() {
 fn a_backup_of_another_format_version_is_refused_and_leaves_nothing() {
     let cluster = Cluster::prepare(1, None);
     let backup = cluster.directory.path().join("backup");
-    fs::write(&backup, "little_raft snapshot 0\nand a state of that version").unwrap();
+    fs::write(&backup, "little_raft snapshot 12\nand a state of that version").unwrap();
     let error = restore(&Cluster::prepare(1, None).waiting(1).start().unwrap(), &backup)
         .unwrap_err()
         .to_string();
-    assert!(error.contains("is not a backup or a snapshot of format version 2"), "{error}");
+    assert!(error.contains("it has format version 12"), "{error}");
     assert!(!cluster.directory(1).exists());
 }
 
@@ -797,7 +803,7 @@ fn a_frame_that_is_too_large_is_refused_before_it_has_arrived() {
     // The connection goes on after it, here with an empty query.
     stream.write_all(&frame[100..]).unwrap();
     send_frame(&mut stream, 10, &[]);
-    read_until(&mut stream, "the query cannot be read");
+    read_until(&mut stream, "the request cannot be read");
 }
 
 #[test]

@@ -70,7 +70,7 @@ fn a_connection_that_could_not_be_accepted_is_accepted_later() {
         wait_for("the node fails to accept", || warning_with("cannot accept"));
         drop(files);
 
-        // A handshake of protocol version 0, which the node answers with its own version.
+        // A malformed handshake, which the node answers with its protocol versions.
         stream.write_all(&[10, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0]).unwrap();
         stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
         stream.read_exact(&mut [0]).unwrap();

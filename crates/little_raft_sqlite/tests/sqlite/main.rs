@@ -6,6 +6,7 @@
 mod calls;
 mod cluster;
 mod files;
+mod formats;
 #[path = "../../../../examples/ledger/src/ledger.rs"]
 mod ledger;
 mod replicas;

@@ -214,10 +214,10 @@ fn write_log(dir: &Path, log: NodeUpdate) {
     let _ = wal.persist(log);
 }
 
-/// Edits a file that ends with the CRC-32 of all that follows its first `unchecked` bytes.
-fn edited_with_checksum(valid: &[u8], unchecked: usize, edits: &[u8]) -> Vec<u8> {
-    let content = edited(&valid[unchecked..valid.len() - 4], edits);
-    [&valid[..unchecked], &content, &crc32fast::hash(&content).to_le_bytes()].concat()
+/// Edits a file that ends with the CRC-32 of everything before it.
+fn edited_with_checksum(valid: &[u8], edits: &[u8]) -> Vec<u8> {
+    let content = edited(&valid[..valid.len() - 4], edits);
+    [&content[..], &crc32fast::hash(&content).to_le_bytes()].concat()
 }
 
 /// Edits a backup or a file of a data directory, with or without correcting its checksum. Then it
@@ -240,11 +240,9 @@ fn edit_and_read(root: &Path, choice: u8, edits: &[u8]) {
     }
     let (name, valid) = FILES.iter().cycle().nth(usize::from(choice / 2)).unwrap();
     let path = dir.join(name);
-    let title = valid.iter().position(|byte| *byte == b'\n').map_or(0, |end| end + 1);
     match name.to_str().filter(|_| choice.is_multiple_of(2)) {
-        Some("node") => fs::write(&path, edited_with_checksum(valid, title, edits)).unwrap(),
-        Some("backup" | "commit" | "call") => {
-            fs::write(&path, edited_with_checksum(valid, 0, edits)).unwrap();
+        Some("backup" | "node" | "commit" | "call") => {
+            fs::write(&path, edited_with_checksum(valid, edits)).unwrap();
         }
         Some(_) if name.starts_with("log") => {
             let log = Wal::read(dir.join("log")).unwrap().unwrap();

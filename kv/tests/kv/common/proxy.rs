@@ -37,15 +37,12 @@ pub(crate) struct Lines {
     pub(crate) outbound: watch::Sender<Line>,
 }
 
-/// How the first frame from a node begins, after its length. We only need to know who is dialing.
-#[derive(serde::Deserialize)]
-struct Handshake {
-    _kind_and_tag: [u8; 9],
-    _protocol_version: u16,
-    _variant: u8,
-    _cluster_name: String,
-    _cluster: Option<u64>,
-    node: usize,
+/// The ID of the node that sent this handshake. It follows the first MessagePack key `node`, which
+/// is the one in the sender's identity, and takes one byte as long as it is below 128.
+fn sender_of(handshake: &[u8]) -> usize {
+    const KEY: &[u8] = b"\xa4node";
+    let field = handshake.windows(KEY.len() + 1).find(|field| field.starts_with(KEY));
+    field.expect("a node has an ID")[KEY.len()].into()
 }
 
 impl Proxy {
@@ -70,7 +67,7 @@ impl Proxy {
         let length = outside.read_u32_le().await?;
         let mut frame = vec![0; length as usize];
         outside.read_exact(&mut frame).await?;
-        let Handshake { node, .. } = postcard::from_bytes(&frame).unwrap();
+        let node = sender_of(&frame);
         let Lines { inbound, outbound } = self.lines[&node].clone();
         if *inbound.borrow() == Line::IsBroken || *outbound.borrow() == Line::IsBroken {
             return Ok(());

@@ -61,7 +61,8 @@ fn a_new_method_is_enabled_when_the_last_member_has_it() {
     let is_enabled = |rig: &Rig| {
         let old = rig.server(3).peers.own();
         let old = PeerInfo {
-            capabilities: ["add".into(), "cluster version 1".into()].into(),
+            capabilities: ["add".into(), "cluster version 1".into(), "protocol version 1".into()]
+                .into(),
             ..old.clone()
         };
         rig.server(1).upgrade.lack_of(&old).is_some()

@@ -144,6 +144,9 @@ pub(super) struct HeldFrame {
 
 type FrameFilter = Box<dyn Fn(usize, usize, Frame<'_>) -> bool>;
 
+/// Returns the bytes to send in place of a frame from this machine, or `None` to leave it as it is.
+type Rewrite = Box<dyn Fn(usize, Frame<'_>) -> Option<Vec<u8>>>;
+
 /// A request whose reply the test may look at later.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Sent {
@@ -178,6 +181,8 @@ pub(super) struct Rig {
     /// Pairs of machines that cannot connect to each other, the lower number first.
     cuts: Vec<(usize, usize)>,
     holds: FrameFilter,
+    /// Lets a machine speak like another release.
+    pub(super) rewrite: Rewrite,
     /// The frames that [`hold_frames`](Self::hold_frames) has caught.
     pub(super) held: Vec<HeldFrame>,
     /// The address of each of these machines leads to another one for now.
@@ -205,6 +210,7 @@ impl Rig {
             cuts: Vec::new(),
             aliases: BTreeMap::new(),
             holds: Box::new(|_, _, _| false),
+            rewrite: Box::new(|_, _| None),
             held: Vec::new(),
             counter: 0,
             random: Xoshiro256PlusPlus::seed_from_u64(0),
@@ -467,6 +473,8 @@ impl Rig {
         let Some(&to) = self.ends.get(&from) else { return };
         while let Some(frame) = Frame::read(bytes).unwrap() {
             let (first, rest) = bytes.split_at(frame.length());
+            let rewritten = (self.rewrite)(from.host, frame);
+            let first = rewritten.as_deref().unwrap_or(first);
             if (self.holds)(from.host, to.host, frame) {
                 self.held.push(HeldFrame { to, bytes: first.to_vec() });
             } else {

@@ -2,9 +2,10 @@
 
 use super::rig::{Rig, SECOND};
 use super::snapshots::{UNLUCKY, fetched_offset, is_digest, small_log};
+use crate::codec::values::pack_untyped;
 use crate::config::NodeID;
 use crate::proto::frame::{Code, Frame, Kind, write_value};
-use crate::proto::log::{Command, RaftMessage};
+use crate::proto::log::{Command, RaftMessage, SessionCall};
 use crate::proto::message::AdminRequest;
 use crate::proto::status::{CatchUpStep, MemberState, Progress};
 use crate::server::SEGMENT_SUFFIX;
@@ -277,10 +278,13 @@ fn nothing_is_archived_for_a_follower_that_is_down() {
 #[test]
 fn the_archive_has_a_limit_and_the_follower_then_starts_over() {
     let (mut rig, offered) = download_behind_the_log();
+    // A call goes into the log even if its session does not exist, and so does any padding after
+    // its arguments.
+    let arguments = &[pack_untyped(&(0,)).unwrap(), vec![0; 20_000]].concat();
+    let call = SessionCall { session: 0, number: 1, answered: 0, method: "add", arguments };
     let began = rig.now;
     rig.until(|rig| {
-        // Whatever follows a command goes into the log with it.
-        rig.ask(1, Kind::Command, &(Command::Open, 0, vec![0_u8; 20_000]));
+        rig.ask(1, Kind::Command, &Command::Call(call));
         rig.advance(SECOND / 5);
         !rig.file_names(1).contains(&offered)
     });
