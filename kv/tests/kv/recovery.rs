@@ -200,7 +200,7 @@ async fn inspect_finds_a_damaged_value_and_a_node_that_reads_it_stays_down() {
     let has_stopped = async || {
         let response = try_send(&cluster.http[0], "GET", "/kv/a", &[], "", TIMEOUT).await;
         assert!(!response.is_ok_and(|response| response.status == 200));
-        cluster.logs().contains("wrong checksum")
+        cluster.logs().contains("does not match its checksum")
     };
     eventually("the node notices the damage", has_stopped).await;
     assert_eq!(cluster.wait(0), Some(5), "{}", cluster.logs());
