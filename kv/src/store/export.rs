@@ -16,20 +16,25 @@ use little_raft_node::StoreResult;
 use prost::Message;
 use std::io::{self, Read, Write};
 
-/// The format version of both the stream and the file.
-const FORMAT_VERSION: u32 = 6;
+/// The format version of both the stream and the file. `docs/formats.md` in the repository describes
+/// them, and says how they may change.
+const FORMAT_VERSION: u32 = 1;
 /// A sanity limit, so that a corrupt length cannot make us allocate gigabytes. The largest real
 /// record is the summary, with up to 16 MB of users and roles.
 const MAX_RECORD: usize = 64 << 20;
 
 pub(super) fn decode_summary(bytes: &[u8]) -> StoreResult<Summary> {
-    match Summary::decode(bytes) {
-        Ok(summary) if summary.format_version == FORMAT_VERSION => Ok(summary),
-        _ => {
-            Err("the data has a different format version; use the release of kv that wrote it"
-                .into())
-        }
+    let summary =
+        Summary::decode(bytes).map_err(|_| "the data is corrupt, or was not written by kv")?;
+    if summary.format_version != FORMAT_VERSION {
+        return Err(format!(
+            "the data has format version {}, but this release of kv only reads version \
+             {FORMAT_VERSION}; use the release that wrote it, or a later one",
+            summary.format_version
+        )
+        .into());
     }
+    Ok(summary)
 }
 
 fn write_message(to: &mut dyn Write, message: &impl Message) -> io::Result<()> {

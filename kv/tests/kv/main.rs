@@ -5,6 +5,7 @@ mod cli;
 mod common;
 mod config;
 mod conformance;
+mod formats;
 mod http;
 mod lock;
 mod members;

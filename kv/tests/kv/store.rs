@@ -783,7 +783,7 @@ fn an_export_of_another_format_version_is_refused() {
     // Skip the summary's length and the tag of its first field.
     export[5] += 1;
     let error = Replica::imported(&export).err().unwrap();
-    assert!(error.to_string().contains("a different format version"), "{error}");
+    assert!(error.to_string().contains("has format version 2"), "{error}");
 }
 
 fn put_bytes(store: &mut Replica, key: Vec<u8>, value: Bytes) -> bool {
