@@ -23,21 +23,25 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     /// Handles a hint from the transport about another replica.
     pub fn hint(&mut self, hint: Hint) {
         match (hint, &mut self.role) {
+            // The peer's responses are held up by a long message, so don't count it as silent.
             (Hint::Streaming(id), Role::Leader { peers, .. }) => {
                 peers.entry(id).and_modify(|peer| peer.active_at = self.now);
             }
+            // A snapshot on its way to the peer may be lost, so stop waiting for it to arrive.
             (Hint::Down(id) | Hint::Reconnected(id), Role::Leader { peers, .. }) => {
                 peers.entry(id).and_modify(|peer| peer.snapshot_sent_at = None);
             }
+            // A long message from our leader is as good as a heartbeat.
             (Hint::Streaming(id), _) if self.leader == Some(id) => self.follow(Some(id)),
+            // We give up on our leader, which shortens the election timer; see `suspects` below.
             (Hint::Down(id), Role::Follower) if self.leader == Some(id) => self.follow(None),
             _ => {}
         }
     }
 
-    /// Whether this replica suspects that its leader is down. We don't need a field for this,
-    /// because a [`Hint::Down`] is the only thing that makes a follower give up on its leader while
-    /// the lease is still running.
+    /// Whether this replica suspects that its leader is down. We don't need a field for this. A
+    /// follower normally keeps its leader at least until the lease expires, so if the leader is
+    /// gone while the lease is still running, we take it that a [`Hint::Down`] removed it.
     pub fn suspects(&self) -> bool {
         self.leader.is_none() && self.now < self.lease_until
     }
@@ -74,9 +78,12 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     /// win that (thesis §9.6).
     pub fn tick(&mut self) {
         if !matches!(self.role, Role::Leader { .. }) && self.now >= self.election_at {
+            // Forget the leader and restart the timer, so that we try again if this attempt fails.
             self.follow(None);
+            // Ask for pre-votes, and mark the request as early if we suspect that the leader is
+            // down.
             self.request_votes(true, self.suspects());
-            // A pre-vote promises nothing, so our own one counts without waiting for the disk.
+            // A pre-vote promises nothing, so our own counts without waiting for the disk.
             self.on_vote(self.id, true);
         }
         self.lead();

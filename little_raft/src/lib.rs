@@ -69,10 +69,11 @@
 //! }
 //!
 //! fn main() {
-//!     let inboxes = [(); 3].map(|()| (unbounded(), bounded(1)));
-//!     let peers = inboxes.clone().map(|((inbox, _), (wake, _))| Peer { inbox, wake }).to_vec();
+//!     // Two channels for each replica: its inbox, and one that wakes it when a message arrives.
+//!     let channels = [(); 3].map(|()| (unbounded(), bounded(1)));
+//!     let peers = channels.clone().map(|((inbox, _), (wake, _))| Peer { inbox, wake }).to_vec();
 //!     let mut replicas = Vec::new();
-//!     for (id, ((_, inbox), (_, recv_msg))) in inboxes.into_iter().enumerate() {
+//!     for (id, ((_, inbox), (_, recv_msg))) in channels.into_iter().enumerate() {
 //!         let network = Channels { inbox, peers: peers.clone(), leader: None };
 //!         let network = Arc::new(Mutex::new(network));
 //!         let counter = Arc::new(Mutex::new(Counter::default()));
@@ -82,16 +83,17 @@
 //!         let election = (5 * heartbeat, 10 * heartbeat);
 //!         let mut replica =
 //!             Replica::new(id, others, network.clone(), counter.clone(), noop, heartbeat, election);
-//!         let (wake, recv_transition) = bounded(1);
+//!         // A third channel tells the replica that its counter has pending transitions.
+//!         let (notify, recv_transition) = bounded(1);
 //!         thread::spawn(move || replica.start(recv_msg, recv_transition));
-//!         replicas.push((network, counter, wake));
+//!         replicas.push((network, counter, notify));
 //!     }
 //!
 //!     // Only the leader accepts transitions, so we wait for the election.
 //!     let leader = wait_for(|| replicas.iter().find_map(|(net, ..)| net.lock().unwrap().leader));
-//!     let (_, counter, wake) = &replicas[leader];
+//!     let (_, counter, notify) = &replicas[leader];
 //!     counter.lock().unwrap().pending.push(Add { id: 1, amount: 42 });
-//!     wake.send(()).unwrap();
+//!     notify.send(()).unwrap();
 //!
 //!     for (id, (_, counter, _)) in replicas.iter().enumerate() {
 //!         let value = wait_for(|| Some(counter.lock().unwrap().value).filter(|value| *value > 0));
@@ -150,15 +152,15 @@
 //! # What later releases may change
 //!
 //! The types that the library hands to you are `#[non_exhaustive]`, so a new field or variant does
-//! not break your program. There are three kinds of exception, and in each of them an addition
-//! *should* break the build:
+//! not break your program. We make two exceptions, where an addition *should* break your build:
 //!
 //! * A [`Storage`] has to persist everything in a [`LogUpdate`], including each [`Entry`],
 //!   [`Snapshot`] and [`LogId`]. If it overlooked a new field, it would lose data.
 //! * A state machine has to understand every [`TransitionState`], [`TransitionAbandonedReason`] and
 //!   [`ReadState`]. A catch-all arm cannot tell whether a transition is safe to retry.
-//! * You construct a [`Request`] or a message [`Body`] field by field, so these enums only grow by
-//!   new variants, and the existing variants keep their fields.
+//!
+//! [`Request`] and [`Body`] may gain new variants. Their existing variants will keep their fields,
+//! because you construct those yourself.
 //!
 //! # Features
 //!

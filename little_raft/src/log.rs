@@ -22,7 +22,7 @@ pub struct Log<T, D> {
     /// The entries after the base.
     entries: VecDeque<Entry<T>>,
     /// The membership at the base and all later ones, keyed by the index at which each takes
-    /// effect.
+    /// effect. The first key may therefore be less than the index of the base.
     memberships: BTreeMap<Index, Arc<Membership>>,
     /// The latest snapshot. It ends at the base or at a later entry.
     pub snapshot: Option<Snapshot<D>>,
@@ -128,6 +128,7 @@ impl<T: Clone, D> Log<T, D> {
     pub fn compact(&mut self, snapshot: Snapshot<D>) {
         let previous = self.snapshot_last();
         self.entries.drain(..previous.index - self.base.index);
+        // Keep the membership that is in effect at the new base, and all later ones.
         self.memberships = self.memberships.split_off(&self.membership_index(previous.index));
         self.base = previous;
         self.snapshot = Some(snapshot);

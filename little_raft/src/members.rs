@@ -54,6 +54,9 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     pub fn is_caught_up(&self, id: ReplicaID) -> bool {
         let Role::Leader { since, peers, .. } = &self.role else { return false };
         let Some(peer) = peers.get(&id) else { return id == self.id };
+        // A healthy follower of a busy leader can trail by as many entries as we send without
+        // waiting, so we allow for that. While the log is shorter than that, even a peer with an
+        // empty log would qualify, which is why we also require this term's first entry.
         let needed = self.commit.saturating_sub(self.max_inflight).max(*since);
         peer.matched >= needed && self.now - peer.acked_at <= *self.election_timeout.end()
     }

@@ -137,9 +137,12 @@ pub enum Body<T, D = Vec<u8>> {
     /// with the membership as of the snapshot's last entry.
     InstallSnapshot { snapshot: Snapshot<D>, membership: Arc<Membership>, sent_at: Duration },
     /// The response to `Append` and `InstallSnapshot`. `success` is false if the follower does not
-    /// have `prev`, and `commit` is the follower's commit index. Either way, the follower's log is
-    /// durable up to the entry `last`, so if the leader has that entry too, the two logs match up
-    /// to there (§5.3).
+    /// have `prev`, and `commit` is the follower's commit index.
+    ///
+    /// On success, `last` is the last entry that the leader's message covered (`prev`, for a
+    /// heartbeat). On failure, it is the last entry of the follower's log. Either way, that log is
+    /// durable up to `last`, so if the leader has that entry too, the two logs match up to there
+    /// (§5.3).
     AppendResponse { success: bool, last: LogId, commit: Index, sent_at: Duration },
     /// The leader tells the receiver to start an election right away (thesis §3.10).
     TimeoutNow,

@@ -18,8 +18,8 @@ use std::{collections::BTreeSet, io, ops::RangeInclusive, sync::Arc, time::Durat
 const WINDOW: usize = 4096;
 
 /// A read that is waiting for the leader to confirm that it is still the leader (thesis §6.4).
-/// Reads are ordered by their fields. Both fields only grow, so a later read is never ready before
-/// an earlier one.
+/// Neither field ever decreases from one read to the next, so the derived order is the order in
+/// which reads start, and a later read is never ready before an earlier one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ReadIndex {
     /// The commit index when the read started.
@@ -143,6 +143,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     /// # Errors
     /// If what was stored contradicts itself, or if the log ends before `applied`.
     pub fn load(&mut self, stored: Option<LogUpdate<T, D>>, applied: Index) -> io::Result<()> {
+        // The stored entries must start right after the base.
         let has_gap = stored.as_ref().is_some_and(|stored| stored.first != stored.base.index + 1);
         if let Some(stored) = stored {
             // We leave `prev_hard_state` alone, so the first update harmlessly repeats these two.
@@ -154,7 +155,11 @@ impl<T: Clone, D: Clone> Raft<T, D> {
         }
         self.commit = applied.max(self.log.snapshot_last().index);
         self.applied = applied;
+        // The snapshot must end at an entry that we know. Without a snapshot, this checks that
+        // nothing has been compacted.
         let is_consistent = !has_gap && self.log.contains(self.log.snapshot_last());
+        // We persist a term no later than its entries, and an entry before we apply it. So if the
+        // log is ahead of the term, or the state machine is ahead of the log, data has been lost.
         if !is_consistent || self.log.last().term > self.term || self.log.durable < applied {
             return Err(io::Error::other("the log is inconsistent, or older than the state"));
         }
@@ -164,6 +169,9 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     /// Handles a message from another replica.
     pub fn step(&mut self, message: Message<T, D>) {
         // Adopting an absurd term from a corrupt message would leave no room for later elections.
+        // We limit the jump rather than the term, because a cluster that was pushed up to a fixed
+        // limit could never elect again. A quarter is arbitrary: no real replica is that far
+        // behind.
         let is_corrupt = message.term.saturating_sub(self.term) > Term::MAX / 4;
         let is_led = self.leader == Some(self.id) || self.now < self.lease_until;
         // The order matters: each arm may assume that none of those above it applied.
@@ -173,7 +181,9 @@ impl<T: Clone, D: Clone> Raft<T, D> {
             // While we have a healthy leader, a vote request does not even advance our term. The
             // `election` module explains this lease.
             Body::RequestVote { early: false, .. } if is_led => return,
-            // An early pre-vote is granted only by a replica that suspects the leader itself.
+            // An early pre-vote means that the sender was told the leader is down, and we only go
+            // along if we were told so too. An early request for a real vote needs no such check:
+            // either a quorum has already agreed, or the leader has handed over.
             Body::RequestVote { pre_vote: true, early: true, .. } if !self.suspects() => return,
             _ if message.term > self.term => self.enter_term(message.term),
             _ => {}
@@ -203,6 +213,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
             // We cannot have sent a message in the future, so this response must be corrupt.
             Body::AppendResponse { sent_at, .. } if sent_at > self.now => {}
             Body::AppendResponse { .. } => self.on_append_response(from, body),
+            // Our leader is handing over, so we skip the pre-vote and mark the election as early.
             Body::TimeoutNow if self.leader == Some(from) => self.start_election(true),
             // `NewerTerm` carries nothing but its term, which `step` has already adopted.
             Body::TimeoutNow | Body::NewerTerm => {}
@@ -263,7 +274,8 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     }
 
     /// Reports that the next entry has been applied, and returns its term and index. Call this
-    /// before the next [`step`](Self::step).
+    /// before the next [`step`](Self::step), which might replace the log with a snapshot. The entry
+    /// would then be gone, and you would get term 0 and index 0 instead.
     pub fn entry_applied(&mut self) -> LogId {
         self.applied += 1;
         self.log.id(self.applied).unwrap_or_default()

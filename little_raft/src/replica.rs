@@ -69,10 +69,9 @@ pub struct Replica<S, T: Transition, C, D = Vec<u8>> {
     since_snapshot: usize,
     /// How many transitions of the next entry have been applied already.
     applied_in_entry: usize,
-    /// Rings when the current slice is over, which is far cheaper to check after each transition
-    /// than the clock. `timer` follows the wall clock, so we only ever ask it for one alarm, and
-    /// decide by the monotonic clock when to ask again. A repeating alarm would fall silent when the
-    /// wall clock is set back, and make up for a whole year of ticks when it is set a year ahead.
+    /// Tells `apply` when to pause. `run` sets a new alarm for each time slice, and a timer thread
+    /// puts a message into this channel when the slice is over. `apply` checks before every
+    /// transition, and looking at a channel is far cheaper than reading the clock.
     alarm: Receiver<()>,
 }
 
@@ -165,10 +164,17 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
     /// The main loop: waits for work, handles everything that has arrived, persists once, and
     /// applies.
     ///
-    /// We yield before we wait, because `Select` spins for a few microseconds before it sleeps. If the
-    /// thread that has to pick up our messages shares this core, spinning would only hold it up.
+    /// We wait for a notification, the protocol's next deadline or the end of the current time
+    /// slice, whichever comes first. So we don't sleep on a backlog: `apply` only leaves entries
+    /// behind when the slice is over, and then the wait returns at once.
     ///
-    /// The `Arc`s are cloned before they are locked so that their guards do not borrow `self`.
+    /// We yield before we wait, because `Select` spins for a few microseconds before
+    /// it sleeps, which would hold up the thread that picks up our messages if it shares this core.
+    /// We clone an `Arc` before locking it wherever the guard must not borrow `self`.
+    ///
+    /// Each slice gets an alarm of its own, because the `timer` crate follows the wall clock. A
+    /// repeating alarm would fall silent when that clock is set back, and make up for a whole year
+    /// of ticks when it is set a year ahead.
     fn run(&mut self, mut messages: Receiver<()>, mut transitions: Receiver<()>) -> Result<()> {
         let slice = self.raft.heartbeat_timeout / SLICES_PER_HEARTBEAT;
         let delay = chrono::Duration::from_std(slice).map_err(Error::other)?;
@@ -261,6 +267,8 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
                 Self::register(state_machine, &batch, Abandoned(NotLeader));
             }
         }
+        // These reads are stamped with `raft.now`, which may be from the previous iteration. That
+        // is safe: no message so far has a later timestamp, so only future ones can confirm them.
         for id in state_machine.get_pending_reads() {
             self.reads.entry(self.raft.read_index()).or_default().push(id);
         }
@@ -293,8 +301,8 @@ impl<S: StateMachine<T, D>, T: Transition, C: Cluster<T, D>, D: Clone> Replica<S
         }
         self.apply(state_machine);
         if self.raft.next_to_apply().is_none() && matches!(self.raft.role, Role::Candidate { .. }) {
-            // Only a leader can settle the remaining proposals, and we have given up waiting for
-            // one.
+            // We have applied all that we know to be committed, so only a leader could settle the
+            // remaining proposals. Being a candidate means that we have given up waiting for one.
             self.abandon(.., Abandoned(OutcomeUnknown), state_machine);
         }
         // Reads become ready in order, so we can stop at the first one that has to wait.

@@ -47,6 +47,8 @@ impl<T: Clone, D: Clone> Raft<T, D> {
     pub fn propose(&mut self, transitions: Arc<Vec<T>>) -> Option<LogId> {
         let Role::Leader { transferee: None, .. } = self.role else { return None };
         let members = self.log.membership();
+        // A leader that is no longer a voter only stays in office until its removal is committed.
+        // It would step down without learning what became of any further entries.
         if !members.voters.contains(&self.id) && !members.outgoing.contains(&self.id) {
             return None;
         }
@@ -158,6 +160,8 @@ impl<T: Clone, D: Clone> Raft<T, D> {
             // have, or we would lose the ones after it. Only an entry that differs from ours
             // replaces the rest of the log.
             if !self.log.contains_or_compacted(last) {
+                // A correct leader never replaces a committed entry (§5.4), and has no entries from
+                // a term later than its own. This message is corrupt, or from another cluster.
                 if last.index <= self.commit || entry.term > self.term {
                     return log::warn!("ignored leader {from}: its log contradicts this one");
                 }
@@ -173,6 +177,12 @@ impl<T: Clone, D: Clone> Raft<T, D> {
 
     /// Updates a peer's progress from its response, and sends it a snapshot if it needs entries
     /// that we have compacted (§7).
+    ///
+    /// After a rejection, we don't back up one entry at a time (§5.3). The two logs must agree up
+    /// to `matched`, and also up to the peer's `commit`, because a leader has every committed entry
+    /// (§5.4). So we rewind to the greater of the two. One lost message makes the peer reject all
+    /// that follow it, and we only want to rewind once, so we ignore the rejection of any message
+    /// that was sent before `updated_at`.
     pub(crate) fn on_append_response(&mut self, from: ReplicaID, body: Body<T, D>) {
         let Body::AppendResponse { success, last, commit, sent_at } = body else { return };
         let Role::Leader { peers, transferee, .. } = &mut self.role else { return };
@@ -191,7 +201,7 @@ impl<T: Clone, D: Clone> Raft<T, D> {
                 log::warn!("replica {from} has lost its data: add it again with a new id");
                 peer.matched = 0;
             }
-            // Rather than back up one entry at a time (§5.3), jump to what both logs must share.
+            // Jump to what both logs must share. The `min` only matters for a corrupt response.
             peer.next = peer.matched.max(commit.min(self.log.last().index)) + 1;
         }
         peer.updated_at = self.now;

@@ -32,9 +32,10 @@ pub trait StateMachineTransition: Clone + std::fmt::Debug {
 /// * `Queued`, `Abandoned`: the leader changed before the transition was applied.
 /// * `Abandoned`: this replica is not the leader.
 ///
-/// In one rare case, `Abandoned(OutcomeUnknown)` follows `Applied`: the replica paused halfway
-/// through an entry, and then a snapshot replaced that entry. The transition was applied, so trust
-/// the first report.
+/// In one rare case, `Abandoned(OutcomeUnknown)` follows `Applied`. Transitions that are proposed
+/// together share a log entry, and the replica may take a break from applying them to handle its
+/// messages. If a snapshot replaces the entry during that break, the replica abandons all of its
+/// transitions, including those it has already applied. Trust the first report.
 ///
 /// A replica that has stopped reports nothing further, so the outcome of any transitions that were
 /// still queued is unknown.

@@ -135,6 +135,7 @@ impl<T, D> Endpoint<T, D> {
         T: 'static,
         D: 'static,
     {
+        // `drop` is only a placeholder while we move the old function into the new one.
         let mut send = replace(&mut self.send, Box::new(drop));
         self.send = Box::new(move |message| send(map(message)));
     }

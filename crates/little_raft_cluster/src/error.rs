@@ -48,6 +48,7 @@ impl Error {
     /// Returns true if the call definitely had no effect and never will, which makes it safe to
     /// retry.
     pub fn is_definite(&self) -> bool {
+        // A refused transition had no effect either, but a retry would only be refused again.
         self.is_worth_retrying()
             || matches!(self, Error::Unreadable | Error::TooLarge | Error::TooDeep)
     }

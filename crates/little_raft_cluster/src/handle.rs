@@ -135,7 +135,8 @@ pub struct Handle<S, T: StateMachineTransition, D = Vec<u8>> {
     /// Held while we read the membership, edit it and request the result, so that two callers do
     /// not undo each other's changes.
     changing_members: Mutex<()>,
-    /// Set once the replica has stopped, and has let go of its port and its storage.
+    /// The result of [`Replica::start`]. Set once the replica has stopped, and has let go of its
+    /// port and its storage.
     ending: Arc<OnceLock<io::Result<()>>>,
 }
 
@@ -233,20 +234,22 @@ where
             replica = replica.joining();
         }
         let ending = Arc::new(OnceLock::new());
-        let callers = shared.clone();
-        let report = ending.clone();
+        let thread_shared = shared.clone();
+        let thread_ending = ending.clone();
         let thread = thread::Builder::new().name(format!("replica {id}")).stack_size(STACK_BYTES);
         thread.spawn(move || {
             // The closure owns the replica, so the port and the storage are closed when it returns.
             let run = move || replica.start(recv_msg, recv_transition);
             let result = catch_unwind(AssertUnwindSafe(run));
-            callers.release_callers();
-            drop(callers);
-            let _ = report.set(result.unwrap_or_else(|panic| Err(report_panic(id, &*panic))));
+            thread_shared.release_callers();
+            drop(thread_shared);
+            let result = result.unwrap_or_else(|panic| Err(report_panic(id, &*panic)));
+            let _ = thread_ending.set(result);
         })?;
         let handle =
             Handle { id, config, shared, remote, changing_members: Mutex::new(()), ending };
-        // Keep waiting after a timeout, because a large log can take longer than that to load.
+        // The replica publishes its first status once it has loaded its storage, so any status will
+        // do. Keep waiting after a timeout, because a large log can take longer than that to load.
         while let Err(error) = handle.wait_for(|_| true) {
             if error == Error::Stopped {
                 handle.wait_until_stopped()?;
@@ -345,6 +348,7 @@ where
                 members.learners.insert(id);
             }
         })?;
+        // The learner has caught up once it has everything that is committed at this moment.
         let goal = self.remote.wait_for(deadline, |_| true)?.commit;
         self.remote.wait_for(deadline, |status| !is_behind(status, id, goal))?;
         let mut is_member = true;
@@ -395,6 +399,8 @@ where
     pub fn transfer_leadership(&self, to: ReplicaID) -> Result<(), Error> {
         let deadline = self.config.deadline();
         self.request(Request::TransferLeadership(to), deadline)?;
+        // The transfer is over when we are still the leader but have given up on it, or when we
+        // have stepped down and know who leads now.
         let status = self.remote.wait_for(deadline, |status| match status.role {
             Role::Leader { transferee, .. } => transferee.is_none(),
             _ => status.leader.is_some(),
@@ -410,12 +416,14 @@ where
         self.remote.wait_for(self.config.deadline(), condition)
     }
 
+    /// Applies `edit` to the current membership, requests the result, and waits until the change is
+    /// complete.
     fn edit_members(
         &self, deadline: Instant, edit: impl FnOnce(&mut Membership),
     ) -> Result<(), Error> {
         let _changing = self.changing_members.try_lock_until(deadline).ok_or(Error::Timeout)?;
-        // A new leader has to commit an entry before it may change the membership, and we have to
-        // start from the latest one. So we wait for both instead of bothering the caller.
+        // The leader rejects a change while another is in progress, and right after its election.
+        // Both normally pass quickly, so we wait instead of bothering the caller.
         let leads = |status: &Status| status.leader == Some(self.id);
         let status =
             self.remote.wait_for(deadline, |status| !leads(status) || !status.is_changing)?;
@@ -428,6 +436,8 @@ where
         let learners = wanted.learners.clone();
         self.request(Request::ChangeMembers { voters, learners }, deadline)?;
         let status = self.remote.wait_for(deadline, |status| !status.is_changing)?;
+        // If the membership is not the one we asked for, a new leader has either overwritten our
+        // change or made another one on top of it, and we cannot tell which.
         if *status.membership == wanted { Ok(()) } else { Err(Error::OutcomeUnknown) }
     }
 

@@ -164,8 +164,9 @@ impl<S, T: StateMachineTransition> Shared<S, T> {
 pub(crate) struct Hosted<S, T: StateMachineTransition, D> {
     shared: Arc<Shared<S, T>>,
     check_snapshot: CheckSnapshot<D>,
-    /// We need an ID for the reads of our callers that cannot clash with one of the user's, and the
-    /// ID of the no-op is the only such ID that we know. One is enough, because reads end in order.
+    /// We give all reads from the handle's callers the ID of this no-op, because it is the only ID
+    /// that we know the user's state machine won't use for its own reads. They can share one ID
+    /// because the replica answers reads in order.
     noop: T,
     /// Whether we still have to ask the user's state machine for its pending transitions and reads,
     /// because a reader had it locked when we wanted to.
@@ -233,13 +234,17 @@ where
     /// What we return becomes one entry, and an entry cannot be split later. So we return no more
     /// than fits into a message, and leave the rest for the next iteration.
     fn get_pending_transitions(&mut self) -> Vec<T> {
+        // The user's state machine may have transitions of its own. They join the same queue as
+        // those from the handle's callers, so that one size limit covers both.
         let mut own = Vec::new();
         for transition in self.poll(S::get_pending_transitions) {
             match (self.shared.measure)(&transition) {
                 Ok(bytes) => own.push(Measured { transition, bytes }),
                 Err(error) => {
                     // The storage would stop the replica if we proposed it. There is no caller to
-                    // return the error to, and this is the only report that means "never".
+                    // return the error to, so we report `ConflictWithLeader`, which promises that
+                    // the transition will never be applied. `NotLeader` would invite a retry
+                    // elsewhere.
                     log::error!("dropped a transition of the state machine: {error}");
                     let state = TransitionState::Abandoned(ConflictWithLeader);
                     self.register_transition_state(transition.get_id(), state);

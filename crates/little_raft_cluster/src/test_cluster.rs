@@ -42,6 +42,7 @@ where
         let mut cluster = TestCluster::start(config, new_machine, Command::default());
         // A short test may end before a snapshot has been taken of its final state.
         cluster.final_check = |Plain(state)| {
+            // The `Snapshot` struct around the state takes up one level.
             if let Err(error) = round_trip(state, MAX_SNAPSHOT_DEPTH - 1) {
                 panic!("the state could not be stored in a snapshot: {error}");
             }

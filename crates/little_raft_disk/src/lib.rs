@@ -61,6 +61,10 @@ use std::path::{Path, PathBuf, absolute};
 /// a time, but each new segment costs an fsync of the directory.
 const SEGMENT_SIZE: u64 = 64 << 20;
 
+/// A new segment's file grows to its full size in about this many steps, which is 1 MiB at a time
+/// by default. The value is arbitrary. Larger steps would mean fewer slow fsyncs, but longer ones.
+const GROWTH_STEPS: u64 = 64;
+
 /// Creates the data directory of a new replica, along with any missing parents.
 ///
 /// Call this once in the life of a replica. If its data is ever lost, do not create it again under
@@ -178,9 +182,11 @@ impl<T, D> DiskStorage<T, D> {
 
     /// Starts the next segment, reusing the file of a fully compacted one if possible.
     fn begin_segment(&mut self) -> io::Result<()> {
+        // Somebody may have replaced the directory since we opened it.
         check_owner(&self.dir, self.identity)?;
         let mut unused: Option<Segment> = None;
-        // Always keep the newest segment, because it holds the latest term and vote.
+        // Of the fully compacted segments at the front, we reuse the last and delete the others. We
+        // always keep the newest segment, because it holds the latest term and vote.
         while self.segments.len() > 1 && self.segments[0].max_index <= self.base {
             if let Some(older) = unused.take() {
                 older.delete(&self.dir)?;
@@ -202,6 +208,7 @@ impl<T, D> DiskStorage<T, D> {
     /// Writes the snapshot that goes with the next record. It only takes effect once that record is
     /// complete, which is what makes the update atomic.
     fn write_snapshot(&mut self, content: &[u8]) -> io::Result<()> {
+        // Somebody may have replaced the directory since we opened it.
         check_owner(&self.dir, self.identity)?;
         let path = self.snapshot_path(self.next_record);
         let write = || {
@@ -271,7 +278,8 @@ where
         let Some(segment) = self.segments.back_mut() else {
             return Err(io::Error::other("there is no segment to write to"));
         };
-        segment.append(self.owner, self.next_record, &record, self.segment_size / 64)?;
+        let growth = self.segment_size / GROWTH_STEPS;
+        segment.append(self.owner, self.next_record, &record, growth)?;
         segment.max_index = segment.max_index.max(last);
         self.next_record += 1;
         self.base = base;
@@ -296,6 +304,8 @@ impl<T: DeserializeOwned, D: DeserializeOwned> DiskStorage<T, D> {
         DiskStorage::new(dir.to_path_buf(), identity, lock).read_all(Access::Read)
     }
 
+    /// Replays all records in order, and merges them into one update. The entries accumulate, and
+    /// everything else comes from the latest record.
     fn read_all(&mut self, access: Access) -> io::Result<Option<LogUpdate<T, D>>> {
         let mut latest: Option<Payload<T, D>> = None;
         let mut entries = BTreeMap::new();
@@ -307,6 +317,8 @@ impl<T: DeserializeOwned, D: DeserializeOwned> DiskStorage<T, D> {
                 let mut payload: Payload<T, D> = decode(&record, &segment.path)?;
                 last = last_index(&payload.update);
                 segment.max_index = segment.max_index.max(last);
+                // An update replaces all entries from `first` on, so drop those before we add its
+                // own.
                 entries.split_off(&payload.update.first);
                 entries.extend((payload.update.first..).zip(take(&mut payload.update.entries)));
                 latest = Some(payload);

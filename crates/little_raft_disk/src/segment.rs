@@ -7,7 +7,8 @@ use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 
-/// We extend a file with writes of this size rather than one large write. Linux keeps the data from
+/// An fsync is slower when the file's length has changed, so we fill a file with zeros ahead of the
+/// records. We write them in pieces of this size rather than all at once. Linux keeps the data from
 /// one write together in one block of its page cache, and every later fsync has to scan that whole
 /// block.
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
@@ -91,6 +92,12 @@ impl Segment {
             end = record.end;
             number += 1;
         }
+        // Record `number` is missing or incomplete, and the rest of the file tells us why. We only
+        // start a record once the previous one is durable. So if any sector belongs to a later
+        // record, this one was complete once, and has been damaged since. If we only find parts of
+        // this record, or the file ends within a sector, a crash interrupted the write. Otherwise
+        // the segment simply ends here, followed by zeros or by older records if the file was
+        // reused.
         let latest = latest_record(&bytes, end, owner);
         if latest > number {
             return Err(corrupt(&self.path, end));

@@ -25,6 +25,10 @@ const MAX_HANDSHAKE_BYTES: usize = 64 << 10;
 const ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// How often we report that a slow message is still arriving. Election timeouts are much longer.
 const STREAMING_INTERVAL: Duration = Duration::from_millis(10);
+/// How long we pause after `accept` fails. The value is arbitrary, and only keeps us from spinning.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(10);
+/// Arbitrary, but large enough to fetch many small messages with one system call.
+const READ_BUFFER_BYTES: usize = 64 << 10;
 
 /// An open port. Dropping it closes the port and its connections.
 pub(super) struct Listener {
@@ -49,7 +53,7 @@ impl Listener {
             while !should_close.load(Ordering::Acquire) {
                 let Ok((stream, peer)) = socket.accept() else {
                     // We have probably run out of file descriptors, so retrying at once won't help.
-                    thread::sleep(STREAMING_INTERVAL);
+                    thread::sleep(ACCEPT_RETRY_DELAY);
                     continue;
                 };
                 streams.retain(|stream| stream.strong_count() > 0);
@@ -115,17 +119,19 @@ where
 
     fn receive_all(&self, stream: &TcpStream, sender: SocketAddr) -> io::Result<()> {
         stream.set_nodelay(true)?;
+        // A read that times out is not an error. It just wakes us up to send the next `ALIVE`.
         stream.set_read_timeout(Some(ALIVE_INTERVAL))?;
         stream.set_write_timeout(Some(TIMEOUT))?;
         let mut connection = Connection {
-            reader: BufReader::with_capacity(64 << 10, stream),
+            reader: BufReader::with_capacity(READ_BUFFER_BYTES, stream),
             remote: &self.remote,
             from: None,
             reported_at: Instant::now(),
         };
         let handshake = connection.handshake(self.peers.identity, &self.peers.founders)?;
         let from = handshake.from;
-        let _is_connected = self.peers.learn(handshake, sender.ip());
+        // For as long as we hold this, the sender counts as connected, and we keep its address.
+        let _connected_guard = self.peers.learn(handshake, sender.ip());
         loop {
             let message: Message<T, D> = connection.read_message()?;
             if message.from_id != from {
@@ -215,6 +221,7 @@ impl<T, D> Connection<'_, T, D> {
     }
 
     /// Reads `length` bytes. The length comes from the peer, so we only allocate as bytes arrive.
+    /// This is where the thread spends its time waiting, so it also sends the reports from here.
     fn read(&mut self, length: usize) -> io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
         while bytes.len() < length {
@@ -227,7 +234,8 @@ impl<T, D> Connection<'_, T, D> {
             let count = available.len().min(length - bytes.len());
             bytes.extend_from_slice(&available[..count]);
             self.reader.consume(count);
-            self.report_if_due(count > 0 && bytes.len() < length)?;
+            let is_streaming = count > 0 && bytes.len() < length;
+            self.report_if_due(is_streaming)?;
         }
         Ok(bytes)
     }

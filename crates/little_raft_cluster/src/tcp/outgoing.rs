@@ -81,6 +81,7 @@ impl<T: Serialize + Send + Sync, D: Serialize + Send> Writer<T, D> {
                     }
                 }
             }
+            // Wait before we reconnect, and stop for good if the link is dropped in the meantime.
             if self.discard_for(backoff) == RecvTimeoutError::Disconnected {
                 return;
             }
@@ -96,7 +97,8 @@ impl<T: Serialize + Send + Sync, D: Serialize + Send> Writer<T, D> {
     }
 
     /// Waits for `time`, dropping all messages in the meantime. They would be stale by the time we
-    /// have reconnected.
+    /// have reconnected. Returns what ended the wait: `Timeout` normally, or `Disconnected` if the
+    /// link was dropped.
     fn discard_for(&self, time: Duration) -> RecvTimeoutError {
         let deadline = Instant::now() + time;
         while Instant::now() < deadline {
@@ -140,13 +142,15 @@ impl<T: Serialize + Send + Sync, D: Serialize + Send> Writer<T, D> {
 
     /// Writes messages until the connection fails, or the link is dropped.
     fn serve(&self, stream: &TcpStream) {
-        let (is_open, closed) = bounded::<()>(0);
+        // Nothing is ever sent on this channel. The thread that reads the reports drops the sender
+        // when the connection fails, which wakes the loop below even if it has nothing to write.
+        let (close_on_drop, closed) = bounded::<()>(0);
         thread::scope(|scope| {
             scope.spawn(|| {
                 self.listen(stream);
                 // This also interrupts a blocked write.
                 let _ = stream.shutdown(Shutdown::Both);
-                drop(is_open);
+                drop(close_on_drop);
             });
             loop {
                 let next = select! {

@@ -42,8 +42,9 @@ pub enum Error {
 /// If the value cannot be serialized, skips a field, or is nested far more deeply than
 /// [`MAX_DEPTH`].
 pub fn encode(value: &impl Serialize) -> Result<Vec<u8>, Error> {
-    // A type may count its levels differently on the way out than on the way in, and whatever we
-    // have decoded we must be able to encode. So this limit is lax, and only protects the stack.
+    // The real limit is enforced by `decode`, and this one only protects the stack. We double it
+    // because a type may use more levels to serialize than to deserialize, and we must be able to
+    // encode any value that we have decoded.
     write_depth::check(value, 2 * MAX_DEPTH)?;
     postcard::to_stdvec(value).map_err(|_| Error::Unreadable)
 }

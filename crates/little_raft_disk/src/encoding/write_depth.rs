@@ -59,7 +59,8 @@ macro_rules! containers {
     )*};
 }
 
-/// The traits through which those parts arrive.
+/// Implements the traits through which those parts arrive. Each listed method checks one part, a
+/// level further down. `refuse skip_field` also implements `skip_field`, and makes it fail.
 macro_rules! parts {
     ($($kind:ident { $($method:ident($($type:ty)?))* $(, refuse $skip:ident)? })*) => {$(
         impl ser::$kind for Probe {
